@@ -1,6 +1,6 @@
-//! Bytes of memory for each lock and resource: `cargo run --release -p dlm --example memory [LOCKS]`.
+//! Measures the memory per lock and resource: `cargo run --release -p dlm --example memory [LOCKS]`.
 //!
-//! Asks the kernel how much the process has in use before and after.
+//! It compares the resident set size of the process before and after.
 
 use std::error::Error;
 

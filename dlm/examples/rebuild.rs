@@ -1,9 +1,9 @@
-//! How long it takes until everything is granted again after a master of a million locks has died:
-//! `cargo run --release -p dlm --example rebuild [LOCKS]`.
+//! Measures how long the survivors take to grant all locks again after the master of a million locks has failed: `cargo
+//! run --release -p dlm --example rebuild [LOCKS]`.
 //!
-//! Three nodes in one process. The first one masters everything and dies, the others hold a lock each on every second
-//! resource. Measured is the processor time of both survivors together, on one thread: reports, their frames, the rebuilt
-//! queues. Real nodes do it side by side, and wait for the network besides.
+//! Three nodes run in one process. The first masters all resources and fails; each of the other two holds a lock on
+//! every second resource. The result is the CPU time of both survivors together, on one thread, for the reports, their
+//! frames and the rebuilt queues. Real nodes work concurrently, but also wait for the network.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dlm::{Class, Epoch, EpochRecord, Input, LockId, Lockspace, Manner, Mode, NodeId, Output, ResourceName, Subjects};
 
-/// For how long this thread has had a processor.
+/// The CPU time of this thread.
 fn processor_time() -> Result<Duration, Box<dyn Error>> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(Duration::from_nanos(text.split(' ').next().ok_or("no schedstat")?.parse()?))
@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     run(&mut nodes, 0)?;
     let manner = Manner::default();
-    // The first node makes everything, so it is the master.
+    // The first node creates all resources, so it is their master.
     for number in 0..locks {
         let name = ResourceName { class: Class(2), number, generation: 1 };
         nodes[0].handle(Input::Create { lock: LockId(number + 1), name, mode: Mode::ProtectedRead })?;
@@ -70,7 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Carries frames between nodes from `first` on, until nobody has anything to say.
+/// Delivers frames between the nodes from index `first` on, until none has any output.
 fn run(nodes: &mut [Lockspace], first: usize) -> Result<(), Box<dyn Error>> {
     loop {
         let mut quiet = true;

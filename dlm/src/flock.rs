@@ -1,14 +1,14 @@
-//! flock(2) on top of modes: one resource for each file, a lock for each open file description.
+//! Maps flock(2) to lock modes: one resource per file, and one lock per open file description.
 //!
-//! A shared lock is PR, an exclusive one EX. `LOCK_NB` is a wish that is only to be tried; an interrupted call takes its wish
-//! back. Changing one kind into the other is two steps, as flock(2) says: the old lock is given up first, and is lost if the
-//! new one is not granted; so two owners of shared locks who both want exclusive ones do not wait for each other for ever.
+//! A shared lock is PR, an exclusive one EX. `LOCK_NB` makes a try-only request, and an interrupted call cancels its
+//! request. As flock(2) specifies, a conversion takes two steps: the old lock is released first, and is lost if the new
+//! one is not granted. Two shared holders that both request an exclusive lock therefore do not deadlock.
 
 use crate::lockspace::{Input, Manner};
 use crate::mode::Mode;
 use crate::name::{LockId, ResourceName};
 
-/// What flock(2) is asked for.
+/// An operation of flock(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flock {
     /// `LOCK_SH`
@@ -20,7 +20,7 @@ pub enum Flock {
 }
 
 impl Flock {
-    /// The mode that stands for it.
+    /// The lock mode for this operation, or `None` for an unlock.
     #[must_use]
     pub const fn mode(self) -> Option<Mode> {
         match self {
@@ -31,9 +31,11 @@ impl Flock {
     }
 }
 
-/// What to ask of the lockspace, in this order. `held`: the lock of this open file description, if it has one. `fresh`: an
-/// identifier for a new one. `now`: `LOCK_NB`. If the last step is a request, its answer is that of flock(2):
-/// granted, `EWOULDBLOCK` ([`crate::Refusal::WouldWait`]) or `EINTR` ([`crate::Refusal::Cancelled`]).
+/// Returns the lockspace inputs, in order, that perform a flock(2) call.
+///
+/// `held` is the current lock of the open file description, `new_id` the ID for a new lock, and `nonblocking` is
+/// `LOCK_NB`. If the last input is a request, its reply is the result of the call: success, `EWOULDBLOCK`
+/// ([`crate::Refusal::WouldWait`]) or `EINTR` ([`crate::Refusal::Cancelled`]).
 #[must_use]
 pub fn steps(name: ResourceName, held: Option<(LockId, Mode)>, wanted: Flock, fresh: LockId, now: bool) -> Vec<Input> {
     let mode = wanted.mode();
@@ -76,7 +78,8 @@ mod tests {
         assert_eq!(answers(&mut space, ask(None, Flock::Shared, 1, false)), granted(1, shared));
         assert_eq!(answers(&mut space, ask(None, Flock::Shared, 2, false)), granted(2, shared));
         assert_eq!(answers(&mut space, ask(Some((1, shared)), Flock::Shared, 3, false)), []);
-        // The first one loses its lock by wanting more, and waits; then so does the second one, and the first has it.
+        // The first owner loses its shared lock by converting, and waits. Then the second loses its own, which unblocks
+        // the first.
         assert_eq!(answers(&mut space, ask(Some((1, shared)), Flock::Exclusive, 4, false)), []);
         assert_eq!(
             answers(&mut space, ask(Some((2, shared)), Flock::Exclusive, 5, true)),

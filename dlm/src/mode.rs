@@ -1,22 +1,22 @@
-//! The six modes of a lock, and how they get along.
+//! The six lock modes, their compatibility and their order.
 //!
-//! The tables are those of VMS, which every lock manager since has kept.
+//! The tables are those of the VMS lock manager, which later DLMs have kept.
 
-/// What the holder of a lock may do with the resource, and what it lets others do.
+/// A lock mode: the access that it gives its holder, and the access that it leaves to other holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Mode {
-    /// NL: interest, nothing else. Keeps the resource and its value alive.
+    /// NL: no access. Keeps the resource and its lock value block (LVB) in existence.
     Null = 0,
-    /// CR: reads, and lets others write.
+    /// CR: read access; other holders may write.
     ConcurrentRead = 1,
-    /// CW: reads and writes, and lets others do the same.
+    /// CW: read and write access; other holders may have the same.
     ConcurrentWrite = 2,
-    /// PR: reads, and nobody writes. Any number of holders.
+    /// PR: read access for any number of holders; no holder may write.
     ProtectedRead = 3,
-    /// PW: writes, and nobody else does; others may read unprotected (CR).
+    /// PW: write access for one holder; other holders may only read unprotected (CR).
     ProtectedWrite = 4,
-    /// EX: alone.
+    /// EX: exclusive access.
     Exclusive = 5,
 }
 
@@ -26,7 +26,7 @@ impl Mode {
     /// All six, weakest first.
     pub const ALL: [Self; 6] = [Null, ConcurrentRead, ConcurrentWrite, ProtectedRead, ProtectedWrite, Exclusive];
 
-    /// Two holders may have these modes of one resource at the same time.
+    /// Whether two locks on one resource may hold these modes at the same time.
     #[must_use]
     pub const fn compatible(self, other: Self) -> bool {
         match self {
@@ -39,8 +39,8 @@ impl Mode {
         }
     }
 
-    /// Whoever holds `self` may do all that `other` allows; so a conversion from `self` to `other` is one *down*: it
-    /// needs nobody's consent. Holds for equal modes; CW and PR cover neither each other.
+    /// Whether `self` allows everything that `other` allows. A conversion from `self` to `other` is then a
+    /// *down-conversion*, which never waits. True for equal modes. Neither of CW and PR covers the other.
     #[must_use]
     pub const fn covers(self, other: Self) -> bool {
         match self {
@@ -65,7 +65,7 @@ impl Mode {
         }
     }
 
-    /// The strongest mode that both cover: what is left of `self` while it is being converted to `other`.
+    /// The strongest mode that both cover. A lock holds this while it is being converted from `self` to `other`.
     #[must_use]
     pub const fn meet(self, other: Self) -> Self {
         if self.covers(other) {
@@ -77,19 +77,20 @@ impl Mode {
         }
     }
 
-    /// Whoever holds it may change what it protects, so its changes have to be made good before others see it.
+    /// Whether a holder may change the protected data, so that its changes must be written back or replayed before
+    /// other nodes see them.
     #[must_use]
     pub const fn writes(self) -> bool {
         matches!(self, ConcurrentWrite | ProtectedWrite | Exclusive)
     }
 
-    /// Whoever holds it may set the resource's value.
+    /// Whether a holder may set the resource's LVB.
     #[must_use]
     pub const fn sets_value(self) -> bool {
         matches!(self, ProtectedWrite | Exclusive)
     }
 
-    /// If a survivor holds it, nobody who has died held a mode that writes.
+    /// Whether this mode conflicts with every mode that writes. If a survivor holds it, no victim held such a mode.
     #[must_use]
     pub const fn excludes_writers(self) -> bool {
         matches!(self, ProtectedRead | ProtectedWrite | Exclusive)
@@ -109,13 +110,13 @@ impl Mode {
         })
     }
 
-    /// Its number: 0 (NL) to 5 (EX).
+    /// The mode's number: 0 (NL) to 5 (EX).
     #[must_use]
     pub const fn number(self) -> u8 {
         self as u8
     }
 
-    /// Its two letters.
+    /// The mode's two-letter abbreviation.
     #[must_use]
     pub const fn letters(self) -> &'static str {
         match self {

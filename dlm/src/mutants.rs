@@ -3,95 +3,96 @@
 mutant::declare! {
     /// Faults of the lock protocol.
     ALL {
-        /// What one of the holders has is not looked at before a grant.
+        /// A grant ignores the mode of one holder.
         OneHolderIgnored,
-        /// Circles of conversions are not refused.
+        /// Conversion deadlocks are not refused.
         CirclesOverlooked,
-        /// Of those that can be granted after a release, only one is.
+        /// A demotion grants only one of the requests that it unblocks.
         OnlyOneGranted,
-        /// Who has just been granted something is not told that it is in the way of those who still wait.
+        /// A newly granted lock gets no blocking callback for the requests that still wait.
         BlockersNotTold,
-        /// The value that comes with a release is not stored.
+        /// The master does not store the LVB that comes with a demotion.
         ValueNotStored,
-        /// The value of a resource is valid although a holder of PW or EX has died.
+        /// An LVB stays valid although a holder of PW or EX has failed.
         ValueOfDeadBelieved,
-        /// A grant of a lock that has been given up meanwhile is not given back.
+        /// A requester does not unlock a grant for a lock that it has already dropped.
         UnknownGrantKept,
-        /// A home gives away names without a record although a member was lost and not everybody has reported.
+        /// A directory node assigns masters for unrecorded names after a member was lost, before all members have
+        /// reported.
         LossIgnoredByHome,
-        /// A home serves a bucket before everybody has reported.
+        /// A directory node serves a bucket before all members have reported.
         MovedBucketServedEarly,
-        /// Names without a record are granted while journals of the dead have not been looked through.
+        /// Unrecorded names are granted before the victims' journals are scanned.
         UnrecordedGranted,
-        /// A home confirms what has been created while the home before may still be at work.
+        /// A directory node confirms a registration while its predecessor may still assign the name.
         RegisteredTooEarly,
-        /// A home does not look which mastership a returned request was sent to.
+        /// A directory node ignores the term of a bounced request.
         TermIgnored,
-        /// What was sent in an epoch that is not entered yet is done at once.
+        /// Messages of an epoch that this node has not entered are handled at once.
         EarlyMessagesBelieved,
-        /// A grant that was sent before the epoch is dropped.
+        /// A grant that was sent before the current epoch is dropped.
         LateGrantDropped,
-        /// A release that was sent before the epoch is dropped.
+        /// A down-conversion or unlock that was sent before the current epoch is dropped.
         LateReleaseDropped,
-        /// What journals name is granted before they are replayed.
+        /// Resources that a journal names are granted before it is replayed.
         JournalIgnored,
-        /// Readers who are dead but not fenced do not count.
+        /// The read locks of unfenced victims are not retained.
         UnfencedReadersForgotten,
-        /// Writers who are dead do not count, though their journals have not been looked through.
+        /// The write locks of fenced victims are not retained until their journals are scanned.
         GhostsForgotten,
-        /// A resource is granted before everybody has reported its locks.
+        /// A resource is granted before all members have reported their locks.
         GrantedWhileRebuilding,
-        /// Requests without an answer are not sent again.
+        /// Unanswered requests are not resent.
         NotAskedAgain,
-        /// Reports are made while messages of the old epoch are under way.
+        /// Reports are sent while messages of the old epoch are in flight.
         NotFlushed,
-        /// A node does not wait for the reports of others.
+        /// A node does not wait for the reports of its peers.
         ReportsNotAwaited,
-        /// New homes are not told what we master.
+        /// A master does not report its resources to a new directory node.
         MasterNotReported,
-        /// New masters are not told what we hold.
+        /// A holder does not report its locks to a new master.
         LockNotReported,
-        /// What a node reports after it has said that its reports are complete counts as well.
+        /// A report that follows its sender's `Reported` is accepted.
         LateReportBelieved,
-        /// A master tells a value although somebody may be changing it.
+        /// A master answers a glimpse from its own copy although a holder may be changing the LVB.
         HolderNotAsked,
-        /// Who has asked for a value does not ask again in the next epoch.
+        /// Unanswered glimpses are not resent in the next epoch.
         GlimpseNotAskedAgain,
-        /// A master grants what it has offered to another node.
+        /// A master grants a resource that it has offered to another node.
         GrantedWhileOffered,
-        /// A node becomes the master while the old one has not heard of everything that it has asked for and given up.
+        /// A node accepts a migration although the old master has not received all its requests and unlocks.
         TakenTooEarly,
-        /// Nobody tells the home that a resource has moved.
+        /// The old master does not report a migration to the directory node.
         MoveNotTold,
-        /// A master that is about to leave does not tell anybody the values that it knows.
+        /// A leaving master does not report its LVBs.
         ValueTakenAway,
-        /// A master that is about to leave grants locks while others already look for the next one.
+        /// A leaving master grants locks while its peers are already replacing it.
         GrantedWhileLeaving,
-        /// Who gives up a lock while there is no master does not tell the next one what it knows of the value.
+        /// A node that demotes a lock while there is no master does not report the LVB to the next one.
         ValueForgottenMeanwhile,
-        /// A master that is about to leave tells values that somebody else may have set anew.
+        /// A leaving master reports an LVB that a holder of PW or EX may have changed.
         SetterIgnored,
-        /// A master lets others into a range that its owner still believes to hold exclusively.
+        /// A master grants other owners a range that its owner still relies on holding exclusively.
         ExclusiveRangeTakenAway,
-        /// An owner believes in a range that it has given up while it was being granted.
+        /// A requester accepts the grant of a range that crossed the owner's release of it.
         CrossedRangeBelieved,
-        /// Ranges of nodes that are dead but not fenced do not count.
+        /// The ranges of unfenced victims are dropped.
         RangesOfDeadForgotten,
-        /// Ranges are granted although the dead, who are not fenced, may have had some that nobody knows of any more.
+        /// Ranges are granted although an unfenced victim may hold some that were lost with their master.
         RangesOfDeadMasterForgotten,
-        /// New masters are not told which ranges we hold.
+        /// A node does not report its ranges to a new master.
         RangesNotReported,
-        /// New masters are not asked for the ranges that we wait for.
+        /// Pending range requests are not resent to a new master.
         RangeNotAskedAgain,
-        /// Nobody gets a range that somebody else's node has given up.
+        /// A release by a remote owner does not wake the waiting range requests.
         RangeWaitersForgotten,
-        /// Circles are looked for among those who use a master's own ranges only.
+        /// Deadlock probes do not leave the master's node.
         ProbeStaysAtMaster,
-        /// Nodes do not know whose waiting began later.
+        /// Nodes ignore their peers' Lamport clocks, and so the order in which requests began to wait.
         ProbeClockIgnored,
-        /// Each process of a circle finds it.
+        /// Every process of a wait-for cycle detects it.
         EveryProbeFindsCircles,
-        /// Nobody looks for circles that close when a range is granted.
+        /// No probe is started for a wait-for cycle that a grant closes.
         NewHoldersOverlooked,
         /// The footprint lacks the victim's directory records.
         FootprintOmitsRecords,
@@ -99,9 +100,9 @@ mutant::declare! {
         FootprintOutlivesMembership,
         /// The footprint lacks a resource whose migration to the victim is reported after the eviction.
         LateMoveOmitted,
-        /// A master forgets a resource on which only a victim has a lock.
+        /// A master frees a resource on which only a victim has a lock.
         GhostResourceForgotten,
-        /// A master forgets a resource on which only a victim has ranges.
+        /// A master frees a resource on which only a victim has ranges.
         VictimRangesForgotten,
         /// A victim's read lock does not block writers.
         VictimReadersIgnored,

@@ -1,11 +1,11 @@
-//! What things are called: nodes, epochs, resources, locks.
+//! Identifiers of nodes, epochs, resources and locks.
 
-/// One life of a node: when it comes back it has the same slot and a higher generation, and is somebody else.
+/// One incarnation of a node. A node that rejoins has a higher generation in its slot, and counts as a different node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId {
-    /// Its place. Of the members of an epoch, no two have the same.
+    /// The node's slot, which is unique among the members of an epoch.
     pub slot: u16,
-    /// Which life, rising with each.
+    /// The number of the incarnation, which rises with each one in the slot.
     pub generation: u32,
 }
 
@@ -15,19 +15,19 @@ impl std::fmt::Display for NodeId {
     }
 }
 
-/// A time between two changes of membership. Rises by any amount with each change.
+/// The number of the period between two membership changes. It rises by any amount with each change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch(pub u64);
 
-/// A lock of one node, chosen by it. Each is higher than all that the node has used before.
+/// The ID of a lock, chosen by the node that owns it. Each is higher than all that the node has used before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockId(pub u64);
 
-/// A question for a value, chosen by the node that asks. Each is higher than all that the node has used before.
+/// The ID of a glimpse, chosen by its requester. Each is higher than all that the node has used before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GlimpseId(pub u64);
 
-/// A wish for a range of bytes, chosen by the node that asks. Each is higher than all that the node has used before.
+/// The ID of a byte-range request, chosen by its requester. Each is higher than all that the node has used before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RangeId(pub u64);
 
@@ -51,23 +51,23 @@ impl RangeId {
     }
 }
 
-/// What kind of thing a resource is. An open set: the users of the lock manager agree on the numbers.
+/// The type of a resource. The lock manager does not interpret it; its users agree on the numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Class(pub u8);
 
-/// What can be locked.
+/// The name of a lockable resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResourceName {
-    /// What kind of thing.
+    /// The type of the resource.
     pub class: Class,
-    /// Which one.
+    /// The number of the resource within its class.
     pub number: u64,
-    /// Which thing of that number: a block that is used again is another resource. 0 where numbers are not used again.
+    /// Distinguishes reuses of a number: a reallocated block is another resource. 0 if numbers are not reused.
     pub generation: u64,
 }
 
 impl ResourceName {
-    /// What a journal calls it.
+    /// The name without its generation, as a journal refers to the resource.
     #[must_use]
     pub const fn subject(self) -> Subject {
         Subject { class: self.class, number: self.number }
@@ -80,11 +80,11 @@ impl std::fmt::Display for ResourceName {
     }
 }
 
-/// What a journal says that a change belongs to. It stands for every generation of its number.
+/// The resource to which a change in a journal belongs. It stands for every generation of its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Subject {
-    /// What kind of thing.
+    /// The type of the resource.
     pub class: Class,
-    /// Which one.
+    /// The number of the resource within its class.
     pub number: u64,
 }

@@ -1,14 +1,14 @@
-//! Which node keeps the directory of which names: names fall into buckets, and each bucket is at home on one node.
+//! Assigns resource names to directory nodes: a name hashes to a bucket, and each bucket belongs to one member.
 //!
-//! Rendezvous hashing: of all members the one with the highest hash of (bucket, slot). When one of n nodes goes, only its
-//! own buckets move; when one comes, only those that it gets.
+//! Rendezvous hashing picks the member with the highest hash of (bucket, slot). When a node leaves, only its own
+//! buckets move; when one joins, only those that it receives.
 
 use crate::name::{NodeId, ResourceName};
 
-/// How many buckets there are. Part of the protocol.
+/// The number of buckets. Part of the protocol.
 pub const BUCKETS: u16 = 1024;
 
-/// A bucket, below [`BUCKETS`].
+/// The number of a bucket, below [`BUCKETS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Bucket(pub u16);
 
@@ -27,11 +27,11 @@ pub(crate) const fn hash_of(name: ResourceName) -> u64 {
 /// The bucket of a name.
 #[must_use]
 pub fn bucket_of(name: ResourceName) -> Bucket {
-    // The low bits belong to the tables in memory.
+    // The in-memory hash tables use the low bits.
     Bucket(u16::try_from((hash_of(name) >> 48) % u64::from(BUCKETS)).unwrap_or(0))
 }
 
-/// The home of a bucket; `None` where nobody is a member.
+/// The directory node of a bucket, or `None` if there are no members.
 #[must_use]
 pub fn home_of(bucket: Bucket, members: impl Iterator<Item = NodeId>) -> Option<NodeId> {
     let weight = |node: &NodeId| (mix((u64::from(node.slot) << 16 | u64::from(bucket.0)).wrapping_add(1)), node.slot);

@@ -1,13 +1,13 @@
-//! fcntl(2) locks of one file: which owner holds which bytes, by the rules of POSIX.
+//! The fcntl(2) locks of one file: which owner holds which bytes, by the rules of POSIX.
 //!
-//! * An owner has each byte once: shared, exclusive or not at all. A new lock replaces what the owner had there; what is left
-//!   on both sides stays, and neighbours of the same kind are one.
-//! * Two owners' ranges overlap only if both are shared.
-//! * Who waits is served in the order in which it came, but nobody waits for somebody who only waits: as the kernel does it.
-//!   The exception is a shared request that [yields](RangeId::with_flag).
+//! * An owner holds each byte shared, exclusively or not at all. A new lock replaces the owner's locks within its
+//!   range. The parts outside that range stay, and adjacent locks of the same type are merged.
+//! * The ranges of two owners overlap only if both are shared.
+//! * Waiting requests are served in order of arrival but, as in the kernel, a request waits only for holders and not
+//!   for other waiters. The exception is a shared request that [yields](RangeId::with_flag).
 //!
-//! One structure serves both ends, as in `table.rs`: the master's table is that of all nodes, another node's that of its own
-//! owners. Who sends what to whom is `lockspace/ranges.rs`, and who waits for itself `lockspace/circles.rs`.
+//! As in `crate::table`, one structure serves both ends: the master's table has the locks of all nodes, and any other
+//! node's table only those of its own owners. `lockspace/ranges` has the protocol and deadlock detection.
 
 mod held;
 mod intervals;
@@ -19,19 +19,20 @@ use crate::name::{NodeId, RangeId};
 use crate::wire::{Probe, Refusal};
 pub(crate) use table::RangeTable;
 
-/// Most ranges of one file that the owners of one node may hold and wait for.
+/// The most ranges of one file that the owners on one node may hold and wait for.
 pub const RANGES_MAX: usize = 10_000;
 
-/// Whose lock it is.
+/// The owner of a byte-range lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RangeOwner {
-    /// Its node.
+    /// The owner's node.
     pub node: NodeId,
-    /// Which owner of that node (of FUSE: the lock owner of the request).
+    /// The owner's ID on that node. With FUSE, this is the lock owner of the request.
     pub owner: u64,
 }
 
-/// Bytes of a file, from `first` to `last`, both included. `last` of [`u64::MAX`]: to its end, wherever that is.
+/// The bytes of a file from `first` to `last`, inclusive. A `last` of [`u64::MAX`] extends to the end of the file,
+/// whatever its size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteRange {
     first: u64,
@@ -42,7 +43,7 @@ impl ByteRange {
     /// All bytes that a file may have.
     pub const WHOLE: Self = Self { first: 0, last: u64::MAX };
 
-    /// `None` if `first` is behind `last`.
+    /// Returns `None` if `first` is greater than `last`.
     #[must_use]
     pub const fn new(first: u64, last: u64) -> Option<Self> {
         if first <= last { Some(Self { first, last }) } else { None }
@@ -64,28 +65,28 @@ impl ByteRange {
         self.first <= other.last && other.first <= self.last
     }
 
-    /// With one more byte on each side.
+    /// The range extended by one byte on each side.
     const fn widened(self) -> Self {
         Self { first: self.first.saturating_sub(1), last: self.last.saturating_add(1) }
     }
 
-    /// What both have.
+    /// The bytes that are in both ranges.
     fn common(self, other: Self) -> Option<Self> {
         Self::new(self.first.max(other.first), self.last.min(other.last))
     }
 }
 
-/// A range as somebody holds it, or wants it.
+/// A held or requested byte-range lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RangeLock {
-    /// Which bytes.
+    /// The locked bytes.
     pub range: ByteRange,
-    /// Whose.
+    /// The lock owner.
     pub owner: RangeOwner,
     /// `F_WRLCK`; otherwise `F_RDLCK`.
     pub exclusive: bool,
-    /// The process that has asked, for `F_GETLK`. 0: the lock is that of an open file description (`F_OFD_SETLK`), which no
-    /// process alone can wait for, so that no circle goes over it.
+    /// The PID of the requesting process, for `F_GETLK`. It is 0 for the lock of an open file description
+    /// (`F_OFD_SETLK`), which belongs to no single process and so is part of no wait-for cycle.
     pub process: u32,
 }
 
@@ -95,15 +96,15 @@ impl RangeLock {
     }
 }
 
-/// What to do with a wish for a range.
+/// Whether a byte-range request tests, tries or waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum RangeManner {
-    /// Only say whether it could be had (`F_GETLK`).
+    /// Only report whether the lock could be granted (`F_GETLK`).
     Test = 0,
-    /// Refuse it rather than let it wait (`F_SETLK`).
+    /// Refuse the request instead of letting it wait (`F_SETLK`).
     Try = 1,
-    /// Let it wait (`F_SETLKW`).
+    /// Let the request wait (`F_SETLKW`).
     Wait = 2,
 }
 
@@ -118,34 +119,38 @@ impl RangeManner {
     }
 }
 
-/// What becomes of a wish for a range.
+/// The result of a byte-range request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RangeAnswer {
-    /// The owner has it.
+    /// The owner holds the range.
     Granted,
-    /// The owner has what it had before. `EAGAIN`, `EINTR` or `EDEADLK`.
+    /// The owner's locks are unchanged. The reason maps to `EAGAIN`, `EINTR` or `EDEADLK`.
     Refused(Refusal),
-    /// To a test: it could be had.
+    /// The result of a test: no lock conflicts.
     Free,
-    /// To a test: this one is in the way, and perhaps others behind it.
+    /// The result of a test: this lock is the first that conflicts. A try-lock that yields also gets this result, with
+    /// the waiting request that precedes it.
     InTheWay(RangeLock),
 }
 
-/// A wish without an answer.
+/// A pending byte-range request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RangeWish {
     pub(crate) id: RangeId,
     pub(crate) lock: RangeLock,
     pub(crate) manner: RangeManner,
-    /// At the master: since when it waits, by the clock of `circles.rs`. `None`: nobody has looked for circles yet.
+    /// At the master: the Lamport time at which the request began to wait. `None` until a deadlock probe has started
+    /// from it.
     pub(crate) since: Option<u64>,
-    /// At the master: the probes that have come by.
+    /// At the master: the deadlock probes that have passed through the request.
     pub(crate) probes: BTreeSet<Probe>,
-    /// Rises when its owner gives up some of these bytes, and when it is sent anew. Both ends count.
+    /// Rises when the owner releases any of these bytes, and when the request is resent. Requester and master both
+    /// count, so a difference shows that a release crossed the grant.
     pub(crate) round: u64,
-    /// At its owner's node: `round` when it was sent.
+    /// At the requester: the value of `round` when the request was last sent.
     pub(crate) asked: u64,
-    /// At its owner's node, while another one is the master: its owner has an answer, and does not want another one.
+    /// At the requester, if the master is remote: the request was refused locally, so its owner must not get a second
+    /// reply.
     pub(crate) ended: bool,
 }
 
@@ -154,7 +159,7 @@ impl RangeWish {
         Self { id, lock, manner, since: None, probes: BTreeSet::new(), round: 0, asked: 0, ended: false }
     }
 
-    /// A process waits, as far as its node knows.
+    /// Whether a process is blocked on this request, as far as this node knows.
     pub(crate) fn blocks_a_process(&self) -> bool {
         self.manner == RangeManner::Wait && self.lock.process != 0 && !self.ended
     }

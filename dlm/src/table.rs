@@ -1,8 +1,8 @@
-//! Resources and locks in memory, small: a million of them is usual.
+//! The in-memory table of resources and locks. It is compact, because a million entries are common.
 //!
-//! One structure serves both ends. A resource that this node masters lists the locks of all nodes; of one that another
-//! node masters, only its own. Resources and locks stand in arenas and refer to each other by index; hash tables hold
-//! indexes only, and are never iterated.
+//! One structure serves master and requester. A resource that this node masters lists the locks of all nodes; any other
+//! resource lists only this node's locks. Resources and locks are stored in arenas and refer to each other by index.
+//! The hash tables hold only indexes, and are never iterated.
 
 use hashbrown::HashTable;
 
@@ -11,75 +11,76 @@ use crate::name::{LockId, ResourceName};
 use crate::placement::{hash_of, mix};
 use crate::value::Value;
 
-/// Place of something in its arena.
+/// The position of a resource or lock in its arena.
 pub(crate) type Index = u32;
 const NONE: Index = Index::MAX;
 
-/// Who keeps a resource's queue.
+/// The master of a resource, as this node knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Master {
-    /// Nobody told us yet: ask the home.
+    /// Not known yet. Requests go to the directory node.
     Unknown,
-    /// We do.
+    /// This node.
     Here,
-    /// The member with this slot.
+    /// The peer in this slot.
     Member(u16),
-    /// It has died with what it knew.
+    /// The master has failed or is leaving. The next one rebuilds the queue from the holders' reports.
     Lost,
 }
 
-/// Something locked, or about to be.
+/// A resource with granted or requested locks.
 #[derive(Debug)]
 pub(crate) struct Resource {
     pub(crate) name: ResourceName,
-    /// At the master the value, elsewhere what we know of it.
+    /// The lock value block (LVB) at the master, and a cached copy on other nodes.
     pub(crate) value: Option<Box<Value>>,
-    /// Which mastership of ours, as the home counts them.
+    /// The number that the directory node gave to this node's mastership.
     pub(crate) term: u32,
     first: Index,
     pub(crate) master: Master,
-    /// We have reported our locks to `master`, which has not yet said that it keeps them.
+    /// This node has reported its locks to `master`, which has not yet committed the reports.
     pub(crate) tentative: bool,
-    /// We are the new master, and not all reports are in.
+    /// This node is the new master, and not all reports have arrived.
     pub(crate) rebuilding: bool,
-    /// Rebuilt: what the dead had is not recorded. Until all of them are fenced they count as holding `ceiling`.
+    /// The victims' locks on the resource are not on record, as after a rebuild. Until all victims are fenced, they
+    /// count as holding `ceiling`.
     pub(crate) unrecorded: bool,
     /// The strongest mode that was compatible with the survivors' locks when the resource was rebuilt.
     pub(crate) ceiling: Mode,
-    /// Also no survivor's lock proves that the dead had none that writes. Until all their journals are scanned nothing
-    /// is granted.
+    /// A victim may have held the resource in a mode that writes, and no survivor's lock rules that out. No mode above
+    /// NL is granted until all victims' journals are scanned.
     pub(crate) unknown: bool,
-    /// There are ghosts: locks of the dead that are kept for now.
+    /// The master retains locks of victims on the resource.
     pub(crate) haunted: bool,
-    /// Used so often in a row by the same node alone.
+    /// The number of consecutive grants to a sole user, which triggers a migration.
     pub(crate) uses: u8,
-    /// The node in this slot may become the master, and has not answered.
+    /// The slot of the node that was offered the mastership and has not replied.
     pub(crate) offered: Option<u16>,
-    /// Made here, and its home has not confirmed it.
+    /// This node created the resource, and the directory node has not confirmed its registration.
     pub(crate) unregistered: bool,
-    /// While it is rebuilt: `value` comes from somebody who has to know.
+    /// During a rebuild: `value` comes from a holder whose mode guarantees that it is current.
     pub(crate) value_sure: bool,
 }
 
-/// One lock: held, wanted, or both (a conversion).
+/// A lock that is granted, requested, or both (a conversion).
 #[derive(Debug)]
 pub(crate) struct Lock {
     pub(crate) id: LockId,
     pub(crate) resource: Index,
     next: Index,
-    /// Its latest wish.
+    /// The sequence number of its latest request or down-conversion.
     pub(crate) op: u32,
-    /// Slot of the node whose lock it is.
+    /// The slot of the node that owns the lock.
     pub(crate) owner: u16,
     pub(crate) held: Option<Mode>,
     pub(crate) wanted: Option<Mode>,
     pub(crate) alternate: Option<Mode>,
-    /// At the master: the owner knows that somebody waits for this mode.
+    /// At the master: the mode that the blocking callbacks to the owner have covered so far.
     pub(crate) told: Option<Mode>,
     pub(crate) try_only: bool,
-    /// At the owner: the master has queued the wish.
+    /// At the owner: the master has queued the request.
     pub(crate) queued: bool,
-    /// At the owner: it shall be taken back as soon as it is queued.
+    /// At the owner: the caller has cancelled the request. `Cancel` is sent once the master has queued it.
     pub(crate) cancelled: bool,
 }
 
@@ -125,7 +126,7 @@ impl<T> Arena<T> {
     }
 }
 
-/// All that a node knows of resources and locks.
+/// The resources and locks that this node knows of.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     resources: Arena<Resource>,
@@ -153,7 +154,7 @@ impl Table {
         self.by_name.find(hash_of(name), is_it).copied()
     }
 
-    /// The resource with this name, made if need be. `None`: there are four billion.
+    /// Finds or creates the resource with this name. Returns `None` if all four billion indexes are in use.
     pub(crate) fn find_or_make(&mut self, name: ResourceName) -> Option<Index> {
         if let Some(index) = self.find(name) {
             return Some(index);
@@ -190,7 +191,7 @@ impl Table {
         self.resources.get_mut(index)
     }
 
-    /// Forgets a resource without locks; `None` if it has some.
+    /// Removes a resource that has no locks. Returns `None` if it has some.
     pub(crate) fn remove_if_unused(&mut self, index: Index) -> Option<Resource> {
         if self.resource(index)?.first != NONE {
             return None;
@@ -202,7 +203,7 @@ impl Table {
         Some(resource)
     }
 
-    /// All indexes that resources have ever had; those without one are to be skipped.
+    /// All indexes that resources have ever had. The caller must skip the vacant ones.
     pub(crate) fn resource_indexes(&self) -> std::ops::Range<Index> {
         0..Index::try_from(self.resources.places.len()).unwrap_or(NONE)
     }
@@ -220,7 +221,7 @@ impl Table {
         self.locks.get_mut(index)
     }
 
-    /// A new lock that holds and wants nothing yet, last in its resource's list.
+    /// Appends a lock to the resource's list, with no held or requested mode yet.
     pub(crate) fn add_lock(&mut self, resource: Index, owner: u16, id: LockId) -> Option<Index> {
         self.resource(resource)?;
         let index = self.locks.insert(Lock {
@@ -245,7 +246,7 @@ impl Table {
         Some(index)
     }
 
-    /// Forgets a lock.
+    /// Removes a lock from its resource and from the table.
     pub(crate) fn remove_lock(&mut self, index: Index) -> Option<Lock> {
         self.unlink(index)?;
         let lock = self.locks.remove(index)?;
@@ -255,14 +256,14 @@ impl Table {
         Some(lock)
     }
 
-    /// Puts a lock behind the others of its resource: those that wait are served in the order of the list.
+    /// Moves a lock to the end of its resource's list. Waiting locks are served in list order.
     pub(crate) fn move_last(&mut self, index: Index) {
         if self.unlink(index).is_some() {
             self.link_last(index);
         }
     }
 
-    /// The locks of a resource, those that wait in the order in which they came.
+    /// The locks of a resource. The waiting ones are in order of arrival.
     pub(crate) fn locks_of(&self, resource: Index) -> impl Iterator<Item = (Index, &Lock)> {
         let first = self.resource(resource).map_or(NONE, |resource| resource.first);
         std::iter::successors(self.lock(first).map(|lock| (first, lock)), |(_, lock)| {
@@ -271,12 +272,9 @@ impl Table {
     }
 
     fn link_last(&mut self, index: Index) {
-        let Some(resource) = self.lock_mut(index).map(|lock| {
-            lock.next = NONE;
-            lock.resource
-        }) else {
-            return;
-        };
+        let Some(lock) = self.lock_mut(index) else { return };
+        lock.next = NONE;
+        let resource = lock.resource;
         let last = self.locks_of(resource).last().map(|(last, _)| last);
         match last {
             Some(last) => {

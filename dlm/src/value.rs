@@ -1,22 +1,22 @@
-//! Value blocks: a few bytes that travel with the locks of a resource.
+//! Lock value blocks (LVBs): a few bytes that travel with the locks of a resource.
 //!
-//! * Who is granted any mode gets the value. Who held PW or EX may set it when it converts down or unlocks.
-//! * It lives as long as somebody holds a lock on the resource; NL is enough.
-//! * Once a node has died with PW or EX, nobody can know its last value: it is *not valid* until it is set again. Whoever
-//!   reads one that is not valid looks at what it stands for, and never takes it for zeroes.
+//! * Every grant carries the LVB. A holder of PW or EX may set it when it converts down or unlocks.
+//! * The LVB exists as long as any node holds a lock on the resource; NL is enough.
+//! * If a node fails while it holds PW or EX, its last value is unknown, and the LVB is *invalid* until it is set
+//!   again. The reader of an invalid LVB must consult the data that it describes, and never treat it as zeroes.
 
 use std::sync::Arc;
 
-/// Most bytes that a value may have.
+/// The largest size of an LVB, in bytes.
 pub const VALUE_BYTES_MAX: usize = 96;
 
-/// A value as it is granted.
+/// A lock value block (LVB), as delivered with a grant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
-    /// How often it has been set: tells the newer one of two.
+    /// How often the LVB has been set, which identifies the newer of two copies.
     pub sequence: u64,
-    /// It is what the last holder of PW or EX has set.
+    /// Whether `bytes` is the value that the last holder of PW or EX set.
     pub valid: bool,
-    /// At most [`VALUE_BYTES_MAX`].
+    /// The content, of at most [`VALUE_BYTES_MAX`] bytes.
     pub bytes: Arc<[u8]>,
 }

@@ -1,6 +1,7 @@
-//! Answers that arrive after the world has changed, by hand: streams of different nodes do not wait for each other.
+//! Scripted races in which a message arrives after the state has changed. Streams between different pairs of nodes are
+//! not ordered relative to each other.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,7 @@ use dlm::{
 /// Three nodes, and streams between them that can be held back.
 struct Net {
     spaces: Vec<Lockspace>,
-    /// Frames from the first to the second node that have not arrived.
+    /// Sender, receiver and the frames in flight.
     streams: Vec<(usize, usize, VecDeque<Vec<u8>>)>,
     news: Vec<(usize, Output)>,
 }
@@ -55,7 +56,7 @@ impl Net {
         }
     }
 
-    /// Delivers everything, but nothing on the stream `held_back`. What the nodes' users are told.
+    /// Delivers all frames, except on the stream `held_back`. Returns the other outputs of the nodes.
     fn run(&mut self, held_back: Option<(usize, usize)>) -> Vec<(usize, Output)> {
         while let Some((from, to, frame)) = self.streams.iter_mut().find_map(|(from, to, frames)| {
             (Some((*from, *to)) != held_back).then(|| frames.pop_front())?.map(|frame| (*from, *to, frame))
@@ -84,12 +85,12 @@ fn a_late_refusal_of_an_earlier_master_does_not_make_it_the_master_again() {
     let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
     let at = |number| ResourceName { class: Class(1), number, generation: 1 };
     let name = (0..).map(at).find(|name| home_of(bucket_of(*name), members.into_iter()) == Some(members[1])).unwrap();
-    // Node 1 is the master, and refuses; but that is long on its way.
+    // Node 1 is the master and refuses, but the refusal is delayed.
     net.ask(1, 1, name, Mode::Exclusive, false);
     net.run(None);
     net.ask(0, 1, name, Mode::Exclusive, true);
     net.run(Some((1, 0)));
-    // Nobody uses it any more. Then node 2 becomes the master, and grants node 0 another lock.
+    // The resource becomes unused. Then node 2 becomes the master, and grants node 0 another lock.
     net.input(1, Input::Unlock { lock: LockId(1), value: None });
     net.ask(2, 1, name, Mode::ConcurrentRead, false);
     net.run(Some((1, 0)));
@@ -98,7 +99,7 @@ fn a_late_refusal_of_an_earlier_master_does_not_make_it_the_master_again() {
     assert_eq!(net.run(Some((1, 0))), [(0, granted)]);
     let refused = Output::Refused { lock: LockId(1), reason: Refusal::WouldWait, held: None };
     assert_eq!(net.run(None), [(0, refused)]);
-    // Who is told that it is given back?
+    // The unlock must go to node 2, not to the former master.
     net.input(0, Input::Unlock { lock: LockId(2), value: None });
     net.input(2, Input::Unlock { lock: LockId(1), value: None });
     net.run(None);
@@ -114,7 +115,7 @@ fn a_home_that_takes_its_own_wish_back_keeps_those_of_others() {
     let name = (0..).map(at).find(|name| home_of(bucket_of(*name), members.into_iter()) == Some(members[0])).unwrap();
     let record =
         EpochRecord { epoch: Epoch(2), members: members.to_vec(), victims: vec![victim], ..EpochRecord::default() };
-    // Node 2 has died. Before all reports are in, node 0 cannot answer: neither the request of node 1 nor its own.
+    // Node 2 has failed. Until all reports have arrived, node 0 can answer neither the request of node 1 nor its own.
     net.input(1, Input::Epoch(record.clone()));
     net.ask(1, 1, name, Mode::Exclusive, false);
     net.run(None);
@@ -122,7 +123,7 @@ fn a_home_that_takes_its_own_wish_back_keeps_those_of_others() {
     net.run(Some((0, 1)));
     net.ask(0, 1, name, Mode::Exclusive, false);
     net.input(0, Input::Cancel { lock: LockId(1) });
-    // Now they are. The name may be one that node 2 had, so nobody has it before it is recovered.
+    // The reports arrive. Node 2 may have held the resource, so it is not granted before node 2 is recovered.
     let refused = Output::Refused { lock: LockId(1), reason: Refusal::Cancelled, held: None };
     assert_eq!(net.run(None), [(0, refused)]);
     for node in 0..2 {
@@ -141,14 +142,14 @@ fn a_wish_that_is_taken_back_while_its_master_leaves_may_have_been_granted() {
         home(&members) == Some(members[0]) && home(&members[1..]) == Some(members[1])
     };
     let name = (0..).map(at).find(homes).unwrap();
-    // Node 0 is the master, node 2 sets a value, and keeps NL.
+    // Node 0 is the master. Node 2 sets the LVB and keeps NL.
     net.ask(0, 1, name, Mode::Null, false);
     net.ask(2, 1, name, Mode::ProtectedWrite, false);
     net.run(None);
     let (manner, value) = (Manner::default(), Some(b"new".to_vec()));
     net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Null, manner, value });
     net.run(None);
-    // Node 1 is granted EX, but does not hear of it before it becomes the master itself.
+    // Node 1 is granted EX, but becomes the master itself before the grant arrives.
     net.ask(1, 1, name, Mode::Exclusive, false);
     net.run(Some((0, 1)));
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
@@ -162,7 +163,7 @@ fn a_wish_that_is_taken_back_while_its_master_leaves_may_have_been_granted() {
     let told = net.run(None);
     assert!(matches!(&told[..], [(1, Output::Granted { lock: LockId(1), mode: Mode::Exclusive, .. })]), "{told:?}");
     assert!(net.spaces[0].may_leave());
-    // Whoever comes next is told the value.
+    // The next holder receives the LVB.
     net.input(1, Input::Unlock { lock: LockId(1), value: None });
     net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
     let told = net.run(None);
@@ -188,7 +189,7 @@ fn a_master_that_leaves_may_hear_a_conversion_twice() {
     net.ask(0, 1, name, Mode::Null, false);
     net.ask(1, 1, name, Mode::Null, false);
     net.run(None);
-    // All are about to leave, so node 0 goes last: it is the old master, and the next one.
+    // All members are leaving, so node 0 goes last: it is both the old master and the next one.
     let manner = Manner::default();
     net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
     net.input(0, epoch(2));
@@ -205,7 +206,7 @@ fn a_resource_moves_to_who_uses_it_alone() {
     let mut net = Net::new();
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
     let manner = Manner::default();
-    // Node 0 was the first to ask, so it is the master. Then only node 1 uses it.
+    // Node 0 requests first, so it is the master. Then only node 1 uses the resource.
     net.ask(0, 1, name, Mode::Null, false);
     net.run(None);
     net.ask(1, 1, name, Mode::Null, false);
@@ -218,12 +219,12 @@ fn a_resource_moves_to_who_uses_it_alone() {
         net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, manner, value: Some(vec![round]) });
         net.run(None);
     }
-    // From now on it needs nobody.
+    // From here on, node 1 is granted without a message.
     net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
     let told = std::mem::take(&mut net.news);
     assert!(matches!(&told[..], [(1, Output::Granted { mode: Mode::Exclusive, .. })]), "{told:?}");
     assert_eq!(net.spaces[0].counts().resources, 0);
-    // Others find it.
+    // Another node finds the new master.
     net.ask(2, 1, name, Mode::ProtectedRead, false);
     assert_eq!(net.run(None), [(1, Output::Blocking { lock: LockId(1), wanted: Mode::ProtectedRead })]);
     net.input(1, Input::Unlock { lock: LockId(1), value: Some(vec![9]) });
@@ -232,8 +233,8 @@ fn a_resource_moves_to_who_uses_it_alone() {
     assert!(value.valid && value.bytes[..] == [9], "{value:?}");
 }
 
-/// Node 1 alone uses the ranges of what node 0 masters. Two of its threads want more than they can have at once, a third one gives
-/// something up; all that, and the offer to be the master, cross each other.
+/// Node 1 is the sole user of the ranges of a resource that node 0 masters. Two of its threads make requests that have
+/// to wait, and a third releases a range. These messages and the migration offer all cross.
 #[test]
 fn wishes_for_ranges_move_with_their_master() {
     let mut net = Net::new();
@@ -271,7 +272,7 @@ fn wishes_for_ranges_move_with_their_master() {
 fn the_journal_of_somebody_who_is_recovered_blocks_nobody() {
     let (me, victim) = (NodeId { slot: 0, generation: 1 }, NodeId { slot: 1, generation: 1 });
     let mut space = Lockspace::new(me);
-    // A node that joins hears of everything late, and of what is over first.
+    // A joining node receives the recovery events late, and the last step first.
     space.handle(Input::Recovered { victim }).unwrap();
     let record = EpochRecord { epoch: Epoch(9), members: vec![me], ..EpochRecord::default() };
     space.handle(Input::Epoch(record)).unwrap();
@@ -282,8 +283,8 @@ fn the_journal_of_somebody_who_is_recovered_blocks_nobody() {
     assert_eq!(space.poll_output(), Some(granted));
 }
 
-/// Node 0 masters the resource, and only node 1 has locks on it, in NL. It has used it so often that with the next grant
-/// it is offered to it.
+/// Sets up a resource that node 0 masters and only node 1 has locks on, in NL. The next grant triggers a migration
+/// offer.
 fn about_to_move(net: &mut Net, name: ResourceName, locks: u64) {
     let manner = Manner::default();
     net.ask(0, 1, name, Mode::Null, false);
@@ -320,7 +321,7 @@ fn who_dies_with_an_offer_may_have_held_anything() {
     let mut net = Net::new();
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
     about_to_move(&mut net, name, 1);
-    // Node 1 becomes the master, but node 0 does not hear of that, nor that it holds EX.
+    // Node 1 becomes the master and takes EX, but node 0 learns of neither.
     let manner = Manner::default();
     net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, manner, value: None });
     net.deliver_one(1, 0);
@@ -352,14 +353,15 @@ fn what_a_dead_node_has_created_and_others_have_found_since_is_no_fault_of_it() 
     let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
     let at = |number| ResourceName { class: Class(1), number, generation: 1 };
     let name = (0..).map(at).find(|name| home_of(bucket_of(*name), members.into_iter()) == Some(members[0])).unwrap();
-    // Node 1 tells its home what it has made, and dies. Its journal is replayed, so others find what it has made on the disk.
+    // Node 1 registers a resource that it has created, and fails. Its journal is replayed, so its peers find the object
+    // on the disk.
     net.input(1, Input::Create { lock: LockId(1), name, mode: Mode::Exclusive });
     net.run(Some((1, 0)));
     net.input(0, Input::Fenced { victim: members[1] });
     net.input(0, Input::Recovered { victim: members[1] });
     net.ask(0, 1, name, Mode::Exclusive, false);
     assert_eq!(net.run(Some((1, 0))), [(0, Output::Granted { lock: LockId(1), mode: Mode::Exclusive, value: None })]);
-    // Now the home hears of it.
+    // The registration finally reaches the directory node.
     assert_eq!(net.run(None), []);
 }
 
@@ -369,7 +371,8 @@ fn a_journal_that_is_heard_of_before_its_node_is_not_taken_for_replayed() {
     let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 }).to_vec();
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
     let victim = NodeId { slot: 3, generation: 1 };
-    // Node 3 has come with epoch 3, and died: its journal names the file. Node 0 hears of that first, and then of epoch 2.
+    // Node 3 joined in epoch 3 and failed, and its journal names the file. The members learn of the scan first, and
+    // then of epoch 2.
     let subjects = Subjects::Some([name.subject()].into());
     for node in 0..3 {
         net.input(node, Input::Scanned { victim, subjects: subjects.clone() });
@@ -383,7 +386,7 @@ fn a_journal_that_is_heard_of_before_its_node_is_not_taken_for_replayed() {
     }
     net.ask(0, 1, name, Mode::Exclusive, false);
     assert_eq!(net.run(None), []);
-    // Nobody says that it is replayed but the next epoch.
+    // Only the next epoch shows that the journal has been replayed.
     let latest = vec![victim];
     let record = EpochRecord { epoch: Epoch(5), members, latest, ..EpochRecord::default() };
     for node in 0..3 {
@@ -434,7 +437,7 @@ fn a_reader_yields_until_the_writer_withdraws() {
     }
 }
 
-/// Node 0 releases a lock with a payload, for which nodes 1 and 2 wait in this order. Returns which of them gets it.
+/// Node 0 unlocks with a payload, while nodes 1 and 2 wait in this order. Returns which of them receives the payload.
 fn payload_receivers(master: usize, without_support: Option<u16>, held: Mode, is_late: bool) -> [bool; 2] {
     let has_support = |id: NodeId| Some(id.slot) != without_support;
     let mut net = Net::of(|id| if has_support(id) { Lockspace::new(id).with_payloads() } else { Lockspace::new(id) });

@@ -1,8 +1,8 @@
-//! The decoder takes any bytes: it reads them or refuses them, and needs no more memory than their length allows.
+//! Fuzzes the frame decoder: it must decode or reject any bytes, with memory bounded by their length.
 //!
-//! `LUNFS_LOCK_FRAMES`: how many inputs, `LUNFS_LOCK_SEED`: the first one.
+//! `LUNFS_LOCK_FRAMES` sets the number of inputs, and `LUNFS_LOCK_SEED` the first seed.
 
-// A test.
+// A failed check panics.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]
 
 use std::panic::AssertUnwindSafe;
@@ -29,13 +29,13 @@ fn byte(rng: &mut Rng) -> u8 {
     *rng.pick(&[0, 1, 2, 64, 65, 127, 128, 254, 255, any])
 }
 
-/// Random bytes, or a frame that was right before something happened to it.
+/// Generates random bytes, or a valid frame with up to three corruptions.
 fn input(rng: &mut Rng) -> Vec<u8> {
     if rng.chance(20) {
         let length = if rng.chance(1) { below(rng, FRAME_BYTES_MAX + 10) } else { below(rng, 300) };
         let mut bytes: Vec<u8> = (0..length.div_ceil(8)).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         bytes.truncate(length);
-        // Mostly with a header, or nothing would be looked at.
+        // Usually add a valid header, or the decoder would not reach the messages.
         if rng.chance(80) && length >= 4 {
             bytes.splice(..3, [VERSION, 0, byte(rng)]);
         }
@@ -84,7 +84,7 @@ fn any_input_is_read_or_refused() {
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| decode_any(&frame)));
         let needed = peak();
         let repeat = format!("repeat: LUNFS_LOCK_SEED={seed} LUNFS_LOCK_FRAMES=1 tests/run lock_fuzz");
-        // A message of one byte becomes one in memory; a value needs some bytes beside those that came.
+        // Each byte may decode to a whole message, and an LVB needs some bytes beyond its encoded ones.
         let most = frame.len() * (size_of::<AnyMessage>() + 16) + 1024;
         assert!(needed <= most.cast_signed(), "{} bytes need {needed} bytes of memory\n{repeat}", frame.len());
         match result {
@@ -93,7 +93,7 @@ fn any_input_is_read_or_refused() {
                 for message in &messages {
                     kinds[usize::from(frame_of(std::slice::from_ref(message))[4])] += 1;
                 }
-                // Nothing is taken for what it is not.
+                // The decoded messages must encode to the same bytes.
                 assert!(frame_of(&messages) == frame, "{messages:?} are not {frame:?}\n{repeat}");
             }
             Ok(Err(_)) => (),

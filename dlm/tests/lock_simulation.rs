@@ -1,14 +1,14 @@
-//! Random worlds: whatever happens, the laws of `simulation/invariants` hold.
+//! Seeded simulation runs, each of which must preserve the invariants in `simulation/invariants`.
 //!
-//! `LUNFS_LOCK_SEEDS`: how many worlds, `LUNFS_LOCK_SEED`: the first one.
+//! `LUNFS_LOCK_SEEDS` sets the number of runs, and `LUNFS_LOCK_SEED` the first seed.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)] // a test
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)] // A failed check panics.
 
 use test_kit::seeds::{self, setting};
 
 use crate::simulation;
 
-/// Plays the worlds that are asked for, and shows the end of the first one in which a law is broken.
+/// Runs the selected seeds, and panics with the end of the timeline of the first one that violates an invariant.
 fn play(test: &str, seeds: u64, run: impl Fn(u64, bool) -> simulation::Run, mut seen: impl FnMut(&simulation::Run)) {
     for seed in seeds::from_env("LUNFS_LOCK", seeds) {
         let one = run(seed, false);
@@ -50,7 +50,7 @@ fn all_invariants_hold_with_footprints_and_successors() {
     println!("{resumed} reclaims succeeded in {worlds} runs");
 }
 
-/// A member that also sends nonsense is named, and all laws hold all the same.
+/// A member that also sends invalid messages is reported, and all invariants still hold.
 #[test]
 fn nonsense_of_a_member_is_named_and_harms_nobody() {
     let (mut worlds, mut named) = (0, 0);
@@ -58,7 +58,7 @@ fn nonsense_of_a_member_is_named_and_harms_nobody() {
         worlds += 1;
         named += u64::from(run.liar_named);
     });
-    // Not where it dies or is alone before it has said anything.
+    // It is not reported if it fails, or is the only member, before it has sent such a message.
     assert!(worlds < 100 || named > worlds / 2, "named in {named} of {worlds} worlds");
     println!("named in {named} of {worlds} worlds");
 }

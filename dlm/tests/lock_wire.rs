@@ -1,6 +1,6 @@
-//! The wire format, from both ends: what is written can be read, and whatever is read does no harm.
+//! Tests the wire format: encoded messages decode again, and no input harms the receiver.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use dlm::wire::{FRAME_BYTES_MAX, FrameError, Frames, Message, Probe, Refusal, VERSION, Wish, decode};
 use dlm::{
@@ -153,7 +153,7 @@ fn frame_of(messages: &[Message]) -> Vec<u8> {
     frame
 }
 
-/// A member that has just been told of one other, and has a lock and a wish.
+/// A member that has just entered an epoch with one peer, and has one granted lock and one pending request.
 fn member() -> Lockspace {
     let ids = [0, 1].map(|slot| NodeId { slot, generation: 1 });
     let mut space = Lockspace::new(ids[0]);
@@ -189,7 +189,7 @@ proptest! {
         }
     }
 
-    /// A frame that is cut off is refused; one with other bytes is refused, or is that of other messages.
+    /// A truncated frame is rejected. A frame with a changed byte is rejected or decodes to different messages.
     #[test]
     fn damaged_frames_are_not_taken_for_whole(
         messages in proptest::collection::vec(message(), 1..10), at in any::<prop::sample::Index>(), byte in any::<u8>()
@@ -205,7 +205,7 @@ proptest! {
         }
     }
 
-    /// Messages that make no sense, from a member: no panic, no loop, and an answer for each of ours stays possible.
+    /// Arbitrary messages from a member cause no panic, no endless loop and no unbounded growth of the lock table.
     #[test]
     fn nonsense_of_a_member_does_no_harm(messages in proptest::collection::vec(message(), 0..60), epoch in 0..3_u64) {
         let mut space = member();
@@ -238,7 +238,7 @@ fn what_cannot_be_read_is_reported_with_its_sender() {
     assert_eq!(space.poll_output(), Some(Output::Fault { peer: from, fault }));
 }
 
-/// The bytes of one message of each kind that carries something: whoever changes them changes the version.
+/// Pins the encoding of three representative messages. Changing these bytes requires a new protocol version.
 #[test]
 fn bytes_are_those_of_version_1() {
     let name = ResourceName { class: Class(2), number: 0x0102, generation: 3 };

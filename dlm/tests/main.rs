@@ -1,4 +1,4 @@
-//! The one test program of this package. Each file beside this one is a suite.
+//! The single test binary of this package. Each file beside this one is a suite.
 
 // A failed check panics, and a wrapped value fails the test that made it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]

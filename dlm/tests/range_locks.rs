@@ -1,7 +1,7 @@
-//! Range locks of several nodes, whose messages arrive at once, against a model that knows for each byte who has it; and by hand
-//! what the simulation meets rarely.
+//! Tests byte-range locks on several nodes, with immediate delivery, against a model that tracks the holders of each
+//! byte. Scripted tests cover cases that the simulation rarely reaches.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ fn file(number: u64) -> ResourceName {
     ResourceName { class: Class(3), number, generation: 1 }
 }
 
-/// Nodes that all have a lock on the first files.
+/// A cluster in which each node holds an NL lock on each of the first files.
 struct Nodes {
     spaces: Vec<Lockspace>,
     lock_next: u64,
@@ -39,7 +39,7 @@ impl Nodes {
         }
         nodes.run();
         for number in 0..files {
-            // Each file has another master.
+            // Each file gets a different master.
             for node in 0..count {
                 nodes.open((node + u16::try_from(number).unwrap()) % count, file(number));
             }
@@ -83,7 +83,7 @@ impl Nodes {
         self.input(node.slot, Input::Range(input)).map(|()| wish)
     }
 
-    /// The answer to a wish; `None`: it waits.
+    /// Requests a range and returns the reply, or `None` if the request waits.
     fn lock(&mut self, name: ResourceName, lock: RangeLock, manner: RangeManner) -> Option<RangeAnswer> {
         let wish = self.ask(name, lock, manner).unwrap();
         self.news.remove(&wish)
@@ -94,13 +94,13 @@ impl Nodes {
         self.input(owner.node.slot, Input::Range(input)).unwrap();
     }
 
-    /// What the master of a file knows.
+    /// The granted ranges of a file according to its master.
     fn held(&self, name: ResourceName) -> Vec<RangeLock> {
         let mut listings = self.spaces.iter().flat_map(Lockspace::ranges);
         listings.find(|listing| listing.name == name && listing.mastered).map_or(Vec::new(), |listing| listing.held)
     }
 
-    /// What nodes believe that their own owners hold.
+    /// The granted ranges of a file according to their owners' nodes.
     fn believed(&self, name: ResourceName) -> Vec<RangeLock> {
         let own = |space: &Lockspace| {
             let me = space.me();
@@ -149,7 +149,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// For each byte: who has it, and how.
+/// The reference model: the holders of each byte with their modes, and the waiting requests.
 #[derive(Debug, Default)]
 struct Model {
     bytes: BTreeMap<(u64, RangeOwner), bool>,
@@ -163,7 +163,7 @@ impl Model {
         others.filter(|(_, exclusive)| **exclusive || lock.exclusive).map(|((_, owner), _)| *owner).collect()
     }
 
-    /// `owner` waits for `end`, perhaps over others.
+    /// Whether `owner` waits for `end`, directly or through other owners.
     fn leads_to(&self, owner: RangeOwner, end: RangeOwner, depth: u32) -> bool {
         let wishes = self.waiting.iter().filter(|(_, lock)| lock.owner == owner);
         let next: BTreeSet<RangeOwner> = wishes.flat_map(|(_, lock)| self.blockers(lock)).collect();
@@ -198,8 +198,8 @@ impl Model {
     }
 }
 
-/// Ranges of one owner and kind neither overlap nor touch, those of different owners overlap only if shared, each byte is as the
-/// model has it, and all nodes agree.
+/// Checks that each byte is held as in the model, that all nodes agree, and that ranges of one owner and type neither
+/// overlap nor touch. By the model, ranges of different owners overlap only if shared.
 fn check(nodes: &Nodes, model: &Model) {
     let held = nodes.held(file(0));
     let mut bytes = BTreeMap::new();
@@ -229,7 +229,7 @@ proptest! {
             let mut expected = BTreeMap::new();
             match op {
                 Op::Lock { lock, manner } => {
-                    // Who waits does nothing else.
+                    // A waiting owner makes no further request.
                     if model.waiting.iter().any(|(_, waiting)| waiting.owner == lock.owner) {
                         continue;
                     }
@@ -271,7 +271,7 @@ proptest! {
                     model.waiting = stay;
                     let gone: Vec<(RangeId, RangeLock)> = gone;
                     expected.extend(gone.into_iter().map(|(wish, _)| (wish, RangeAnswer::Refused(Refusal::Cancelled))));
-                    // One owner after the other.
+                    // The node releases its owners' ranges one owner at a time.
                     for gone in [0, 1].map(|owner| RangeOwner { node: node(slot), owner }) {
                         model.bytes.retain(|(_, owner), _| *owner != gone);
                         expected.extend(model.grant());
@@ -314,7 +314,7 @@ fn the_ends_of_files_are_ends() {
     assert_eq!(ByteRange::new(2, 1), None);
 }
 
-/// Each process holds a file and wants the next one. All are on other nodes, and so are the masters.
+/// Each process holds one file and requests the next. The processes are on different nodes, and so are the masters.
 #[test]
 fn who_closes_a_circle_is_refused_and_nobody_else() {
     let mut nodes = Nodes::new(5, 5);
@@ -322,13 +322,13 @@ fn who_closes_a_circle_is_refused_and_nobody_else() {
     for slot in 0..5 {
         assert_eq!(nodes.lock(file(slot.into()), whole(slot), RangeManner::Wait), Some(RangeAnswer::Granted));
     }
-    // Not in the order of the circle.
+    // The requests are not made in the order of the cycle.
     for slot in [3, 0, 2, 4] {
         assert_eq!(nodes.lock(file((u64::from(slot) + 1) % 5), whole(slot), RangeManner::Wait), None);
     }
     assert_eq!(nodes.lock(file(2), whole(1), RangeManner::Wait), Some(DEADLOCK));
     assert_eq!(nodes.news, BTreeMap::new());
-    // It still has what it had; when it gives that up, the others get what they want, one after the other.
+    // The refused process keeps its lock. Once it unlocks, the other requests are granted one after another.
     for slot in [1, 0, 4, 3] {
         nodes.unlock(file(slot.into()), process(slot, 1), ByteRange::WHOLE);
         assert_eq!(std::mem::take(&mut nodes.news).into_values().collect::<Vec<_>>(), [RangeAnswer::Granted]);
@@ -351,14 +351,14 @@ fn open_file_descriptions_are_in_no_circle() {
     }
 }
 
-/// A process waits in one thread, and gets in another one what somebody waits for who is in the way of the first.
+/// One thread of a process waits for a holder, while another thread is granted a range that this holder waits for.
 #[test]
 fn a_grant_can_close_a_circle() {
     let mut nodes = Nodes::new(3, 3);
     let [a, b, c] = [0, 1, 2].map(|slot| exclusive(process(slot, 1), ByteRange::WHOLE));
     nodes.lock(file(0), a, RangeManner::Wait);
     nodes.lock(file(1), b, RangeManner::Wait);
-    // Both c and a want the file of b, c first; c also wants that of a.
+    // Both c and a request the file of b, with c first. Then c also requests the file of a.
     assert_eq!(nodes.lock(file(1), c, RangeManner::Wait), None);
     assert_eq!(nodes.lock(file(1), a, RangeManner::Wait), None);
     assert_eq!(nodes.lock(file(0), c, RangeManner::Wait), None);

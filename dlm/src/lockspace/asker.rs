@@ -1,4 +1,4 @@
-//! Whose lock it is: what we ask for, and the answers.
+//! The requester role: requests, converts, cancels and unlocks this node's own locks, and handles the masters' replies.
 
 use super::{Fault, Lockspace, Manner, Misuse, Output, Phase};
 use crate::mode::Mode;
@@ -22,6 +22,7 @@ impl Lockspace {
         Ok(())
     }
 
+    /// Creates a resource with this node as its master, grants the lock at once, and registers the name.
     pub(super) fn create(&mut self, lock: LockId, name: ResourceName, mode: Mode) -> Result<(), Misuse> {
         self.check_fresh(lock)?;
         if self.leaving.contains(&self.me.slot) || self.phase == Phase::Suspended {
@@ -52,6 +53,7 @@ impl Lockspace {
         Ok(())
     }
 
+    /// Converts a lock. A down-conversion takes effect at once; any other conversion is a request to the master.
     pub(super) fn convert(
         &mut self,
         lock: LockId,
@@ -89,7 +91,7 @@ impl Lockspace {
             Some(Master::Member(slot)) => {
                 self.send_with_payload(slot, resource, Message::Down { lock, op, mode, value })
             }
-            // What we report to the next master is the new mode.
+            // There is no master. The report to the next one carries the new mode.
             _ => (),
         }
         Ok(())
@@ -111,13 +113,14 @@ impl Lockspace {
         Ok(())
     }
 
+    /// Cancels a pending request. A remote master is sent `Cancel` only after it has replied `Queued`.
     pub(super) fn cancel(&mut self, lock: LockId) -> Result<(), Misuse> {
         self.check_inside()?;
-        // The answer may have been given by now, without the caller having looked.
+        // The request may have completed already, with an output that the caller has not polled yet.
         let Some(index) = self.table.find_lock(self.me.slot, lock) else { return Ok(()) };
         let Some(found) = self.table.lock(index).filter(|lock| lock.wanted.is_some()) else { return Ok(()) };
         let (resource, queued, already, op) = (found.resource, found.queued, found.cancelled, found.op);
-        // While we become the master, a grant of the last one may still be on its way.
+        // While this node is becoming the master, a grant from the previous master may still be in flight.
         if self.masters(resource) && !self.is_silent(resource) {
             self.refuse(index, Refusal::Cancelled);
             self.settle(resource);
@@ -151,6 +154,7 @@ impl Lockspace {
         Ok(index)
     }
 
+    /// Returns the index, resource and mode of a lock of this node that is granted and has no request pending.
     fn held_lock(&self, lock: LockId) -> Result<(Index, Index, Mode), Misuse> {
         self.check_inside()?;
         let index = self.table.find_lock(self.me.slot, lock).ok_or(Misuse::NoSuchLock)?;
@@ -161,7 +165,7 @@ impl Lockspace {
         }
     }
 
-    /// Notes a wish in a lock.
+    /// Records a new request in a lock, under the lock's next sequence number.
     fn want(&mut self, lock: Index, mode: Mode, manner: Manner) {
         if let Some(lock) = self.table.lock_mut(lock) {
             lock.op = lock.op.wrapping_add(1);
@@ -173,7 +177,7 @@ impl Lockspace {
         }
     }
 
-    /// Sets the value as the holder of `held` wants it; returns it as the master has to know it.
+    /// Sets the local copy of the LVB for a holder of mode `held`. Returns the new LVB, to be sent to the master.
     fn set_value(&mut self, resource: Index, held: Mode, value: Option<Vec<u8>>) -> Result<Option<Value>, Misuse> {
         let Some(bytes) = value else { return Ok(None) };
         if bytes.len() > VALUE_BYTES_MAX || !held.sets_value() {
@@ -186,7 +190,7 @@ impl Lockspace {
         Ok(Some(value))
     }
 
-    /// Sends a wish to whom it concerns, as far as we know. May be repeated.
+    /// Sends the pending request of a lock to the master or, if that is not known, to the directory node. Idempotent.
     pub(super) fn send_wish(&mut self, lock: Index) {
         let Some((name, wish)) = self.wish_of(lock) else { return };
         let Some(found) = self.table.lock(lock) else { return };
@@ -196,7 +200,7 @@ impl Lockspace {
             Master::Here => self.wish_arrived(lock),
             Master::Member(slot) if converts => self.send_slot(slot, &Message::Convert { wish }),
             Master::Member(slot) => self.send_slot(slot, &Message::Request { name, wish }),
-            // It follows the report to the next master.
+            // The conversion is sent after the lock has been reported to the next master.
             Master::Lost | Master::Unknown if converts => (),
             Master::Lost | Master::Unknown => match self.home.of(bucket_of(name)) {
                 Some(home) if home == self.me => self.home_request(self.me, name, wish),
@@ -212,8 +216,10 @@ impl Lockspace {
         }
     }
 
-    /// The lock that an answer is for. One that we do not know has been given up meanwhile, or asked for twice: the
-    /// master is told to forget it. `refused`: the master has nothing of it any more.
+    /// Returns the lock whose pending request a reply answers, and updates the resource's master from the sender.
+    ///
+    /// If the lock is unknown, it was unlocked meanwhile or requested twice, and the sender is sent an `Unlock` for it.
+    /// `refused`: the reply is a refusal, so the sender has kept nothing of the request.
     fn answered(&mut self, from: NodeId, lock: LockId, op: u32, refused: bool) -> Option<Index> {
         let Some(index) = self.table.find_lock(self.me.slot, lock) else {
             if !mutant!(UnknownGrantKept) {
@@ -222,12 +228,13 @@ impl Lockspace {
             return None;
         };
         let found = self.table.lock(index)?;
-        // An answer to what has been answered already.
+        // A duplicate reply: the request has completed already.
         if found.wanted.is_none() || found.op != op {
             return None;
         }
-        // Who has a lock of ours stays the master; an earlier one may still tell us what it has refused. A queued wish may
-        // have been taken back there, so a newer master's lock says more; a refusal does not.
+        // A master that has granted this node a lock stays the master, though a former master's refusal may still
+        // arrive. A queued request is weaker evidence, since it may have been cancelled there: a grant or `Queued` from
+        // a newer master overrides it, but a refusal does not.
         let has = |lock: &Lock| lock.held.is_some() || refused && lock.queued;
         let kept = found.held.is_some()
             || self.table.locks_of(found.resource).any(|(other, lock)| other != index && has(lock));
@@ -235,14 +242,14 @@ impl Lockspace {
         let resigned = late && self.leaving.contains(&from.slot);
         let resource = self.table.resource_mut(found.resource)?;
         match resource.master {
-            // Somebody has reported its locks to us already.
+            // A peer's report has already made this node start to rebuild the resource.
             Master::Here if resigned && resource.rebuilding => (),
             Master::Here => {
                 self.fault(from, Fault::Place("a reply"));
                 return None;
             }
             Master::Member(_) if kept => (),
-            // It is about to leave, and has not yet heard so when it sent this.
+            // The sender is leaving, but sent this reply before it entered the epoch that says so.
             _ if resigned => resource.master = Master::Lost,
             _ => resource.master = Master::Member(from.slot),
         }
@@ -257,7 +264,7 @@ impl Lockspace {
         found.queued = false;
         found.cancelled = false;
         let resource = found.resource;
-        // With another lock we may have set a newer value since this was sent.
+        // Through another lock, this node may have set a newer LVB since the grant was sent.
         let holds = self.table.locks_of(resource).any(|(other, lock)| other != index && lock.held.is_some());
         if let Some(resource) = self.table.resource_mut(resource) {
             let sequence = |value: Option<&Value>| value.map_or(0, |value| value.sequence);
@@ -285,7 +292,7 @@ impl Lockspace {
         }
     }
 
-    /// A wish of ours is refused: by us as the master, or by another one.
+    /// Ends a request of this node that was refused, by a remote master or locally. A new lock is removed.
     pub(super) fn withdraw_wish(&mut self, index: Index, reason: Refusal) {
         let Some(lock) = self.table.lock_mut(index) else { return };
         lock.wanted = None;
@@ -310,7 +317,8 @@ impl Lockspace {
         self.confirm_registered(name);
     }
 
-    /// The home knows what we have created, or have been given by its last master.
+    /// Completes the registration of a resource that this node has created or that has migrated here: the directory
+    /// node has recorded it.
     pub(super) fn confirm_registered(&mut self, name: ResourceName) {
         if self.unregistered.remove(&name).is_none() {
             return;

@@ -1,4 +1,4 @@
-//! Backup directory records.
+//! Keeps backup directory records, so that a victim's footprint (`footprint.rs`) also covers its own buckets.
 //!
 //! No other node knows of a resource whose master is also its directory node. If that node fails and cannot be fenced,
 //! every name in its buckets would have to wait. A node that expects this registers such resources with the bucket's
@@ -8,7 +8,7 @@
 //! master ──Backup──▶ backup node ──BackupConfirmed──▶ master      the resource grants nothing until then
 //! master ──BackupEnded──▶ backup node
 //! ```
-//! The records of an epoch count from `BackupComplete`, which follows the full list, to the master's next marker.
+//! The records of an epoch are valid from `BackupComplete`, which follows the full list, to the master's next marker.
 
 use std::collections::BTreeMap;
 
@@ -33,18 +33,21 @@ impl Backup {
 }
 
 impl Lockspace {
-    /// Whether this node keeps backup records, from the next settled epoch on. Needs [`Self::with_extensions`].
+    /// Sets whether this node keeps backup records, from the next settled epoch on. Needs [`Self::with_extensions`].
     pub const fn keep_backup_records(&mut self, is_wanted: bool) {
         self.backup.is_wanted = is_wanted;
     }
 
     /// The backup node of a name, if this node needs one to master it.
     pub(super) fn backup_node(&self, name: ResourceName) -> Option<NodeId> {
-        let bucket = Some(name).filter(|_| self.backup.is_active).map(bucket_of)?;
+        if !self.backup.is_active {
+            return None;
+        }
+        let bucket = bucket_of(name);
         home_of(bucket, self.peers.iter().map(|peer| peer.id)).filter(|_| self.home.of(bucket) == Some(self.me))
     }
 
-    /// The epoch is settled.
+    /// Sends the full list of backup records, if this node keeps them. Called when the epoch is settled.
     pub(super) fn begin_backup(&mut self) {
         self.backup.is_active = self.backup.is_wanted && self.all_have_extensions() && self.leaving.is_empty();
         if !self.backup.is_active {
@@ -61,13 +64,13 @@ impl Lockspace {
         self.send_all(&Extension::BackupComplete);
     }
 
-    /// A new epoch voids the records. Returns the names that waited for a confirmation.
+    /// Voids the records at the start of a new epoch. Returns the names that waited for a confirmation.
     pub(super) fn end_backup(&mut self) -> Vec<ResourceName> {
         self.backup.is_active = false;
         std::mem::take(&mut self.backup.unconfirmed).into_keys().collect()
     }
 
-    /// This node has become the master of `name`.
+    /// Sends a backup record for `name`, of which this node has become the master.
     pub(super) fn back_up(&mut self, name: ResourceName) {
         if let Some(node) = self.backup_node(name) {
             *self.backup.unconfirmed.entry(name).or_default() += 1;
@@ -75,7 +78,7 @@ impl Lockspace {
         }
     }
 
-    /// This node no longer masters `name`.
+    /// Withdraws the backup record for `name`, which this node has stopped mastering.
     pub(super) fn drop_backup(&mut self, name: ResourceName) {
         if let Some(node) = self.backup_node(name) {
             self.send(node, &Extension::BackupEnded { name });

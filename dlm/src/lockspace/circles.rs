@@ -1,20 +1,23 @@
-//! Circles of processes that wait for each other's ranges (`EDEADLK`), over any number of files and masters.
+//! Detects deadlocks among byte-range locks (`EDEADLK`): wait-for cycles of processes, across any number of files and
+//! masters.
 //!
 //! ```text
-//! master of a wish ──ProbeHolders──▶ nodes of those who are in its way ──ProbeWish──▶ masters of what they wait for ──▶ …
+//! request's master ──ProbeHolders──▶ nodes of conflicting holders ──ProbeWish──▶ masters of their requests ──▶ …
 //! ```
-//! A probe starts where a wish has to wait, and follows who waits for whom. If it comes back to the process that it started from,
-//! this one is refused.
+//! A probe starts when a request has to wait, and follows the wait-for edges. If it returns to the request that started
+//! it, that request is refused.
 //!
-//! Laws
-//! * Time is one that all nodes share as far as they have heard of each other (Lamport's). A probe goes only over wishes that
-//!   wait for longer than the one it started from. So of each circle just the last wish finds it, and just one is refused.
-//! * *It is found*: whoever asks after a probe has passed its node, or after it was granted what others wait for, waits later than
-//!   those, so a probe of its own finds the circle.
-//! * *It is one*: a node passes a probe on only if a process of its own holds what is wanted and waits at the same moment. Who
-//!   waits gives up nothing. So the circle is there, unless somebody in it has stopped waiting while the probe went on: it was
-//!   interrupted, has died, was refused because of another circle; or another thread of it has given up the range.
-//! * Open file descriptions are in no circle: any process that has one can free its ranges.
+//! Invariants
+//! * Each waiting request has a timestamp from a Lamport clock. A probe passes only through requests that are older
+//!   than the one that started it. So only the newest request of a cycle finds the cycle, and only one is refused.
+//! * *Every cycle is found.* A request that is made after a probe has passed its node, or after its owner was granted a
+//!   range that other requests wait for, is newer than those. Its own probe therefore finds the cycle.
+//! * *A reported cycle is real.* A node forwards a probe only if one of its processes holds a conflicting range and
+//!   waits at the same moment, and a waiting process releases nothing. The exception is a cycle that broke while the
+//!   probe was in flight: a process in it was interrupted, died or was refused because of another cycle, or another of
+//!   its threads released the range.
+//! * Locks of open file descriptions are part of no cycle, because any process that shares the description can release
+//!   them.
 
 use std::collections::BTreeSet;
 
@@ -24,23 +27,25 @@ use crate::ranges::{RangeLock, RangeOwner, RangeWish};
 use crate::table::{Index, Master};
 use crate::wire::{Message, Probe, Refusal};
 
-/// Most probes that a wish remembers. If one is forgotten it may go round again, which costs messages and does no harm.
+/// The most probes that a request remembers. A forgotten probe may circulate again, which only costs messages.
 const PROBES_MAX: usize = 64;
-/// A process with more open requests than this is treated as running. Each grant would start a probe from all of them.
+/// A process with more pending requests than this is treated as running. Each grant would start a probe from all of
+/// them.
 const REQUESTS_MAX: usize = 64;
-/// No clock gets there: nobody counts so far, and whoever hears of one that is nearly there stays below.
+/// A bound that no clock reaches by counting. A node that receives a value just below it stays below it.
 const CLOCK_MAX: u64 = 1 << 62;
 
-/// Where a probe is.
+/// The position of a probe in the wait-for graph.
 enum Step {
-    /// At the master of a wish: who is in its way?
+    /// At the master of a waiting request. The next step goes to the holders that conflict with it.
     Wish(Index, NodeId, RangeId),
-    /// At the node of some who are in the way of a lock: what do they wait for?
+    /// At a node whose processes hold ranges that conflict with this lock. The next step goes to the requests on which
+    /// those processes wait.
     Holders(Index, RangeLock),
 }
 
 impl Lockspace {
-    /// False if it cannot be right.
+    /// Advances the Lamport clock to a peer's value. Reports a fault and returns false if that value is impossible.
     pub(super) fn hear_clock(&mut self, from: NodeId, clock: u64) -> bool {
         if clock >= CLOCK_MAX {
             self.fault(from, Fault::Order("a clock update"));
@@ -50,7 +55,7 @@ impl Lockspace {
         clock < CLOCK_MAX
     }
 
-    /// Starts a probe from each wish for a range that has to wait since now.
+    /// Gives a timestamp to each request of the resource that has just begun to wait, and starts a probe from it.
     pub(super) fn look_for_circles(&mut self, index: Index) {
         loop {
             let now = (self.ranges.clock + 1).min(CLOCK_MAX - 1);
@@ -64,7 +69,8 @@ impl Lockspace {
         }
     }
 
-    /// An owner of ours has got a range, while other threads of it wait: those who wait for this range wait for them now.
+    /// Restarts the probes of a local owner that was granted a range while other threads of it wait. Requests for that
+    /// range depend on those threads from here on, which may close a cycle.
     pub(super) fn look_for_circles_of(&mut self, owner: RangeOwner) {
         let waiting = if mutant!(NewHoldersOverlooked) { Vec::new() } else { self.waits_of(owner) };
         for (index, wish) in waiting {
@@ -120,7 +126,7 @@ impl Lockspace {
                                 let name = resource.name;
                                 self.send_slot(slot, &Message::ProbeWish { probe, name, wish });
                             }
-                            // The next master will see that it waits later than the probe.
+                            // The next master gives the request a later timestamp than this probe, and probes from it.
                             Master::Lost | Master::Unknown => (),
                         }
                     }
@@ -129,8 +135,8 @@ impl Lockspace {
         }
     }
 
-    /// A probe comes by a wish that we have let wait: what is wanted, and the nodes of those who are in the way. `None`: it has
-    /// been here, or is not the one that has to find this.
+    /// Records a probe at a waiting request on its master. Returns the requested lock and the nodes of the conflicting
+    /// holders, or `None` if the probe has been here before or this request is newer than the probe.
     fn pass(
         &mut self,
         probe: Probe,
@@ -144,7 +150,7 @@ impl Lockspace {
         if here > probe && !mutant!(EveryProbeFindsCircles) || known.probes.contains(&probe) {
             return None;
         }
-        // Before, so that it is never this one that is forgotten: `follow` would not come to an end.
+        // Make space first, so that the new probe is never the one dropped: `follow_probe` would not terminate.
         if known.probes.len() >= PROBES_MAX {
             known.probes.pop_first();
         }
@@ -154,7 +160,7 @@ impl Lockspace {
         Some((wanted, holders.map(|held| held.owner.node).collect()))
     }
 
-    /// What those of our processes wait for that are in the way of a lock.
+    /// The requests that block those local processes whose ranges conflict with `wanted`.
     fn waiting_holders(&self, index: Index, wanted: &RangeLock) -> Vec<(Index, RangeId)> {
         let Some(table) = self.ranges.tables.get(&index) else { return Vec::new() };
         let blockers =

@@ -1,20 +1,20 @@
-//! A change of membership, in two steps that need everybody, while all that is not concerned goes on being granted.
+//! Handles a membership change in two barriers, while unaffected resources are still granted.
 //!
 //! ```text
-//! enter     tell all: what I send from here on is of the new epoch (Marker); ask again for what has no answer
-//! flushed   all markers are in, so everything of old epochs is done: tell the new homes what I master, the new masters
-//!           what I hold (HoldsMaster, HoldsLock), then all that this was it (Reported)
-//! settled   all reports are in: keep them, tell all (Complete), serve what had to wait
+//! enter     Send Marker to all peers: later messages belong to the new epoch. Resend unanswered requests.
+//! flushed   All markers have arrived, so all messages of earlier epochs are handled. Report mastered resources to
+//!           new directory nodes (HoldsMaster) and held locks to new masters (HoldsLock). Send Reported to all peers.
+//! settled   All reports have arrived. Commit them, send Complete to all peers, and serve the deferred requests.
 //! ```
-//! A report counts once its receiver has said that it is complete. That word stands in the stream before the marker of
-//! the next epoch, so when the next epoch is flushed everybody knows alike which reports count. Those that do not are
-//! forgotten by who has them and made anew by who made them. So an epoch may be cut short by the next one at any point,
-//! and a member may miss some in between: what it missed cannot have been flushed without it.
+//! A report is committed once its receiver has sent `Complete`. That message precedes the receiver's marker for the
+//! next epoch, so when the next epoch is flushed, all members agree on which reports are committed. The receiver
+//! discards the others, and the sender repeats them. The next epoch may therefore interrupt this one at any point. A
+//! member may also skip epochs, because they cannot have been flushed without it.
 //!
-//! | of what | moves when | to |
-//! | --- | --- | --- |
-//! | records of a bucket | its home is another node than before | its new home, by those who master |
-//! | locks on a resource | its master is lost | its home, by those who hold |
+//! | State | Moves when | Destination | Reported by |
+//! | --- | --- | --- | --- |
+//! | records of a bucket | its directory node changes | the new directory node | the masters |
+//! | locks on a resource | its master is *lost*: it failed, left or is leaving | the directory node | the holders |
 
 use std::collections::BTreeSet;
 
@@ -27,6 +27,7 @@ use crate::value::Value;
 use crate::wire::Message;
 
 impl Lockspace {
+    /// Enters a new epoch: drops the state of lost nodes, reassigns the buckets and starts the first barrier.
     pub(super) fn enter(&mut self, record: &EpochRecord) -> Result<(), Misuse> {
         let slots: BTreeSet<u16> = record.members.iter().map(|node| node.slot).collect();
         if matches!(self.phase, Phase::Evicted | Phase::Suspended) {
@@ -36,7 +37,7 @@ impl Lockspace {
             return Err(Misuse::Epoch);
         }
         if !record.members.contains(&self.me) {
-            // Not yet a member: of no concern.
+            // A node that has not joined yet ignores the epoch.
             if self.phase != Phase::Outside {
                 self.phase = Phase::Evicted;
                 self.outputs.push_back(Output::Evicted);
@@ -48,7 +49,7 @@ impl Lockspace {
         self.epoch = record.epoch;
         self.phase = Phase::Flushing;
         let staying = staying(record);
-        // Again in each epoch: it may have missed those before.
+        // A leaving node loses its masterships again in each epoch, because it may have missed the earlier epochs.
         let resigning: Vec<NodeId> =
             record.members.iter().filter(|node| record.leaving.contains(node)).copied().collect();
         self.leaving = resigning.iter().map(|node| node.slot).collect();
@@ -87,7 +88,7 @@ impl Lockspace {
         Ok(())
     }
 
-    /// What a lost node mastered has no master until we report our locks to the next one.
+    /// Marks the resources that `lost` mastered as having no master, until this node reports its locks to the next one.
     fn lose_master(&mut self, lost: NodeId) {
         for index in self.table.resource_indexes() {
             if let Some(resource) = self.table.resource_mut(index)
@@ -99,8 +100,8 @@ impl Lockspace {
         }
     }
 
-    /// Requests without an answer: they, or the answers, may be on their way through somebody who is lost, or have been left
-    /// out by somebody who is ahead of us.
+    /// Resends the requests for new locks that have no reply. A request or its reply may have been routed through a
+    /// lost node, or been dropped by a peer that was already in a later epoch.
     fn ask_again(&mut self) {
         for index in self.table.resource_indexes() {
             let Some(resource) = self.table.resource(index) else { continue };
@@ -118,7 +119,7 @@ impl Lockspace {
         }
     }
 
-    /// Goes on to the next step as soon as everybody has done this one.
+    /// Moves on to the next phase once all peers have finished the current one.
     pub(super) fn advance(&mut self) {
         let epoch = self.epoch;
         if self.phase == Phase::Flushing && (mutant!(NotFlushed) || self.peers.iter().all(|peer| peer.epoch == epoch)) {
@@ -133,6 +134,7 @@ impl Lockspace {
         }
     }
 
+    /// Sends this node's reports for the epoch. Called when the epoch is flushed.
     fn report(&mut self) {
         self.home.drop_moved(self.me);
         let tentative: BTreeSet<Index> = std::mem::take(&mut self.tentative).into_iter().collect();
@@ -154,7 +156,7 @@ impl Lockspace {
             if offered {
                 self.resume(index);
             }
-            // Of what we have mastered until now there may be no lock of ours.
+            // This node may have no lock of its own on a resource that it has just resigned.
             self.forget_if_unused(index);
         }
         self.report_values();
@@ -167,7 +169,7 @@ impl Lockspace {
         }
     }
 
-    /// The reports on a resource that we were to master have not become complete, and will be made anew.
+    /// Discards an unfinished rebuild, whose epoch was interrupted. The holders will report their locks again.
     fn abandon(&mut self, index: Index) {
         let Some(resource) = self.table.resource_mut(index) else { return };
         if !resource.rebuilding {
@@ -184,11 +186,12 @@ impl Lockspace {
         self.forget_if_unused(index);
     }
 
-    /// `always`: the home may have heard of another master, which is dead.
+    /// Reports to the directory node that this node masters the resource, unless that is on record there. `always`:
+    /// report it regardless, because the directory node may have recorded another master, which has failed.
     fn report_master(&mut self, index: Index, always: bool) {
         let Some(resource) = self.table.resource_mut(index) else { return };
         let name = resource.name;
-        // Given to us by a master that may have died before it has told the home.
+        // The resource migrated here, and the old master may have failed before it informed the directory node.
         let always = always || !resource.unregistered && self.unregistered.contains_key(&name);
         if !always && !self.home.wants_report(name) {
             return;
@@ -204,7 +207,7 @@ impl Lockspace {
         }
     }
 
-    /// The master is lost: its home is the next one.
+    /// Reports this node's locks on a resource whose master is lost to the directory node, which is the next master.
     fn report_locks(&mut self, index: Index) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
         let Some(home) = self.home.of(bucket_of(name)) else { return };
@@ -220,7 +223,7 @@ impl Lockspace {
         self.report_ranges(index, home);
         let Some(resource) = self.table.resource_mut(index) else { return };
         if !holds {
-            // Nobody has to know of it: ask as for any other name.
+            // There is nothing to report. Request the locks as for any other name.
             resource.master = Master::Unknown;
             for lock in self.own_wishes(index) {
                 self.send_wish(lock);
@@ -235,7 +238,8 @@ impl Lockspace {
         }
     }
 
-    /// Our locks on a resource whose master is lost, as the next one has to know them: those that hold something.
+    /// Resets this node's locks on a resource whose master is lost. Returns the granted ones, as they are to be
+    /// reported to the next master.
     pub(super) fn prepare_own(&mut self, index: Index) -> Vec<(LockId, u32, Mode)> {
         let me = self.me.slot;
         let mine: Vec<Index> =
@@ -245,16 +249,16 @@ impl Lockspace {
             let Some(lock) = self.table.lock_mut(lock) else { continue };
             lock.queued = false;
             lock.told = None;
-            // The lost master may have granted the conversion, and then others what does not fit the old mode.
+            // The lost master may have granted the conversion, and then other locks that conflict with the old mode.
             lock.held = lock.held.map(|held| lock.wanted.map_or(held, |wanted| held.meet(wanted)));
-            // The wish itself is sent again, after the reports.
+            // A pending request is resent after the reports, so the report carries the sequence number before it.
             let op = if lock.wanted.is_some() { lock.op.wrapping_sub(1) } else { lock.op };
             holding.extend(lock.held.map(|mode| (lock.id, op, mode)));
         }
         holding
     }
 
-    /// We become the master of a resource whose master is lost; grants wait for the reports of all.
+    /// Starts to rebuild a resource whose master is lost, as its new master. Grants wait for the reports of all peers.
     fn rebuild_here(&mut self, index: Index) {
         let holds = !self.prepare_own(index).is_empty();
         let sure = self.table.locks_of(index).filter_map(|(_, lock)| lock.held).any(tells_value);
@@ -265,6 +269,7 @@ impl Lockspace {
         self.rebuilding.push(index);
     }
 
+    /// Adds a reported lock to a resource whose master is lost. The first report starts the rebuild.
     pub(super) fn on_holds_lock(
         &mut self,
         from: NodeId,
@@ -274,7 +279,7 @@ impl Lockspace {
         mode: Mode,
         value: Option<Value>,
     ) {
-        // A lock that it has asked us for may have been granted by a master that is about to leave.
+        // The peer may have a request for this lock pending here that a leaving master has granted meanwhile.
         let asked = self.table.find_lock(from.slot, lock);
         let is_wish = |index: Index| {
             self.table
@@ -306,13 +311,13 @@ impl Lockspace {
         } else if !resource.value_sure && sequence(value.as_ref()) > sequence(resource.value.as_deref()) {
             resource.value = value.map(Box::new);
         }
-        // Not before there is a lock: a resource without any is forgotten.
+        // Only after the lock has been added, because a resource without locks is freed.
         if first {
             self.become_master(index, 0);
         }
     }
 
-    /// Everybody has reported.
+    /// Commits the reports, which have all arrived, and serves the requests that waited for them.
     fn complete(&mut self) {
         self.begin_backup();
         self.send_all(&Message::Complete);
@@ -321,7 +326,7 @@ impl Lockspace {
         let rebuilt = std::mem::take(&mut self.rebuilding);
         for index in &rebuilt {
             self.rebuilt(*index);
-            // It may have been forgotten meanwhile, and its place be another's.
+            // The resource may have been freed meanwhile, and its index reused.
             if self.masters(*index) {
                 self.renew_range_wishes(*index);
             }
@@ -349,13 +354,14 @@ impl Lockspace {
         }
     }
 
-    /// All locks on a resource that are left are known.
+    /// Ends the rebuild of a resource, whose surviving locks are all known. Determines what a victim may have held on
+    /// it, and whether its LVB is still valid.
     fn rebuilt(&mut self, index: Index) {
         let proof = self.table.locks_of(index).filter_map(|(_, lock)| lock.held).any(Mode::excludes_writers);
         let held = || self.table.locks_of(index).filter_map(|(_, lock)| lock.held);
         let possible = Mode::ALL.into_iter().filter(|mode| held().all(|held| held.compatible(*mode)));
         let ceiling = possible.fold(Mode::Null, Mode::join);
-        // What we were granted last may have arrived after the first report.
+        // A grant to this node may have arrived after the first report.
         let me = self.me.slot;
         let sure = self.table.locks_of(index).any(|(_, lock)| lock.owner == me && lock.held.is_some_and(tells_value));
         let (unfenced, unscanned) = (self.victims.are_unfenced(), self.victims.are_unscanned());
@@ -382,7 +388,7 @@ impl Lockspace {
         }
     }
 
-    /// A node has everybody's reports, and keeps them.
+    /// Handles `Complete`: the peer has received all reports and has committed them.
     pub(super) fn on_complete(&mut self, from: NodeId, late: bool) {
         let kept = |resource: &crate::table::Resource| resource.master != Master::Member(from.slot);
         let table = &mut self.table;
@@ -392,14 +398,15 @@ impl Lockspace {
             resource.tentative
         });
         self.values.passed_to(from.slot);
-        // Which buckets were at home there in that epoch, nobody knows any more: they are reported again.
+        // If the message is from an earlier epoch, the peer's buckets of that epoch are not known, so they are reported
+        // again.
         if !late {
             self.home.confirm(from);
             self.confirm_reported(from);
         }
     }
 
-    /// What we have created, and reported to this home, is known there.
+    /// Confirms the pending registrations that this node has included in its report to `directory_node`.
     fn confirm_reported(&mut self, home: NodeId) {
         let known = |(name, named): (&ResourceName, &bool)| {
             (*named && self.home.of(bucket_of(*name)) == Some(home)).then_some(*name)
@@ -411,13 +418,13 @@ impl Lockspace {
     }
 }
 
-/// Who may be a home and a master. If all are about to leave, one of them goes last.
+/// The members that may be directory nodes and masters. If all members are leaving, one of them goes last.
 fn staying(record: &EpochRecord) -> Vec<NodeId> {
     let staying: Vec<NodeId> = record.members.iter().filter(|node| !record.leaving.contains(node)).copied().collect();
     if staying.is_empty() { record.members.iter().min().copied().into_iter().collect() } else { staying }
 }
 
-/// Whoever holds this mode knows the value: nobody could set it meanwhile.
+/// Whether a holder of `mode` has the current LVB, because no other lock can set it while `mode` is held.
 pub(super) fn tells_value(mode: Mode) -> bool {
     !matches!(mode, Mode::Null | Mode::ConcurrentRead)
 }

@@ -1,13 +1,13 @@
-//! Which locks the victims may hold, so that no other request waits for their fencing.
+//! Determines which resources the victims may have locked, so that no other request waits for their fencing.
 //!
-//! A victim's lock is known to the resource's master, which keeps it as a ghost. That leaves the resources that the
-//! victim mastered. Each is in a directory record, or in a [backup record](super::backup) if the victim was also its
-//! directory node. Those names are the *footprint*.
+//! A surviving master knows a victim's locks and retains them (`victims.rs`). That leaves the resources that the victim
+//! mastered. Each is in a directory record, or in a [backup record](super::backup) if the victim was also its directory
+//! node. Those names are the *footprint*.
 //!
 //! Invariants
 //! * A footprint is taken only from a settled epoch without victims, in the very next epoch.
-//! * It ends with the next change of membership, which may move or lose records and ghosts. Every unrecorded name then
-//!   waits, as it does with a 0.1.0 member.
+//! * It ends with the next change of membership, which may move or lose records and retained locks. Every unrecorded
+//!   name then waits, as it does with a 0.1.0 member.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub(super) const EXTENSIONS: ResourceName = ResourceName { class: Class(u8::MAX)
 /// The resources that the victims mastered.
 #[derive(Debug)]
 pub(super) struct Footprint {
-    /// By bucket: `names` is complete.
+    /// For each bucket, whether `names` is complete.
     is_known: Vec<bool>,
     names: BTreeSet<ResourceName>,
 }
@@ -39,8 +39,8 @@ impl Footprint {
 }
 
 impl Lockspace {
-    /// Turns on what release 0.1.0 lacks: only a victim's own locks wait for its fencing, and a successor can
-    /// [reclaim](Self::inherit) them. Both take effect while every member has turned them on.
+    /// Enables the extensions that release 0.1.0 lacks: only a victim's own locks wait for its fencing, and a successor
+    /// can [reclaim](Self::inherit) them. Both take effect while every member has enabled them.
     #[must_use]
     pub const fn with_extensions(mut self) -> Self {
         self.has_extensions = true;
@@ -56,12 +56,12 @@ impl Lockspace {
         }
     }
 
-    /// Known once the epoch is settled.
+    /// Whether every member has announced the extensions. Reliable once the epoch is settled.
     pub(super) fn all_have_extensions(&self) -> bool {
         self.has_extensions && self.peers.iter().all(|peer| peer.has_extensions)
     }
 
-    /// Call before anything else changes for the new epoch.
+    /// Takes, keeps or drops the footprint for a new epoch. Call it before any other state changes for that epoch.
     pub(super) fn take_footprint(&mut self, record: &EpochRecord) {
         let kept = self.footprint.take();
         let lost: Vec<NodeId> = self.peers.ids().into_iter().filter(|id| !record.members.contains(id)).collect();
@@ -76,7 +76,7 @@ impl Lockspace {
         if !is_plain || !was_calm || record.victims.iter().any(|victim| !lost.contains(victim)) {
             return;
         }
-        // Its buckets go to their backup nodes only if no other member is lost with it.
+        // A victim's buckets go to their backup nodes only if no other member is lost with it.
         let backed_up = match lost.as_slice() {
             [victim] => self.peers.get(*victim).filter(|peer| peer.is_backed_up || mutant!(BackupAssumed)),
             _ => None,
@@ -94,7 +94,7 @@ impl Lockspace {
         self.victims.are_unscanned() && !self.footprint.as_ref().is_some_and(|footprint| footprint.excludes(name))
     }
 
-    /// Whether only this master knows of a victim's lock or ranges on the resource, so that it must not be forgotten.
+    /// Whether only this master knows of a victim's lock or ranges on the resource, so that it must not be freed.
     pub(super) fn guards_victim(&self, index: Index) -> bool {
         let has_ranges = || {
             let mut held = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.held().iter());

@@ -1,15 +1,17 @@
-//! Looking at a value without taking a lock: for whoever only wants to know how big a file is while somebody else writes it.
+//! Glimpses: reads the LVB of a resource without taking a lock, such as the size of a file that another node writes.
 //!
 //! ```text
-//! asker ──Look──▶ (home ──Look──▶) master ──Seen──▶ asker                    nobody may change the value
-//!                                  master ──Show──▶ holder ──Seen──▶ asker   somebody holds PW or EX: it knows better
+//! requester ──Look──▶ (directory node ──Look──▶) master
+//! master ──Seen──▶ requester                        no lock is held in PW or EX
+//! master ──Show──▶ holder ──Seen──▶ requester       a holder of PW or EX supplies the current value
 //! ```
-//! In the same way the master is asked who has locks on a resource.
+//! The same messages ask the master for the holders of a resource.
 //!
-//! Laws
-//! * An answer is what was current at some time since the question, or that nobody knows: then a lock tells.
-//! * An answer always comes. Nobody waits for locks, reports or journals; who has no answer asks again in each epoch.
-//! * Nobody but the asker remembers a question.
+//! Invariants
+//! * The reply is a value that was current at some time since the query, or "unknown". The caller then needs a lock.
+//! * Every glimpse gets a reply. None waits for locks, reports or journals, and the requester resends its unanswered
+//!   glimpses in each epoch.
+//! * Only the requester keeps state for a glimpse.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,25 +25,25 @@ use crate::table::{Index, Master, Resource};
 use crate::value::VALUE_BYTES_MAX;
 use crate::wire::Message;
 
-/// Our questions that have no answer.
+/// This node's unanswered glimpses.
 #[derive(Debug, Default)]
 pub(super) struct Glimpses {
     open: BTreeMap<GlimpseId, Question>,
     pub(super) highest: Option<GlimpseId>,
 }
 
-/// What somebody wants to know of a resource.
+/// The query of a glimpse.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Question {
     pub(super) name: ResourceName,
-    /// Who has locks on it, not what its value is.
+    /// Asks for the holders of the resource instead of its LVB.
     pub(super) holders: bool,
 }
 
-/// Bytes of a node in a list of holders: slot · generation.
+/// The size of an entry in a list of holders: slot and generation.
 const HOLDER_BYTES: usize = 6;
 
-/// Most holders that an answer names.
+/// The most holders that a reply lists.
 pub const HOLDERS_MAX: usize = VALUE_BYTES_MAX / HOLDER_BYTES;
 
 fn listed(holders: impl Iterator<Item = NodeId>) -> Arc<[u8]> {
@@ -58,7 +60,7 @@ fn read_list(bytes: &[u8]) -> Vec<NodeId> {
     nodes.iter().map(node).collect()
 }
 
-/// The value of a resource, if it is known.
+/// The LVB of a resource, if it has a valid one.
 fn valid(resource: Option<&Resource>) -> Option<Arc<[u8]>> {
     resource?.value.as_deref().filter(|value| value.valid).map(|value| value.bytes.clone())
 }
@@ -75,7 +77,7 @@ impl Lockspace {
         Ok(())
     }
 
-    /// Questions may be lost where somebody is in a later epoch, or has died.
+    /// Resends the unanswered glimpses. A peer that has failed, or was in a later epoch, may have dropped them.
     pub(super) fn look_again(&mut self) {
         if mutant!(GlimpseNotAskedAgain) {
             return;
@@ -95,7 +97,7 @@ impl Lockspace {
             })
         };
         if let Some(index) = known.filter(|index| !holders && own(index)) {
-            // Nobody can change it.
+            // This node holds a mode that keeps every lock from changing the LVB.
             let value = valid(self.table.resource(index));
             return self.seen(self.me, glimpse, value);
         }
@@ -113,7 +115,7 @@ impl Lockspace {
         }
     }
 
-    /// Somebody wants to know something: as the master, or as the home, we know who can tell.
+    /// Handles a glimpse. The master replies or asks the holder; the directory node forwards it to the master.
     pub(super) fn on_look(&mut self, from: NodeId, asker: NodeId, glimpse: GlimpseId, question: Question) {
         let Question { name, holders } = question;
         let mastered = self.table.find(name).filter(|index| self.masters(*index));
@@ -121,7 +123,7 @@ impl Lockspace {
             let master = self.home.master_of(name).filter(|master| from == asker && *master != asker.slot);
             match master.and_then(|master| self.peers.in_slot(master)) {
                 Some(master) => self.send(master, &Message::Look { asker, glimpse, name, holders }),
-                // Nobody has a lock on it, or we do not know who.
+                // The resource has no locks, or its master is not known here.
                 None => self.seen(asker, glimpse, None),
             }
             return;
@@ -139,7 +141,7 @@ impl Lockspace {
         }
         let sets = self.table.locks_of(index).find(|(_, lock)| lock.held.is_some_and(|held| held.sets_value()));
         match sets.filter(|_| !mutant!(HolderNotAsked)).map(|(_, lock)| (lock.owner, lock.id)) {
-            // It has got the lock since it asked, and would wait for itself.
+            // The requester has acquired the lock since it sent the glimpse, and would wait for itself.
             Some((owner, _)) if owner == asker.slot => self.seen(asker, glimpse, None),
             Some((owner, lock)) if owner == self.me.slot => self.on_show(asker, glimpse, lock),
             Some((owner, lock)) => self.send_slot(owner, &Message::Show { asker, glimpse, lock }),
@@ -150,14 +152,15 @@ impl Lockspace {
         }
     }
 
-    /// A lock of ours allows to change a value that somebody wants to know.
+    /// Handles a glimpse of an LVB that the master expects `lock` of this node to be able to change.
     pub(super) fn on_show(&mut self, asker: NodeId, glimpse: GlimpseId, lock: LockId) {
         let known = self.table.find_lock(self.me.slot, lock).and_then(|index| self.table.lock(index));
         let resource = known.and_then(|lock| self.table.resource(lock.resource));
         if self.held(lock).is_some_and(|held| held.sets_value()) {
             self.outputs.push_back(Output::Show { asker, glimpse, lock });
         } else {
-            // Given up before the master has heard of it, so nobody else has had it since.
+            // The lock is demoted. The master did not know that when it sent `Show`, so no other node had held it by
+            // then.
             let value = valid(resource);
             self.seen(asker, glimpse, value);
         }
@@ -172,7 +175,7 @@ impl Lockspace {
         Ok(())
     }
 
-    /// Tells an asker what it wants to know.
+    /// Sends the reply to a glimpse, or delivers it locally.
     fn seen(&mut self, asker: NodeId, glimpse: GlimpseId, value: Option<Arc<[u8]>>) {
         if asker == self.me {
             self.on_seen(glimpse, value);
@@ -182,7 +185,7 @@ impl Lockspace {
     }
 
     pub(super) fn on_seen(&mut self, glimpse: GlimpseId, value: Option<Arc<[u8]>>) {
-        // Whoever has asked twice may be answered twice.
+        // A glimpse that was resent may get two replies.
         let Some(question) = self.glimpses.open.remove(&glimpse) else { return };
         self.outputs.push_back(if question.holders {
             Output::Holders { glimpse, holders: read_list(&value.unwrap_or_default()) }

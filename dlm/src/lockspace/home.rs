@@ -1,12 +1,12 @@
-//! Who knows the masters: the directory of the buckets that are at home here.
+//! The directory node role: records the master of each resource name in this node's buckets, and routes requests to it.
 //!
-//! * A name without a record has no master, so whoever asks first becomes it, once the records are complete: everybody
-//!   has reported since the bucket came here, and since a member was lost.
-//! * While journals of the dead have not been looked through, a name without a record may be one that they had. Then the
-//!   home itself becomes the master, and grants nothing yet.
-//! * A mastership has a number (`term`). Who is not the master of what is forwarded to it sends it back with the number,
-//!   so that a mastership that was given meanwhile is not taken for the old one.
-//!   0: reported by the master itself.
+//! * A name without a record has no master, so its first requester becomes the master. This requires complete records:
+//!   all members have reported since the bucket moved here, and since a member was last lost.
+//! * While a victim's journal has not been scanned, the victim may have mastered a name that has no record. The
+//!   directory node then becomes the master itself, and grants nothing yet.
+//! * Each mastership has a number, its `term`. A node that is forwarded a request for a resource that it does not
+//!   master bounces the request with that term, so that the directory node does not remove the record of a newer
+//!   mastership instead. Term 0 marks a mastership that the master reported itself.
 
 use std::collections::BTreeSet;
 
@@ -25,22 +25,23 @@ struct Record {
     master: u16,
 }
 
-/// Where each bucket is at home, and the directory of ours.
+/// The directory node of each bucket, and the records of this node's buckets.
 #[derive(Debug, Default)]
 pub(super) struct Home {
     directory: HashTable<Record>,
     homes: Vec<NodeId>,
-    /// Of our buckets: everybody has reported since it came to us.
+    /// For each bucket: it belongs to this node, and all members have reported since it moved here.
     complete: Vec<bool>,
-    /// Of all buckets: the home has confirmed that it keeps what we have reported.
+    /// For each bucket: its directory node has committed this node's reports.
     confirmed: Vec<bool>,
-    /// Slots of the members that may be homes and masters: those who are not about to leave.
+    /// The slots of the members that may be directory nodes and masters, which excludes leaving members.
     staying: BTreeSet<u16>,
-    /// A master was lost, and not everybody has reported since.
+    /// A master was lost, and not all members have reported since.
     lost: bool,
     /// Requests that wait for the reports.
     parked: Vec<(NodeId, ResourceName, Wish)>,
-    /// Resources that have been created, whose records nobody may rely on before: the last home may still be at work.
+    /// Registrations of created resources, to be confirmed once the bucket is complete. Until then, the previous
+    /// directory node may still assign the name.
     registered: Vec<(NodeId, ResourceName)>,
     terms: u32,
 }
@@ -50,7 +51,7 @@ impl Home {
         self.directory.len()
     }
 
-    /// The node at which a bucket is at home.
+    /// The directory node of a bucket.
     pub(super) fn of(&self, bucket: Bucket) -> Option<NodeId> {
         self.homes.get(usize::from(bucket.0)).copied()
     }
@@ -59,7 +60,8 @@ impl Home {
         self.directory.find_mut(hash_of(name), |record| record.name == name)
     }
 
-    /// Slot of the master of a name that is at home here, if it is on record and all records are.
+    /// The slot of the recorded master of a name, if the records of its bucket are complete and that node is not
+    /// leaving.
     pub(super) fn master_of(&mut self, name: ResourceName) -> Option<u16> {
         let master = self.record(name)?.master;
         (self.is_complete(name) && self.may_master(master)).then_some(master)
@@ -81,7 +83,7 @@ impl Home {
         }
     }
 
-    /// The master of a name has given it to another one. False if it was not the master.
+    /// Records the migration of a resource from `old` to `new`. Returns false if another master is on record.
     pub(super) fn moved(&mut self, name: ResourceName, old: u16, new: u16) -> bool {
         let was = self.record(name).is_none_or(|record| record.master == old);
         if was {
@@ -90,7 +92,7 @@ impl Home {
         was
     }
 
-    /// What this node masters is not on record any more.
+    /// Removes the record of a name if it names `master`, whatever its term.
     pub(super) fn forget(&mut self, name: ResourceName, master: u16) {
         let is_it = |record: &Record| record.name == name && record.master == master;
         if let Ok(entry) = self.directory.find_entry(hash_of(name), is_it) {
@@ -99,7 +101,7 @@ impl Home {
     }
 
     fn next_term(&mut self) -> u32 {
-        // 0 and the highest have meanings.
+        // 0 marks a reported mastership, and `u32::MAX` a bounce without a term.
         self.terms = if self.terms >= u32::MAX - 1 { 1 } else { self.terms + 1 };
         self.terms
     }
@@ -110,13 +112,13 @@ impl Home {
         records.map(|record| record.name)
     }
 
-    /// This member may be a home and a master.
+    /// Whether the member in `slot` may be a directory node and a master.
     pub(super) fn may_master(&self, slot: u16) -> bool {
         self.staying.contains(&slot)
     }
 
-    /// A new membership: where buckets are at home now. What we have reported to another home than now is forgotten;
-    /// what others have reported to us is kept until everybody knows of the change. `lost`: who masters nothing any more.
+    /// Assigns the buckets for a new epoch, and removes the records of the `lost` masters. A bucket that changes its
+    /// directory node must be reported again. The records of a bucket that moves away stay until the epoch is flushed.
     pub(super) fn place(&mut self, staying: &[NodeId], lost: &[NodeId]) {
         let homes: Vec<NodeId> =
             (0..BUCKETS).map_while(|bucket| home_of(Bucket(bucket), staying.iter().copied())).collect();
@@ -133,7 +135,7 @@ impl Home {
         self.registered.clear();
     }
 
-    /// Everybody knows of the change: what is not at home here any more is forgotten.
+    /// Drops the records of the buckets that have moved away. Called when the epoch is flushed.
     pub(super) fn drop_moved(&mut self, me: NodeId) {
         for (home, complete) in self.homes.iter().zip(&mut self.complete) {
             *complete &= *home == me;
@@ -142,7 +144,7 @@ impl Home {
         self.directory.retain(|record| homes.get(usize::from(bucket_of(record.name).0)) == Some(&me));
     }
 
-    /// Everybody has reported.
+    /// Marks this node's buckets as complete, once all members have reported. Returns the parked requests.
     pub(super) fn completed(&mut self, me: NodeId) -> Vec<(NodeId, ResourceName, Wish)> {
         for (home, complete) in self.homes.iter().zip(&mut self.complete) {
             *complete = *home == me;
@@ -151,14 +153,14 @@ impl Home {
         std::mem::take(&mut self.parked)
     }
 
-    /// A home keeps what we have reported for this epoch.
+    /// Notes that `directory_node` has committed this node's reports for the epoch.
     pub(super) fn confirm(&mut self, home: NodeId) {
         for (this, confirmed) in self.homes.iter().zip(&mut self.confirmed) {
             *confirmed |= *this == home;
         }
     }
 
-    /// Everybody has reported what there is in this name's bucket, which is at home here.
+    /// Whether the bucket of `name` belongs to this node, and all members have reported for it.
     pub(super) fn is_complete(&self, name: ResourceName) -> bool {
         self.complete.get(usize::from(bucket_of(name).0)).copied().unwrap_or(false)
     }
@@ -167,7 +169,7 @@ impl Home {
         std::mem::take(&mut self.registered)
     }
 
-    /// The home of this name has to be told that we master it.
+    /// Whether the master of `name` has yet to report its mastership to the directory node.
     pub(super) fn wants_report(&self, name: ResourceName) -> bool {
         !self.confirmed.get(usize::from(bucket_of(name).0)).copied().unwrap_or(false)
     }
@@ -178,7 +180,8 @@ impl Lockspace {
         self.home.of(bucket_of(name)) == Some(self.me)
     }
 
-    /// A request, or one that came back, for a name that is at home here.
+    /// Routes a new or bounced request for a name in this node's buckets: serves it, parks it until the records are
+    /// complete, forwards it to the recorded master, or assigns a master.
     pub(super) fn home_request(&mut self, asker: NodeId, name: ResourceName, wish: Wish) {
         if let Some(resource) = self.table.find(name)
             && self.masters(resource)
@@ -208,7 +211,7 @@ impl Lockspace {
     fn pass_on(&mut self, asker: NodeId, record: Record, wish: Wish) {
         let name = record.name;
         if record.master == asker.slot {
-            // It has not yet heard that it is the master, or did not believe it.
+            // The requester is the recorded master, but has not yet received `BeMaster` or has declined it.
             let term = self.home.next_term();
             self.home.put(name, asker.slot, term);
             if asker == self.me {
@@ -220,7 +223,8 @@ impl Lockspace {
         }
     }
 
-    /// `unknown`: those who are dead may have had this resource.
+    /// Blocks the resource until all victims' journals are scanned, if `awaits_scan` says that a victim may have held
+    /// it.
     fn gate_unknown(&mut self, index: Index, unknown: bool) {
         if unknown && let Some(resource) = self.table.resource_mut(index) {
             resource.unknown = true;
@@ -235,7 +239,7 @@ impl Lockspace {
         if asker == self.me {
             return self.forget_if_unused(index);
         }
-        // Our own wishes may have been refused, and the resource be gone with the last of them.
+        // This node's own requests may have been refused, and the resource freed with the last of them.
         if self.table.find(name).is_none() {
             return self.home_request(asker, name, wish);
         }
@@ -247,7 +251,7 @@ impl Lockspace {
         if !self.is_home(name) {
             return self.fault(from, Fault::Place("a returned request"));
         }
-        // The asker is gone: so is its wish.
+        // The requester has stopped being a member, so its request is void.
         if asker != self.me && self.peers.get(asker).is_none() {
             return;
         }
@@ -256,6 +260,7 @@ impl Lockspace {
         self.home_request(asker, name, wish);
     }
 
+    /// Accepts the mastership that the directory node assigns, if the request that caused it is still pending.
     pub(super) fn on_be_master(&mut self, from: NodeId, lock: LockId, term: u32, name: ResourceName) {
         if let Some(index) = self.table.find(name)
             && let Some(resource) = self.table.resource_mut(index)
@@ -271,13 +276,14 @@ impl Lockspace {
         });
         match wanting {
             Some(resource) => {
-                // Its record may be one that we have left behind, and a victim have had the resource since.
+                // The record may be a stale one of an earlier mastership of this node, and a victim may have held the
+                // resource since.
                 let unknown = self.victims.are_unscanned() && !mutant!(UnrecordedGranted);
                 self.gate_unknown(resource, unknown);
                 self.become_master(resource, term);
                 self.forget_if_unused(resource);
             }
-            // Given up meanwhile, or granted by another one after all.
+            // The lock was unlocked meanwhile, or another master has granted it after all. Decline.
             None => self.send(from, &Message::Unregister { name, term }),
         }
     }
@@ -286,13 +292,13 @@ impl Lockspace {
         let known = self.home.record(name).is_some_and(|record| record.master != from.slot)
             || self.table.find(name).is_some_and(|index| self.masters(index));
         if known && self.victims.is_dead(from) {
-            // Said before it died, and heard now. What it had made, others have found on the disk since.
+            // A late message from a fenced node. Other nodes have since found the object that it created on the disk.
             return;
         }
         if known || !late && !self.is_home(name) {
             return self.fault(from, Fault::Place("a registration"));
         }
-        // Recorded even if the bucket is about to move: it may come back before everybody has heard of that.
+        // Recorded even if the bucket is about to move: it may move back before that epoch is flushed.
         self.home.put(name, from.slot, 0);
         if !self.home.is_complete(name) && !mutant!(RegisteredTooEarly) {
             return self.home.registered.push((from, name));

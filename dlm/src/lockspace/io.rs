@@ -1,4 +1,4 @@
-//! What goes into a lockspace, and what comes out.
+//! The inputs, outputs and errors of a [`Lockspace`](super::Lockspace).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,120 +10,122 @@ use crate::ranges::RangeAnswer;
 use crate::value::Value;
 use crate::wire::{FrameError, Refusal};
 
-/// Everything that can happen to a lockspace. Read this enum first.
+/// An operation or event that the caller passes to a lockspace. Read this enum first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// We want a new lock. Answered by [`Output::Granted`] or [`Output::Refused`].
+    /// Requests a new lock. The reply is [`Output::Granted`] or [`Output::Refused`].
     Request {
-        /// Higher than all that this node has used before.
+        /// The ID of the new lock, higher than every lock ID that this node has used.
         lock: LockId,
-        /// On what.
+        /// The resource to lock.
         name: ResourceName,
-        /// Which mode.
+        /// The requested mode.
         mode: Mode,
-        /// If it cannot be had at once.
+        /// The request flags, which apply if the mode cannot be granted at once.
         manner: Manner,
     },
-    /// A resource that nobody else can know yet, because we have just made what it stands for: we become its master and
-    /// hold the lock at once, without a message. [`Output::Registered`] says when others may learn the name.
+    /// Locks a resource that no peer can know yet, because this node has just created the object behind it. This node
+    /// becomes the master and holds the lock at once, without waiting for a message. [`Output::Registered`] says when
+    /// peers may learn the name.
     Create {
-        /// Higher than all that this node has used before.
+        /// The ID of the new lock, higher than every lock ID that this node has used.
         lock: LockId,
-        /// What has been made.
+        /// The new resource.
         name: ResourceName,
-        /// Which mode.
+        /// The requested mode.
         mode: Mode,
     },
-    /// A lock that we hold shall have another mode. Down ([`Mode::covers`]) it has it when the call returns, without an
-    /// answer. Otherwise it keeps what both modes have in common ([`Mode::meet`]) until the answer comes; a refusal says
-    /// what it has then.
+    /// Converts a held lock to another mode. A down-conversion ([`Mode::covers`]) is complete when the call returns,
+    /// and has no reply. In any other conversion, the lock holds only what both modes have in common ([`Mode::meet`])
+    /// until the reply arrives. A refusal states the mode that it holds afterwards.
     Convert {
-        /// Held, and not being converted.
+        /// A granted lock without a pending conversion.
         lock: LockId,
         /// The new mode.
         mode: Mode,
-        /// If it cannot be had at once.
+        /// The request flags, which apply if the mode cannot be granted at once.
         manner: Manner,
-        /// The new value of the resource; only down from PW or EX.
+        /// The new LVB. Allowed only in a down-conversion from PW or EX.
         value: Option<Vec<u8>>,
     },
-    /// A lock that we hold is gone when the call returns.
+    /// Unlocks a held lock, which is gone when the call returns.
     Unlock {
-        /// Held, and not being converted.
+        /// A granted lock without a pending conversion.
         lock: LockId,
-        /// The new value of the resource; only from PW or EX.
+        /// The new LVB. Allowed only if the lock is held in PW or EX.
         value: Option<Vec<u8>>,
     },
-    /// What the lock waits for is not wanted any more. The answer comes all the same: it may have been granted by now.
+    /// Cancels the pending request of a lock. The request still gets its reply, which may be a grant.
     Cancel {
-        /// Waits, or has just been answered.
+        /// A lock whose request is pending or has just completed.
         lock: LockId,
     },
-    /// We want to know the value of a resource, and no lock on it. Answered by [`Output::Glimpsed`].
+    /// Reads the LVB of a resource without locking it. The reply is [`Output::Glimpsed`].
     Glimpse {
-        /// Higher than all that this node has used before.
+        /// The ID of the glimpse, higher than every glimpse ID that this node has used.
         glimpse: GlimpseId,
-        /// Of what.
+        /// The resource to read.
         name: ResourceName,
     },
-    /// We want to know who has locks on a resource, to tell whoever waits for one. Answered by [`Output::Holders`].
+    /// Asks which nodes hold locks on a resource, to explain why a request waits. The reply is [`Output::Holders`].
     WhoHolds {
-        /// Higher than all that this node has used before, also for glimpses.
+        /// The ID of the query, from the same rising sequence as those of glimpses.
         glimpse: GlimpseId,
-        /// Which resource.
+        /// The resource.
         name: ResourceName,
     },
-    /// The answer to [`Output::Show`].
+    /// Supplies the current LVB for a glimpse, in reply to [`Output::Show`].
     Show {
-        /// As in the question.
+        /// The requester of the glimpse, as in [`Output::Show`].
         asker: NodeId,
-        /// As in the question.
+        /// The ID of the glimpse, as in [`Output::Show`].
         glimpse: GlimpseId,
-        /// What the value would be if the lock were given up now; `None`: not known (any more).
+        /// The LVB that the holder would set if it unlocked at this moment, or `None` if it does not know.
         value: Option<Vec<u8>>,
     },
-    /// What our owners want of ranges of files.
+    /// An operation on byte-range locks.
     Range(RangeInput),
-    /// A frame of another node. Between two nodes frames arrive in order, none lost, none twice, as long as both live.
+    /// A frame from a peer. While both nodes are alive, their frames must arrive exactly once and in order.
     Frame {
-        /// Whose, verified.
+        /// The authenticated sender.
         from: NodeId,
-        /// What.
+        /// The encoded frame.
         bytes: Vec<u8>,
     },
-    /// The members have agreed on another membership.
+    /// The members have agreed on a new epoch.
     Epoch(EpochRecord),
-    /// This node can do no more harm: it reads and writes nothing. It is one that an epoch names as a victim, or will.
+    /// A node is fenced: it cannot read or write the disk. An epoch names it as a victim, or will do so.
     Fenced {
-        /// Who.
+        /// The fenced node.
         victim: NodeId,
     },
-    /// Its journal has been looked through. It is fenced.
+    /// The journal of a victim has been scanned. This implies that the victim is fenced.
     Scanned {
-        /// Whose.
+        /// The owner of the journal.
         victim: NodeId,
-        /// What its changes belong to.
+        /// The resources to which the changes in the journal belong.
         subjects: Subjects,
     },
-    /// Its journal has been replayed: the disk is current.
+    /// The journal of a victim has been replayed, so the disk is current.
     Recovered {
-        /// Whose.
+        /// The owner of the journal.
         victim: NodeId,
     },
 }
 
-/// What to do with a wish that cannot be granted at once.
+/// How to treat a lock request that cannot be granted at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Manner {
-    /// Refuse it ([`Refusal::WouldWait`]) instead of queueing it.
+    /// Refuse the request ([`Refusal::WouldWait`]) instead of queueing it.
     pub try_only: bool,
-    /// Grant this mode instead, if that one can be had at once. Of a conversion it has to cover what is held.
+    /// Grant this mode instead, if it can be granted at once. In a conversion, it must cover the held mode.
     pub alternate: Option<Mode>,
 }
 
 impl Manner {
-    /// For a new lock in `mode` that is granted on arrival if no holder conflicts, even if other requests wait. It is
-    /// encoded as an alternate mode equal to the requested one, which has no effect on masters of earlier releases.
+    /// The flags for a new lock in `mode` that is granted on arrival if no holder conflicts, even if other requests
+    /// wait. This is encoded as an alternate mode equal to the requested one, which has no effect on masters of earlier
+    /// releases.
     #[must_use]
     #[doc(hidden)]
     pub const fn overtaking(mode: Mode, try_only: bool) -> Self {
@@ -134,29 +136,31 @@ impl Manner {
 /// A membership that all members agree on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EpochRecord {
-    /// Higher than all before. A member may miss some in between.
+    /// The epoch's number, higher than all earlier ones. A member may skip epochs.
     pub epoch: Epoch,
-    /// Who takes part, by rising slot.
+    /// The members, sorted by slot.
     pub members: Vec<NodeId>,
-    /// Those of them who are about to leave, until they have left: they hand over what they master, and get nothing new.
-    /// Such a node may leave, by another epoch, once its [`may_leave`](super::Lockspace::may_leave) says so. Whoever leaves
-    /// without all that takes values with it.
+    /// The members that are leaving cleanly, in each epoch until they have left. Their masterships move to other nodes,
+    /// and they get no new ones. A later epoch may remove such a node once its
+    /// [`may_leave`](super::Lockspace::may_leave) is true. If a node leaves without these steps, the LVBs that only it
+    /// knows are lost.
     pub leaving: Vec<NodeId>,
-    /// Who has not ended well and is not yet recovered, from this epoch and all before.
+    /// The nodes that failed or were evicted, in this epoch or an earlier one, and are not yet recovered.
     pub victims: Vec<NodeId>,
-    /// Who has ended well since the members last agreed: it had given back every lock.
+    /// The nodes that have left cleanly, holding no locks, since the members last agreed.
     pub left: Vec<NodeId>,
-    /// The last owner that each slot has had up to this epoch. News of later ones comes early; all others without a place above
-    /// are over and recovered. Members and victims need not be named here.
+    /// The latest incarnation of each slot up to this epoch; members and victims may be omitted. An event about a later
+    /// incarnation has arrived early. Any other incarnation that the lists above do not name has ended and is
+    /// recovered.
     pub latest: Vec<NodeId>,
 }
 
-/// What the changes in a journal belong to.
+/// The resources to which the changes in a journal belong.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subjects {
-    /// These.
+    /// Only these resources.
     Some(BTreeSet<Subject>),
-    /// Anything.
+    /// Any resource.
     All,
 }
 
@@ -169,145 +173,146 @@ impl Subjects {
     }
 }
 
-/// Everything that a lockspace asks for.
+/// A reply, callback or frame that a lockspace returns to its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// A wish has come true.
+    /// A request or conversion was granted.
     Granted {
-        /// Which lock.
+        /// The lock.
         lock: LockId,
-        /// What it holds now: what was asked for, or the alternate.
+        /// The granted mode: the requested one or the alternate.
         mode: Mode,
-        /// The resource's value, if anybody has set one.
+        /// The resource's LVB, if one has been set.
         value: Option<Value>,
     },
-    /// A wish has not come true.
+    /// A request or conversion was refused.
     Refused {
-        /// Which lock.
+        /// The lock.
         lock: LockId,
-        /// Why.
+        /// The reason for the refusal.
         reason: Refusal,
-        /// What it holds as before; `None`: it was a new lock, and is gone.
+        /// The mode that the lock still holds. `None`: it was a new lock, and is gone.
         held: Option<Mode>,
     },
-    /// Somebody waits because of a lock that we hold. May come again, and after the lock is in nobody's way any more.
+    /// A blocking callback: a request waits for a lock that this node holds. The callback may be repeated, and may
+    /// arrive after the conflict has ended.
     Blocking {
-        /// Which lock.
+        /// The lock.
         lock: LockId,
-        /// What others wait for.
+        /// The weakest mode that covers the blocked requests.
         wanted: Mode,
     },
-    /// The answer to a glimpse: the value of the resource at some time since the question. `None`: nobody has set one, or
-    /// nobody knows it without a lock.
+    /// The reply to a glimpse.
     Glimpsed {
-        /// Which one.
+        /// The ID of the glimpse.
         glimpse: GlimpseId,
-        /// What.
+        /// The LVB at some time since the glimpse began. `None`: none is set, or it cannot be known without a lock.
         value: Option<Arc<[u8]>>,
     },
-    /// The other nodes that had locks on a resource at some time since the question, at most
-    /// [`HOLDERS_MAX`](crate::HOLDERS_MAX). Victims that may hold it come first. Empty also while the resource has no
-    /// master.
+    /// The reply to [`Input::WhoHolds`]: the other nodes that held locks on the resource at some time since the query,
+    /// at most [`HOLDERS_MAX`](crate::HOLDERS_MAX). Victims that may hold it come first. The list is also empty while
+    /// the resource has no master.
     Holders {
-        /// Which question.
+        /// The ID of the query.
         glimpse: GlimpseId,
-        /// Who.
+        /// The holders.
         holders: Vec<NodeId>,
     },
-    /// Somebody wants to know the value that this lock of ours allows to change. It stays ours. To be answered by
-    /// [`Input::Show`] in any case, even if the lock is given up meanwhile.
+    /// A glimpse callback: a node asks for an LVB that this node's lock may change. The lock stays granted. The caller
+    /// must always reply with [`Input::Show`], even if it has unlocked meanwhile.
     Show {
-        /// Who asks.
+        /// The requester of the glimpse.
         asker: NodeId,
-        /// Its question.
+        /// The requester's ID for the glimpse.
         glimpse: GlimpseId,
-        /// Our lock.
+        /// This node's PW or EX lock.
         lock: LockId,
     },
-    /// The answer to a wish for a range.
+    /// The reply to a byte-range request.
     Range {
-        /// Which one.
+        /// The ID of the request.
         wish: RangeId,
-        /// What has become of it.
+        /// The result.
         answer: RangeAnswer,
     },
-    /// Others may learn of a resource that we have created.
+    /// A resource from [`Input::Create`] is registered, so peers may learn its name.
     Registered {
-        /// Which.
+        /// The resource.
         name: ResourceName,
     },
-    /// For the stream to another member.
+    /// A frame for the caller to send to a peer.
     Send {
-        /// To whom.
+        /// The receiver.
         to: NodeId,
-        /// What.
+        /// The encoded frame.
         frame: Vec<u8>,
     },
-    /// A peer has sent what nobody who follows the protocol sends. It should be cut off, and asked to leave.
+    /// A peer has violated the protocol. The caller should disconnect and evict it.
     Fault {
-        /// Who.
+        /// The offending peer.
         peer: NodeId,
-        /// What.
+        /// The violation.
         fault: Fault,
     },
-    /// The members go on without us: every lock is void. The lockspace is over.
+    /// This node has been evicted. All its locks are void, and the lockspace cannot be used again.
     Evicted,
 }
 
-/// What a peer has done wrong.
+/// A protocol violation by a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// It cannot be read.
+    /// The frame cannot be decoded.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// It names a lock that does not exist, or not there.
+    /// The message names a lock that does not exist, or not on that resource or in that state.
     #[error("{0} refers to an unknown lock")]
     Lock(&'static str),
-    /// It asks somebody who is not responsible.
+    /// The message does not match the roles of its sender and receiver, as master or directory node.
     #[error("{0} was sent to the wrong node")]
     Place(&'static str),
-    /// It has been said already, or is said too late.
+    /// The message is a duplicate or comes too late.
     #[error("{0} arrived out of order")]
     Order(&'static str),
-    /// It is about ranges of others, or more of its own than a node may have.
+    /// The message names another node's ranges, or exceeds the limit of ranges per node.
     #[error("a message refers to another node's byte ranges, or to too many ranges")]
     Ranges,
-    /// It is more than a member may send to one that has not yet heard of its epoch.
+    /// The peer has sent more frames than this node buffers for an epoch that it has not entered.
     #[error("too many frames for an unknown epoch")]
     TooMuch,
 }
 
-/// A call that makes no sense: a mistake of the caller. Nothing has changed.
+/// An invalid call, which is a bug in the caller. The lockspace is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Misuse {
     /// There is no such lock.
     #[error("no such lock")]
     NoSuchLock,
-    /// The identifier is not higher than those before.
+    /// The ID is not higher than all earlier ones.
     #[error("the lock ID is not greater than all earlier IDs")]
     IdNotFresh,
-    /// The lock waits for something.
+    /// The lock has a request pending.
     #[error("the lock has a request pending")]
     Waits,
-    /// A value is too long, or the lock does not allow to set one.
+    /// The LVB is too long, or the lock's mode or the conversion does not allow setting it.
     #[error("the lock value block cannot be set")]
     Value,
-    /// The name is known, so somebody else has made it.
+    /// The resource to be created is already known to this node.
     #[error("the resource already exists")]
     Exists,
-    /// An alternate mode for a conversion does not cover what the lock holds: who is asked for more may not get less.
+    /// The alternate mode of a conversion does not cover the held mode. Asking for more must never yield less.
     #[error("the alternate mode is weaker than the granted mode")]
     Alternate,
-    /// Not a member yet, or not any more.
+    /// This node has not joined yet, or has been evicted.
     #[error("this node is not a member")]
     Outside,
-    /// Who is about to leave creates nothing.
+    /// A leaving or suspended node cannot create resources.
     #[error("this node is leaving the cluster")]
     Leaving,
-    /// The epoch is not higher than the one before, or names two members with one slot.
+    /// The epoch is not higher than the current one, or lists two members with the same slot.
     #[error("the epoch is not a valid successor of the current epoch")]
     Epoch,
-    /// There are four billion; of ranges of one file [`crate::ranges::RANGES_MAX`].
+    /// The table holds four billion locks or resources, or this node has [`crate::ranges::RANGES_MAX`] ranges of one
+    /// file.
     #[error("too many locks")]
     TooMany,
 }

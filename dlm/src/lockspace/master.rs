@@ -1,4 +1,6 @@
-//! Who keeps a resource's queue: what askers ask of it, and what it tells them.
+//! The master role: keeps the queue of a resource, grants or refuses requests, and sends blocking callbacks.
+//!
+//! `queue.rs` has the grant rule itself.
 
 use super::queue::{self, Stand};
 use super::{Fault, Lockspace, Output};
@@ -10,12 +12,13 @@ use crate::value::Value;
 use crate::wire::{Message, Refusal, Wish};
 
 impl Lockspace {
-    /// We are its master.
+    /// Whether this node is the master of the resource.
     pub(super) fn masters(&self, resource: Index) -> bool {
         self.table.resource(resource).is_some_and(|resource| resource.master == Master::Here)
     }
 
-    /// A request straight from its asker, who believes that we are the master.
+    /// Handles a request that comes directly from its requester, which expects this node to be the master or the
+    /// directory node. If it is neither, the request is bounced to the directory node.
     pub(super) fn on_request(&mut self, asker: NodeId, name: ResourceName, wish: Wish) {
         if let Some(resource) = self.table.find(name)
             && self.masters(resource)
@@ -29,7 +32,7 @@ impl Lockspace {
         }
     }
 
-    /// A request that the home has passed on.
+    /// Handles a request that the directory node has forwarded.
     pub(super) fn on_forward(&mut self, from: NodeId, asker: NodeId, term: u32, name: ResourceName, wish: Wish) {
         match self.table.find(name).filter(|resource| self.masters(*resource)) {
             Some(resource) => self.master_request(asker, resource, &wish),
@@ -37,12 +40,12 @@ impl Lockspace {
         }
     }
 
-    /// A request for what we master.
+    /// Adds a request for a new lock to a resource that this node masters.
     pub(super) fn master_request(&mut self, asker: NodeId, resource: Index, wish: &Wish) {
         if let Some(index) = self.table.find_lock(asker.slot, wish.lock) {
             return self.asked_twice(asker, index, resource, wish);
         }
-        // Ours stands in the table since it was asked for; if not, it has been given up.
+        // This node's own lock is in the table from its request on. If it is missing, the request has ended.
         if asker == self.me || self.peers.get(asker).is_none() {
             return;
         }
@@ -61,7 +64,7 @@ impl Lockspace {
         }
     }
 
-    /// Askers ask again in every epoch in which they have no answer.
+    /// Repeats the reply to a duplicate request. A requester resends a request in each epoch until it has a reply.
     fn asked_twice(&mut self, asker: NodeId, index: Index, resource: Index, wish: &Wish) {
         let Some(lock) = self.table.lock(index) else { return };
         if lock.resource != resource {
@@ -80,8 +83,9 @@ impl Lockspace {
         }
     }
 
-    /// While a resource is rebuilt, or we may not be its master any more, there is no answer, not even that a wish is queued: its
-    /// asker has to ask another node, if only because the epoch is cut short.
+    /// Whether the master withholds all replies for the resource, even `Queued`. It does so while it rebuilds the
+    /// resource, awaits the backup node, or may lose the mastership. The requester may have to resend to another node,
+    /// for example if the epoch is interrupted, and would not do so after a reply.
     pub(super) fn is_silent(&self, resource: Index) -> bool {
         let Some(resource) = self.table.resource(resource) else { return false };
         let rebuilding = resource.rebuilding && !mutant!(GrantedWhileRebuilding);
@@ -89,34 +93,34 @@ impl Lockspace {
         self.is_resigning() || rebuilding || offered || self.backup.awaits(resource.name)
     }
 
-    /// A wish is in the list of what we master: now it is granted, refused or queued.
+    /// Grants, refuses or queues a request that has been added to a resource that this node masters.
     pub(super) fn wish_arrived(&mut self, index: Index) {
         let Some(lock) = self.table.lock(index) else { return };
         if self.is_silent(lock.resource) {
             return;
         }
-        // Taken back while there was no master who could say so.
+        // The request was cancelled while no master could reply.
         if lock.cancelled {
             return self.refuse(index, Refusal::Cancelled);
         }
         let Some(lock) = self.table.lock_mut(index) else { return };
         let (resource, converts, try_only) = (lock.resource, lock.held.is_some(), lock.try_only);
         let Some(wanted) = lock.wanted else { return };
-        // Until it hears of it, the owner believes in what it holds.
+        // The owner relies on the held mode until the reply arrives, so an alternate mode must cover it.
         let alternate = lock.alternate.filter(|mode| lock.held.is_none_or(|held| mode.covers(held)));
         let overtakes = !converts && alternate == Some(wanted);
         lock.queued = true;
         let (at, stands) = self.stands(resource, index);
-        // NL allows nothing, so nobody has to be recovered for it.
+        // NL permits no access, so it need not wait for a victim's recovery.
         if !self.is_gated_for(resource, wanted) || wanted == Mode::Null {
-            // A successor's anchor must pass the requests that wait for its predecessor.
+            // A successor's anchor (`reclaim.rs`) must pass the requests that wait for its predecessor.
             let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
             if is_expedited && !mutant!(AnchorQueued)
                 || overtakes && queue::fits(&stands, at, wanted)
                 || queue::can_have(&stands, at, wanted)
             {
                 self.grant(index, wanted);
-                // What a conversion gives up may be what others wait for.
+                // A conversion, such as PR to CW, can also end a conflict on which other requests wait.
                 return if converts { self.settle(resource) } else { self.tell_blockers(resource) };
             }
             if let Some(alternate) =
@@ -136,7 +140,7 @@ impl Lockspace {
         self.tell_blockers(resource);
     }
 
-    /// Grants what can be granted, and tells those who are in the way of the rest.
+    /// Grants every waiting request that can be granted, and sends blocking callbacks for the rest.
     pub(super) fn settle(&mut self, resource: Index) {
         if !self.masters(resource) {
             return;
@@ -162,7 +166,7 @@ impl Lockspace {
         self.settle_ranges(resource);
     }
 
-    /// What each lock holds and wants, and which place has `index`.
+    /// Returns the position of lock `index` in the resource's queue, and the held and requested mode of each lock.
     fn stands(&self, resource: Index, index: Index) -> (usize, Vec<Stand>) {
         let mut place = 0;
         let stands = self.table.locks_of(resource).enumerate().map(|(at, (other, lock))| {
@@ -188,7 +192,7 @@ impl Lockspace {
 
     fn tell_granted(&mut self, index: Index) {
         let Some(lock) = self.table.lock_mut(index) else { return };
-        // It may have missed what it was told before.
+        // The owner may have missed an earlier blocking callback, so allow another.
         lock.told = None;
         let (id, op, owner, resource) = (lock.id, lock.op, lock.owner, lock.resource);
         let Some(mode) = lock.held else { return };
@@ -209,7 +213,7 @@ impl Lockspace {
         }
     }
 
-    /// A wish is not granted. A new lock is gone with it.
+    /// Refuses a request. A new lock is removed, and a converting lock keeps its mode.
     pub(super) fn refuse(&mut self, index: Index, reason: Refusal) {
         let Some(lock) = self.table.lock_mut(index) else { return };
         if lock.owner == self.me.slot {
@@ -225,13 +229,14 @@ impl Lockspace {
         self.forget_if_unused(resource);
     }
 
-    /// Tells each holder that somebody waits for a mode that it is in the way of, once.
+    /// Sends a blocking callback to each holder that conflicts with a waiting request, unless an earlier one covers
+    /// that mode.
     fn tell_blockers(&mut self, resource: Index) {
         let (_, stands) = self.stands(resource, Index::MAX);
         let has_waiters = stands.iter().any(|stand| stand.wanted.is_some());
         let blocked = if has_waiters { queue::blocked_by_each(&stands) } else { Vec::new() };
         let blocked_by = |at: usize| blocked.get(at).copied().flatten();
-        // Who was in the way of somebody that has given up has to hear of the next one.
+        // A lock that blocks no request at present needs a new callback for the next conflict.
         let free = self.table.locks_of(resource).enumerate();
         let free = free.filter(|(at, (_, lock))| lock.told.is_some() && blocked_by(*at).is_none());
         let free: Vec<Index> = free.map(|(_, (index, _))| index).collect();
@@ -270,7 +275,7 @@ impl Lockspace {
             return self.fault_unless(unsure, from, "a conversion");
         };
         let Some(lock) = self.table.lock(index) else { return };
-        // A lock that is converted all the time begins again with 0 some day.
+        // The sequence number of a frequently converted lock wraps around.
         let is_next = wish.op.wrapping_sub(lock.op).cast_signed() > 0;
         if lock.held.is_none() || lock.wanted.is_some() || !is_next {
             return self.fault_unless(unsure, from, "a conversion");
@@ -307,7 +312,7 @@ impl Lockspace {
     }
 
     pub(super) fn on_unlock(&mut self, from: NodeId, lock: LockId, value: Option<Value>) {
-        // Gone already: we were told to forget what was asked for twice.
+        // The lock may be gone already: a requester also sends `Unlock` for a reply to a duplicate request.
         let Some(index) = self.lock_mastered(from, lock) else { return };
         let Some(lock) = self.table.remove_lock(index) else { return };
         if let Some(held) = lock.held {
@@ -320,7 +325,7 @@ impl Lockspace {
     pub(super) fn on_cancel(&mut self, from: NodeId, lock: LockId, op: u32) {
         let Some(index) = self.lock_mastered(from, lock) else { return };
         let Some(lock) = self.table.lock(index) else { return };
-        // Otherwise the answer is on its way.
+        // Otherwise the reply is in flight.
         if lock.op == op && lock.wanted.is_some() && !self.is_resigning() {
             let resource = lock.resource;
             self.refuse(index, Refusal::Cancelled);
@@ -328,7 +333,8 @@ impl Lockspace {
         }
     }
 
-    /// `unsure`: the sender may mean a report that has not become complete, and will be made anew with its wish.
+    /// Reports a message about an unknown lock as a fault, unless `may_be_stale`. The sender may then refer to a report
+    /// that was not committed, and will repeat both the report and its request.
     fn fault_unless(&mut self, unsure: bool, from: NodeId, what: &'static str) {
         if !unsure {
             self.fault(from, Fault::Lock(what));
@@ -349,7 +355,7 @@ impl Lockspace {
         }
     }
 
-    /// Forgets a resource on which nobody has a lock.
+    /// Frees a resource that has no locks. Its master also removes the directory record.
     pub(super) fn forget_if_unused(&mut self, index: Index) {
         if self.guards_victim(index) {
             return;
@@ -361,7 +367,7 @@ impl Lockspace {
         self.victims.forget_ghosts(index);
         self.ranges.tables.remove(&index);
         self.unregistered.remove(&resource.name);
-        // Others may still report locks on it.
+        // Peers may still report locks on the resource, so the rebuild needs its LVB.
         if let Some(value) = resource.value.filter(|value| resource.rebuilding && resource.value_sure && value.valid) {
             self.values.hear(resource.name, *value);
         }
@@ -373,14 +379,14 @@ impl Lockspace {
         }
     }
 
-    /// We are the master now: what we want ourselves is in the queue.
+    /// Makes this node the master of a resource, and processes its own pending requests.
     pub(super) fn become_master(&mut self, index: Index, term: u32) {
         let Some(resource) = self.table.resource_mut(index) else { return };
         resource.master = Master::Here;
         resource.term = term;
         resource.tentative = false;
         if !resource.rebuilding {
-            // Nobody holds it: what we may still know is from before.
+            // No node holds a lock on the resource, so a cached LVB is stale.
             resource.value = None;
         }
         let name = resource.name;

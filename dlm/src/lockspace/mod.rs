@@ -1,22 +1,38 @@
-//! One node's part in the locks of all nodes.
+//! One node's instance of the distributed lock manager.
+//!
+//! Read `io.rs` first: it lists every input and output. Each node has three roles. The *requester* owns a lock, the
+//! *master* of a resource keeps its queue and its lock value block (LVB), and the *directory node* of a name records
+//! which node is the master.
 //!
 //! ```text
-//! asker    whose lock it is             ask · convert · unlock · cancel      asker.rs
-//! home     knows who masters a name     request → forward, or be the master  home.rs
-//! master   keeps a resource's queue     grant · refuse · blocking            master.rs, queue.rs
+//! requester.rs     requests, converts, cancels and unlocks this node's locks
+//! directory.rs     forwards a request to the master, or assigns a master
+//! master.rs        grants or refuses requests, and sends blocking callbacks
+//! queue.rs         the grant rule
+//! migration.rs     moves the mastership of a resource to its sole user
+//! streams.rs       frames to and from peers, their order relative to epochs, and message dispatch
+//! lvb/             data that travels with locks
+//!   values.rs      preserves LVBs while a resource has no master
+//!   glimpse.rs     reads an LVB without a lock
+//!   payload.rs     passes bytes from an exclusive holder to the next holders
+//! ranges/          byte-range locks of fcntl(2)
+//!   requester.rs   the ranges of this node's owners
+//!   master.rs      the range table of a resource, and its recovery
+//!   deadlock.rs    finds wait-for cycles
+//! recovery/        membership changes
+//!   epoch.rs       rebuilds the directory and the resources of lost masters
+//!   victims.rs     blocks the locks of a failed node (a victim) until it is fenced and its journal is replayed
+//!   footprint.rs   limits that blocking to the resources that the victim may have locked
+//!   backup.rs      extends the footprint to the victim's own buckets
+//!   reclaim.rs     returns its locks to an unfenced victim that rejoins
 //! ```
-//! Every node is all three. A change of membership is `epoch.rs`, what the dead have left is `victims.rs`, streams between
-//! nodes are `peers.rs`, values without a master `values.rs`. Looking at a value without a lock is `glimpse.rs`;
-//! resources follow their users by `moves.rs`. Ranges of files stand beside locks: `ranges.rs`, `range_master.rs` and
-//! `circles.rs`. `footprint.rs` and `backup.rs` limit what waits for an unfenced victim, and `reclaim.rs` lets it
-//! resume. Everything that can happen, and everything that is asked for, is `io.rs`: read that first.
 //!
-//! Laws
-//! * Of a resource there is one master at most, and only a master grants.
-//! * A mode is given up by saying so: from then on its owner does not have it, whether or not the master has heard.
-//! * A wish has one answer: granted or refused. Asking twice changes nothing, answers name the wish.
-//! * What is granted is compatible with everything that anybody may believe to hold.
-//! * No clock, no randomness, no I/O; the same inputs give the same outputs, byte for byte.
+//! Invariants
+//! * A resource has at most one master, and only the master grants.
+//! * A down-conversion or unlock takes effect for its owner at once, whether or not the master has received it.
+//! * Each request has one result: granted or refused. Requests are idempotent, and each reply identifies its request.
+//! * A granted mode is compatible with every lock on which any node may still rely.
+//! * There is no clock, randomness or I/O: the same inputs give the same outputs, byte for byte.
 
 mod asker;
 mod backup;
@@ -50,39 +66,39 @@ pub use io::{EpochRecord, Fault, Input, Manner, Misuse, Output, Subjects};
 pub use ranges::{RangeInput, RangeListing};
 pub use reclaim::Reclaiming;
 
-/// How far a change of membership is.
+/// This node's membership, and its progress through the current epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Not a member.
+    /// The node has not joined yet.
     Outside,
-    /// What members have sent before they heard of the epoch is still on its way.
+    /// First barrier: messages that peers sent before they entered the epoch may still be in flight.
     Flushing,
-    /// Everybody tells the new homes and masters what they need to know.
+    /// Second barrier: the members report their state to the new directory nodes and masters.
     Reporting,
-    /// Everything is in its place.
+    /// All reports have arrived and are committed.
     Settled,
-    /// Was a member, and keeps its locks for a successor.
+    /// The node was evicted, and keeps its locks for a successor.
     Suspended,
-    /// Was a member.
+    /// The node was evicted, and its locks are void.
     Evicted,
 }
 
-/// How many there are of what.
+/// The number of objects of each kind in a lockspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Resources that are mastered here, or on which we have locks.
+    /// Resources that this node masters or has locks on.
     pub resources: usize,
-    /// Locks of all nodes on what is mastered here, and our own elsewhere.
+    /// Locks of all nodes on the resources that this node masters, plus its own locks on other resources.
     pub locks: usize,
-    /// Names for which this node is the home, and another one the master.
+    /// Directory records: names in this node's buckets that another node masters.
     pub directory: usize,
-    /// Ghosts: locks of the dead that are kept until their journals have been looked through.
+    /// Retained locks: locks of victims that are kept until the victim is fenced or its journal is scanned.
     pub ghosts: usize,
-    /// Ranges that are held and waited for: of all nodes on what is mastered here, and our own elsewhere.
+    /// Held and requested byte ranges, counted like `locks`.
     pub ranges: usize,
 }
 
-/// One node's part in the locks of all nodes.
+/// One node's instance of the lock manager: a state machine that turns [`Input`]s into [`Output`]s.
 #[derive(Debug)]
 pub struct Lockspace {
     me: NodeId,
@@ -91,17 +107,18 @@ pub struct Lockspace {
     table: Table,
     home: home::Home,
     peers: peers::Peers,
-    /// Slots of the members that are about to leave.
+    /// The slots of the members that are leaving.
     leaving: BTreeSet<u16>,
     victims: victims::Victims,
     values: values::Values,
     glimpses: glimpse::Glimpses,
     ranges: ranges::Ranges,
-    /// Resources with `rebuilding`.
+    /// The resources whose `rebuilding` flag is set.
     rebuilding: Vec<Index>,
-    /// Resources with `tentative`.
+    /// The resources whose `tentative` flag is set.
     tentative: Vec<Index>,
-    /// What we master and the home may not know: resources with `unregistered`, and those that have moved here; true: this epoch's report names it.
+    /// Resources that this node masters and their directory node may not have recorded: created ones, and ones that
+    /// have migrated here. The value is true if this epoch's report includes the name.
     unregistered: BTreeMap<ResourceName, bool>,
     lock_highest: Option<LockId>,
     uses_before_move: u8,
@@ -114,7 +131,7 @@ pub struct Lockspace {
 }
 
 impl Lockspace {
-    /// A node that is not yet a member of anything.
+    /// Creates the lockspace of a node that has not joined yet.
     #[must_use]
     pub fn new(me: NodeId) -> Self {
         Self {
@@ -143,18 +160,19 @@ impl Lockspace {
         }
     }
 
-    /// A resource moves to the node that uses it alone after so many grants in a row; 4 unless this is called.
+    /// Sets after how many consecutive grants a resource migrates to its sole user. The default is 4.
     #[must_use]
     pub const fn moving_after(mut self, uses: u8) -> Self {
         self.uses_before_move = uses;
         self
     }
 
-    /// Takes note of something. Never blocks, never panics. Drain [`Self::poll_output`] after one or more calls: what they
-    /// want to send to one node then goes in one frame.
+    /// Handles an input. Never blocks and never panics. Drain [`Self::poll_output`] after one or more calls; their
+    /// messages to one peer then share a frame.
     ///
     /// # Errors
-    /// [`Misuse`]: the caller has broken a rule that [`Input`] states; nothing has changed. Frames never fail.
+    /// [`Misuse`]: the caller has broken a rule that [`Input`] states, and nothing has changed. A frame never causes an
+    /// error.
     pub fn handle(&mut self, input: Input) -> Result<(), Misuse> {
         match self.reclaiming() {
             Some(Reclaiming::Failed) if mutant!(FailedReclaimIgnored) => self.apply(input),
@@ -194,7 +212,7 @@ impl Lockspace {
         }
     }
 
-    /// The next thing to do; `None` until the next [`Self::handle`].
+    /// Returns the next output. After `None`, there is none until the next [`Self::handle`].
     pub fn poll_output(&mut self) -> Option<Output> {
         if let Some(output) = self.outputs.pop_front() {
             return Some(output);
@@ -202,7 +220,7 @@ impl Lockspace {
         self.peers.next_frame().map(|(to, frame)| Output::Send { to, frame })
     }
 
-    /// Which node this is.
+    /// This node's ID.
     #[must_use]
     pub const fn me(&self) -> NodeId {
         self.me
@@ -214,14 +232,15 @@ impl Lockspace {
         self.epoch
     }
 
-    /// Every member has told what the others need to know for this epoch, and all names are served.
+    /// Whether all members have reported for the current epoch, so that requests for all names are served.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.phase == Phase::Settled
     }
 
-    /// Nothing is lost if this node goes: it is in [`EpochRecord::leaving`] or alone, everybody knows what it mastered, and
-    /// its locks are given back. What it has sent still has to arrive.
+    /// Whether this node can leave without a loss of state: it is in [`EpochRecord::leaving`] or the only member, its
+    /// masterships and LVBs have moved to its peers, and it has no locks. The frames that it has sent must still be
+    /// delivered.
     #[must_use]
     pub fn may_leave(&self) -> bool {
         let alone = self.peers.iter().next().is_none();
@@ -231,7 +250,7 @@ impl Lockspace {
             && self.table.lock_count() == 0
     }
 
-    /// How many there are of what.
+    /// Counts the resources, locks and records of this node.
     #[must_use]
     pub fn counts(&self) -> Counts {
         Counts {
@@ -243,14 +262,15 @@ impl Lockspace {
         }
     }
 
-    /// What a lock of ours holds; `None` if it holds nothing (yet). While it is converted: what is left to it.
+    /// The mode in which this node holds `lock`, or `None` if it is not granted. During a conversion, this is the mode
+    /// that the old and the new mode have in common.
     #[must_use]
     pub fn held(&self, lock: LockId) -> Option<Mode> {
         let lock = self.table.lock(self.table.find_lock(self.me.slot, lock)?)?;
         lock.held.map(|held| lock.wanted.map_or(held, |wanted| held.meet(wanted)))
     }
 
-    /// The wish of a lock, as it is sent.
+    /// The pending request of a lock in its wire form, with the name of its resource.
     fn wish_of(&self, lock: Index) -> Option<(ResourceName, Wish)> {
         let lock = self.table.lock(lock)?;
         let name = self.table.resource(lock.resource)?.name;

@@ -1,16 +1,17 @@
-//! A resource moves to the node that uses it alone, while it is used.
+//! Master migration: moves the mastership of a resource to its *sole user*, the only node that has locks on it.
 //!
 //! ```text
-//! master ──Offer──▶ user ──Taken──▶ master        the user is the master from here on, or does not want to be
-//!                   master ──Moved──▶ home ──Registered──▶ user     before that it does not move on
+//! master ──Offer──▶ user ──Taken──▶ master                    the user accepts and is the master, or declines
+//! master ──Moved──▶ directory node ──Registered──▶ user       until then, the resource does not migrate again
 //! ```
-//! Laws
-//! * Only where nobody else has a lock, nobody waits, everybody knows of the epoch, and nobody dead is left to be recovered. So
-//!   nobody else has to be told, and what the user does not say in `Taken` it says as the master.
-//! * Between `Offer` and `Taken` the old master grants and answers nothing.
-//! * An offer ends with its epoch: once the next one is flushed, `Taken` has come, or will not. If the user has died with an offer,
-//!   it may have been the master, and have held anything.
-//! * Each move follows [`USES_BEFORE_MOVE`] round trips that it would have saved, so moves are never many.
+//! Invariants
+//! * A resource migrates only if no other node has a lock on it, no request waits, the epoch is settled and no victim
+//!   awaits recovery. So no other node has to be informed, and after `Taken` the user serves its locks itself.
+//! * Between `Offer` and `Taken`, the old master neither grants nor replies.
+//! * An offer ends with its epoch: once the next epoch is flushed, `Taken` has arrived or never will. If the user fails
+//!   with an offer open, it may have become the master and held any mode.
+//! * Each migration follows [`USES_BEFORE_MOVE`] round trips that it would have saved, which bounds the number of
+//!   migrations.
 
 use super::{Lockspace, Phase};
 use crate::mode::Mode;
@@ -19,13 +20,12 @@ use crate::placement::bucket_of;
 use crate::table::{Index, Master, Resource};
 use crate::wire::{Message, Wish};
 
-/// So often in a row a resource has to be granted to one node alone before it is offered to it, unless somebody wants
-/// another number.
+/// The default number of consecutive grants to a sole user after which the master offers it the resource.
 pub(super) const USES_BEFORE_MOVE: u8 = 4;
 
 impl Lockspace {
-    /// A node has asked for something that we master. What is refused does not count: the offer has to follow a grant, which
-    /// tells the value.
+    /// Counts a grant to a peer, and offers it the resource if it has been the sole user for long enough. Only a
+    /// granted request counts, because the offer must follow a grant, which carries the LVB.
     pub(super) fn count_use(&mut self, user: NodeId, index: Index, lock: Index, wanted: Mode) {
         if self.table.lock(lock).is_none_or(|lock| lock.held != Some(wanted)) {
             return;
@@ -48,8 +48,9 @@ impl Lockspace {
         self.send(user, &Message::Offer { name, locks });
     }
 
-    /// We are the only ones who use a resource: shall we be its master? Its value has come with the last grant, just before;
-    /// unless the master has not yet heard that we have given up one of our `locks`, and perhaps set another value.
+    /// Accepts or declines the mastership of a resource. The LVB has arrived with the grant just before the offer. The
+    /// master counted `locks` locks of this node; if one has been unlocked since, perhaps with a new LVB, this node
+    /// declines.
     pub(super) fn on_offer(&mut self, from: NodeId, name: ResourceName, locks: u32) {
         // The backup node would not know of the resource.
         let is_unrecorded = self.backup_node(name).is_some() && !mutant!(OfferTakenWithoutBackup);
@@ -66,20 +67,21 @@ impl Lockspace {
         resource.master = Master::Here;
         resource.term = 0;
         resource.uses = 0;
-        // If the old master dies before it has told the home, we have to.
+        // If the old master fails before it has informed the directory node, this node must report the mastership.
         if self.home.of(bucket_of(name)) == Some(self.me) {
             self.home.forget(name, from.slot);
         } else {
             self.unregistered.insert(name, false);
         }
-        // The old master has not answered them since it has offered the resource, and will not.
+        // The old master has not answered this node's range requests since the offer, and never will.
         if let Some(index) = index {
             self.renew_range_wishes(index);
             self.settle_ranges(index);
         }
     }
 
-    /// The answer to an offer. Everything that its user has told us as the master is in.
+    /// Handles the reply to an offer. All messages that the user sent to this node as the master have arrived before
+    /// it.
     pub(super) fn on_taken(&mut self, from: NodeId, name: ResourceName, taken: bool) {
         let Some(index) = self.table.find(name) else { return };
         let Some(resource) = self.table.resource_mut(index).filter(|known| known.offered == Some(from.slot)) else {
@@ -101,7 +103,7 @@ impl Lockspace {
         let me = self.me.slot;
         let others: Vec<Index> =
             self.table.locks_of(index).filter(|(_, lock)| lock.owner != me).map(|(lock, _)| lock).collect();
-        // Whoever has asked us meanwhile is sent on by the home, which knows the new master by now.
+        // Requests that arrived since the offer go back to the directory node, which learns of the new master first.
         let mut asked: Vec<(NodeId, Wish)> = Vec::new();
         for lock in others {
             let wish = self.wish_of(lock).map(|(_, wish)| wish);
@@ -125,7 +127,7 @@ impl Lockspace {
         }
     }
 
-    /// We stay the master: what had to wait is served.
+    /// Serves the requests that waited while this master withheld its replies.
     pub(super) fn resume(&mut self, index: Index) {
         if !self.masters(index) {
             return;
@@ -139,10 +141,11 @@ impl Lockspace {
         self.forget_if_unused(index);
     }
 
-    /// The old master tells the home.
+    /// Records a migration at the directory node, as reported by the old master.
     pub(super) fn on_moved(&mut self, old: NodeId, name: ResourceName, new: NodeId) {
         if new == self.me || self.peers.get(new).is_none() {
-            // Who has died since has no record; then nobody knows what it held.
+            // A new master that has failed since gets no record, so its locks are unknown: the name joins the
+            // footprint.
             self.home.forget(name, old.slot);
             if let Some(footprint) = self.footprint.as_mut().filter(|_| !mutant!(LateMoveOmitted)) {
                 footprint.insert(name);
@@ -152,7 +155,7 @@ impl Lockspace {
         }
     }
 
-    /// A new epoch: whoever is lost with an offer may have taken it.
+    /// Blocks the resources that were offered to a lost node, which may have accepted and then held any mode.
     pub(super) fn offers_of_lost(&mut self, lost: &[NodeId]) {
         for index in self.table.resource_indexes() {
             let Some(resource) = self.table.resource_mut(index) else { continue };
@@ -167,7 +170,8 @@ impl Lockspace {
         }
     }
 
-    /// The epoch is flushed: an offer that is still open has not been taken. Returns whether there was one.
+    /// Withdraws an offer that is still open when the epoch is flushed, and so was not accepted. Returns whether there
+    /// was one.
     pub(super) fn withdraw_offer(&mut self, index: Index) -> bool {
         self.table.resource_mut(index).is_some_and(|resource| resource.offered.take().is_some())
     }

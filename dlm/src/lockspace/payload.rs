@@ -1,4 +1,4 @@
-//! A payload goes from an exclusive holder to the requesters that its demotion unblocks.
+//! Passes a payload from an exclusive holder to the requesters that its demotion unblocks.
 //!
 //! The master attaches it to the grants that it makes while it handles that demotion, and stores nothing. So no other
 //! node can have held the resource in between, and recovery has nothing to rebuild. A payload is dropped if no request
@@ -19,9 +19,9 @@ pub(super) const PAYLOADS: ResourceName = ResourceName { number: 2, ..EXTENSIONS
 #[derive(Debug, Default)]
 pub(super) struct Payloads {
     pub(super) is_enabled: bool,
-    /// That of the demotion or grant which is being handled, with its resource.
+    /// The payload of the demotion or grant that is being handled, with its resource.
     passing: Option<(Index, Payload)>,
-    /// Those of own locks that still have the mode of their grant.
+    /// The payloads of this node's locks that still have the mode in which they were granted.
     pub(super) received: BTreeMap<LockId, Payload>,
 }
 
@@ -61,7 +61,7 @@ impl Lockspace {
         self.payloads.received.remove(&lock)
     }
 
-    /// The resource of a lock, if that holds exactly `held`.
+    /// The resource of a lock, if the lock's granted mode is exactly `held`.
     fn resource_held(&self, owner: NodeId, lock: LockId, held: Option<Mode>) -> Option<Index> {
         let lock = self.table.lock(self.table.find_lock(owner.slot, lock)?)?;
         (lock.held == held).then_some(lock.resource)
@@ -84,7 +84,7 @@ impl Lockspace {
         self.payloads.passing.as_ref().filter(|(of, _)| *of == resource).map(|(_, payload)| payload.clone())
     }
 
-    /// Sends a demotion or a grant of `resource`.
+    /// Sends a demotion or a grant of `resource`, with the passing payload if the receiver supports payloads.
     pub(super) fn send_with_payload(&mut self, slot: u16, resource: Index, message: Message) {
         let is_taken = |_: &Payload| self.peers.iter().any(|peer| peer.id.slot == slot && peer.takes_payloads);
         match self.passing(resource).filter(is_taken) {
@@ -93,7 +93,7 @@ impl Lockspace {
         }
     }
 
-    /// An own lock on `resource` is being granted.
+    /// Keeps the passing payload for `lock` of this node, which is being granted.
     pub(super) fn receive_payload(&mut self, resource: Index, lock: LockId) {
         if let Some(payload) = self.passing(resource) {
             self.payloads.received.insert(lock, payload);

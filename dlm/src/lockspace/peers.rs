@@ -1,8 +1,10 @@
-//! Streams to the other members: what goes out, and what comes in of which epoch.
+//! The message streams to and from the peers: batches outgoing messages, orders incoming ones by epoch, and dispatches
+//! them.
 //!
-//! A stream carries a marker wherever its sender entered an epoch. What was sent in an epoch that we have not entered yet
-//! waits. What was sent before an epoch that we have entered already is still done, for it says what has happened; only
-//! what asks for something is left out, since whoever asked asks again in the new epoch.
+//! A stream carries a marker wherever its sender entered an epoch. An *early* message, sent in an epoch that this node
+//! has not entered, is buffered. A *late* message, sent before this node's current epoch, is still handled if it states
+//! a fact, such as a grant or an unlock. Late glimpses, reports and requests for new locks are dropped, because their
+//! senders repeat them in the new epoch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,17 +16,17 @@ use crate::placement::bucket_of;
 use crate::ranges::RangeWish;
 use crate::wire::{self, AnyMessage, Encoded, Extension, Frames, Message};
 
-/// Most bytes of frames that one node may send before we have entered its epoch.
+/// The most bytes of early frames that are buffered for one node.
 const EARLY_BYTES_MAX: usize = 256 << 20;
-/// Most nodes that we do not know yet whose frames are kept.
+/// The most nodes that are not yet known as members whose frames are buffered.
 const STRANGERS_MAX: usize = 128;
 
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
-    /// The latest epoch whose marker has been passed on its stream.
+    /// The epoch of the last marker that was handled on its stream.
     pub(super) epoch: Epoch,
-    /// The epoch for which it has reported all.
+    /// The latest epoch for which it has sent all its reports.
     pub(super) reported: Epoch,
     pub(super) has_extensions: bool,
     pub(super) takes_payloads: bool,
@@ -33,7 +35,7 @@ pub(super) struct Peer {
     /// `backup` is complete.
     pub(super) is_backed_up: bool,
     out: Frames,
-    /// What was sent in an epoch that we have not entered; its marker comes first.
+    /// The early messages, starting with the marker of their epoch.
     early: VecDeque<AnyMessage>,
     early_bytes: usize,
 }
@@ -55,15 +57,15 @@ impl Peer {
     }
 }
 
-/// All other members.
+/// The streams of all other members.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     by_slot: BTreeMap<u16, Peer>,
-    /// Slots with something to send.
+    /// The slots of the peers with frames to send.
     sending: BTreeSet<u16>,
-    /// Frames of nodes that are not members yet, as far as we know.
+    /// Frames from nodes that are not members in any epoch that this node has entered.
     strangers: BTreeMap<NodeId, Vec<Vec<u8>>>,
-    /// The highest generation of a slot that has been a member.
+    /// For each slot, the highest generation that has been a member.
     newest: BTreeMap<u16, u32>,
 }
 
@@ -100,7 +102,7 @@ impl Peers {
         None
     }
 
-    /// Members as of now. Returns those who are members no more.
+    /// Installs the members of a new epoch. Returns the peers that it has removed.
     pub(super) fn replace(&mut self, me: NodeId, record: &EpochRecord) -> Vec<NodeId> {
         let lost: Vec<NodeId> = self.ids().into_iter().filter(|id| !record.members.contains(id)).collect();
         for id in &lost {
@@ -111,7 +113,7 @@ impl Peers {
                 self.by_slot.entry(id.slot).or_insert_with(|| Peer::new(*id));
             }
         }
-        // Some may have come, or even gone, in epochs that we have missed.
+        // Nodes may have joined, and even left, in epochs that this node has skipped.
         for id in record.members.iter().chain(&record.victims).chain(&record.latest) {
             let newest = self.newest.entry(id.slot).or_default();
             *newest = id.generation.max(*newest);
@@ -119,7 +121,7 @@ impl Peers {
         lost
     }
 
-    /// What new members have sent before we knew them.
+    /// Takes the frames that new members sent before this node knew them, and drops those of past incarnations.
     pub(super) fn adopt(&mut self) -> Vec<(NodeId, Vec<Vec<u8>>)> {
         let strangers = std::mem::take(&mut self.strangers);
         let (followed, early) = strangers.into_iter().partition(|(id, _)| self.has_been_followed(*id));
@@ -127,13 +129,13 @@ impl Peers {
         BTreeMap::into_iter(followed).filter(|(id, _)| self.get(*id).is_some()).collect()
     }
 
-    /// It, or a later owner of its slot, is a member or has been one.
+    /// Whether `node`, or a later incarnation in its slot, is or has been a member.
     pub(super) fn has_been_followed(&self, node: NodeId) -> bool {
         self.newest.get(&node.slot).is_some_and(|newest| node.generation <= *newest)
     }
 
     fn keep_stranger(&mut self, from: NodeId, bytes: Vec<u8>) -> Result<(), Fault> {
-        // Somebody who was a member, or would have to come after somebody who already is one.
+        // The sender is a past incarnation, and cannot become a member.
         if self.has_been_followed(from) {
             return Ok(());
         }
@@ -174,7 +176,7 @@ impl Lockspace {
         self.outputs.push_back(Output::Fault { peer, fault });
     }
 
-    /// A frame has come.
+    /// Decodes a frame and handles its messages, or buffers them if they are early.
     pub(super) fn frame(&mut self, from: NodeId, bytes: Vec<u8>) {
         if matches!(self.phase, Phase::Evicted | Phase::Suspended) || from == self.me {
             return;
@@ -215,7 +217,7 @@ impl Lockspace {
         }
     }
 
-    /// We have entered an epoch: what was early may be in time now.
+    /// Handles the buffered messages that belong to the epoch just entered, or to an earlier one.
     pub(super) fn take_early(&mut self) {
         for id in self.peers.ids() {
             while let Some(peer) = self.peers.get_mut(id)
@@ -240,7 +242,7 @@ impl Lockspace {
         }
     }
 
-    /// A message that is not early.
+    /// Dispatches a message that is not early.
     fn message(&mut self, from: NodeId, message: AnyMessage) {
         match message {
             AnyMessage::Base(message) => self.base_message(from, message),
@@ -271,11 +273,11 @@ impl Lockspace {
     pub(super) fn base_message(&mut self, from: NodeId, message: Message) {
         let Some(peer) = self.peers.get(from) else { return };
         let late = peer.epoch != self.epoch;
-        // It may still believe in reports that we have not kept.
+        // Until the peer has reported for this epoch, it may rely on earlier reports that this node has discarded.
         let unsure = peer.reported != self.epoch;
         match message {
             Message::Marker { epoch } => self.on_marker(from, epoch),
-            // They are sent again, or reported anew, in this epoch.
+            // The sender repeats these requests and reports in the current epoch.
             Message::Request { .. }
             | Message::Forward { .. }
             | Message::Bounce { .. }
@@ -306,7 +308,8 @@ impl Lockspace {
             Message::HoldsValue { name, value } => self.on_holds_value(from, name, value),
             Message::Reported => self.on_reported(from),
             Message::Complete => self.on_complete(from, late),
-            // Only the home of a name says such things. Who has not reported may have been that before.
+            // Only the directory node of the name sends these. A peer that has not reported yet may have had that role
+            // in an earlier epoch.
             Message::Forward { name, .. } | Message::BeMaster { name, .. }
                 if !unsure && self.home.of(bucket_of(name)) != Some(from) =>
             {

@@ -1,14 +1,14 @@
-//! The grant rule. Pure: it sees what each lock of one resource holds and wants, in the order in which they came.
+//! The grant rule, as pure functions of the held and requested modes of one resource's locks, in order of arrival.
 //!
-//! * A conversion is granted once its mode is compatible with what all others hold. It may pass an earlier conversion
-//!   only where that one waits for it anyway.
-//! * A new lock is granted when nobody waits before it, no conversion waits, and its mode is compatible with what all
-//!   hold. One that [overtakes](super::Manner::overtaking) needs only the last of these, on its arrival.
-//! * A conversion that would close a circle of conversions waiting for each other is refused.
+//! * A conversion is granted once its mode is compatible with the held modes of all other locks. It may pass an earlier
+//!   conversion only if that one waits for it anyway.
+//! * A new lock is granted when no earlier request waits, no conversion waits, and its mode is compatible with all held
+//!   modes. One that [overtakes](super::RequestFlags::overtaking) needs only the last of these, on its arrival.
+//! * A conversion that would close a wait-for cycle of conversions is refused.
 
 use crate::mode::Mode;
 
-/// What a lock holds and wants.
+/// The held and the requested mode of a lock. A converting lock has both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stand {
     pub(super) held: Option<Mode>,
@@ -21,14 +21,14 @@ impl Stand {
     }
 }
 
-/// `mode` for `stands[at]` is compatible with what all others hold.
+/// Whether `mode` is compatible with the held modes of all locks other than `entries[at]`.
 pub(super) fn fits(stands: &[Stand], at: usize, mode: Mode) -> bool {
     stands.iter().enumerate().all(|(other, stand)| {
         other == at || stand.held.is_none_or(|held| mode.compatible(held) || mutant!(OneHolderIgnored) && other == 0)
     })
 }
 
-/// The conversion `stands[at]` has to let the earlier one `stands[before]` go first.
+/// Whether the conversion `entries[at]` must let the earlier conversion `entries[before]` go first.
 fn is_behind(stands: &[Stand], at: usize, before: usize) -> bool {
     let (Some(this), Some(earlier)) = (stands.get(at), stands.get(before)) else { return false };
     before < at
@@ -36,7 +36,7 @@ fn is_behind(stands: &[Stand], at: usize, before: usize) -> bool {
         && matches!((this.held, earlier.wanted), (Some(held), Some(wanted)) if held.compatible(wanted))
 }
 
-/// `stands[at]`, which waits, can be granted `mode` now.
+/// Whether the waiting lock `entries[at]` can be granted `mode` at once.
 pub(super) fn can_have(stands: &[Stand], at: usize, mode: Mode) -> bool {
     let Some(this) = stands.get(at) else { return false };
     if !fits(stands, at, mode) {
@@ -52,7 +52,7 @@ pub(super) fn can_have(stands: &[Stand], at: usize, mode: Mode) -> bool {
     }
 }
 
-/// The next of those that wait who can be granted what it wants.
+/// The position of the next waiting lock that can be granted. Conversions go first.
 pub(super) fn next(stands: &[Stand]) -> Option<usize> {
     let wants = |converts: bool| {
         let chosen = move |(_, stand): &(usize, &Stand)| stand.wanted.is_some() && stand.converts() == converts;
@@ -63,7 +63,7 @@ pub(super) fn next(stands: &[Stand]) -> Option<usize> {
     wants(true).find(granted).or_else(|| wants(false).next().filter(granted))
 }
 
-/// The conversion `stands[at]`, which cannot be granted, waits for one that waits for it, perhaps over others.
+/// Whether the conversion `entries[at]`, which cannot be granted, is part of a wait-for cycle of conversions.
 pub(super) fn is_deadlocked(stands: &[Stand], at: usize) -> bool {
     let waits_for = |waiting: usize, other: usize| {
         let (Some(this), Some(that)) = (stands.get(waiting), stands.get(other)) else { return false };
@@ -83,7 +83,7 @@ pub(super) fn is_deadlocked(stands: &[Stand], at: usize) -> bool {
     reached.get(at).copied().unwrap_or(false)
 }
 
-/// [`blocked_by`] for each lock. Locks that hold and want the same have the same result.
+/// [`blocked_by`] for each lock. It is computed once for all locks with the same held and requested modes.
 pub(super) fn blocked_by_each(stands: &[Stand]) -> Vec<Option<Mode>> {
     let mut known: Vec<(Stand, Option<Mode>)> = Vec::new();
     let of = |(at, stand): (usize, &Stand)| {
@@ -96,7 +96,7 @@ pub(super) fn blocked_by_each(stands: &[Stand]) -> Vec<Option<Mode>> {
     stands.iter().enumerate().map(of).collect()
 }
 
-/// What others wait for because of `stands[at]`.
+/// The weakest mode that covers all requests that the held mode of `entries[at]` blocks.
 fn blocked_by(stands: &[Stand], at: usize) -> Option<Mode> {
     let held = stands.get(at)?.held?;
     let others = stands.iter().enumerate().filter(|(other, _)| *other != at);
@@ -139,10 +139,10 @@ mod tests {
 
     #[test]
     fn a_conversion_passes_only_one_that_waits_for_it() {
-        // The first waits for the holder, not for the second: the second stays behind.
+        // The first conversion waits for the holder, not for the second, so the second stays behind it.
         let behind = [holds(ProtectedRead), converts(Null, Exclusive), converts(Null, ProtectedRead)];
         assert_eq!(next(&behind), None);
-        // The first waits for the second: it can go nowhere before the second has done its work.
+        // The first conversion waits for the second, so it cannot proceed before the second has finished.
         let passes = [converts(ProtectedRead, Exclusive), converts(ProtectedRead, ProtectedWrite)];
         assert!(!is_behind(&passes, 1, 0));
     }
@@ -157,8 +157,8 @@ mod tests {
         assert!(!is_deadlocked(&one, 0));
     }
 
-    /// Every state of three locks in which somebody waits, nobody can be granted, and no circle exists: then a holder
-    /// that waits for nothing is in somebody's way, so somebody can be asked to make room.
+    /// Checks every state of three locks in which a request waits, none is grantable and there is no wait-for cycle.
+    /// Some holder that does not itself wait must then block a request, so that a blocking callback can make progress.
     #[test]
     fn who_waits_without_a_circle_waits_for_a_holder() {
         let all: Vec<Stand> = Mode::ALL

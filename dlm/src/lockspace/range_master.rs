@@ -1,10 +1,11 @@
-//! Who keeps the table of a resource's ranges, and what becomes of ranges when nodes come and go.
+//! The master's side of byte-range locks: serves the range table of a resource, and recovers it after a membership
+//! change.
 //!
-//! | | |
+//! | Lost node | Recovery |
 //! | --- | --- |
-//! | the master is lost | each node tells the next one what its owners hold (`HoldsRange`), and asks again; nothing is granted before all have |
-//! | an owner's node is lost | its wishes are gone, and what it held once it is fenced |
-//! | both are lost | nothing is granted before all who are dead are fenced |
+//! | the master | Each node reports its ranges (`HoldsRange`) and resends its requests. Grants wait for all reports. |
+//! | an owner's node | Its requests are dropped at once, and its ranges when it is fenced. |
+//! | both | No range is granted until all victims are fenced. |
 
 use std::collections::BTreeSet;
 
@@ -14,11 +15,12 @@ use crate::ranges::{ByteRange, RANGES_MAX, RangeAnswer, RangeLock, RangeOwner, R
 use crate::table::Index;
 use crate::wire::{Message, Refusal};
 
-/// A node that keeps to [`RANGES_MAX`] never has more, as the master sees it: each wish may split what is held into three.
+/// The most ranges that the master accepts from one node. A node that keeps to [`RANGES_MAX`] stays below this,
+/// although each request may split a held range into three.
 const SEEN_MAX: usize = 4 * RANGES_MAX;
 
 impl Lockspace {
-    /// No range of this resource is granted for now.
+    /// Whether no range of this resource may be granted at present.
     fn are_ranges_gated(&self, index: Index) -> bool {
         let Some(resource) = self.table.resource(index) else { return true };
         let unsure = (resource.unrecorded || resource.unknown) && !mutant!(RangesOfDeadMasterForgotten);
@@ -29,7 +31,7 @@ impl Lockspace {
             || unsure && self.victims.are_unfenced()
     }
 
-    /// Answers the wishes that can be answered.
+    /// Replies to each range request that can be decided, and starts deadlock probes for those that begin to wait.
     pub(super) fn settle_ranges(&mut self, index: Index) {
         if !self.ranges.tables.contains_key(&index) || !self.masters(index) || self.are_ranges_gated(index) {
             return;
@@ -56,8 +58,9 @@ impl Lockspace {
         self.send(node, &Message::RangeAnswered { wish: wish.id, answer, round: wish.round, clock });
     }
 
-    /// What a node says of ranges of a resource that we master, and it uses. `unsure`: it may believe in reports that we have
-    /// not kept; then it will say it anew.
+    /// Returns the resource of a range message, if this node masters it and the sender holds a lock on it. Anything
+    /// else is a fault, unless `may_be_stale`: the sender may then rely on discarded reports, and will repeat the
+    /// message.
     fn ranged(&mut self, from: NodeId, name: ResourceName, unsure: bool) -> Option<Index> {
         let index = self.used_by(from, name).filter(|index| self.masters(*index));
         if index.is_none() && !unsure {
@@ -66,7 +69,7 @@ impl Lockspace {
         index
     }
 
-    /// False if a node has more ranges than it may, or names those of another one.
+    /// Reports a fault and returns false if `from` names another node's owner or has too many ranges.
     pub(super) fn is_sound(&mut self, from: NodeId, index: Index, owner: RangeOwner) -> bool {
         let sound = owner.node == from && self.ranges.table(index).count(from) < SEEN_MAX;
         if !sound {
@@ -85,7 +88,8 @@ impl Lockspace {
         }
         self.ranges.table(index).push_wish(wish);
         self.settle_ranges(index);
-        // An offer has to follow a grant that tells the value, unless there is none.
+        // A migration offer must follow a grant that carries the LVB, so a range request counts as a use only if there
+        // is no LVB.
         let lock = self.table.locks_of(index).find(|(_, lock)| lock.owner == from.slot && lock.held.is_some());
         if let Some((lock, Some(mode))) = lock.map(|(at, lock)| (at, lock.held))
             && self.table.resource(index).is_some_and(|resource| resource.value.is_none())
@@ -116,14 +120,15 @@ impl Lockspace {
 
     pub(super) fn on_range_cancel(&mut self, from: NodeId, name: ResourceName, wish: RangeId, unsure: bool) {
         let Some(index) = self.ranged(from, name, unsure) else { return };
-        // Otherwise the answer is on its way.
+        // Otherwise the reply is in flight.
         if let Some(wish) = self.ranges.table(index).take_wish(from, wish) {
             self.tell_range_answer(&wish, RangeAnswer::Refused(Refusal::Cancelled));
             self.settle_ranges(index);
         }
     }
 
-    /// We are not the master of this resource, or not any more: what others had is forgotten, and our wishes are as new.
+    /// Drops the ranges and requests of all other nodes and resets this node's requests, when this node is not or has
+    /// stopped being the master.
     pub(super) fn keep_own_ranges(&mut self, index: Index) {
         let me = self.me;
         if let Some(table) = self.ranges.tables.get_mut(&index) {
@@ -132,7 +137,7 @@ impl Lockspace {
         self.renew_range_wishes(index);
     }
 
-    /// No answer of an earlier master to our wishes will come any more.
+    /// Resets this node's range requests for a new master, when no further reply from the previous one can arrive.
     pub(super) fn renew_range_wishes(&mut self, index: Index) {
         let (me, open) = (self.me, &mut self.ranges.open);
         let Some(table) = self.ranges.tables.get_mut(&index) else { return };
@@ -148,7 +153,7 @@ impl Lockspace {
         }
     }
 
-    /// The master is lost: its home is the next one, and hears what our owners hold.
+    /// Reports the ranges of this node's owners to the directory node, which replaces the lost master.
     pub(super) fn report_ranges(&mut self, index: Index, home: NodeId) {
         self.keep_own_ranges(index);
         if home == self.me || mutant!(RangesNotReported) {
@@ -161,7 +166,7 @@ impl Lockspace {
         }
     }
 
-    /// The next master has our reports before this.
+    /// Resends this node's range requests to the next master, after the reports.
     pub(super) fn ask_for_ranges_again(&mut self, index: Index) {
         let wishes = self.ranges.tables.get(&index).map(|table| table.wishes().cloned().collect::<Vec<_>>());
         for wish in wishes.into_iter().flatten().filter(|_| !mutant!(RangeNotAskedAgain)) {
@@ -179,7 +184,7 @@ impl Lockspace {
         }
     }
 
-    /// Forgets the wishes of those who are lost, and what they held if they are fenced.
+    /// Drops the range requests of lost nodes, and their held ranges unless they are unfenced victims.
     pub(super) fn bury_ranges(&mut self) {
         let (me, peers, victims) = (self.me, &self.peers, &self.victims);
         let is_lost = |node: NodeId| node != me && peers.get(node).is_none();

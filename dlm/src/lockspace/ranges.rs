@@ -1,21 +1,22 @@
-//! Ranges of a file (`crate::ranges`) across nodes. The master of a resource keeps its table; whoever holds a lock on the
-//! resource, NL is enough, knows the master, and can hold ranges.
+//! The requester's side of byte-range locks: locks and releases ranges for this node's owners.
+//!
+//! The master of a file's resource keeps its range table (`crate::ranges`). A node must hold a lock on the resource, NL
+//! is enough, so that it knows the master. `ranges/master.rs` has the master's side.
 //!
 //! ```text
-//! asker ──RangeAsk──▶ master ──RangeAnswered──▶ asker     may take as long as others hold what is in the way
-//! asker ──RangeGiven──▶ master                            less than before; no answer
-//! asker ──RangeCancel──▶ master ──RangeAnswered──▶ asker  the owner has its answer at once
+//! requester ──RangeAsk──▶ master ──RangeAnswered──▶ requester       may wait as long as a conflicting range is held
+//! requester ──RangeGiven──▶ master                                  a release or downgrade; no reply
+//! requester ──RangeCancel──▶ master ──RangeAnswered──▶ requester    the owner gets its reply at once
 //! ```
-//! The master's part is `range_master.rs`.
 //!
-//! Laws
-//! * What an owner believes to hold, the master believes as well, or it has none and grants nothing.
-//! * Nothing is given up by asking, only by saying so. A shared lock that replaces an exclusive one is two steps, therefore: the
-//!   master lets others in when it hears that the owner knows.
-//! * What an owner gives up while a wish of its is open may cross the grant. Both ends count, so the owner's node finds out: it
-//!   tells the master what is left, and asks again.
-//! * Ranges protect nothing in journals: those of the dead are gone once they are fenced. Until then they are in the way; where
-//!   nobody knows them any more, everything is.
+//! Invariants
+//! * Every range on which an owner relies is in the master's table, or there is no master and nothing is granted.
+//! * A request never reduces what an owner holds; only `RangeGiven` does. Replacing an exclusive lock by a shared one
+//!   therefore takes two steps: the master admits other owners only after the requester has confirmed the downgrade.
+//! * An owner's release may cross the grant of one of its pending requests. Both nodes count such releases (`round`),
+//!   so the requester notices. It then tells the master what the owner still holds, and resends the request.
+//! * Ranges protect nothing in a journal, so a victim's ranges are dropped as soon as it is fenced. Until then they
+//!   block other owners. If they were lost with their master, the whole file is blocked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,46 +26,47 @@ use crate::ranges::{ByteRange, RANGES_MAX, RangeAnswer, RangeLock, RangeManner, 
 use crate::table::{Index, Master};
 use crate::wire::{Message, Refusal};
 
-/// What can be asked for ranges. Of each resource that is named here this node holds a lock; with the last one its ranges are gone.
+/// An operation on byte-range locks. This node must hold a lock on the named resource. Unlocking its last one releases
+/// all its ranges there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RangeInput {
-    /// An owner wants a range, instead of what it has there. Answered by [`Output::Range`].
+    /// Locks a range for an owner, replacing that owner's locks within it. The reply is [`Output::Range`].
     Lock {
-        /// Higher than all that this node has used before.
+        /// The ID of the request, higher than every range ID that this node has used.
         wish: RangeId,
-        /// Of what.
+        /// The resource of the file.
         name: ResourceName,
-        /// Which owner of this node.
+        /// The lock owner on this node.
         owner: u64,
         /// As in [`RangeLock::process`].
         process: u32,
-        /// Which bytes.
+        /// The byte range.
         range: ByteRange,
         /// `F_WRLCK`; otherwise `F_RDLCK`.
         exclusive: bool,
-        /// If it cannot be had at once.
+        /// Whether to test, try or wait.
         manner: RangeManner,
     },
-    /// An owner has nothing in this range any more when the call returns, not even what it has been granted by an output that
-    /// was not polled yet. When it closes the file: [`ByteRange::WHOLE`].
+    /// Releases an owner's locks within a range when the call returns, including a grant that has not been polled yet.
+    /// Closing the file releases [`ByteRange::WHOLE`].
     Unlock {
-        /// Of what.
+        /// The resource of the file.
         name: ResourceName,
-        /// Whose.
+        /// The lock owner on this node.
         owner: u64,
-        /// Which bytes.
+        /// The byte range.
         range: ByteRange,
     },
-    /// An owner is no more: it holds nothing, and its wishes are taken back.
+    /// Ends an owner: releases all its ranges of the file and cancels its requests.
     Release {
-        /// Of what.
+        /// The resource of the file.
         name: ResourceName,
-        /// Whose.
+        /// The lock owner on this node.
         owner: u64,
     },
-    /// A wish is not wanted any more. If it has no answer yet, it gets one at once.
+    /// Cancels a request. If it has no reply yet, it gets one at once.
     Cancel {
-        /// Which one.
+        /// The ID of the request.
         wish: RangeId,
     },
 }
@@ -72,24 +74,24 @@ pub enum RangeInput {
 /// The ranges of one resource, as this node knows them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeListing {
-    /// Of what.
+    /// The resource of the file.
     pub name: ResourceName,
-    /// This node is the master, so these are the ranges of all nodes; otherwise its own.
+    /// Whether this node is the master and lists the ranges of all nodes. Otherwise it lists only its own.
     pub mastered: bool,
-    /// By rising first byte.
+    /// The granted locks, sorted by first byte.
     pub held: Vec<RangeLock>,
-    /// Who waits, in the order in which they came.
+    /// The waiting requests, in order of arrival.
     pub waiting: Vec<RangeLock>,
 }
 
-/// All ranges that this node knows of.
+/// This node's state for byte-range locks.
 #[derive(Debug, Default)]
 pub(super) struct Ranges {
     pub(super) tables: BTreeMap<Index, RangeTable>,
-    /// Wishes of our owners that the master has not answered.
+    /// The requests of local owners that the master has not answered.
     pub(super) open: Open,
     pub(super) highest: Option<RangeId>,
-    /// The time of `circles.rs`.
+    /// The Lamport clock for deadlock detection (`deadlock.rs`).
     pub(super) clock: u64,
 }
 
@@ -135,9 +137,8 @@ impl Ranges {
     }
 }
 
-// Whose ranges they are.
 impl Lockspace {
-    /// What is known here of ranges: per resource who holds what, and who waits.
+    /// Lists the holders and waiters of byte ranges that this node knows of, by resource.
     pub fn ranges(&self) -> impl Iterator<Item = RangeListing> {
         self.ranges.tables.iter().filter(|(_, table)| table.len() > 0).filter_map(|(index, table)| {
             let wishes = table.wishes().filter(|wish| !wish.ended);
@@ -183,7 +184,7 @@ impl Lockspace {
         Ok(())
     }
 
-    /// The resource, if the node holds a lock on it as far as we know.
+    /// Finds a resource on which `node` holds a lock, according to this node's table.
     pub(super) fn used_by(&self, node: NodeId, name: ResourceName) -> Option<Index> {
         let index = self.table.find(name)?;
         self.table.locks_of(index).any(|(_, lock)| lock.owner == node.slot && lock.held.is_some()).then_some(index)
@@ -203,6 +204,7 @@ impl Lockspace {
         Ok(())
     }
 
+    /// Grants a request locally if its owner already holds the range, and otherwise passes it to the master.
     pub(super) fn submit_range(&mut self, index: Index, wish: RangeWish) {
         let table = self.ranges.table(index);
         if wish.manner != RangeManner::Test && table.held().has(&wish.lock) {
@@ -221,14 +223,15 @@ impl Lockspace {
         }
     }
 
-    /// Nothing is sent while there is no master: the next one is asked once it has our reports.
+    /// Sends a range request to the master. Without a master nothing is sent; the next one gets the request after the
+    /// reports.
     pub(super) fn send_range_wish(&mut self, index: Index, wish: &RangeWish) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
         let (lock, manner, round, clock) = (wish.lock, wish.manner, wish.round, self.ranges.clock);
         self.tell_master(index, &Message::RangeAsk { name, wish: wish.id, lock, manner, round, clock });
     }
 
-    /// An owner of ours has no more than a shared lock in a range from now on, or nothing.
+    /// Releases a local owner's locks within `range`, or only downgrades them if `shared`.
     fn give_range(&mut self, index: Index, owner: RangeOwner, range: ByteRange, shared: bool) {
         let changed = self.ranges.tables.get_mut(&index).is_some_and(|table| table.reduce(owner, range, shared));
         if self.masters(index) {
@@ -245,14 +248,15 @@ impl Lockspace {
     }
 
     pub(super) fn on_range_answered(&mut self, from: NodeId, id: RangeId, answer: RangeAnswer, round: u64) {
-        // Otherwise the resource has been given up meanwhile.
+        // Otherwise this node has unlocked the resource meanwhile.
         let Some(index) = self.ranges.open.get(id) else { return };
         let Some(resource) = self.table.resource(index) else { return };
-        // A master that is about to leave may have said it before it has heard so.
+        // A leaving master may have sent the reply before it entered the epoch that replaces it.
         let is_master = match resource.master {
             Master::Member(slot) => slot == from.slot,
             Master::Here if resource.rebuilding => true,
-            // The resource has moved here, and with it the wish. We had taken it back at the old master, to ask anew.
+            // The resource has migrated here, with the request. This node had cancelled the request at the old master
+            // in order to resend it.
             Master::Here => return,
             Master::Lost => true,
             Master::Unknown => false,
@@ -261,7 +265,7 @@ impl Lockspace {
         let Some(table) = self.ranges.tables.get_mut(&index).filter(|_| is_master) else {
             return self.fault(from, Fault::Place("a reply"));
         };
-        // Otherwise it has been sent anew since.
+        // Otherwise the request has been resent since, and the reply is stale.
         let Some(wish) = table.wish(me, id).filter(|wish| wish.asked <= round).cloned() else { return };
         let (lock, granted) = (wish.lock, answer == RangeAnswer::Granted);
         if granted && !wish.ended && wish.round != round && !mutant!(CrossedRangeBelieved) {
@@ -287,15 +291,17 @@ impl Lockspace {
         }
     }
 
-    /// The master hears how much less an owner has than a lock that it may have been granted.
+    /// Sends releases for the parts of `lock` that its owner does not hold exclusively, because the master may have
+    /// granted it.
     fn tell_what_is_left(&mut self, index: Index, lock: &RangeLock) {
         for (part, shared) in self.ranges.table(index).held().less_than_exclusive(lock.owner, lock.range) {
             self.tell_given(index, lock.owner, part, shared);
         }
     }
 
-    /// An owner was granted what it has given up meanwhile. The master hears what is left, and is asked again. What it hears may
-    /// cross the grants of other wishes of the same owner, so all of them are taken back first.
+    /// Handles a grant that crossed a release by the same owner: tells the master what the owner still holds, and
+    /// resends the request. Those releases could cross the grants of the owner's other requests, so these are cancelled
+    /// first and resent too.
     fn ask_anew(&mut self, index: Index, granted: &RangeWish) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
         let (me, table) = (self.me, self.ranges.table(index));
@@ -316,7 +322,7 @@ impl Lockspace {
         }
     }
 
-    /// The owner of a wish has its answer; what the master says does not matter any more.
+    /// Refuses a local owner's request at once. A later reply from the master is not passed on.
     pub(super) fn end_range_wish(&mut self, id: RangeId, reason: Refusal) {
         let Some(index) = self.ranges.open.get(id) else { return };
         let (me, here) = (self.me, self.masters(index));
@@ -342,7 +348,7 @@ impl Lockspace {
         }
     }
 
-    /// A lock of ours is given up. If it is the last one on its resource, our ranges go with it.
+    /// Releases this node's ranges on a resource if `lock`, which is being unlocked, is its last lock there.
     pub(super) fn end_ranges(&mut self, index: Index, lock: Index) {
         let me = self.me;
         let holds = |(other, found): (Index, &crate::table::Lock)| {
@@ -357,9 +363,12 @@ impl Lockspace {
         let owners: BTreeSet<RangeOwner> = owners.filter(|owner| owner.node == me).collect();
         owners.iter().for_each(|owner| self.end_wishes(index, *owner));
         if self.masters(index) {
-            return owners.into_iter().for_each(|owner| self.give_range(index, owner, ByteRange::WHOLE, false));
+            for owner in owners {
+                self.give_range(index, owner, ByteRange::WHOLE, false);
+            }
+            return;
         }
-        // Also what may have been granted meanwhile.
+        // This also releases ranges whose grants are still in flight.
         for owner in owners {
             self.tell_given(index, owner, ByteRange::WHOLE, false);
         }

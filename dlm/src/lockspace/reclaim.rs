@@ -1,12 +1,12 @@
-//! An evicted node that is not fenced gets its locks back as a new member.
+//! Lets an evicted node that has not been fenced reclaim its locks as a new member.
 //!
 //! Until a victim is fenced, no master grants anything that conflicts with its locks. Its *successor*, the same process
 //! under a new identity, may therefore assert them without queueing.
 //!
-//! 1. [`Lockspace::suspend`] reduces the victim's lockspace to its own locks. It goes on serving its user, without
-//!    masters.
+//! 1. [`Lockspace::suspend`] reduces the victim's lockspace to its own locks. It keeps accepting the lock operations of
+//!    its local user, without masters.
 //! 2. The successor [inherits](Lockspace::inherit) it and takes an NL lock, an *anchor*, on each resource with a held
-//!    lock. That finds or makes the master and keeps it in place.
+//!    lock. That finds or assigns the master and keeps it in place.
 //! 3. In a settled epoch, it moves all locks over in one step and sends them to their masters (`Reclaim`,
 //!    `ReclaimRange`), followed by the pending requests.
 //! 4. When every master has replied, the victim may be declared fenced.
@@ -25,7 +25,7 @@ use crate::table::{Index, Master};
 use crate::value::Value;
 use crate::wire::Extension;
 
-/// How far a successor is.
+/// The progress of a successor's reclaim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reclaiming {
     /// Masters have yet to confirm.
@@ -40,21 +40,21 @@ pub enum Reclaiming {
 #[derive(Debug)]
 pub(super) struct Reclaim {
     state: Reclaiming,
-    /// Until the locks are moved.
+    /// The suspended lockspace, until its locks have been moved.
     predecessor: Option<Box<Lockspace>>,
-    /// `None`: not requested yet. Their IDs count down from the highest.
+    /// The anchors, whose IDs count down from the highest. `None` until they are requested.
     anchors: Option<Vec<LockId>>,
-    /// So many anchors, from the first, are granted.
+    /// The number of anchors, counted from the first, that are granted.
     anchored: usize,
-    /// Replies that each master owes.
+    /// The number of replies that each master still owes.
     unanswered: BTreeMap<NodeId, usize>,
     /// Created resources whose registration the user still awaits.
     created: Vec<ResourceName>,
 }
 
 impl Lockspace {
-    /// This node was evicted and hopes for a successor. Poll all outputs first. Afterwards the lockspace takes only the
-    /// user's inputs, grants nothing, and refuses [`Input::Create`].
+    /// Reduces the lockspace of an evicted node to its own locks, for a successor to inherit. Poll all outputs first.
+    /// Afterwards the lockspace takes only the user's inputs, grants nothing, and refuses [`Input::Create`].
     pub fn suspend(&mut self) {
         let old = std::mem::replace(self, Self::new(self.me));
         (self.table, self.ranges, self.glimpses) = (old.table, old.ranges, old.glimpses);
@@ -87,7 +87,7 @@ impl Lockspace {
         });
     }
 
-    /// `None`: this node has inherited nothing.
+    /// The progress of the reclaim, or `None` if this node has inherited nothing.
     #[must_use]
     pub fn reclaiming(&self) -> Option<Reclaiming> {
         self.reclaim.as_ref().map(|reclaim| reclaim.state)
@@ -162,7 +162,8 @@ impl Lockspace {
         anchors
     }
 
-    /// Moves the held locks and ranges. `None`: one of them cannot be reclaimed.
+    /// Moves the predecessor's held locks and ranges here, and sends them to their masters. Returns `None` if one of
+    /// them cannot be reclaimed.
     fn move_held(&mut self, predecessor: &Self, reclaim: &mut Reclaim) -> Option<()> {
         for from in predecessor.table.resource_indexes() {
             let Some(resource) = predecessor.table.resource(from) else { continue };
@@ -173,18 +174,16 @@ impl Lockspace {
                 let op = if lock.wanted.is_some() { lock.op.wrapping_sub(1) } else { lock.op };
                 let (lock, value) = (lock.id, resource.value.as_deref().cloned());
                 self.reinstate(self.table.find(name)?, self.me, (lock, op, mode), value.clone())?;
-                messages.extend((!mutant!(ReclaimedLockNotSent)).then_some(Extension::Reclaim {
-                    name,
-                    lock,
-                    op,
-                    mode,
-                    value,
-                }));
+                if !mutant!(ReclaimedLockNotSent) {
+                    messages.push(Extension::Reclaim { name, lock, op, mode, value });
+                }
             }
             for lock in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.held().iter()) {
                 let lock = self.as_own(*lock);
                 self.ranges.table(self.table.find(name)?).put(&lock);
-                messages.extend((!mutant!(ReclaimedRangeNotSent)).then_some(Extension::ReclaimRange { name, lock }));
+                if !mutant!(ReclaimedRangeNotSent) {
+                    messages.push(Extension::ReclaimRange { name, lock });
+                }
             }
             reclaim.created.extend(resource.unregistered.then_some(name));
             let Some(index) = self.table.find(name).filter(|_| !messages.is_empty()) else { continue };
@@ -200,7 +199,7 @@ impl Lockspace {
         Some(())
     }
 
-    /// Repeats the requests that had no reply.
+    /// Moves the predecessor's unanswered requests here, and resends them.
     fn move_pending(&mut self, predecessor: &Self) {
         self.lock_highest = predecessor.lock_highest;
         self.glimpses.highest = predecessor.glimpses.highest;
@@ -231,7 +230,8 @@ impl Lockspace {
         RangeLock { owner: RangeOwner { node: self.me, owner: lock.owner.owner }, ..lock }
     }
 
-    /// Adds a held lock without queueing. `None`: it conflicts with a live one, so its owner was fenced meanwhile.
+    /// Adds a held lock without queueing. Returns `None` if it conflicts with a granted lock, which means that its
+    /// owner was fenced meanwhile.
     fn reinstate(
         &mut self,
         resource: Index,
@@ -265,15 +265,25 @@ impl Lockspace {
         lock: (LockId, u32, Mode),
         value: Option<Value>,
     ) {
-        let index = self.anchored(from, name).filter(|index| self.reinstate(*index, from, lock, value).is_some());
-        self.send(from, &Extension::Reclaimed { granted: index.is_some() });
-        index.into_iter().for_each(|index| self.settle(index));
+        let Some(index) = self.anchored(from, name) else {
+            return self.send(from, &Extension::Reclaimed { granted: false });
+        };
+        let granted = self.reinstate(index, from, lock, value).is_some();
+        self.send(from, &Extension::Reclaimed { granted });
+        if granted {
+            self.settle(index);
+        }
     }
 
     pub(super) fn on_reclaim_range(&mut self, from: NodeId, name: ResourceName, lock: RangeLock) {
-        let index = self.anchored(from, name).filter(|index| self.is_sound(from, *index, lock.owner));
-        index.into_iter().for_each(|index| self.ranges.table(index).put(&lock));
-        self.send(from, &Extension::Reclaimed { granted: index.is_some() });
+        let Some(index) = self.anchored(from, name) else {
+            return self.send(from, &Extension::Reclaimed { granted: false });
+        };
+        let granted = self.is_sound(from, index, lock.owner);
+        if granted {
+            self.ranges.table(index).put(&lock);
+        }
+        self.send(from, &Extension::Reclaimed { granted });
     }
 
     pub(super) fn on_reclaimed(&mut self, from: NodeId, granted: bool) {

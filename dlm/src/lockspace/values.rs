@@ -1,14 +1,14 @@
-//! Values whose resource has no master for the moment.
+//! Preserves the lock value block (LVB) of a resource while it has no master.
 //!
-//! Usually the next master learns a value from whoever holds more than CR. Two others know it for sure as well: a master that
-//! is about to leave, and who has held more than CR since there was no master. They may have no lock on the resource any
-//! more, so they keep the value here and tell the next master (`HoldsValue`) with the reports of each epoch, until it keeps
-//! them.
+//! The next master normally learns the LVB from a node that holds a mode above CR. Two other nodes also know that their
+//! copy is current: a leaving master, and a node that has held a mode above CR since the master was lost. They may have
+//! no lock left on the resource, so they save the LVB here. They report it to the next master (`HoldsValue`) in each
+//! epoch, until that node commits the reports.
 //!
-//! Laws
-//! * Of all who are sure of a value, the one with the highest number has the last one.
-//! * Once the node that was told may have granted the resource to others, nobody else is sure any more: not when it has said
-//!   that its reports are complete, and not when it is lost.
+//! Invariants
+//! * Of all copies that count as current, the one with the highest sequence number is the latest.
+//! * A saved copy stops being current once the node to which it was reported may have granted the resource: when that
+//!   node has sent `Complete`, or is lost.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +24,11 @@ use crate::wire::Message;
 #[derive(Debug)]
 struct Kept {
     value: Value,
-    /// Slot of the next master, which has been told.
+    /// The slot of the next master, once the LVB has been reported to it.
     told: Option<u16>,
 }
 
-/// Values that we are sure of, and what others have told us as the next master.
+/// The current LVBs that this node has saved, and those reported to it as the next master.
 #[derive(Debug, Default)]
 pub(super) struct Values {
     kept: BTreeMap<ResourceName, Kept>,
@@ -40,36 +40,36 @@ impl Values {
         self.kept.is_empty()
     }
 
-    /// We are sure of this value. `told`: who hears of it from the lock that has set it.
+    /// Saves a current LVB. `reported_to` is the next master, if that learns the LVB through the lock that set it.
     fn keep(&mut self, name: ResourceName, value: Value, told: Option<u16>) {
         self.kept.insert(name, Kept { value, told });
     }
 
-    /// The node in this slot may have granted what we have told it of: we are not sure any more.
+    /// Drops the LVBs that were reported to the node in `slot`, which may have granted their resources since.
     pub(super) fn passed_to(&mut self, slot: u16) {
         self.kept.retain(|_, kept| kept.told != Some(slot));
     }
 
-    /// A new epoch: reports on values are made anew.
+    /// Drops the LVBs that were reported to this node. Each epoch has its own reports.
     pub(super) fn forget_told(&mut self) {
         self.told.clear();
     }
 
-    /// Somebody who is sure has told us this value.
+    /// Records an LVB that was reported as current, unless a newer one is known.
     pub(super) fn hear(&mut self, name: ResourceName, value: Value) {
         if self.told.get(&name).is_none_or(|told| told.sequence < value.sequence) {
             self.told.insert(name, value);
         }
     }
 
-    /// What somebody has been sure of.
+    /// Takes the newest LVB that was reported for `name`.
     pub(super) fn take_told(&mut self, name: ResourceName) -> Option<Value> {
         self.told.remove(&name)
     }
 }
 
 impl Lockspace {
-    /// We convert down or give up a lock. If no master is sure to hear of what we know, we have to tell the next one.
+    /// Saves the LVB before a down-conversion or unlock, if no established master would receive it.
     pub(super) fn keep_if_lost(&mut self, resource: Index, held: Mode) {
         let Some(resource) = self.table.resource(resource) else { return };
         let Some(value) = resource.value.as_deref().filter(|value| value.valid && tells_value(held)) else { return };
@@ -87,17 +87,17 @@ impl Lockspace {
         }
     }
 
-    /// We are about to leave: others do not take us for a master any more, but what they have sent to us as one is still
-    /// under way.
+    /// Whether this node is leaving and the epoch is not yet flushed. Its peers have stopped treating it as a master,
+    /// but their earlier messages may still be in flight.
     pub(super) fn is_resigning(&self) -> bool {
         self.phase == Phase::Flushing && self.leaving.contains(&self.me.slot) && !mutant!(GrantedWhileLeaving)
     }
 
-    /// We are about to leave: what we master has no master any more. Everything that others have sent to us as the master
-    /// is in.
+    /// Gives up the mastership of a resource because this node is leaving. The epoch is flushed, so all messages to it
+    /// as the master have arrived.
     pub(super) fn resign(&mut self, index: Index) {
         let me = self.me.slot;
-        // Whoever may set the value knows it better.
+        // A holder of PW or EX may have a newer LVB, and reports that itself.
         let sets = |mode: Mode| mode.sets_value() && !mutant!(SetterIgnored);
         let held = || self.table.locks_of(index).filter_map(|(_, lock)| lock.held);
         let knows = held().next().is_some() && !held().any(sets);
@@ -112,7 +112,7 @@ impl Lockspace {
         {
             self.values.keep(resource.name, value.clone(), None);
         }
-        // Its home learns the name from our locks.
+        // The directory node learns the name from this node's lock reports.
         if let Some(named) = self.unregistered.get_mut(&resource.name) {
             *named = true;
         }

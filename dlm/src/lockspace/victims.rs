@@ -1,15 +1,16 @@
-//! What the dead have left.
+//! Blocks the locks of failed nodes until each step of their recovery makes them safe to grant.
 //!
-//! A node that has not ended well is a *victim* until its journal has been replayed. On the way:
+//! A node that failed or was evicted is a *victim* until its journal has been replayed. A master takes the victim's
+//! locks out of its queues, but keeps them as *retained locks*, which block requests.
 //!
-//! | since | what of it is still kept |
+//! | Step | Still blocked afterwards |
 //! | --- | --- |
-//! | an epoch names it | all that it held (ghosts); no resource that it may have mastered (`footprint.rs`) is granted |
-//! | it is fenced | what it held in modes that write |
-//! | its journal is scanned | nothing of what it held; but whatever its journal names is granted to nobody |
+//! | an epoch names the victim | all its locks, and each resource that it may have mastered (`footprint.rs`) |
+//! | it is fenced | its locks in modes that write |
+//! | its journal is scanned | none of its locks, but each resource that the journal names |
 //! | its journal is replayed | nothing |
 //!
-//! News may come before the epoch that names the victim, and in any order: each stands for those before it.
+//! These events may arrive in any order, even before the epoch that names the victim. Each implies the earlier steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,17 +19,17 @@ use crate::mode::Mode;
 use crate::name::{NodeId, Subject};
 use crate::table::{Index, Resource};
 
-/// A lock that a victim held on what we master.
+/// A lock that a victim held on a resource that this node masters.
 #[derive(Debug, Clone, Copy)]
 struct Ghost {
     victim: NodeId,
     held: Mode,
 }
 
-/// Who has not ended well, and what is known of it.
+/// The victims, and the progress of their recovery.
 #[derive(Debug, Default)]
 pub(super) struct Victims {
-    /// Those of the latest epoch.
+    /// The victims that the current epoch names.
     named: BTreeSet<NodeId>,
     unfenced: BTreeSet<NodeId>,
     unscanned: BTreeSet<NodeId>,
@@ -36,7 +37,7 @@ pub(super) struct Victims {
     scans: BTreeMap<NodeId, Subjects>,
     recovered: BTreeSet<NodeId>,
     ghosts: BTreeMap<Index, Vec<Ghost>>,
-    /// Resources with `unrecorded` or `unknown`.
+    /// The resources whose `awaits_fencing` or `awaits_scan` flag is set.
     pub(super) gated: Vec<Index>,
 }
 
@@ -45,7 +46,7 @@ impl Victims {
         !self.unscanned.is_empty()
     }
 
-    /// Somebody has died and is not recovered.
+    /// Whether any victim awaits recovery.
     pub(super) fn are_any(&self) -> bool {
         !self.named.is_empty() || !self.unscanned.is_empty() || !self.scans.is_empty()
     }
@@ -71,7 +72,7 @@ impl Victims {
         ghosts.chain(unfenced).chain(unscanned).chain(scans.map(|(victim, _)| victim)).copied().collect()
     }
 
-    /// A journal that is not replayed names this.
+    /// Whether a scanned journal that is not yet replayed has changes to `subject`.
     pub(super) fn name(&self, subject: Subject) -> bool {
         self.scans.values().any(|subjects| subjects.contain(subject)) && !mutant!(JournalIgnored)
     }
@@ -84,7 +85,7 @@ impl Victims {
         self.ghosts.remove(&resource);
     }
 
-    /// It was fenced, whether or not this node has heard of the epoch that says so.
+    /// Whether `node` is known to be fenced, even if this node has not entered the epoch that names it as a victim.
     pub(super) fn is_dead(&self, node: NodeId) -> bool {
         self.fenced.contains(&node) || self.knows_scan(node)
     }
@@ -93,8 +94,11 @@ impl Victims {
         self.scans.contains_key(&victim) || self.recovered.contains(&victim)
     }
 
-    /// A new epoch: who is a victim now. Returns those who are recovered without our having heard of it. `is_followed`: no
-    /// epoch will name it for the first time. Of others news has come early.
+    /// Installs the victims of a new epoch. Returns the former victims whose recovery this node learns of only from
+    /// their absence.
+    ///
+    /// `has_seen_generation` is true for a node that no later epoch can name for the first time. An event about any
+    /// other node has arrived early, and is kept.
     pub(super) fn replace(
         &mut self,
         members: &[NodeId],
@@ -114,12 +118,12 @@ impl Victims {
             }
         }
         self.fenced.retain(concerns);
-        // Older news of it may still come.
+        // Keep the entry while an event for an earlier step may still arrive.
         self.recovered.retain(|node| concerns(node) || !is_followed(*node));
         done
     }
 
-    /// A lock of a lost node on what we master is taken out of its queue. True if it stays as a ghost.
+    /// Retains a lock of a lost node if the state of its recovery requires that. Returns whether it was retained.
     pub(super) fn haunt(&mut self, resource: Index, victim: NodeId, held: Mode) -> bool {
         let stays = self.unfenced.contains(&victim) && held != Mode::Null && !mutant!(UnfencedReadersForgotten)
             || self.unscanned.contains(&victim) && held.writes() && !mutant!(GhostsForgotten);
@@ -129,7 +133,7 @@ impl Victims {
         stays
     }
 
-    /// Ghosts that nobody needs any more are gone; the resources that were haunted by them.
+    /// Drops the retained locks that recovery has made unnecessary. Returns their resources.
     fn exorcise(&mut self) -> Vec<Index> {
         let (unfenced, unscanned) = (&self.unfenced, &self.unscanned);
         let mut free = Vec::new();
@@ -149,15 +153,15 @@ impl Victims {
 }
 
 impl Lockspace {
-    /// Some mode of this resource is not granted for now.
+    /// Whether any mode of the resource is blocked at present; see `is_blocked_for`.
     pub(super) fn is_gated(&self, index: Index) -> bool {
         self.is_gated_for(index, Mode::Exclusive)
             || self.table.resource(index).is_some_and(|found| found.unrecorded && self.victims.are_unfenced())
     }
 
-    /// `mode` of this resource is not granted for now.
+    /// Whether `mode` must wait for a victim's recovery, a rebuild, a migration, a backup record or a leave.
     pub(super) fn is_gated_for(&self, index: Index, mode: Mode) -> bool {
-        // A victim that only reads keeps only writers waiting.
+        // With the extensions, a victim's read lock blocks only the modes that conflict with it.
         let conflicts = |held: Mode| {
             !self.has_extensions || held.writes() || !held.compatible(mode) && !mutant!(VictimReadersIgnored)
         };
@@ -174,7 +178,7 @@ impl Lockspace {
         self.is_resigning() || self.table.resource(index).is_some_and(gated)
     }
 
-    /// News of it come too late: no epoch will name it again.
+    /// Whether events about `node` are obsolete, because no epoch will name it again.
     fn is_past(&self, node: NodeId) -> bool {
         self.peers.get(node).is_none() && !self.victims.named.contains(&node) && self.peers.has_been_followed(node)
     }
@@ -208,7 +212,8 @@ impl Lockspace {
         self.open_gates(scan);
     }
 
-    /// We know more of a victim: what may be granted now is granted. `named`: what a journal named that is replayed.
+    /// Grants the requests that a step of a victim's recovery has unblocked. `unblocked` holds the subjects of a scan
+    /// that has been replayed or replaced.
     pub(super) fn open_gates(&mut self, named: Option<Subjects>) {
         let mut resources = self.victims.exorcise();
         for index in &resources {
@@ -242,7 +247,8 @@ impl Lockspace {
         self.bury_ranges();
     }
 
-    /// Takes what a lost node held and wanted out of all queues. `well`: it has ended well, and held nothing.
+    /// Removes a lost node's locks and requests from the resources that this node masters, and retains the locks where
+    /// needed. Returns the affected resources. A node that `left_cleanly` relied on no lock.
     pub(super) fn bury(&mut self, lost: NodeId, well: bool) -> Vec<Index> {
         let mut concerned = Vec::new();
         for index in self.table.resource_indexes() {
@@ -260,7 +266,7 @@ impl Lockspace {
                 let haunts = held.is_some_and(|held| !well && self.victims.haunt(index, lost, held));
                 if let Some(resource) = self.table.resource_mut(index) {
                     resource.haunted |= haunts;
-                    // Who has ended well has not used what it was granted last.
+                    // A node that left cleanly has not used its last grant, so the LVB stays valid.
                     if held.is_some_and(Mode::sets_value)
                         && !well
                         && !mutant!(ValueOfDeadBelieved)

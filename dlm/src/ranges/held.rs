@@ -8,11 +8,11 @@ use crate::name::NodeId;
 
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    /// By owner and last byte. The ranges of one owner are disjoint.
+    /// Keyed by owner and last byte. The ranges of one owner are disjoint.
     by_owner: BTreeMap<(RangeOwner, u64), RangeLock>,
-    /// Node, process, owner and last byte.
+    /// Sorted by node, process, owner and last byte.
     by_process: BTreeSet<(NodeId, u32, u64, u64)>,
-    /// Shared, then exclusive.
+    /// The shared locks, then the exclusive ones.
     by_range: [Intervals<RangeLock>; 2],
 }
 
@@ -37,7 +37,7 @@ impl Held {
         self.by_owner.values()
     }
 
-    /// By rising first byte.
+    /// All locks, sorted by first byte.
     pub(crate) fn to_vec(&self) -> Vec<RangeLock> {
         let mut locks: Vec<_> = self.iter().copied().collect();
         locks.sort_unstable();
@@ -64,18 +64,18 @@ impl Held {
         classes.map(move |class| class.flatten().filter(move |held| held.conflicts(&lock)))
     }
 
-    /// What an owner holds exclusively within a range.
+    /// The parts of `range` that `owner` holds exclusively.
     pub(crate) fn exclusive_within(&self, owner: RangeOwner, range: ByteRange) -> Vec<RangeLock> {
         let own = self.of(owner, range).filter(|held| held.exclusive);
         own.filter_map(|held| Some(RangeLock { range: held.range.common(range)?, ..held })).collect()
     }
 
-    /// Whether the owner has all of this already, or more.
+    /// Whether the owner of `lock` already holds its whole range, in the same or a stronger mode.
     pub(crate) fn has(&self, lock: &RangeLock) -> bool {
         self.less_than_exclusive(lock.owner, lock.range).iter().all(|(_, is_shared)| *is_shared && !lock.exclusive)
     }
 
-    /// The parts of a range that an owner does not hold exclusively; true: it has a shared lock there.
+    /// The parts of `range` that `owner` does not hold exclusively, each with whether it holds that part shared.
     pub(crate) fn less_than_exclusive(&self, owner: RangeOwner, range: ByteRange) -> Vec<(ByteRange, bool)> {
         let (mut parts, mut next) = (Vec::new(), Some(range.first));
         for held in self.of(owner, range) {

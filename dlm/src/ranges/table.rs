@@ -1,8 +1,8 @@
-//! The locks and the requests of one file. A change examines only the requests that it can affect.
+//! The table of byte-range locks and requests of one file. A change examines only the requests that it can affect.
 //!
 //! Requests for the same range and mode form a *queue*. A release makes the first request of each queue that it
-//! overlaps *due*. A due request that no holder blocks makes the next one of its queue due. If a holder blocks it, that
-//! holder blocks the whole queue, except for its own requests.
+//! overlaps *due* for examination. A due request that no holder blocks makes the next one of its queue due. If a holder
+//! blocks it, that holder blocks the whole queue, except for its own requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use super::{ByteRange, RANGES_MAX, RangeAnswer, RangeLock, RangeManner, RangeOwn
 use crate::name::{NodeId, RangeId};
 use crate::wire::Refusal;
 
-/// The place of a request in the order of arrival.
+/// The position of a request in the order of arrival.
 type Arrival = u64;
 
 /// The requests of an owner that has more than this are searched by position.
@@ -24,14 +24,14 @@ pub(crate) struct RangeTable {
     wishes: BTreeMap<Arrival, RangeWish>,
     by_id: BTreeMap<(NodeId, RangeId), Arrival>,
     by_owner: BTreeSet<(RangeOwner, Arrival)>,
-    /// Shared, then exclusive.
+    /// The queues of shared requests, then those of exclusive ones.
     queues: [Intervals<Arrival>; 2],
     due: BTreeSet<Arrival>,
-    /// The requests without [`RangeWish::since`].
+    /// The requests without [`RangeLockRequest::since`], from which a deadlock probe has yet to start.
     unprobed: BTreeSet<Arrival>,
     /// Tests and cancelled requests, which add no lock.
     passive: BTreeSet<Arrival>,
-    /// The locks and requests of each node.
+    /// The number of locks and requests of each node.
     counts: BTreeMap<NodeId, usize>,
 }
 
@@ -44,12 +44,12 @@ impl RangeTable {
         &self.held
     }
 
-    /// In order of arrival.
+    /// The requests, in order of arrival.
     pub(crate) fn wishes(&self) -> impl Iterator<Item = &RangeWish> {
         self.wishes.values()
     }
 
-    /// How much the owners of a node hold and wait for.
+    /// The number of ranges that the owners on `node` hold and wait for.
     pub(crate) fn count(&self, node: NodeId) -> usize {
         self.counts.get(&node).copied().unwrap_or(0)
     }
@@ -60,7 +60,7 @@ impl RangeTable {
         count < 2 * RANGES_MAX && (manner == RangeManner::Test || count.saturating_sub(self.passive.len()) < RANGES_MAX)
     }
 
-    /// Sets [`RangeWish::ended`]. False if there is no such request, or it has ended before.
+    /// Sets [`RangeLockRequest::ended`]. Returns false if there is no such request, or it has ended before.
     pub(crate) fn end_wish(&mut self, node: NodeId, id: RangeId) -> bool {
         self.passive.extend(self.by_id.get(&(node, id)));
         self.wish(node, id).is_some_and(|wish| !std::mem::replace(&mut wish.ended, true))
@@ -77,7 +77,7 @@ impl RangeTable {
         self.wishes.get(self.by_id.get(&(node, id))?)
     }
 
-    /// The caller must not change its ID or its lock.
+    /// Returns a request for modification. The caller must not change its ID or its lock.
     pub(crate) fn wish(&mut self, node: NodeId, id: RangeId) -> Option<&mut RangeWish> {
         self.wishes.get_mut(self.by_id.get(&(node, id))?)
     }
@@ -111,10 +111,12 @@ impl RangeTable {
         Some(wish)
     }
 
-    /// Has the next search for a deadlock start from this request too. False if there is no such request.
+    /// Makes the next deadlock search start from this request too. Returns false if there is no such request.
     pub(crate) fn probe_again(&mut self, node: NodeId, id: RangeId) -> bool {
         self.unprobed.extend(self.by_id.get(&(node, id)));
-        self.wish(node, id).map(|wish| wish.since = None).is_some()
+        let Some(wish) = self.wish(node, id) else { return false };
+        wish.since = None;
+        true
     }
 
     pub(crate) fn next_unprobed(&mut self) -> Option<&mut RangeWish> {
@@ -155,7 +157,7 @@ impl RangeTable {
         earlier.find(|wish| wish.manner == RangeManner::Wait && wish.lock.conflicts(lock)).map(|wish| wish.lock)
     }
 
-    /// The answer to a due request. `None`: it waits.
+    /// Decides a due request and removes it. Returns `None` if it has to wait.
     fn examine(&mut self, at: Arrival) -> Option<(RangeWish, RangeAnswer)> {
         let &RangeWish { id, lock, manner, .. } = self.wishes.get(&at)?;
         let blocker = self.held.blockers(lock).filter_map(|mut sorted| sorted.next()).min().copied();
@@ -186,7 +188,7 @@ impl RangeTable {
             let RangeLock { owner, range, exclusive, .. } = wish.lock;
             if answer == RangeAnswer::Granted {
                 if !self.held.has_any(&wish.lock) {
-                    // They no longer yield.
+                    // Once the owner holds a range, its other requests stop yielding.
                     self.due.extend(self.arrivals_of(owner, ByteRange::WHOLE));
                 }
                 let keeps = owner.node != me && !exclusive && !mutant!(ExclusiveRangeTakenAway);
@@ -198,7 +200,7 @@ impl RangeTable {
         }
     }
 
-    /// An owner has no more than a shared lock in a range from now on, or nothing at all. False if that changes nothing.
+    /// Releases an owner's locks within `range`, or only downgrades them if `shared`. Returns whether anything changed.
     pub(crate) fn reduce(&mut self, owner: RangeOwner, range: ByteRange, shared: bool) -> bool {
         if !shared {
             return self.carve(owner, range);
@@ -210,14 +212,16 @@ impl RangeTable {
         !exclusive.is_empty()
     }
 
-    /// One node tells the other that an owner has released something.
+    /// Counts a `RangeGiven` message in the `round` of each request of `owner` that overlaps `range`. Its sender and
+    /// its receiver both call this.
     pub(crate) fn count_give(&mut self, owner: RangeOwner, range: ByteRange) {
         for at in self.arrivals_of(owner, range) {
             self.wishes.entry(at).and_modify(|wish| wish.round = wish.round.saturating_add(1));
         }
     }
 
-    /// Drops the locks and the requests of some nodes. False if there were none.
+    /// Drops the locks of the nodes that `drops_locks` selects, and the requests of those that `drops_requests`
+    /// selects. Returns whether there were any.
     pub(crate) fn forget(&mut self, holder: impl Fn(NodeId) -> bool, asker: impl Fn(NodeId) -> bool) -> bool {
         let held: Vec<_> = self.held.iter().filter(|lock| holder(lock.owner.node)).copied().collect();
         let wishes: Vec<_> = self.by_id.keys().filter(|(node, _)| asker(*node)).copied().collect();
@@ -226,7 +230,7 @@ impl RangeTable {
         !held.is_empty() || !wishes.is_empty()
     }
 
-    /// Takes a range away from what an owner holds; what is left on both sides stays.
+    /// Removes `range` from an owner's locks, splitting them if needed, and wakes the requests that this may unblock.
     fn carve(&mut self, owner: RangeOwner, range: ByteRange) -> bool {
         let carved: Vec<_> = self.held.of(owner, range).collect();
         for lock in &carved {
@@ -243,7 +247,7 @@ impl RangeTable {
         !carved.is_empty()
     }
 
-    /// Gives an owner a range, instead of what it had there, and joins it with its neighbours.
+    /// Adds a lock, replacing its owner's locks within the range, and merges it with adjacent locks of the same type.
     pub(crate) fn put(&mut self, lock: &RangeLock) {
         self.carve(lock.owner, lock.range);
         let neighbours = self.held.of(lock.owner, lock.range.widened()).filter(|held| held.exclusive == lock.exclusive);

@@ -1,4 +1,4 @@
-//! Each message, field by field: written and read by one list, so that the two cannot drift apart.
+//! Encodes and decodes messages. One list of fields per message generates both directions, so that they cannot diverge.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use crate::name::{Class, Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName
 use crate::ranges::{ByteRange, RangeAnswer, RangeLock, RangeManner, RangeOwner};
 use crate::value::{VALUE_BYTES_MAX, Value};
 
-/// What can stand in a message.
+/// A type that can be a field of a message.
 trait Field: Sized {
     fn write(&self, out: &mut Vec<u8>);
-    /// `field` is what an error calls it.
+    /// Decodes the field. `field` is its name in error messages.
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError>;
 }
 
-/// Reads a frame's messages one after the other, never past its end.
+/// Reads the messages of a frame in order, and never past its end.
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     kind: u8,
@@ -36,7 +36,7 @@ impl<'a> Reader<'a> {
         Ok(*taken)
     }
 
-    /// The bytes of a value.
+    /// Reads the bytes of a lock value block.
     fn value(&mut self, length: u8) -> Result<Arc<[u8]>, FrameError> {
         if usize::from(length) > VALUE_BYTES_MAX {
             return Err(self.field("lock value block length", length.into()));
@@ -123,7 +123,7 @@ impl Field for Mode {
     }
 }
 
-/// 255 is none.
+/// 255 encodes `None`.
 impl Field for Option<Mode> {
     fn write(&self, out: &mut Vec<u8>) {
         self.map_or(u8::MAX, Mode::number).write(out);
@@ -168,7 +168,7 @@ impl Field for RangeManner {
     }
 }
 
-/// 0 granted · 1 refused, and why · 2 free · 3 in the way, and what.
+/// 0 granted · 1 refused, with the reason · 2 free · 3 conflict, with the conflicting lock.
 impl Field for RangeAnswer {
     fn write(&self, out: &mut Vec<u8>) {
         match self {
@@ -195,7 +195,7 @@ impl Field for RangeAnswer {
     }
 }
 
-/// State (0 none, 1 not valid, 2 valid); if there is one: sequence u64 · length u8 · bytes.
+/// State (0 none, 1 invalid, 2 valid), and unless it is 0: sequence u64 · length u8 · bytes.
 impl Field for Option<Value> {
     fn write(&self, out: &mut Vec<u8>) {
         let Some(value) = self else { return 0_u8.write(out) };

@@ -1,4 +1,4 @@
-//! What nodes tell each other. Read this enum first; `docs/internals/lock-protocol.md` shows who answers what.
+//! The messages between lock managers. `docs/internals/lock-protocol.md` shows the exchanges.
 
 use std::sync::Arc;
 
@@ -7,30 +7,30 @@ use crate::name::{Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName};
 use crate::ranges::{ByteRange, RangeAnswer, RangeLock, RangeManner};
 use crate::value::Value;
 
-/// A wish for a lock, as its owner sends it and others pass it on.
+/// A request for a new lock or a conversion, as its requester sends it and other nodes forward it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wish {
-    /// The lock that will have the mode.
+    /// The requester's ID for the lock.
     pub lock: LockId,
-    /// Which of that lock's wishes: an answer names it.
+    /// The sequence number of the request within its lock. The reply repeats it.
     pub op: u32,
-    /// The mode.
+    /// The requested mode.
     pub mode: Mode,
-    /// Also welcome if `mode` would have to wait.
+    /// A mode to grant instead if `mode` would have to wait.
     pub alternate: Option<Mode>,
-    /// To be refused rather than queued.
+    /// Refuse the request instead of queueing it.
     pub try_only: bool,
 }
 
-/// Why a wish is not granted.
+/// The reason why a request was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Refusal {
-    /// It would have to wait, and was not to.
+    /// The request was try-only and would have had to wait.
     WouldWait = 0,
-    /// Its owner has taken it back.
+    /// The requester cancelled it.
     Cancelled = 1,
-    /// It would wait for somebody who waits for it.
+    /// The request would have closed a wait-for cycle.
     Deadlock = 2,
 }
 
@@ -45,90 +45,101 @@ impl Refusal {
     }
 }
 
-/// A search for a circle of processes that wait for each other, by the wish that it started from. The later one is greater.
+/// A search for a wait-for cycle of processes, identified by the range request that started it. Later probes compare
+/// greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Probe {
-    /// When the wish had to wait, in the common time of all nodes that know of each other's waiting.
+    /// The Lamport time at which the request began to wait.
     pub since: u64,
-    /// Whose wish it is.
+    /// The requester's node.
     pub node: NodeId,
-    /// Which one.
+    /// The ID of the request.
     pub wish: RangeId,
 }
 
-/// One message. *Asker* is whose lock it is, *master* who keeps the resource's queue, *home* who knows the master.
+/// A message of the base protocol. The *requester* owns a lock, the *master* keeps the resource's queue, and the
+/// *directory node* records the master.
+///
+/// `op` is the sequence number of a lock's request, `term` the number of a mastership, and `value` the lock value block
+/// (LVB).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)] // of fields: they are called as everywhere
+#[allow(missing_docs)] // Fields of the same name have the same meaning in all variants.
 pub enum Message {
-    /// What follows on this stream was sent in this epoch.
+    /// The messages that follow on this stream were sent in this epoch.
     Marker { epoch: Epoch },
-    /// Asker to home, or to the master if it knows it: a new lock.
+    /// Requester to master, or to the directory node if the master is unknown: requests a new lock.
     Request { name: ResourceName, wish: Wish },
-    /// Home to master: a request of `asker`. `term` names the mastership that the home believes in.
+    /// Directory node to master: a forwarded request, with its requester. `term` is that of the recorded mastership.
     Forward { asker: NodeId, term: u32, name: ResourceName, wish: Wish },
-    /// From one who is not the master (any more) to the home: its request again.
+    /// To the directory node: returns a request that reached a node other than the master.
     Bounce { asker: NodeId, term: u32, name: ResourceName, wish: Wish },
-    /// Home to asker: nobody has this resource, be its master.
+    /// Directory node to requester: the resource has no master, so the requester becomes it.
     BeMaster { lock: LockId, term: u32, name: ResourceName },
-    /// Master to asker.
+    /// Master to requester: the request is granted in `mode`.
     Granted { lock: LockId, op: u32, mode: Mode, value: Option<Value> },
-    /// Master to asker: it waits in my queue.
+    /// Master to requester: the request waits in the master's queue.
     Queued { lock: LockId, op: u32 },
-    /// Master to asker.
+    /// Master to requester: the request is refused.
     Refused { lock: LockId, op: u32, reason: Refusal },
-    /// Master to asker: somebody waits for `mode`, which this lock is in the way of.
+    /// Master to holder: a blocking callback. A request for `mode` conflicts with this lock.
     Blocking { lock: LockId, mode: Mode },
-    /// Asker to master: the lock is to have another mode, which it does not cover.
+    /// Requester to master: requests a conversion to a mode that the held mode does not cover.
     Convert { wish: Wish },
-    /// Asker to master: the lock has this lower mode since this was sent. No answer.
+    /// Requester to master: the lock has been converted down to `mode`. No reply.
     Down { lock: LockId, op: u32, mode: Mode, value: Option<Value> },
-    /// Asker to master: the lock is gone. No answer.
+    /// Requester to master: the lock has been unlocked. No reply.
     Unlock { lock: LockId, value: Option<Value> },
-    /// Asker to master: the queued wish is taken back.
+    /// Requester to master: cancels a queued request.
     Cancel { lock: LockId, op: u32 },
-    /// Master to home: I have made this resource, which nobody else can know yet.
+    /// Master to directory node: registers a resource that the sender has created and no other node can know yet.
     Register { name: ResourceName },
-    /// Home to master: the answer.
+    /// Directory node to master: confirms a `Register` or a migration. With a reserved name, it announces an extension.
     Registered { name: ResourceName },
-    /// Master to home: nobody has a lock on it any more.
+    /// Master to directory node: the resource has no locks left, so its record is to be removed.
     Unregister { name: ResourceName, term: u32 },
-    /// Report to a new home: I master this resource.
+    /// Report to a new directory node: the sender masters this resource.
     HoldsMaster { name: ResourceName },
-    /// Report to a new master: I have this lock.
+    /// Report to a new master: the sender holds this lock.
     HoldsLock { name: ResourceName, lock: LockId, op: u32, mode: Mode, value: Option<Value> },
-    /// Report to a new master, of one who may have no lock on the resource: this is its value.
+    /// Report to a new master: the current LVB, from a node that may have no lock on the resource.
     HoldsValue { name: ResourceName, value: Option<Value> },
-    /// Asker to master, or to home, which passes it on: what is the value of this, or who are its `holders`?
+    /// Requester to master, perhaps through the directory node: a glimpse of the LVB or, with `holders`, a query for
+    /// the holders.
     Look { asker: NodeId, glimpse: GlimpseId, name: ResourceName, holders: bool },
-    /// Master to holder: tell the asker the value that your lock allows to change.
+    /// Master to a holder of PW or EX: a glimpse callback. The holder sends its current LVB to the requester.
     Show { asker: NodeId, glimpse: GlimpseId, lock: LockId },
-    /// Anybody to asker: the answer.
+    /// Any node to the requester: the reply to a glimpse.
     Seen { glimpse: GlimpseId, value: Option<Arc<[u8]>> },
-    /// Master to the only user of a resource, who has so many locks on it: be its master.
+    /// Master to the sole user of a resource: offers the mastership. `locks` is the master's count of that node's
+    /// locks.
     Offer { name: ResourceName, locks: u32 },
-    /// The answer: I am, or not.
+    /// The reply to `Offer`. If `taken`, the sender has become the master.
     Taken { name: ResourceName, taken: bool },
-    /// Old master to home: that has happened.
+    /// Old master to directory node: the resource has migrated to `new`.
     Moved { name: ResourceName, new: NodeId },
-    /// Asker to master: an owner wants a range. `clock`: no probe that has come here is later.
+    /// Requester to master: a byte-range request. `clock` is the sender's Lamport clock, which is at least that of each
+    /// probe that it has seen.
     RangeAsk { name: ResourceName, wish: RangeId, lock: RangeLock, manner: RangeManner, round: u64, clock: u64 },
-    /// Master to asker. `round`: that of the wish, and one more for each `RangeGiven` of its owner and bytes that has come since.
+    /// Master to requester: the reply. `round` is that of the request, plus one for each overlapping `RangeGiven` of
+    /// the same owner that has arrived since.
     RangeAnswered { wish: RangeId, answer: RangeAnswer, round: u64, clock: u64 },
-    /// Asker to master: since this was sent, an owner of mine has nothing in this range, or no more than a shared lock. No answer.
+    /// Requester to master: an owner has released this range or, if `shared`, downgraded it. No reply.
     RangeGiven { name: ResourceName, owner: u64, range: ByteRange, shared: bool },
-    /// Asker to master: the wish is taken back.
+    /// Requester to master: cancels a byte-range request.
     RangeCancel { name: ResourceName, wish: RangeId },
-    /// Report to a new master: an owner of mine holds this.
+    /// Report to a new master: an owner on the sender holds this range.
     HoldsRange { name: ResourceName, lock: RangeLock },
-    /// Asker to master: whom does this wish of mine wait for?
+    /// Requester to master: continues a deadlock probe at this waiting request.
     ProbeWish { probe: Probe, name: ResourceName, wish: RangeId },
-    /// Asker to master: the owner of this wish has got something else; others may wait for it because of that.
+    /// Requester to master: restarts the probe of this request. Its owner was granted another range, which may have
+    /// closed a wait-for cycle.
     ProbeAnew { name: ResourceName, wish: RangeId, clock: u64 },
-    /// Master to a node with owners who are in the way of `wanted`: whom do they wait for?
+    /// Master to a node whose owners conflict with `wanted`: continues a probe at the requests on which those owners
+    /// wait.
     ProbeHolders { probe: Probe, name: ResourceName, wanted: RangeLock },
-    /// My reports for this epoch are complete.
+    /// The sender has sent all its reports for this epoch.
     Reported,
-    /// I have everybody's reports for this epoch, and keep what they say.
+    /// The sender has received the reports of all members for this epoch, and has committed them.
     Complete,
 }
 
@@ -137,15 +148,15 @@ pub enum Message {
 #[allow(missing_docs)] // Each variant describes its fields.
 #[non_exhaustive]
 pub enum Extension {
-    /// Master and directory node to backup node: I master this resource.
+    /// Master that is also the directory node, to the backup node: the sender masters this resource.
     Backup { name: ResourceName, confirm: bool },
     /// The reply, if `confirm` was set.
     BackupConfirmed { name: ResourceName },
-    /// Master to backup node: I no longer master it.
+    /// Master to backup node: the sender has stopped mastering the resource.
     BackupEnded { name: ResourceName },
-    /// All my backup records for this epoch are sent, and I will keep them current.
+    /// The sender has sent all its backup records for this epoch, and will keep them current.
     BackupComplete,
-    /// Successor to master: my predecessor, an unfenced victim, held this lock.
+    /// Successor to master: the sender's predecessor, an unfenced victim, held this lock.
     Reclaim { name: ResourceName, lock: LockId, op: u32, mode: Mode, value: Option<Value> },
     /// The same for a range.
     ReclaimRange { name: ResourceName, lock: RangeLock },
@@ -181,8 +192,8 @@ impl Payload {
 /// Any message of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AnyMessage {
-    /// One that every release knows.
+    /// A message that every release knows.
     Base(Message),
-    /// A later one.
+    /// A message that was added after release 0.1.0.
     Extension(Extension),
 }

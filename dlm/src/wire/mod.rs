@@ -1,15 +1,15 @@
-//! Frames: messages as bytes.
+//! The wire format: packs messages into frames and decodes them.
 //!
 //! ```text
 //! frame    version u8 · 0 u8 · number of messages u16 · messages
 //! message  kind u8 · fields, as `codec.rs` lists them
 //! ```
-//! Everything is little-endian. The header of a frame never changes; what follows is that of its version. Members speak
-//! a version that all of them know: whoever knows none of theirs is not let in.
+//! All numbers are little-endian. The layout of the header is fixed, and the rest depends on the version. The members
+//! use a version that all of them support; a node that supports none of theirs is not admitted.
 //!
-//! Laws
-//! * A frame is decoded whole or not at all: no message of a damaged one is acted upon.
-//! * Nothing is allocated for what is not there: a count is believed only as far as the bytes go.
+//! Invariants
+//! * A frame is decoded whole or not at all: no message of a malformed frame is handled.
+//! * Allocation is bounded by the length of the frame: a count is trusted only as far as the bytes go.
 
 mod codec;
 mod message;
@@ -21,51 +21,51 @@ use std::ops::RangeInclusive;
 
 /// The version that this release prefers.
 pub const VERSION: u8 = 1;
-/// What this release can speak.
+/// The versions that this release supports.
 pub const VERSIONS: RangeInclusive<u8> = 1..=VERSION;
-/// No frame is longer, in bytes: so it fits into a record of 64 KiB with what a transport adds to it.
+/// The largest frame, in bytes. It fits into a record of 64 KiB together with the transport's overhead.
 pub const FRAME_BYTES_MAX: usize = 64_000;
-/// No message is longer, in bytes, without its payload.
+/// The largest message, in bytes, without its payload.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 256;
 
 const HEADER_BYTES: usize = 4;
 
-/// What is wrong with a frame.
+/// The reason why a frame cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// It ends too early.
+    /// The frame is truncated.
     #[error("truncated frame")]
     Short,
-    /// It goes on after its last message, or is longer than any may be.
+    /// The frame has bytes after its last message, or exceeds [`FRAME_BYTES_MAX`].
     #[error("trailing bytes in frame")]
     Long,
-    /// Of a version that we do not speak.
+    /// This release does not support the frame's version.
     #[error("unsupported frame version {0}")]
     Version(u8),
-    /// There is no such message.
+    /// The message type is unknown.
     #[error("unknown message type {0}")]
     Kind(u8),
-    /// A field has a value that it cannot have.
+    /// A field has an invalid value.
     #[error("message type {kind}: invalid value {found} for {field}")]
     Field {
-        /// The message.
+        /// The message type.
         kind: u8,
-        /// The field.
+        /// The name of the field.
         field: &'static str,
-        /// What stands there.
+        /// The invalid value.
         found: u64,
     },
 }
 
-/// The messages of a frame without [extensions](Extension).
+/// Decodes a frame without [extensions](Extension).
 ///
 /// # Errors
-/// [`FrameError`]: the first rule that it breaks.
+/// [`FrameError`]: the first defect of the frame.
 pub fn decode(frame: &[u8]) -> Result<Vec<Message>, FrameError> {
     decode_as(frame)
 }
 
-/// The messages of any frame.
+/// Decodes a frame that may contain extensions.
 ///
 /// # Errors
 /// As [`decode`].
@@ -86,7 +86,7 @@ fn decode_as<M: Encoded>(frame: &[u8]) -> Result<Vec<M>, FrameError> {
         return Err(FrameError::Long);
     }
     let count = usize::from(u16::from_le_bytes([low, high]));
-    // No message has less than one byte.
+    // Each message takes at least one byte.
     let mut messages = Vec::with_capacity(count.min(body.len()));
     let mut reader = codec::Reader::new(body);
     for _ in 0..count {
@@ -104,7 +104,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Adds a message behind the others.
+    /// Appends a message.
     pub fn push(&mut self, message: &Message) {
         self.append(message);
     }
@@ -142,7 +142,7 @@ impl Frames {
         }
     }
 
-    /// The next frame.
+    /// Removes and returns the next frame.
     pub fn pop(&mut self) -> Option<Vec<u8>> {
         if self.closed.is_empty() {
             self.close();
@@ -150,7 +150,7 @@ impl Frames {
         self.closed.pop_front()
     }
 
-    /// There is nothing to send.
+    /// Whether there is nothing to send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0 && self.closed.is_empty()

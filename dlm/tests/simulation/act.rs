@@ -1,4 +1,4 @@
-//! What the users of locks do, and what they are told.
+//! The simulated workload: each node's random lock operations, and its reactions to grants, refusals and callbacks.
 
 use dlm::{Input, LockId, Manner, Mode, NodeId, ResourceName, Value};
 
@@ -8,12 +8,12 @@ use super::user::Used;
 use super::{Event, World};
 
 impl World {
-    /// A lock of a node that lives: who is dead makes no room for anybody, and sets no value.
+    /// A lock of a live node. A failed node demotes nothing and sets no LVB.
     fn used(&mut self, id: NodeId, lock: LockId) -> Option<&mut Used> {
         self.nodes.get_mut(&id).filter(|node| node.alive)?.user.locks.get_mut(&lock)
     }
 
-    /// A node does something, and will again.
+    /// Performs one random operation on a node, and schedules the next.
     pub fn act(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id).filter(|node| node.alive) else { return };
         if self.faults_over() || node.user.leaving || node.space.epoch().0 == 0 {
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// Somebody takes a lock, changes what it protects, and gives it back, again and again.
+    /// Repeatedly converts a lock to EX, changes the protected data, and converts down again.
     pub fn use_again(&mut self, id: NodeId, lock: LockId, times: u64) {
         let Some(used) = self.used(id, lock) else { return };
         let (name, held, waits) = (used.name, used.held, used.wanted.is_some());
@@ -136,7 +136,7 @@ impl World {
         self.change(id, lock);
     }
 
-    /// Changes what a lock protects: it is in the journal from now on.
+    /// Changes the data that a lock protects, which adds the resource to the node's journal.
     fn change(&mut self, id: NodeId, lock: LockId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.alive) else { return };
         if let Some(used) = node.user.locks.get(&lock)
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// Everything that this lock protects is in its place before it is given up; and perhaps it sets a new value.
+    /// Writes back the changes under a lock before it is demoted to `to`. May return a new LVB.
     fn make_good(&mut self, id: NodeId, lock: LockId, to: Option<Mode>) -> Option<Vec<u8>> {
         let sets = self.rng.chance(70);
         let bytes = self.rng.next_u64().to_le_bytes().to_vec();
@@ -177,7 +177,7 @@ impl World {
         } else {
             used.wanted = Some(mode);
             used.cancelled = false;
-            // What it gives up by asking has to be in its place, too.
+            // If the conversion drops write access, the changes must be written back first, too.
             if held.writes() && !held.meet(mode).writes() {
                 let name = used.name;
                 if let Some(node) = self.nodes.get_mut(&id) {

@@ -1,4 +1,4 @@
-//! Who decides on members, fences and replays: here an oracle, which does it in the right order and takes its time.
+//! The simulated membership service: an oracle that decides the epochs, in place of the `cluster` crate.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use dlm::{Epoch, EpochRecord, NodeId};
 pub struct Cluster {
     pub epoch: u64,
     pub members: BTreeSet<NodeId>,
-    /// Members that are about to leave.
+    /// The members that are leaving.
     pub leaving: BTreeSet<NodeId>,
     pub victims: BTreeSet<NodeId>,
     pub left: BTreeSet<NodeId>,

@@ -1,4 +1,4 @@
-//! What happens to nodes: they come, die, are thrown out, are fenced, replayed, and leave.
+//! The simulated faults and membership changes: nodes join, crash, are evicted, fenced and recovered, and leave.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::user::User;
 use super::{Event, News, Node, World};
 
 impl World {
-    /// A fault, and the next one some time later.
+    /// Injects one random fault, and schedules the next.
     pub fn fault(&mut self) {
         if self.faults_over() {
             return;
@@ -59,7 +59,7 @@ impl World {
         }
     }
 
-    /// A node comes up in a slot whose last owner does nothing any more.
+    /// Starts a node in a slot whose previous incarnation has stopped and is not a member.
     pub fn admit(&mut self) -> Option<NodeId> {
         let taken = |slot: u16| {
             self.nodes.iter().any(|(id, node)| id.slot == slot && (node.alive || self.cluster.members.contains(id)))
@@ -76,7 +76,7 @@ impl World {
         let space = self.new_lockspace(id);
         self.nodes.insert(id, Node { space, user: User::default(), alive: true });
         self.cluster.members.insert(id);
-        // It is told what has happened to the victims that are left.
+        // The new node is told which of the remaining victims are fenced.
         for victim in self.cluster.victims.clone() {
             if !self.nodes[&victim].alive && (!self.has_extensions || self.fenced.contains(&victim)) {
                 self.at(0, Event::Hear(id, Box::new(News::Fenced(victim))));
@@ -88,7 +88,7 @@ impl World {
         Some(id)
     }
 
-    /// Everybody hears of an epoch, at a time of its own; those who have been thrown out perhaps, too.
+    /// Delivers an epoch to each member after a random delay, and to some evicted nodes too.
     pub fn announce(&mut self, record: &EpochRecord) {
         self.tell(|| format!("decided: {record:?}"));
         let nodes: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.alive).map(|(id, _)| *id).collect();
@@ -96,7 +96,7 @@ impl World {
             let is_member = record.members.contains(&id);
             let after = if self.rng.chance(15) { self.rng.between(1_000, 80_000) } else { self.rng.between(50, 3_000) };
             if is_member || self.rng.chance(50) {
-                // A victim's locks matter most while it does not know.
+                // A victim's locks matter most while it is unaware of its eviction.
                 let after = if is_member || !self.has_extensions { after } else { self.rng.between(50, 80_000) };
                 self.at(after, Event::Hear(id, Box::new(News::Epoch(record.clone()))));
             }
@@ -105,7 +105,7 @@ impl World {
 
     fn tell_all(&mut self, news: &News) {
         let mut nodes: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.alive).map(|(id, _)| *id).collect();
-        // A victim must not hear that a successor's predecessor is fenced: it has missed the reclaim.
+        // A victim must not learn that a successor's predecessor is fenced, because it has missed the reclaim.
         nodes.retain(|id| !self.has_extensions || self.cluster.members.contains(id));
         for id in nodes {
             let after = if self.rng.chance(20) { self.rng.between(1_000, 50_000) } else { self.rng.between(50, 2_000) };
@@ -117,7 +117,7 @@ impl World {
         let Some(node) = self.nodes.get(&id) else { return };
         let input = match news {
             News::Epoch(record) => {
-                // Often it reads a later one at once.
+                // A node often skips to the latest epoch.
                 let newer = self.cluster.record();
                 let record = if self.rng.chance(40) { newer } else { record };
                 if record.epoch <= node.space.epoch() {
@@ -135,7 +135,7 @@ impl World {
         self.input(id, input);
     }
 
-    /// A node does nothing any more. What it has changed and not put in its place is in its journal.
+    /// Stops a node. The changes that it has not written back stay in its journal.
     pub fn stop(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.alive) else { return };
         node.alive = false;
@@ -160,10 +160,10 @@ impl World {
         self.net.cut(id, |frames| rng.below(frames));
     }
 
-    /// The others go on without it.
+    /// Evicts a node, which may still be running, and schedules its fencing.
     pub fn evict(&mut self, id: NodeId) {
         if !self.cluster.members.contains(&id) || self.cluster.members.len() == 1 {
-            // The last one: somebody else has to come first.
+            // The last member can be evicted only after another node has joined.
             if self.cluster.members.contains(&id) {
                 if self.admit().is_none() {
                     return self.at(5_000, Event::Evict(id));
@@ -201,7 +201,7 @@ impl World {
     pub fn scan(&mut self, id: NodeId) {
         let changed = self.unreplayed.get(&id).cloned().unwrap_or_default();
         let mut subjects: BTreeSet<Subject> = changed.keys().map(|name| name.subject()).collect();
-        // A journal may name more than is missing.
+        // A journal may name more resources than need replay.
         if self.rng.chance(20) {
             let number = self.rng.below(6);
             subjects.insert(Subject { class: dlm::Class(1), number });
@@ -217,7 +217,7 @@ impl World {
         self.tell(|| format!("the journal of {id} is replayed"));
         self.unreplayed.remove(&id);
         self.tell_all(&News::Recovered(id));
-        // What it had created can be found now.
+        // Peers can find the resources that the victim created from here on.
         let found: Vec<_> = self.secrets.iter().filter(|(_, node)| **node == id).map(|(name, _)| *name).collect();
         for name in found {
             self.secrets.remove(&name);
@@ -233,7 +233,8 @@ impl World {
         self.announce(&record);
     }
 
-    /// A node that is to leave says so, gives back everything, and goes once nothing is lost with it.
+    /// Performs one step of a clean leave: the node announces it, unlocks everything, and leaves once no state would be
+    /// lost.
     pub fn leave(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id).filter(|node| node.alive) else { return };
         if !self.cluster.members.contains(&id) {
@@ -253,7 +254,7 @@ impl World {
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.user.resigned = true;
                 }
-                // Whoever dies now may have known what the master that leaves did not.
+                // Sometimes crash a peer at this point, which may know state that the leaving master does not.
                 let members: Vec<NodeId> = self.cluster.members.iter().copied().filter(|node| *node != id).collect();
                 if !members.is_empty() && self.rng.chance(20) {
                     let (other, after) = (*self.rng.pick(&members), self.rng.between(100, 4_000));

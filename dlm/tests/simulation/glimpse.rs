@@ -1,4 +1,4 @@
-//! Looking at values without locks.
+//! The simulated glimpses and queries for holders.
 
 use dlm::{GlimpseId, Input, LockId, NodeId, ResourceName};
 
@@ -18,7 +18,8 @@ impl World {
         );
     }
 
-    /// Who has a lock may have given it back by now; but each question has one answer, and nobody is told of himself.
+    /// Checks that a query for holders gets one reply, which does not list the requester. The list itself may be out of
+    /// date.
     pub fn told_of_holders(&mut self, id: NodeId, glimpse: GlimpseId, holders: &[NodeId]) {
         let question = self.nodes.get_mut(&id).and_then(|node| node.user.glimpses.remove(&glimpse));
         if question.is_none() || holders.contains(&id) {
@@ -41,7 +42,7 @@ impl World {
         }
     }
 
-    /// Somebody wants to know what a node may be changing. It takes its time, and may have given it up by then.
+    /// Schedules the reply to a glimpse callback. The holder may have unlocked by then.
     pub fn asked_to_show(&mut self, id: NodeId, asker: NodeId, glimpse: GlimpseId, lock: LockId) {
         let after = self.rng.between(0, 2_000);
         self.at(after, Event::Show(id, asker, glimpse, lock));

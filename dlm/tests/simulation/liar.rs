@@ -1,7 +1,8 @@
-//! A member that says what makes no sense, besides what it has to say: locks that do not exist, roles that it does not have,
-//! counts beyond reason. Nobody else may suffer, and it is to be named; then it is thrown out.
+//! A faulty member that sends invalid messages in addition to its correct ones: unknown locks, roles that it does not
+//! have, and absurd counts. No peer may be harmed, and the member must be reported; it is then evicted.
 //!
-//! What it says about itself is true: that it has heard of an epoch, or given up a lock that it has. Nobody could know better.
+//! Its statements about its own state stay true, such as the epoch that it has entered or the locks that it has
+//! unlocked, because no peer could check them.
 
 use dlm::NodeId;
 use dlm::wire::{Frames, Message, Wish};
@@ -9,16 +10,16 @@ use dlm::wire::{Frames, Message, Wish};
 use super::nonsense::{KINDS, Nonsense};
 use super::{Event, World};
 
-/// No lock that anybody has used is as high.
+/// A lock ID above all that the simulation uses.
 const NEVER_USED: u64 = 1 << 40;
 
 impl World {
-    /// It says something, and will again.
+    /// Sends a frame of invalid messages to a random peer, and schedules the next.
     pub fn lie(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id).filter(|node| node.alive) else { return };
         let (settled, heard) = (node.space.is_settled(), node.space.epoch());
         if self.faults_over() {
-            // Whoever claims to be in an epoch that will never come is waited for until somebody looks.
+            // A member that announces an epoch that never comes stalls its peers, until it is evicted as hung.
             if !self.liar_named {
                 self.evict(id);
             }
@@ -26,11 +27,11 @@ impl World {
         }
         let after = self.rng.between(100, 4_000);
         self.at(after, Event::Lie(id));
-        // Before, its reports are still to come.
+        // Until the epoch is settled, its peers still expect reports from it.
         if !settled {
             return;
         }
-        // What has been sent so far comes first.
+        // Its earlier, correct messages go first.
         self.drain(id);
         let nodes: Vec<NodeId> = self.cluster.members.iter().copied().collect();
         let to = *self.rng.pick(&nodes);
@@ -42,21 +43,22 @@ impl World {
         for _ in 0..self.rng.between(1, 6) {
             let kind = u8::try_from(self.rng.below(u64::from(KINDS))).unwrap();
             let mut message = nonsense.message(&mut self.rng, kind);
-            // A lock that it has asked for is its own, and what it says of that is believed.
+            // Peers trust a member's statements about locks that it has requested, so use IDs that it has not.
             if let Message::Convert { wish: Wish { lock, .. } }
             | Message::Down { lock, .. }
             | Message::Unlock { lock, .. } = &mut message
             {
                 lock.0 = u64::MAX - lock.0 % 100;
             }
-            // Who claims to be in an epoch that will never come is waited for, and not heard any more: not too often.
+            // After a marker for an epoch that never comes, peers buffer all its messages and wait for it. Keep that
+            // rare.
             if let Message::Marker { epoch } = message
                 && epoch > heard
                 && (epoch.0 < 1 << 32 || self.rng.chance(95))
             {
                 continue;
             }
-            // That it masters something no more is for itself to say, and to whom it gives it.
+            // Peers trust a master that gives up or migrates its own resource, so omit such messages.
             let of_its_own = match &message {
                 Message::Unregister { term, .. } | Message::Bounce { term, .. } => *term < 1000,
                 Message::Offer { name, .. } | Message::Taken { name, .. } | Message::Moved { name, .. } => {
@@ -77,7 +79,7 @@ impl World {
         }
     }
 
-    /// A node has been told something that nobody may say.
+    /// A peer has reported the faulty member. Schedules its eviction.
     pub fn named(&mut self, peer: NodeId) {
         if !self.liar_named {
             self.liar_named = true;

@@ -1,10 +1,12 @@
-//! A world of nodes that use locks, lose each other, die, are thrown out, come and go, under one seed: first with faults,
-//! then without, and then all must be well. The same seed gives the same run, byte for byte.
+//! A deterministic simulation of nodes that use locks while streams break and nodes crash, are evicted, join and leave.
+//! A phase with faults is followed by one without, after which every request must have completed. The same seed gives
+//! the same run, byte for byte.
 //!
-//! * Nodes: [`dlm::Lockspace`] as it is shipped, used by `user.rs`.
-//! * Streams (`net.rs`) delay, break and resume; of a dead node's last frames only the first arrive.
-//! * Membership, fencing and replay (`cluster.rs`) are an oracle. Everybody hears of everything at a time of its own, and
-//!   may miss epochs in between. Nodes are thrown out alive, too, and go on until they are fenced or hear of it.
+//! * Each node is the production [`dlm::Lockspace`], driven by `workload.rs`.
+//! * Streams (`net.rs`) delay, break and resume. Of a failed node's frames in flight, only a prefix arrives.
+//! * Membership (`cluster.rs`), fencing and replay (`faults.rs`) are an oracle. Each node learns of each event after
+//!   its own delay, and may skip epochs. Live nodes are evicted too, and keep running until they are fenced or learn of
+//!   it.
 
 pub mod act;
 pub mod cluster;
@@ -32,9 +34,9 @@ use net::{Arrival, Net};
 use test_kit::Rng;
 use user::User;
 
-/// Microseconds of the world's time during which faults happen.
+/// The simulated time, in microseconds, until which faults are injected.
 const FAULTS_END: u64 = 400_000;
-/// After this everybody must have its answer.
+/// The time by which every request must have its reply.
 const END: u64 = 60_000_000;
 
 #[derive(Debug, Clone)]
@@ -69,7 +71,7 @@ pub enum News {
 pub struct Node {
     pub space: Lockspace,
     pub user: User,
-    /// It runs, and acts on what it believes to hold.
+    /// The node is running, and relies on the locks that it was granted.
     pub alive: bool,
 }
 
@@ -82,31 +84,31 @@ pub struct World {
     pub net: Net,
     pub cluster: Cluster,
     pub names: Vec<ResourceName>,
-    /// Grants in a row after which a resource moves to who uses it alone. In every second world it moves at once.
+    /// The number of consecutive grants after which a resource migrates to its sole user. It is 1 in every second run.
     pub uses_before_move: u8,
-    /// Most nodes use what few others use.
+    /// Each node mostly uses a resource that few other nodes use.
     pub apart: bool,
-    /// In a part of the worlds: whose ranges are locked.
+    /// The resources whose byte ranges are locked. Empty in most runs.
     pub files: Vec<ResourceName>,
-    /// Nobody who waits for a range is interrupted while its node lives.
+    /// No waiting range request is interrupted while its node is alive.
     pub calm: bool,
-    /// Somebody has been.
+    /// A waiting range request has been interrupted.
     pub interrupted: bool,
-    /// Who was refused a range because of a circle, and when.
+    /// The range requests that were refused as deadlocks, with their times.
     pub refusals: Vec<(u64, Refused)>,
-    /// How many wishes for ranges were granted, refused because of a circle, and answered otherwise.
+    /// The numbers of range requests that were granted, refused as deadlocks, and answered otherwise.
     pub range_answers: [u64; 3],
-    /// Created, and not yet known to others: by whom.
+    /// Created resources that peers may not know yet, with their creators.
     pub secrets: BTreeMap<ResourceName, NodeId>,
     pub number_next: u64,
     pub unreplayed: BTreeMap<NodeId, BTreeMap<ResourceName, Mode>>,
     pub truths: BTreeMap<ResourceName, Truth>,
     pub history: History,
-    /// How often a glimpse has told a value.
+    /// The number of glimpses that returned a value.
     pub glimpses_told: u64,
-    /// How many have ended without a word.
+    /// Counts the nodes that stopped or were evicted without a clean leave.
     pub gone: u64,
-    /// Who also says what makes no sense, and whether somebody has noticed.
+    /// The member that also sends invalid messages. The next field says whether a peer has reported it.
     pub liar: Option<NodeId>,
     pub liar_named: bool,
     /// Most nodes have the extensions.
@@ -120,26 +122,26 @@ pub struct World {
     /// Victims whose fencing has happened.
     pub fenced: std::collections::BTreeSet<NodeId>,
     pub violation: Option<String>,
-    /// Of everything that happened.
+    /// A hash of all frames and outputs of the run.
     pub digest: u64,
     pub grants: u64,
     pub timeline: Option<String>,
 }
 
-/// How a run went.
+/// The result of a run.
 pub struct Run {
     pub violation: Option<String>,
     pub digest: u64,
     pub grants: u64,
     pub glimpses_told: u64,
     pub range_answers: [u64; 3],
-    /// Somebody has noticed the liar.
+    /// A peer has reported the faulty member.
     pub liar_named: bool,
     pub resumed: u64,
     pub timeline: String,
 }
 
-/// One run. With `told`, there is a timeline.
+/// Performs one run. With `traced`, it records a timeline.
 pub fn run(seed: u64, told: bool) -> Run {
     World::new(seed, told, false).run()
 }
@@ -149,7 +151,7 @@ pub fn run_extended(seed: u64, told: bool) -> Run {
     World::new(seed, told, true).run()
 }
 
-/// One run in which a member also says what makes no sense.
+/// One run in which a member also sends invalid messages.
 pub fn run_with_liar(seed: u64, told: bool) -> Run {
     let mut world = World::new(seed, told, false);
     let members: Vec<NodeId> = world.cluster.members.iter().copied().collect();
@@ -228,7 +230,7 @@ impl World {
         }
         let record = world.cluster.decide();
         world.announce(&record);
-        // While nobody has died, circles can be told for sure.
+        // Deadlock refusals can be checked exactly only until a node fails, so delay the first fault.
         let first = if world.calm { world.rng.between(100_000, 300_000) } else { world.rng.between(5_000, 40_000) };
         world.at(first, Event::Fault);
         world
@@ -310,7 +312,7 @@ impl World {
         }
     }
 
-    /// Something reaches a node's lockspace.
+    /// Passes an input to a node's lockspace.
     pub fn input(&mut self, id: NodeId, input: Input) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.alive) else { return };
         let what = self.timeline.is_some().then(|| match &input {
@@ -323,13 +325,13 @@ impl World {
         if let Some(what) = what {
             self.tell(|| what);
         }
-        // Outside: it has been thrown out, and has not yet looked.
+        // `Outside` is expected if the node has been evicted and has not polled that output yet.
         if let Err(misuse) = result
             && misuse != dlm::Misuse::Outside
         {
             self.violated(Err(format!("misuse by node {id}: {misuse}")));
         }
-        // Now and then several inputs share their frames.
+        // Sometimes delay the polling, so that the messages of several inputs share a frame.
         if self.rng.chance(75) {
             self.drain(id);
         } else {
@@ -388,7 +390,7 @@ impl World {
             .collect()
     }
 
-    /// Faults are over and nothing happens any more.
+    /// Checks liveness once the faults are over and all events have run, then unlocks everything and checks for leaks.
     fn judge(&mut self) {
         let mut waiting = Vec::new();
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.alive) {

@@ -1,4 +1,5 @@
-//! Streams between nodes: in order, nothing lost, nothing twice, as long as both live. They delay, and break and resume.
+//! The simulated streams between nodes. They deliver exactly once and in order while both nodes are alive, but delay,
+//! break and resume.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +17,7 @@ pub struct Net {
     streams: BTreeMap<(NodeId, NodeId), Stream>,
 }
 
-/// What happens to the first frame of a stream.
+/// The result of an attempt to deliver the first frame of a stream.
 pub enum Arrival {
     Nothing,
     Later(u64),
@@ -24,7 +25,7 @@ pub enum Arrival {
 }
 
 impl Net {
-    /// A frame sets out at `now` and arrives at `at` or behind those before it; returns when.
+    /// Queues a frame that arrives at `at`, or after the frames before it. Returns its time of arrival.
     pub fn send(&mut self, from: NodeId, to: NodeId, frame: Vec<u8>, at: u64) -> u64 {
         let stream = self.streams.entry((from, to)).or_default();
         stream.last = stream.last.max(at);
@@ -44,12 +45,12 @@ impl Net {
         }
     }
 
-    /// Nothing arrives on this stream for a while.
+    /// Stops delivery on a stream until the given time.
     pub fn interrupt(&mut self, from: NodeId, to: NodeId, until: u64) {
         self.streams.entry((from, to)).or_default().broken_until = until;
     }
 
-    /// The sender is dead: of what is under way only the first part still arrives.
+    /// Truncates the streams of a failed sender, so that only a prefix of its frames in flight arrives.
     pub fn cut(&mut self, from: NodeId, mut keep: impl FnMut(u64) -> u64) {
         for ((sender, _), stream) in &mut self.streams {
             if *sender == from {

@@ -1,4 +1,4 @@
-//! Messages that can be read and make no sense: each kind, with fields that are anything, or nearly right.
+//! Generates well-formed messages of every kind, with fields that are random or nearly valid.
 
 use dlm::wire::{Extension, Message, Probe, Refusal, Wish};
 use dlm::{
@@ -7,17 +7,17 @@ use dlm::{
 };
 use test_kit::Rng;
 
-/// Kinds of messages.
+/// The number of message kinds in the base protocol.
 pub const KINDS: u8 = 35;
-/// Further kinds, which only nodes with the extensions exchange.
+/// The number of further kinds, which only nodes with the extensions exchange.
 #[allow(dead_code)] // Only the decoder fuzzer generates them.
 pub const EXTENSION_KINDS: u8 = 7;
 
-/// What messages are about.
+/// The names and nodes from which the generator mostly picks.
 pub struct Nonsense<'a> {
     pub names: &'a [ResourceName],
     pub nodes: &'a [NodeId],
-    /// Locks are at least as high.
+    /// The lowest lock ID to generate.
     pub lock_first: u64,
 }
 
@@ -111,7 +111,7 @@ impl Nonsense<'_> {
         Probe { since: Self::number(rng), node: self.node(rng), wish: RangeId(self.lock(rng).0) }
     }
 
-    /// A message about ranges.
+    /// A message about byte ranges.
     fn of_ranges(&self, rng: &mut Rng, kind: u8) -> Message {
         let (name, wish, clock) = (self.name(rng), RangeId(self.lock(rng).0), Self::number(rng));
         match kind {

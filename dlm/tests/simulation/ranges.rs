@@ -1,4 +1,5 @@
-//! Processes that lock ranges of a few files, keep them while they wait for others, and now and then wait for each other.
+//! The simulated byte-range workload: processes lock ranges of a few files, keep them while they wait for more, and
+//! sometimes deadlock.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +12,12 @@ use super::invariants::ranges::{self, BYTES, Bytes, Process, Refused, Waiting};
 use super::user::Used;
 use super::{Event, World};
 
-/// Of the owners of a node, this one is an open file description.
+/// The owner on each node that is an open file description.
 const DESCRIPTION: u64 = 4;
-/// A probe is not longer on its way, in microseconds.
+/// The longest time that a deadlock probe is in flight, in microseconds.
 const PROBE_MICROS: u64 = 150_000;
 
-/// What the owners of one node hold and wait for.
+/// The held and requested ranges of one node's owners.
 #[derive(Debug, Default)]
 pub struct Owners {
     pub held: BTreeMap<(ResourceName, u64), Bytes>,
@@ -48,7 +49,7 @@ impl World {
         locks.iter().find(|(_, used)| used.name == name && used.held.is_some()).map(|(lock, _)| *lock)
     }
 
-    /// An owner does something with a file.
+    /// Performs one random range operation for a random owner.
     pub fn use_ranges(&mut self, id: NodeId) {
         let (mut name, owner) = (*self.rng.pick(&self.files), self.rng.between(1, DESCRIPTION));
         if self.apart && self.rng.chance(85) {
@@ -67,7 +68,7 @@ impl World {
             self.interrupted = true;
             match self.rng.below(3) {
                 0 => return self.range_input(id, RangeInput::Cancel { wish }),
-                // Another thread closes the file, or goes on.
+                // Another thread of the process closes the file, or makes a further call.
                 1 => return self.unlock_range(id, name, owner, ByteRange::WHOLE),
                 _ => (),
             }
@@ -82,7 +83,7 @@ impl World {
                 self.forget_ranges(id, name, Some(owner));
                 self.range_input(id, RangeInput::Release { name, owner });
             }
-            // Its node closes the file, mostly when nobody uses it.
+            // The node unlocks the file's resource, usually only if no owner uses it.
             _ => {
                 let owners = &self.nodes[&id].user.owners;
                 let used = owners.held.keys().any(|(held, _)| *held == name)
@@ -110,7 +111,7 @@ impl World {
     fn ask_range(&mut self, id: NodeId, name: ResourceName, owner: u64) {
         let (range, exclusive) = (self.some_range(), self.rng.chance(60));
         let holds = |node: &super::Node| node.user.owners.held.keys().any(|(_, whose)| *whose == owner);
-        // Nobody finds the circles that those would close who wait for more.
+        // An open file description that holds a range must not wait, because its deadlocks would not be detected.
         let greedy = owner == DESCRIPTION && self.nodes.get(&id).is_some_and(holds);
         let manner = match self.rng.below(10) {
             0 => RangeManner::Test,
@@ -127,7 +128,7 @@ impl World {
     }
 
     fn unlock_range(&mut self, id: NodeId, name: ResourceName, owner: u64, range: ByteRange) {
-        // What has been granted and not yet looked at is given up as well.
+        // Poll first, because the unlock also releases ranges whose grants have not been polled yet.
         self.drain(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if let Some(bytes) = node.user.owners.held.get_mut(&(name, owner)) {
@@ -137,7 +138,8 @@ impl World {
         self.range_input(id, RangeInput::Unlock { name, owner, range });
     }
 
-    /// Owners of a node have nothing of a file any more: one, or all because the node has given up its lock.
+    /// Drops the ranges of one owner from the model or, if the node has unlocked the file's resource, those of all its
+    /// owners.
     pub fn forget_ranges(&mut self, id: NodeId, name: ResourceName, owner: Option<u64>) {
         if !self.files.contains(&name) {
             return;
@@ -178,7 +180,8 @@ impl World {
             self.violated(Err(format!("ranges: node {id} is told {answer:?} for {asked:?} ({manner:?})")));
         }
         if answer == RangeAnswer::Refused(Refusal::Deadlock) {
-            // Whoever has stopped waiting since may have been in the circle.
+            // An owner that has stopped waiting since may have been in the cycle, so check only runs without such
+            // owners.
             if !self.interrupted && self.gone == 0 {
                 let recent = self.refusals.iter().filter(|(at, _)| at + PROBE_MICROS > self.now);
                 let recent: Vec<&Refused> = recent.map(|(_, refused)| refused).collect();
@@ -191,7 +194,7 @@ impl World {
         }
     }
 
-    /// All owners that live.
+    /// The owners on all live nodes.
     fn processes(&self) -> Vec<Process> {
         let mut processes = Vec::new();
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.alive) {
@@ -212,7 +215,8 @@ impl World {
         processes
     }
 
-    /// Faults are over: who does not wait gives back everything, so that all others get what they wait for.
+    /// Once the faults are over, each owner that is not waiting releases its ranges, so that all requests can be
+    /// granted.
     pub fn finish_ranges(&mut self, id: NodeId) {
         for owner in 1..=DESCRIPTION {
             self.give_up_ranges(id, owner);

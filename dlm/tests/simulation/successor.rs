@@ -1,4 +1,4 @@
-//! Runs with the extensions: backup records, and evicted nodes that resume under a new identity.
+//! Simulates the extensions: backup records, and evicted nodes that resume under a new identity.
 
 use dlm::{Lockspace, NodeId, Reclaiming};
 
@@ -17,7 +17,7 @@ impl World {
         space
     }
 
-    /// A live victim has read its eviction. Returns whether it goes on as a new member.
+    /// Handles a live victim that has learned of its eviction. Returns whether it resumes as a new member.
     pub fn resume(&mut self, victim: NodeId) -> bool {
         let is_plain = !self.successors.contains_key(&victim) && !self.nodes[&victim].user.leaving;
         if !self.has_extensions || !is_plain || !self.nodes[&victim].alive || self.nodes[&victim].space.epoch().0 == 0 {
@@ -60,7 +60,7 @@ impl World {
         }
     }
 
-    /// Whether the fencing of `victim` is put off for its successor, which must finish once faults are over.
+    /// Whether the fencing of `victim` is postponed for its successor, which must finish once the faults are over.
     pub fn spares(&mut self, victim: NodeId) -> bool {
         let is_reclaiming = self.successors.values().any(|old| *old == victim);
         if !is_reclaiming || self.has_old_nodes || !self.faults_over() && self.rng.chance(30) {
@@ -73,7 +73,7 @@ impl World {
         true
     }
 
-    /// The successor of `victim`, if it is still reclaiming, ends. Its journal is still the victim's.
+    /// Stops the successor of `victim` if it is still reclaiming. Its journal is still the victim's.
     pub fn abandon_reclaim(&mut self, victim: NodeId) {
         let successor = self.successors.iter().find(|(_, old)| **old == victim).map(|(new, _)| *new);
         if let Some(successor) = successor {

@@ -1,4 +1,4 @@
-//! Who uses the locks of one node: asks, changes what it may, and makes room when it is asked to.
+//! The state of the simulated lock user on one node: its locks, its journal and its pending glimpses.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ pub struct Used {
     pub name: ResourceName,
     pub held: Option<Mode>,
     pub wanted: Option<Mode>,
-    /// Somebody waits for this.
+    /// The mode that the blocking callbacks for this lock have asked for.
     pub asked: Option<Mode>,
-    /// It has taken its wish back.
+    /// The user has cancelled the pending request.
     pub cancelled: bool,
 }
 
 impl Used {
-    /// What it may rely on.
+    /// The mode on which the user may rely.
     pub fn effective(&self) -> Option<Mode> {
         self.held.map(|held| self.wanted.map_or(held, |wanted| held.meet(wanted)))
     }
@@ -32,17 +32,19 @@ impl Used {
 pub struct User {
     pub locks: BTreeMap<LockId, Used>,
     pub lock_next: u64,
-    /// Changes that are not yet in their places, and under which mode: what a journal would name.
+    /// The resources with changes that are not yet written back, and the mode of those changes. A journal would name
+    /// them.
     pub journal: BTreeMap<ResourceName, Mode>,
-    /// Questions without an answer: for what, and since when.
+    /// The unanswered glimpses, with their resources and start times.
     pub glimpses: BTreeMap<GlimpseId, (ResourceName, u64)>,
     pub glimpse_next: u64,
-    /// Who uses ranges of files.
+    /// The owners of byte ranges on this node.
     pub owners: Owners,
     pub leaving: bool,
-    /// An epoch has said that it is about to leave: it creates nothing any more.
+    /// An epoch has marked the node as leaving, so it creates no more resources.
     pub resigned: bool,
-    /// It has been thrown out, and learns no more names: those of what is created now stand where it can look no more.
+    /// The number of names that the node knew at its eviction. It cannot read the disk, so it learns none created
+    /// later.
     pub names_known: Option<usize>,
 }
 
@@ -52,7 +54,7 @@ impl User {
         LockId(self.lock_next)
     }
 
-    /// Locks that can be converted or given back.
+    /// The locks that can be converted or unlocked.
     pub fn idle(&self) -> Vec<LockId> {
         self.locks.iter().filter(|(_, lock)| lock.held.is_some() && lock.wanted.is_none()).map(|(id, _)| *id).collect()
     }

@@ -1,8 +1,8 @@
-//! Everyone who waits gets an answer once faults have stopped.
+//! Liveness: every request gets a reply once the faults have stopped.
 
 use dlm::{LockId, Mode, NodeId, ResourceName};
 
-/// A lock that waits.
+/// A lock with a pending request.
 #[derive(Debug)]
 pub struct Waiting {
     pub node: NodeId,

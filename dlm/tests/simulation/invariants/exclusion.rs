@@ -1,4 +1,5 @@
-//! No two locks that anybody who lives believes to hold are incompatible. Whoever is thrown out lives until it is fenced.
+//! Mutual exclusion: no two locks on which live nodes rely are incompatible. An evicted node is live until it is
+//! fenced.
 
 use dlm::{LockId, Mode, NodeId, ResourceName};
 

@@ -1,23 +1,23 @@
-//! What somebody is told of a value without a lock was current at some time since it asked.
+//! Glimpses: the value that a glimpse returns was current at some time since the glimpse began.
 
 use std::collections::BTreeMap;
 
 use dlm::ResourceName;
 
-/// What the value of a resource was, and until when.
+/// A value that a resource had, and until when.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Past {
     pub bytes: Vec<u8>,
-    /// `None`: it still is.
+    /// `None` if the value is still current.
     pub until: Option<u64>,
 }
 
-/// All that the values of resources have ever been.
+/// Every value that each resource has had.
 #[derive(Debug, Default)]
 pub struct History(BTreeMap<ResourceName, Vec<Past>>);
 
 impl History {
-    /// There is another value from now on; `None`: nobody can know it.
+    /// Replaces the current value. `None`: the value is unknown.
     pub fn set(&mut self, name: ResourceName, bytes: Option<Vec<u8>>, now: u64) {
         let past = self.0.entry(name).or_default();
         for value in past.iter_mut().filter(|value| value.until.is_none()) {
@@ -26,7 +26,7 @@ impl History {
         past.extend(bytes.map(|bytes| Past { bytes, until: None }));
     }
 
-    /// Who may change the value has told it; it may be another one by the next moment.
+    /// Records a value that a holder supplied for a glimpse, which is current only at that moment.
     pub fn shown(&mut self, name: ResourceName, bytes: Vec<u8>, now: u64) {
         self.0.entry(name).or_default().push(Past { bytes, until: Some(now) });
     }

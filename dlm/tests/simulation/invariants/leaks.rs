@@ -1,5 +1,5 @@
-//! When everybody has given back everything, no node knows of a lock or a resource any more. A record of a directory may
-//! be left where its home was about to change: it is found out when its name is asked for again.
+//! No leaks: after all nodes have unlocked everything, none has a lock or a resource left. A directory record may
+//! remain if its bucket was about to move; the next request for its name removes it.
 
 use dlm::{Counts, NodeId};
 

@@ -1,4 +1,4 @@
-//! What has to hold, one law per file. Each looks at plain data, so that it can be tested without a world.
+//! The invariants of the simulation, one per file. Each checks plain data, so that it can be tested without a run.
 
 pub mod answers;
 pub mod exclusion;

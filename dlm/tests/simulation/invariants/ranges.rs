@@ -1,16 +1,16 @@
-//! No two owners that live believe to hold ranges that exclude each other, and who is refused because of a circle is in one.
+//! Byte ranges: no two live owners rely on conflicting ranges, and an owner that gets `EDEADLK` is in a wait-for cycle.
 
 use dlm::{ByteRange, NodeId, ResourceName};
 
-/// How long files are.
+/// The length of each file.
 pub const BYTES: u64 = LENGTH as u64;
 const LENGTH: usize = 8;
-/// How an owner holds each byte: true is exclusive.
+/// The mode in which an owner holds each byte, where true is exclusive.
 pub type Bytes = [Option<bool>; LENGTH];
-/// A node, and which owner of it.
+/// A node and an owner on it.
 type Who = (NodeId, u64);
 
-/// A range that somebody waits for.
+/// A range that an owner waits for.
 #[derive(Debug, Clone, Copy)]
 pub struct Waiting {
     pub name: ResourceName,
@@ -19,11 +19,11 @@ pub struct Waiting {
     pub exclusive: bool,
 }
 
-/// An owner as it sees itself.
+/// An owner's own view of its ranges and requests.
 #[derive(Debug, Clone)]
 pub struct Process {
     pub who: Who,
-    /// Not an open file description, over which no circle goes.
+    /// False for an open file description, which is part of no wait-for cycle.
     pub is_process: bool,
     pub held: Vec<(ResourceName, Bytes)>,
     pub waits: Vec<Waiting>,
@@ -54,7 +54,7 @@ pub fn check_exclusion(processes: &[Process], name: ResourceName) -> Result<(), 
     Ok(())
 }
 
-/// Somebody who was refused because of a circle, and how things were then.
+/// A request that was refused as a deadlock, with the state of all owners at that time.
 #[derive(Debug)]
 pub struct Refused {
     pub who: Who,
@@ -62,7 +62,7 @@ pub struct Refused {
     pub processes: Vec<Process>,
 }
 
-/// `who` waits for itself, by what it wants and others hold and want.
+/// Whether the request `wanted` of `owner_id` closes a wait-for cycle.
 fn is_circle(processes: &[Process], who: Who, wanted: &Waiting) -> bool {
     let holders = |waiting: &Waiting, of: Who| -> Vec<&Process> {
         let mut bytes = Bytes::default();
@@ -86,7 +86,8 @@ fn is_circle(processes: &[Process], who: Who, wanted: &Waiting) -> bool {
     false
 }
 
-/// Whoever is refused is in a circle, or was until another one of it was refused because of a circle of its own.
+/// Checks that a refused owner is in a wait-for cycle, or was until another owner in it was refused because of a
+/// separate cycle.
 pub fn check_circle(processes: &[Process], who: Who, wanted: &Waiting, recent: &[&Refused]) -> Result<(), String> {
     let broken = |refused: &&Refused| {
         let others: Vec<Process> = refused.processes.iter().filter(|process| process.who != who).cloned().collect();
@@ -113,7 +114,7 @@ fn circles_are_told_from_queues() {
     assert!(check_exclusion(&circle, name).is_ok());
     let queue = [process(0, vec![wants(1)]), process(1, vec![])];
     assert!(check_circle(&queue, who(0), &wants(1), &[]).is_err());
-    // One of them is enough.
+    // Refusing one member of a cycle is enough, so a second refusal is a violation.
     let refused = Refused { who: who(1), wanted: wants(0), processes: circle.to_vec() };
     assert!(check_circle(&queue, who(0), &wants(1), &[&refused]).is_err());
     assert!(check_exclusion(&[process(0, vec![]), process(0, vec![])], name).is_err());

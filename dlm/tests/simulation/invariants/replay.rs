@@ -1,5 +1,5 @@
-//! Nothing is granted that protects changes in a journal that is not replayed: the disk is not current there. Modes that
-//! were compatible with the one under which the change was made protect nothing of it.
+//! Recovery order: no lock is granted on data whose changes are in an unreplayed journal, because the disk is stale
+//! there. Modes that are compatible with the mode of the change are exempt, since they never excluded it.
 
 use std::collections::BTreeMap;
 

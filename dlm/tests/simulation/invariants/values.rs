@@ -1,16 +1,16 @@
-//! A value that is granted as valid with a mode above CR is the one that the last holder of PW or EX has set.
+//! LVBs: a valid LVB that is granted with a mode above CR is the one that the last holder of PW or EX set.
 
 use std::collections::BTreeMap;
 
 use dlm::{Mode, ResourceName, Value};
 
-/// What the value of a resource is.
+/// The LVB that a resource must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Truth {
     Set(Vec<u8>),
-    /// Nobody has had a lock since it was set: it may be gone with the resource.
+    /// The resource has been without locks since the LVB was set, so the LVB may be gone with it.
     Fading(Vec<u8>),
-    /// Whoever could set it has died: nobody can know it.
+    /// A holder of PW or EX has failed, so the LVB is unknown.
     Lost,
 }
 
@@ -30,7 +30,7 @@ pub fn check(
     }
 }
 
-/// While nobody dies, the value of a resource that somebody holds is never lost, whoever comes and leaves.
+/// Checks that, while no node fails, joins and clean leaves do not lose the LVB of a resource that has a holder.
 pub fn check_kept(
     truths: &BTreeMap<ResourceName, Truth>,
     name: ResourceName,
