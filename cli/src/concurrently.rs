@@ -1,4 +1,4 @@
-//! Queries of several volumes, of which one that hangs must not delay the others.
+//! Queries several volumes concurrently, so that a hung one does not delay the rest.
 
 /// Applies `query` to each item on a thread of its own, and returns the results in the order of the items.
 pub(crate) fn concurrently<I: Send, T: Send>(

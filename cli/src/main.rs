@@ -1,7 +1,7 @@
-//! The one executable of lunfs.
+//! The single executable of lunfs.
 //!
-//! `mkfs.lunfs`, `mount.lunfs` and the others are links to it: the name it is called by picks the command. Everything
-//! else is in [`commands`], one file each.
+//! `mkfs.lunfs`, `mount.lunfs` and the other helpers are links to it, and the name under which it runs selects the
+//! command. Each command is a module of [`commands`].
 
 mod commands;
 mod concurrently;

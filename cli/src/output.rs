@@ -1,9 +1,9 @@
-//! What commands print: fields and tables, as text for people or as one JSON object for programs.
+//! Prints the output of commands: fields and tables, as text or as one JSON object.
 //!
-//! Laws
-//! * Both forms come from the same calls, so neither can say what the other does not.
-//! * Output is written as it arises: a table of millions of rows needs no memory.
-//! * JSON is always complete: what goes wrong on the way becomes its field `error`.
+//! Invariants
+//! * Both forms come from the same calls, so they contain the same information.
+//! * Output is streamed, so a table of millions of rows needs no memory.
+//! * The JSON object is always complete. If the command fails midway, the error becomes the field `error`.
 
 use std::fmt::Write as _;
 use std::io::{self, BufWriter, Write};
@@ -13,7 +13,7 @@ use clap::Args;
 pub(crate) use inspect::text::escape;
 use serde_json::Value;
 
-/// Version of the shape of all JSON output: rises when a field changes its meaning or goes away.
+/// The version of all JSON output. It rises when a field changes its meaning or is removed.
 const OUTPUT_VERSION: u32 = 1;
 /// Width of the labels of text output.
 const LABEL_WIDTH: usize = 18;
@@ -26,17 +26,17 @@ pub(crate) struct Format {
     pub(crate) json: bool,
 }
 
-/// A value with a reading for people beside it.
+/// A value with an explanation, which only text output shows.
 pub(crate) struct Explained<V>(pub(crate) V, pub(crate) String);
 
 /// A value whose wording in JSON is fixed, with the wording for text output.
 pub(crate) struct Worded<'a>(pub(crate) &'a str, pub(crate) &'a str);
 
-/// What can be printed.
+/// A printable value.
 pub(crate) trait Show {
-    /// For programs.
+    /// The value in JSON output.
     fn value(&self) -> Value;
-    /// For people.
+    /// The value in text output.
     fn text(&self) -> String;
 }
 
@@ -78,7 +78,7 @@ impl Show for Worded<'_> {
 pub(crate) struct Printer<W: Write = BufWriter<io::Stdout>> {
     out: W,
     json: bool,
-    /// Closing brackets of what is open, and whether something stands in it already.
+    /// For each open object, section or table: its closing bracket, and whether it has an element yet.
     open: Vec<(char, bool)>,
     /// Keys and widths of the columns of the open table.
     columns: Vec<(&'static str, usize)>,
@@ -115,7 +115,7 @@ impl<W: Write> Printer<W> {
         value.map_or(Ok(()), |value| self.field(key, value))
     }
 
-    /// Fields that belong together, until [`Self::end`].
+    /// Starts a group of fields, which lasts until [`Self::end`].
     pub(crate) fn section(&mut self, key: &str) -> io::Result<()> {
         self.start(key, '{', '}')
     }
@@ -140,7 +140,7 @@ impl<W: Write> Printer<W> {
         if self.json { key } else { label }
     }
 
-    /// Rows with these columns (key and least width), until [`Self::end`].
+    /// Starts a table with these columns (key and minimum width), which lasts until [`Self::end`].
     pub(crate) fn table(&mut self, key: &str, columns: &[(&'static str, usize)]) -> io::Result<()> {
         self.start(key, '[', ']')?;
         self.columns = columns.to_vec();
@@ -171,7 +171,7 @@ impl<W: Write> Printer<W> {
         }
     }
 
-    /// Lines of text as they are: people see them as a block, programs as a list of lines.
+    /// Prints lines verbatim: an indented block in text, an array of strings in JSON.
     pub(crate) fn lines(&mut self, key: &str, lines: impl Iterator<Item = String>) -> io::Result<()> {
         self.start(key, '[', ']')?;
         let indent = 2 * self.open.len();
@@ -215,7 +215,7 @@ impl<W: Write> Printer<W> {
         result
     }
 
-    /// The outermost object, whose first field is the version of its shape.
+    /// Opens the outermost object, whose first field is the output version.
     fn begin_object(&mut self) -> io::Result<()> {
         write!(self.out, "{{\"output_version\":{OUTPUT_VERSION}")?;
         self.open.push(('}', true));
@@ -259,7 +259,7 @@ impl<W: Write> Printer<W> {
     }
 }
 
-/// `bytes` as people read amounts, in powers of two.
+/// Formats `bytes` with a binary unit, such as `1.5 KiB`.
 pub(crate) fn human_bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut unit = 0;

@@ -1,4 +1,4 @@
-//! A command's end of the control socket.
+//! The client side of the control socket.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -52,7 +52,7 @@ impl Client {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    /// Has `command` carried out, however long that takes unless there is a time limit.
+    /// Sends `command` and waits for its result, without limit unless the client has a time limit.
     ///
     /// # Errors
     /// `Unreachable`, `Foreign`, `Refused`.
@@ -60,7 +60,7 @@ impl Client {
         self.send(&Request { version: VERSION, command })
     }
 
-    /// The same for a later command.
+    /// As [`Client::call`], for a command that older daemons may lack.
     ///
     /// # Errors
     /// As [`Client::call`]; see [`ControlError::is_unknown_command`].
@@ -85,7 +85,7 @@ impl Client {
         }
     }
 
-    /// How the volume is.
+    /// The state and space usage of the volume.
     ///
     /// # Errors
     /// As [`Client::call`].
@@ -105,7 +105,7 @@ impl Client {
         }
     }
 
-    /// Who has the volume mounted; `None`: it has no place where nodes meet.
+    /// The nodes that have the volume mounted; `None` if the volume has no cluster area.
     ///
     /// # Errors
     /// As [`Client::call`].
@@ -117,7 +117,7 @@ impl Client {
         }
     }
 
-    /// What its node waits for, and locks of files.
+    /// The blocked requests, glock waits and file locks of the daemon's node.
     ///
     /// # Errors
     /// As [`Client::call`].

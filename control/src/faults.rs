@@ -86,7 +86,7 @@ pub struct UnreadableBlock {
 pub struct Cleared {
     /// The reports that were removed.
     pub cleared: Faults,
-    /// What is still on record.
+    /// The faults that are still on record.
     pub remaining: Faults,
 }
 
@@ -102,7 +102,7 @@ impl Report {
         self.loss.is_none() && self.unreadable.is_none()
     }
 
-    /// A refusal ends with its mount, and so does the use by its processes.
+    /// Updates the report of a mount that has ended: it refuses no changes, and no process uses it.
     pub fn mark_unmounted(&mut self) {
         if let Some(loss) = &mut self.loss {
             (loss.is_refusing, loss.process_count, loss.processes) = (false, 0, Vec::new());

@@ -1,7 +1,7 @@
-//! The control socket: how commands talk to the daemon of a mounted volume.
+//! The protocol of the control socket, through which commands talk to the daemon of a mounted volume.
 //!
-//! A unix stream socket beside the daemon's record in /run/lunfs. A client sends one JSON object on a line of its own and
-//! reads one back, as often as it likes:
+//! It is a Unix stream socket beside the daemon's record in /run/lunfs. A client sends one JSON object on a line of its
+//! own and reads one back, any number of times:
 //!
 //! ```text
 //! → {"version":1,"command":"freeze"}
@@ -10,12 +10,13 @@
 //! ← {"version":1,"error":{"errno":16,"message":"the volume is frozen: thaw it first"}}
 //! ```
 //!
-//! Laws
-//! * Everybody may connect; who the client is, the kernel tells. What changes something is root's.
-//! * A client can neither make the daemon wait for it nor allocate without bound: lines, and the connections of users
-//!   without privileges, are limited.
-//! * Who hangs up, or closes only its sending side, has given up: what can be interrupted is.
-//! * A daemon answers what it does not know with an error, and every version with its own.
+//! Invariants
+//! * Any user may connect, and the kernel reports the client's credentials. Commands that change state need root.
+//! * A client can make the daemon neither wait for it nor allocate without bound: the length of a line and the number
+//!   of unprivileged connections are limited.
+//! * A client that disconnects, or closes only its sending side, has abandoned its request. The daemon interrupts the
+//!   request if it can.
+//! * A daemon replies to an unknown command or version with an error. Every reply carries the daemon's own version.
 //!
 //! The items that this documentation shows are a stable interface. Those marked `#[doc(hidden)]` are internal to lunfs
 //! and may change in any release; their JSON form is stable like the rest of the protocol.
@@ -54,19 +55,19 @@ pub mod symptoms;
 pub const VERSION: u32 = 1;
 /// The layout of the ledger, which a daemon passes to its successor.
 pub const LEDGER_VERSION: u64 = 1;
-/// That and the extensions which this release maintains, for [`ExtendedCommand::Restart`].
+/// [`LEDGER_VERSION`] and the extensions which this release maintains, for [`ExtendedCommand::Restart`].
 #[doc(hidden)]
 pub const LEDGER_VERSIONS: [u64; 3] = [LEDGER_VERSION, 2, 3];
 /// Longest line, in bytes.
 #[doc(hidden)]
 pub const LINE_MAX_BYTES: u64 = 64 << 10;
 
-/// One line of a client.
+/// A request, which the client sends as one line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// [`VERSION`].
     pub version: u32,
-    /// What is to be done.
+    /// The command to run.
     #[serde(flatten)]
     pub command: Command,
 }
@@ -80,49 +81,50 @@ pub struct ExtendedRequest {
     pub command: ExtendedCommand,
 }
 
-/// What a daemon can be asked for.
+/// The commands that every release of the daemon has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
 pub enum Command {
-    /// What is mounted, and how it is: a [`Volume`].
+    /// The state and space usage of the volume: a [`Volume`].
     Volume,
-    /// Who has the volume mounted: [`Nodes`].
+    /// The nodes that have the volume mounted: [`Nodes`].
     Nodes,
-    /// What the node waits for, and locks of files: [`Locks`].
+    /// The blocked requests, glock waits and file locks of this node: [`Locks`].
     Locks,
-    /// A node is dead, on somebody's word: its journal is recovered, and its locks go. No result.
+    /// Evicts a node on the operator's confirmation that it is dead (`lunfs evict`). Its journal is replayed and its
+    /// locks are released. No result.
     Bury {
         /// Its name, or slot and generation (`3.1`).
         node: String,
     },
-    /// Everything on disk, and no change until a thaw. No result.
+    /// Flushes all changes to the disk, and blocks further changes until `Thaw`. No result.
     Freeze,
-    /// Lets changes go on. No result.
+    /// Resumes changes after `Freeze`. No result.
     Thaw,
-    /// How many nodes can have the volume mounted: [`Journals`], after some have been added.
+    /// Adds journals, and reports their number, which limits how many nodes can mount the volume: [`Journals`].
     Journals {
-        /// How many.
+        /// The number of journals to add; may be 0.
         add: u32,
     },
-    /// The volume takes what its device has become larger by: [`Grown`].
+    /// Extends the volume to the size of its device: [`Grown`].
     Grow,
-    /// The volume gets another label. No result.
+    /// Changes the label of the volume. No result.
     Label {
         /// The label.
         label: String,
     },
-    /// The device is told what is free: [`Trimmed`]. Ends when the client hangs up.
+    /// Discards free blocks: [`Trimmed`]. Stops when the client disconnects.
     Trim {
-        /// Where to begin, in bytes from the start of the device.
+        /// The start of the range, in bytes from the start of the device.
         start_bytes: u64,
-        /// How far to go, in bytes.
+        /// The length of the range, in bytes.
         len_bytes: u64,
-        /// Shorter ranges are left alone, in bytes.
+        /// Free extents shorter than this number of bytes are skipped.
         min_bytes: u64,
     },
-    /// Changes are refused from now on, or not any more. No result.
+    /// Makes the mount read-only or writable. No result.
     ReadOnly {
-        /// Whether they are refused.
+        /// Whether the daemon refuses changes.
         read_only: bool,
     },
 }
@@ -185,12 +187,12 @@ pub enum ExtendedCommand {
         /// Only the glock of this inode, contended or not.
         inode: Option<u64>,
     },
-    /// Makes the daemon exit, and its guardian start `program` in its place. The reply comes when the daemon has
+    /// Makes the daemon exit, and its guardian start `program` as the new daemon. The reply comes when the daemon has
     /// stopped serving, unless it exits first. No result.
     Restart {
         /// The executable.
         program: PathBuf,
-        /// The versions of a connection's state that it can take over.
+        /// The versions of the ledger that `program` can take over.
         ledger_versions: Vec<u64>,
     },
     /// How the daemon has taken over the mount: a `fuse_mount::control::restart::Takeover`, or null if it is the first one.
@@ -295,23 +297,23 @@ impl ExtendedCommand {
     }
 }
 
-/// One line of a daemon.
+/// A reply, which the daemon sends as one line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Response {
     /// [`VERSION`] of the daemon.
     pub version: u32,
-    /// What came of it.
+    /// The result or the error.
     #[serde(flatten)]
     pub outcome: Outcome,
 }
 
-/// What came of a request.
+/// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was done; the command says what this is.
+    /// The command has succeeded. The type of the value depends on the command.
     Result(Value),
-    /// It was not done.
+    /// The command has failed or was refused.
     Error(Refusal),
 }
 
@@ -320,9 +322,9 @@ pub enum Outcome {
 pub struct Volume {
     /// Device or image.
     pub device: PathBuf,
-    /// Where it was mounted.
+    /// The path on which the volume was mounted.
     pub mounted_on: PathBuf,
-    /// Process of the daemon.
+    /// The PID of the daemon.
     pub pid: u32,
     /// Label; may be empty.
     pub label: String,
@@ -330,7 +332,7 @@ pub struct Volume {
     pub block_size_bytes: u32,
     /// Blocks for data and metadata.
     pub blocks_total: u64,
-    /// Those that are free.
+    /// Free blocks.
     pub blocks_free: u64,
     /// Inodes in use.
     pub inodes_used: u64,
@@ -338,9 +340,9 @@ pub struct Volume {
     pub read_only: bool,
     /// Changes wait for a thaw.
     pub frozen: bool,
-    /// The node that has frozen it, if that is another one.
+    /// The node that has frozen the volume, if that is a peer.
     pub frozen_by: Option<String>,
-    /// What a remount cannot change. Daemons before this field do not tell it.
+    /// The mount options that a remount cannot change. Older daemons do not report them.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
 }
@@ -358,14 +360,14 @@ pub struct Space {
 /// The journals of a volume: one for each node that has it mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journals {
-    /// How many.
+    /// The number of journals.
     pub journals: u32,
     /// Size of each new one, in bytes.
     pub journal_bytes: u64,
 }
 
 impl Journals {
-    /// Those of a volume, after some have been added.
+    /// Adds `add` journals to the volume, and returns the resulting number and size.
     ///
     /// # Errors
     /// As [`Fs::add_journal`].
@@ -386,17 +388,17 @@ impl Journals {
     }
 }
 
-/// A volume that was to become as large as its device.
+/// The result of extending a volume to the size of its device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grown {
-    /// What it can hold more than before, in bytes.
+    /// The added capacity, in bytes.
     pub added_bytes: u64,
-    /// What it can hold, in bytes.
+    /// The total capacity, in bytes.
     pub size_bytes: u64,
 }
 
 impl Grown {
-    /// Makes it so.
+    /// Extends the volume to the size of its device.
     ///
     /// # Errors
     /// As [`Fs::grow`].
@@ -412,9 +414,9 @@ impl Grown {
     }
 }
 
-/// What a device was told.
+/// The result of discarding free blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trimmed {
-    /// How much is free, in bytes; what was said before, is not said again.
+    /// The discarded space, in bytes. A resource group is skipped if no block in it has been freed since its last trim.
     pub trimmed_bytes: u64,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a node has lost since it was mounted, or since `lunfs clear`.
+/// The changes and locks that a node has lost since it was mounted, or since `lunfs clear`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// When the latest loss was found, in seconds since 1970.

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::ExtendedCommand;
 use super::client::{Client, ControlError};
 
-/// What a node knows in addition to [`Nodes`](super::Nodes).
+/// Information about the nodes in addition to [`Nodes`](super::Nodes).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
-    /// The version of each member and victim, by ID. Commits f1ef123 and 678aa35 appear as 0.1.0.
+    /// The version of each member and victim, by ID. Early and late 0.1.0 both appear as 0.1.0.
     pub versions: BTreeMap<String, String>,
     /// The nodes that have had the volume mounted and are neither members nor victims, by name.
     pub offline: Vec<Offline>,

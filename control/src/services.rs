@@ -1,4 +1,4 @@
-//! The commands about services. A daemon of 678aa35 gets the ones that it has.
+//! The client's commands about services. With a daemon of late 0.1.0, they fall back to that release's commands.
 
 use service::admin::{Overview, Plan, Report};
 use service::catalog::{Change, Rejection};

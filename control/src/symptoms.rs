@@ -1,4 +1,4 @@
-//! What makes the programs of one node wait or fail although every node is a healthy member.
+//! Conditions that make the programs of one node wait or fail although every node is a healthy member.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
-//! A directory whose entries are all known: its shape follows from the names alone, so that it can be placed before the
-//! inodes it names are.
+//! Lays out a directory whose entries are all known in advance. Its shape depends only on the names, so it can be
+//! placed before the inodes that it refers to.
 //!
-//! Its blocks stand one behind the other: dinode, blocks of the hash table, leaves.
+//! Its blocks are contiguous: dinode, hash table blocks, leaves.
 
 use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::{FileKind, Timestamp};
@@ -27,7 +27,7 @@ pub struct Entry {
 /// How a directory is laid out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shape {
-    /// `None`: the entries are in the dinode.
+    /// `None` for a stuffed directory, whose entries are in the dinode.
     pub hashed: Option<Hashed>,
 }
 
@@ -80,7 +80,7 @@ impl Shape {
     }
 }
 
-/// Divides names until each leaf holds its share.
+/// Splits `entries` by the bits of their hashes until each part fits into a leaf.
 fn split(names: &[&str], entries: Vec<usize>, depth: u16, block_size: BlockSize, leaves: &mut Vec<Leaf>) {
     let name = |index: &usize| names.get(*index).copied().unwrap_or_default();
     let space: usize = entries.iter().map(|index| dirent::space_for(name(index).len())).sum();
@@ -94,7 +94,7 @@ fn split(names: &[&str], entries: Vec<usize>, depth: u16, block_size: BlockSize,
     split(names, upper, depth + 1, block_size, leaves);
 }
 
-/// Writes `entries` one behind the other into `area`; the last one takes what remains.
+/// Writes `entries` consecutively into `area`. The last record takes the remaining space.
 pub(crate) fn write_entries<'a>(area: &mut [u8], entries: impl ExactSizeIterator<Item = &'a Entry>) {
     let count = entries.len();
     if count == 0 {
@@ -112,7 +112,7 @@ pub(crate) fn write_entries<'a>(area: &mut [u8], entries: impl ExactSizeIterator
 }
 
 impl Hashed {
-    /// The hash table when the first leaf stands at `leaf_first`, as bytes.
+    /// The bytes of the hash table, if the leaves start at block `leaf_first`.
     pub(crate) fn table_bytes(&self, leaf_first: u64) -> Vec<u8> {
         let leaves = self.leaves.iter().zip(leaf_first..);
         leaves

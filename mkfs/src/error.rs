@@ -1,14 +1,14 @@
-//! Why a volume cannot be made. The messages are for users: each says what to do.
+//! The errors of creating a volume. The messages are for users, and each gives a remedy.
 
 use block::device::DeviceError;
 use fs_core::ops::label::LabelError;
 
 use crate::options::{JOURNAL_BYTES_MAX, JOURNAL_BYTES_MIN, JOURNALS_MAX, MIB, RGRP_BYTES_MAX, RGRP_BYTES_MIN};
 
-/// Why no volume can be laid out as it was asked for.
+/// Why no volume can be laid out with the requested options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// Blocks cannot be smaller than what the device writes.
+    /// The block size is smaller than the device's logical sector size.
     #[error(
         "block size {block_bytes} is smaller than the device's sector size of {sector_bytes}; use -b {sector_bytes} or larger"
     )]
@@ -18,7 +18,7 @@ pub enum PlanError {
         /// Logical sector, in bytes.
         sector_bytes: u32,
     },
-    /// Nothing fits.
+    /// The device is too small even for one journal.
     #[error(
         "size of {size_bytes} bytes is too small for this block size and journal size; the minimum is {minimum_bytes} bytes ({} MiB)",
         minimum_bytes.div_ceil(MIB)
@@ -29,7 +29,7 @@ pub enum PlanError {
         /// Smallest possible size with the same options and one journal, in bytes.
         minimum_bytes: u64,
     },
-    /// So many journals do not fit.
+    /// The requested journals do not fit.
     #[error(
         "{journals} journals of {} MiB need {needed_bytes} bytes, but the volume has {size_bytes}; use at most {fit} journals (-j {fit}) or smaller journals (-J)",
         journal_bytes / MIB
@@ -46,7 +46,7 @@ pub enum PlanError {
         /// How many of them fit.
         fit: u32,
     },
-    /// No or too many journals.
+    /// The number of journals is zero or too large.
     #[error(
         "invalid journal count {journals}; choose 1 to {JOURNALS_MAX} (-j), one for each node that mounts the volume concurrently"
     )]
@@ -66,13 +66,13 @@ pub enum PlanError {
         /// Size asked for, in bytes.
         rgrp_bytes: u64,
     },
-    /// The list of so many resource groups does not fit into one of them.
+    /// The rindex file does not fit into one resource group.
     #[error("a volume of {size_bytes} bytes would have too many resource groups; increase their size (-r {})", RGRP_BYTES_MAX / MIB)]
     TooManyRgrps {
         /// Size of the device, in bytes.
         size_bytes: u64,
     },
-    /// A label that no volume can have.
+    /// The label is invalid.
     #[error("{0} (-L)")]
     Label(#[from] LabelError),
 }
@@ -80,7 +80,7 @@ pub enum PlanError {
 /// Why making a volume failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MkfsError {
-    /// It cannot be laid out.
+    /// The volume cannot be laid out.
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// The plan was made for a larger device.
@@ -93,12 +93,12 @@ pub enum MkfsError {
         /// Size of the volume, in bytes.
         plan_bytes: u64,
     },
-    /// The device failed. No volume is on it now.
+    /// A device operation has failed, and the device has no usable volume.
     #[error("{doing} failed and the device has no usable volume; fix the device error and run mkfs.lunfs again")]
     Device {
-        /// What was being done.
+        /// The step that has failed.
         doing: &'static str,
-        /// What the device said.
+        /// The error of the device.
         #[source]
         source: DeviceError,
     },

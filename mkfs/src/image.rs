@@ -1,4 +1,5 @@
-//! Single blocks of a new volume, sealed: dinodes, pointer blocks, resource group headers, the superblock.
+//! Builds the blocks of a new volume, with their checksums: dinodes, indirect blocks, directories, resource group
+//! headers and the superblock.
 
 use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::{FileKind, Timestamp};
@@ -23,7 +24,7 @@ pub(crate) const PAYLOAD_RINDEX: u32 = 1100;
 /// `di_payload_format` of quota.
 pub(crate) const PAYLOAD_QUOTA: u32 = 1500;
 
-/// Gives a finished metadata block its checksum. What was written while no journal was in use counts for the first.
+/// Sets the checksum of a finished metadata block. No journal is in use yet, so the header gets journal ID 0.
 pub(crate) fn seal(addr: BlockAddr, block: &mut [u8]) {
     meta::seal(addr, block, 0, FIRST_VERSION);
 }
@@ -67,7 +68,7 @@ impl File<'_> {
     }
 }
 
-/// Fills `block`, which stands at `addr`, with a pointer block of the file whose dinode is `ino`.
+/// Fills `block`, whose address is `addr`, with an indirect block of the file whose dinode is `ino`.
 pub(crate) fn write_indirect(block: &mut [u8], addr: BlockAddr, ino: InodeNo, child_first: u64, children: u64) {
     meta::start(block, BlockKind::INDIRECT);
     write_pointers(block, indirect::FIRST_IN_INDIRECT, ino.get() + child_first, children);
@@ -80,7 +81,7 @@ fn write_pointers(block: &mut [u8], first_byte: usize, first: u64, count: u64) {
     }
 }
 
-/// A directory and what is in it.
+/// A directory with its entries.
 pub(crate) struct Directory<'a> {
     pub(crate) placed: Placed,
     pub(crate) shape: &'a Shape,
@@ -90,7 +91,7 @@ pub(crate) struct Directory<'a> {
 }
 
 impl Directory<'_> {
-    /// All blocks of the directory, which stand one behind the other.
+    /// The content of all blocks of the directory, which are contiguous.
     pub(crate) fn blocks(&self, block_size: BlockSize, now: Timestamp) -> Vec<u8> {
         let (ino, bytes) = (self.placed.ino, block_size.bytes());
         let mut blocks = vec![0; usize::try_from(self.shape.blocks()).unwrap_or(0) * bytes];
@@ -157,7 +158,7 @@ impl Directory<'_> {
     }
 }
 
-/// Blocks of a resource group in one state, from its first block on.
+/// Consecutive blocks of a resource group that have the same state.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Run {
     pub(crate) state: BlockState,
@@ -167,14 +168,14 @@ pub(crate) struct Run {
 /// A resource group of a new volume.
 pub(crate) struct Rgrp<'a> {
     pub(crate) place: RgrpPlace,
-    /// What is in use; the rest is free.
+    /// The blocks in use, starting at the first data block. The rest is free.
     pub(crate) runs: &'a [Run],
     /// Distance to the next group, zero for the last.
     pub(crate) skip: u64,
 }
 
 impl Rgrp<'_> {
-    /// Adds the header and the bitmap to `blocks`.
+    /// Replaces the content of `blocks` with the header and bitmap blocks.
     pub(crate) fn write_to(&self, blocks: &mut Vec<u8>, block_size: BlockSize) {
         let place = &self.place;
         blocks.clear();

@@ -1,10 +1,11 @@
-//! Makes volumes: options and a size become a [`plan::Plan`] (pure arithmetic), a plan becomes bytes on a device.
+//! Creates volumes. The options and the size yield a [`plan::Plan`] without any I/O, and `format` writes the plan to a
+//! device.
 //!
-//! Laws
-//! * A plan knows every block that will be written before the first one is. What does not fit is refused by the plan.
-//! * Nothing that a reader looks at is left to what the device held before, discarded or not.
-//! * The superblock is written last, after everything else is durable: a half-made volume cannot be mounted.
-//! * Memory does not grow with the size of the volume.
+//! Invariants
+//! * The plan determines every block before the first write. Planning fails if the volume does not fit.
+//! * Every block that a reader depends on is written, whether or not the device was discarded.
+//! * The superblock is written last, after everything else is durable, so an incomplete volume cannot be mounted.
+//! * Memory use does not grow with the size of the volume.
 
 pub mod directory;
 pub mod error;

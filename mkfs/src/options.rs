@@ -1,4 +1,4 @@
-//! What a user may ask for, and the limits.
+//! The options of a new volume, with their defaults and limits.
 
 pub use fs_core::attr::Timestamp;
 pub use fs_core::format::block_size::BlockSize;
@@ -7,18 +7,18 @@ use uuid::Uuid;
 
 /// A mebibyte, in bytes.
 pub const MIB: u64 = 1 << 20;
-/// Journals of a new volume, where they fit.
+/// The default number of journals, if they fit.
 pub const JOURNALS_DEFAULT: u32 = 8;
-/// Most journals of a volume: as many nodes as a cluster area has slots for.
+/// The maximum number of journals, which is the maximum number of slots in a cluster area.
 pub const JOURNALS_MAX: u32 = 128;
 /// Smallest journal that `fsck.gfs2` and the kernel accept, in bytes.
 pub const JOURNAL_BYTES_MIN: u64 = 8 * MIB;
 /// Largest journal, in bytes.
 pub const JOURNAL_BYTES_MAX: u64 = 1024 * MIB;
-/// Journals that were not asked for take at most this part of a volume.
+/// Unless the user gives their number, the journals take at most the volume's size divided by this.
 pub(crate) const JOURNALS_SHARE: u64 = 4;
 
-/// What a new volume shall be like. `None` means: what suits its size.
+/// The options of a new volume. `None` selects a default that suits the volume's size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     /// Block size.
@@ -39,19 +39,19 @@ impl Default for Options {
     }
 }
 
-/// What makes one volume different from all others.
+/// The values that distinguish a volume from all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// UUID of the volume.
     pub uuid: Uuid,
-    /// When it was made.
+    /// The time of creation.
     pub created: Timestamp,
-    /// Where the random numbers come from.
+    /// The seed of the random numbers used for formatting.
     pub seed: u64,
 }
 
 impl Identity {
-    /// An identity that nobody else has, unless `uuid` was given.
+    /// An identity with a random seed, and with a random UUID unless `uuid` is given.
     #[must_use]
     pub fn new(uuid: Option<Uuid>, created: Timestamp) -> Self {
         let (seed, _) = Uuid::new_v4().as_u64_pair();
@@ -68,7 +68,7 @@ impl Identity {
     }
 }
 
-/// Size of each journal of a volume that gives `volume_bytes_per_journal` to each, in bytes.
+/// The default size of a journal in bytes, given the size of the volume divided by the number of journals.
 #[must_use]
 pub fn journal_bytes_default(volume_bytes_per_journal: u64) -> u64 {
     let table = [(512, 8), (2 << 10, 16), (8 << 10, 32), (16 << 10, 64), (1 << 20, 128), (10 << 20, 512)];
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn defaults_follow_the_size_of_the_volume() {
         const GIB: u64 = 1 << 30;
-        // Volume, journals: journal and resource group in MiB.
+        // Volume size and journal count, then the expected journal and resource group sizes in MiB.
         for (volume, journals, journal_mib, rgrp_mib) in [
             (GIB / 8, 3, 8, 32),
             (GIB, 8, 8, 32),

@@ -1,4 +1,4 @@
-//! From options and a size to a layout. Pure: needs no device.
+//! Computes the layout of a volume from the options and the size, without accessing a device.
 
 use block::device::Geometry;
 use fs_core::addr::BlockAddr;
@@ -18,7 +18,7 @@ use crate::rgrps::{Rgrps, divide};
 use crate::stripe::Stripe;
 use crate::system::{NodeFiles, NodeInodes, Numbers, SharedFiles, SharedInodes};
 
-/// Free blocks of the smallest volume: something can be done with it, and be repaired on it.
+/// The free blocks of the smallest volume: enough to use it and to repair it.
 const FREE_BLOCKS_MIN: u64 = 64;
 
 /// The layout of a new volume.
@@ -32,25 +32,25 @@ pub struct Plan {
     pub label: String,
     /// Journals.
     pub journals: u32,
-    /// Journals that it would have if it were larger.
+    /// The requested or default number of journals. A small volume gets fewer than the default.
     pub journals_wanted: u32,
     /// Size of each journal, in blocks.
     pub journal_blocks: u64,
-    /// Gap that is kept for the cluster area.
+    /// The space that is reserved for the cluster area.
     pub area: Option<ClusterArea>,
     /// Resource groups: one for each journal, then one with the system files, then the rest.
     pub rgrps: Rgrps,
     /// Shapes of each node's files.
     pub node_files: NodeFiles,
-    /// Places of each node's files.
+    /// The inodes of each node's files.
     pub nodes: Vec<NodeInodes>,
-    /// Shapes of the files that the volume has once.
+    /// Shapes of the system files that all nodes share.
     pub shared_files: SharedFiles,
-    /// Places of these.
+    /// The inodes of the shared system files.
     pub shared: SharedInodes,
 }
 
-/// Numbers that do not depend on how many journals there are.
+/// The dimensions of a volume, which do not depend on the number of journals.
 #[derive(Clone, Copy)]
 struct Frame {
     size_bytes: u64,
@@ -58,7 +58,7 @@ struct Frame {
 }
 
 impl Frame {
-    /// Blocks that resource groups are aligned to.
+    /// The alignment of resource groups, in blocks.
     fn unit(self) -> u64 {
         (ALIGN_BYTES / self.block_size.bytes_u64()).max(1)
     }
@@ -68,7 +68,7 @@ impl Frame {
         bytes / self.block_size.bytes_u64()
     }
 
-    /// Blocks that resource groups can have.
+    /// The number of blocks available for resource groups.
     fn space(self) -> u64 {
         let blocks = (self.size_bytes / self.block_size.bytes_u64()).saturating_sub(self.first_rgrp());
         blocks - blocks % self.unit()
@@ -81,15 +81,15 @@ impl Frame {
         RgrpShape::span_for(files.blocks(), self.block_size).unwrap_or(u64::MAX / 256).next_multiple_of(self.unit())
     }
 
-    /// Blocks of the smallest resource group that holds the system files, of which `rgrps` is the number of groups
-    /// that are no journal's.
+    /// Blocks of the smallest resource group that holds the shared system files. `rgrps` is the number of resource
+    /// groups without a journal.
     fn system_span(self, journals: u32, rgrps: u64) -> Option<u64> {
         let files = SharedFiles::new(journals, rgrps + u64::from(journals), self.block_size);
         let span = RgrpShape::span_for(files.blocks() + FREE_BLOCKS_MIN, self.block_size)?;
         Some(span.next_multiple_of(self.unit()))
     }
 
-    /// Blocks behind the first resource group that a volume with so many journals needs at least.
+    /// The minimum number of blocks that all resource groups need with this number of journals.
     fn needed(self, journals: u32, journal_bytes: u64) -> u64 {
         let system = self.system_span(journals, 1).unwrap_or(u64::MAX / 256);
         self.journal_span(journal_bytes).saturating_mul(u64::from(journals)).saturating_add(system)
@@ -101,10 +101,10 @@ impl Frame {
 }
 
 impl Plan {
-    /// Lays out a volume of `size_bytes` on a device with these sectors.
+    /// Lays out a volume of `size_bytes` on a device with the sector size of `geometry`.
     ///
     /// # Errors
-    /// What cannot be done as it was asked for.
+    /// The options are invalid, or the volume does not fit.
     pub fn new(size_bytes: u64, geometry: &Geometry, options: &Options) -> Result<Self, PlanError> {
         check(geometry, options)?;
         let frame = Frame { size_bytes, block_size: options.block_size };
@@ -234,7 +234,7 @@ fn check(geometry: &Geometry, options: &Options) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// How many journals of which size.
+/// Chooses the number of journals and the size of each, in bytes.
 fn choose_journals(frame: Frame, options: &Options) -> Result<(u32, u64), PlanError> {
     let size_of = |journals: u32| {
         let chosen =
@@ -268,7 +268,7 @@ fn choose_journals(frame: Frame, options: &Options) -> Result<(u32, u64), PlanEr
     Ok((journals, size_of(journals)))
 }
 
-/// Size of the smallest volume with one journal. The larger a volume, the more is kept for its cluster area.
+/// Size of the smallest volume with one journal. A larger volume reserves more space for its cluster area.
 fn minimum_bytes(block_size: BlockSize, journal_bytes: u64) -> u64 {
     let at_least = |size_bytes: u64| {
         let frame = Frame { size_bytes, block_size };

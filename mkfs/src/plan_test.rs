@@ -21,7 +21,7 @@ fn block_sizes() -> impl Iterator<Item = BlockSize> {
     [512, 1024, 2048, 4096].into_iter().filter_map(BlockSize::new)
 }
 
-/// Everything is inside the volume and nothing overlaps.
+/// Asserts that all resource groups are inside the volume and do not overlap.
 fn check_layout(plan: &Plan) {
     let block = plan.block_size.bytes_u64();
     let rgrps = &plan.rgrps;

@@ -1,11 +1,11 @@
-//! Where the resource groups are: one for each journal, one for the system files, the rest of nearly equal size.
+//! Lays out the resource groups: one for each journal, one for the system files, and the rest of nearly equal size.
 
 use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::rgrp::RgrpPlace;
 use fs_core::geometry::RgrpShape;
 
-/// Resource groups of the same length, one behind the other.
+/// Consecutive resource groups of the same length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Series {
     first: u64,
@@ -14,7 +14,7 @@ struct Series {
     shape: RgrpShape,
 }
 
-/// All resource groups of a volume. A few numbers, however many groups there are.
+/// All resource groups of a volume. The memory use does not depend on their number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rgrps {
     series: Vec<Series>,
@@ -23,13 +23,13 @@ pub struct Rgrps {
 }
 
 impl Rgrps {
-    /// No groups yet; the first will stand at block `first`.
+    /// An empty layout whose first group will start at block `first`.
     #[must_use]
     pub const fn starting_at(first: u64, block_size: BlockSize) -> Self {
         Self { series: Vec::new(), end: first, block_size }
     }
 
-    /// Adds `count` groups that take `span` blocks each; `None` when that is no possible size.
+    /// Adds `count` groups of `span` blocks each. Returns `None` if no resource group can have that size.
     pub fn append(&mut self, count: u64, span: u64) -> Option<()> {
         if count > 0 {
             let shape = RgrpShape::in_span(span, self.block_size)?;
@@ -39,31 +39,31 @@ impl Rgrps {
         Some(())
     }
 
-    /// First block behind the last group.
+    /// The first block after the last group.
     #[must_use]
     pub const fn end(&self) -> u64 {
         self.end
     }
 
-    /// How many there are.
+    /// The number of groups.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.series.iter().map(|series| series.count).sum()
     }
 
-    /// Blocks that bitmaps describe, all together.
+    /// The total number of data blocks, which the bitmaps describe.
     #[must_use]
     pub fn data_blocks(&self) -> u64 {
         self.series.iter().map(|series| series.count * u64::from(series.shape.data)).sum()
     }
 
-    /// Header and bitmap blocks, all together.
+    /// The total number of header and bitmap blocks.
     #[must_use]
     pub fn header_blocks(&self) -> u64 {
         self.series.iter().map(|series| series.count * u64::from(series.shape.length)).sum()
     }
 
-    /// The group with this number.
+    /// The location of the group with this number.
     #[must_use]
     pub fn place(&self, number: u64) -> Option<RgrpPlace> {
         let mut before = 0;
@@ -76,7 +76,7 @@ impl Rgrps {
         None
     }
 
-    /// All of them, sorted by address.
+    /// The locations of all groups, sorted by address.
     pub fn iter(&self) -> impl Iterator<Item = RgrpPlace> + '_ {
         self.series.iter().flat_map(|series| (0..series.count).map(|number| series.place(number)))
     }
@@ -94,8 +94,9 @@ impl Series {
     }
 }
 
-/// Divides `blocks` into groups of at most `target` blocks, as equal as multiples of `unit` allow; the first may have to
-/// hold more than the others. Both are multiples of `unit`.
+/// Divides `blocks` into groups of at most `target` blocks, as equal as multiples of `unit` allow, and returns pairs of
+/// count and span. `blocks` and `target` are multiples of `unit`. The first group may be larger: `first_needs` gives
+/// its minimum span for a number of groups.
 #[must_use]
 pub fn divide(
     blocks: u64,
@@ -120,7 +121,7 @@ pub fn divide(
     Some(parts)
 }
 
-/// `count` parts of `blocks`, larger ones first: at most two sizes that differ by `unit`.
+/// Divides `blocks` into `count` parts, larger ones first. There are at most two sizes, which differ by `unit`.
 fn equal_parts(blocks: u64, count: u64, unit: u64) -> Option<Vec<(u64, u64)>> {
     let units = blocks / unit;
     let (small, larger) = (units.checked_div(count)?, units.checked_rem(count)?);

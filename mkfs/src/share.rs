@@ -1,4 +1,4 @@
-//! The place where the nodes of a volume meet.
+//! Creates the cluster area of a new volume.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::error::MkfsError;
 use crate::options::Identity;
 use crate::plan::Plan;
 
-/// Makes the cluster area of the volume that was just made from `plan`, with a new key. False: the volume can be mounted by one node only,
-/// because it is too small.
+/// Creates the cluster area, with a new key, on the volume that was just formatted from `plan`. Returns false if the
+/// volume is too small for one, so that only one node can mount it.
 ///
 /// # Errors
 /// `Device`.
@@ -29,7 +29,7 @@ pub async fn make_shareable(device: Arc<dyn BlockDevice>, plan: &Plan, identity:
     }
 }
 
-/// A device that reports the size of the volume at its start.
+/// A wrapper that reports the size of the volume as the size of the device.
 struct VolumeExtent {
     device: Arc<dyn BlockDevice>,
     size_bytes: u64,

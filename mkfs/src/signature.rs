@@ -1,24 +1,24 @@
-//! What stands on a device already: filesystems, partition tables, volume managers.
+//! Detects existing content of a device: filesystems, partition tables and volume managers.
 //!
-//! A published table, as it is: each row is a few bytes that all disks of one kind have at one place.
+//! Each row of the table has the published magic bytes of one format, and their offset.
 
 use block::device::{BlockDevice, DeviceError, IoBuf};
 use fs_core::format::superblock;
 
-/// What was found.
+/// The signature of existing content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Signature {
-    /// What it is, as people call it.
+    /// The common name of the format.
     pub name: &'static str,
-    /// Where it stands, in bytes from the start of the device.
+    /// The offset of the signature, in bytes from the start of the device.
     pub offset_bytes: u64,
 }
 
-/// Bytes at the start of a device that are looked at.
+/// The number of bytes that are examined at the start of a device.
 const HEAD_BYTES: u64 = 272 << 10;
-/// Bytes at the end of a device that are looked at.
+/// The number of bytes that are examined at the end of a device.
 const TAIL_BYTES: u64 = 512 << 10;
-/// Unit in which both are read, in bytes: a multiple of all sectors.
+/// The alignment of both reads, in bytes: a multiple of all sector sizes.
 const UNIT_BYTES: u64 = 4096;
 
 /// Name, offset from the start of the device, bytes.
@@ -64,18 +64,18 @@ const AT_START: &[(&str, usize, &[u8])] = &[
     ("HFS+", 1024, b"HX\0\x05"),
 ];
 
-/// The magic number of a ZFS uberblock, in both byte orders, and where the array of them is in a label.
+/// The magic number of a ZFS uberblock, in both byte orders, and the location of the uberblock array in a label.
 const ZFS_MAGIC: [[u8; 8]; 2] = [0x00ba_b10c_u64.to_le_bytes(), 0x00ba_b10c_u64.to_be_bytes()];
 const ZFS_UBERBLOCKS: std::ops::Range<usize> = 128 << 10..256 << 10;
 const ZFS_STEP: usize = 1024;
 
-/// Linux RAID members of the kinds that keep their superblock at the end.
+/// The magic number of a Linux RAID superblock at the end of the device, in both byte orders.
 const RAID_MAGIC: [[u8; 4]; 2] = [[0xfc, 0x4e, 0x2b, 0xa9], [0xa9, 0x2b, 0x4e, 0xfc]];
 
-/// What is found at the start and at the end of `device`: each kind once.
+/// The signatures at the start and at the end of `device`, one for each format.
 ///
 /// # Errors
-/// Those of the device.
+/// A read has failed.
 pub async fn find(device: &dyn BlockDevice) -> Result<Vec<Signature>, DeviceError> {
     let size = device.geometry().size_bytes;
     let head = read(device, 0, HEAD_BYTES.min(size)).await?;
@@ -113,7 +113,7 @@ fn in_head(head: &[u8]) -> Vec<Signature> {
     if is_zfs_label(head) {
         found.push(at("ZFS", ZFS_UBERBLOCKS.start));
     }
-    // Boot sectors of FAT and NTFS end like a partition table, and GPT disks have one that says so.
+    // FAT and NTFS boot sectors end like an MBR, and GPT disks have a protective MBR.
     if found.is_empty() && is_partition_table(head) {
         found.push(at("MBR partition table", 510));
     }
@@ -124,7 +124,7 @@ fn is_zfs_label(label: &[u8]) -> bool {
     ZFS_UBERBLOCKS.step_by(ZFS_STEP).any(|offset| ZFS_MAGIC.iter().any(|magic| has(label, offset, magic)))
 }
 
-/// A boot sector with at least one partition, and nothing in its table that no partition can have.
+/// Whether `head` starts with an MBR that has at least one partition and only valid boot flags.
 fn is_partition_table(head: &[u8]) -> bool {
     let Some(entries) = head.get(446..510).filter(|_| has(head, 510, &[0x55, 0xaa])) else { return false };
     let is_used = |entry: &[u8]| entry.get(4).is_some_and(|kind| *kind != 0);
@@ -144,7 +144,7 @@ fn in_tail(tail: &[u8], tail_at: u64, size: u64) -> Vec<Signature> {
             found.extend(offset.map(|offset_bytes| Signature { name: "GPT partition table", offset_bytes }));
         }
     }
-    // Version 1.0 stands 8 KiB or more before the end, version 0.90 in the last whole 64 KiB.
+    // A version 1.0 superblock is 8 KiB or more before the end, a version 0.90 one in the last whole 64 KiB.
     let version_1 = (size / 512).checked_sub(16).map(|sector| (sector & !7) * 512);
     let version_0 = (size & !0xffff).checked_sub(0x1_0000);
     for offset in [version_1, version_0] {

@@ -7,7 +7,7 @@ use block::mem::MemDevice;
 
 use super::*;
 
-/// The memory device answers at once.
+/// Runs a future of the memory device, which completes on the first poll.
 fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,

@@ -1,4 +1,4 @@
-//! Blocks in rising order become large writes, several of which are on their way at a time.
+//! Merges blocks in ascending order into large writes, and keeps several writes in flight.
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf, IoFuture};
 use fs_core::addr::BlockAddr;
@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 /// Longest write, in bytes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
-/// Writes on their way: with their buffers this is most of the memory that a format takes.
+/// The maximum number of writes in flight. Their buffers are most of the memory that formatting needs.
 const IN_FLIGHT_MAX: usize = 8;
 
 /// Collects blocks and writes them.
@@ -19,7 +19,7 @@ pub(crate) struct Sink<'a> {
     /// Buffers for reuse.
     spare: Vec<IoBuf>,
     buffer: IoBuf,
-    /// Where `buffer` belongs, in bytes.
+    /// The device offset of `buffer`, in bytes.
     offset: u64,
     written_bytes: u64,
     writes: u64,
@@ -51,12 +51,12 @@ impl<'a> Sink<'a> {
         Ok(())
     }
 
-    /// Bytes handed to the device until now.
+    /// The number of bytes submitted to the device so far.
     pub(crate) const fn written_bytes(&self) -> u64 {
         self.written_bytes
     }
 
-    /// Writes handed to the device until now.
+    /// The number of writes submitted to the device so far.
     pub(crate) const fn writes(&self) -> u64 {
         self.writes
     }

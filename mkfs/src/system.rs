@@ -1,7 +1,7 @@
-//! The system files: which there are, how large, where, and in which order they were numbered.
+//! Computes the sizes, addresses and formal inode numbers of the system files.
 //!
-//! Numbers follow the order of `mkfs.gfs2`: journals, master, jindex, per_node, three files for each node, inum, statfs,
-//! rindex, quota, root. Places differ: a node's files stand behind its journal.
+//! Formal numbers follow the order of `mkfs.gfs2`: journals, master, jindex, per_node, three files for each node, inum,
+//! statfs, rindex, quota, root. The addresses differ from those of `mkfs.gfs2`: a node's files follow its journal.
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::FileKind;
@@ -15,7 +15,7 @@ use crate::tree::Tree;
 /// Size of each quota change file, in bytes.
 pub const QUOTA_CHANGE_BYTES: u64 = MIB;
 
-/// An inode that has a place.
+/// An inode with an assigned address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placed {
     /// Formal number.
@@ -24,7 +24,7 @@ pub struct Placed {
     pub ino: InodeNo,
 }
 
-/// The blocks of one journal's resource group, in their order.
+/// The files in one journal's resource group, in disk order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFiles {
     /// Shape of the journal.
@@ -62,7 +62,7 @@ impl NodeFiles {
         self.journal.blocks() + 2 + self.quota_change.blocks()
     }
 
-    /// Where they are when `first` is the first block of the group that bitmaps describe.
+    /// The inodes of these files if `first` is the first data block of the resource group.
     pub(crate) fn place(&self, numbers: &Numbers, node: u32, first: u64) -> Option<NodeInodes> {
         let behind = first + self.journal.blocks();
         let placed = |formal, block| InodeNo::new(block).map(|ino| Placed { formal, ino });
@@ -105,7 +105,7 @@ impl Numbers {
     }
 }
 
-/// Shapes of the files that a volume has once.
+/// Shapes of the system files that all nodes share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedFiles {
     /// Directory of the system files.
@@ -118,7 +118,7 @@ pub struct SharedFiles {
     pub rindex: Tree,
 }
 
-/// Names in the master directory behind `.` and `..`.
+/// The names in the master directory after `.` and `..`.
 const MASTER_NAMES: [&str; 6] = ["jindex", "per_node", "inum", "statfs", "rindex", "quota"];
 
 /// Name of a journal in jindex.
@@ -132,7 +132,7 @@ fn node_names(node: u32) -> [String; 3] {
 }
 
 impl SharedFiles {
-    /// The files of a volume with so many journals and resource groups.
+    /// The files of a volume with these numbers of journals and resource groups.
     #[must_use]
     pub fn new(journals: u32, rgrps: u64, block_size: BlockSize) -> Self {
         let directory = |names: Vec<String>| {
@@ -159,7 +159,7 @@ impl SharedFiles {
     }
 }
 
-/// Where the files that a volume has once are.
+/// The inodes of the system files that all nodes share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SharedInodes {
     /// Directory of the system files.
@@ -168,7 +168,7 @@ pub struct SharedInodes {
     pub jindex: Placed,
     /// Directory of the nodes' files.
     pub per_node: Placed,
-    /// Next formal number, a relic.
+    /// The legacy file that holds the next formal inode number.
     pub inum: Placed,
     /// Counters of the volume.
     pub statfs: Placed,
@@ -183,7 +183,7 @@ pub struct SharedInodes {
 }
 
 impl SharedInodes {
-    /// Places the files one behind the other from block `first` on.
+    /// Places the files consecutively, starting at block `first`.
     pub(crate) fn place(files: &SharedFiles, numbers: Numbers, first: u64) -> Option<Self> {
         let mut block = first;
         let mut place = |formal, blocks| {

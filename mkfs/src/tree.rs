@@ -1,5 +1,5 @@
-//! The pointer tree of a file without holes, all of whose blocks stand one behind the other: dinode, pointer blocks
-//! from the top down, data.
+//! Lays out the metadata tree of a file without holes. Its blocks are contiguous: dinode, indirect blocks from the top
+//! down, data.
 
 use fs_core::format::block_size::BlockSize;
 
@@ -10,11 +10,10 @@ pub struct Tree {
     levels: Vec<u64>,
 }
 
-/// A block of the file behind its dinode.
+/// A block of the file other than its dinode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Node {
-    /// A pointer block: where its first child stands (counted like [`Tree::blocks`], the dinode is 0), and how many
-    /// children it has.
+    /// An indirect block: the offset of its first child from the dinode, in blocks, and the number of its children.
     Indirect {
         /// Offset of the first child.
         child_first: u64,
@@ -54,13 +53,13 @@ impl Tree {
         1 + self.levels.iter().sum::<u64>()
     }
 
-    /// Pointers in the dinode. They point to the blocks behind it, from offset 1 on.
+    /// The number of pointers in the dinode. They point to the blocks that follow it, from offset 1 on.
     #[must_use]
     pub fn root_pointers(&self) -> u64 {
         self.levels.first().copied().unwrap_or(0)
     }
 
-    /// The blocks behind the dinode, in the order in which they stand.
+    /// The blocks that follow the dinode, in disk order.
     pub fn nodes(&self, block_size: BlockSize) -> impl Iterator<Item = Node> {
         let fanout = block_size.indirect_pointers() as u64;
         let mut level_first = 1;

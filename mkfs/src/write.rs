@@ -1,4 +1,4 @@
-//! A plan becomes bytes on a device.
+//! Writes the volume that a plan describes to a device.
 
 use std::pin::Pin;
 
@@ -21,19 +21,19 @@ use crate::sink::Sink;
 use crate::system::{NodeInodes, Placed, QUOTA_CHANGE_BYTES};
 use crate::tree::{Node, Tree};
 
-/// Discards are cut into pieces of this size, in bytes, so that progress can be seen.
+/// The size of each discard request, in bytes. It is limited so that progress can be reported.
 const DISCARD_BYTES: u64 = 4 << 30;
 /// Zeroes are written in pieces of this size, in bytes.
 const ZERO_BYTES: u64 = 1 << 20;
 /// Largest sector of a device, in bytes.
 const SECTOR_BYTES_MAX: u64 = 4096;
-/// The superblock ends before this, in bytes, and so do most that others have.
+/// The lunfs superblock and those of most other formats end before this offset, in bytes.
 const SUPERBLOCK_END_BYTES: u64 = 128 << 10;
 
-/// What is being done.
+/// A stage of formatting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// The device is told that nothing on it is in use.
+    /// The blocks of the device are discarded.
     Discard,
     /// Journals and resource groups are written.
     Write,
@@ -41,10 +41,10 @@ pub enum Stage {
     Flush,
 }
 
-/// How far it is.
+/// The progress of formatting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// What is being done.
+    /// The current stage.
     pub stage: Stage,
     /// Bytes that are done.
     pub done_bytes: u64,
@@ -52,12 +52,12 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
-/// What was done.
+/// The statistics of a completed format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
     /// Bytes written to the device.
     pub written_bytes: u64,
-    /// Writes that they took.
+    /// The number of write requests for the resource groups and files.
     pub writes: u64,
     /// The device was discarded.
     pub discarded: bool,
@@ -90,13 +90,13 @@ async fn make(
         return Err(MkfsError::DeviceTooSmall { device_bytes: geometry.size_bytes, plan_bytes: plan.size_bytes });
     }
     let failed = |doing| move |source: DeviceError| MkfsError::Device { doing, source };
-    // The old superblock goes first, so that a format that is cut off leaves nothing that looks like a volume.
+    // The old superblock is wiped first, so that an interrupted format leaves nothing that looks like a volume.
     let start_bytes = plan.first_rgrp().0 * plan.block_size.bytes_u64();
     let discards = discard && geometry.discards;
     let first_bytes = if discards { start_bytes.min(SUPERBLOCK_END_BYTES) } else { start_bytes };
     wipe(device, 0, first_bytes).await.map_err(failed("clearing the start of the device"))?;
     if plan.size_bytes == geometry.size_bytes {
-        // Other programs would go on taking the device for what its last sectors say.
+        // Other programs would otherwise still recognise old signatures in the last sectors.
         let tail = geometry.size_bytes.saturating_sub(TAIL_BYTES);
         let tail = (tail - tail % SECTOR_BYTES_MAX).max(start_bytes);
         let buf = IoBuf::zeroed(usize::try_from(geometry.size_bytes.saturating_sub(tail)).unwrap_or(0));
@@ -105,7 +105,7 @@ async fn make(
             wipe(device, tail, geometry.size_bytes).await.map_err(failed("clearing the end of the device"))?;
         }
     }
-    // Some devices say that they can, and refuse it. Nothing relies on it.
+    // Some devices advertise discard and then refuse it. The format does not depend on it.
     let discarded = discards && discard_all(device, plan.size_bytes, progress).await.is_ok();
     if discards {
         wipe(device, 0, start_bytes).await.map_err(failed("clearing the start of the device"))?;
@@ -154,7 +154,7 @@ async fn discard_all(
     Ok(())
 }
 
-/// Writes marker and superblock, when everything that they vouch for is durable.
+/// Writes the marker and the superblock. The caller has made the rest of the volume durable.
 async fn write_head(device: &dyn BlockDevice, plan: &Plan, identity: &Identity) -> Result<u64, DeviceError> {
     let marker_at = marker::OFFSET_BYTES;
     let superblock_at = superblock::OFFSET_BYTES;
@@ -184,14 +184,14 @@ struct Writer<'a> {
     plan: &'a Plan,
     identity: &'a Identity,
     sink: Sink<'a>,
-    /// The block in hand.
+    /// The buffer for the block that is being built.
     block: Vec<u8>,
     total_bytes: u64,
     progress: &'a (dyn Fn(Progress) + Sync),
 }
 
 impl Writer<'_> {
-    /// All resource groups in the order of their addresses, each with what is in it.
+    /// Writes all resource groups with their files, in the order of their addresses.
     async fn rgrps(&mut self) -> Result<(), DeviceError> {
         let plan = self.plan;
         let mut header = Vec::new();
@@ -218,7 +218,7 @@ impl Writer<'_> {
         (self.progress)(Progress { stage: Stage::Write, done_bytes, total_bytes: self.total_bytes });
     }
 
-    /// What is in use in the resource group with this number.
+    /// The blocks in use in the resource group with this number.
     fn runs(&self, number: u64) -> Vec<Run> {
         let plan = self.plan;
         let dinode = Run { state: BlockState::Dinode, blocks: 1 };
@@ -238,7 +238,7 @@ impl Writer<'_> {
         }
     }
 
-    /// The dinode of `file` and what stands behind it; `data` fills a block of zeroes with content.
+    /// Writes the dinode of `file` and its other blocks. `data` fills a zeroed data block with content.
     async fn file(
         &mut self,
         file: File<'_>,
@@ -264,7 +264,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// A system file that is in its dinode.
+    /// Writes a stuffed system file.
     async fn stuffed(&mut self, placed: Placed, content: &[u8], payload_format: u32) -> Result<(), DeviceError> {
         let tree = Tree::new(0, self.plan.block_size);
         let size = content.len() as u64;
@@ -283,8 +283,8 @@ impl Writer<'_> {
             stuffed: &[],
         };
         let (jinode, time) = (node.journal.ino.get(), self.identity.created);
-        // The sequence starts anywhere and wraps: the head, the last block before the wrap, is at a random place, so
-        // that journals that are made again and again do not wear out one place of the medium.
+        // The sequence numbers start at a random value and wrap. The head, the last block before the wrap, thus has a
+        // random position, so that repeated formatting does not wear out one part of the medium.
         let first_sequence = self.identity.random(jid) % plan.journal_blocks;
         self.file(journal, |index, addr, block| {
             let mut header = NewHeader::clean(jid, jinode, u32::try_from(index).unwrap_or(u32::MAX), addr.0, time);
@@ -354,7 +354,7 @@ impl Writer<'_> {
     async fn rindex(&mut self) -> Result<(), DeviceError> {
         let plan = self.plan;
         let mut places = plan.rgrps.iter();
-        // Entries cross the ends of blocks: what did not fit into one starts the next.
+        // Entries cross block boundaries. `bytes` holds the part that did not fit into the previous block.
         let mut bytes: Vec<u8> = Vec::new();
         let mut next = move |wanted: usize| {
             while bytes.len() < wanted {

@@ -16,20 +16,20 @@ use crate::mountinfo::FsId;
 use crate::registry::{Registered, State, awaits_daemon};
 use crate::{spec, target};
 
-/// What a name that a user typed stands for.
+/// The mounted volume or the device that a command-line argument refers to.
 #[derive(Debug)]
 pub enum Place {
     /// A volume that is mounted.
     Mounted(Daemon),
-    /// A device or image that is not.
+    /// A device or image that is not mounted on this host.
     Device(PathBuf),
 }
 
 impl Place {
-    /// What `spec` (mount point, device, `UUID=`, `LABEL=`) stands for. A mount whose daemon is dead is none.
+    /// Resolves `spec` (mount point, device, `UUID=`, `LABEL=`). A mount whose daemon is dead yields its device.
     ///
     /// # Errors
-    /// Nothing of ours is mounted in a directory; there is no such device.
+    /// `spec` is a directory without a lunfs mount, or there is no such device.
     pub fn find(spec: &Path) -> Result<Self, MountError> {
         // With a trailing slash, resolving a mount point would wait for its daemon.
         let spec = spec.components().as_path();
@@ -103,7 +103,7 @@ impl Daemon {
         (registered.record.state == State::Serving).then(|| registered.into())
     }
 
-    /// All that can be seen from here.
+    /// All serving daemons whose records this process can see.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let serving = Registered::all().into_iter().filter(|found| found.record.state == State::Serving);
@@ -117,13 +117,13 @@ impl Daemon {
         Self { client: self.client.with_time_limit(limit), ..self }
     }
 
-    /// Where the volume was mounted.
+    /// The path on which the volume was mounted.
     #[must_use]
     pub fn mounted_on(&self) -> &Path {
         &self.registered.record.mounted_on
     }
 
-    /// What is mounted there.
+    /// The device or image of the volume.
     #[must_use]
     pub fn device(&self) -> &Path {
         &self.registered.record.device

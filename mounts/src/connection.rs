@@ -1,4 +1,4 @@
-//! The kernel's side of a connection, as /sys/fs/fuse/connections shows it.
+//! Inspects and aborts FUSE connections through /sys/fs/fuse/connections.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,10 @@ use super::mountinfo::FsId;
 
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
-/// Bits of a device number within the kernel that hold the minor one.
+/// The width of the minor number in the kernel's internal device number.
 const MINOR_BITS: u32 = 20;
 
-/// The device number as one figure. Filesystems without a device have major number 0.
+/// The kernel's internal device number, which names the connection. Filesystems without a device have major number 0.
 #[doc(hidden)]
 pub const fn number(fs: FsId) -> u32 {
     (fs.major << MINOR_BITS) | fs.minor
@@ -32,15 +32,15 @@ pub fn is_alive(fs: FsId) -> Option<bool> {
     if path(fs).exists() {
         return Some(true);
     }
-    // Without the control filesystem the directory is empty, so another entry proves that it is there.
+    // The directory is empty unless fusectl is mounted, so a missing entry proves nothing without that mount.
     let controlled = super::mountinfo::read().ok()?.iter().any(|mount| mount.kind == "fusectl");
     controlled.then_some(false)
 }
 
-/// Makes sure that the connection of `fs` can be ended from here.
+/// Mounts fusectl if necessary, so that this process can abort the connection of `fs`.
 ///
 /// # Errors
-/// What mounting the control filesystem reports.
+/// fusectl cannot be mounted, or does not show the connection.
 pub fn make_visible(fs: FsId) -> io::Result<()> {
     if path(fs).exists() {
         return Ok(());
@@ -49,10 +49,10 @@ pub fn make_visible(fs: FsId) -> io::Result<()> {
     if path(fs).exists() { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 
-/// Ends the connection: every request in flight and every later one fails, nobody hangs any more.
+/// Aborts the connection. Every request in flight and every later one fails, so no process stays blocked.
 ///
 /// # Errors
-/// When the connection is gone or not visible here.
+/// The connection is gone, or is not visible to this process.
 pub fn abort(fs: FsId) -> io::Result<()> {
     std::fs::write(path(fs).join("abort"), "1")
 }

@@ -1,4 +1,4 @@
-//! What the running kernel offers to a mount.
+//! Detects the FUSE features of the running kernel.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -21,7 +21,7 @@ const SYNCFS_FROM: (u32, u32) = (6, 18);
 /// Opens a new connection to the kernel.
 ///
 /// # Errors
-/// What the operating system says.
+/// `/dev/fuse` cannot be opened.
 pub fn open_fuse() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)
 }

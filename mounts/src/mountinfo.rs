@@ -1,4 +1,4 @@
-//! What is mounted where: /proc/self/mountinfo.
+//! Reads the mount table from /proc/self/mountinfo.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -9,7 +9,7 @@ use fs_core::atime::{AccessTimes, AtimePolicy};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc;
 
-/// The number of a mounted filesystem: what `stat` shows as the device of its files.
+/// The device number of a mounted filesystem, which `stat` reports as `st_dev` of its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FsId {
     /// Major number.
@@ -24,10 +24,10 @@ impl fmt::Display for FsId {
     }
 }
 
-/// How a volume is mounted.
+/// The filesystem type with which a volume is mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FsType {
-    /// The kernel knows nothing of a device.
+    /// The kernel does not open the device.
     Fuse,
     /// The kernel holds the device exclusively, passes syncfs(2) on, and umount(2) waits for the daemon.
     FuseBlk,
@@ -49,13 +49,13 @@ impl FsType {
 pub struct Mount {
     /// The kernel's number of this mount. It stays when the mount is moved.
     pub id: u32,
-    /// Which filesystem.
+    /// The device number of the filesystem.
     pub fs: FsId,
-    /// Where.
+    /// The mount point.
     pub point: PathBuf,
     /// Type with its subtype.
     pub kind: String,
-    /// What was mounted.
+    /// The source, such as a device or image.
     pub source: PathBuf,
     /// Options of this mount.
     pub options: String,
@@ -64,13 +64,13 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Whether the kernel lets nobody change the filesystem, by whatever mount.
+    /// Whether the superblock is read-only, which prevents changes through all its mounts.
     #[must_use]
     pub fn is_fs_read_only(&self) -> bool {
         has_option(&self.fs_options, "ro")
     }
 
-    /// When reads through this mount are to change times of last access.
+    /// The atime policy of this mount.
     #[must_use]
     pub fn access_times(&self) -> AccessTimes {
         let policy = if has_option(&self.options, "noatime") {
@@ -83,7 +83,7 @@ impl Mount {
         AccessTimes::new(policy, has_option(&self.options, "nodiratime"))
     }
 
-    /// Whether a daemon of lunfs is or was behind it.
+    /// Whether this is a lunfs mount, with or without a running daemon.
     #[must_use]
     pub fn is_ours(&self) -> bool {
         [FsType::Fuse, FsType::FuseBlk].iter().any(|kind| self.kind == kind.name())
@@ -121,7 +121,7 @@ pub fn of_process(pid: u32) -> io::Result<Vec<Mount>> {
     Ok(parse(&proc::bytes(pid, "mountinfo")?))
 }
 
-/// Whether a process whose mounts may be looked at sees the filesystem.
+/// Whether the filesystem is mounted in the namespace of any process whose mount table is readable.
 #[must_use]
 pub fn is_in_any_namespace(fs: FsId) -> bool {
     proc::pids().into_iter().flatten().flat_map(of_process).flatten().any(|mount| mount.fs == fs)
@@ -133,15 +133,15 @@ pub fn at<'a>(mounts: &'a [Mount], point: &Path) -> Option<&'a Mount> {
     mounts.iter().rev().find(|mount| mount.point == point)
 }
 
-/// Whether something else is mounted over a mount. Unmounting by its path would take away what is on top.
+/// Whether another filesystem is mounted over `mount`. Unmounting by path would then remove the upper one.
 pub fn is_covered(mount: &Mount) -> bool {
-    // Without asking the filesystem's server, who may not answer.
+    // These flags avoid a request to the filesystem's daemon, which may not reply.
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT | AtFlags::SYMLINK_NOFOLLOW;
     rustix::fs::statx(CWD, &mount.point, flags, StatxFlags::empty())
         .is_ok_and(|stat| (FsId { major: stat.stx_dev_major, minor: stat.stx_dev_minor }) != mount.fs)
 }
 
-/// Lines that do not look as documented are left out.
+/// Skips malformed lines.
 fn parse(text: &[u8]) -> Vec<Mount> {
     text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
@@ -170,7 +170,7 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     })
 }
 
-/// Space, tab, line feed and backslash stand there as `\` and three octal digits.
+/// The kernel writes space, tab, line feed and backslash as `\` and three octal digits.
 fn unescape(text: &[u8]) -> PathBuf {
     let mut plain = Vec::with_capacity(text.len());
     let mut rest = text;

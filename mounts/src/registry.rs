@@ -1,9 +1,12 @@
-//! Where a daemon can be found: one small file in /run/lunfs for each mounted filesystem.
+//! Registers and finds daemons through their records: one small file in /run/lunfs for each mounted filesystem.
 //!
-//! The daemon holds a lock on its file as long as it lives. So a file without a lock is left over from a dead daemon,
-//! whatever it says, and whoever gets the lock knows that the daemon is gone. Everybody may read it, and only root can lock others out.
-//! The daemon writes how it ended into the file and removes its name; who has it open can still read it. If the volume is to be mounted again
-//! by itself, the next daemon removes the name, and reads there which volume it was.
+//! A daemon holds an exclusive lock on its record until it exits. An unlocked record is therefore stale, whatever it
+//! contains, and a process that obtains the lock knows that the daemon is gone. Any user may read a record, but only
+//! root can lock it exclusively.
+//!
+//! At the end, the daemon writes its final state into the record and unlinks it. A process that has the file open can
+//! still read that state. If the volume is to be remounted automatically, the record stays: the next daemon reads the
+//! volume's UUID from it and unlinks it.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -18,19 +21,19 @@ use support::proc;
 
 use crate::mountinfo::FsId;
 
-/// Longest record that is read, in bytes: paths are limited, so nothing sensible is longer.
+/// The maximum length of a record, in bytes. Paths are limited, so a valid record is shorter.
 const RECORD_MAX_BYTES: u64 = 64 << 10;
 /// The extension of the file that [`obstacle`] reads.
 const OBSTACLE: &str = "obstacle";
 
-/// What a daemon says of itself.
+/// The information that a daemon publishes about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its process.
+    /// The PID of the daemon.
     pub pid: u32,
     /// The device it serves.
     pub device: PathBuf,
-    /// Where it was mounted.
+    /// The path on which the volume was mounted.
     pub mounted_on: PathBuf,
     /// Other nodes may have the device mounted as well, also on this machine.
     #[serde(default)]
@@ -38,26 +41,26 @@ pub struct Record {
     /// The UUID of the volume.
     #[serde(default)]
     pub volume: Option<[u8; 16]>,
-    /// How far it is.
+    /// The state of the daemon.
     pub state: State,
 }
 
-/// How far a daemon is.
+/// The lifecycle state of a daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
     /// It serves requests.
     Serving,
-    /// Nothing is mounted any more; what is dirty is being written.
+    /// The volume is unmounted, and the daemon is writing back dirty data.
     Stopping,
-    /// All is on disk.
+    /// The daemon has finished, and all data is on disk.
     Clean,
     /// It ended with this error.
     Failed(String),
 }
 
 impl Record {
-    /// What this process says when it begins to serve.
+    /// The record of this process when it begins to serve.
     #[must_use]
     pub fn of_this(device: &Path, mounted_on: &Path, shared: bool, volume: [u8; 16]) -> Self {
         Self {
@@ -70,13 +73,13 @@ impl Record {
         }
     }
 
-    /// What the daemon of `fs` has left, dead or not.
+    /// The record of the daemon of `fs`, whether that daemon is alive or dead.
     #[must_use]
     pub fn left_by(fs: FsId) -> Option<Self> {
         folders().iter().find_map(|folder| read(&mut File::open(file_of(folder, fs)).ok()?).ok())
     }
 
-    /// Takes away what a dead daemon of `fs` has left.
+    /// Removes the record that a dead daemon of `fs` has left.
     pub fn forget(fs: FsId) {
         folders().iter().for_each(|folder| _ = std::fs::remove_file(file_of(folder, fs)));
     }
@@ -86,7 +89,8 @@ fn file_of(folder: &Path, fs: FsId) -> PathBuf {
     folder.join(format!("{fs}.json"))
 }
 
-/// The sign that a guardian holds the connection of a mount for the next daemon. It counts while it is locked.
+/// A marker file which shows that a guardian holds the connection of a mount for the next daemon. It is valid only
+/// while it is locked.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct StandbySign {
@@ -95,7 +99,7 @@ pub struct StandbySign {
 }
 
 impl StandbySign {
-    /// `None`: no folder can be written to.
+    /// Creates and locks the marker file. Returns `None` if no runtime directory is writable.
     pub fn put_up(fs: FsId) -> Option<Self> {
         folders().iter().find_map(|folder| {
             let path = file_of(folder, fs).with_extension("standby");
@@ -111,7 +115,7 @@ impl StandbySign {
         (&self.file).write_all(b"lost").ok();
     }
 
-    /// Records why a new daemon could not take over. The guardian removes that with its sign.
+    /// Records why a new daemon could not take over. The guardian removes that file together with its marker.
     pub fn note_obstacle(fs: FsId, reason: &str) {
         let signs = folders().into_iter().map(|folder| file_of(&folder, fs).with_extension("standby"));
         signs.filter(|sign| sign.exists()).for_each(|sign| _ = std::fs::write(sign.with_extension(OBSTACLE), reason));
@@ -149,7 +153,7 @@ pub fn awaits_daemon(fs: FsId) -> bool {
     StandbySign::find(fs).is_some()
 }
 
-/// The file of this daemon.
+/// The locked record of this daemon.
 #[derive(Debug)]
 pub struct Registration {
     file: File,
@@ -157,14 +161,15 @@ pub struct Registration {
     record: Record,
 }
 
-/// The file of another daemon, which lived when it was opened.
+/// The record of another daemon, which was alive when the file was opened.
 #[derive(Debug)]
 pub struct Registered {
     file: File,
     path: PathBuf,
-    /// Its process. Looked for while it lives: of one that is ending it can no longer be told which program it runs.
+    /// The daemon's process. It is opened at once, because the executable of an exiting process can no longer be
+    /// identified.
     process: Option<Process>,
-    /// What it said then.
+    /// The content of the record when it was last read.
     pub record: Record,
 }
 
@@ -177,7 +182,7 @@ impl Registration {
     /// Registers this process as the daemon of `fs`.
     ///
     /// # Errors
-    /// When no folder can be written to.
+    /// No runtime directory is writable.
     pub fn new(fs: FsId, record: &Record) -> io::Result<Self> {
         let mut error = io::Error::from(io::ErrorKind::NotFound);
         for folder in folders() {
@@ -192,16 +197,16 @@ impl Registration {
     fn new_in(folder: &Path, fs: FsId, record: Record) -> io::Result<Self> {
         std::fs::create_dir_all(folder)?;
         let path = file_of(folder, fs);
-        // The number is that of a live mount of ours. Whoever stands there has lost it: left over, or a daemon that is
-        // still writing after its mount has gone, and that does not need the name any more.
-        // In a full /run, only the record of the previous daemon has room.
+        // The device number belongs to this daemon's live mount, so an existing record is obsolete. It is stale, or its
+        // daemon is still writing back after an unmount and no longer needs the path. If /run is full, a new file would
+        // get no space, so a stale record is reused.
         let is_full = rustix::fs::statvfs(folder).is_ok_and(|space| space.f_blocks > 0 && space.f_bfree == 0);
         let reuses =
             is_full && File::open(&path).and_then(|old| ofd::is_locked(&old)).is_ok_and(|is_locked| !is_locked);
         if !reuses {
             std::fs::remove_file(&path).ok();
         }
-        // Nobody else opens a new one before it is locked.
+        // Mode 0600 keeps other users from opening a new record before it is locked.
         let file = File::options().read(true).write(true).create_new(!reuses).mode(0o600).open(&path)?;
         ofd::wait_for(&file, Lock::Exclusive)?;
         let mut registration = Self { file, path, record };
@@ -210,29 +215,29 @@ impl Registration {
         Ok(registration)
     }
 
-    /// Where the daemon is to listen to commands.
+    /// The path of the control socket on which the daemon must listen.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         socket_of(&self.path)
     }
 
-    /// Tells how far the daemon is.
+    /// Publishes the state of the daemon.
     ///
     /// # Errors
-    /// What writing the file reports.
+    /// The record cannot be written.
     pub fn set_state(&mut self, state: State) -> io::Result<()> {
         self.record.state = state;
         self.write()
     }
 
-    /// Takes the file away, when nothing of the device is in use any more: a mount that finds no file expects a free
-    /// device. The lock, and what the daemon said last, stay until the process is gone.
+    /// Unlinks the record. The daemon must have closed the device, because a mount that finds no record expects the
+    /// device to be free. The lock and the final state remain until the process exits.
     pub fn take_away(self) {
-        // A later mount may have got the number, and the name with it.
+        // A later mount may have received the same device number, and its record then has this path.
         if self.has_its_name() {
             std::fs::remove_file(&self.path).ok();
         }
-        // Not closed: closing gives the lock back, which says that the process is gone.
+        // The file stays open, because closing it would release the lock, which signals that the process is gone.
         std::mem::forget(self.file);
     }
 
@@ -265,7 +270,8 @@ impl Registered {
         Self::all().into_iter().find(|found| found.record.device == device)
     }
 
-    /// The same, but none that shares it with others, as who `shares` it does not mind.
+    /// A live daemon that prevents a new mount of `device`. If the new mount is shared (`shares`), other shared mounts
+    /// do not conflict.
     #[must_use]
     pub fn in_the_way(device: &Path, shares: bool) -> Option<Self> {
         Self::all().into_iter().find(|found| found.record.device == device && !(shares && found.record.shared))
@@ -285,13 +291,13 @@ impl Registered {
         Some(FsId { major: major.parse().ok()?, minor: minor.parse().ok()? })
     }
 
-    /// Where the daemon can be talked to.
+    /// The path of the daemon's control socket.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         socket_of(&self.path)
     }
 
-    /// `None` if nobody holds the file's lock: then it is left over.
+    /// Returns `None` if the file is not locked, which means that the record is stale.
     fn open(path: &Path) -> Option<Self> {
         let mut file = File::open(path).ok()?;
         if !ofd::is_locked(&file).is_ok_and(|is_locked| is_locked) {
@@ -301,21 +307,21 @@ impl Registered {
         Some(Self { file, path: path.to_owned(), process: process_of(&record), record })
     }
 
-    /// What the daemon says of itself now.
+    /// Reads the record again.
     ///
     /// # Errors
-    /// What reading the file reports.
+    /// The record cannot be read.
     pub fn refresh(&mut self) -> io::Result<&Record> {
         self.record = read(&mut self.file)?;
         Ok(&self.record)
     }
 
-    /// Waits until the daemon's process is gone, and returns the last thing it said.
+    /// Waits until the daemon's process is gone, and returns its final record.
     ///
     /// # Errors
-    /// What waiting or reading reports.
+    /// Waiting or reading has failed.
     pub fn wait(mut self) -> io::Result<Record> {
-        // Shared, so that others who look meanwhile do not take this process for the daemon.
+        // The lock is shared, so that concurrent readers do not mistake this process for the daemon.
         ofd::wait_for(&self.file, Lock::Shared)?;
         if let Some(process) = &self.process {
             process.wait(None)?;
@@ -324,11 +330,11 @@ impl Registered {
     }
 }
 
-/// The process behind a file, if it is one that can be seen from here. The file's lock alone tells that the process has
-/// closed its files; the process tells when it is gone as a whole.
+/// The process of a record, if it is visible to this one. The record's lock shows only that the daemon has closed its
+/// files; the process shows when it has exited completely.
 fn process_of(record: &Record) -> Option<Process> {
     let process = Process::open(record.pid).ok()??;
-    // The number could belong to somebody else in this process's view of the system.
+    // In this process's PID namespace, the PID may belong to an unrelated process.
     let same = proc::link(record.pid, "exe").ok()?;
     let ours = std::env::current_exe().ok()?;
     (same.file_name()? == ours.file_name()?).then_some(process)
@@ -338,7 +344,7 @@ fn read(file: &mut File) -> io::Result<Record> {
     file.seek(SeekFrom::Start(0))?;
     let mut text = Vec::new();
     file.take(RECORD_MAX_BYTES).read_to_end(&mut text)?;
-    // A shorter record may just be written over a longer one, of which the end is still there.
+    // The daemon may be overwriting a longer record with a shorter one, so trailing bytes are ignored.
     let mut records = serde_json::Deserializer::from_slice(&text).into_iter();
     Ok(records.next().ok_or(io::ErrorKind::UnexpectedEof)??)
 }

@@ -1,4 +1,4 @@
-//! From what the user names to the device: paths, `UUID=`, `LABEL=` and their like.
+//! Resolves a path, `UUID=`, `LABEL=` or a similar tag to a device.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use block::probe::blkid;
 pub use node::admin::probe;
 use node::error::MountError;
 
-/// Tags, the folder in which udev links devices by them, and what blkid calls them.
+/// For each tag: its prefix, the directory of udev's links, and its name in blkid.
 const TAGS: [(&str, &str, &str); 4] = [
     ("UUID=", "/dev/disk/by-uuid", "UUID"),
     ("LABEL=", "/dev/disk/by-label", "LABEL"),
@@ -30,7 +30,7 @@ pub fn resolve(spec: &Path) -> Result<PathBuf, MountError> {
             let found = std::fs::canonicalize(link).ok().or_else(|| ask_blkid(name, value));
             found.ok_or_else(missing)
         }
-        // What is wrong with a path is said by whoever opens it.
+        // The caller reports a bad path when it opens the device.
         None => std::fs::canonicalize(spec).or_else(|_| std::path::absolute(spec)).map_err(|_| missing()),
     }
 }
@@ -43,7 +43,7 @@ fn ask_blkid(name: &str, value: &str) -> Option<PathBuf> {
     std::fs::canonicalize(first).ok()
 }
 
-/// As udev writes values in file names: what is not harmless becomes `\x` and two digits.
+/// Encodes a value as udev does in file names: each unsafe character becomes `\x` and two hexadecimal digits.
 fn encoded(value: &str) -> String {
     let mut name = String::with_capacity(value.len());
     for c in value.chars() {

@@ -1,4 +1,4 @@
-//! The mount point.
+//! Resolves and checks mount points, and finds the mount that an argument refers to.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,11 +8,11 @@ use rustix::io::Errno;
 
 use super::mountinfo::{self, Mount};
 
-/// The absolute path of a mount point without links, found without asking the filesystem that may be mounted there: its
-/// daemon can be dead, and then every question to it is answered with an error.
+/// The absolute path of a mount point without symbolic links. This also works if the daemon of a mount there is dead,
+/// so that every request to that filesystem fails.
 ///
 /// # Errors
-/// When the way there does not exist.
+/// The path does not exist or cannot be resolved.
 pub fn resolve(target: &Path) -> Result<PathBuf, MountError> {
     let failed = |source| MountError::TargetLookup { path: target.to_owned(), source };
     match std::fs::canonicalize(target) {
@@ -48,10 +48,10 @@ pub fn is_dead(error: &io::Error) -> bool {
     matches!(errno, Some(Errno::NOTCONN | Errno::CONNABORTED))
 }
 
-/// The mount that is meant: the one visible at a mount point, or the last one of a device.
+/// The lunfs mount that `spec` refers to: the one visible at a mount point, or the last one of a device.
 ///
 /// # Errors
-/// `NotMounted`; when /proc is not there.
+/// `NotMounted`, or /proc is not mounted.
 #[doc(hidden)]
 pub fn find_mount(what: &Path) -> Result<Mount, MountError> {
     let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;

@@ -1,4 +1,4 @@
-//! `lunfs adopt`: a volume of GFS2 that all nodes can mount.
+//! `lunfs adopt`: converts a GFS2 volume so that several lunfs nodes can mount it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use super::mkfs::dynamic_vhdx_warning;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Adopt>("adopt");
 
 /// Convert a GFS2 volume so that several lunfs nodes can mount it

@@ -17,7 +17,7 @@ use super::status::show_faults;
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Clear>("clear");
 
 /// Clear the recorded unreadable blocks and lost changes, and let this node accept changes again
@@ -96,7 +96,7 @@ fn on_disk(path: &Path) -> anyhow::Result<Cleared> {
     })
 }
 
-/// The dangers of what was cleared, and the commands for what was not.
+/// Warnings about the cleared faults, and the commands that deal with the remaining ones.
 fn notes(cleared: &Faults, remaining: &Faults, device: &str) -> Vec<String> {
     let mut notes = Vec::new();
     for report in &cleared.reports {

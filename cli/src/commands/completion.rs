@@ -1,4 +1,4 @@
-//! `lunfs completion`: what a shell needs to complete command lines.
+//! `lunfs completion`: prints a shell completion script.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 use super::{Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Completion>("completion");
 
 /// Print a shell completion script
@@ -27,7 +27,7 @@ impl Run for Completion {
     }
 }
 
-/// The script for `shell`, which completes `lunfs` and every name that it is called by.
+/// The script for `shell`. It completes `lunfs` and its helper names, such as `mkfs.lunfs`.
 pub(crate) fn script(shell: Shell) -> Vec<u8> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut super::lunfs(), "lunfs", &mut script);

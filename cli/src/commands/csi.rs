@@ -11,7 +11,7 @@ use csi::{agent, driver};
 
 use super::{Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Csi>("csi");
 
 /// Provide ReadWriteMany volumes to Kubernetes

@@ -14,7 +14,7 @@ use super::{Command, Run};
 use crate::concurrently::concurrently;
 use crate::output::{Format, Printer, Show, escape, human_bytes};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Df>("df");
 
 /// How long a daemon may take to reply. It gives up on its peers and on the disk before that.
@@ -47,7 +47,7 @@ impl Run for Df {
             match reply {
                 Ok(space) => spaces.push(space),
                 Err(_) if is_overdue => hung.push([daemon.device(), daemon.mounted_on()].map(text)),
-                // One that ends at this moment is not mounted any more.
+                // A daemon that is just exiting no longer has a mount to list.
                 Err(_) if self.spec.is_empty() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -113,7 +113,7 @@ impl Show for Bytes {
     }
 }
 
-/// A part of a hundred.
+/// A percentage.
 struct Percent(u64);
 
 impl Show for Percent {

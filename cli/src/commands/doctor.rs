@@ -11,7 +11,7 @@ use mounts::client::Place;
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Doctor>("doctor");
 
 /// Check network, disk, fencing, identities, clocks, fstab and kernel, and list the faults on record

@@ -17,7 +17,7 @@ use mounts::client::{Daemon, Place};
 use super::{Command, Run};
 use crate::output::{Format, Printer, Worded, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Events>("events");
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);

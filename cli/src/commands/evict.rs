@@ -1,4 +1,4 @@
-//! `lunfs evict`: somebody's word that a node is dead.
+//! `lunfs evict`: records the operator's confirmation that a node is dead.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ use mounts::client::Place;
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Evict>("evict");
 
 /// Confirm that a node that cannot be fenced is dead, so that recovery can proceed

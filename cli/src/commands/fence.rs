@@ -19,7 +19,7 @@ use mounts::client::{ControlError, Daemon, Place};
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Fence>("fence");
 
 /// Show, set or test how failed nodes are kept from writing to the disk
@@ -195,7 +195,7 @@ fn configure_host(
 ) -> anyhow::Result<()> {
     let mut file = HostFile::read(path)?;
     if let Some(from) = agent_file {
-        // Not named, in case the argument is a list of agent options with a secret.
+        // The message omits the argument, which could be a list of agent options with a secret.
         ensure!(from.exists(), "agent=FILE: no such file; see lunfs fence set --help");
         let source = HostFile::read(from)?;
         ensure!(source.config()?.agent.is_some(), "{}: no [agent] table; see lunfs fence set --help", from.display());

@@ -14,7 +14,7 @@ use mounts::client::Place;
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Forget>("forget");
 
 /// Drop an offline node from the status

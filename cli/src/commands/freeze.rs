@@ -1,4 +1,4 @@
-//! `lunfs freeze`: a mounted volume stays as it is for a while.
+//! `lunfs freeze`: flushes a mounted volume and blocks changes until `lunfs thaw`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use mounts::client::Daemon;
 
 use super::{Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Freeze>("freeze");
 
 /// Flush a volume to disk and block writes until 'lunfs thaw'
@@ -29,10 +29,10 @@ pub(crate) struct Freeze {
 impl Run for Freeze {
     fn run(self) -> anyhow::Result<ExitCode> {
         let daemon = Daemon::of(&self.spec)?;
-        // What was changed through mmap is only in the kernel yet.
+        // Pages that were dirtied through mmap are still only in the kernel's page cache.
         let sync = || std::fs::File::open(daemon.mounted_on()).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
         if sync().is_err() {
-            // An earlier loss is reported once.
+            // syncfs(2) reports an earlier loss of changes only once, so a second call shows whether this sync works.
             let mount = daemon.mounted_on().display();
             sync().with_context(|| format!("{mount}: not frozen, because the sync has failed; see 'lunfs status'"))?;
             eprintln!("lunfs freeze: warning: {mount} has lost changes since the previous sync; see 'lunfs events'");

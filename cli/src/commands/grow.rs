@@ -1,4 +1,4 @@
-//! `lunfs grow`: a volume takes what its device has become larger by.
+//! `lunfs grow`: extends a volume to the size of its device.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -14,7 +14,7 @@ use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Grow>("grow");
 
 /// Grow a volume to the size of its device, mounted or not
@@ -54,7 +54,7 @@ impl Grow {
             Place::Mounted(daemon) => return self.grow_mounted(&daemon),
             Place::Device(device) => device,
         };
-        // What is freed on the way counts.
+        // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
         let volume = Offline::open(&device, Access::Change, quota::Mode::Account)?;
         let grown = volume.run(Grown::by)?;
         volume.close()?;

@@ -1,4 +1,4 @@
-//! `lunfs install`: one file, and links where mount(8), umount(8), mkfs(8) and fsck(8) look.
+//! `lunfs install`: installs the executable, its helper links, manual pages and shell completions.
 
 use std::fs;
 use std::io;
@@ -12,7 +12,7 @@ use clap_complete::Shell;
 
 use super::{COMMANDS, Command, Run, completion, fsck, man};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Install>("install");
 
 /// Where mount(8), umount(8), mkfs(8) and fsck(8) look for their helpers, whatever the prefix is.
@@ -32,7 +32,7 @@ pub(crate) struct Install {
     uninstall: bool,
 }
 
-/// A file that is generated: below PREFIX, with its content.
+/// A generated file: its path below PREFIX, and its content.
 struct Generated {
     path: PathBuf,
     content: Vec<u8>,
@@ -59,9 +59,9 @@ impl Run for Install {
     }
 }
 
-/// Where things are: as the installed system will see them, and where they are written to now.
+/// The paths of an installation, as the installed system sees them. `written` maps them into `destdir`.
 struct Layout {
-    /// The program, as the links will name it.
+    /// The path of the executable, to which the links point.
     program: PathBuf,
     destdir: PathBuf,
     prefix: PathBuf,
@@ -82,7 +82,7 @@ impl Layout {
 
     fn links(&self) -> impl Iterator<Item = PathBuf> {
         let names = COMMANDS.iter().flat_map(|command| command.called);
-        // See `fsck::dispatch`. It is optional, and must not take the place where gfs2-utils installs.
+        // See `fsck::dispatch`. This link is optional, and must not occupy the path at which gfs2-utils installs.
         let dispatcher = self.written(&self.program.with_file_name(fsck::dispatch::NAME));
         let is_free =
             !["/", "/usr"].map(Path::new).contains(&&*self.prefix) && is_ours(&dispatcher, self).unwrap_or(false);
@@ -128,7 +128,7 @@ fn uninstall(args: &Install) -> Result<()> {
     Ok(())
 }
 
-/// A daemon may be running from the old file: it keeps that, because the new one takes only its name.
+/// Replaces the executable by a rename, so a running daemon keeps its old file.
 fn copy_program(target: &Path) -> Result<()> {
     let source = std::env::current_exe().context("cannot locate the lunfs executable")?;
     if fs::canonicalize(target).is_ok_and(|installed| installed == source) {
@@ -140,7 +140,7 @@ fn copy_program(target: &Path) -> Result<()> {
     })
 }
 
-/// Makes a file beside `path` and renames it over it, so that there is always a complete one.
+/// Creates a file beside `path` and renames it to `path`, so that `path` is never incomplete.
 fn replace(path: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> Result<()> {
     let folder = path.parent().context("cannot install a file as the root directory")?;
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
@@ -152,7 +152,7 @@ fn replace(path: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> Result<()
         .with_context(|| format!("cannot write {} (installing requires root)", path.display()))
 }
 
-/// Whether a link may be replaced or removed: it is not there, or leads to a lunfs.
+/// Whether a link may be replaced or removed: it does not exist, or points to a lunfs executable.
 fn is_ours(link: &Path, layout: &Layout) -> Result<bool> {
     match fs::read_link(link) {
         Ok(target) => Ok(target == layout.program || target.file_name() == layout.program.file_name()),

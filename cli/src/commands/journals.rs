@@ -1,4 +1,4 @@
-//! `lunfs journals`: how many nodes can have a volume mounted.
+//! `lunfs journals`: shows or raises the number of journals, which limits how many nodes can mount a volume.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -14,7 +14,7 @@ use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Journals>("journals");
 
 /// Show the number of journals, or add journals
@@ -60,7 +60,7 @@ impl Journals {
             Place::Device(device) => device,
         };
         let access = if add == 0 { Access::Look } else { Access::Change };
-        // What is freed on the way counts.
+        // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
         let volume = Offline::open(&device, access, quota::Mode::Account)?;
         let answer = volume.run(async |fs| Answer::of(fs, add).await)?;
         volume.close()?;

@@ -15,7 +15,7 @@ use mounts::client::Place;
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Key>("key");
 
 /// Rotate the key with which the nodes authenticate each other

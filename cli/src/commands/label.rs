@@ -1,4 +1,4 @@
-//! `lunfs label`: the name of a volume, mounted or not.
+//! `lunfs label`: shows or changes the label of a volume, mounted or not.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 use crate::waiting::explain_waits;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Label>("label");
 
 /// Show or change the label of a volume
@@ -64,7 +64,7 @@ impl Run for Label {
     }
 }
 
-/// What the error of a device means here.
+/// Adds the device's path to `error`, or describes the device's content if it holds no volume.
 fn on_device(path: &Path, error: FsError) -> anyhow::Error {
     match foreign(path, &error) {
         Some(foreign) => foreign.into(),

@@ -1,4 +1,5 @@
-//! `lunfs locks`: what a node waits for, and which locks programs have on files.
+//! `lunfs locks`: shows the blocked requests, glock waits and file locks of a node, or the glock contention in the
+//! cluster.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,7 +16,7 @@ use super::monitor::source;
 use super::{Command, Run};
 use crate::output::{Format, Printer, Worded, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Locks>("locks");
 
 /// Show blocked requests, glock waits and file locks on this node
@@ -90,7 +91,7 @@ impl Run for Locks {
     }
 }
 
-/// The daemon and the inode number of `path`. Cached attributes suffice, so this takes no glock from its holder.
+/// The daemon and the inode number of `path`. Cached attributes suffice, so the holder of the glock need not demote it.
 fn locate(path: &Path, spec: Option<&Path>) -> anyhow::Result<(Daemon, u64)> {
     let shown = || escape(path.as_os_str().as_encoded_bytes());
     let stat = rustix::fs::statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).with_context(shown)?;

@@ -13,10 +13,10 @@ use clap_mangen::roff::{Roff, bold, roman};
 
 use super::{COMMANDS, Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Man>("man");
 
-/// Section of the manual for programs of the administrator.
+/// The manual section for administration commands.
 pub(crate) const SECTION: &str = "8";
 
 /// Print a manual page
@@ -60,7 +60,7 @@ pub(crate) fn write_all(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(written)
 }
 
-/// Name and text of every page: `lunfs`, each of its commands, and each name that it is called by.
+/// The name and text of every page: one for `lunfs`, and one for each command.
 pub(crate) fn pages() -> Vec<(String, Vec<u8>)> {
     let mut pages = vec![("lunfs".to_owned(), render(super::lunfs()))];
     for command in COMMANDS {
@@ -147,7 +147,7 @@ fn paragraphs(section: &mut Roff, text: Option<&StyledStr>) {
     }
 }
 
-/// The page of a command.
+/// The name of a command's page.
 fn page_name(command: &Command) -> String {
     command.called.first().map_or_else(|| format!("lunfs-{}", command.name), |name| (*name).to_owned())
 }

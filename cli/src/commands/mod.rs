@@ -1,9 +1,9 @@
-//! The table of commands, and how one of them is found and run.
+//! Lists the commands, and finds and runs the one that the command line names.
 //!
-//! Laws
-//! * A command is one file with one [`Command`]; nothing is listed anywhere but in [`COMMANDS`].
-//! * A command returns its exit status, or an error that is printed here, as one line that starts with the name the
-//!   user typed.
+//! Invariants
+//! * A command is one module with one [`Command`], and is listed only in [`COMMANDS`].
+//! * A command returns its exit status or an error. This module prints the error as one line that starts with the name
+//!   that the user typed.
 
 mod adopt;
 mod clear;
@@ -98,28 +98,28 @@ pub(crate) const COMMANDS: &[Command] = &[
 
 /// One command.
 pub(crate) struct Command {
-    /// What is typed after `lunfs`.
+    /// The subcommand name, which follows `lunfs`.
     pub(crate) name: &'static str,
-    /// Names of the executable that mean this command; the first one is its own in messages and manual pages.
+    /// Names of the executable that select this command. Messages and manual pages use the first one.
     pub(crate) called: &'static [&'static str],
-    /// Exit status for a wrong use.
+    /// Exit status for a usage error.
     pub(crate) status_usage: u8,
     /// Exit status for an error that `run` returns.
     pub(crate) status_failed: u8,
     /// Adds description and arguments to a command that has only a name.
     pub(crate) arguments: fn(clap::Command) -> clap::Command,
-    /// Does it.
+    /// Runs the command.
     pub(crate) run: fn(&ArgMatches) -> anyhow::Result<ExitCode>,
 }
 
-/// The arguments of a command, which know how to carry it out.
+/// The parsed arguments of a command, with the method that runs it.
 pub(crate) trait Run: clap::Args {
-    /// Does it, and returns the exit status.
+    /// Runs the command, and returns the exit status.
     fn run(self) -> anyhow::Result<ExitCode>;
 }
 
 impl Command {
-    /// A command whose arguments are `A`, with the exit status that most programs have.
+    /// A command whose arguments are `A`, with the usual exit statuses: 2 for a usage error, 1 for a failure.
     pub(crate) const fn new<A: Run>(name: &'static str) -> Self {
         Self {
             name,
@@ -152,7 +152,7 @@ pub(crate) fn lunfs() -> clap::Command {
         .subcommands(COMMANDS.iter().map(|command| command.clap(command.name)))
 }
 
-/// Runs the command that `arguments` (with the name of the program) ask for.
+/// Runs the command that `arguments` select. The first argument is the name of the program.
 pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     if let [program, first, rest @ ..] = &arguments[..]
         && program == "lunfs"
@@ -184,7 +184,7 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
                 let found = matches.subcommand().and_then(|(name, matches)| {
                     COMMANDS.iter().find(|command| command.name == name).map(|command| (command, matches))
                 });
-                // Without a command there was an error before.
+                // clap has already rejected a command line without a subcommand.
                 found.map_or(ExitCode::FAILURE, |(command, matches)| finish(command, "lunfs", matches))
             }
             Err(error) => {
@@ -202,7 +202,7 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
 fn finish(command: &Command, called: &str, matches: &ArgMatches) -> ExitCode {
     match (command.run)(matches) {
         Ok(status) => status,
-        // Whoever reads our output has seen enough: no error of ours.
+        // The reader of the output has closed the pipe. The command exits silently, with the status of SIGPIPE.
         Err(error) if is_broken_pipe(&error) => ExitCode::from(141),
         Err(error) => {
             let name = if called == "lunfs" { format!("lunfs {}", command.name) } else { called.to_owned() };
@@ -216,9 +216,9 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref().is_some_and(|io: &io::Error| io.kind() == io::ErrorKind::BrokenPipe))
 }
 
-/// Prints what clap has to say: help and version on stdout with status 0, a wrong use on stderr with `status`.
+/// Prints clap's message: help and version on stdout with status 0, a usage error on stderr with `status`.
 fn refuse(error: &clap::Error, status: u8) -> ExitCode {
-    // Nobody is left to be told that this cannot be printed.
+    // A failure to print cannot be reported.
     let _ = error.print();
     if error.use_stderr() { ExitCode::from(status) } else { ExitCode::SUCCESS }
 }

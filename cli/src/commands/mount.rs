@@ -15,7 +15,7 @@ use super::monitor::companion;
 use super::{Command, Run};
 use crate::output::escape;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command {
     called: &[NAME, "mount.fuse.lunfs", "mount.fuseblk.lunfs"],
     status_usage: status::USAGE,
@@ -24,7 +24,7 @@ pub(crate) const COMMAND: Command = Command {
 
 const NAME: &str = "mount.lunfs";
 
-/// Told to the daemon by the command that starts it.
+/// The argument with which the mount command starts the daemon.
 const DETACHED: &str = "--detached";
 
 /// Mount a volume
@@ -234,7 +234,7 @@ fn warn_about_fencing(dir: &std::path::Path) {
     }
 }
 
-/// One line, and the status that mount(8) passes on.
+/// Prints the error as one line, and returns the exit status that mount(8) passes on.
 fn failed(error: &MountError) -> ExitCode {
     eprintln!("{NAME}: {}", one_line(error));
     error.status().into()

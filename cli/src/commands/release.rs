@@ -1,4 +1,4 @@
-//! `lunfs release`: a volume that the kernel's GFS2 mounts.
+//! `lunfs release`: converts a volume so that kernel GFS2 can mount it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use fs_core::ops::label;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Release>("release");
 
 /// Convert a volume so that kernel GFS2 can mount it
@@ -38,7 +38,7 @@ enum Protocol {
     LockNolock,
 }
 
-/// The lock tables that the kernel's cluster can use.
+/// Whether `table` is a valid lock table for `lock_dlm`.
 fn names_a_cluster(table: &str) -> bool {
     let is_name = |name: &str, max: usize| {
         (1..=max).contains(&name.len())

@@ -9,7 +9,7 @@ use clap::Args;
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Restart>("restart");
 
 /// Replace the daemon of a mount with this program, without unmounting

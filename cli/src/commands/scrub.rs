@@ -20,7 +20,7 @@ use support::units::size;
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, escape, human_bytes};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Scrub>("scrub");
 
 /// The exit status for findings, as in btrfs-scrub(8).
@@ -32,7 +32,7 @@ const REPLY_MAX: Duration = Duration::from_secs(30);
 const STALL_MS: u64 = 10_000;
 const STALLED: &str = "the scrub is waiting for a lock or the disk; see 'lunfs status' and 'lunfs locks'";
 const LOST: &str = "the scrub did not finish: the volume was unmounted or its daemon replaced; start it again";
-/// A lower rate is a number whose unit is missing.
+/// The lowest rate. A lower one means that the operator has forgotten the unit.
 const RATE_MIN: u64 = 4096;
 
 /// Check a mounted volume for corruption and unreadable blocks

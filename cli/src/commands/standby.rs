@@ -12,9 +12,9 @@ use super::service::{client, report, wait};
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry for `standby`.
+/// The entry of `standby` in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Standby>("standby");
-/// The table's entry for `unstandby`.
+/// The entry of `unstandby` in `COMMANDS`.
 pub(crate) const UNDO_COMMAND: Command = Command::new::<Unstandby>("unstandby");
 
 /// Move all services off a node, and keep them off

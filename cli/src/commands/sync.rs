@@ -10,7 +10,7 @@ use super::{Command, Run};
 use crate::output::{Format, Printer};
 use crate::waiting::explain_waits;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<SyncVolume>("sync");
 
 /// Make this host's changes to a mounted volume durable

@@ -1,4 +1,4 @@
-//! `lunfs thaw`: the end of a freeze.
+//! `lunfs thaw`: resumes changes after `lunfs freeze`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,7 +9,7 @@ use mounts::client::Daemon;
 
 use super::{Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Thaw>("thaw");
 
 /// Resume writes after 'lunfs freeze'

@@ -1,4 +1,4 @@
-//! `lunfs top`: the terminal, the keys and the refresh of the live view.
+//! `lunfs top`: sets up the terminal, reads keys and refreshes the live view.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ use super::monitor::source::MountSource;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Top>("top");
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

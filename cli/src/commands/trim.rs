@@ -1,4 +1,4 @@
-//! `lunfs trim`: free space goes back to the device.
+//! `lunfs trim`: discards the free blocks of a mounted volume.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Trim>("trim");
 
 /// Discard the free blocks of a mounted volume

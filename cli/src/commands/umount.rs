@@ -1,4 +1,4 @@
-//! `umount.lunfs` and its like, which umount(8) calls, and `lunfs umount`.
+//! `umount.lunfs` and its aliases, which umount(8) calls, and `lunfs umount`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,7 +9,7 @@ use fuse_mount::mount::umount::{UmountOptions, Unmounted, umount};
 
 use super::{Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command {
     called: &[NAME, "umount.fuse.lunfs", "umount.fuseblk.lunfs"],
     status_usage: status::USAGE,

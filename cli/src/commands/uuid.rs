@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<UuidCommand>("uuid");
 
 /// Show or change the UUID of a volume

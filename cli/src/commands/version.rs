@@ -1,4 +1,4 @@
-//! `lunfs version`: what is installed, and what it can read.
+//! `lunfs version`: prints the version and the supported on-disk formats.
 
 use std::process::ExitCode;
 
@@ -8,7 +8,7 @@ use fs_core::format::superblock;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Version>("version");
 
 /// Print the version, the commit and the supported on-disk formats

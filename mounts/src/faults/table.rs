@@ -33,7 +33,7 @@ impl Record {
     }
 }
 
-/// One reading of the table.
+/// A snapshot of the fault table.
 #[derive(Debug, Clone, Default)]
 pub struct Table(Vec<Record>);
 
@@ -58,7 +58,7 @@ impl Table {
         self.0.get(usize::from(index)).is_some_and(|record| record.report.is_none())
     }
 
-    /// A free record. Nodes search from different places, which makes a race unlikely.
+    /// A free record. Nodes start their search at different indices, which makes a race unlikely.
     pub fn free(&self, start: u8) -> Option<u8> {
         (0..RECORD_COUNT).map(|step| start.wrapping_add(step) % RECORD_COUNT).find(|index| self.is_free(*index))
     }

@@ -1,4 +1,4 @@
-//! Where log lines go: standard error in front, else the journal, else the kernel's log, where other filesystems write.
+//! Sends log messages to standard error in the foreground, and otherwise to journald or, without it, to the kernel log.
 //!
 //! `LUNFS_LOG` chooses what is logged, in the syntax of tracing's filters (`debug`, `fuse_mount=trace,info`).
 //!
@@ -31,7 +31,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
 
-/// Starts logging. What happens before goes nowhere, and a second call does nothing.
+/// Starts logging. Earlier messages are lost, and a second call does nothing.
 pub fn start(foreground: bool) {
     if foreground {
         let (terminal, queue) = (io::stderr().is_terminal(), queue_for(StandardError::open()));
@@ -100,8 +100,8 @@ impl Write for Lines {
     }
 }
 
-/// Queues an entry of the journal for each event. The fields are part of the message, because journalctl shows only
-/// that by default.
+/// Queues a journald entry for each event. The fields are part of the message, because journalctl shows only that by
+/// default.
 struct Entries(&'static Arc<Queue>);
 
 impl<S: Subscriber> Layer<S> for Entries {
@@ -131,7 +131,7 @@ struct KernelLog;
 
 /// One line for the kernel's log.
 struct Line {
-    /// The number of syslog.
+    /// The syslog priority.
     priority: u8,
 }
 
@@ -154,7 +154,7 @@ impl<'a> MakeWriter<'a> for KernelLog {
 }
 
 impl Write for Line {
-    /// The formatter hands over whole lines. A log that cannot be written must not disturb anybody.
+    /// The formatter passes whole lines. Errors are ignored, because a failure to log must not affect the caller.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         if let Ok(mut log) = File::options().append(true).open("/dev/kmsg") {
             let line = [format!("<{}>lunfs: ", self.priority).as_bytes(), text].concat();

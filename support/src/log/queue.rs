@@ -1,8 +1,8 @@
 //! Passes messages to a reader that may stall.
 //!
 //! While the reader keeps up, the thread that logs writes the message itself, without blocking, so even SIGKILL loses
-//! nothing. Otherwise a thread of this module writes the backlog. A full queue drops its oldest messages, and the reader
-//! gets their number in their place.
+//! nothing. Otherwise a thread of this module writes the backlog. A full queue drops its oldest messages, and the
+//! reader gets their number instead.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -40,11 +40,11 @@ struct State {
     queued_bytes: usize,
     /// Dropped before the first of `messages`.
     dropped: u64,
-    /// What remains of the message being sent.
+    /// The unsent part of the current message.
     current: Option<Sending>,
     /// When the thread started or last wrote. `None`: there is no thread.
     progress: Option<Instant>,
-    /// How many messages the thread's write stands for.
+    /// The number of messages that the thread's write in flight represents.
     in_write: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The destinations whose reader can stall: the journal and standard error.
+//! The log destinations whose reader can stall: journald and standard error.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -25,7 +25,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Fails if no journal is listening. A stalled one counts as listening.
+    /// Fails if journald is not listening. A stalled journald counts as listening.
     pub(super) fn open() -> io::Result<Self> {
         let journal = Self { blocking: UnixDatagram::unbound()?, non_blocking: UnixDatagram::unbound()? };
         journal.non_blocking.set_nonblocking(true)?;

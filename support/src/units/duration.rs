@@ -1,4 +1,4 @@
-//! Durations as people type and read them.
+//! Parses and formats durations.
 
 use std::time::Duration;
 

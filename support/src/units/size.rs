@@ -1,7 +1,7 @@
-//! Sizes as people type them.
+//! Parses sizes with units.
 
 const MIB: u64 = 1 << 20;
-/// Numbers without a unit below this cannot mean bytes where a size has to have megabytes.
+/// [`bytes_or_mib`] reads a number without a unit as MiB if it is below this limit.
 const MIB_NUMBER_MAX: u64 = 1 << 16;
 
 /// Parses `4096`, `512M`, `1.5G`, `2GB`, `2Gi` or `2 GiB` into bytes. All units are powers of 1024, in either case. A fraction
@@ -38,7 +38,7 @@ pub fn bytes_or_none(text: &str) -> Result<u64, String> {
     if ["none", "unlimited"].iter().any(|word| text.trim().eq_ignore_ascii_case(word)) { Ok(0) } else { bytes(text) }
 }
 
-/// As [`bytes`]; a small number alone is MiB, as mkfs.gfs2 has it.
+/// As [`bytes`], but a small number without a unit is MiB, as in mkfs.gfs2.
 pub fn bytes_or_mib(text: &str) -> Result<u64, String> {
     let is_number = text.trim().bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     let mib = bytes(&format!("{text}M")).ok().filter(|size| is_number && *size < MIB_NUMBER_MAX * MIB);

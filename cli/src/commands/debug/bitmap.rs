@@ -1,4 +1,4 @@
-//! `debug bitmap`: which blocks of a resource group are in use, and as what.
+//! `debug bitmap`: shows the allocation state of the blocks of a resource group.
 
 use std::io::Write;
 
@@ -69,7 +69,7 @@ impl<W: Write> View<'_, W> {
         self.compare(place, &counts).await
     }
 
-    /// One row, for the run that ends before `end`.
+    /// Counts the run that ends before index `end`, and prints its row.
     fn run(
         &mut self,
         place: &RgrpPlace,
@@ -82,7 +82,7 @@ impl<W: Write> View<'_, W> {
         self.out.row(&[&place.block_at(start).0, &place.block_at(end - 1).0, &(end - start), &state_name(state)])
     }
 
-    /// Compares the bitmap with what the header counts.
+    /// Records a problem if the free count in the resource group header differs from the bitmap's.
     async fn compare(&mut self, place: &RgrpPlace, counts: &Counts) -> anyhow::Result<()> {
         let blocks = &self.volume.blocks;
         let image = blocks.meta(place.addr, BlockKind::RGRP).await?;
@@ -97,7 +97,7 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-/// The states in one of a group's header blocks. The last one may hold more than the group has blocks.
+/// The block states in one bitmap block of a resource group. The last bitmap block may have unused entries at its end.
 async fn states(volume: &Volume, place: &RgrpPlace, header_block: u32) -> anyhow::Result<Vec<BlockState>> {
     let kind = if header_block == 0 { BlockKind::RGRP } else { BlockKind::RGRP_BITMAP };
     let first =
@@ -108,7 +108,7 @@ async fn states(volume: &Volume, place: &RgrpPlace, header_block: u32) -> anyhow
     Ok(bytes.iter().flat_map(|byte| [0, 2, 4, 6].map(|shift| BlockState::from_bits(byte >> shift))).collect())
 }
 
-/// The word for a state.
+/// The printed name of a block state.
 pub(super) const fn state_name(state: BlockState) -> &'static str {
     match state {
         BlockState::Free => "free",

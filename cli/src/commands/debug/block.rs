@@ -1,4 +1,4 @@
-//! `debug block`: one block as what it is.
+//! `debug block`: decodes one block according to its metadata type.
 
 use std::io::Write;
 
@@ -59,7 +59,7 @@ impl<W: Write> View<'_, W> {
         }
         self.decode(addr, kind, &image)?;
         if in_journal {
-            // A copy in a log describes the block that it is a copy of: here it breaks no rule.
+            // A block image in a journal is valid only for its home address, so failed checks are no corruption here.
             self.volume.take_problems();
         }
         if self.verbose {
@@ -68,7 +68,7 @@ impl<W: Write> View<'_, W> {
         Ok(())
     }
 
-    /// Where on the volume the block is; true when it is part of a journal.
+    /// Prints where the block lies in the volume. Returns whether it is part of a journal.
     async fn place(&mut self, addr: BlockAddr) -> anyhow::Result<bool> {
         let superblock = Superblock::addr(self.volume.blocks.block_size());
         let groups = match self.volume.groups().await {
@@ -106,7 +106,7 @@ impl<W: Write> View<'_, W> {
         Ok(true)
     }
 
-    /// What the block says, by its type. Notes what is broken.
+    /// Prints the fields of the block according to its type, and records any corruption.
     fn decode(&mut self, addr: BlockAddr, kind: BlockKind, image: &BlockImage) -> anyhow::Result<()> {
         match kind {
             BlockKind::SUPERBLOCK => match Superblock::parse(image) {
@@ -136,7 +136,7 @@ impl<W: Write> View<'_, W> {
         Ok(())
     }
 
-    /// Runs of pointers: to blocks in a row, or all to one block, as in hash tables.
+    /// Prints runs of pointers. A run points to consecutive blocks or, as in a hash table, to a single block.
     fn pointers(&mut self, image: &BlockImage) -> anyhow::Result<()> {
         self.out.table("pointers", &[("from", 6), ("to", 6), ("block", 14), ("step", 0)])?;
         let at = |index| indirect::pointer(image, FIRST_IN_INDIRECT, index).map_or(0, |addr| addr.0);
@@ -222,7 +222,7 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-/// What of the group at `place` the block `addr` is.
+/// The part of the resource group at `place` that contains the block `addr`.
 fn part_of(place: &RgrpPlace, addr: BlockAddr) -> &'static str {
     if addr == place.addr {
         "header of a resource group"

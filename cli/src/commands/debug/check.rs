@@ -1,4 +1,4 @@
-//! `debug check`: the whole volume, and every rule that is broken.
+//! `debug check`: checks the whole volume and lists each inconsistency.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -16,7 +16,7 @@ use crate::output::{Printer, Worded, escape};
 /// Prints findings as they arise.
 struct Lines<'a, W: Write> {
     out: Mutex<&'a mut Printer<W>>,
-    /// Why printing failed: there is nobody to look at the rest.
+    /// The first output error. It cancels the check, because further findings could not be printed.
     failed: Mutex<Option<io::Error>>,
 }
 
@@ -80,7 +80,7 @@ impl<W: Write + Send> View<'_, W> {
     }
 }
 
-/// The last line.
+/// The last line of the output.
 fn verdict(report: &Report) -> String {
     let (errors, notes) = (report.errors(), report.notes());
     let state = match (report.is_clean(), report.complete) {

@@ -1,4 +1,4 @@
-//! `debug inode`: a dinode, and where the inode's content stands.
+//! `debug inode`: shows a dinode and its extents.
 
 use std::io::Write;
 
@@ -15,7 +15,7 @@ use super::View;
 use super::directory::kind_name;
 use crate::output::{Explained, Printer, escape, human_bytes};
 
-/// Runs of content that are listed unless all are asked for.
+/// The number of extents that are listed without `--verbose`.
 const EXTENTS_SHOWN: u64 = 16;
 
 /// Names of the flags.
@@ -50,7 +50,7 @@ impl<W: Write> View<'_, W> {
         self.extents(&dinode, image).await
     }
 
-    /// Where the content stands: runs of blocks.
+    /// Prints the extents of the inode.
     async fn extents(&mut self, dinode: &Dinode, image: BlockImage) -> anyhow::Result<()> {
         self.out.table("extents", &[("logical", 14), ("block", 14), ("blocks", 9)])?;
         let mut tree = Tree::new(&self.volume.blocks, dinode, image);
@@ -78,7 +78,7 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-/// The fields of a dinode, true or not.
+/// Prints the fields of a dinode without validating them.
 pub(super) fn fields(out: &mut Printer<impl Write>, image: &[u8]) -> std::io::Result<()> {
     let Ok((raw, _)) = RawDinode::ref_from_prefix(image) else { return Ok(()) };
     let mode = raw.mode.get();

@@ -1,4 +1,4 @@
-//! `debug dir` and `debug path`: names, and the blocks that they stand in.
+//! `debug dir` and `debug path`: list the entries of a directory with their blocks, and resolve a path.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -88,11 +88,11 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-/// What is shown of an entry.
+/// The columns of the table of directory entries.
 pub(super) const ENTRY_COLUMNS: [(&str, usize); 6] =
     [("inode", 12), ("formal", 10), ("kind", 12), ("hash", 10), ("block", 12), ("name", 0)];
 
-/// Prints entries, and returns how many are in use. Notes the first one that is broken, behind which nothing is found.
+/// Prints entries, and returns how many are in use. The first corrupt entry is recorded as a problem and ends the list.
 pub(super) fn entry_rows(
     out: &mut crate::output::Printer<impl Write>,
     blocks: &DeviceBlocks,
@@ -115,7 +115,7 @@ pub(super) fn entry_rows(
     Ok(count)
 }
 
-/// Notes what of a leaf does not fit its directory.
+/// Records a problem if a leaf's entry count is wrong, or if its depth does not match its hash table slots.
 fn check_leaf(blocks: &DeviceBlocks, dir: &Dinode, area: &Area, leaf: Leaf, found: u64) {
     if u64::from(leaf.entries) != found {
         blocks.note(CorruptKind::LeafEntries { entries: leaf.entries }.at(area.addr));
@@ -126,7 +126,7 @@ fn check_leaf(blocks: &DeviceBlocks, dir: &Dinode, area: &Area, leaf: Leaf, foun
     }
 }
 
-/// The word for a file type.
+/// The printed name of a file type.
 pub(super) const fn kind_name(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Fifo => "pipe",

@@ -5,8 +5,7 @@ use std::fmt::Write;
 /// Bytes in a line.
 const LINE_BYTES: usize = 16;
 
-/// The lines of a dump of `bytes`; a line that repeats the one before it is left out, and one `*` stands for all of
-/// these.
+/// The lines of a hex dump of `bytes`. A single `*` replaces a run of lines that repeat the previous line.
 pub(super) fn dump(bytes: &[u8]) -> impl Iterator<Item = String> + '_ {
     let mut previous: Option<&[u8]> = None;
     let mut starred = false;

@@ -1,4 +1,4 @@
-//! `debug journal`: what a journal holds, and what of it would be replayed.
+//! `debug journal`: shows the head of a journal and the log records that recovery would replay.
 
 use std::io::Write;
 use std::ops::Range;
@@ -19,7 +19,7 @@ use zerocopy::FromBytes;
 use super::View;
 use crate::output::{Explained, Printer, human_bytes};
 
-/// Most blocks that are read at once.
+/// The maximum number of blocks in one read.
 const BLOCKS_AT_ONCE: u32 = 256;
 
 /// Names of the flags of a log header.
@@ -53,7 +53,7 @@ impl<W: Write> View<'_, W> {
         let length = if head.tail < map.blocks() { map.distance(head.tail, head.blkno) } else { 0 };
         self.out.field("blocks_from_tail", length)?;
 
-        // Nothing of a clean journal is replayed: its log is history.
+        // Recovery replays nothing from a clean journal, so its log records are obsolete.
         if head.is_clean() && !self.verbose {
             return Ok(());
         }
@@ -66,10 +66,10 @@ impl<W: Write> View<'_, W> {
 }
 
 impl<W: Write> View<'_, W> {
-    /// The journal that the block `addr` of the device is part of, and its place there.
+    /// The ID of the journal that contains the device block `addr`, and the block's position in that journal.
     pub(super) async fn journal_position(&self, addr: BlockAddr) -> Option<(u64, u32)> {
         for jid in self.volume.journal_numbers().await.ok()? {
-            // A journal that cannot be read does not hide those behind it.
+            // An unreadable journal does not end the search.
             let Ok((map, _)) = self.volume.journal_map(jid).await else { continue };
             if map.contains(addr) {
                 let position = (0..map.blocks()).find(|position| map.addr(*position) == Some(addr))?;
@@ -80,17 +80,17 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-/// The way through a log from its tail to its head.
+/// A traversal of a log from its tail to its head.
 struct Walk<'a, 'b, W: Write> {
     view: &'a mut View<'b, W>,
     map: &'a JournalMap,
-    /// Steps from the tail whose blocks are in `buffer`.
+    /// The blocks in `buffer`, as distances from the tail.
     window: Range<u32>,
     buffer: IoBuf,
 }
 
 impl<W: Write> Walk<'_, '_, W> {
-    /// Lists the log. The inner error is the place where it does not chain.
+    /// Lists the log. The inner error gives the position at which the chain of headers and descriptors breaks.
     async fn flushes(&mut self, head: &LogHeader) -> anyhow::Result<Result<(), FsError>> {
         let columns = [("position", 9), ("block", 12), ("what", 12), ("blocks", 7), ("target", 12), ("detail", 0)];
         self.view.out.table("log", &columns)?;
@@ -133,7 +133,7 @@ impl<W: Write> Walk<'_, '_, W> {
         Ok(Ok(()))
     }
 
-    /// Lists what the descriptor at `step` names.
+    /// Lists the block images or revokes of the descriptor that is `step` blocks after the tail.
     async fn entries(
         &mut self,
         tail: u32,
@@ -156,7 +156,8 @@ impl<W: Write> Walk<'_, '_, W> {
         }
         let entry_bytes = if kind == DescriptorKind::JDATA { 16 } else { 8 };
         let targets = numbers(&block, DESCRIPTOR_BYTES, entry_bytes).take(count);
-        // Where owners would overlap entries there are none: then the log is not one of lunfs.
+        // lunfs stores the owner of each block image after the entries. Other implementations may leave no space for
+        // owners.
         let owners = numbers(&block, DESCRIPTOR_BYTES + entry_bytes * count, 8).map(Owner::from_bits);
         let owners = owners.map(Some).chain(std::iter::repeat(None));
         for ((target, owner), image) in targets.zip(owners).zip(step + 1..) {
@@ -170,7 +171,7 @@ impl<W: Write> Walk<'_, '_, W> {
         Ok(())
     }
 
-    /// The block `step` blocks behind the tail, of a log of `length` blocks and its head.
+    /// Reads the block that is `step` blocks after the tail. The head is `length` blocks after the tail.
     async fn block(&mut self, tail: u32, step: u32, length: u32) -> anyhow::Result<Vec<u8>> {
         if !self.window.contains(&step) {
             let count = BLOCKS_AT_ONCE.min(length.saturating_add(1).saturating_sub(step));
@@ -184,13 +185,13 @@ impl<W: Write> Walk<'_, '_, W> {
     }
 }
 
-/// The numbers from byte `first` of `block` on, one at the start of each entry of `entry_bytes`.
+/// The big-endian number at the start of each entry of `entry_bytes`, from byte `first` of `block` on.
 fn numbers(block: &[u8], first: usize, entry_bytes: usize) -> impl Iterator<Item = u64> + '_ {
     let entries = block.get(first..).unwrap_or_default().chunks_exact(entry_bytes);
     entries.filter_map(|entry| entry.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)))
 }
 
-/// The fields of a log header, true or not.
+/// Prints the fields of a log header, even of an invalid one.
 pub(super) fn header_fields(out: &mut Printer<impl Write>, image: &[u8]) -> std::io::Result<()> {
     let Ok((raw, _)) = RawLogHeader::ref_from_prefix(image) else { return Ok(()) };
     out.field("sequence", raw.sequence.get())?;
@@ -206,7 +207,7 @@ pub(super) fn header_fields(out: &mut Printer<impl Write>, image: &[u8]) -> std:
     out.field("local_dinodes", raw.local_dinodes.get())
 }
 
-/// The fields of a log descriptor, true or not, and what it names.
+/// Prints the fields of a log descriptor and the block numbers that it lists, without validating them.
 pub(super) fn descriptor_fields(out: &mut Printer<impl Write>, image: &[u8]) -> std::io::Result<()> {
     let Ok((raw, _)) = RawLogDescriptor::ref_from_prefix(image) else { return Ok(()) };
     let kind = DescriptorKind(raw.kind.get());

@@ -1,9 +1,10 @@
-//! `lunfs debug`: decodes anything on the disk.
+//! `lunfs debug`: decodes on-disk structures.
 //!
-//! Laws
-//! * Opens for reading, takes no lock, writes nothing: it may be used on a volume that is mounted.
-//! * Whatever the disk contains, it ends, without a panic; a broken rule is named with its block.
-//! * What is sound around something broken is still shown: checks warn, and only what cannot be followed ends.
+//! Invariants
+//! * The command opens the device read-only and takes no lock, so it may be used on a mounted volume.
+//! * It terminates without a panic for any disk content. It reports corruption with the violated rule and the block.
+//! * It still shows the consistent structures around a corrupt one. A failed check is only recorded; the command stops
+//!   only at a structure that it cannot follow.
 
 mod area;
 mod bitmap;
@@ -33,7 +34,7 @@ use inspect::volume::Volume;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Debug>("debug");
 
 /// Inspect on-disk structures (read-only; safe on a mounted volume)
@@ -126,7 +127,7 @@ enum What {
     },
 }
 
-/// A number as people write them: decimal, or hexadecimal after 0x.
+/// Parses a decimal number, or a hexadecimal one with the prefix `0x`.
 fn number(text: &str) -> Result<u64, String> {
     let parsed = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
         Some(digits) => u64::from_str_radix(digits, 16),
@@ -156,7 +157,7 @@ impl Run for Debug {
     }
 }
 
-/// Shows `what` of the volume on `device`.
+/// Runs a subcommand on the volume on `device`.
 async fn show<W: std::io::Write + Send>(
     device: Arc<dyn BlockDevice>,
     what: &What,
@@ -174,7 +175,7 @@ async fn show<W: std::io::Write + Send>(
     view.problems()
 }
 
-/// Where output goes, and what it is about.
+/// The volume under inspection, and the printer for the output.
 struct View<'a, W: std::io::Write> {
     out: &'a mut Printer<W>,
     volume: Volume,
@@ -198,12 +199,12 @@ impl<W: std::io::Write> View<'_, W> {
             What::Block { n } => self.block(BlockAddr(*n)).await,
             What::Journal { n } => self.journal(*n).await,
             What::Bitmap { n } => self.bitmap(*n).await,
-            // These have an exit status of their own.
+            // The free function `show` runs these, because they have an exit status of their own.
             What::Check | What::Area => Ok(()),
         }
     }
 
-    /// Lists the rules that were found broken on the way.
+    /// Lists the corruption that the subcommand has found, and returns the exit status.
     fn problems(&mut self) -> anyhow::Result<ExitCode> {
         let problems = self.volume.take_problems();
         if problems.is_empty() {

@@ -13,7 +13,7 @@ use inspect::volume::processors;
 use super::View;
 use crate::output::escape;
 
-/// References listed for one block. A consistent volume has one.
+/// The maximum number of references listed for one block. On a consistent volume a block has one.
 const REFERENCES_MAX: usize = 100;
 
 /// Collects the references to some blocks.

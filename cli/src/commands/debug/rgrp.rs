@@ -1,4 +1,4 @@
-//! `debug rgrp`: resource groups.
+//! `debug rgrp`: lists the resource groups, or shows one.
 
 use std::io::Write;
 
@@ -12,7 +12,7 @@ use zerocopy::FromBytes;
 use super::View;
 use crate::output::{Explained, Printer, human_bytes};
 
-/// Headers that are read at once when all groups are listed.
+/// The number of concurrent header reads when all resource groups are listed.
 const READS_AT_ONCE: usize = 64;
 
 impl<W: Write> View<'_, W> {
@@ -62,7 +62,7 @@ fn checked(place: &RgrpPlace, image: &BlockImage, verdict: Result<(), FsError>) 
     verdict.map(|()| header)
 }
 
-/// The fields of a group's header, true or not.
+/// Prints the fields of a resource group header without validating them.
 pub(super) fn header_fields(out: &mut Printer<impl Write>, image: &[u8]) -> std::io::Result<()> {
     let Ok((raw, _)) = RawRgrpHeader::ref_from_prefix(image) else { return Ok(()) };
     let flags = raw.flags.get();

@@ -1,4 +1,4 @@
-//! `debug sb`: the superblock, and what the volume consists of.
+//! `debug sb`: shows the superblock and a summary of the volume.
 
 use std::io::Write;
 
@@ -45,7 +45,7 @@ impl<W: Write> View<'_, W> {
         Ok(())
     }
 
-    /// The volume's counters, as the last node to leave wrote them.
+    /// Prints the counters in the master statfs file. They lack the changes that mounted nodes have not yet added.
     async fn statfs(&mut self) -> anyhow::Result<()> {
         let (dinode, image) = self.volume.master_file("statfs").await?;
         let bytes = content(&self.volume.blocks, &dinode, &image, size_of::<RawStatfs>()).await?;
@@ -59,7 +59,7 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-/// The fields of the superblock.
+/// Prints the fields of the superblock.
 pub(super) fn fields(out: &mut Printer<impl Write>, superblock: &Superblock) -> std::io::Result<()> {
     out.field("label", escape(superblock.lock_table.as_bytes()))?;
     out.field("uuid", uuid::Uuid::from_bytes(superblock.uuid).to_string())?;
@@ -71,7 +71,7 @@ pub(super) fn fields(out: &mut Printer<impl Write>, superblock: &Superblock) -> 
 }
 
 fn marker_fields(out: &mut Printer<impl Write>, marker: Option<&RawMarker>) -> std::io::Result<()> {
-    // Without it the volume is of another implementation, or a tool of another one has changed it.
+    // The marker is missing if another GFS2 implementation has made the volume, or if one of its tools has changed it.
     let checksums =
         if marker.is_some() { Worded("marked as true", "valid") } else { Worded("not to be believed", "not trusted") };
     out.field("checksums", checksums)?;

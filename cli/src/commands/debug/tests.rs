@@ -1,4 +1,4 @@
-//! Sound and damaged volumes, looked at in every way.
+//! Tests the subcommands of `lunfs debug` on consistent and corrupt volumes.
 
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -18,7 +18,7 @@ const BLOCK_BYTES: usize = 1024;
 /// Block of the superblock.
 const SUPERBLOCK: u64 = 65536 / 1024;
 
-/// A volume with some of everything, and blocks of it that are worth damaging.
+/// A volume with many kinds of structures, and a selection of its metadata blocks for tests to corrupt.
 struct Sample {
     bytes: Vec<u8>,
     metadata: Vec<u64>,
@@ -59,7 +59,7 @@ async fn make_sample() -> Sample {
     }
     let root = fs.root().get();
     fs.unmount().await.unwrap();
-    // Once more, and not unmounted this time: the journal stays dirty.
+    // This second mount is never unmounted, so the journal stays dirty.
     let fs = Fs::mount(Arc::clone(&device), MountOptions::default(), Arc::new(Clock)).await.unwrap();
     fs.mknod(fs.root(), b"logged only", 0o100_644, (0, 0), caller).await.unwrap();
     fs.sync().await.unwrap();
@@ -67,7 +67,7 @@ async fn make_sample() -> Sample {
     let bytes = device.read(0, IoBuf::zeroed(usize::try_from(SIZE_BYTES).unwrap())).await.unwrap().to_vec();
     let volume = Volume::open(device).await.unwrap();
     let (journal, other_journal) = (volume.journal_map(0).await.unwrap().0, volume.journal_map(1).await.unwrap().0);
-    // Nearly all of a small volume is journals and room for quota changes: a few of these blocks are enough.
+    // Journals and quota change files make up most metadata of a small volume. A few of their blocks are enough.
     let is_worth_it = |number: &u64| {
         let block = &bytes[usize::try_from(*number).unwrap() * BLOCK_BYTES..][..BLOCK_BYTES];
         let in_journal = [&journal, &other_journal].iter().any(|map| map.contains(BlockAddr(*number)));
@@ -89,7 +89,7 @@ fn device(bytes: &[u8]) -> Arc<dyn BlockDevice> {
     Arc::new(device)
 }
 
-/// Shows `what` of the volume on `device`, as people see it and as programs do. True when nothing was wrong.
+/// Runs a subcommand on `device` for text and for JSON output. Returns whether it succeeded, and both outputs.
 fn show_both(device: &Arc<dyn BlockDevice>, what: &What) -> (bool, String, Value) {
     let runtime = runtime();
     let print = |json| {
@@ -105,7 +105,8 @@ fn show_both(device: &Arc<dyn BlockDevice>, what: &What) -> (bool, String, Value
     (well, text, serde_json::from_str(&json).unwrap())
 }
 
-/// Every way to look at the sample; `block` is one of many.
+/// The subcommands to run on the sample, without `check` and `area`. `block` is the argument of those that take a
+/// block.
 fn ways(sample: &Sample, block: u64) -> Vec<What> {
     vec![
         What::Sb,
@@ -207,7 +208,7 @@ fn a_wrong_checksum_is_a_problem_that_names_its_block() {
 #[test]
 fn a_check_says_clean_or_names_rule_and_block() {
     let sample = sample();
-    // The sample's journal is dirty; a mount closes it.
+    // The sample's journal is dirty. Mounting and unmounting cleans it.
     let (well, text, json) = show_both(&device(&sample.bytes), &What::Check);
     assert!(!well && text.contains("journal-dirty"), "{text}");
     assert!(json["errors"].as_u64().unwrap() > 0);
@@ -226,7 +227,7 @@ fn a_check_says_clean_or_names_rule_and_block() {
     let at = sample.hashed * BLOCK_BYTES as u64;
     let block = runtime().block_on(device.read(at, IoBuf::zeroed(BLOCK_BYTES))).unwrap();
     let mut damaged = IoBuf::copied_from(&block);
-    // One link more than there are, and a true checksum.
+    // Raises the link count, and recomputes the checksum.
     damaged[55] ^= 8;
     fs_core::format::meta::seal(BlockAddr(sample.hashed), &mut damaged, 0, 1);
     runtime().block_on(device.write(at, damaged, Durability::Cached)).unwrap();
@@ -250,10 +251,10 @@ fn damaged_volumes_end_every_look_without_a_panic() {
             let at = usize::try_from(block).unwrap() * BLOCK_BYTES;
             let other = sample.metadata[random(sample.metadata.len())];
             match random(4) {
-                // A pointer, or a field, that leads to some other block.
+                // Makes a pointer or a field refer to another block.
                 0 => bytes[at + 24 + 8 * random(125)..][..8].copy_from_slice(&other.to_be_bytes()),
                 1 => bytes[at + 24 + random(990)] ^= 1 << random(8),
-                // Whole blocks in wrong places: types and magic numbers are right, addresses are not.
+                // Copies a whole block to a wrong address. Its type and magic number stay valid.
                 2 => bytes.copy_within(
                     usize::try_from(other).unwrap() * BLOCK_BYTES..(usize::try_from(other).unwrap() + 1) * BLOCK_BYTES,
                     at,
@@ -265,7 +266,7 @@ fn damaged_volumes_end_every_look_without_a_panic() {
         let device = device(&bytes);
         let ways = ways(sample, block);
         for (index, what) in ways.iter().enumerate() {
-            // One after the other: each look takes its time.
+            // The subcommands are slow, so each round runs a quarter of them.
             if index % 4 == round % 4 {
                 let (well, _, json) = show_both(&device, what);
                 found += usize::from(!well);

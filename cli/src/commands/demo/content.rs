@@ -1,9 +1,9 @@
-//! Content that can be made again from a number.
+//! Generates file content that can be reproduced from a seed.
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-/// `len` bytes that follow from `seed`.
+/// `len` pseudo-random bytes, determined by `seed`.
 pub(super) fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     SplitMix64::seed_from_u64(seed).fill_bytes(&mut bytes);

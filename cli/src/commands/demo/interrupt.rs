@@ -1,4 +1,4 @@
-//! Ctrl-C and other signals that end a program: everything is taken down before it ends.
+//! Cleans up the demo when SIGINT, SIGTERM or SIGHUP arrives, and then exits.
 
 use std::io::Write;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -9,27 +9,27 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::place::Place;
 
-/// How far the end is that a signal asked for.
+/// The progress of the shutdown that a signal starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// No signal came.
+    /// No signal has arrived.
     NotAsked,
-    /// A thread is cleaning up, and the demo may still be in a step.
+    /// The signal thread has begun the shutdown, and the main thread may still be in a step.
     Asked,
-    /// The demo has stopped, and makes nothing more.
+    /// The main thread has stopped, and creates no more files or mounts.
     Stopped,
 }
 
 static END: Mutex<End> = Mutex::new(End::NotAsked);
 static END_CHANGED: Condvar = Condvar::new();
-/// Longest wait for the demo to stop by itself: it looks before each file and after each command.
+/// The longest wait for the main thread to stop. It checks for a signal before each file and after each step.
 const STOP_MAX: Duration = Duration::from_secs(10);
 
-/// From now on signals that would end this process make it clean up `place` first.
+/// Makes SIGINT, SIGTERM and SIGHUP clean up `workspace` before the process exits.
 pub(super) fn clean_up_on_signals(place: Place) -> anyhow::Result<()> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().build().context("cannot set up signal handling")?;
-    // The handlers are there when this returns, not some time later.
+    // The handlers are registered on this thread, so that they are in effect when this function returns.
     let listen = |kind| {
         let _inside = runtime.enter();
         signal(kind).context("cannot set up signal handling")
@@ -46,8 +46,8 @@ pub(super) fn clean_up_on_signals(place: Place) -> anyhow::Result<()> {
             }
         });
         set(End::Asked);
-        // First it has to stop: a mount that is on its way would come after all was taken down, and a file that is
-        // being copied would fall into the empty folder below. What does not stop waits for a volume that hangs.
+        // The main thread must stop first: a mount in flight would complete after the cleanup, and a file that is being
+        // copied would land in the empty mount point. If the thread does not stop, it is blocked on a hung volume.
         let stopped = wait_until_stopped();
         let cleaned = place.take_down().and_then(|()| {
             if !stopped {
@@ -59,7 +59,7 @@ pub(super) fn clean_up_on_signals(place: Place) -> anyhow::Result<()> {
             Ok(()) => format!("removed {}", place.dir().display()),
             Err(error) => format!("{error:#}"),
         };
-        // Whoever read this may have gone as well; that must not keep the process from its end.
+        // The reader of standard error may have exited too. That must not prevent the exit.
         let _ = writeln!(std::io::stderr(), "lunfs demo: interrupted; {line}");
         std::process::exit(128 + number);
     };
@@ -72,15 +72,15 @@ fn set(end: End) {
     END_CHANGED.notify_all();
 }
 
-/// Waits until the demo has stopped, and says whether it has.
+/// Waits up to `STOP_MAX` for the main thread to stop, and returns whether it has.
 fn wait_until_stopped() -> bool {
     let end = END.lock().unwrap_or_else(PoisonError::into_inner);
     let waited = END_CHANGED.wait_timeout_while(end, STOP_MAX, |end| *end != End::Stopped);
     *waited.unwrap_or_else(PoisonError::into_inner).0 == End::Stopped
 }
 
-/// Stops here for good if a signal came: what a step meets while everything is taken down is no news, and this process
-/// ends as soon as all is gone.
+/// Blocks the calling thread permanently if a signal has arrived. Errors that the cleanup causes in a step are not
+/// worth reporting, and the process exits when the cleanup is complete.
 pub(super) fn stop_if_asked() {
     let mut end = END.lock().unwrap_or_else(PoisonError::into_inner);
     if *end == End::NotAsked {

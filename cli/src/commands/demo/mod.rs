@@ -1,9 +1,9 @@
-//! `lunfs demo`: three nodes that share a volume, on this machine, in a folder that is removed afterwards.
+//! `lunfs demo`: runs three nodes that share a volume on this machine, in a temporary directory.
 //!
-//! Laws
-//! * It does what a user would do, through the same programs: nothing of the filesystem is called from here.
-//! * What a writer was told to be safe is written down in this process, before the daemon is killed.
-//! * Whatever happens, nothing is left behind, unless `--keep` asks for it.
+//! Invariants
+//! * The demo runs the same programs as a user would. It never calls the filesystem code directly.
+//! * This process records each write that fsync has acknowledged, so the record survives the killed daemon.
+//! * The demo removes its mounts and files however it ends, unless `--keep` is given.
 
 mod content;
 mod failover;
@@ -27,22 +27,22 @@ use self::writers::Load;
 use super::{Command, Run};
 use crate::output::{Format, human_bytes};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Demo>("demo");
 
-/// Size of the volume, in bytes. The image is sparse: it takes the space of what is written.
+/// Size of the volume, in bytes. The image is sparse, so only written data takes space.
 const VOLUME_BYTES: u64 = 1 << 30;
-/// Programs that write on each node while one of them is killed.
+/// The number of writer threads on each node while one node is killed.
 const WRITERS: usize = 2;
 /// The node that is killed.
 const VICTIM: usize = 1;
-/// Writes that have to be acknowledged by the other nodes after that.
+/// The number of writes that must be acknowledged after the killed node has been recovered.
 const GOING_ON_MIN: u64 = 50;
-/// Shortest time of writing before the kill.
+/// The minimum time of writing before the kill.
 const LOAD_TIME_MIN: Duration = Duration::from_secs(2);
-/// Longest time of writing before the kill, on a slow disk.
+/// The maximum time of writing before the kill, which a slow disk can reach.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(15);
-/// Writes that have to be acknowledged before the kill.
+/// The number of acknowledged writes to wait for before the kill.
 const ACKNOWLEDGED_MIN: u64 = 200;
 
 /// Run a three-node cluster on this machine, kill a node under load, verify the data, and fail a service over
@@ -85,7 +85,7 @@ impl Run for Demo {
     }
 }
 
-/// The demonstration itself.
+/// Runs the steps of the demo, except the cleanup.
 fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
     steps.run("create a volume", || {
         place.format(VOLUME_BYTES)?;
@@ -132,7 +132,8 @@ fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lets programs write on all nodes, and kills one node in the midst of it: the others go on, and have what fsync acknowledged there.
+/// Kills one node while all nodes write. The survivors must keep writing, and must see every write that fsync has
+/// acknowledged on the killed node.
 fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     const FOLDER: &str = "load";
     let mounts: Vec<_> = place.mounts().collect();
@@ -153,7 +154,7 @@ fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     let acknowledged = steps.value(&format!("kill {victim} (SIGKILL)"), || {
         load.expect_failures(VICTIM);
         let pid = place.kill(VICTIM)?;
-        // What it had locked is free when another node has replayed its journal.
+        // The read blocks on the killed node's glock until a survivor has replayed that node's journal.
         let killed = Instant::now();
         let its_log = mounts[other].join(FOLDER).join(format!("writer{}/log", VICTIM * WRITERS));
         std::fs::read(&its_log).with_context(|| format!("cannot read {}", its_log.display()))?;
@@ -192,7 +193,7 @@ fn clean_up(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("clean up", || place.clean_up().map(|()| format!("removed {}", place.dir().display())))
 }
 
-/// Says what is left, and how to get rid of it.
+/// Prints where the files and mounts are, and how to remove them.
 fn keep(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("keep", || {
         let (dir, enter) = (place.dir().display(), place.how_to_enter());

@@ -1,6 +1,6 @@
-//! Mounting without being root: in a user and mount namespace of our own, where the host allows it.
+//! Lets the demo mount without root, in a new user and mount namespace, if the host allows that.
 
-// `unshare` is only safe while a process has one thread, which is what is so at the place where it is called.
+// `unshare` is safe only while the process has a single thread, which holds where it is called.
 #![allow(unsafe_code)]
 
 use std::os::unix::process::CommandExt;
@@ -14,7 +14,7 @@ use support::proc;
 
 use super::place::Place;
 
-/// Checks that FUSE is to be had at all.
+/// Checks that `/dev/fuse` can be opened.
 pub(super) fn check_fuse() -> anyhow::Result<()> {
     let opened = fs::File::options().read(true).write(true).open("/dev/fuse");
     match opened {
@@ -29,13 +29,13 @@ pub(super) fn check_fuse() -> anyhow::Result<()> {
     }
 }
 
-/// This process may mount filesystems.
+/// Whether this process may mount filesystems.
 pub(super) fn may_mount() -> bool {
     let capabilities = rustix::thread::capabilities(None);
     capabilities.is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_ADMIN))
 }
 
-/// Starts this program anew in a namespace in which it may mount. Returns only if that cannot be done.
+/// Executes this program again in a namespace in which it may mount. Returns only on failure.
 pub(super) fn enter(place: &Place) -> anyhow::Error {
     let Err(error) = try_enter(place);
     error
@@ -52,7 +52,7 @@ fn try_enter(place: &Place) -> anyhow::Result<std::convert::Infallible> {
     write("setgroups", "deny".to_owned())?;
     write("uid_map", format!("0 {uid} 1"))?;
     write("gid_map", format!("0 {gid} 1"))?;
-    // Some machines give the namespace and refuse all that one would want it for.
+    // Some hosts let a user create the namespace but refuse mounts in it, so a test mount comes first.
     let mounted = place.mount_of(0);
     rustix::mount::mount("none", &mounted, "tmpfs", MountFlags::empty(), None).context("mounting")?;
     rustix::mount::unmount(&mounted, UnmountFlags::empty()).context("unmounting")?;

@@ -1,4 +1,4 @@
-//! The temporary folder: the image that is the shared disk, and the nodes that have it mounted.
+//! Manages the demo's temporary directory: the image that serves as the shared disk, and the nodes that mount it.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,23 +17,23 @@ use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal, kill_process};
 use support::proc::{self, Status};
 
-/// Space that has to be free below the temporary folder, in bytes.
+/// The free space that the temporary directory needs, in bytes.
 const SPACE_MIN_BYTES: u64 = 700 << 20;
 /// How many nodes share the disk.
 pub(super) const NODES: usize = 3;
-/// Most filesystems that can have been left one over the other.
+/// The maximum number of stacked mounts that are removed from one mount point.
 const LAYERS_MAX: u32 = 16;
 
-/// The folder, and everything in it by name.
+/// The demo's temporary directory, and the paths in it.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
     dir: PathBuf,
-    /// What is mounted here can only be seen in a namespace of our own.
+    /// The mounts are visible only in the demo's private namespace.
     in_namespace: bool,
 }
 
 impl Place {
-    /// Makes a folder that only this user can enter.
+    /// Creates a directory that only this user can enter.
     pub(super) fn make() -> anyhow::Result<Self> {
         let above = std::env::temp_dir();
         let above =
@@ -56,7 +56,7 @@ impl Place {
         Ok(place)
     }
 
-    /// The folder `dir`, which was made before this process went into a namespace of its own.
+    /// The existing directory `dir`, which was created before this process entered its private namespace.
     pub(super) fn in_namespace(dir: PathBuf) -> Self {
         Self { dir, in_namespace: true }
     }
@@ -65,41 +65,42 @@ impl Place {
         &self.dir
     }
 
-    /// The image file that is the disk.
+    /// The image file that serves as the shared disk.
     pub(super) fn image(&self) -> PathBuf {
         self.dir.join("disk.img")
     }
 
-    /// Where a node has it mounted. Nodes are numbered from 0, and named from 1.
+    /// The mount point of a node. Node numbers start at 0, and node names at `node1`.
     pub(super) fn mount_of(&self, node: usize) -> PathBuf {
         self.dir.join(name_of(node))
     }
 
-    /// The same for all of them.
+    /// The mount points of all nodes.
     pub(super) fn mounts(&self) -> impl Iterator<Item = PathBuf> {
         (0..NODES).map(|node| self.mount_of(node))
     }
 
-    /// A tree to copy from.
+    /// The source directory of the tree that the demo copies.
     pub(super) fn source(&self) -> PathBuf {
         self.dir.join("source")
     }
 
-    /// Where daemons register that cannot do it for the whole system.
+    /// The runtime directory for daemons that cannot write to `/run/lunfs`.
     pub(super) fn runtime(&self) -> PathBuf {
         self.dir.join("run")
     }
 
-    /// Makes the image, and a volume in it.
+    /// Creates the image and formats it.
     pub(super) fn format(&self, size_bytes: u64) -> anyhow::Result<()> {
         let size = size_bytes.to_string();
         self.lunfs("mkfs.lunfs", &["-q".as_ref(), "-L".as_ref(), "demo".as_ref(), self.image().as_ref(), size.as_ref()])
     }
 
-    /// Runs this program under another of its names, as a user would.
+    /// Runs this program under `name`, such as `mkfs.lunfs`, as a user would.
     pub(super) fn lunfs(&self, name: &str, arguments: &[&OsStr]) -> anyhow::Result<()> {
         let program = std::env::current_exe().context("cannot locate the lunfs executable")?;
-        // Into a file: the daemon that a command leaves behind may hold on to it, and nobody waits for its end.
+        // Standard error goes to a file. A daemon that the command starts could keep a pipe open, and reading the pipe
+        // would then wait for that daemon.
         let path = self.dir.join("messages");
         let messages = fs::File::create(&path).context("cannot create the log file")?;
         let status = Command::new(program)
@@ -117,7 +118,7 @@ impl Place {
         Ok(())
     }
 
-    /// Mounts the volume on a node, and returns the process that serves it there.
+    /// Mounts the volume on a node, and returns the PID of its daemon.
     pub(super) fn mount(&self, node: usize) -> anyhow::Result<u32> {
         let (image, mounted) = (self.image(), self.mount_of(node));
         let options = format!("services,node={}", name_of(node));
@@ -125,7 +126,7 @@ impl Place {
         Ok(self.daemon(node)?.record.pid)
     }
 
-    /// Unmounts it there, and returns when everything is on disk.
+    /// Unmounts the volume on a node, and returns when all data is on disk.
     pub(super) fn unmount(&self, node: usize) -> anyhow::Result<()> {
         self.lunfs("umount.lunfs", &[self.mount_of(node).as_ref()])
     }
@@ -142,7 +143,7 @@ impl Place {
         let number = daemon.record.pid;
         let process =
             Process::open(number).context("cannot open the daemon's process")?.context("the daemon has exited")?;
-        // Nobody else may be hit, should the number have been given away meanwhile.
+        // The PID may have been reused, and an unrelated process must not be killed.
         let file = |path: PathBuf| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
         if file(proc::path(number, "exe")) != file(proc::path("self", "exe")) {
             bail!("process {number} is not the daemon of the volume");
@@ -154,13 +155,13 @@ impl Place {
         Ok(number)
     }
 
-    /// Takes what a dead daemon has left out of the tree.
+    /// Lazily unmounts the mounts that a dead daemon has left on a node's mount point.
     pub(super) fn detach(&self, node: usize) -> anyhow::Result<()> {
         let mounted = self.mount_of(node);
         for _ in 0..LAYERS_MAX {
             match rustix::mount::unmount(&mounted, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
                 Ok(()) => {}
-                // Nothing is mounted there any more, or nothing ever was.
+                // Nothing is mounted there.
                 Err(Errno::INVAL | Errno::NOENT | Errno::PERM) => break,
                 Err(error) => return Err(error).with_context(|| format!("cannot unmount {}", mounted.display())),
             }
@@ -168,9 +169,9 @@ impl Place {
         Ok(())
     }
 
-    /// Ends the daemons, and takes the volume out of the tree. Needs nothing to be as it should.
+    /// Stops the daemons and removes their mounts, in whatever state the demo has left them.
     pub(super) fn take_down(&self) -> anyhow::Result<()> {
-        // A signal may come while the demo cleans up by itself: the second then finds nothing to do.
+        // A signal may arrive during the regular cleanup. The second caller then finds nothing to do.
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
         let _turn = ONE_AT_A_TIME.lock();
         for node in 0..NODES {
@@ -181,10 +182,10 @@ impl Place {
         (0..NODES).try_for_each(|node| self.detach(node))
     }
 
-    /// Takes everything down, and removes the folder.
+    /// Stops the daemons, removes their mounts and deletes the directory.
     pub(super) fn clean_up(&self) -> anyhow::Result<()> {
         self.take_down()?;
-        // This removes empty folders only: should the volume still be mounted there, its files are in no danger.
+        // `remove_dir` fails on a mount point, so the files of a volume that is still mounted are never deleted.
         for mounted in self.mounts() {
             match fs::remove_dir(&mounted) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -201,7 +202,7 @@ impl Place {
         }
     }
 
-    /// How to get to where the mount can be seen, if that is not everywhere.
+    /// A hint with the `nsenter` command if the mounts are in a private namespace; otherwise empty.
     pub(super) fn how_to_enter(&self) -> String {
         match self.daemon(0) {
             Ok(daemon) if self.in_namespace => {
@@ -227,7 +228,7 @@ fn kill_guardian(daemon: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a node is called.
+/// The name of a node.
 pub(super) fn name_of(node: usize) -> String {
     format!("node{}", node + 1)
 }

@@ -1,4 +1,4 @@
-//! One line for each step: what was done, how long it took, and how it ended.
+//! Prints one line for each step of the demo: its name, duration and result.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -18,19 +18,19 @@ impl Steps {
         let coloured = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         let json = format.json.then(|| {
             let mut printer = Printer::new(format);
-            // A reader who has gone is met at the first row.
+            // An output error is ignored here, because the first row reports it.
             printer.table("steps", &[("step", 0), ("ok", 0), ("seconds", 0), ("result", 0)]).ok();
             printer
         });
         Self { json, coloured, started: Instant::now() }
     }
 
-    /// Does one step, which says in a few words what came out.
+    /// Runs one step. `act` returns a short description of the result.
     pub(super) fn run(&mut self, step: &str, act: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
         self.value(step, || act().map(|text| ((), text)))
     }
 
-    /// The same for a step that yields something for the next ones.
+    /// As `run`, for a step that also returns a value for later steps.
     pub(super) fn value<T>(
         &mut self,
         step: &str,
@@ -69,7 +69,7 @@ impl Steps {
         out.flush()
     }
 
-    /// Prints how it ended, and returns that.
+    /// Prints the overall result, and returns it.
     pub(super) fn finish(self, result: anyhow::Result<()>) -> anyhow::Result<ExitCode> {
         let result = result.map(|()| ExitCode::SUCCESS);
         match self.json {

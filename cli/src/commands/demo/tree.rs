@@ -1,4 +1,4 @@
-//! Trees of files: made, copied with everything that belongs to a file, and compared.
+//! Generates a directory tree, copies it with its attributes and links, and verifies the copy.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -14,12 +14,12 @@ use support::proc;
 
 use super::{content, interrupt};
 
-/// Files of the large folder: enough to give its directory a hash table.
+/// The number of files in the large directory, enough to give it a hash table.
 const MANY: u64 = 1500;
-/// Sizes at which the way in which a file is kept changes, and some others, in bytes.
+/// File sizes in bytes: those around which the on-disk representation changes, and some others.
 const SIZES: [usize; 12] = [0, 1, 3863, 3864, 3865, 4095, 4096, 4097, 65536, 1 << 20, 1_978_369, 9 << 20];
 
-/// Makes a tree with some of everything below `dir`.
+/// Creates a tree with many kinds of files in `dir`.
 pub(super) fn generate(dir: &Path) -> anyhow::Result<()> {
     let make = || -> std::io::Result<()> {
         let mut seed = 0;
@@ -49,7 +49,7 @@ pub(super) fn generate(dir: &Path) -> anyhow::Result<()> {
     make().with_context(|| format!("cannot create the test tree in {}", dir.display()))
 }
 
-/// Names that are hard to get right, links, times and permissions.
+/// Creates unusual names, links, timestamps and permissions.
 fn names_and_links(dir: &Path, sizes: &Path) -> std::io::Result<()> {
     fs::create_dir(dir)?;
     let odd = [vec![b'x'; 255], b"new\nline".to_vec(), b" ".to_vec(), b"\xff\xfe".to_vec(), "gr\u{fc}n".into()];
@@ -74,13 +74,14 @@ fn set_mtime(path: &Path, sec: i64, nsec: i64) -> std::io::Result<()> {
     Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-/// What was copied, and from where. Paths of copies begin where the volume is mounted: any node has to have them.
+/// The files that were copied, with their sources. The paths of copies are relative to the mount point, so any node can
+/// verify them.
 #[derive(Debug)]
 pub(super) struct Copied {
-    /// Where copies are made.
+    /// The mount point through which the copies are written.
     mount: PathBuf,
     pairs: Vec<(PathBuf, PathBuf)>,
-    /// First copy of each file that has several names.
+    /// The first copy of each file that has several hard links, by device and inode number.
     names: HashMap<(u64, u64), PathBuf>,
     bytes: u64,
 }
@@ -121,7 +122,7 @@ impl Copied {
                 self.file(from, to)?;
             }
         }
-        // Last, because what comes into a folder changes its time.
+        // This comes last, because creating entries changes the directory's mtime.
         dress(&meta, &made).with_context(|| format!("cannot copy {}", from.display()))?;
         self.pairs.push((from.to_owned(), to.to_owned()));
         Ok(())
@@ -149,7 +150,8 @@ impl Copied {
         Ok(())
     }
 
-    /// Compares every copy, as a node sees it that has the volume at `mount`, with what it is a copy of; looks for what nobody copied.
+    /// Compares each copy under the mount point `mount` with its source, and checks that no directory has extra
+    /// entries.
     pub(super) fn compare(&self, mount: &Path) -> anyhow::Result<()> {
         let mut listed = HashMap::<&Path, usize>::new();
         for (_, to) in &self.pairs {
@@ -173,7 +175,7 @@ impl Copied {
     }
 }
 
-/// Owners can only be given away by root, who has all of them.
+/// Whether this process can set any owner: it is root, and its user namespace maps all IDs.
 fn owners_count() -> bool {
     proc::text("self", "uid_map").is_ok_and(|map| map.split_whitespace().nth(2) == Some("4294967295"))
         && rustix::process::geteuid().is_root()
@@ -184,7 +186,7 @@ fn permissions(meta: &Metadata) -> u32 {
     meta.mode() & if owners_count() { 0o7777 } else { 0o777 }
 }
 
-/// Gives `to` the owner, permissions and time of `meta`.
+/// Sets the owner, permissions and timestamps of `to` from `meta`.
 fn dress(meta: &Metadata, to: &Path) -> std::io::Result<()> {
     if owners_count() {
         let (owner, group) = (Uid::from_raw(meta.uid()), Gid::from_raw(meta.gid()));
@@ -196,7 +198,7 @@ fn dress(meta: &Metadata, to: &Path) -> std::io::Result<()> {
     set_mtime(to, meta.mtime(), meta.mtime_nsec())
 }
 
-/// In what `to` differs from `from`.
+/// The first difference between `to` and `from`, if there is one.
 fn differs(from: &Path, to: &Path) -> anyhow::Result<Option<&'static str>> {
     let meta = |path: &Path| path.symlink_metadata().with_context(|| format!("cannot stat {}", path.display()));
     let (a, b) = (meta(from)?, meta(to)?);

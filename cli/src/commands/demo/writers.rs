@@ -1,4 +1,4 @@
-//! Programs that write, and remember what fsync promised them.
+//! Runs writer threads, and records which of their writes fsync has acknowledged.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,12 +13,12 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::content;
 
-/// Longest content of one file, in bytes.
+/// The maximum size of one file, in bytes.
 const FILE_BYTES_MAX: usize = 64 << 10;
-/// When a writer has written so much into files, it only goes on with its log, in bytes.
+/// After writing this many bytes to files, a writer only appends to its log.
 const WRITER_BYTES_MAX: usize = 64 << 20;
 
-/// Writers at work.
+/// The running writer threads.
 pub(super) struct Load {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<(Acknowledged, Option<anyhow::Error>)>>,
@@ -27,32 +27,33 @@ pub(super) struct Load {
 struct Shared {
     acknowledged: AtomicU64,
     failed: AtomicBool,
-    /// The node whose writes may fail from now on, because it is killed.
+    /// The node whose writes may fail, because the demo kills it.
     victim: AtomicUsize,
-    /// It is enough.
+    /// Makes the writers stop.
     stopped: AtomicBool,
 }
 
-/// No node is killed.
+/// The value of `victim` while no node may fail.
 const NOBODY: usize = usize::MAX;
 
-/// What was promised to survive. Paths begin where the volume is mounted: any node has to have them.
+/// The writes that fsync has acknowledged. Paths are relative to the mount point, so any node can verify them.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged {
     /// Whole files: path, seed of the content and its length.
     files: Vec<(PathBuf, u64, usize)>,
-    /// Files that grew: path and the number of lines that are safe.
+    /// Log files: path and number of acknowledged lines.
     logs: Vec<(PathBuf, u64)>,
 }
 
-/// What was found of it.
+/// The totals of the verified writes.
 pub(super) struct Found {
     pub(super) writes: u64,
     pub(super) bytes: u64,
 }
 
 impl Load {
-    /// Starts `each` writers on each node, in folders of their own below `folder`. `mounts`: where the nodes have the volume.
+    /// Starts `each` writers on each node, in separate directories below `folder`. `mounts` are the mount points of the
+    /// nodes.
     pub(super) fn start(mounts: &[PathBuf], folder: &str, each: usize) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared {
             acknowledged: AtomicU64::new(0),
@@ -86,17 +87,17 @@ impl Load {
         self.shared.acknowledged.load(Ordering::SeqCst)
     }
 
-    /// A writer met an error.
+    /// Whether a writer has failed on a node other than the victim.
     pub(super) fn has_failed(&self) -> bool {
         self.shared.failed.load(Ordering::SeqCst)
     }
 
-    /// To be called before node `victim` is killed: errors there are no failures any more.
+    /// Makes errors on node `victim` expected. Call this before killing the node.
     pub(super) fn expect_failures(&self, victim: usize) {
         self.shared.victim.store(victim, Ordering::SeqCst);
     }
 
-    /// Ends the writers.
+    /// Stops the writers, and returns their acknowledged writes.
     pub(super) fn finish(self) -> anyhow::Result<Acknowledged> {
         self.shared.stopped.store(true, Ordering::SeqCst);
         let mut all = Acknowledged::default();
@@ -115,9 +116,9 @@ impl Load {
 
 /// One writer.
 struct Writer {
-    /// Where its node has the volume.
+    /// The mount point of the writer's node.
     mount: PathBuf,
-    /// Its folder there.
+    /// The writer's directory, relative to `mount`.
     dir: PathBuf,
     random: SplitMix64,
     shared: Arc<Shared>,
@@ -135,7 +136,7 @@ impl Writer {
         self.dir.join("log")
     }
 
-    /// Writes until something fails, or it is enough.
+    /// Writes until an operation fails or `stopped` is set.
     fn run(&mut self) -> anyhow::Result<()> {
         let mut log = File::create(self.mount.join(self.log_path())).context("cannot create a log file")?;
         for number in 0_u64.. {
@@ -162,7 +163,7 @@ impl Writer {
         Ok(())
     }
 
-    /// A new file.
+    /// Creates a file and syncs it.
     fn create(&mut self, number: u64) -> anyhow::Result<()> {
         let path = self.dir.join(format!("file{number}"));
         let (seed, len) = self.some_content();
@@ -171,7 +172,7 @@ impl Writer {
         Ok(())
     }
 
-    /// A file that is replaced as programs do that want the old or the new content, and nothing in between.
+    /// Replaces a file atomically, by renaming a synced temporary file over it.
     fn replace(&mut self, number: u64) -> anyhow::Result<()> {
         let path = self.dir.join(format!("file{number}"));
         let (full, dir) = (self.mount.join(&path), self.mount.join(&self.dir));
@@ -213,7 +214,7 @@ impl Acknowledged {
         self.files.len() as u64 + self.logs.iter().map(|(_, lines)| lines).sum::<u64>()
     }
 
-    /// Compares what a node that has the volume at `mount` finds with what was promised.
+    /// Verifies that all acknowledged writes are visible under the mount point `mount`.
     pub(super) fn check(&self, mount: &Path) -> anyhow::Result<Found> {
         let mut bytes = 0;
         for (path, seed, len) in &self.files {
@@ -228,7 +229,7 @@ impl Acknowledged {
             let found = fs::read(mount.join(path))
                 .with_context(|| format!("cannot read {}, which fsync acknowledged", path.display()))?;
             let wanted: String = (0..*lines).map(line).collect();
-            // What came after the last acknowledged line may be there or not.
+            // Data after the last acknowledged line may or may not have survived.
             if !found.starts_with(wanted.as_bytes()) {
                 bail!("{} does not begin with the {lines} lines that were acknowledged", path.display());
             }
@@ -274,7 +275,7 @@ mod tests {
             while load.acknowledged() < 20 {
                 std::thread::sleep(std::time::Duration::from_millis(5));
             }
-            // Nothing can be made in a folder that is gone.
+            // Renaming the directory makes the first writer fail.
             fs::rename(&mounts[0], dir.join("away")).unwrap();
             while load.threads.iter().all(|thread| !thread.is_finished()) {
                 std::thread::sleep(std::time::Duration::from_millis(5));

@@ -1,4 +1,4 @@
-//! `fsck.lunfs`: the command line, and what each mode does with the result of a check.
+//! `fsck.lunfs`: parses the command line, and acts on the result of the check according to the mode.
 
 pub(super) mod dispatch;
 mod report;
@@ -21,7 +21,7 @@ use self::terminal::Terminal;
 use super::{Command, Run};
 use crate::output::Format;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command {
     called: &["fsck.lunfs"],
     status_usage: report::USAGE,
@@ -136,7 +136,7 @@ impl Fsck {
         })
     }
 
-    /// Gains sole use of the volume, and repairs or restores it.
+    /// Gains exclusive use of the volume, and repairs or restores it.
     fn change(&self, target: Target, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
         target.user().map_or(Ok(()), Err)?;
         if self.preen

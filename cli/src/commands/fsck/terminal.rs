@@ -1,4 +1,4 @@
-//! Progress, questions and signals.
+//! Shows the progress of `fsck.lunfs`, asks the operator for confirmation and handles signals.
 
 // The descriptor of -C is inherited and known only by its number.
 #![allow(unsafe_code)]
@@ -90,7 +90,7 @@ impl Terminal {
 
 impl Observer for Terminal {
     fn progress(&self, phase: Phase, done: u64, total: u64) {
-        // Readers of -C know e2fsck's five passes, and give the first 70 % of the time.
+        // Readers of -C expect e2fsck's five passes, and assign 70 % of the time to the first.
         let (pass, name) = match phase {
             Phase::Check(Stage::Journals) => (0, "checking journals"),
             Phase::Check(Stage::Bitmaps) => (0, "reading bitmaps"),

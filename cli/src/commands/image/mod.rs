@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 
 use super::{Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Image>("image");
 
 /// Save a volume's metadata to a file for a bug report, or restore such a file

@@ -1,4 +1,4 @@
-//! `lunfs image restore`.
+//! `lunfs image restore`: writes a metadata image to a device.
 
 use std::fs::File;
 use std::io::{BufReader, Seek};

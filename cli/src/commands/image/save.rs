@@ -1,4 +1,4 @@
-//! `lunfs image save`.
+//! `lunfs image save`: writes the metadata of a volume to a compressed file.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Write};

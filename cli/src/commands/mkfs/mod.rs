@@ -34,7 +34,7 @@ use self::target::Target;
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command { called: &[NAME], status_usage: 1, ..Command::new::<Mkfs>("mkfs") };
 
 const NAME: &str = "mkfs.lunfs";
@@ -181,7 +181,7 @@ impl Mkfs {
         if self.dry_run {
             return self.only_plan(out);
         }
-        // A new file is made when the plan says that the volume fits into it.
+        // The plan is checked first, so that no image file is created for a volume that does not fit.
         let plan_first = target::expected_geometry(&self.device, self.size)?.map(|geometry| self.plan(&geometry));
         plan_first.transpose()?;
         let target = Target::open(&self.device, self.size, if self.dynamic { Kind::Dynamic } else { Kind::Fixed })?;
@@ -208,7 +208,7 @@ impl Mkfs {
             (plan, _) => self.align(plan?),
         };
         may_overwrite(&self.device, self.force, &existing_data(&self.device, &signatures, &content))?;
-        // Also with -f: they would go on writing.
+        // Even -f does not override this, because the nodes that have the volume mounted would keep writing.
         match runtime.block_on(refuse_if_used(Arc::clone(device))) {
             Err(MountError::InUseElsewhere { nodes }) => {
                 anyhow::bail!("{}: the volume is mounted on {nodes}; unmount it there first", self.device.display())
@@ -402,7 +402,7 @@ fn shell_word(path: &Path) -> String {
     if text.chars().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-/// What to type next.
+/// The command that mounts the new volume.
 fn mount_line(device: &Path, is_shareable: bool) -> String {
     let quoted = shell_word(device);
     let single = if is_shareable { "" } else { "-o single " };

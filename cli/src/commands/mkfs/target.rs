@@ -1,4 +1,4 @@
-//! What a volume is made on: a device or file that exists and that nobody uses, or a new file.
+//! Opens the target of `mkfs.lunfs`: an existing device or file that is not in use, or a new image file.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -12,20 +12,20 @@ use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, Geometry};
 use block::vhdx::{self, Kind, VhdxError};
 
-/// Sector of image files, in bytes.
+/// The logical sector size of image files, in bytes.
 const FILE_SECTOR_BYTES: u32 = 512;
-/// What a disk below an image file is expected to have, in bytes.
+/// The physical sector size that is assumed for the disk below an image file, in bytes.
 const USUAL_SECTOR_BYTES: u32 = 4096;
 
 /// An open target, claimed for this process.
 pub(crate) struct Target {
     device: Arc<dyn BlockDevice>,
     _claim: Claim,
-    /// The file, if it was made by us.
+    /// The path of the file, if this command has created it.
     new: Option<PathBuf>,
 }
 
-/// What a file that has to be made will be like; `None` when `path` exists.
+/// The geometry that a new image file at `path` will have; `None` if `path` exists.
 pub(super) fn expected_geometry(path: &Path, size: Option<u64>) -> anyhow::Result<Option<Geometry>> {
     if fs::symlink_metadata(path).is_ok() {
         return Ok(None);
@@ -34,7 +34,7 @@ pub(super) fn expected_geometry(path: &Path, size: Option<u64>) -> anyhow::Resul
     let name = path.display();
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let folder = fs::canonicalize(folder).with_context(|| format!("{name}: no such device or file"))?;
-    // A wrong name of a device would become a file in memory.
+    // A mistyped device name would otherwise create a file in `/dev`, which is in memory.
     let is_device_name = folder.starts_with("/dev") && !folder.starts_with("/dev/shm");
     match size {
         Some(size) if !is_device_name => {
@@ -54,7 +54,7 @@ pub(super) fn expected_geometry(path: &Path, size: Option<u64>) -> anyhow::Resul
     }
 }
 
-/// Opens what exists to look at it.
+/// Opens an existing target read-only.
 pub(super) fn open_read_only(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>> {
     Ok(block::open(path, OpenOptions { read_only: true, ..OpenOptions::default() })?)
 }
@@ -76,12 +76,12 @@ impl Target {
     fn claim_and_open(path: &Path) -> anyhow::Result<(Claim, Arc<dyn BlockDevice>)> {
         refuse_loop_backing(path)?;
         let options = OpenOptions { io_uring: false, ..OpenOptions::default() };
-        // A .vhdx file may be repaired by opening it, so it is claimed before.
+        // Opening a .vhdx file may repair it, so the claim comes first.
         let claim = match Claim::take(path, Sharing::Exclusive) {
             Ok(claim) => claim,
             Err(error @ ClaimError::InUse { .. }) => return Err(error.into()),
             Err(error) => {
-                // Opening knows better words for what is wrong with the name.
+                // If the path is at fault, `open` gives a clearer error.
                 block::open(path, options)?;
                 return Err(error.into());
             }
@@ -89,12 +89,12 @@ impl Target {
         Ok((claim, block::open_to_fill(path, options)?))
     }
 
-    /// What to write to.
+    /// The device to write to.
     pub(crate) const fn device(&self) -> &Arc<dyn BlockDevice> {
         &self.device
     }
 
-    /// A file that was made for a volume that could not be made is of no use.
+    /// Removes the file if this command has created it. Call this after a failure to create the volume.
     pub(crate) fn remove_if_new(&self) {
         remove(self.new.as_deref());
     }
@@ -102,7 +102,7 @@ impl Target {
 
 fn remove(file: Option<&Path>) {
     if let Some(file) = file {
-        // What matters is the error that came before.
+        // The earlier error is the one to report.
         let _ = fs::remove_file(file);
     }
 }
@@ -125,7 +125,8 @@ fn create(path: &Path, size_bytes: u64, kind: Kind) -> anyhow::Result<PathBuf> {
             created => created.with_context(|| format!("{}: cannot create the image file", path.display()))?,
         }
     } else {
-        // Whoever reads it reads all files, and can join the nodes that share it.
+        // Only the owner gets access: a reader of the image can read all its files, and has the key to join its
+        // cluster.
         let made = File::options().write(true).create_new(true).mode(0o600).open(path);
         let made = made.with_context(|| format!("{}: cannot create the image file", path.display()))?;
         if let Err(error) = made.set_len(size_bytes) {
@@ -137,7 +138,7 @@ fn create(path: &Path, size_bytes: u64, kind: Kind) -> anyhow::Result<PathBuf> {
     Ok(path.to_owned())
 }
 
-/// A file that a loop device stands on is in use by whoever uses that.
+/// Fails if `path` is the backing file of a loop device, because that device may be in use.
 fn refuse_loop_backing(path: &Path) -> anyhow::Result<()> {
     let Ok(wanted) = fs::canonicalize(path) else { return Ok(()) };
     let Ok(devices) = fs::read_dir("/sys/block") else { return Ok(()) };

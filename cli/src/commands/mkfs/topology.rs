@@ -1,4 +1,4 @@
-//! The stripes that a block device reports.
+//! Reads the RAID stripe geometry of a block device from sysfs.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;

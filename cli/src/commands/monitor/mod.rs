@@ -15,7 +15,7 @@ use monitor::http::{self, Token};
 use self::source::MountSource;
 use super::{Command, Run};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Monitor>("monitor");
 
 /// Serve the status page, /metrics and /healthz of a mounted volume

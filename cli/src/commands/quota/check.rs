@@ -1,4 +1,4 @@
-//! `quota check`: counts what everybody has, and compares it with the quota file.
+//! `quota check`: counts the actual usage of each quota, and compares it with the quota file.
 
 use std::io::Write;
 use std::path::Path;
@@ -17,18 +17,18 @@ use super::source::{Source, place, with_device};
 use super::{directories, kind_name};
 use crate::output::Printer;
 
-/// A user or group for which the two differ.
+/// A quota whose usage in the quota file (`counted`) differs from its actual usage (`found`).
 struct Difference {
     id: QuotaId,
     counted: i64,
     found: i64,
 }
 
-/// What a check finds that matters here.
+/// The findings of a volume check that concern `quota check`.
 #[derive(Default)]
 struct Found {
     differences: Vec<Difference>,
-    /// The first thing that is wrong with the volume itself.
+    /// The first corruption of the volume itself.
     damage: Option<String>,
     is_dirty: bool,
     too_many: bool,
@@ -66,7 +66,7 @@ pub(super) fn run<W: Write>(
         anyhow::bail!("cannot check quotas while the volume is mounted; unmount it first");
     }
     if repair {
-        // Replays journals, frees what has no name any more, and empties the change files.
+        // Mounting replays the journals, frees unlinked inodes and empties the quota change files.
         with_device(&path, |_| Ok(()))?;
     }
     let mut found = count(&path, if repair { Access::Change } else { Access::Look })?;
@@ -100,7 +100,7 @@ pub(super) fn run<W: Write>(
     Ok(if count + uncounted == 0 || repair { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Counts, on a volume that is sound.
+/// Counts the actual usage. Fails unless the volume is consistent.
 fn count(path: &Path, access: Access) -> anyhow::Result<Found> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let (_claim, device) = offline::open_raw(path, access)?;
@@ -134,7 +134,7 @@ fn recount_directories(path: &Path) -> anyhow::Result<()> {
     with_device(path, |_| Ok(()))
 }
 
-/// Writes what was counted.
+/// Writes the actual usage to the quota file.
 fn set(path: &Path, differences: &[Difference]) -> anyhow::Result<()> {
     if differences.is_empty() {
         return Ok(());

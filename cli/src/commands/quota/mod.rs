@@ -1,4 +1,4 @@
-//! `lunfs quota`: what users and groups have, and may have, on a mounted volume or on a device.
+//! `lunfs quota`: shows and sets usage and limits, on a mounted volume or on a device.
 
 mod check;
 mod directories;
@@ -22,7 +22,7 @@ use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<QuotaCommand>("quota");
 
 /// Show and set user, group and directory quotas
@@ -139,7 +139,7 @@ impl QuotaCommand {
             }
             What::Report { user, group, .. } => {
                 let source = open(Access::Look)?;
-                // Neither asked for is both.
+                // Without `--user` and `--group`, both kinds are listed.
                 let kinds = [(Kind::User, !group), (Kind::Group, !user)];
                 report(&source, kinds.into_iter().filter_map(|(kind, wanted)| wanted.then_some(kind)), &names, out)?;
                 plausibility::warn(&source, &self.spec);
@@ -221,16 +221,16 @@ const fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// An amount in blocks, with its size for people; `zero` stands for none.
+/// An amount in blocks, with its size in readable units. `zero` is the text for 0 blocks.
 fn amount(blocks: u64, block_bytes: u64, zero: &str) -> Explained<u64> {
     let size = human_bytes(blocks.saturating_mul(block_bytes));
     Explained(blocks, if blocks == 0 { zero.to_owned() } else { size })
 }
 
-/// What the output is about.
+/// Prints the block size and the quota mode.
 fn heading<W: Write>(source: &Source, mode: Option<Mode>, out: &mut Printer<W>) -> anyhow::Result<()> {
     out.field("block_size", Explained(source.block_bytes(), human_bytes(source.block_bytes())))?;
-    // On a device there is no mount that would do anything.
+    // An unmounted device has no quota mode.
     out.field_if("mode", mode.map(mode_name))?;
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! Names of users and groups.
+//! Translates between the names and IDs of users and groups.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
 use fs_core::quota::{Kind, QuotaId};
 
-/// Names that the files of this machine have. Others are asked for one by one.
+/// The names in `/etc/passwd` and `/etc/group`. Other names are looked up individually with getent(1).
 pub(super) struct Names(BTreeMap<QuotaId, String>);
 
-/// Name and number in a line of passwd(5) or group(5): they are at the same places.
+/// The name and ID in a line of passwd(5) or group(5). Both formats have them in the same fields.
 fn parse(line: &str) -> Option<(&str, u32)> {
     let mut fields = line.split(':');
     let name = fields.next().filter(|name| !name.is_empty())?;
@@ -38,7 +38,7 @@ impl Names {
         self.0.get(&id).cloned()
     }
 
-    /// Whom `text`, a number or a name, means.
+    /// The quota ID for `text`, which is a number or a name.
     pub(super) fn id(&self, kind: Kind, text: &str) -> anyhow::Result<QuotaId> {
         if let Ok(id) = text.parse() {
             return Ok(QuotaId { kind, id });
@@ -51,7 +51,7 @@ impl Names {
     }
 }
 
-/// Who comes from a directory service is known to getent(1).
+/// Looks a name up with getent(1), which also knows the users and groups of a directory service.
 fn ask(kind: Kind, name: &str) -> Option<QuotaId> {
     let answer = Command::new("getent").arg("--").args([database(kind), name]).stderr(Stdio::null()).output().ok()?;
     let text = String::from_utf8(answer.stdout).ok()?;

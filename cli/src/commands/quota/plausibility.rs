@@ -9,7 +9,7 @@ use mounts::client::Daemon;
 use super::source::Source;
 use crate::output::escape;
 
-/// The system files of each journal.
+/// The space that the per-node system files take for each journal.
 const PER_NODE_BYTES: u64 = 1 << 20;
 /// The other system files, and changes that peers have yet to publish, may take this much and 2 % of the used space.
 const TOLERANCE_BYTES: u64 = 16 << 20;

@@ -1,4 +1,4 @@
-//! Where quotas are read and set: through the daemon of a mount, or on a device that is claimed meanwhile.
+//! Reads and sets quotas, through the daemon of a mount or on a device that the command claims.
 
 use std::io;
 use std::path::Path;
@@ -9,15 +9,15 @@ use fuse_mount::quota::{Mounted, Record, kind, mode, set};
 use mounts::registry::{Registered, State};
 use mounts::spec;
 
-/// A volume.
+/// The way in which the command accesses a volume.
 pub(super) enum Source {
-    /// Mounted, by us.
+    /// A volume that is mounted on this host.
     Mount { mounted: Mounted, directory: std::path::PathBuf, block_bytes: u64, mode: Mode },
-    /// Not mounted: ours until it is closed.
+    /// An unmounted volume, which this process has claimed until `close`.
     Device { volume: Box<Offline>, block_bytes: u64 },
 }
 
-/// The device of `spec`, if it is not a directory, and the mount point, if it is mounted.
+/// Returns a directory on the mount of `spec` and true, or its device and false if it is not mounted.
 pub(super) fn place(spec: &Path) -> anyhow::Result<(std::path::PathBuf, bool)> {
     if spec.is_dir() {
         return Ok((spec.to_owned(), true));
@@ -37,14 +37,14 @@ impl Source {
 
     fn mounted(directory: &Path) -> anyhow::Result<Self> {
         let mounted = Mounted::open(directory)?;
-        // Everybody may ask for his own; the answer says what the mount does.
+        // Every user may read their own quota, and the reply includes the quota mode of the mount.
         let own = mounted.get(kind::USER, rustix::process::geteuid().as_raw()).map_err(explain)?;
         let block_bytes = rustix::fs::statvfs(directory)?.f_frsize;
         Ok(Self::Mount { mounted, directory: directory.to_owned(), block_bytes, mode: mode_of(own.mode) })
     }
 
     fn device(path: &Path, access: Access) -> anyhow::Result<Self> {
-        // What is freed on the way counts.
+        // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
         let volume = Offline::open(path, access, Mode::Account)?;
         if access == Access::Change {
             volume.run(async |fs| fs.count_directory_quotas().await)?;
@@ -60,7 +60,7 @@ impl Source {
         }
     }
 
-    /// What the mount does about quotas, if there is one.
+    /// The quota mode of the mount; `None` for an unmounted device.
     pub(super) const fn mode(&self) -> Option<Mode> {
         match self {
             Self::Mount { mode, .. } => Some(*mode),
@@ -117,7 +117,8 @@ impl Source {
         }
     }
 
-    /// Calls `show` for everybody of the kind who has anything or a limit; for those who are not root, for themselves.
+    /// Calls `show` for each ID of this kind that has usage or a limit. On a mount, a user other than root gets only
+    /// their own IDs.
     pub(super) fn each(&self, kind: Kind, show: &mut dyn FnMut(&Quota) -> anyhow::Result<()>) -> anyhow::Result<()> {
         if matches!(self, Self::Mount { .. }) && !rustix::process::geteuid().is_root() {
             return own(kind)?.into_iter().try_for_each(|id| show(&self.get(id)?));
@@ -131,7 +132,7 @@ impl Source {
         Ok(())
     }
 
-    /// Nothing is done any more. On a device, everything is written then.
+    /// Ends the access. On a device, this writes all changes.
     pub(super) fn close(self) -> anyhow::Result<()> {
         match self {
             Self::Mount { .. } => Ok(()),
@@ -140,7 +141,7 @@ impl Source {
     }
 }
 
-/// The user, or the groups, that this process is.
+/// The effective user ID, or all group IDs, of this process.
 fn own(kind: Kind) -> anyhow::Result<Vec<QuotaId>> {
     Ok(match kind {
         Kind::User => vec![QuotaId::user(rustix::process::geteuid().as_raw())],
@@ -154,7 +155,7 @@ fn own(kind: Kind) -> anyhow::Result<Vec<QuotaId>> {
     })
 }
 
-/// What the error of an ioctl means here.
+/// Translates the error of a quota ioctl into a message for the operator.
 pub(super) fn explain(error: io::Error) -> anyhow::Error {
     let meaning = match error.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -201,7 +202,7 @@ fn quota_of(record: &Record) -> Quota {
     }
 }
 
-/// Mounts the device, changes what `change` asks for, and unmounts it.
+/// Mounts the device within this process, runs `change`, and unmounts it.
 pub(super) fn with_device(path: &Path, change: impl FnOnce(&Source) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let source = Source::device(path, Access::Change)?;
     change(&source)?;

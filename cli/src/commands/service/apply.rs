@@ -84,7 +84,7 @@ impl Apply {
         let mut bytes = Vec::new();
         let read = input.and_then(|input| input.take(file::BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
         read.with_context(|| format!("cannot read {source}"))?;
-        // A failed command leaves such a file behind its redirection.
+        // A failed command leaves an empty file if its output was redirected.
         let is_blank = bytes.trim_ascii().is_empty();
         ensure!(!is_blank || !self.prune || self.force, "{source} is empty; --force lets --prune delete all services");
         let entries = file::parse(&bytes).map_err(|error| anyhow!("{source}: {error}"))?;

@@ -28,7 +28,7 @@ use self::settings::{Setting, Settings};
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Service>("service");
 
 /// Keep a program and its floating addresses running on one node

@@ -13,10 +13,11 @@ use super::{client, report, review};
 const MARGIN: Duration = Duration::from_secs(60);
 /// A running service gets this long to pass an edited check: two attempts, with their timeouts.
 const NEW_CHECK_TIMEOUT: Duration = Duration::from_secs(11);
-/// A node that does not reply may run the service. By then it has replied, or has been evicted.
+/// How long to wait for an unresponsive node, which may be running the service. By then it has replied or has been
+/// evicted.
 const UNRESPONSIVE_MAX: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(50);
-/// A state that no node can leave without help has to last this long, because the nodes report at different times.
+/// How long a service must stay without a node before the wait ends, because the nodes report at different times.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// Waits for the services called `names`, and for those that run on one node with them. Returns the last state.

@@ -23,10 +23,10 @@ use super::{Command, Run};
 use crate::concurrently::concurrently;
 use crate::output::{Format, Printer, Show};
 
-/// The table's entry.
+/// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 
-/// How long a daemon may take to answer all questions. It gives up on its peers and on the disk before that.
+/// How long a daemon may take to reply to all queries. It gives up on its peers and on the disk before that.
 const DAEMON_MAX: Duration = Duration::from_secs(9);
 
 /// Show the health of a volume, its nodes, fencing methods and services

@@ -1,4 +1,4 @@
-//! The ways to run `lunfs status`. None waits without limit for a daemon or a disk.
+//! Runs `lunfs status` once, as a check or repeatedly. No mode waits without limit for a daemon or a disk.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use super::Status;
 use crate::output::Printer;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Reading the status from a device takes up to one lease, and that up to a minute.
+/// Reading the status from a device takes up to one lease, and a lease can be a minute.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(75);
 const SILENT_FOR: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ pub(super) fn check(status: Status) -> anyhow::Result<ExitCode> {
     Ok(if worst == Some(Health::Healthy) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// An error does not end it: the volume may be mounted again.
+/// Prints the status repeatedly. An error does not end the loop, because the volume may be mounted again.
 pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
     let (format, report, mut stdout) = (status.format, reporter(status, TIMEOUT), io::stdout());
     loop {
