@@ -1,5 +1,5 @@
-//! The plugins' need for the pool: a shared lock on a file beside its mount point. While one holds it, the agent of a
-//! drained node mounts the pool and keeps it mounted.
+//! Signals to the agent that a plugin needs the pool, through a shared lock on a file beside the mount point. While a
+//! plugin holds it, the agent of a drained node mounts the pool and keeps it mounted.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -15,12 +15,12 @@ fn lock(point: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> io::Re
     }
 }
 
-/// `None`: the agent may be unmounting the pool.
+/// Takes the lock shared, for a plugin. `None`: the agent may be unmounting the pool.
 pub(crate) fn raise(point: &Path) -> io::Result<Option<File>> {
     lock(point, File::try_lock_shared)
 }
 
-/// `None`: a plugin needs the pool.
+/// Takes the lock exclusively, for the agent. `None`: a plugin needs the pool.
 pub(crate) fn exclude(point: &Path) -> io::Result<Option<File>> {
     lock(point, File::try_lock)
 }

@@ -1,4 +1,5 @@
-//! The state of the pool's mount, from the mount table and the control socket. Only [`is_stale`] accesses it.
+//! Reads the state of the pool's mount from the mount table and the control socket. Only [`is_stale`] accesses the
+//! pool.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,14 +15,14 @@ use mounts::mountinfo::{self, Mount};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;
 
-/// A daemon gives up on its peers and on the disk before this.
+/// The time limit for the daemon's replies. A daemon gives up on its peers and on the disk before this.
 const REPLY_MAX: Duration = Duration::from_secs(9);
 
 pub(crate) fn mount(point: &Path) -> io::Result<Option<Mount>> {
     Ok(mountinfo::at(&mountinfo::read()?, point).filter(|mount| mount.is_ours()).cloned())
 }
 
-/// A client for one round of questions.
+/// A client of the daemon for one round of requests.
 pub(crate) fn daemon(point: &Path) -> Option<Daemon> {
     Daemon::at(point).map(|daemon| daemon.with_time_limit(REPLY_MAX))
 }
@@ -31,7 +32,7 @@ pub(crate) fn own_loss(faults: Faults) -> Option<Loss> {
     faults.reports.into_iter().find(|report| report.is_local)?.loss
 }
 
-/// Whether a new daemon has revoked the directory that is mounted on `target`. Blocks.
+/// Whether a new daemon has made the directory that is mounted on `target` stale. Blocks.
 pub(crate) fn is_stale(target: &Path) -> bool {
     rustix::fs::statx(CWD, target, AtFlags::STATX_FORCE_SYNC, StatxFlags::MODE).err() == Some(Errno::STALE)
 }

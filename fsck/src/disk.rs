@@ -1,4 +1,4 @@
-//! Blocking block access for one pass.
+//! Reads and writes the blocks of the volume for one repair pass. All calls block.
 //!
 //! Reads return the volume as it was when the pass began, and writes collect in an overlay. A block that two inodes
 //! share can therefore be repaired for the first and still be copied unchanged for the second.
@@ -66,7 +66,7 @@ impl<'a> Disk<'a> {
         }
     }
 
-    /// Reports cancellation, and the failures that reads and writes do not return themselves.
+    /// Returns an error if the run was cancelled, or after a failure that reads and writes do not return themselves.
     pub(crate) fn proceed(&self) -> Result<()> {
         if self.observer.is_cancelled() {
             return Err(Error::Cancelled);

@@ -1,4 +1,4 @@
-//! A device that keeps writes to itself and reads everything else from the device below it.
+//! A block device that buffers all writes, and reads every other block from the device below it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 /// Written blocks beyond this many bytes go to a temporary file.
 const MEMORY_BYTES: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 
-/// Requests must be aligned to the block size.
+/// A copy-on-write view of the device `base`. Requests must be aligned to the block size.
 pub(crate) struct Overlay {
     base: Arc<dyn BlockDevice>,
     geometry: Geometry,
@@ -117,7 +117,7 @@ impl BlockDevice for Overlay {
             if self.store.read().offsets.range(blocks.clone()).next().is_none() {
                 return self.base.read(offset_bytes, buf).await;
             }
-            // A written block may replace an unreadable one, so only the others are read from below.
+            // A written block may replace an unreadable one, so only the unwritten blocks are read from `base`.
             let written: Vec<(u64, bool)> = blocks.clone().map(|addr| (addr, self.contains(addr))).collect();
             let mut rest = &mut buf[..];
             for run in written.chunk_by(|a, b| a.1 == b.1) {

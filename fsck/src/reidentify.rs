@@ -32,7 +32,8 @@ pub(crate) fn apply(view: &Arc<Overlay>, identity: &Identity, area: Option<&Area
     area.map_or(Ok(()), |area| block_on(reseal(view, area, uuid)))
 }
 
-/// The slots keep their generations, by which the journals name their writers.
+/// Gives the cluster area the new UUID and a new key. The slots keep their generations, by which the journals name
+/// their writers.
 async fn reseal(view: &Arc<Overlay>, area: &Area, uuid: [u8; 16]) -> Result<()> {
     let (extent, shift, policy) = (area.extent(), view.size().shift(), area.policy().await?.policy);
     let mut bytes = area.read_range(0, extent.len_bytes).await?;

@@ -27,7 +27,7 @@ pub(crate) struct Replay {
     pub(crate) is_foreign: bool,
 }
 
-/// Replays `journal` into the changes of `disk`, if it is dirty. `first` is the lowest block that a log may write.
+/// Replays `journal` into the overlay of `disk`, if it is dirty. `first` is the lowest block that a log may write.
 pub(crate) fn journal(disk: &Disk<'_>, journal: &Journal, first: u64, now: Timestamp) -> Result<Option<Replay>> {
     if journal.head.is_some_and(|head| head.header.is_clean()) {
         return Ok(None);
@@ -109,7 +109,8 @@ fn salvage(disk: &Disk<'_>, journal: &Journal, from: u32, to: u32, bounds: Bound
     let (map, length) = (&journal.map, journal.map.distance(from, to));
     let read = |step: u32| map.addr(map.advance(from, step)).filter(|_| step < length).and_then(|it| disk.read(it.0));
     let numbers = |bytes: &[u8]| bytes.as_chunks::<8>().0.iter().map(|it| u64::from_be_bytes(*it)).collect::<Vec<_>>();
-    // For each target block: the step of its image, and whether the image's magic number was escaped.
+    // For each target block: the position of its image, counted from `from`, and whether the image's magic number was
+    // escaped.
     let mut latest: BTreeMap<u64, (u32, bool)> = BTreeMap::new();
     let mut revokes_left = 0;
     for (step, block) in (0..length).filter_map(|step| Some((step, read(step)?))) {

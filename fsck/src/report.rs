@@ -1,4 +1,4 @@
-//! What a run reports: progress, problems and repairs.
+//! The progress, problems and repairs that a run reports.
 
 use fs_core::addr::InodeNo;
 use fs_core::check::report::Stage;
@@ -20,7 +20,7 @@ pub trait Observer: Sync {
     /// `done` of `total` units of `phase` are complete.
     fn progress(&self, _phase: Phase, _done: u64, _total: u64) {}
 
-    /// Whether the run should stop. A commit that has started writing does not ask.
+    /// Whether the run should stop. A commit that has started writing does not call this.
     fn is_cancelled(&self) -> bool {
         false
     }
@@ -52,7 +52,7 @@ impl Problem {
     }
 }
 
-/// What a repair means for the user's data.
+/// The effect of a repair on the user's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Risk {
     /// Work that is normal after a crash, or that follows from other repairs.
@@ -66,7 +66,7 @@ pub enum Risk {
 /// One repair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Action {
-    /// What it means for the user's data.
+    /// The effect on the user's data.
     pub risk: Risk,
     /// Stable name of the kind of repair.
     pub kind: &'static str,

@@ -1,4 +1,4 @@
-//! A volume with its journals replayed in memory, and the steps from there to a plan.
+//! Opens a volume with its journals replayed in memory, checks it, and plans its repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::rebuild::{self, Input, Runs};
 use crate::report::{Actions, Observer, Problem, Risk, Severity};
 use crate::{reidentify, replay};
 
-/// A pass can uncover corruption that hid behind what it repaired. Three levels exist: superblock, groups and inodes.
+/// Most repair passes. A repair can uncover further corruption, on three levels: superblock, resource groups and
+/// inodes.
 const PASSES_MAX: usize = 4;
 
 /// A volume that is being checked.
@@ -50,7 +51,7 @@ impl Volume {
         let found = identify(&device)?;
         let mut state = block_on(RepairState::read(&*device)).unwrap_or(RepairState::CORRUPT);
         let replayed = Overlay::new(Arc::clone(&device), found.size);
-        // A log is outdated if the volume could have been mounted since.
+        // The redo log is outdated if the volume could have been mounted since it was written.
         state.log = state.log.filter(|_| found.is_being_repaired() || !found.has_signature());
         if let Some(log) = state.log {
             redo::load(&device, log, &replayed)?;
@@ -106,7 +107,8 @@ impl Volume {
         self.sign_of_corruption(self.has_foreign_log)
     }
 
-    /// The same before a change of the UUID. The kernel cannot mount an adopted volume, whose logs only lack the stamp.
+    /// As `reason_to_check`, before a change of the UUID. The kernel cannot mount an adopted volume, so a log without
+    /// the stamp is no reason there.
     #[must_use]
     #[doc(hidden)]
     pub fn reason_to_keep_uuid(&self) -> Option<&'static str> {
@@ -189,7 +191,8 @@ impl Volume {
         }
         let view: Arc<dyn BlockDevice> = plan.repaired.clone();
         let (mut identity, mut recheck) = (self.identity.clone(), None::<Check>);
-        // Heartbeats go on during the commit, even if no file owns the blocks of the area any more.
+        // The blocks of the cluster area must not be allocated: heartbeats continue during the commit, even if no file
+        // owns those blocks any more.
         let shift = identity.size.shift();
         let area_blocks = self.area.bytes().into_iter().flat_map(|bytes| bytes.start >> shift..bytes.end >> shift);
         let mut off_limits: BTreeSet<u64> = area_blocks.collect();
@@ -199,7 +202,8 @@ impl Volume {
             let input = Input { identity: &identity, suspects, off_limits: &off_limits, now: now() };
             let free = rebuild::run(&mut disk, &input, &mut plan.actions)?;
             if pass == 0 {
-                // Blocks that a pass frees are still needed if the commit is interrupted before its log is complete.
+                // Only blocks that were free from the start may hold the redo log. Blocks that a pass frees are still
+                // needed if the commit is interrupted before that log is complete.
                 plan.free = free;
             }
             plan.unreadable.extend(disk.unreadable());

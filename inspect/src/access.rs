@@ -1,4 +1,4 @@
-//! Opens the device, finds out who uses the volume, and excludes other nodes.
+//! Opens the device, detects other users of the volume, and excludes other nodes.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -58,7 +58,7 @@ impl Busy {
     }
 }
 
-/// Sole use of a volume.
+/// Exclusive use of a volume.
 pub struct Access<'a> {
     /// The device to work on.
     pub device: Arc<dyn BlockDevice>,
@@ -152,7 +152,7 @@ impl Target {
         self.nodes.iter().filter(|node| is_wanted(node)).map(name).collect()
     }
 
-    /// Who uses the volume now.
+    /// The current user of the volume, if there is one.
     pub fn user(&self) -> Option<Busy> {
         if self.area.is_missing() {
             let before = self.area.activity_checksum();
@@ -174,7 +174,7 @@ impl Target {
             Err(ClaimError::InUse { .. }) => bail!(Busy::Local),
             claim => claim,
         };
-        // A failure to open is explained better than the same failure to claim.
+        // The error of the claim is returned last, because a failure to open has the better message for the same cause.
         let device = match block::open(&self.path, OpenOptions::default()) {
             Err(error) if error.is_read_only_medium() => {
                 bail!("the medium is read-only; make it writable, or check it with -n")
@@ -243,8 +243,8 @@ fn list(nodes: &[String]) -> String {
     escape(nodes.join(", ").as_bytes())
 }
 
-/// The signature that a device has in place of a superblock. Such a device may still hold metadata of an earlier volume,
-/// and rebuilding that volume would destroy the present content.
+/// The name of the foreign signature on a device that has no superblock. Such a device may still hold metadata of an
+/// earlier volume, and rebuilding that volume would destroy the present content.
 async fn foreign_content(path: &Path, device: &dyn BlockDevice) -> Option<String> {
     fs_core::mount::read_superblock(device).await.err()?;
     let name = match probe::content(path, device).await.ok()? {

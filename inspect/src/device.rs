@@ -1,4 +1,4 @@
-//! The disk under inspection: opened for reading, and who else uses it.
+//! Opens a device for reading, and detects its other users.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::{cluster_area, presence};
 
 /// Opens `path` for reading.
 pub fn open(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>> {
-    // A few reads one after the other: threads serve them as well as a ring, wherever this runs.
+    // There are only a few sequential reads. Threads serve them as well as io_uring does, and are available everywhere.
     Ok(block::open(path, OpenOptions { read_only: true, io_uring: false })?)
 }
 
@@ -28,7 +28,7 @@ pub async fn user(path: &Path, opened: &Arc<dyn BlockDevice>) -> Option<String> 
     (!names.is_empty()).then(|| format!("mounted on {}", names.join(", ")))
 }
 
-/// Who uses the disk on this machine, in words. Only looks: no lock is taken, so nobody can be disturbed.
+/// Describes the use of the device on this machine. Takes no lock, so it cannot disturb another program.
 pub fn in_use(path: &Path) -> Option<String> {
     if is_claimed(path) {
         return Some("in use by another program on this machine".to_owned());
@@ -36,7 +36,7 @@ pub fn in_use(path: &Path) -> Option<String> {
     mounted_at(path).map(|dir| format!("mounted at {dir}"))
 }
 
-/// Somebody holds a lock on the device or image, as the kernel lists them.
+/// Whether `/proc/locks` lists a lock on the device or image.
 fn is_claimed(path: &Path) -> bool {
     let Ok(file) = std::fs::metadata(path) else { return false };
     let (major, minor) = (rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
@@ -45,7 +45,7 @@ fn is_claimed(path: &Path) -> bool {
     locks.lines().any(|lock| lock.split_ascii_whitespace().any(|word| word == number))
 }
 
-/// Where the kernel says that the device is mounted.
+/// The mount point of the device, according to the mount table.
 fn mounted_at(path: &Path) -> Option<String> {
     let path = path.canonicalize().ok()?;
     let mounts = proc::text("self", "mounts").ok()?;

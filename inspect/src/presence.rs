@@ -1,4 +1,4 @@
-//! Which nodes have a volume mounted, and which did not unmount it, according to the cluster area alone.
+//! Determines from the cluster area alone which nodes have a volume mounted, and which did not unmount it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::cluster_area;
 
-/// What the disk shows of a node.
+/// The state of a node according to the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
     /// Its heartbeat advances.
@@ -24,7 +24,7 @@ pub enum Presence {
     Suspended,
     /// It has no heartbeat and is not fenced.
     Unfenced,
-    /// It can write no more, and its journal awaits recovery.
+    /// It cannot write to the disk, and its journal awaits recovery.
     Fenced,
 }
 

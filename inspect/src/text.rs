@@ -1,11 +1,11 @@
-//! Names and times as people read them.
+//! Formats names and times for display.
 
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use fs_core::attr::Timestamp;
 
-/// `name` with everything that is no printable text escaped, so that a terminal shows it and nothing happens.
+/// `name` with everything but printable text escaped, so that it cannot send control sequences to a terminal.
 pub fn escape(name: &[u8]) -> String {
     let mut text = String::with_capacity(name.len());
     for chunk in name.utf8_chunks() {
@@ -24,7 +24,7 @@ pub fn escape(name: &[u8]) -> String {
     text
 }
 
-/// Characters that change how others are shown.
+/// Whether `char` is invisible, or changes how other characters are shown.
 const fn is_invisible(char: char) -> bool {
     matches!(char, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }

@@ -1,4 +1,4 @@
-//! A cached query that may hang.
+//! Caches the result of a query that may hang, and limits the time that callers wait for it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -109,9 +109,9 @@ impl Health {
 /// The content of `lunfs status`.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Status {
-    /// The worst problem's.
+    /// The health according to the worst problem.
     pub health: Health,
-    /// A few words about it.
+    /// A short explanation of `health`.
     pub summary: String,
     /// Each problem with its remedy, worst first.
     pub problems: Vec<String>,

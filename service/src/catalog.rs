@@ -1,4 +1,4 @@
-//! All services of a volume, as stored on it.
+//! The catalog: the definitions of all services of a volume, as stored on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ pub const CATALOG_MAX_BYTES: usize = 32 << 10;
 const HANDOVER_MAX: usize = 2 * SERVICES_MAX;
 /// The time that SIGKILL and the clean-up add to the stop timeout of a service.
 const KILL_ALLOWANCE: Duration = Duration::from_secs(10);
-/// The format of a catalog that 678aa35 can act on. It is used whenever possible.
+/// The format of a catalog that late 0.1.0 can act on. It is used whenever possible.
 const BASIC_VERSION: u32 = 1;
 /// The format with options, standby nodes or a handover.
 const VERSION: u32 = 2;
@@ -47,7 +47,7 @@ pub struct Service {
     pub moved_to: Option<String>,
     /// The revision of the last move.
     pub moved_at: u64,
-    /// The revision at which the nodes last had to forget their failures.
+    /// The revision at which the nodes last had to clear their failures.
     pub reset_at: u64,
 }
 
@@ -122,7 +122,7 @@ pub struct Catalog {
     pub revision: u64,
     /// In the order in which they were added.
     pub services: Vec<Service>,
-    /// The UUID of the volume on which it was stored. 678aa35 ignores and drops it.
+    /// The UUID of the volume on which it was stored. Late 0.1.0 ignores and drops this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) volume: Option<String>,
     /// By service name. Services with the default options have no entry.
@@ -131,11 +131,12 @@ pub struct Catalog {
     /// The nodes that run no services.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) standby: BTreeSet<String>,
-    /// Services, present or removed, that could share a unit, an address or data with an outdated instance. None of them
-    /// runs until the locks of all have been free.
+    /// The *handover*: the services, present or removed, that could share a unit, an address or data with an outdated
+    /// instance. None of them runs until the locks of all have been free.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) handover: BTreeSet<String>,
-    /// The addresses that were added in a subnet of the host, as opposed to routed ones. 678aa35 ignores and drops it.
+    /// The addresses that were added in a subnet of the host, as opposed to routed ones. Late 0.1.0 ignores and drops
+    /// this field.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) on_link: BTreeSet<IpAddr>,
 }
@@ -180,7 +181,7 @@ impl Catalog {
         Ok(bytes)
     }
 
-    /// Whether a node of 678aa35 can act on it.
+    /// Whether a node of late 0.1.0 can act on this catalog.
     pub(crate) fn is_basic(&self) -> bool {
         self.options.is_empty() && self.standby.is_empty() && self.handover.is_empty()
     }
@@ -203,7 +204,7 @@ impl Catalog {
         self.options(service).after.iter().filter_map(|name| self.service(name))
     }
 
-    /// The services, each after its prerequisites. Those in or behind a cycle are missing.
+    /// The services, each after its prerequisites. Those that are in a cycle or depend on one are missing.
     pub(crate) fn in_start_order(&self) -> Vec<&Service> {
         let mut ordered: Vec<&Service> = Vec::new();
         while let Some(next) = self.services.iter().find(|service| {

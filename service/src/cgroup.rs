@@ -64,8 +64,8 @@ pub(crate) fn kill(group: &Path) {
     }
 }
 
-/// Sends SIGKILL to the processes that `search` finds, until it finds no new one. A killed process cannot fork, so that
-/// happens.
+/// Sends SIGKILL to the processes that `search` finds, until it finds no new one. The loop ends because a killed
+/// process cannot fork.
 pub(crate) fn kill_all(search: impl Fn() -> Vec<Pid>) {
     let (mut killed, mut quiet_rounds) = (BTreeSet::new(), 0);
     // A process that is created or reparented during one search is found by the next.

@@ -13,7 +13,7 @@ use crate::options::{Options, Spec};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Edit {
-    /// A change that 678aa35 has too.
+    /// A change that late 0.1.0 also supports.
     Change(Change),
     /// Adds an enabled service.
     Add(Box<Spec>),

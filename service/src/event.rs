@@ -4,14 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What has happened to a service.
+/// The kind of event of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Kind {
     /// This node has started it, and no other node had it just before.
     Started,
-    /// This node has started it in the place of another node.
+    /// This node has started it, taking over from another node.
     Moved,
     /// This node has stopped or killed it.
     Stopped,
@@ -47,13 +47,13 @@ pub enum Event {
     Service {
         /// The name of the service.
         service: String,
-        /// What has happened.
+        /// The kind of event.
         kind: Kind,
         /// The name of this node.
         node: String,
         /// The previous owner, for [`Kind::Moved`].
         previous: Option<String>,
-        /// Why it has happened.
+        /// The cause of the event.
         cause: String,
     },
     /// The operator has put a node in standby, or has taken it out.

@@ -17,7 +17,7 @@ pub struct Interlock(watch::Sender<State>);
 pub(crate) struct Permit(Interlock);
 
 impl Interlock {
-    /// Kills all services and refuses new ones for good. Returns whether none is left.
+    /// Kills all services and permanently refuses new ones. Returns whether none is left.
     pub fn close(&self) -> bool {
         self.0.send_modify(|state| state.is_closed = true);
         self.0.borrow().supervisors == 0

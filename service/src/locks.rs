@@ -1,4 +1,4 @@
-//! The lock manager resources of services.
+//! Requests the cluster locks of services, and exchanges status messages with peers through glimpses.
 //!
 //! Besides one ownership lock per service and one lock for catalog changes, each node that runs services holds three
 //! *beacons* exclusively. A glimpse of a beacon is a message to its holder, which replies with its status. Unlike a
@@ -44,7 +44,7 @@ pub(crate) fn beacon_name(kind: u8, node: NodeId) -> ResourceName {
     ResourceName { class: BEACON, number, generation: 0 }
 }
 
-/// Replies to a node's glimpse, instead of the status. It must not block or use [`Locks`].
+/// Computes the reply to a node's glimpse, which is sent instead of the status. It must not block or use [`Locks`].
 pub(crate) type Responder = Arc<dyn Fn(NodeId) -> Option<Vec<u8>> + Send + Sync>;
 
 /// The notifications received since the last call of [`Locks::take_notices`].
@@ -55,7 +55,8 @@ pub(crate) struct Notices {
 }
 
 struct Request {
-    /// `Some(false)`: refused. Without a receiver, the [`Claim`] was dropped before the reply.
+    /// `Some(true)`: granted. `Some(false)`: refused. Without a receiver, the `ExclusiveLock` was dropped before the
+    /// reply.
     reply: watch::Sender<Option<bool>>,
     beacon: Option<Beacon>,
     responder: Option<Responder>,
@@ -76,7 +77,7 @@ pub struct Locks {
     changed: Notify,
 }
 
-/// An exclusive lock, requested or granted. Dropping it cancels or releases the lock.
+/// An exclusive lock, requested or granted. Dropping it cancels the request or unlocks.
 pub(crate) struct Claim {
     locks: Arc<Locks>,
     lock: LockId,
@@ -104,20 +105,20 @@ impl Locks {
                 }
                 (is_abandoned && is_granted).then_some(Input::Unlock { lock: *lock, value: None })
             }
-            Output::Show { asker, glimpse, lock } => {
+            Output::Show { asker: requester, glimpse, lock } => {
                 let Some(request) = table.requests.get(lock) else { return false };
                 if let Some(responder) = request.responder.clone() {
                     drop(table);
-                    self.manager.submit(Input::Show { asker: *asker, glimpse: *glimpse, value: responder(*asker) });
+                    self.manager.submit(Input::Show { asker: *requester, glimpse: *glimpse, value: responder(*requester) });
                     return true;
                 }
                 match request.beacon {
-                    Some(Beacon::PeerChanged) => _ = table.notices.changed_peers.insert(*asker),
+                    Some(Beacon::PeerChanged) => _ = table.notices.changed_peers.insert(*requester),
                     Some(Beacon::CatalogChanged) => table.notices.catalog_changed = true,
                     Some(Beacon::Status) | None => {}
                 }
                 let value = table.published.as_ref().map(Status::encode);
-                Some(Input::Show { asker: *asker, glimpse: *glimpse, value })
+                Some(Input::Show { asker: *requester, glimpse: *glimpse, value })
             }
             Output::Glimpsed { glimpse, value } => {
                 let Some(reply) = table.glimpses.remove(glimpse) else { return false };
@@ -132,7 +133,7 @@ impl Locks {
         true
     }
 
-    /// Makes the service manager look at the cluster again. Call it for each new epoch.
+    /// Makes the service manager reevaluate the state of the cluster. Call it for each new epoch.
     pub fn wake(&self) {
         self.changed.notify_one();
     }
@@ -167,7 +168,7 @@ impl Locks {
         async move { Status::decode(&reply.await?) }
     }
 
-    /// The same for any resource, with the reply as bytes.
+    /// As `glimpse`, for any resource and with the reply as bytes.
     pub(crate) fn ask(&self, name: ResourceName) -> impl Future<Output = Option<Arc<[u8]>>> + use<> {
         let (sender, reply) = oneshot::channel();
         let mut glimpse = GlimpseId(0);
@@ -190,11 +191,12 @@ impl Locks {
         self.claim(ResourceName { class: CATALOG, number: 0, generation: 0 }, None)
     }
 
-    /// Waits for an exclusive lock of another part of the node, which lasts until the result is dropped.
+    /// Acquires an exclusive lock for another part of the node, and holds it until the result is dropped. `None` if the
+    /// request is refused.
     #[doc(hidden)]
     pub async fn hold(self: &Arc<Self>, name: ResourceName) -> Option<impl Send + use<>> {
-        let claim = self.claim(name, None);
-        claim.granted().await.then_some(claim)
+        let lock = self.claim(name, None);
+        lock.granted().await.then_some(lock)
     }
 
     pub(crate) fn claim_beacon(self: &Arc<Self>, own: NodeId, beacon: Beacon) -> Claim {
@@ -246,7 +248,7 @@ impl Drop for Claim {
         } else {
             table.requests.contains_key(&self.lock).then_some(Input::Cancel { lock: self.lock })
         };
-        // Under the table lock, so that a grant that arrives from now on is released.
+        // Drop the receiver under the table lock, so that `on_event` unlocks a grant that arrives later.
         self.reply = None;
         drop(table);
         input.into_iter().for_each(|input| self.locks.manager.submit(input));

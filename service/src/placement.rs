@@ -1,5 +1,5 @@
-//! The life of one service on this node: its lock, its supervisor and its failures. A state machine without I/O or a
-//! clock. The [scheduler](crate::scheduler) sets its goal.
+//! Tracks the lifecycle of one service on this node: its lock, its supervisor and its failures. A state machine without
+//! I/O or a clock. The [scheduler](crate::scheduler) sets its goal.
 
 use cluster::id::{Span, Tick};
 
@@ -17,7 +17,7 @@ const RETRY_AFTER: Span = Span::ms(30_000);
 pub(crate) enum Goal {
     /// Request the lock, and run the service.
     Run,
-    /// Keep a running service until its next node is ready, but do not request it.
+    /// Keep a running service until its next node is ready, but do not request the lock.
     Keep,
     /// Request or keep the lock, but have no supervisor.
     Pause(String),
@@ -45,7 +45,7 @@ pub(crate) enum Action {
     Release,
     /// Start a supervisor; [`Placement::on_end`] must follow.
     Start,
-    /// Tell the supervisor to stop.
+    /// Order the supervisor to stop.
     Stop,
 }
 
@@ -89,7 +89,7 @@ impl Placement {
     pub(crate) const fn entry(&self) -> Entry {
         let phase = match self.state {
             State::Standby | State::Ended { .. } if self.gave_up_at.is_some() => Phase::Failed,
-            // A node of 678aa35 does not know the link flag.
+            // A node of late 0.1.0 does not know the link flag.
             State::Standby if self.is_link_down => Phase::Failed,
             State::Standby => Phase::Standby,
             State::Waiting => Phase::Waiting,
@@ -159,7 +159,7 @@ impl Placement {
         Some(action)
     }
 
-    /// The service is ready or has passed a check, or has failed and begins to stop.
+    /// Records that the service is ready or has passed a check, or that it has failed and begins to stop.
     pub(crate) const fn set_healthy(&mut self, is_healthy: bool) {
         match self.state {
             State::Active { .. } if !is_healthy => self.state = State::Failing,

@@ -42,7 +42,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// One service on this node.
+/// The scheduler's state for one service on this node.
 #[derive(Debug)]
 pub(crate) struct Slot {
     /// The latest settings. A removed service keeps its last ones until it has stopped.
@@ -76,7 +76,7 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Creates the slots of new services, updates the others, and drops those of removed services once they are idle.
+    /// Adds the new services of `catalog`, updates the existing ones, and drops removed ones once they are idle.
     pub(crate) fn follow(&mut self, catalog: &Catalog) {
         self.slots.retain(|_, slot| catalog.service(&slot.spec.definition.name).is_some() || !slot.placement.is_idle());
         for service in &catalog.services {
@@ -142,7 +142,7 @@ impl Scheduler {
                 self.events.push(slot.event(Kind::Failed, node, cause.to_string()));
             }
             None if *end == End::Stopped => self.events.push(slot.event(Kind::Stopped, node, stop_cause)),
-            // The manager records a kill, which it may not outlive.
+            // The task that runs the supervisor records a kill, because the manager may have exited by then.
             None => slot.start_cause = "it is restarted after a kill".to_owned(),
         }
         if let Some(cause) = failure.filter(|_| slot.placement.has_given_up()) {

@@ -39,7 +39,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// The future must be driven to its end. The services of a catalog from another volume are disabled.
+    /// Reads the catalog. The future must be driven to its end. The services of a catalog from another volume are
+    /// disabled.
     pub(crate) async fn load(&self) -> Result<Catalog, LoadError> {
         let stored = self.node.load().await.map_err(LoadError::Unreadable)?;
         let mut catalog = stored.as_deref().map(Catalog::decode).transpose()?.unwrap_or_default();
@@ -53,7 +54,7 @@ impl Store {
         catalog.volume.as_ref().zip(self.node.volume_id()).is_some_and(|(stored, own)| *stored != own)
     }
 
-    /// Excludes other changes until the claim is dropped.
+    /// Locks the catalog, which excludes other changes until the result is dropped.
     pub(crate) async fn lock(&self) -> Result<Claim, String> {
         let claim = self.locks.claim_catalog();
         if timeout(LOCK_TIMEOUT, claim.granted()).await != Ok(true) {
@@ -82,8 +83,8 @@ impl Store {
         timeout(limit, granted).await.is_ok_and(|granted| !granted.contains(&false))
     }
 
-    /// Waits for a moment for the services of the handover to stop, and ends it if they have. Returns whether it is
-    /// over. Any node may do this, so a handover does not depend on the node that began it.
+    /// Waits briefly for the services of the handover to stop, and ends it if they have. Returns whether it has ended.
+    /// Any node may do this, so a handover does not depend on the node that began it.
     pub(crate) async fn end_handover(&self) -> Result<bool, String> {
         let catalog = self.load().await.map_err(|error| error.to_string())?;
         if catalog.handover.is_empty() {

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// More than etcd stores for an object.
+/// Largest reply that is read. It is more than etcd stores for an object.
 const REPLY_MAX_BYTES: u64 = 8 << 20;
 
 #[derive(Clone)]
@@ -57,7 +57,8 @@ impl Api {
         reply.with_context(|| format!("{method} {path} at the Kubernetes API server {} failed", self.host))
     }
 
-    /// With HTTP/1.0, the reply is not chunked and ends with the connection.
+    /// Sends one request and returns the raw reply. With HTTP/1.0, the reply is not chunked and ends with the
+    /// connection.
     fn exchange(&self, method: &str, path: &str, body: &str) -> anyhow::Result<Vec<u8>> {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
@@ -72,7 +73,7 @@ impl Api {
         stream.write_all(request.as_bytes())?;
         match stream.take(REPLY_MAX_BYTES).read_to_end(&mut reply) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => bail!("no reply within {} s", TIMEOUT.as_secs()),
-            // A truncated object does not parse.
+            // An unexpected EOF is accepted, because a truncated object fails to parse later.
             Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error.into()),
             _ => Ok(reply),
         }
@@ -96,7 +97,7 @@ impl Api {
     }
 }
 
-/// Read for each request, because the kubelet rotates these files.
+/// Reads a file of the service account. It is read for each request, because the kubelet rotates these files.
 fn account(file: &str) -> anyhow::Result<String> {
     let path = format!("{ACCOUNT}/{file}");
     Ok(std::fs::read_to_string(&path).context(path)?.trim().to_owned())

@@ -1,8 +1,9 @@
-//! After a loss of state, kills the pods that have lost something, so that the kubelet restarts them.
+//! Kills the pods that have lost changes, locks or a volume in a daemon failure or an eviction, so that the kubelet
+//! restarts them.
 //!
-//! The node refuses a program that has lost something until it has exited, and a program that only logs its errors
-//! never does. Whole pods are killed, with their sandbox, because none may go on over the lost writes of a command or
-//! an init container that has exited.
+//! The node refuses changes from an affected program until it has exited, and a program that only logs its errors never
+//! exits. Whole pods are killed, with their sandbox, because no container may continue after the loss of writes by a
+//! command or an init container that has exited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,7 +23,7 @@ use crate::status;
 
 pub(super) struct Restarter {
     point: PathBuf,
-    /// The daemon for which no pod with a dead mount is left.
+    /// The PID of the daemon under which the pods with a dead mount were last killed.
     examined_pid: Option<u32>,
 }
 
@@ -48,10 +49,12 @@ impl Restarter {
 
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
         let Some((pool, daemon)) = status::mount(&self.point)?.zip(status::daemon(&self.point)) else { return Ok(()) };
-        // The daemon may be exiting. Its successor has to be asked without the delay that follows an error.
+        // The daemon may be exiting. This is not an error, because its successor must be queried without the retry
+        // delay.
         let Ok(faults) = daemon.faults() else { return Ok(()) };
         if let Some(loss) = status::own_loss(faults) {
-            // It outlives the agent. The authors of the loss exit in the first round, so a second would kill more.
+            // This file records across restarts of the agent that the loss was handled. The processes that caused the
+            // loss exit in the first round, so a second round would kill more pods.
             let (handled, time) = (format!("/run/lunfs/{}.restarted", pool.fs), loss.time_s.to_string());
             if fs::read_to_string(&handled).ok().as_ref() != Some(&time) {
                 self.kill_affected(&pool, loss_ticks(pool.fs, loss.time_s))?;
@@ -68,7 +71,8 @@ impl Restarter {
         Ok(())
     }
 
-    /// If the daemon cannot tell in time, all pods from before the loss are affected.
+    /// Kills the pods that a loss has affected. If the daemon does not identify them in time, all pods that started
+    /// before the loss count as affected.
     fn kill_affected(&self, pool: &Mount, lost_ticks: u64) -> anyhow::Result<()> {
         let pods = pods(pool)?;
         let directories = pods.values().flat_map(|pod| &pod.volumes).copied().collect();
@@ -92,7 +96,7 @@ fn kill(pods: &BTreeMap<String, Pod>, is_affected: impl Fn(&Pod, Process) -> boo
     Ok(())
 }
 
-/// By UID.
+/// The pods on this host that have a volume of the pool, by UID.
 fn pods(pool: &Mount) -> anyhow::Result<BTreeMap<String, Pod>> {
     let mut pods = BTreeMap::<String, Pod>::new();
     for mount in mountinfo::of_process(1)?.iter().filter(|mount| is_of(pool, mount)) {
@@ -114,12 +118,12 @@ fn seen_by(pid: u32, mount: &Mount) -> PathBuf {
     proc::path(pid, "root").iter().chain(mount.point.iter().skip(1)).collect()
 }
 
-/// Includes the dead mounts from before the pool was mounted again.
+/// Whether `mount` belongs to the pool. Includes the dead mounts from before the pool was mounted again.
 fn is_of(pool: &Mount, mount: &Mount) -> bool {
     mount.fs == pool.fs || mount.is_ours() && mount.source == pool.source
 }
 
-/// The UID in a target path of the kubelet.
+/// The pod UID in a target path of the kubelet.
 fn pod_of(target: &Path) -> Option<&str> {
     match target.to_str()?.rsplit('/').collect::<Vec<_>>()[..] {
         ["mount", _, "kubernetes.io~csi", "volumes", uid, ..] if uid.len() >= 32 => Some(uid),
@@ -127,12 +131,14 @@ fn pod_of(target: &Path) -> Option<&str> {
     }
 }
 
-/// The kubelet's systemd driver writes underscores for dashes. CRI-O keeps its monitor in the pod's group.
+/// Whether a process with the control groups `groups` belongs to pod `uid`. The kubelet's systemd driver writes
+/// underscores for dashes. CRI-O keeps its monitor in the pod's group, which is excluded.
 fn is_in_pod(groups: &str, uid: &str) -> bool {
     groups.replace('_', "-").contains(&format!("pod{uid}")) && !groups.contains("conmon")
 }
 
-/// The time of a loss in clock ticks. It is converted once for all agents, because the wall clock can step.
+/// The time of a loss in clock ticks since the boot. The result is kept in a file for later agents, because the wall
+/// clock can step.
 fn loss_ticks(pool: FsId, time_s: u64) -> u64 {
     let (note, key) = (format!("/run/lunfs/{pool}.loss"), format!("{time_s} "));
     fs::read_to_string(&note).ok().and_then(|text| text.strip_prefix(&key)?.parse().ok()).unwrap_or_else(|| {
@@ -142,7 +148,7 @@ fn loss_ticks(pool: FsId, time_s: u64) -> u64 {
     })
 }
 
-/// Converts seconds since 1970 to a time between the boot and now.
+/// Converts seconds since 1970 to clock ticks since the boot, clamped to the time between the boot and now.
 fn ticks_at(time_s: u64) -> u64 {
     let uptime = clock_gettime(ClockId::Boottime).try_into().unwrap_or_default();
     let boot = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(uptime);
@@ -167,7 +173,7 @@ impl Process {
 
     fn kill(self) -> anyhow::Result<()> {
         let Some(pid) = Pid::from_raw(self.pid.try_into()?) else { return Ok(()) };
-        // The descriptor and the second reading exclude a reused PID.
+        // The pidfd and the second read of the start time rule out a reused PID.
         let sent = rustix::process::pidfd_open(pid, PidfdFlags::empty()).and_then(|process| {
             if Self::read(self.pid) == Some(self) {
                 rustix::process::pidfd_send_signal(process, Signal::KILL)

@@ -18,7 +18,7 @@ pub(super) fn identify(path: &Path) -> anyhow::Result<Option<Uuid>> {
         let volume = Volume::open(Arc::clone(&disk)).await;
         let volume =
             volume.context("the disk is not blank, so it is not formatted; check the device, or run mkfs.lunfs")?;
-        // mkfs writes it last.
+        // mkfs writes the cluster area last.
         cluster_area::find(&disk).await.context("the volume cannot be shared; for a GFS2 volume, see 'lunfs adopt'")?;
         Ok(Some(Uuid::from_bytes(volume.superblock.uuid)))
     })

@@ -11,14 +11,14 @@ use super::api::Api;
 use super::config::Config;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Begins the taints that follow the conditions of a node.
+/// The prefix of the taints that Kubernetes derives from the conditions of a node.
 const CONDITION: &str = "node.kubernetes.io/";
 
 #[derive(Default)]
 pub(super) struct Cordon(Option<(Instant, bool)>);
 
 impl Cordon {
-    /// Whether the node accepts no new pods. While the API server is unreachable, the last answer stands.
+    /// Whether the node accepts no new pods. While the API server is unreachable, returns the last result.
     pub(super) fn is_closed(&mut self, api: &Api, config: &Config) -> anyhow::Result<bool> {
         let Some(tolerated) = &config.tolerated_taints else { return Ok(false) };
         if let Some((_, is_closed)) = self.0.filter(|(asked, _)| asked.elapsed() < INTERVAL) {

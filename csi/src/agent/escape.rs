@@ -15,14 +15,14 @@ use support::proc;
 /// The mount namespace comes last, because it changes `/proc`.
 const NAMESPACES: [&str; 5] = ["cgroup", "ipc", "uts", "net", "mnt"];
 const HIERARCHIES: &str = "/sys/fs/cgroup";
-/// For systemd's programs and for fence agents.
+/// The `PATH` on the host, for systemd's programs and for fence agents.
 const HOST_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// In the agent's container, it names the program on the host.
+/// Set in the agent's container to the path of the program on the host.
 const PROGRAM_VARIABLE: &str = "LUNFS_HOST_PROGRAM";
 /// The commands that use the host's files, identity or mounts.
 const HOST_COMMANDS: [&str; 6] = ["doctor", "evict", "fence", "mount", "restart", "umount"];
 
-/// In the agent's container, executes a command that needs the host there. Otherwise it returns.
+/// In the agent's container, executes the command on the host if it is one of `HOST_COMMANDS`. Otherwise returns.
 ///
 /// # Errors
 /// As [`exec_on_host`].
@@ -58,12 +58,13 @@ pub fn exec_on_host(program: &Path, arguments: &[OsString]) -> anyhow::Result<In
     )
 }
 
-/// The group to join, if `mount` is a hierarchy. systemd alone would not do: it ignores some hierarchies of version 1.
+/// The control group to join, if `mount` is a cgroup hierarchy. A systemd scope is not enough: systemd ignores some
+/// cgroup v1 hierarchies.
 fn destination(mount: &Mount) -> Option<PathBuf> {
     match mount.kind.as_str() {
         _ if !mount.point.starts_with(HIERARCHIES) => None,
         "cgroup" => Some(mount.point.clone()),
-        // The root accepts no process if the host is itself a container.
+        // The root group accepts no process if the host is itself a container.
         "cgroup2" => Some(mount.point.join("lunfs")),
         _ => None,
     }

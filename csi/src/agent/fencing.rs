@@ -1,6 +1,7 @@
-//! Follows the [taints](super::taint) of the pool's nodes, and confirms the dead ones as `lunfs evict` does.
+//! Watches the [taints](super::taint) of the pool's nodes, and confirms that failed nodes are dead, as `lunfs evict`
+//! does.
 //!
-//! Each round reads the incarnations, then the record, then the Node objects. An incarnation that is recorded as
+//! Each round reads the incarnations, then the ConfigMap, then the Node objects. An incarnation that is recorded as
 //! untainted has therefore joined before any later taint, and an outdated observation loses the compare-and-swap.
 
 use std::collections::BTreeMap;
@@ -20,7 +21,8 @@ use super::record::{self, Record, UUID};
 use super::taint::{History, Machine, TAINT, Verdict, judge};
 use crate::status;
 
-/// Between two rounds while all nodes work. Such a round reads one Node, so the load grows linearly with the pool.
+/// The interval between rounds while no node is unfenced. Such a round reads one Node, so the load grows linearly with
+/// the pool.
 const QUIET_INTERVAL: Duration = Duration::from_secs(3);
 
 struct Incarnation {
@@ -40,7 +42,7 @@ pub(super) struct Fencer {
     next_round: Instant,
     /// When each incarnation was first seen with its taint.
     tainted_at: BTreeMap<String, Instant>,
-    /// What was last logged for each incarnation.
+    /// The advice that was last logged for each incarnation.
     advice: BTreeMap<String, &'static str>,
 }
 
@@ -91,21 +93,23 @@ impl Fencer {
         if dead.is_empty() { Ok(()) } else { self.confirm(dead) }
     }
 
-    /// Without a daemon they come from the disk, because an unfenced node keeps this one from mounting.
+    /// The pool's UUID and its incarnations. Without a daemon they are read from the disk, because an unfenced node
+    /// keeps this node from mounting.
     fn incarnations(&self) -> anyhow::Result<(Uuid, Vec<Incarnation>)> {
         let (point, asked) = (self.config.mount_point(), Instant::now());
         let uuid = status::mount(&point)?.and_then(|mount| Registered::of(mount.fs)?.record.volume);
         let nodes = status::daemon(&point).map(|daemon| daemon.nodes()).transpose()?.flatten();
         if let Some((uuid, nodes)) = uuid.zip(nodes) {
             let all = nodes.nodes.into_iter().map(|node| {
-                // The daemon sees a heartbeat up to a lease late, and counts silence only since it has joined.
+                // The daemon sees a heartbeat up to a lease late, and measures the heartbeat age only from the time it
+                // joined.
                 let age = Duration::from_millis(node.silent_ms.saturating_add(nodes.lease_ms.into()));
                 let alive_at = asked.checked_sub(age).filter(|_| node.is_heard || node.is_asked);
                 Incarnation { name: node.name, id: node.id, is_unfenced: node.state == NodeState::Doubtful, alive_at }
             });
             return Ok((Uuid::from_bytes(uuid), all.collect()));
         }
-        // The mounter reports an unusable disk.
+        // The error is ignored, because the mounter reports an unusable disk.
         let (uuid, nodes) = disk::nodes(&self.config.device).unwrap_or_default();
         let all = nodes.into_iter().map(|node| Incarnation {
             id: node.id.to_string(),
@@ -160,7 +164,8 @@ impl Fencer {
         }
     }
 
-    /// By ID, which a later incarnation of the same node does not share.
+    /// Confirms that the incarnations `ids` are dead. It uses IDs, because a later incarnation of a node has the same
+    /// name.
     fn confirm(&self, ids: Vec<String>) -> anyhow::Result<()> {
         if let Some(daemon) = status::daemon(&self.config.mount_point()) {
             // A node's recovery can wait for the confirmation of the next, so none is skipped after an error.
@@ -172,7 +177,7 @@ impl Fencer {
     }
 }
 
-/// Names come from the disk, and become part of a URL.
+/// Whether `name` can name a Node object. Names come from the disk and become part of a URL, so they are checked.
 fn is_object_name(name: &str) -> bool {
     name.split('.')
         .all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'))

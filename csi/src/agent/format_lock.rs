@@ -1,5 +1,5 @@
-//! The Lease that lets one agent of all releases format at a time, because a blank disk has no identity. It never
-//! expires, because a paused node could still write.
+//! Takes the Kubernetes Lease that lets only one agent format a disk at a time, across all Helm releases, because a
+//! blank disk has no identity. The Lease never expires, because a paused node could still write.
 
 use anyhow::ensure;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use super::config::Config;
 
 const NAME: &str = "lunfs-format";
 
-/// Takes or releases it, if the agent has one.
+/// Takes or releases the Lease, if the agent is configured to use one.
 pub(super) fn set(api: &Api, config: &Config, is_held: bool) -> anyhow::Result<()> {
     let Some(namespace) = &config.format_lease_namespace else { return Ok(()) };
     let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{NAME}");

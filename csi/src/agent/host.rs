@@ -15,6 +15,7 @@ use support::proc;
 const THIS_PROGRAM: &str = "/proc/self/exe";
 const POLL: Duration = Duration::from_millis(50);
 
+/// The copy of this program on the host.
 #[derive(Clone)]
 pub(super) struct Host {
     state_dir: PathBuf,
@@ -22,7 +23,8 @@ pub(super) struct Host {
     program: PathBuf,
 }
 
-/// The right to run commands. A command inherits it, so the next agent waits for one that has outlived its pod.
+/// The lock that permits running commands on the host. A command inherits it, so the next agent waits for a command
+/// that has outlived its pod.
 pub(super) struct Session<'a> {
     host: &'a Host,
     lock: File,
@@ -53,7 +55,7 @@ impl Host {
         Ok(host)
     }
 
-    /// Leads to the program of the current release.
+    /// The symbolic link to the program of the current release.
     pub(super) fn link(&self) -> PathBuf {
         self.state_dir.join("lunfs")
     }
@@ -80,7 +82,8 @@ impl Host {
 }
 
 impl Session<'_> {
-    /// Runs a lunfs command and logs its output. That goes through a file, since a pipe would break with the pod.
+    /// Runs a lunfs command and logs its output. The output goes through a file, because a pipe would break when the
+    /// pod ends.
     pub(super) fn run(&self, command: &str, arguments: &[&OsStr]) -> anyhow::Result<()> {
         let (output, mut reader) = (File::create(self.host.output())?, File::open(self.host.output())?);
         let mut child = Command::new(THIS_PROGRAM);

@@ -1,8 +1,8 @@
-//! The agent: the privileged process that looks after the pool's mount on one node.
+//! The agent: the privileged process that manages the pool's mount on one node.
 //!
 //! It needs the host's PID namespace, and the host's `/dev`, `/run/lunfs` and state directory under their own paths.
-//! Each of its three duties has a thread. Without a daemon, fencing runs between two attempts to mount, each of which
-//! fails while a node is unfenced.
+//! Each of its three duties (mounting, fencing by taint, restarting pods) has a thread. Without a daemon, fencing runs
+//! between two attempts to mount, each of which fails while a node is unfenced.
 
 mod api;
 mod config;
@@ -76,7 +76,7 @@ async fn supervise(config: Config) -> anyhow::Result<()> {
     }
 }
 
-/// Never returns. Logs each change of the outcome.
+/// Runs `step` periodically and never returns. Logs each change of the outcome.
 fn repeat(duty: &str, mut step: impl FnMut() -> anyhow::Result<()>) {
     let mut last = None;
     loop {

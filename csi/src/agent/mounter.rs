@@ -24,7 +24,7 @@ pub(super) struct Mounter {
     host: Host,
     cordon: Cordon,
     policy: Policy,
-    /// What was last logged about the node's need for the pool.
+    /// The notice that was last logged about the node's need for the pool.
     notice: Option<&'static str>,
     /// The daemon that is known to serve the right volume with this release.
     verified_pid: Option<u32>,
@@ -41,7 +41,8 @@ impl Mounter {
     /// Succeeds if a daemon of this release serves the pool, or the node does not need it.
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
         let (point, is_closed) = (self.config.mount_point(), self.cordon.is_closed(&self.api, &self.config)?);
-        // The mount point stays unless the node leaves cleanly. After a crash, only a mount confirms its fencing.
+        // The mount point stays unless the node leaves cleanly. A node that has crashed must mount again, because only
+        // that confirms its fencing.
         let is_out = status::mount(&point)?.is_none() && !point.exists();
         let idle = if is_out && is_closed && demand::exclude(&point)?.is_some() {
             Some("this node is cordoned or tainted, and stays out of the pool until a pod needs it")
@@ -65,7 +66,7 @@ impl Mounter {
     fn leave_if_unused(&self) -> anyhow::Result<()> {
         let point = self.config.mount_point();
         let Some(pool) = status::mount(&point)? else { return Ok(()) };
-        // The lock delays the plugins, so it follows a first look.
+        // The lock delays the plugins, so it is taken only if a first check finds the pool unused.
         let excluded = if drain::is_used(&pool)? { None } else { demand::exclude(&point)? };
         if excluded.is_none() || drain::is_used(&pool)? || self.daemon().is_err() {
             return Ok(());
@@ -83,7 +84,8 @@ impl Mounter {
         let (host, point) = (self.host.clone(), self.config.mount_point());
         let uuid = self.identify(&host.session()?)?;
         if status::mount(&point)?.is_none() {
-            // A mount decides on reservations. This fails on a reserved disk, and is then repeated afterwards.
+            // The policy comes first, because a mount decides whether to use reservations. This fails on a reserved
+            // disk, and is then repeated after the mount.
             self.policy.apply(&self.config, &host, &self.config.device).ok();
         }
         let session = host.session()?;
@@ -114,7 +116,7 @@ impl Mounter {
         daemon.context("the mount waits for a new daemon; see 'journalctl -t lunfs' on the node")
     }
 
-    /// Verifies that the disk has the same volume as on the other nodes. The first agent decides which that is.
+    /// Verifies that the disk has the same volume as on the other nodes. The first agent records which volume that is.
     fn identify(&self, session: &Session<'_>) -> anyhow::Result<Uuid> {
         let Config { device, node, config_map, .. } = &self.config;
         let mut record = Record::read(&self.api, config_map)?;
@@ -132,7 +134,7 @@ impl Mounter {
                 )
             });
         }
-        // The mount of an uninstalled release outlives its record.
+        // The mount of an uninstalled Helm release outlives its ConfigMap.
         if status::mount(&self.config.mount_point())?.is_some_and(|mount| found.is_none() || !is_abandoned(&mount)) {
             ensure!(
                 found.is_some() && self.daemon()?.volume == found.map(Uuid::into_bytes),
@@ -144,13 +146,13 @@ impl Mounter {
         Ok(uuid)
     }
 
-    /// `record` was read before the disk was found blank.
+    /// Formats the blank disk. `record` must have been read before the disk was found blank.
     fn format(&self, session: &Session<'_>, record: &mut Record<'_>) -> anyhow::Result<Uuid> {
         let Config { device, node, may_format, .. } = &self.config;
         ensure!(*may_format, "{} is blank; to format it, set the chart's value format=true", device.display());
         ensure!(record.set(FORMATTER, Some(node))?, CONFLICT);
         format_lock::set(&self.api, &self.config, true)?;
-        // Another release may have formatted it.
+        // An agent of another Helm release may have formatted the disk in the meantime.
         let formatted = disk::identify(device).and_then(|found| match found {
             Some(_) => Ok(()),
             None => session.run("mkfs", &[device.as_ref()]),
@@ -165,14 +167,15 @@ impl Mounter {
             std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
         }
         std::fs::remove_file(status::has_left(&point)).ok();
-        // The name comes last, because fencing by taint depends on it.
+        // The node name comes last, so that no other option overrides it: fencing by taint depends on it.
         let options = [&mount_options[..], &[format!("_netdev,node={node}")]].concat().join(",");
         session.run("mount", &["-o".as_ref(), options.as_ref(), device.as_ref(), point.as_ref()])
     }
 
-    /// The daemons take turns, even if all pods are replaced at once.
+    /// Restarts the daemon with this release. The daemons restart one at a time, even if all pods are replaced at once.
     fn upgrade(&mut self, session: &Session<'_>, pid: u32) -> anyhow::Result<()> {
-        // A refused restart is harmless and is repeated. Each failed takeover can cost programs their locks.
+        // A refused restart is harmless and is repeated. A failed takeover is not repeated, because each can cost
+        // programs their locks.
         ensure!(
             self.restarted_pid.is_none_or(|restarted| restarted == pid),
             "this release has failed to take over the mount, and the previous one serves; see 'journalctl -t lunfs' on \

@@ -13,12 +13,12 @@ use super::host::Host;
 
 #[derive(Default)]
 pub(super) struct Policy {
-    /// The content of the agent's file.
+    /// The content of the fence agent's file when the settings were last applied.
     applied: Option<Vec<u8>>,
 }
 
 impl Policy {
-    /// `pool` is the mount point, or the device.
+    /// Runs `lunfs fence set` unless the settings are already applied. `pool` is the mount point or the device.
     pub(super) fn apply(&mut self, config: &Config, host: &Host, pool: &Path) -> anyhow::Result<()> {
         let secret = config.fence_agent_file.as_ref().map(fs::read).transpose();
         let secret = secret.context("cannot read the key agent.toml of the fence agent's Secret")?;

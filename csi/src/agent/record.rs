@@ -1,16 +1,17 @@
-//! The ConfigMap through which the agents of a pool agree. Each change is a compare-and-swap of the whole object.
+//! Reads and changes the ConfigMap that the agents of a pool share. Each change is a compare-and-swap of the whole
+//! object.
 
 use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::api::Api;
 
-/// The pool's UUID. Once it is set, no agent formats a disk or mounts another volume.
+/// The key of the pool's UUID. Once it is set, no agent formats a disk or mounts another volume.
 pub(super) const UUID: &str = "uuid";
-/// The one node that may format the disk. It never expires, because a paused node could still write.
+/// The key of the one node that may format the disk. It never expires, because a paused node could still write.
 pub(super) const FORMATTER: &str = "formatter";
 
-/// The incarnation of `node` that was last seen without the out-of-service taint.
+/// The key of the incarnation of `node` that was last seen without the out-of-service taint.
 pub(super) fn untainted(node: &str) -> String {
     format!("untainted.{node}")
 }
@@ -33,7 +34,8 @@ impl<'a> Record<'a> {
         self.object["data"][key].as_str()
     }
 
-    /// Sets or removes a key. Returns false, and changes nothing, if another agent has written since the reading.
+    /// Sets or removes a key. Returns false, and changes nothing, if another agent has written the ConfigMap since it
+    /// was read.
     pub(super) fn set(&mut self, key: &str, value: Option<&str>) -> anyhow::Result<bool> {
         if self.get(key) == value {
             return Ok(true);

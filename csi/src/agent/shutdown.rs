@@ -10,7 +10,7 @@ use mounts::registry::{Registered, State};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
 
-/// systemd stops units in the reverse order.
+/// The settings of the unit. systemd stops units in the reverse of their start order.
 const SETTINGS: [&str; 4] = [
     "Type=oneshot",
     "IgnoreOnIsolate=yes",
@@ -18,7 +18,7 @@ const SETTINGS: [&str; 4] = [
     "Before=kubepods.slice kubelet.service containerd.service crio.service",
 ];
 
-/// Starts a systemd unit whose end has `program` [`leave`] the pool.
+/// Starts a systemd unit that, when it is stopped, runs `program` to [`leave`] the pool.
 ///
 /// # Errors
 /// The host is shutting down, so the pool must not be mounted.
@@ -51,13 +51,13 @@ pub fn register(program: &Path, point: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has the daemon write everything and leave the cluster, whatever still uses the pool.
+/// Makes the daemon write back all changes and leave the cluster, even if the pool is still in use.
 ///
 /// # Errors
-/// The daemon could not write everything.
+/// The daemon could not write back all changes.
 pub fn leave(point: &Path) -> anyhow::Result<()> {
     let Some(daemon) = Registered::all().into_iter().find(|it| it.record.mounted_on == point) else { return Ok(()) };
-    // The daemon aborts the connection of a busy mount, which also ends the mounts in other namespaces.
+    // Keep the mount busy. The daemon then aborts the FUSE connection, which also ends the mounts in other namespaces.
     let _busy = rustix::fs::open(point, OFlags::PATH, Mode::empty());
     let pid = Pid::from_raw(daemon.record.pid.try_into()?).context("the daemon has no process ID")?;
     rustix::process::kill_process(pid, Signal::TERM).context("cannot signal the daemon")?;

@@ -7,11 +7,11 @@ use serde_json::Value;
 
 pub(super) const TAINT: &str = "node.kubernetes.io/out-of-service";
 
-/// A Node object.
+/// The relevant state of a Kubernetes Node object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Machine {
     pub(super) is_tainted: bool,
-    /// The kubelet reports, whether it is ready or not.
+    /// The kubelet reports its status, whether ready or not.
     pub(super) is_reporting: bool,
 }
 
@@ -26,7 +26,7 @@ impl Machine {
     }
 }
 
-/// What lunfs and the agents know of an incarnation.
+/// The facts that lunfs and the agents know about an incarnation.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct History {
     /// It is evicted, and no fencing method has succeeded.
@@ -42,7 +42,7 @@ pub(super) enum Verdict {
     Untainted,
     /// The taint will never count.
     Stale,
-    /// The taint counts once both lunfs and Kubernetes have lost the node.
+    /// The taint counts once both lunfs and Kubernetes have lost contact with the node.
     Pending,
     Dead,
 }

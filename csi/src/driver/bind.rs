@@ -1,4 +1,5 @@
-//! Bind mounts. One appears with all its flags or not at all. Nothing here sends a request to the pool.
+//! Creates and removes bind mounts. A mount appears with all its flags or not at all. Nothing here sends a request to
+//! the pool.
 
 // rustix lacks mount_setattr(2).
 #![allow(unsafe_code)]
@@ -40,7 +41,7 @@ pub(super) fn at(target: &Path) -> io::Result<Option<(Mount, PathBuf)>> {
     Ok(mountinfo::read_with_roots()?.into_iter().rfind(|(mount, _)| mount.point == target))
 }
 
-/// A bind mount that is not in the tree yet. It ends with its descriptor.
+/// A bind mount that is not attached to the mount tree yet. Closing its descriptor destroys it.
 pub(super) struct Detached(OwnedFd);
 
 impl Detached {
@@ -69,8 +70,8 @@ impl Detached {
             .inspect_err(|_| _ = rustix::fs::rmdir(target))
     }
 
-    /// Takes the place of a dead mount. That stays below if possible, or a container that starts just now would get
-    /// the bare directory.
+    /// Mounts over the dead mount on `target`. The dead mount stays below if possible, because a container that starts
+    /// at this moment would otherwise get the bare directory.
     pub(super) fn cover(&self, target: &Path) -> Result<(), Errno> {
         loop {
             match self.attach(target) {
@@ -82,7 +83,7 @@ impl Detached {
     }
 }
 
-/// Changes the bare directory below the mounts on `target`.
+/// Sets or clears the immutable flag of the bare directory below the mounts on `target`.
 fn set_immutable(target: &Path, is_immutable: bool) -> Result<(), Errno> {
     let (parent, name) = target.parent().zip(target.file_name()).ok_or(Errno::INVAL)?;
     let parent =
@@ -101,7 +102,7 @@ pub(super) fn remove(target: &Path) -> Result<(), Errno> {
     }
 }
 
-/// Lazily, because a call that waits for a blocked pool keeps the mount busy.
+/// Unmounts lazily, because a call that waits for a blocked pool keeps the mount busy.
 pub(super) fn unmount(target: &Path) -> Result<(), Errno> {
     rustix::mount::unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
 }

@@ -1,4 +1,4 @@
-//! Checks how a request wants to access a volume.
+//! Parses and checks the volume capability of a request: access mode, mount flags and group.
 
 use rustix::fs::Gid;
 use rustix::mount::MountAttrFlags;
@@ -49,7 +49,7 @@ impl Access {
         !self.flags.contains(MountAttrFlags::MOUNT_ATTR_RDONLY)
     }
 
-    /// The specification has another `code` for an unsupported capability in each service.
+    /// `code` is the status for an unsupported capability. The specification requires a different one in each service.
     pub(super) fn parse(capability: &VolumeCapability, code: Code) -> tonic::Result<Self> {
         let invalid = |message: &str| Status::invalid_argument(message);
         let unsupported = |message: &str| Status::new(code, message);

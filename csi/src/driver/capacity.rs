@@ -1,4 +1,4 @@
-//! The size of a volume, from the range in a request.
+//! Chooses the size of a volume from the capacity range in a request.
 
 use tonic::Status;
 

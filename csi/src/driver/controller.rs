@@ -125,7 +125,8 @@ impl Controller {
             (VolumeId::of_name(&request.name)?.to_string(), VolumeId::parse(&request.source_volume_id)?);
         refuse_parameters(request.parameters.keys())?;
         let snapshot = self.copies.run(&name.clone(), move |pool| snapshot(pool, name, &source)).await;
-        // The snapshotter takes that code for work in progress, and would not let the user delete the snapshot.
+        // The snapshotter treats `ResourceExhausted` as work in progress, and would not let the user delete the
+        // snapshot.
         let snapshot = snapshot.map_err(|status| match status.code() {
             Code::ResourceExhausted => Status::failed_precondition(status.message()),
             _ => status,
@@ -216,7 +217,7 @@ fn snapshot(pool: &Pool, name: String, source: &VolumeId) -> tonic::Result<Snaps
     })
 }
 
-/// Returns the size. A directory without a quota is left from an interrupted call.
+/// Creates a volume and returns its size. A directory without a quota is left from an interrupted call.
 fn create(
     pool: &Pool,
     name: &str,
@@ -226,7 +227,7 @@ fn create(
 ) -> tonic::Result<u64> {
     let root = &pool.open_root()?;
     let bytes = range.choose(pool_bytes(root)?)?;
-    // A full pool could not create these, and so could not delete a volume.
+    // Create these now: a full pool could not create them, and so could not delete a volume.
     create_beneath(root, TRASH).and(create_beneath(root, ARCHIVE)).or_status("create the trash directory")?;
     let volumes = create_beneath(root, VOLUMES).or_status("create the directory of the volumes")?;
     match source {
@@ -240,7 +241,7 @@ fn create(
         if old.is_none() {
             parameters.apply(&volume, source.is_some())?;
         }
-        // Also if it exists: an interrupted call may have left it uncounted.
+        // Set the quota even if it exists: an interrupted call may have left its usage uncounted.
         quota::set(volume.as_fd(), old.unwrap_or(bytes))?;
         fsync(&volume).and_then(|()| fsync(&volumes))?;
         io::Result::Ok(old.unwrap_or(bytes))
@@ -272,7 +273,7 @@ fn delete(root: &OwnedFd, parent: &str, name: &str) -> Result<(), Errno> {
     fsync(&parent)
 }
 
-/// Returns the size, which never shrinks.
+/// Raises the quota of a volume and returns its size, which never shrinks.
 fn expand(pool: &Pool, id: &VolumeId, range: Range) -> tonic::Result<u64> {
     let volume = pool.open_volume(id)?;
     let bytes = match quota::get(volume.as_fd()).or_status("read the directory quota")?.map(|quota| quota.limit_bytes) {
@@ -284,7 +285,7 @@ fn expand(pool: &Pool, id: &VolumeId, range: Range) -> tonic::Result<u64> {
         Some(old) if old >= range.min_bytes => old,
         Some(_) => range.choose(pool_bytes(&pool.open_root()?)?)?,
     };
-    // Also if it is unchanged: the change of an interrupted call may not be durable yet.
+    // Set the quota even if it is unchanged: the change of an interrupted call may not be durable yet.
     quota::set(volume.as_fd(), bytes).or_status("set the directory quota")?;
     Ok(bytes)
 }

@@ -24,11 +24,11 @@ use super::{copy, labels};
 
 const FAILURES_MAX: usize = 1024;
 
-/// Runs copies, which outlast the calls that ask for them.
+/// Runs copies, which can outlast the calls that request them.
 pub(super) struct Copies {
     workers: Workers,
     trash: Trash,
-    /// Those that no call has reported yet.
+    /// The failures that no call has reported yet.
     failures: Arc<Mutex<HashMap<String, Status>>>,
 }
 
@@ -118,7 +118,7 @@ fn fill(
     [name, links]: [&str; 2],
     [size, used]: [u64; 2],
 ) -> io::Result<()> {
-    // By name for each pass, because a deleted volume is emptied in the trash.
+    // Each pass opens the source by name, because a deleted volume is moved to the trash and emptied there.
     let open = || {
         pool.open_volume(source).map_err(|status| match status.code() {
             Code::NotFound => copy::changed(),

@@ -1,7 +1,7 @@
-//! Copies a tree that pods may be changing, and proves that the copy shows one moment.
+//! Copies a tree that pods may be changing, and verifies that the copy is a consistent point-in-time image.
 //!
-//! A second pass reads the tree again. If both have found the same names, inodes, change times and data, nothing
-//! changed between them. The data counts because a store to a mapping changes no time until its writeback.
+//! A second pass reads the tree again. If both passes have found the same names, inodes, change times and data, nothing
+//! changed between them. The data is compared because a store to a mapping changes no timestamp until its writeback.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -29,7 +29,8 @@ pub(super) fn changed() -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, message)
 }
 
-/// A copy leaves a twentieth of the pool, up to [`RESERVE_MAX_BYTES`], because a full pool fails the writes of all pods.
+/// Fails unless `bytes` fit into the pool with a reserve of a twentieth of its size, up to [`RESERVE_MAX_BYTES`]. A
+/// full pool would fail the writes of all pods.
 pub(super) fn ensure_space(directory: &OwnedFd, bytes: u64) -> io::Result<()> {
     let space = rustix::fs::fstatvfs(directory)?;
     let [size, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
@@ -39,8 +40,8 @@ pub(super) fn ensure_space(directory: &OwnedFd, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Fills the empty directory `target`, and returns a digest of what it has read. `links` is a scratch directory that
-/// remembers the files with several names, however many they are.
+/// Fills the empty directory `target`, and returns a digest of the source as it was read. `links` is a scratch
+/// directory that records the files with several hard links, however many there are.
 pub(super) fn copy(source: &OwnedFd, target: &OwnedFd, links: &OwnedFd) -> io::Result<blake3::Hash> {
     for acl in ["system.posix_acl_default", "system.posix_acl_access"] {
         ignore(Errno::OPNOTSUPP, ignore(Errno::NODATA, rustix::fs::fremovexattr(target, acl)))?;
@@ -96,7 +97,7 @@ impl Pass {
             })?,
             _ => {}
         }
-        // After the entries, which would inherit a default ACL and change the times.
+        // The attributes come after the entries, which would inherit a default ACL and change the times.
         target.map_or(Ok(()), |target| self.copy_attributes(source, target.inode))?;
         self.digest.update(version(&source.stat).as_bytes());
         ensure_unchanged(source)
@@ -127,7 +128,7 @@ impl Pass {
 
     fn copy_attributes(&mut self, source: &Inode, target: &Inode) -> io::Result<()> {
         let (stat, from, to) = (&source.stat, source.path(), target.path());
-        // First, because it clears the setuid bit and capabilities.
+        // chown(2) comes first, because it clears the setuid bit and capabilities.
         rustix::fs::chown(&to, Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)))?;
         let (names, value) = self.buffer[..2 * XATTR_MAX_BYTES].split_at_mut(XATTR_MAX_BYTES);
         let len = rustix::fs::listxattr(&from, &mut *names)?;
@@ -135,7 +136,7 @@ impl Pass {
         for name in names[..len].split(|byte| *byte == 0).filter(is_copied) {
             let len = rustix::fs::getxattr(&from, name, &mut *value)?;
             match rustix::fs::setxattr(&to, name, &value[..len], XattrFlags::empty()) {
-                // It is the label of the whole mount.
+                // The SELinux label is that of the whole mount.
                 Err(Errno::OPNOTSUPP) if name == b"security.selinux" => {}
                 result => result?,
             }
@@ -154,11 +155,11 @@ fn ensure_unchanged(inode: &Inode) -> io::Result<()> {
     if version(&rustix::fs::fstat(&inode.fd)?) == version(&inode.stat) { Ok(()) } else { Err(changed()) }
 }
 
-/// Creates an empty inode like `source`. `None`: the name is a further link to one that has been copied.
+/// Creates an empty inode like `source`. `None`: `source` was copied already, and `name` is a hard link to that copy.
 fn create(source: &Inode, parent: Target<'_>, name: &CStr) -> io::Result<Option<Inode>> {
     let (directory, number) = (&parent.inode.fd, source.stat.st_ino.to_string());
     let is_linked = source.stat.st_nlink > 1 && source.kind() != FileType::Directory;
-    // A listing can repeat a name that is replaced meanwhile.
+    // readdir can return a name twice if it is replaced meanwhile.
     let explain = |error| if error == Errno::EXIST { changed() } else { io::Error::from(error) };
     match is_linked.then(|| rustix::fs::linkat(parent.links, &number, directory, name, AtFlags::empty())) {
         None | Some(Err(Errno::NOENT)) => {}

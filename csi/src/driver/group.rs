@@ -45,7 +45,7 @@ fn change(inode: &Inode, group: Gid) -> io::Result<()> {
     }
 }
 
-/// The specification demands that the group can write new files. Only a default ACL overrides a program's umask.
+/// The specification requires that the group can write new files. Only a default ACL overrides a program's umask.
 fn share_new_files(directory: &Inode) -> Result<(), Errno> {
     const VERSION: u32 = 2;
     let others = (directory.mode() & (Mode::ROTH | Mode::XOTH)).bits();

@@ -1,8 +1,8 @@
 //! Enforces access modes: each target path of an exclusive volume holds a directory lock in the daemon.
 //!
-//! A symbolic link on the host records the target before it gets the lock. The lock ends when the target's directory is
-//! gone and no call is about to create it. That covers failed calls, a killed plugin and an absent daemon alike. A
-//! missing mount would not do, because a shutdown unmounts the targets of running containers.
+//! A symbolic link on the host records the target before it gets the lock. The lock is released when the target's
+//! directory is gone and no call is about to create it. That covers failed calls, a killed plugin and an absent daemon
+//! alike. A missing mount is not a sufficient sign, because a shutdown unmounts the targets of running containers.
 
 use std::collections::HashMap;
 use std::fs;
@@ -25,11 +25,11 @@ use crate::status;
 pub(super) struct Holders {
     pool: Arc<Pool>,
     links: PathBuf,
-    /// Locked during an unlock.
+    /// The publish calls in progress, by holder. This mutex is held while the daemon unlocks a directory.
     calls: Mutex<HashMap<u64, Weak<()>>>,
 }
 
-/// Keeps the lock of a target that does not exist yet.
+/// Held by a publish call. It keeps the lock of a target that does not exist yet from being released.
 pub(super) type Call = Arc<()>;
 
 fn holder_of(target: &Path) -> u64 {
@@ -72,11 +72,12 @@ impl Holders {
         self.links.join(holder_of(target).to_string())
     }
 
-    /// Ends the lock of a target that is gone. Blocks for a few seconds at most, and leaves a failure to the next call.
+    /// Releases the lock of a target that is gone. Blocks for a few seconds at most. After a failure, the next call
+    /// tries again.
     pub(super) fn release(&self, target: &Path) {
         let (holder, mut calls) = (holder_of(target), self.calls.lock());
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::SYMLINK_NOFOLLOW;
-        // In this order: a call creates its target before it ends.
+        // The checks must come in this order, because a publish call creates its target before it ends.
         if calls.get(&holder).is_some_and(|call| call.strong_count() > 0)
             || rustix::fs::statx(CWD, target, flags, StatxFlags::empty()).err() != Some(Errno::NOENT)
             || !self.link(target).is_symlink()

@@ -34,7 +34,7 @@ impl Identity {
         GetPluginInfoResponse { name: self.name.clone(), vendor_version: env!("CARGO_PKG_VERSION").to_owned() }
     }
 
-    /// The sidecars wait for this before they stand for election.
+    /// The sidecars wait for readiness before they take part in leader election.
     pub(super) fn probe(&self) -> ProbeResponse {
         ProbeResponse { ready: Some(self.pool.daemon().is_ok()) }
     }

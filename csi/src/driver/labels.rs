@@ -1,4 +1,4 @@
-//! What the driver records on the directory of a volume or snapshot, in extended attributes that pods cannot see.
+//! Stores the driver's labels on the directory of a volume or snapshot, in extended attributes that pods cannot see.
 
 use std::os::fd::OwnedFd;
 
@@ -14,7 +14,8 @@ pub(super) const NAMESPACE: &str = "namespace";
 pub(super) const ARCHIVE: &str = "archive";
 /// Present if ReadWriteMany is among the access modes. The kubelet passes on only the first one.
 pub(super) const SHARED: &str = "shared";
-/// Of a copy: the path of its source in the pool, its size and usage in bytes, and the moment in seconds since 1970.
+/// The labels of a copy: the path of its source in the pool, its size and usage in bytes, and its time in seconds
+/// since 1970.
 pub(super) const SOURCE: &str = "source";
 pub(super) const SIZE: &str = "size";
 pub(super) const USED: &str = "used";

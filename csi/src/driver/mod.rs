@@ -108,7 +108,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     }
 }
 
-/// The liveness probe: a plugin greets each connection with its HTTP/2 settings, whatever the state of the pool.
+/// The liveness probe: a plugin sends its HTTP/2 settings on each new connection, whatever the state of the pool.
 ///
 /// # Errors
 /// The plugin does not respond.
@@ -118,8 +118,8 @@ pub fn check_alive(socket: &Path) -> anyhow::Result<()> {
     stream.read_exact(&mut [0]).context("the plugin does not respond")
 }
 
-/// Registers also without a pool, because the kubelet needs the plugin to remove pods. A new socket then makes the
-/// kubelet ask for the node's topology again.
+/// Registers with the kubelet even without a pool, because the kubelet needs the plugin to remove pods. Once the pool
+/// is found, a new socket makes the kubelet request the node's topology again.
 async fn register(node: &Node, mut socket: Socket, driver_name: &str, endpoint: &Path) -> anyhow::Result<Infallible> {
     if !node.has_disk() {
         let mounted = async {
@@ -162,7 +162,8 @@ fn name(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// Fails after a loss of state: the node may refuse all changes for as long as this process runs.
+/// Refreshes the pool's health periodically. Fails after a loss of changes or locks, because the node may refuse all
+/// changes for as long as this process runs.
 async fn follow_health(pool: Arc<Pool>, started_s: u64) -> anyhow::Result<Infallible> {
     loop {
         let pool = Arc::clone(&pool);

@@ -40,21 +40,21 @@ const VOLUME_MOUNT_GROUP: i32 = 6;
 const BYTES: i32 = 1;
 const INODES: i32 = 2;
 
-/// More than the kubelet's longest pause between two attempts.
+/// How long a failed call keeps requesting the pool. It is more than the kubelet's longest pause between two attempts.
 const DEMAND_MAX: Duration = Duration::from_secs(150);
-/// How long unpublishing waits for the release of the volume, which goes on in the background.
+/// How long unpublishing waits for the release of the volume's lock, which continues in the background.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Node {
     pool: Arc<Pool>,
     holders: Arc<Holders>,
-    /// Since a call has found the pool unmounted.
+    /// The lock that makes the agent mount the pool, and the time at which a call last found the pool unmounted.
     demand: Mutex<Option<(File, Instant)>>,
     info: NodeGetInfoResponse,
-    /// All target paths are below it.
+    /// The kubelet's pod directory. All target paths are below it.
     pods: PathBuf,
     publishers: Workers,
-    /// Separate, so that periodic calls on blocked volumes do not keep other pods from starting.
+    /// Separate from `publishers`, so that periodic calls on blocked volumes do not keep other pods from starting.
     observers: Workers,
 }
 
@@ -83,18 +83,19 @@ impl Node {
         NodeGetInfoResponse { accessible_topology, ..self.info.clone() }
     }
 
-    /// The agent creates the mount point once it has found the pool on the disk.
+    /// Whether this node has the pool's disk. The agent creates the mount point once it has found the pool on the disk.
     pub(super) fn has_disk(&self) -> bool {
         self.pool.mount().is_ok() || self.pool.point.exists() || status::has_left(&self.pool.point).exists()
     }
 
-    /// To be called every few seconds. Blocks.
+    /// Drops an expired request for the pool, and releases the locks of removed targets. Call it every few seconds.
+    /// Blocks.
     pub(super) fn maintain(&self) {
         self.demand.lock().take_if(|(_, since)| since.elapsed() > DEMAND_MAX);
         self.holders.release_all();
     }
 
-    /// Keeps the pool mounted, or has the agent mount it for a later attempt.
+    /// Keeps the pool mounted while the returned file is open, or makes the agent mount it for a later attempt.
     fn demand_pool(&self) -> tonic::Result<(Mount, File)> {
         let demand = demand::raise(&self.pool.point).or_status("ask the agent for the pool")?;
         let demand = demand.ok_or_else(|| Status::unavailable("this node is leaving the pool, and will return"))?;
@@ -103,7 +104,7 @@ impl Node {
         Ok((pool?, demand))
     }
 
-    /// Whether an existing mount still works. Takes the lock that a release without locks has omitted.
+    /// Whether an existing mount still works. Also takes the directory lock, which an older version may have omitted.
     async fn confirm(&self, target: &Path, access: Access) -> tonic::Result<bool> {
         let (holders, path) = (Arc::clone(&self.holders), target.to_owned());
         let confirm = move |_: &Pool| {
@@ -116,7 +117,8 @@ impl Node {
         self.observers.run(format!("the mount on {}", target.display()), confirm).await.map_err(transient)
     }
 
-    /// The kubelet repeats this call for running pods, which covers the mounts that are dead or stale.
+    /// Mounts a volume on its target path. The kubelet repeats this call for running pods, which replaces dead and
+    /// stale mounts.
     pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> tonic::Result<()> {
         let capability =
             request.volume_capability.ok_or_else(|| Status::invalid_argument("the volume capability is missing"))?;
@@ -126,7 +128,7 @@ impl Node {
             target.ok_or_else(|| Status::failed_precondition("the parent of the target path does not exist"))?;
         let (id, (pool, _demand)) = (VolumeId::parse(&request.volume_id)?, self.demand_pool()?);
         if id.path() == Path::new("/") {
-            // The daemon could not revoke the root from a former holder.
+            // The root of the pool is never locked, because the daemon could not make it stale for a former holder.
             access = access.shared();
         }
         access.flags |= bind::flags_of(&pool);
@@ -177,7 +179,8 @@ impl Node {
         Ok(())
     }
 
-    /// The kubelet makes these mounts again if they are missing, but starts no container while one is dead.
+    /// Unmounts the pod's `subPath` mounts of `dead`. The kubelet makes them again if they are missing, but starts no
+    /// container while one is dead.
     fn unmount_sub_paths(&self, dead: &Mount) -> io::Result<()> {
         let Some(pod) = dead.point.ancestors().find(|it| it.parent() == Some(&self.pods)) else { return Ok(()) };
         let sub_paths = pod.join("volume-subpaths");
@@ -190,7 +193,7 @@ impl Node {
         if request.volume_id.is_empty() {
             return Err(Status::invalid_argument("the volume ID is missing"));
         }
-        // Other waiting pods raise it again.
+        // Stop requesting the pool. The calls for other waiting pods request it again.
         self.demand.lock().take();
         let Some(target) = self.target(&request.target_path)? else { return Ok(()) };
         while let Some((mount, _)) = mount_at(&target)? {
@@ -216,7 +219,7 @@ impl Node {
         mount_at(&target)?.filter(|(mount, root)| mount.is_ours() && shows(root, &id)).ok_or_else(absent)?;
         let measure = move |pool: &Pool| {
             let mut space = rustix::fs::statvfs(&target).or_status("read the usage of the volume")?;
-            // A blocked statfs(2) falls back to the figures of the pool.
+            // The quota is read directly, because a blocked statfs(2) falls back to the figures of the pool.
             if let Some(quota) = quota::get(pool.open_volume(&id)?.as_fd()).or_status("read the directory quota")? {
                 let free = quota.limit_bytes.saturating_sub(quota.used_bytes);
                 space.f_bavail = free.min(space.f_bavail.saturating_mul(space.f_frsize));
@@ -246,7 +249,7 @@ impl Node {
     }
 }
 
-/// After a final error, the kubelet removes its record of a volume even if that is mounted.
+/// Makes an error retryable. After a final error, the kubelet removes its record of a volume even if that is mounted.
 fn transient(status: Status) -> Status {
     Status::unavailable(status.message())
 }

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::labels;
 use super::volume_id::VolumeId;
 
-/// Begins the parameters that the sidecars add.
+/// The prefix of the parameters that the sidecars add.
 pub(super) const OF_SIDECARS: &str = "csi.storage.k8s.io/";
 
 #[derive(Debug, Default)]
@@ -50,7 +50,8 @@ impl Parameters {
         Ok(all)
     }
 
-    /// The volume's name stays a part of it, because a later claim can have the same name.
+    /// The ID of the volume `name`. An ID that is derived from the claim still includes `name`, because a later claim
+    /// can have the same name.
     pub(super) fn id_of(&self, name: &str) -> tonic::Result<VolumeId> {
         let plain = VolumeId::of_name(name)?;
         match self.labels.get(labels::NAMESPACE).zip(self.labels.get(labels::CLAIM)) {
@@ -60,7 +61,7 @@ impl Parameters {
         }
     }
 
-    /// A copy keeps the owner and mode of its source.
+    /// Sets the owner, mode and labels of a new volume. A copy keeps the owner and mode of its source.
     pub(super) fn apply(&self, volume: &OwnedFd, is_copy: bool) -> Result<(), Errno> {
         if !is_copy {
             rustix::fs::fchown(volume, self.owner, self.group)?;

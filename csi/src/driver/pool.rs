@@ -1,4 +1,4 @@
-//! Opens directories of the pool. No path leaves the pool, and a bare mount point never passes for it.
+//! Opens directories of the pool. No path leaves the pool, and a bare mount point is never mistaken for it.
 
 use std::io;
 use std::io::ErrorKind::{QuotaExceeded, ResourceBusy, StorageFull, TooManyLinks};
@@ -18,7 +18,7 @@ use crate::status::{self, Condition};
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// Holds no descriptor between calls, which would keep the mount busy.
+/// The pool on this node. It holds no descriptor between calls, because that would keep the mount busy.
 pub(super) struct Pool {
     pub(super) point: PathBuf,
     condition: Mutex<Condition>,
@@ -35,14 +35,14 @@ impl Pool {
         self.condition.lock().clone()
     }
 
-    /// Blocks for a few seconds at most.
+    /// Reads and stores the current health. Blocks for a few seconds at most.
     pub(super) fn refresh_condition(&self) -> Condition {
         let condition = Condition::read(&self.point);
         self.condition.lock().clone_from(&condition);
         condition
     }
 
-    /// Does not access the pool.
+    /// The pool's entry in the mount table. Does not access the pool.
     pub(super) fn mount(&self) -> tonic::Result<Mount> {
         status::mount(&self.point).or_status("read the mount table")?.ok_or_else(|| self.not_mounted())
     }
@@ -59,7 +59,7 @@ impl Pool {
         let fs = self.mount()?.fs;
         let root = rustix::fs::open(&self.point, DIRECTORY, Mode::empty()).or_status("open the pool")?;
         let device = rustix::fs::fstat(&root).or_status("open the pool")?.st_dev;
-        // It may have been unmounted meanwhile.
+        // The pool may have been unmounted meanwhile.
         if device == rustix::fs::makedev(fs.major, fs.minor) { Ok(root) } else { Err(self.not_mounted()) }
     }
 
@@ -95,7 +95,7 @@ pub(super) fn create_beneath(root: &OwnedFd, path: &str) -> Result<OwnedFd, Errn
     })
 }
 
-/// `done` is the error which means that an earlier call has made the change.
+/// Treats the error `done` as success: it means that an earlier call has made the change.
 pub(super) fn ignore(done: Errno, result: Result<(), Errno>) -> Result<(), Errno> {
     if result == Err(done) { Ok(()) } else { result }
 }

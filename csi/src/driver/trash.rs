@@ -19,7 +19,8 @@ const STAGING: &str = ".lunfs-csi/staging";
 const STAGING_LOCK: &str = ".lunfs-csi/staging.lock";
 /// Limits the stack and the open descriptors, however deep a pod has nested its directories.
 const DEPTH_MAX: usize = 32;
-/// For retries, and for the leftovers of another controller.
+/// The interval at which the trash is emptied without a wakeup, for retries and for the leftovers of another
+/// controller.
 const INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -46,7 +47,7 @@ impl Trash {
     }
 }
 
-/// Keeps the unfinished copies out of the trash.
+/// The staging directory, with the lock that keeps its unfinished copies out of the trash.
 pub(super) struct Staging {
     pub(super) directory: OwnedFd,
     _lock: OwnedFd,
@@ -73,7 +74,8 @@ pub(super) fn discard(root: &OwnedFd, parent: &OwnedFd, name: &str) -> Result<()
     ignore(Errno::NOENT, rustix::fs::renameat(parent, name, &trash, format!("{name}.{}", Uuid::new_v4())))
 }
 
-/// By a rename, so that a copy which has lost its lock cannot be given its name afterwards.
+/// Moves the unfinished copies to the trash if no copy is running. After that rename, a copy that has lost its lock
+/// cannot be given its final name.
 fn discard_abandoned(root: &OwnedFd) -> Result<(), Errno> {
     match open_beneath(root, STAGING).and_then(|it| Staging::lock(root, it, FlockOperation::NonBlockingLockExclusive)) {
         Ok(staging) => for_each(&staging.directory, |name| discard(root, &staging.directory, &name.to_string_lossy())),

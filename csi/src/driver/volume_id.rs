@@ -13,7 +13,7 @@ pub(super) const ARCHIVE: &str = ".lunfs-csi/archive";
 /// The specification's limit for a string.
 const NAME_MAX_BYTES: usize = 128;
 const PATH_MAX_BYTES: usize = 1024;
-/// Begins the ID of a volume whose name is not a safe file name.
+/// The prefix of the ID of a volume whose name is not a safe file name.
 const HASHED: char = '_';
 
 #[derive(Debug, Clone, PartialEq, Eq)]

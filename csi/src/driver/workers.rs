@@ -33,7 +33,8 @@ impl Workers {
         Self { pool, timeout, threads: Arc::new(Semaphore::new(THREADS_MAX)), pending: Arc::default() }
     }
 
-    /// `subject` is a volume or a target path.
+    /// Runs `work` on a thread, unless an earlier call for `subject` is still running. `subject` is a volume or a
+    /// target path.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         subject: String,

@@ -1,4 +1,5 @@
-//! Where a volume has room for its cluster area: in the gap that mkfs leaves, or in the file of an adopted volume.
+//! Finds the extent for the cluster area: the gap that mkfs leaves before the first resource group, or the file of an
+//! adopted volume.
 
 use cluster::area::pointer::FILE_NAME;
 use cluster::area::{Extent, Layout};
@@ -25,8 +26,8 @@ pub(crate) fn gap_before(first_group: u64) -> Option<Extent> {
     gaps().find(|gap| end_of(gap) == first_group)
 }
 
-/// The gap according to the marker or the first group header. If the superblock is destroyed, those probably are too,
-/// and the gap that mkfs would leave is assumed.
+/// The gap according to the marker or the first resource group header. If the superblock is destroyed, both of those
+/// probably are too, and the gap that mkfs would leave is assumed.
 pub(super) fn apparent_gap(disk: &Disk<'_>, identity: &Identity) -> Option<Extent> {
     if let Some(marker) = identity.marker {
         return gaps().find(|gap| gap.len_bytes == marker.area_len_bytes.get());

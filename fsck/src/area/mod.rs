@@ -1,4 +1,4 @@
-//! The cluster area: whether a node could join, and the repair if it could not.
+//! Checks whether a node could join through the cluster area, and repairs the area if not.
 
 pub(crate) mod extent;
 mod repair;
@@ -25,7 +25,7 @@ use crate::report::Problem;
 
 enum Found {
     Present(Area),
-    /// The volume has room for an area, and no valid header there.
+    /// The volume has space for an area, but no valid header there.
     Missing(Extent),
     /// The volume is too small, or was not adopted.
     Absent,
@@ -98,7 +98,7 @@ impl Inspection {
         };
         area.into_iter().chain(Some(0..OFFSET_BYTES + 4096)).fold(0, |crc, range| {
             let bytes = block_on(self.device.read(range.start, IoBuf::zeroed(to_usize(range.end - range.start))));
-            // Bad sectors are for the repair to handle.
+            // Unreadable sectors are skipped; the repair handles them.
             bytes.map_or(crc, |bytes| crc32c::crc32c_append(crc, &bytes))
         })
     }
@@ -135,7 +135,7 @@ fn find(device: &Arc<dyn BlockDevice>, identity: &Identity) -> Result<Found> {
     Ok(accept(block_on(Area::find(Arc::clone(device), extent, &[])))?.map_or(Found::Missing(extent), Found::Present))
 }
 
-/// The problem of an area that has no free slot, or has lost most of its slots to failures.
+/// Reports a problem if the area has no free slot, or if failures have left most of its slots unusable.
 fn lack_of_slots(slots: &[Slot], epoch: &Epoch) -> Option<Problem> {
     let unlisted = slots.iter().filter(|it| epoch.member(it.number).is_none() && epoch.victim(it.number).is_none());
     let (free, stuck): (Vec<&Slot>, Vec<&Slot>) = unlisted.partition(|slot| is_reusable(epoch, slot));
@@ -143,8 +143,8 @@ fn lack_of_slots(slots: &[Slot], epoch: &Epoch) -> Option<Problem> {
     (free.is_empty() || stuck.len() > slots.len() / 2).then(|| Problem::error("area-slots", message))
 }
 
-/// Whether the disk alone shows that any node may take `slot`, which no member or victim holds. The host of its last
-/// owner may know more.
+/// Whether the disk alone shows that any node may take `slot`, which no member or victim holds. The host of the slot's
+/// last owner may know that it is reusable even if the disk does not show it.
 fn is_reusable(epoch: &Epoch, slot: &Slot) -> bool {
     let (last, is_vacant) = (epoch.generation(slot.number), epoch.vacant.contains(slot.number));
     last != Generation(u32::MAX)

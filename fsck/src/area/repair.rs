@@ -15,7 +15,8 @@ use crate::error::{Error, Result};
 use crate::locate::superblock::Identity;
 use crate::report::{Action, Risk};
 
-/// Repairs the area in the changes of `disk`, whose filesystem is consistent. `first_group` is in bytes.
+/// Repairs the area by writing to the overlay of `disk`, whose filesystem is consistent. `first_group` is the byte
+/// offset of the first resource group.
 pub(crate) fn repair(
     found: &Inspection,
     disk: &Disk<'_>,
@@ -64,7 +65,7 @@ pub(crate) fn repair(
         )));
     }
     let Some(area) = found.area() else { return Ok(None) };
-    // Heartbeats would overwrite blocks that the file no longer owns.
+    // The area has no extent left, so it is erased: heartbeats would overwrite blocks that its file no longer owns.
     let start = area.extent().offset_bytes;
     [POINTER_BYTES, start, start + area.header().layout.header_b]
         .iter()

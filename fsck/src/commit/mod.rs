@@ -40,7 +40,7 @@ const WRITE_BYTES_MAX: usize = 1 << 20;
 pub struct Plan {
     pub(crate) device: Arc<dyn BlockDevice>,
     pub(crate) replayed: Arc<Overlay>,
-    /// On top of `replayed`.
+    /// The repaired blocks, as an overlay on top of `replayed`.
     pub(crate) repaired: Arc<Overlay>,
     pub(crate) actions: Actions,
     /// Space for the redo log.
@@ -68,8 +68,9 @@ impl Plan {
         block_on(fs_core::check::paths(self.repaired.clone(), inodes))
     }
 
-    /// Adds the removal of what other programs, such as mkswap(8), have written to the unused start of the device.
-    /// blkid(8) would otherwise not recognise the volume, and the other content could be activated.
+    /// Adds to the plan the erasure of signatures that other programs, such as mkswap(8), have written to the unused
+    /// start of the device. blkid(8) would otherwise not recognise the volume, and the other content could be
+    /// activated.
     ///
     /// # Errors
     /// Failures of the device or the temporary file.
@@ -160,7 +161,7 @@ pub(crate) fn read_block(device: &dyn BlockDevice, size: BlockSize, addr: u64) -
     Ok(block_on(device.read(addr << size.shift(), IoBuf::zeroed(size.bytes())))?)
 }
 
-/// The superblock in `block` with the mark that `fsck.gfs2` also uses.
+/// The superblock in `block`, with its lock protocol marked as under repair. `fsck.gfs2` uses the same mark.
 pub(crate) fn marked(block: &[u8]) -> Vec<u8> {
     let mut block = block.to_vec();
     if let Ok((raw, _)) = RawSuperblock::mut_from_prefix(&mut block) {

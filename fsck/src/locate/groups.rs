@@ -92,7 +92,7 @@ pub(crate) fn first_listed(disk: &Disk<'_>, rindex: Option<&Inode>) -> Result<u6
     Ok(Index::read(disk, rindex)?.places.into_keys().next().unwrap_or(0))
 }
 
-/// Where the header of `group` places the next group.
+/// The address of the next group, according to the header of `group`.
 fn successor(disk: &Disk<'_>, group: &RgrpPlace) -> Option<u64> {
     let block = disk.read(group.addr.0)?;
     described_by(disk.size, group.addr.0, &block)?;

@@ -23,7 +23,8 @@ pub(crate) fn system_files(disk: &Disk<'_>, identity: &Identity) -> Result<Syste
     }
     let groups = groups::find(disk, files.in_master(b"rindex"), false)?;
     let bitmaps = Bitmaps::read(disk, &groups)?;
-    // The first groups are unknown if both their headers and the rindex are.
+    // Resource groups before the first known one may have lost both their headers and their rindex entries, so those
+    // blocks are searched too.
     let before =
         disk.first()..groups.first().map_or(disk.blocks.min(SEARCH_BYTES >> disk.size.shift()), |it| it.addr.0);
     let addrs = bitmaps.dinodes.iter().chain(bitmaps.unknown.iter()).chain(before);

@@ -23,9 +23,11 @@ use crate::salvage::inode::Link;
 const SIZES: [u32; 4] = [4096, 2048, 1024, 512];
 /// Unit of the search for metadata, in bytes.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Votes that settle the block size. A dinode or log header that records its own address has one.
+/// The search for the block size ends when a size has this many votes. A dinode or log header that records its own
+/// address casts one vote.
 const VOTES_MIN: u32 = 8;
-/// Votes of a resource group header that is valid at its address, and the fewest that identify a volume.
+/// The votes that a resource group header casts if it is valid at its address. Fewer votes than this do not identify a
+/// volume.
 const GROUP_VOTES: u32 = 4;
 /// Bytes that hold a block of any size.
 const SECTOR_BYTES: usize = 4096;
@@ -164,7 +166,7 @@ fn is_dinode(addr: u64, block: &[u8]) -> bool {
 }
 
 /// The block size with which most blocks near the start of the device record their own address. One dinode is not
-/// enough: with a wrong size, the image of a dinode in a journal can appear to be in its place.
+/// enough: with a wrong size, the image of a dinode in a journal can appear to lie at the address that it records.
 fn search(device: &dyn BlockDevice) -> Option<BlockSize> {
     let (end, mut votes) = (device.geometry().size_bytes.min(SEARCH_BYTES), [0; SIZES.len()]);
     for start in (0..end.div_ceil(CHUNK_BYTES)).map(|chunk| chunk * CHUNK_BYTES) {

@@ -25,7 +25,7 @@ const ENTRIES_MAX: usize = 4096;
 
 pub(crate) type Children = BTreeMap<Vec<u8>, Inode>;
 
-/// The inodes that were found. Each appears once.
+/// The inodes of the root directory and the system files that were found. No inode appears twice.
 pub(crate) struct SystemFiles {
     pub(crate) root: Option<Inode>,
     pub(crate) master: Option<Inode>,
@@ -37,7 +37,8 @@ pub(crate) struct SystemFiles {
 }
 
 impl SystemFiles {
-    /// Follows the superblock and the system directories, and fills what they lack from `candidates`.
+    /// Follows the superblock and the system directories, and takes the files that they do not lead to from
+    /// `candidates`.
     pub(crate) fn find(disk: &Disk<'_>, identity: &Identity, candidates: &Candidates) -> Self {
         let mut finder = Finder { disk, taken: BTreeSet::new() };
         let load = |link: Option<Link>| Inode::load(disk, link?.addr, link).filter(Inode::is_directory);
@@ -105,7 +106,7 @@ impl Finder<'_> {
         inodes.find(|inode| self.taken.insert(inode.addr()))
     }
 
-    /// The inodes that `dir` names with the right formal number.
+    /// The inodes that have an entry with the right formal inode number in `dir`.
     fn children(&mut self, dir: Option<&Inode>) -> Children {
         let Some(Listing { entries, remnants, .. }) = dir.map(|dir| list(self.disk, dir)) else {
             return Children::new();

@@ -64,7 +64,7 @@ impl Directory {
         pass.space.reserve(self.blocks.iter().chain(&attributes.blocks).copied());
     }
 
-    /// Writes all entries again, in the directory's own blocks as far as they go.
+    /// Writes all entries again. Reuses the directory's own blocks before it allocates others.
     pub(super) fn rewrite(&self, pass: &mut Pass<'_>, inode: &mut Inode, parent: Link) -> Result<()> {
         let attributes = pass.attributes(inode);
         let dots = [(DOT, inode.link()), (DOT_DOT, parent)];

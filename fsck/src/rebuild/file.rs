@@ -46,7 +46,7 @@ pub(super) fn survey(pass: &mut Pass<'_>, inode: &mut Inode) -> bool {
 fn correct_shape(pass: &mut Pass<'_>, inode: &mut Inode, tree: &Tree) {
     let (addr, size, before) = (inode.addr(), pass.disk.size, inode.dinode.clone());
     inode.dinode.height = tree.height;
-    // Blocks beyond the end are legal, but in a corrupt dinode they more likely mean a corrupt size.
+    // Blocks beyond EOF are legal, but in a corrupt dinode they more likely mean a corrupt size.
     let is_cut_short =
         !inode.is_intact() && !inode.is_corrected && before.size.div_ceil(size.bytes_u64()) < tree.data.end();
     if is_cut_short || inode.dinode.check_shape(size).is_err() {

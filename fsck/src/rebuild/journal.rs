@@ -12,7 +12,7 @@ use crate::report::Risk;
 use crate::salvage::inode::{Inode, Link};
 use crate::salvage::tree::{Extents, Tree};
 
-/// A journal, and those of its blocks that it could claim.
+/// A journal, and those of its blocks that it could claim because they had no other owner.
 pub(super) struct Claimed {
     pub(super) journal: Journal,
     owned: Extents,
@@ -29,7 +29,7 @@ pub(super) fn claim(pass: &mut Pass<'_>, journal: Journal) -> Claimed {
     Claimed { journal, owned }
 }
 
-/// Repairs the journal in `inode` and `found`, or creates one of about `blocks` blocks.
+/// Repairs the journal `found`, whose inode is `inode`. Without `found`, creates a journal of about `blocks` blocks.
 pub(super) fn repair(
     pass: &mut Pass<'_>,
     jid: u32,
@@ -72,7 +72,8 @@ pub(super) fn repair(
     Ok(inode.link())
 }
 
-/// Allocates the largest contiguous run of `wanted`, half of that, and so on. Scattered blocks are the last resort.
+/// Allocates a contiguous run of `wanted` blocks, or else of half as many, and so on. Scattered blocks are the last
+/// resort.
 fn allocate(pass: &mut Pass<'_>, wanted: u64) -> Result<Extents> {
     let (least, mut data) = (SIZE_BYTES_MIN >> pass.disk.size.shift(), Extents::default());
     let mut lengths = std::iter::successors(Some(wanted), |length| Some(length / 2)).take_while(|it| *it >= least);

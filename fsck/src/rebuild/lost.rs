@@ -22,7 +22,7 @@ pub(super) struct Lost {
     /// For each unreached directory, where its `..` points.
     directories: BTreeMap<u64, Option<u64>>,
     files: Vec<u64>,
-    /// Unlinked inodes, which are freed unless an entry names them.
+    /// Unlinked inodes, which are freed unless a directory entry refers to them.
     orphans: Vec<u64>,
     by_formal: BTreeMap<u64, Vec<Link>>,
     /// Unreferenced leaves, by the directory that they record.
@@ -30,12 +30,14 @@ pub(super) struct Lost {
 }
 
 impl Lost {
-    /// Reserves the blocks of all unreached inodes. `is_incomplete`: the walk met corruption that may hide names.
+    /// Finds all unreached inodes and reserves their blocks. `is_incomplete`: the walk met corruption that may hide
+    /// directory entries.
     pub(super) fn find(pass: &mut Pass<'_>, is_incomplete: bool) -> Result<Self> {
         let (disk, mut lost) = (pass.disk, Self::default());
         let mut addrs = pass.space.recorded.dinodes.clone();
         if is_incomplete {
-            // Otherwise this would only find deleted files.
+            // Also search the blocks whose bitmap is destroyed. After a complete walk, that would only find deleted
+            // files.
             addrs |= &pass.space.recorded.unknown;
         }
         for (addr, block) in disk.scan((addrs - &pass.space.claimed).into_iter()) {
@@ -69,7 +71,7 @@ impl Lost {
         }
         pass.space.reserve(blocks.into_iter().chain([addr]));
         if inode.has_flag(flags::SYSTEM) {
-            // The system file has been replaced.
+            // An unreached system file has been replaced, so it is not kept.
         } else if dinode.nlink == 0 && (pass.space.recorded.unlinked.contains(addr) || dinode.size == 0) {
             self.orphans.push(addr);
         } else {
@@ -88,7 +90,7 @@ impl Lost {
         }
     }
 
-    /// Gives the leaves of a destroyed directory a new dinode in the old place, so that its files keep their names.
+    /// Gives the leaves of a destroyed directory a new dinode at the old address, so that its files keep their names.
     fn recreate_directories(&mut self, pass: &mut Pass<'_>) -> Result<()> {
         for addr in self.leaves.keys().copied().collect::<Vec<_>>() {
             let was_dinode = pass.space.recorded.dinodes.contains(addr) || pass.space.recorded.unknown.contains(addr);
@@ -125,14 +127,15 @@ impl Lost {
         listing
     }
 
-    /// The unreached directory that is its own parent, or that has none and is where the superblock has the root.
+    /// The unreached directory that is its own parent, or else the one without a parent at the address that the
+    /// superblock records for the root.
     pub(super) fn root(&self, recorded: Option<Link>) -> Option<u64> {
         let is_root = |(addr, parent): &(&u64, &Option<u64>)| **parent == Some(**addr);
         let own_parent = self.directories.iter().find(is_root).map(|(addr, _)| *addr);
         own_parent.or(recorded.map(|link| link.addr).filter(|addr| self.directories.get(addr) == Some(&None)))
     }
 
-    /// The only inode without a name that has the formal number and type of `link`.
+    /// The only unreached inode that has the formal inode number and the type of `link`.
     pub(super) fn with_formal(&self, space: &Space, link: Link) -> Option<u64> {
         let candidates = self.by_formal.get(&link.formal)?.iter();
         let mut matching = candidates.filter(|lost| lost.kind == link.kind && !space.dinodes.contains(lost.addr));
@@ -157,7 +160,8 @@ impl Lost {
         Some(top)
     }
 
-    /// Reports the orphans, which get no claim and are thus freed. Returns the files that still have no name.
+    /// Reports the orphans, whose blocks are not claimed and are thus freed. Returns the files that still have no
+    /// directory entry.
     pub(super) fn into_files(mut self, pass: &mut Pass<'_>) -> Vec<u64> {
         for addr in self.orphans {
             if !pass.space.dinodes.contains(addr) {

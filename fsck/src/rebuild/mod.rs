@@ -1,7 +1,8 @@
-//! One repair pass over the whole volume.
+//! Runs one repair pass over the whole volume.
 //!
-//! 1. Survey. Walk the namespace from the root. An intact inode claims its blocks. Any other inode only reserves them
-//!    and is deferred. Inodes that no directory reaches are then matched with broken entries, or listed for lost+found.
+//! 1. Survey. Walk the namespace from the root. An intact inode *claims* its blocks: it becomes their final owner. Any
+//!    other inode only *reserves* them, which keeps them from being allocated, and is deferred. Inodes that no
+//!    directory reaches are then matched with broken entries, or listed for lost+found.
 //! 2. Rewrite. Every referenced block is now known, so allocation is safe. Each deferred structure is rewritten from
 //!    what was salvaged, in its own blocks where possible.
 //! 3. Summarize. Quotas, bitmaps, statfs and the superblock are recomputed from the claims.
@@ -60,7 +61,7 @@ struct Pass<'a> {
     inodes_total: u64,
 }
 
-/// What a pass needs besides the volume.
+/// The inputs of a pass, besides the volume.
 pub(crate) struct Input<'a> {
     pub(crate) identity: &'a Identity,
     pub(crate) suspects: &'a Suspects,
@@ -69,7 +70,7 @@ pub(crate) struct Input<'a> {
     pub(crate) now: Timestamp,
 }
 
-/// Repairs the volume in the changes of `disk`. Returns the blocks that are free both before and afterwards.
+/// Repairs the volume by writing to the overlay of `disk`. Returns the blocks that are free both before and afterwards.
 pub(crate) fn run(disk: &mut Disk<'_>, input: &Input<'_>, actions: &mut Actions) -> Result<Runs> {
     let identity = input.identity;
     let files = locate::system_files(disk, identity)?;
@@ -119,7 +120,7 @@ impl Pass<'_> {
         self.actions.push(Action::new(risk, kind, message).of(ino));
     }
 
-    /// Reports progress, and cancellation or failure.
+    /// Reports progress. Returns an error after a cancellation or a failure.
     fn proceed(&self) -> Result<()> {
         self.disk.observer.progress(Phase::Plan, self.inodes_done, self.inodes_total);
         self.disk.proceed()

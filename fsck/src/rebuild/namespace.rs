@@ -39,7 +39,7 @@ struct Deferred {
     parent: Option<Link>,
 }
 
-/// The link count that an inode records, and the names found.
+/// The link count that an inode records, and the number of directory entries found for it.
 struct Names {
     counted: u32,
     found: u32,

@@ -1,4 +1,4 @@
-//! Which blocks have an owner, and where new ones are allocated.
+//! Tracks which blocks have an owner, and allocates new blocks.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -106,7 +106,8 @@ impl Space {
         Err(Error::Undecided(format!("the repair needs more free blocks than the volume has; {remedy}")))
     }
 
-    /// Allocates `count` consecutive blocks. Prefers leaked ones, which is where a destroyed journal was.
+    /// Allocates `count` consecutive blocks. Prefers leaked blocks, because those of a destroyed journal are among
+    /// them.
     pub(super) fn allocate_run(&mut self, count: u64) -> Option<Range<u64>> {
         let run = self.leaked.iter_mut().chain(&mut self.free).find(|run| run.end - run.start >= count)?;
         let found = run.start..run.start + count;

@@ -53,7 +53,8 @@ pub(super) fn repair(pass: &mut Pass<'_>, identity: &Identity, master: Link, roo
     }
     disk.update(Superblock::addr(size).0, &block_with(size, 0, raw.as_bytes()));
 
-    // A marker that outlives its checksums would validate them again once every journal is stamped.
+    // The marker is erased if the checksums are invalid. Otherwise they would be trusted again once every journal is
+    // stamped.
     let marker = disk.checksums.then(|| RawMarker::new(uuid, gap.map(|gap| (gap.offset_bytes, gap.len_bytes))));
     if marker != identity.marker || (marker.is_none() && identity.has_marker) {
         let bytes = marker.as_ref().map_or(&[][..], IntoBytes::as_bytes);

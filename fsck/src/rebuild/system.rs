@@ -51,7 +51,8 @@ impl System {
         Self { files, journals, jindex: Entries::new() }
     }
 
-    /// Comes before all other allocation, so that a new journal finds contiguous space.
+    /// Repairs or recreates the journals. Runs before all other allocation, so that a new journal finds contiguous
+    /// space.
     pub(super) fn repair_journals(&mut self, pass: &mut Pass<'_>) -> Result<()> {
         let bytes_each = (pass.disk.blocks << pass.disk.size.shift()) / self.journals.len().max(1) as u64;
         let default = journal_bytes_default(bytes_each) >> pass.disk.size.shift();
@@ -121,7 +122,8 @@ pub(super) fn prepare(pass: &mut Pass<'_>, found: Option<Inode>, kind: FileKind)
     Ok(inode)
 }
 
-/// Has `fill` set the content of a system file and return the size of its tree. Reports a change with `risk`.
+/// Repairs or creates a system file. `fill` sets its content and returns the number of blocks in its tree. A change is
+/// reported with `risk`.
 fn update_file(
     pass: &mut Pass<'_>,
     name: &str,
@@ -140,7 +142,7 @@ fn update_file(
     Ok(inode.link())
 }
 
-/// The files of one system directory.
+/// The files of one system directory: those found and not yet repaired, and the entries of the repaired ones.
 struct Members {
     found: Children,
     entries: Entries,
@@ -163,7 +165,7 @@ impl Members {
         Ok(())
     }
 
-    /// Frees the files that were not asked for.
+    /// Frees the remaining files, which this version does not expect in the directory.
     fn release_others(&mut self, pass: &mut Pass<'_>) {
         for inode in std::mem::take(&mut self.found).values() {
             pass.space.claimed.remove(inode.addr());
@@ -171,7 +173,7 @@ impl Members {
         }
     }
 
-    /// Keeps the regular files that were not asked for, because a newer release may have created them.
+    /// Keeps the remaining regular files, because a newer release may have created them. Frees the rest.
     fn keep_others(&mut self, pass: &mut Pass<'_>) -> Result<()> {
         for (name, mut inode) in self.found.extract_if(.., |_, inode| inode.dinode.kind == FileKind::Regular) {
             pass.correct_fields(&mut inode, true);

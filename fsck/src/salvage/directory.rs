@@ -168,7 +168,7 @@ fn is_name(name: &[u8]) -> bool {
 }
 
 /// The name that follows `raw` in `after`. The stored hash corrects a wrong length or one wrong byte; if it matches no
-/// such variant, the hash itself is taken to be corrupt.
+/// such variant, the hash itself is assumed to be corrupt.
 fn recover_name(raw: &RawDirent, after: &[u8]) -> Option<Vec<u8>> {
     let matches = |name: &[u8]| dirent::hash(name) == raw.hash.get() && is_name(name);
     let stored = after.get(..usize::from(raw.name_len.get())).filter(|name| name.len() <= NAME_BYTES_MAX);

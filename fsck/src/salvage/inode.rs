@@ -12,7 +12,7 @@ use zerocopy::FromBytes;
 use super::checksum::correct_byte;
 use crate::disk::{Condition, Disk};
 
-/// What a directory entry or the superblock records about an inode.
+/// A reference to an inode, as a directory entry or the superblock records it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) addr: u64,

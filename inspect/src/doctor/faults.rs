@@ -1,4 +1,4 @@
-//! The faults on record: corruption, unreadable blocks, and lost changes and locks.
+//! Reports the faults on record: corruption, unreadable blocks, and lost changes and locks.
 
 use control::faults::Faults;
 use monitor::FaultRow;
@@ -8,7 +8,7 @@ use crate::health::faults::describe;
 
 const CHECK: &str = "faults";
 
-/// `faults` are escaped.
+/// The texts in `faults` are already escaped. `place` is the mount point or device that the user has named.
 pub(super) fn check(faults: &Faults, place: &str, device: &str) -> Vec<Finding> {
     let descriptions = describe(faults, place, device).into_iter();
     let mut findings: Vec<_> = descriptions.map(|fault| Finding::problem(CHECK, fault.detail, fault.remedy)).collect();

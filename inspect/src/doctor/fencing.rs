@@ -1,4 +1,4 @@
-//! Checks that a failed node would be taken over.
+//! Checks that each node could be fenced if it failed, so that its peers could recover it.
 
 use std::path::Path;
 
@@ -14,8 +14,8 @@ use crate::text::escape;
 
 const CHECK: &str = "fencing";
 
-/// Judges by the methods that each node has published on the disk. `fence=lease` is not published, so the mount of
-/// `daemon` stands in for all.
+/// Assesses each node by the fencing methods that it has published on the disk. `fence=lease` is not published, so the
+/// setting of the local `daemon` is assumed for all nodes.
 pub(super) async fn check(
     area: &Area,
     path: &Path,

@@ -79,7 +79,7 @@ fn from_here(Probed { node, results }: &Probed<'_>) -> Option<Finding> {
     Some(Finding::problem("network", detail, firewall_remedy(node)))
 }
 
-/// The links between the nodes, from the list of heard peers in each heartbeat.
+/// Checks the links between the nodes. Each heartbeat lists the peers whose membership datagrams its writer receives.
 async fn links(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Result<Vec<Finding>> {
     let live: Vec<&Node> = nodes.iter().filter(|node| node.presence == Presence::Mounted).collect();
     let Some(epoch) = survey.epoch().filter(|_| live.len() > 1) else { return Ok(Vec::new()) };
@@ -100,7 +100,7 @@ async fn links(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Result<V
     Ok(findings.collect())
 }
 
-/// Pairs of sender and receiver.
+/// The pairs of sender and receiver whose datagrams do not arrive.
 fn broken_links(survey: &Survey, live: &[&Node]) -> BTreeSet<(NodeId, NodeId)> {
     let beat = |id: NodeId| -> Option<&Beat> {
         let beat = survey.slots.get(usize::from(id.slot.0))?.beat.record.as_ref().ok()?;

@@ -18,7 +18,7 @@ use crate::text::escape;
 use crate::volume::Volume;
 use crate::{cluster_area, device};
 
-/// What the disk shows.
+/// The status of a volume according to its disk.
 #[non_exhaustive]
 pub struct DiskStatus {
     /// The device's path, escaped.
@@ -29,7 +29,7 @@ pub struct DiskStatus {
     /// The head of each journal; `None` if it cannot be read.
     pub journals: Vec<Option<LogHeader>>,
     pub faults: Faults,
-    /// Escaped.
+    /// The roster, with its texts escaped.
     pub roster: Roster,
     /// Worst first.
     pub problems: Vec<Problem>,
@@ -91,7 +91,7 @@ impl DiskStatus {
         self.problems.extend(roster::problems(&self.roster, &self.device));
         let read = mounts::faults::read(&*device, usable_area.as_ref(), &presence::live_ids(&self.nodes)).await;
         self.faults = read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape);
-        // A repair sets the flag as well.
+        // A repair also sets the corruption flag, and has been reported above.
         self.faults.is_corrupt &= !volume.superblock.is_being_repaired();
         add_faults(&mut self.problems, &self.faults, &self.device, &self.device);
         Ok(())
@@ -157,7 +157,7 @@ impl DiskStatus {
         Some(Problem { health: Health::Degraded, summary: format!("node {name} {state}"), detail })
     }
 
-    /// `lunfs evict` on a device needs all of these names at once.
+    /// The names of the unfenced nodes. `lunfs evict` on a device needs all of them at once.
     fn unfenced(&self) -> Vec<String> {
         self.nodes.iter().filter(|node| node.presence == Presence::Unfenced).map(|node| self.name(node)).collect()
     }

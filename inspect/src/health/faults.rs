@@ -1,4 +1,4 @@
-//! The faults on record, as `lunfs status`, `lunfs doctor` and `lunfs clear` describe them.
+//! Describes the faults on record, for `lunfs status`, `lunfs doctor` and `lunfs clear`.
 
 use control::faults::{Faults, Report, Unreadable};
 use control::loss::Loss;
@@ -8,7 +8,7 @@ use mounts::client::Daemon;
 
 use crate::text::{date, escape};
 
-/// A fault in words. They include no paths and no process names, so every client may see them.
+/// The description of a fault. It includes no paths and no process names, so every client may see it.
 pub(crate) struct Description {
     pub(crate) health: Health,
     pub(crate) summary: String,
@@ -18,7 +18,7 @@ pub(crate) struct Description {
     pub(crate) is_urgent: bool,
 }
 
-/// The faults that a daemon reports, escaped. `None` if it is of a release that reports none.
+/// The faults that a daemon reports, escaped. `None` if its release does not report faults.
 pub fn of_daemon(daemon: &Daemon) -> Option<Faults> {
     let faults = match daemon.faults() {
         Ok(faults) => faults,

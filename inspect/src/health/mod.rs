@@ -11,7 +11,7 @@ pub mod view;
 use control::faults::Faults;
 use monitor::Health;
 
-/// Something that is wrong with a volume.
+/// A problem of a volume.
 #[non_exhaustive]
 pub struct Problem {
     pub health: Health,

@@ -1,4 +1,4 @@
-//! The health of a volume that is mounted on this host, from the replies of its daemon.
+//! Assesses the health of a volume that is mounted on this host, from the replies of its daemon.
 
 use std::path::Path;
 
@@ -14,23 +14,24 @@ use super::services::Services;
 use super::{Health, Problem, add_faults, faults, roster, symptoms};
 use crate::text::escape;
 
-/// What a daemon has replied.
+/// The replies of a daemon to the status requests.
 pub struct Replies {
     pub report: Report,
     pub services: Services,
     pub fencing: FenceReport,
-    /// Escaped. `None` from a daemon of release 0.1.0.
+    /// The faults, with their texts escaped. `None` from a daemon of 0.1.0.
     pub faults: Option<Faults>,
-    /// Escaped. A daemon that prints version 0.1.0 has none.
+    /// The roster, with its texts escaped. Empty for a daemon of 0.1.0.
     pub roster: Roster,
 }
 
-/// The error says why every access to the mount fails.
+/// Sends the status requests to `daemon`. An error is the reason why every access to the mount fails.
 pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
     if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
         return Err(escape(cause.as_bytes()));
     }
-    // This request never waits for another node, and a daemon that fails to reply does not hide the others.
+    // This request never waits for another node. Its failure is only recorded, so that one daemon does not hide the
+    // status of other mounts.
     let (report, mut roster) = match roster::nodes_of(daemon) {
         Ok((nodes, roster)) => (Ok(nodes), roster),
         Err(error) => (Err(format!("{:#}", anyhow::Error::from(error))), Roster::default()),
@@ -47,7 +48,7 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
 /// A daemon's reply: its nodes, `None` if the volume has no cluster area, or the text of an error.
 pub type Report = Result<Option<Nodes>, String>;
 
-/// The problems of a mount, and its summary if there are none.
+/// The problems of the mount on `place`, and the summary to show if there are none.
 pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, String) {
     let Replies { report, services, fencing, faults, roster } = replies;
     let mut problems = match report {
@@ -69,7 +70,7 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
         summary: "fencing is incomplete".to_owned(),
         detail: escape(detail.as_bytes()),
     }));
-    // Corruption lasts until the next unmount, and must not hide what blocks programs now.
+    // Corruption lasts until the next unmount, and must not hide a problem that blocks programs now.
     problems.sort_by_key(|problem| match problem.health {
         Health::Corrupt => std::cmp::Reverse((Health::Degraded, true)),
         health => std::cmp::Reverse((health, false)),
@@ -186,7 +187,7 @@ fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem
             "is suspended",
             format!("Node {name} cannot renew its lease. Check the disk and its paths on that node (dmesg)."),
         ),
-        // A node writes five heartbeats to a lease, so this one has missed at least one.
+        // A node writes five heartbeats per lease, so this one has missed at least one.
         NodeState::Member if !node.is_heard && node.silent_ms > u64::from(nodes.lease_ms) * 3 / 10 => (
             Health::Degraded,
             "is not responding",

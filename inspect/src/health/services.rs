@@ -14,7 +14,7 @@ use crate::text::escape;
 pub struct Services {
     pub overview: Overview,
     error: Option<String>,
-    /// What all programs on the node get. It is here because users construct `Replies`, which cannot gain a field.
+    /// The symptoms that affect all programs on the node, whether or not they are services.
     pub(super) symptoms: Symptoms,
 }
 
@@ -26,7 +26,8 @@ impl Services {
         self.symptoms.memory
     }
 
-    /// Other errors are ignored: the daemon has no services, or the status of the nodes explains the error.
+    /// Queries the services of `daemon`. Only invalid definitions count as an error. After any other error, the daemon
+    /// has no services, or the status of the nodes explains it.
     pub(crate) fn of(daemon: &Daemon) -> Self {
         match daemon.services() {
             Ok(overview) => Self { overview, ..Self::default() },

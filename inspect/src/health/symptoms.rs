@@ -1,4 +1,4 @@
-//! The problems that programs meet although every node is a healthy member.
+//! Describes the problems that affect programs although every node is a healthy member.
 
 use control::symptoms::Symptoms;
 use monitor::Health;

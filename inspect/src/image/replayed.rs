@@ -30,7 +30,7 @@ impl Replayed {
         let (device, block_size) = (volume.blocks.shared_device(), volume.blocks.block_size());
         let mut replayed = Self { device, block_size, images: BTreeMap::new() };
         for jid in volume.journal_numbers().await.unwrap_or(0..0) {
-            // The checker reports why.
+            // The checker reports why a journal is rejected.
             let _ = replayed.add(volume, jid).await;
         }
         replayed
@@ -72,7 +72,7 @@ impl Replayed {
 
 impl BlockDevice for Replayed {
     fn geometry(&self) -> Geometry {
-        // Readers then ask for whole blocks.
+        // A sector size of at least one block makes readers request whole blocks.
         let geometry = self.device.geometry();
         let logical_sector_bytes = geometry.logical_sector_bytes.max(self.block_size.bytes_u32());
         Geometry { logical_sector_bytes, read_only: true, ..geometry }

@@ -19,7 +19,7 @@ use zerocopy::FromBytes;
 use super::dirents;
 use super::select::{SystemFiles, Use};
 
-/// An array with more pointers beyond the device than this is taken for file content under a corrupt header.
+/// An array with more pointers beyond the device than this is treated as file content under a corrupt header.
 const WILD_POINTERS_MAX: usize = 2;
 
 /// Scrubs the blocks of one volume.

@@ -27,7 +27,7 @@ use crate::volume::tree::{Found, Tree};
 /// Most blocks of one system file: the largest journal with the smallest block size.
 const SYSTEM_FILE_BLOCKS_MAX: usize = 1 << 21;
 
-/// What a selected block is used as. Of two uses, the greater one applies.
+/// The use of a selected block. Of two uses, the greater one applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Use {
     /// A block with a metadata header.

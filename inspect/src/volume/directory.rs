@@ -1,4 +1,4 @@
-//! The blocks of a directory that hold its entries.
+//! Walks the blocks that hold the entries of a directory.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -14,13 +14,13 @@ use fs_core::format::meta::{self, BlockKind};
 use super::DeviceBlocks;
 use super::tree::{Found, Tree};
 
-/// A block that holds entries.
+/// A block that holds directory entries: a leaf, or the dinode of a directory without a hash table.
 pub struct Area {
-    /// The block.
+    /// The address of the block.
     pub addr: BlockAddr,
-    /// Its header, when it is a leaf; else it is the dinode.
+    /// The leaf header. `None` if the block is the dinode.
     pub leaf: Option<Leaf>,
-    /// The slots of the hash table that lead to it.
+    /// The slots of the hash table that point to its leaf chain.
     pub slots: Range<usize>,
     image: BlockImage,
 }
@@ -38,23 +38,23 @@ impl Area {
     }
 }
 
-/// Walks the blocks of a directory that hold entries. Ends on any disk: no leaf is entered twice.
+/// Walks the blocks of a directory that hold entries. Terminates on a corrupt volume too: no leaf is entered twice.
 pub struct Areas<'a> {
     blocks: &'a DeviceBlocks,
     dir: &'a Dinode,
-    /// The dinode, while it is an area itself and was not returned yet.
+    /// The dinode block, if it holds the entries itself and has not been returned yet.
     stuffed: Option<BlockImage>,
     /// The hash table.
     slots: Vec<Option<BlockAddr>>,
-    /// The next slot to look at, and where to stop.
+    /// The hash table slots that remain to be visited.
     slot: Range<usize>,
-    /// The next leaf of the chain that is walked.
+    /// The next leaf of the current chain, and the slots that point to that chain.
     next: Option<(BlockAddr, Range<usize>)>,
     entered: HashSet<BlockAddr>,
 }
 
 impl<'a> Areas<'a> {
-    /// All areas of `dir`, which stands in `image`.
+    /// Starts a walk of `dir`, whose dinode block is `image`.
     pub async fn new(blocks: &'a DeviceBlocks, dir: &'a Dinode, image: &BlockImage) -> Result<Self, FsError> {
         let (stuffed, slots) = if dir.is_hashed() {
             (None, table(blocks, dir, image).await?)
@@ -65,7 +65,7 @@ impl<'a> Areas<'a> {
         Ok(Self { blocks, dir, stuffed, slots, slot, next: None, entered: HashSet::new() })
     }
 
-    /// The next area. After an error the walk can go on with what comes behind it.
+    /// The next block. After an error, the walk can continue with the following hash table slot.
     pub async fn next(&mut self) -> Result<Option<Area>, FsError> {
         if let Some(image) = self.stuffed.take() {
             return Ok(Some(Area { addr: self.dir.ino.addr(), leaf: None, slots: 0..0, image }));
@@ -82,7 +82,7 @@ impl<'a> Areas<'a> {
         Ok(Some(Area { addr, leaf: Some(leaf), slots, image }))
     }
 
-    /// The leaf behind the next slot, and all slots in a row that lead to it.
+    /// The leaf that the next slot points to, and the consecutive slots that point to the same leaf.
     fn next_in_table(&mut self) -> Result<Option<(BlockAddr, Range<usize>)>, FsError> {
         let Some(start) = self.slot.next() else { return Ok(None) };
         let leaf = self.slots.get(start).copied().flatten();

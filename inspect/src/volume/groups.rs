@@ -1,4 +1,4 @@
-//! The system files that say what a volume consists of: the resource index, and the list of journals.
+//! Reads the system files that describe the layout of a volume: the rindex and the jindex.
 
 use anyhow::{Context, bail};
 use fs_core::addr::{BlockAddr, InodeNo};
@@ -13,18 +13,18 @@ use zerocopy::FromBytes;
 use super::Volume;
 use super::tree::{content, extents};
 
-/// Most bytes of a resource index that are read: a million resource groups.
+/// Most bytes of the rindex that are read: a million resource groups.
 const RINDEX_BYTES_MAX: usize = 96 << 20;
-/// Most runs of a journal: one for each block of the largest there is.
+/// Most extents of a journal: one for each block of the largest possible journal.
 const EXTENTS_MAX: usize = 1 << 21;
-/// Most journals that a volume has, whatever its directory of journals counts.
+/// Most journals that are considered, whatever the entry count of the jindex says.
 const JOURNALS_MAX: u64 = 1000;
 
-/// Where the resource groups are, in the order of the index.
+/// The locations of the resource groups, in the order of the rindex.
 pub struct Groups(pub Vec<RgrpPlace>);
 
 impl Groups {
-    /// The group that `block` belongs to, as header, bitmap or described by it, with its place in the index.
+    /// The group that contains `block` as a header, bitmap or data block, with its position in the rindex.
     pub fn find(&self, block: BlockAddr) -> Option<(usize, &RgrpPlace)> {
         self.0.iter().enumerate().find(|(_, place)| (place.addr..place.end()).contains(&block))
     }
@@ -53,7 +53,7 @@ impl Volume {
         }
     }
 
-    /// Reads the resource index. Notes entries that make no sense, and leaves them out.
+    /// Reads the rindex. Records invalid entries as problems, and omits those that cannot be parsed.
     pub async fn groups(&self) -> anyhow::Result<Groups> {
         let (dinode, image) = self.master_file("rindex").await?;
         let block = dinode.ino.addr();
@@ -98,10 +98,10 @@ impl Volume {
         }
     }
 
-    /// How many journals there are.
+    /// The number of journals.
     pub async fn journals(&self) -> anyhow::Result<u32> {
         let (jindex, _) = self.master_file("jindex").await?;
-        // Besides them there are only the two names that every directory has.
+        // The only other entries are `.` and `..`.
         Ok(jindex.entries.saturating_sub(2))
     }
 
@@ -110,7 +110,7 @@ impl Volume {
         Ok(0..u64::from(self.journals().await?).min(JOURNALS_MAX))
     }
 
-    /// Where the blocks of journal `jid` are, and in how many runs.
+    /// The block map of journal `jid`, and its number of extents.
     pub async fn journal_map(&self, jid: u64) -> anyhow::Result<(JournalMap, usize)> {
         let ino = self.journal_inode(jid).await?;
         let (dinode, image) = self.dinode(ino).await?;

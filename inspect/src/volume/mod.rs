@@ -1,4 +1,4 @@
-//! A volume without its filesystem: blocks read straight from the disk.
+//! Reads the blocks of a volume directly from the device, without mounting it.
 
 pub mod directory;
 pub mod groups;
@@ -19,29 +19,29 @@ use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::superblock::{self, Superblock};
 
-/// How often a block whose checksum is wrong is read: on a mounted volume it may have been read half written.
+/// Most reads of a block whose checksum is wrong. On a mounted volume, a read may have overlapped a write.
 const READS: u32 = 4;
-/// How often that is done in all: a wreck is not waited for.
+/// Most repeated reads in total, so that a badly corrupt volume does not cause long waits.
 const REREADS_MAX: u32 = 50;
-/// Time between two of these reads.
+/// The pause before a repeated read.
 const BETWEEN_READS: Duration = Duration::from_millis(20);
-/// Most problems that are remembered.
+/// Most problems that are recorded.
 const PROBLEMS_MAX: usize = 1000;
 
-/// As many threads as the machine has processors.
+/// The number of processors, for use as a thread count.
 pub fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// The blocks of a device, checked as the filesystem checks them, except that a wrong checksum is only noted: people who
-/// look at a damaged volume want to see what is there.
+/// The blocks of a device, checked as the filesystem checks them, except that a wrong checksum is only recorded as a
+/// problem: an operator who inspects a corrupt volume needs to see the content.
 pub struct DeviceBlocks {
     device: Arc<dyn BlockDevice>,
     block_size: BlockSize,
-    /// Blocks of the device.
+    /// The number of blocks on the device.
     count: u64,
     problems: Mutex<Vec<String>>,
-    /// How often a block may still be read again.
+    /// The number of repeated reads that remain, for all blocks together.
     rereads: AtomicU32,
 }
 
@@ -76,13 +76,13 @@ impl Volume {
         Ok((Dinode::parse(ino, &image, self.superblock.block_size)?, image))
     }
 
-    /// What was found broken so far; forgets it.
+    /// Returns the problems recorded so far, and clears the list.
     pub fn take_problems(&self) -> Vec<String> {
         std::mem::take(&mut *self.blocks.problems.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// The error for a superblock that breaks a rule, with what else the device holds.
+/// The error for an invalid superblock. If the magic number is missing, it names the other signatures on the device.
 async fn not_a_volume(device: &dyn BlockDevice, error: FsError) -> anyhow::Error {
     let is_other = matches!(error, FsError::Corrupt { kind: CorruptKind::BadMagic { .. }, .. });
     let found = if is_other { mkfs::signature::find(device).await.unwrap_or_default() } else { Vec::new() };
@@ -106,7 +106,7 @@ async fn superblock_bytes(device: &dyn BlockDevice) -> anyhow::Result<IoBuf> {
 }
 
 impl DeviceBlocks {
-    /// Blocks of the device.
+    /// The number of blocks on the device.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -116,12 +116,12 @@ impl DeviceBlocks {
         &*self.device
     }
 
-    /// The device, for a reader of its own.
+    /// A shared handle to the device.
     pub fn shared_device(&self) -> Arc<dyn BlockDevice> {
         Arc::clone(&self.device)
     }
 
-    /// Remembers that a rule is broken.
+    /// Records a problem, unless it is already recorded or the list is full.
     pub fn note(&self, problem: impl std::fmt::Display) {
         let mut problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
         let problem = problem.to_string();
@@ -130,14 +130,14 @@ impl DeviceBlocks {
         }
     }
 
-    /// The block at `addr`, whatever it is.
+    /// Reads the block at `addr` without checking it.
     pub async fn raw(&self, addr: BlockAddr) -> Result<BlockImage, FsError> {
         if addr.0 >= self.count {
             return Err(CorruptKind::PointerRange { target: addr }.at(addr));
         }
         let sector = u64::from(self.device.geometry().logical_sector_bytes.max(1));
         let (offset, len) = (addr.0 << self.block_size.shift(), self.block_size.bytes_u64());
-        // A block may be less than a sector, on a device that the volume was not made for.
+        // A block may be smaller than a sector, if the volume was made for another device.
         let start = offset - offset % sector;
         let end = (offset + len).next_multiple_of(sector);
         let in_memory = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -147,7 +147,8 @@ impl DeviceBlocks {
         block.map(Into::into).ok_or_else(|| CorruptKind::ShortBlock.at(addr))
     }
 
-    /// The block at `addr`, read again while its checksum is wrong; the verdict on it comes along.
+    /// Reads the block at `addr`, repeatedly while its checksum is wrong. Returns it with the result of the last
+    /// verification.
     pub async fn verified(&self, addr: BlockAddr) -> Result<(BlockImage, Result<(), FsError>), FsError> {
         let mut image = self.raw(addr).await?;
         let mut verdict = meta::verify(addr, &image);

@@ -1,4 +1,4 @@
-//! Where the content of an inode stands: its pointer tree, from the first block to the last.
+//! Walks the pointer tree of an inode in logical block order.
 
 use std::collections::HashSet;
 
@@ -10,43 +10,43 @@ use fs_core::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use fs_core::format::meta::BlockKind;
 use fs_core::journal::extents::Extent;
 
-/// Walks a pointer tree. Ends on any disk: no indirect block is entered twice.
+/// Walks a pointer tree. Terminates on a corrupt volume too: no indirect block is entered twice.
 pub struct Tree<'a, B> {
     blocks: &'a B,
     stack: Vec<Level>,
     entered: HashSet<BlockAddr>,
 }
 
-/// An array of pointers on the way.
+/// A pointer array on the path from the dinode to the current block.
 struct Level {
     addr: BlockAddr,
     image: BlockImage,
-    /// Byte of the first pointer.
+    /// The byte offset of the first pointer in the block.
     first: usize,
-    /// The next pointer to look at.
+    /// The index of the next pointer to visit.
     index: usize,
     /// Logical block of that pointer.
     logical: u64,
-    /// Logical blocks that one pointer stands for.
+    /// The number of logical blocks that one pointer covers.
     span: u64,
 }
 
-/// What a pointer leads to.
+/// A block that a pointer refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
     /// An indirect block.
     Indirect(BlockAddr),
-    /// A block of content.
+    /// A data block.
     Content {
-        /// Its place in the content.
+        /// Its logical block number.
         logical: u64,
-        /// Its place on the device.
+        /// Its address on the device.
         addr: BlockAddr,
     },
 }
 
 impl<'a, B: Blocks> Tree<'a, B> {
-    /// The tree of `dinode`, which stands in `image`.
+    /// Starts a walk of the tree of `dinode`, whose block is `image`.
     pub fn new(blocks: &'a B, dinode: &Dinode, image: BlockImage) -> Self {
         let pointers = blocks.block_size().indirect_pointers() as u64;
         let mut stack = Vec::new();
@@ -57,7 +57,7 @@ impl<'a, B: Blocks> Tree<'a, B> {
         Self { blocks, stack, entered: HashSet::new() }
     }
 
-    /// The next block of the tree; indirect blocks come before what is below them.
+    /// The next block of the tree. An indirect block comes before the blocks that it points to.
     pub async fn next(&mut self) -> Result<Option<Found>, FsError> {
         let pointers = self.blocks.block_size().indirect_pointers() as u64;
         loop {
@@ -84,7 +84,7 @@ impl<'a, B: Blocks> Tree<'a, B> {
         }
     }
 
-    /// The next run of content that is contiguous on the device.
+    /// The next extent of data blocks. `pending` holds the incomplete extent between calls.
     pub async fn next_extent(&mut self, pending: &mut Option<Extent>) -> Result<Option<Extent>, FsError> {
         while let Some(found) = self.next().await? {
             let Found::Content { logical, addr } = found else { continue };
@@ -106,7 +106,7 @@ impl<'a, B: Blocks> Tree<'a, B> {
     }
 }
 
-/// All runs of an inode's content; at most `max`, of which a regular file of a volume has fewer.
+/// The extents of an inode's data, up to `max`. The caller chooses a `max` that a valid file does not exceed.
 pub(crate) async fn extents<B: Blocks>(
     blocks: &B,
     dinode: &Dinode,

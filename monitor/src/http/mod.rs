@@ -25,7 +25,7 @@ use self::routes::Routes;
 use crate::collector::Collector;
 
 const CONNECTIONS_MAX: usize = 64;
-/// One host cannot take the connections of all others.
+/// Keeps one host from taking the connections of all others.
 const CONNECTIONS_PER_HOST_MAX: usize = 16;
 const HEADER_BYTES_MAX: usize = 16 << 10;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);

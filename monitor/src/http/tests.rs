@@ -1,3 +1,5 @@
+//! Tests the routes, the access rules and the connection limits of the HTTP server.
+
 use std::io::Read;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::Ordering;

@@ -13,7 +13,7 @@ use super::{announce, contains, host_prefix};
 use crate::definition::Address;
 
 const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// Announcements are repeated at this number of renewals, because one can be lost.
+/// The address is announced at this many renewals, because an announcement can be lost.
 const ANNOUNCEMENTS: u32 = 5;
 
 pub(super) struct Floating {
@@ -45,7 +45,7 @@ impl Floating {
         let ip = self.address.ip;
         let local = netlink.addresses_like(ip)?;
         let Ok(site) = locate(netlink, self.address, &local, Some(&self.site))? else {
-            // As the only address left, it would be the source of the host's connections.
+            // If the floating address were the only one left, it would become the source of the host's connections.
             return self.remove(netlink);
         };
         let prefix = if ip.is_ipv6() && site.needs_route { self.address.prefix } else { host_prefix(ip) };
@@ -64,7 +64,8 @@ impl Floating {
             (self.renewed_at, self.announcements) = (None, 0);
         }
         self.site = site;
-        // The start of the program cannot wait, because the program binds to the address.
+        // Only a restored address waits. The first addition cannot, because the program is about to bind to the
+        // address.
         let must_wait = self.added.is_some() && !is_present && self.is_subnet_tentative(&local);
         if must_wait || self.renewed_at.is_some_and(|at| at.elapsed() < RENEW_EVERY) {
             return Ok(());

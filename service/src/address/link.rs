@@ -32,8 +32,9 @@ struct Watch {
 }
 
 impl Links {
-    /// Why this host cannot serve one of `addresses`. The owner reports that only once it has lasted longer than a
-    /// restart of the interface, and so after any other node that has lost its link at the same time. Blocks briefly.
+    /// Why this host cannot serve one of `addresses`. The owner reports an outage only once it has lasted longer than a
+    /// restart of the interface, and so later than any other node that has lost its link at the same time. Blocks
+    /// briefly.
     pub(crate) fn problem(&mut self, addresses: &[Address], is_owner: bool) -> Option<String> {
         self.observe(addresses);
         self.watches.iter().find_map(|watch| {

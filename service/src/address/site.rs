@@ -17,7 +17,7 @@ enum Reach {
     Routed,
 }
 
-/// The place of a floating address on this host.
+/// The *site* of a floating address: the interface that carries it on this host, and how the host reaches its subnet.
 #[derive(Debug, Clone)]
 pub(super) struct Site {
     pub(super) index: u32,

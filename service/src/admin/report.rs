@@ -1,4 +1,4 @@
-//! The state of the services in the cluster.
+//! Collects the state of the services from the members of the cluster.
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -38,11 +38,11 @@ pub struct Report {
 /// The last failure of a service on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// Its name.
+    /// The name of the node.
     pub node: String,
     /// The cause of its last failure.
     pub cause: Option<Cause>,
-    /// Only known for the local node.
+    /// The details of the failure. Only known for the local node.
     pub detail: Option<String>,
 }
 

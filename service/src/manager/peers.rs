@@ -9,7 +9,7 @@ use crate::group::Candidate;
 use crate::node::Member;
 use crate::status::Status;
 
-/// Peers announce their changes. Polling over the network repairs notifications that a lock recovery has lost.
+/// Peers announce their changes. Polling makes up for notifications that were lost during lock recovery.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The interval once the cluster has been stable for this long.
 const IDLE_POLL_EVERY: Duration = Duration::from_secs(10);

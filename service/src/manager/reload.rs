@@ -32,7 +32,7 @@ impl Reload {
         is_due
     }
 
-    /// Returns whether the previous read was completed, and so whether `error` is new.
+    /// Ends the read in progress. Returns whether the previous read was completed, and so whether `error` is new.
     pub(super) fn end(&mut self, error: Option<&LoadError>) -> bool {
         let was_readable = std::mem::replace(&mut self.ended, self.begun) == self.completed;
         let is_unreadable = matches!(error, Some(LoadError::Unreadable(_)));

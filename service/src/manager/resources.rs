@@ -73,7 +73,7 @@ impl Resources {
         matches!(program, Program::Command(_)) || self.swept.as_ref().is_some_and(|(swept, _)| swept == program)
     }
 
-    /// Returns whether to stop the unit now if it is active without a supervisor.
+    /// Returns whether to begin a *sweep* now, which stops the unit if it is active on this host without a supervisor.
     pub(super) fn begin_sweep(&mut self, program: &Program) -> bool {
         let is_due = matches!(program, Program::Unit(_))
             && self.instance.is_none()
@@ -108,7 +108,7 @@ impl Resources {
         self.has_checked_links
     }
 
-    /// No background check would report to a later service of the same name.
+    /// Whether no background check is running. Its result could otherwise reach a later service of the same name.
     pub(super) const fn is_quiet(&self) -> bool {
         !self.is_sweeping && !self.is_checking_links
     }

@@ -55,7 +55,7 @@ pub(super) struct Task {
     epoch: Option<u64>,
     /// The end of the last stall, or the start of the epoch.
     stable_since: Instant,
-    /// The identity after which the beacons are named.
+    /// The incarnation of this node after which the beacons are named.
     incarnation: Option<NodeId>,
     name: String,
     peers: Peers,
@@ -63,7 +63,7 @@ pub(super) struct Task {
     resources: BTreeMap<Key, Resources>,
     beacons: Vec<Claim>,
     replication: Replication,
-    /// The peers that were there first have replied and the links are checked, so this node knows where services belong.
+    /// The existing peers have replied and the links are checked, so this node knows where services belong.
     has_surveyed: bool,
     runs_services: bool,
     /// Set while this node is drained, with the callers that wait for that.
@@ -111,7 +111,7 @@ impl Task {
                 () = tokio::time::sleep(TICK) => {}
             }
         }
-        // Before the channel closes, which `exit` waits for.
+        // Drop the locks before the channel closes, because `Manager::exit` returns at that point.
         drop(self);
     }
 
@@ -213,7 +213,7 @@ impl Task {
             self.beacons = Beacon::ALL.map(|beacon| locks.claim_beacon(view.own.id, beacon)).into();
         }
         self.resources.values_mut().for_each(|resources| resources.notice_grant(&mut self.reload));
-        // A change between the first read and the grant of the beacons would go unnoticed.
+        // Read only once the beacons are granted: a change between the first read and their grant would go unnoticed.
         if self.beacons.iter().all(Claim::is_granted) && self.reload.begin() {
             let store = self.store.clone();
             self.spawn(async move { Message::Loaded(store.load().await) });
@@ -305,7 +305,8 @@ impl Task {
         resources.has_checked_links()
     }
 
-    /// Removes what former services have left on this host, once no instance and no sweep of them is in progress.
+    /// Removes the processes and drop-ins that former services have left on this host, once no instance and no sweep of
+    /// them is in progress.
     fn clean_host(&mut self) {
         let slots = || self.scheduler.slots.values();
         let programs: Vec<Program> = slots().map(|slot| slot.spec.definition.program.clone()).collect();
@@ -397,7 +398,8 @@ impl Task {
                 let permit = self.context.interlock.permit();
                 self.spawn(async move {
                     let end = run.await;
-                    // Not in `on_end`: after an eviction, the manager has exited by now.
+                    // The kill is recorded here and not in `on_end`, because after an eviction the manager has already
+                    // exited.
                     if end == End::Killed {
                         tracing::warn!("{killed}");
                         node.record(&killed);

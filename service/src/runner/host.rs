@@ -17,7 +17,8 @@ pub(crate) fn stop_stray_unit(context: &Context, spec: &Spec) {
     let service = &spec.definition.name;
     let Some(mut unit) = unit_of(context, &spec.definition) else { return };
     let Ok(Some(_lock)) = unit.try_lock() else { return };
-    // Its daemon and its supervisor have died, so another node may own the service and a graceful stop is not safe.
+    // If starts were still allowed, the unit's daemon and supervisor have died. Another node may then own the service,
+    // so a graceful stop is not safe.
     let is_abandoned = unit.forbid_starts();
     if is_abandoned && unit.is_active(&mut sleep) == Ok(Ok(true)) {
         tracing::warn!(service, unit = unit.name, "killing a unit that has outlived its supervisor");

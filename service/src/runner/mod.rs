@@ -34,7 +34,7 @@ const LOCK_POLL: Duration = Duration::from_millis(20);
 /// A supervisor that takes longer to kill its service is killed itself.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the daemon needs to finish the work of a supervisor that has died.
+/// The state that the daemon needs to finish the work of a supervisor that has died.
 struct Progress {
     /// The deadline of its kill timer.
     armed: u64,

@@ -67,7 +67,8 @@ impl Marks {
         }
     }
 
-    /// Reads only a file that stays readable while a process is blocked in execve(2) or in a page fault.
+    /// The processes marked by the soft limit. Reads only a file that stays readable while a process is blocked in
+    /// execve(2) or in a page fault.
     fn limited_processes(&self) -> Vec<Pid> {
         let limit = self.limit.to_string();
         let is_marked = |process: &Pid| {
@@ -92,9 +93,9 @@ pub(super) struct Tracking {
 }
 
 impl Tracking {
-    /// Blocks.
+    /// Creates the marks for an instance of `service`, and their locked record. Blocks.
     pub(super) fn begin(service: &str) -> io::Result<Self> {
-        // Far above any real limit, below "unlimited", and within the range of the host's `long`.
+        // The limit is far above any real one, below "unlimited", and within the range of the host's `long`.
         let random = RandomState::new().hash_one(service) >> (66 - usize::BITS);
         let limit = random | 1 << (usize::BITS - 2);
         let name = format!("lunfs-{service}-{limit:x}");
@@ -104,9 +105,9 @@ impl Tracking {
         // Below the daemon's own group, so the limits and the lifetime that the host has set for that still apply.
         let mut groups = cgroup::own().into_iter().map(|own| own.join(&name));
         let marks = Marks { group: groups.find(|group| std::fs::create_dir(group).is_ok()), limit };
-        // An empty record is never taken for abandoned, so it is written only under the lock.
+        // `kill_abandoned` ignores an empty record, so the content is written only once the file is locked.
         let written = serde_json::to_vec(&marks).map_err(io::Error::from).and_then(|record| file.write_all(&record));
-        // A full /run still has room for a hole, and the name carries the limit.
+        // If /run is full, a sparse file of one byte still fits. `marks_by_name` then takes the limit from its name.
         let written = written.or_else(|_| file.set_len(1));
         let tracking = Self { marks, path, _locked: file };
         match written {
@@ -138,7 +139,7 @@ fn marks_by_name(file: &File, path: &Path) -> Option<Marks> {
 /// Kills the commands on this host whose daemon has exited. Blocks.
 pub(super) fn kill_abandoned() {
     for path in records().and_then(std::fs::read_dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        // Shared, because a concurrent search may not have killed the processes yet.
+        // The lock is shared, because a concurrent search that holds it may not have killed the processes yet.
         if let Some(file) = File::open(&path).ok().filter(|file| file.try_lock_shared().is_ok())
             && let Some(marks) =
                 serde_json::from_reader(io::BufReader::new(&file)).ok().or_else(|| marks_by_name(&file, &path))

@@ -210,7 +210,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Ends whatever is left.
+    /// Kills all remaining processes of the service.
     fn kill(&mut self) {
         self.unit.iter().for_each(|unit| _ = unit.kill_processes());
         self.processes.kill();

@@ -38,7 +38,7 @@ fn resolve(identity: &str) -> io::Result<(Option<Account>, libc::uid_t, libc::gi
     Ok((account, uid, gid))
 }
 
-/// Takes on the identity `USER[:GROUP]` for good, and returns the variables that describe it.
+/// Permanently switches to the identity `USER[:GROUP]`, and returns the environment variables that describe it.
 pub(super) fn switch(identity: &str) -> io::Result<Vec<(&'static str, OsString)>> {
     let (account, uid, gid) = resolve(identity)?;
     let groups = account.as_ref().map_or_else(|| Ok(vec![gid]), |account| groups(&account.name, gid))?;

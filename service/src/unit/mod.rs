@@ -82,7 +82,8 @@ impl Unit {
     /// A unit that is a member of both `self` and `other`. It needs no lock. Blocks.
     pub(crate) fn member_shared_with(&mut self, other: &mut Self) -> Option<String> {
         let (Ok(Ok(own)), Ok(Ok(theirs))) = (self.survey(&mut sleep), other.survey(&mut sleep)) else { return None };
-        // A survey misses a member that systemd has unloaded, but that member's own properties name its whole.
+        // A survey misses a member that systemd has unloaded, but that member's own properties name the unit that it
+        // belongs to.
         let is_in = |unit: &State, whole: &Self| {
             unit.units(MEMBER_OF).into_iter().chain([unit.id().to_owned()]).any(|name| whole.members.contains(&name))
         };

@@ -1,4 +1,4 @@
-//! Resets the TCP connections of a floating address when it moves, so that no client waits for a reply for ever.
+//! Resets the TCP connections of a floating address when it moves, so that no client waits indefinitely for a reply.
 //!
 //! The owner aborts them before it removes the address (`sockets`). In case it cannot, because it has lost its power or
 //! its link, it also keeps a list of them in the memory of its peers (`replication`, `feed`), and the next owner makes

@@ -14,13 +14,13 @@ use super::feed::Feed;
 use crate::locks::{Claim, Locks, beacon_name};
 use crate::node::View;
 
-/// Repairs a notification that a lock recovery has lost.
+/// Polling makes up for a notification that was lost during lock recovery.
 const POLL_EVERY: Duration = Duration::from_secs(10);
 /// Limits the load that a service with many short connections puts on the lock manager.
 const PAGE_PAUSE: Duration = Duration::from_millis(2);
 const RESTART_PAUSE: Duration = Duration::from_millis(250);
 
-/// The meaning of a glimpse. The numbers leave room for those of [`Beacon`](crate::locks::Beacon).
+/// The meaning of a glimpse. The numbers start above those of [`Beacon`](crate::locks::Beacon).
 #[derive(Clone, Copy)]
 enum Message {
     /// The connections of the sender have changed.
@@ -103,7 +103,8 @@ fn reply(message: Message, asker: &mut Peer, connections: &Connections) -> Optio
     Some(asker.feed.next_page(&current))
 }
 
-/// Notifies `peer` of each change. The first notification makes up for requests that came before this node knew it.
+/// Notifies `peer` of each change. The first notification makes up for requests that `peer` sent before this node knew
+/// of it.
 async fn notify(peer: NodeId, locks: &Locks, connections: &Connections) {
     let mut published = connections.published.subscribe();
     published.mark_changed();
