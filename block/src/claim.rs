@@ -1,12 +1,13 @@
-//! Claims: this host uses a disk, and who else wants it here is told so.
+//! Claims, which mark a disk as in use on this host and make conflicting local users fail.
 //!
-//! Laws
-//! * A claim lives as long as its descriptor, and with that as long as the last process that inherited it. Nothing is
-//!   left behind by a process that dies.
-//! * A claim orders processes of one host. It says nothing about other hosts.
-//! * A loop device and the file below it are one disk: who claims the device claims its part of the file as well.
+//! Invariants
+//! * A claim lasts as long as its descriptor, and so as long as the last process that inherited it. A process that dies
+//!   leaves nothing behind.
+//! * A claim coordinates the processes of one host. It has no effect on other hosts.
+//! * A loop device and its backing file are one disk: a claim on the device also covers its range of the file.
 //! * While a block device is claimed, one claim (or the kernel, for its mount) has it open with `O_EXCL`, which is how
-//!   wipefs, mkfs and fsck detect use. Shared claims recognise each other by their locks, and succeed each other.
+//!   wipefs, mkfs and fsck detect use. Shared claims recognise each other by their locks, and take over `O_EXCL` from
+//!   each other.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -21,8 +22,8 @@ use rustix::io::Errno;
 
 use crate::ofd::{Lock, Range, try_lock};
 
-/// How often a shared claim looks whether a device is free of other kinds of users, and how long it waits between.
-/// Two that look at the same moment see each other, so one look is not enough.
+/// How often a shared claim checks whether a device is free of other kinds of users, and the pause between checks. Two
+/// claims that check at the same moment see each other as such a user, so one check is not enough.
 const LOOKS: u32 = 20;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
 /// How often a claim without `O_EXCL` tries to acquire it.
@@ -32,25 +33,25 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const PROBES_MAX: u32 = 20;
 const BUSY_PROBES: u32 = 3;
 
-/// With whom a disk may be used.
+/// Which other users on this host a claim tolerates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sharing {
-    /// With nobody on this host: one mount, or a tool that changes the disk. Needs a disk that can be opened for writing.
+    /// None: for a single mount, or a tool that changes the disk. The disk must be writable.
     Exclusive,
-    /// With other shared claims: several nodes on one host, or readers.
+    /// Other shared claims: for several nodes on one host, or for readers.
     Shared,
 }
 
 /// Why a disk could not be claimed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
-    /// Somebody on this host uses it.
+    /// A mount or another process on this host uses the disk.
     #[error("{}: in use on this machine (mounted, or opened exclusively by another program); unmount it or stop that program", path.display())]
     InUse {
         /// The disk.
         path: PathBuf,
     },
-    /// Nothing has this name.
+    /// The path does not exist.
     #[error("{}: no such device or file; check the name (lsblk lists the block devices)", path.display())]
     NotFound {
         /// The disk.
@@ -61,22 +62,22 @@ pub enum ClaimError {
     Io {
         /// The disk.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
 }
 
-/// A disk that is claimed. Dropping it ends the claim.
+/// A claim on a disk. Dropping it releases the disk.
 #[derive(Debug)]
 pub struct Claim {
     /// Declared first: it uses `fd`, and must stop before that is closed.
     standby: Option<Standby>,
-    /// Carries the lock that other processes of ours respect.
+    /// Carries the OFD lock that other lunfs processes respect.
     fd: OwnedFd,
-    /// The file below, if the disk is a loop device.
+    /// The backing file, if the disk is a loop device.
     _backing: Option<OwnedFd>,
-    /// Keeps everybody else from a device.
+    /// The `O_EXCL` descriptor, which keeps mounts and other programs from using a block device.
     exclusive: Arc<OnceLock<OwnedFd>>,
     path: PathBuf,
 }
@@ -116,8 +117,8 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Claims a disk against other processes of ours only. Whoever has this claim knows that none of them uses the disk,
-    /// also if somebody else does. Does not wait.
+    /// Claims a disk against other lunfs processes only. Success proves that none of them uses the disk, even if
+    /// another program or a mount does. Does not wait.
     ///
     /// # Errors
     /// `InUse`, `Io`.
@@ -134,7 +135,7 @@ impl Claim {
         let fd = open(path, write, false).map_err(failed)?;
         try_lock(&fd, kind, Range::WHOLE).map_err(failed)?;
         let backing = match Backing::of(fd.as_fd()) {
-            // The file may have another name by now, or lie where this process cannot reach it: then it is left alone.
+            // The backing file may have been renamed, or be unreachable for this process. It is then not locked.
             Some(below) => match open(&below.path, write, false) {
                 Ok(file) => {
                     try_lock(&file, kind, below.range).map_err(failed)?;
@@ -147,8 +148,8 @@ impl Claim {
         Ok(Self { standby: None, fd, _backing: backing, exclusive: Arc::default(), path: path.to_owned() })
     }
 
-    /// Makes the kernel refuse mounts and other exclusive users of a device, for as long as this claim lives or until
-    /// [`Claim::lend`]. Nothing changes for an image file, and if it is so already.
+    /// Makes the kernel refuse mounts and other exclusive users of a device, until this claim is dropped or
+    /// [`Claim::lend`] is called. Does nothing for an image file, or if this claim holds `O_EXCL` already.
     ///
     /// # Errors
     /// `InUse`, `Io`.
@@ -174,8 +175,8 @@ impl Claim {
         }
     }
 
-    /// Lets somebody else have a device exclusively, on behalf of whoever holds this claim: the kernel, for a filesystem
-    /// that is being mounted. Other processes of ours stay locked out.
+    /// Releases `O_EXCL`, so that the kernel can take the device for the caller's mount. Other lunfs processes stay
+    /// locked out.
     pub fn lend(&mut self) {
         self.standby = None;
         self.exclusive = Arc::default();
@@ -203,7 +204,7 @@ impl Claim {
         Some(mounted)
     }
 
-    /// Whether everybody else is kept from a block device by this claim itself.
+    /// Whether this claim itself has the block device open with `O_EXCL`.
     #[must_use]
     pub fn excludes_others(&self) -> bool {
         self.exclusive.get().is_some()
@@ -219,7 +220,7 @@ struct Standby {
 
 impl Standby {
     fn start(device: BorrowedFd<'_>, exclusive: Arc<OnceLock<OwnedFd>>) -> io::Result<Self> {
-        // The device's name may come to mean another disk.
+        // The device's path may refer to another disk later.
         let path = PathBuf::from(format!("/proc/self/fd/{}", device.as_raw_fd()));
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::Builder::new().name("lunfs-claim".to_owned()).spawn(move || {
@@ -265,7 +266,7 @@ pub fn await_successor(path: &Path) {
 fn claim_failed(path: &Path, source: io::Error) -> ClaimError {
     let path = path.to_owned();
     match source.raw_os_error().map(Errno::from_raw_os_error) {
-        // The open of a device answers the first, that of a running program the second, the lock the third.
+        // EBUSY comes from opening a device, ETXTBSY from opening a running executable, and EAGAIN from the lock.
         Some(Errno::BUSY | Errno::TXTBSY | Errno::AGAIN) => ClaimError::InUse { path },
         Some(Errno::NOENT) => ClaimError::NotFound { path },
         _ => ClaimError::Io { path, source },
@@ -311,7 +312,7 @@ fn has_shared_claim(path: &Path) -> bool {
     result == 0 && i32::from(lock.l_type) == libc::F_RDLCK
 }
 
-/// What a loop device, or a partition of one, stands on.
+/// The backing file of a loop device, or of a partition of one, and the range of it that the device covers.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Backing {
     pub(crate) path: PathBuf,
@@ -319,7 +320,7 @@ pub(crate) struct Backing {
 }
 
 impl Backing {
-    /// `None` for other devices, and where the kernel does not tell.
+    /// `None` for other devices, and if sysfs lacks the information.
     pub(crate) fn of(disk: BorrowedFd<'_>) -> Option<Self> {
         let number = rustix::fs::fstat(disk).ok()?.st_rdev;
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));

@@ -7,15 +7,15 @@ use std::cell::RefCell;
 type Work = Box<dyn FnOnce()>;
 
 thread_local! {
-    /// Present while this thread announces a completion, until a waker has used it.
+    /// `Some` while this thread is in `notify`. The inner value is the work that a waker has deferred, if any.
     static DEFERRED: RefCell<Option<Option<Work>>> = const { RefCell::new(None) };
 }
 
-/// If this thread is announcing the completion of a device request, it calls `work(argument)` afterwards, with no lock
-/// held. That must be brief and must not block: other completions may wait for it.
+/// If this thread is waking the task of a completed device request, it calls `work(argument)` afterwards, with no lock
+/// held. `work` must be brief and must not block: other completions may wait for it.
 ///
 /// # Errors
-/// Returns `argument` if the thread is doing anything else.
+/// Returns `argument` if the thread is doing anything else, or has deferred work already.
 pub fn defer<T: 'static>(argument: T, work: fn(T)) -> Result<(), T> {
     DEFERRED.with_borrow_mut(|deferred| match deferred {
         Some(place @ None) => {

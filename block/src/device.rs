@@ -16,10 +16,10 @@ pub(crate) const ZEROES_BYTES: usize = 1 << 20;
 /// A future that a device returns. Boxed, so that the trait stays usable as `dyn`.
 pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, DeviceError>> + Send + 'a>>;
 
-/// An aligned buffer that travels to the device and back.
+/// An aligned buffer, which a request takes and returns on completion.
 ///
-/// A request owns its buffer until it is complete, so a caller that goes away cannot free memory that the kernel
-/// still writes to. Clones share the memory until one of them is changed.
+/// A request owns its buffer until it is complete, so a cancelled caller cannot free memory that the kernel still
+/// writes to. Clones share the memory until one of them is changed.
 #[derive(Debug, Clone)]
 pub struct IoBuf(Arc<Memory>);
 
@@ -46,7 +46,7 @@ impl IoBuf {
         buf
     }
 
-    /// An empty buffer with room for `len_bytes`.
+    /// An empty buffer with a capacity of `len_bytes`.
     pub fn with_capacity(len_bytes: usize) -> Self {
         let mut memory = Memory::reuse(len_bytes);
         memory.0.clear();
@@ -80,7 +80,8 @@ impl DerefMut for IoBuf {
     }
 }
 
-/// What a device is like. Constant while it is open, except for `size_bytes` of a device that is grown.
+/// The size, sector sizes and capabilities of a device. Constant while it is open, except for `size_bytes` of a device
+/// that is grown, and `discards` of one that refuses a discard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Geometry {
     /// Usable size, in bytes; a multiple of `logical_sector_bytes`.
@@ -89,9 +90,9 @@ pub struct Geometry {
     pub logical_sector_bytes: u32,
     /// Smallest unit the medium writes without reading first, in bytes.
     pub physical_sector_bytes: u32,
-    /// No write will be accepted.
+    /// The device refuses writes.
     pub read_only: bool,
-    /// `discard` does something.
+    /// The device supports `discard`.
     pub discards: bool,
 }
 
@@ -103,43 +104,43 @@ pub enum DeviceError {
         "{operation} of {len_bytes} bytes at byte {offset_bytes}: beyond the end of the device or not sector-aligned"
     )]
     OutOfRange {
-        /// What was asked for.
+        /// The kind of request.
         operation: Operation,
-        /// Where, in bytes from the start of the device.
+        /// The request's offset, in bytes from the start of the device.
         offset_bytes: u64,
-        /// How much, in bytes.
+        /// The request's length, in bytes.
         len_bytes: u64,
     },
     /// The device was opened for reading only.
     #[error("{operation} at byte {offset_bytes}: the device is open read-only")]
     ReadOnly {
-        /// What was asked for.
+        /// The kind of request.
         operation: Operation,
-        /// Where, in bytes from the start of the device.
+        /// The request's offset, in bytes from the start of the device.
         offset_bytes: u64,
     },
     /// The operating system reported an error.
     #[error("{operation} of {len_bytes} bytes at byte {offset_bytes} failed{}", hint(source))]
     Io {
-        /// What was asked for.
+        /// The kind of request.
         operation: Operation,
-        /// Where, in bytes from the start of the device.
+        /// The request's offset, in bytes from the start of the device.
         offset_bytes: u64,
-        /// How much, in bytes.
+        /// The request's length, in bytes.
         len_bytes: u64,
-        /// What the operating system said.
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
-    /// The threads that serve the device are gone (the device is being closed).
+    /// The I/O threads have exited, because the device is being closed.
     #[error("{operation}: the device is closed")]
     Closed {
-        /// What was asked for.
+        /// The kind of request.
         operation: Operation,
     },
 }
 
-/// Linux has EBADE for a conflict with a reservation, and for nothing else of a disk.
+/// The advice for an error message. For disk I/O, Linux returns EBADE only for a reservation conflict.
 fn hint(source: &std::io::Error) -> &'static str {
     if rustix::io::Errno::from_io_error(source) == Some(rustix::io::Errno::BADE) {
         " with a reservation conflict: the disk is reserved for the nodes that have the volume mounted (if they are all \
@@ -184,10 +185,11 @@ pub enum Durability {
 
 /// A disk. All methods may be called from any thread, and from any async runtime or none.
 pub trait BlockDevice: Send + Sync + 'static {
-    /// What the device is like now.
+    /// The current geometry.
     fn geometry(&self) -> Geometry;
 
-    /// Parts of the disk get their place when they are written first, and only who has it open here knows where: nobody else may write to it.
+    /// Whether the image still allocates blocks on their first write. Only this process then knows their offsets, so no
+    /// other process or host may write to the image.
     fn grows(&self) -> bool {
         false
     }
@@ -210,13 +212,13 @@ pub trait BlockDevice: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Fills the whole of `buf` from `offset_bytes` on, and gives it back.
+    /// Fills the whole of `buf` from `offset_bytes` on, and returns it.
     ///
     /// # Errors
     /// `OutOfRange`, `Io`, `Closed`.
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf>;
 
-    /// Writes the whole of `data` at `offset_bytes`, and gives the buffer back for reuse.
+    /// Writes the whole of `data` at `offset_bytes`, and returns the buffer for reuse.
     ///
     /// # Errors
     /// `OutOfRange`, `ReadOnly`, `Io`, `Closed`. After an error any part of the range may have been written.
@@ -279,10 +281,10 @@ pub(crate) async fn write_zero_buffers(
 }
 
 impl Geometry {
-    /// Checks a request against size and sectors.
+    /// Checks a request against the device's size and sector alignment.
     ///
     /// # Errors
-    /// `OutOfRange`, and `ReadOnly` for what changes a read-only device.
+    /// `OutOfRange`, and `ReadOnly` for a write or discard on a read-only device.
     pub fn check(&self, operation: Operation, offset_bytes: u64, len_bytes: u64) -> Result<(), DeviceError> {
         let sector = u64::from(self.logical_sector_bytes.max(1));
         let end = offset_bytes.checked_add(len_bytes);

@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 
 use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 
-/// An error to come.
+/// An error to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
-    /// Which requests.
+    /// The kind of request that fails.
     pub operation: Operation,
     /// How many requests of this kind still succeed, counted from when the fault is set.
     pub after: u64,
@@ -32,7 +32,7 @@ pub enum Lasts {
 pub struct Count {
     /// Requests.
     pub requests: u64,
-    /// Bytes that they were about; zero for flushes.
+    /// Their total length; zero for flushes.
     pub bytes: u64,
     /// Requests that failed because a fault was set.
     pub faults: u64,
@@ -45,7 +45,7 @@ pub struct Counts {
     pub reads: Count,
     /// Writes, durable ones included.
     pub writes: Count,
-    /// Those of the writes that were durable.
+    /// The number of durable writes among `writes`.
     pub durable_writes: u64,
     /// Flushes.
     pub flushes: Count,
@@ -74,9 +74,9 @@ impl Counts {
     }
 }
 
-/// Another device, seen through faults. Clones share the faults and the counts.
+/// Wraps another device and injects faults. Clones share the faults and the counts.
 ///
-/// A request that fails does not reach the device below.
+/// A request that fails does not reach the wrapped device.
 #[derive(Clone)]
 pub struct FaultyDevice {
     below: Arc<dyn BlockDevice>,
@@ -90,12 +90,12 @@ struct State {
 }
 
 impl FaultyDevice {
-    /// A device that behaves like `below` until a fault is set.
+    /// A device that behaves like `inner` until a fault is set.
     pub fn new(below: Arc<dyn BlockDevice>) -> Self {
         Self { below, state: Arc::default() }
     }
 
-    /// Sets a fault; those that were set before stay.
+    /// Adds a fault to the existing ones.
     pub fn set(&self, fault: Fault) {
         self.state.lock().faults.push(fault);
     }
@@ -110,22 +110,22 @@ impl FaultyDevice {
         self.set(Fault { operation, after: n, lasts: Lasts::Forever });
     }
 
-    /// Removes all faults: the device is well again.
+    /// Removes all faults.
     pub fn heal(&self) {
         self.state.lock().faults.clear();
     }
 
-    /// What was counted.
+    /// The request counts.
     pub fn counts(&self) -> Counts {
         self.state.lock().counts
     }
 
-    /// Starts counting anew.
+    /// Resets the counts to zero.
     pub fn reset_counts(&self) {
         self.state.lock().counts = Counts::default();
     }
 
-    /// Counts a request and says whether it has to fail.
+    /// Counts a request, and returns an error if a fault applies to it.
     fn admit(&self, operation: Operation, offset_bytes: u64, len_bytes: u64) -> Result<(), DeviceError> {
         let mut state = self.state.lock();
         let mut fails = false;
@@ -145,7 +145,7 @@ impl FaultyDevice {
         count.bytes = count.bytes.saturating_add(len_bytes);
         if fails {
             count.faults += 1;
-            // What a disk's unreadable sector or a lost path looks like.
+            // An unreadable sector or a lost path also yields EIO.
             let source = io::Error::from(rustix::io::Errno::IO);
             return Err(DeviceError::Io { operation, offset_bytes, len_bytes, source });
         }

@@ -1,10 +1,11 @@
-//! Block devices: everything that lunfs can keep a volume on, behind one trait.
+//! Block devices and images that can hold a lunfs volume, behind one trait.
 //!
-//! Laws
-//! * A device knows bytes and sectors, never filesystem blocks.
+//! Invariants
+//! * A device deals in bytes and sectors, never in filesystem blocks.
 //! * Reads may run through io_uring. Writes and discards are synchronous calls on threads of this process, because its
-//!   exit waits for those. Only a process that has arranged for a later fence writes through Linux AIO.
-//! * Two overlapping writes in flight have no order. Whoever needs one waits for the first.
+//!   exit waits for those, which same-host fencing relies on. A process writes through Linux AIO only after it has
+//!   arranged that fencing waits for the end of its address space.
+//! * Overlapping writes in flight are not ordered. A caller that needs an order waits for the first write.
 
 #[doc(hidden)]
 pub mod aio;

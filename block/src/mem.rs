@@ -9,7 +9,7 @@ use crate::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture, Operatio
 
 /// Bytes per chunk of the sparse store.
 const CHUNK_BYTES: u64 = 4096;
-/// The same as a length in memory.
+/// `CHUNK_BYTES` as a `usize`.
 const CHUNK_LEN: usize = 4096;
 
 /// A disk in memory. Chunks that were never written read as zeroes and take no memory, so it can be very large.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 pub(crate) const ALIGN_BYTES: usize = 4096;
 const BUFFER_MAX_BYTES: usize = 2 << 20;
-/// A node releases this much at once when it has flushed the device.
+/// The limit of the free list. A node frees this much at once when it has flushed the device.
 const UNUSED_MAX_BYTES: usize = 16 << 20;
 
 type Bytes = AVec<u8, ConstAlign<ALIGN_BYTES>>;
@@ -22,10 +22,12 @@ struct Unused {
 
 impl Unused {
     fn take(&mut self, capacity: usize) -> Option<Bytes> {
-        self.by_capacity.get_mut(&capacity)?.pop().inspect(|_| self.bytes -= capacity)
+        let buffer = self.by_capacity.get_mut(&capacity)?.pop()?;
+        self.bytes -= capacity;
+        Some(buffer)
     }
 
-    /// At the limit, other sizes give way.
+    /// Adds a buffer to the free list. At the limit, buffers of other sizes are freed first.
     fn put(&mut self, buffer: Bytes) {
         let capacity = buffer.capacity();
         while self.bytes + capacity > UNUSED_MAX_BYTES {
@@ -50,14 +52,14 @@ fn size_class(len_bytes: usize) -> Option<usize> {
 pub(crate) struct Memory(pub(crate) Bytes);
 
 impl Memory {
-    /// Has room for `len_bytes`, and the length and content that its previous user has left.
+    /// Returns memory with capacity for `len_bytes`. A reused buffer keeps its previous length and content.
     pub(crate) fn reuse(len_bytes: usize) -> Self {
         let class = size_class(len_bytes);
         let unused = class.and_then(|capacity| UNUSED.lock().take(capacity));
         Self(unused.unwrap_or_else(|| AVec::with_capacity(ALIGN_BYTES, class.unwrap_or(len_bytes))))
     }
 
-    /// Cuts it, or extends it with zeroes.
+    /// Truncates the content, or extends it with zeroes.
     pub(crate) fn resize(&mut self, len_bytes: usize) {
         self.0.truncate(len_bytes);
         // Below opt-level 2, only the `extend_from_slice` of `AVec` avoids a loop over each byte.

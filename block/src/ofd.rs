@@ -1,47 +1,48 @@
-//! Locks of open file descriptions (fcntl(2)). Unlike a process's lock such a one is not lost when the process closes another descriptor of the
-//! same file; and unlike with flock(2), only who may write to a file can keep others from reading it.
+//! Open file description (OFD) locks; see fcntl(2). Unlike a POSIX record lock, an OFD lock survives when the process
+//! closes another descriptor of the same file. Unlike with flock(2), an exclusive lock needs write access, so a process
+//! that may only read a file cannot lock out other readers.
 
-// No library has them.
+// No library wraps these commands.
 #![allow(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-/// Part of a file, in bytes.
+/// A byte range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
-    /// Its first one.
+    /// The offset of the first byte.
     pub start: i64,
-    /// How many. 0: up to the end.
+    /// The length; 0 means up to EOF.
     pub len: i64,
 }
 
 impl Range {
-    /// All of it.
+    /// The whole file.
     pub const WHOLE: Self = Self { start: 0, len: 0 };
 }
 
-/// What is locked.
+/// The type of an OFD lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lock {
-    /// For several who all have it open for reading.
+    /// A read lock (`F_RDLCK`). The file must be open for reading.
     Shared,
-    /// For one who has it open for writing.
+    /// A write lock (`F_WRLCK`). The file must be open for writing.
     Exclusive,
 }
 
-/// Locks a part of a file.
+/// Locks a range of a file without waiting.
 ///
 /// # Errors
-/// `WouldBlock` if somebody else has it; what the system reports.
+/// `WouldBlock` if another open file description holds a conflicting lock; other errors of fcntl(2).
 pub fn try_lock(file: impl AsFd, lock: Lock, part: Range) -> io::Result<()> {
     ask(&file, libc::F_OFD_SETLK, lock, part).map(drop)
 }
 
-/// Locks a whole file when it can be had.
+/// Locks a whole file, and blocks until the lock is granted.
 ///
 /// # Errors
-/// What the system reports.
+/// Errors of fcntl(2).
 pub fn wait_for(file: impl AsFd, lock: Lock) -> io::Result<()> {
     loop {
         match ask(&file, libc::F_OFD_SETLKW, lock, Range::WHOLE) {
@@ -51,18 +52,18 @@ pub fn wait_for(file: impl AsFd, lock: Lock) -> io::Result<()> {
     }
 }
 
-/// Whether somebody else has locked some of the file exclusively.
+/// Whether another open file description holds an exclusive lock on any part of the file.
 ///
 /// # Errors
-/// What the system reports.
+/// Errors of fcntl(2).
 pub fn is_locked(file: impl AsFd) -> io::Result<bool> {
     is_part_locked(file, Range::WHOLE)
 }
 
-/// As [`is_locked`], for a part of the file.
+/// As [`is_locked`], for a range of the file.
 ///
 /// # Errors
-/// What the system reports.
+/// Errors of fcntl(2).
 #[doc(hidden)]
 pub fn is_part_locked(file: impl AsFd, part: Range) -> io::Result<bool> {
     let found = ask(&file, libc::F_OFD_GETLK, Lock::Shared, part)?;
@@ -74,13 +75,13 @@ fn ask(file: &impl AsFd, command: libc::c_int, lock: Lock, part: Range) -> io::R
         Lock::Shared => libc::F_RDLCK,
         Lock::Exclusive => libc::F_WRLCK,
     };
-    // SAFETY: all fields are integers, for which zero is a value.
+    // SAFETY: all fields are integers, for which zero is valid.
     let mut range: libc::flock = unsafe { std::mem::zeroed() };
     range.l_type = libc::c_short::try_from(kind).unwrap_or(0);
     range.l_whence = libc::c_short::try_from(libc::SEEK_SET).unwrap_or(0);
     range.l_start = part.start;
     range.l_len = part.len;
-    // SAFETY: the command reads and writes one `flock`, which lives until the call returns.
+    // SAFETY: the command reads and writes one `flock`, which outlives the call.
     let answer = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, &raw mut range) };
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(range) }
 }

@@ -1,4 +1,4 @@
-//! Opening: what a path is decides how it is read and written.
+//! Opens a path as a block device, a raw image or a VHDX image, depending on its file type and signature.
 
 use std::fs::Metadata;
 use std::io;
@@ -24,7 +24,7 @@ const _: () = assert!(SECTOR_MAX_BYTES as usize <= BUFFER_ALIGN_BYTES);
 /// How to open a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenOptions {
-    /// Nothing will be written.
+    /// Open the device for reading only.
     pub read_only: bool,
     /// Reads may go through io_uring.
     pub io_uring: bool,
@@ -37,115 +37,115 @@ impl Default for OpenOptions {
     }
 }
 
-/// Why a device could not be opened. The messages are for users: each says what to do.
+/// Why a device could not be opened. The messages are for users, and each gives a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Nothing has this name.
+    /// The path does not exist.
     #[error("{}: no such device or file; check the name (lsblk lists the block devices)", path.display())]
     NotFound {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
     },
-    /// A directory.
+    /// The path is a directory.
     #[error("{}: is a directory; specify the block device or image file, not its mount point", path.display())]
     Directory {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
     },
-    /// Something that is neither a block device nor a regular file.
+    /// The path is neither a block device nor a regular file.
     #[error("{}: is a {kind}; specify a block device, an image file or a .vhdx file", path.display())]
     NotADisk {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
-        /// What it is.
+        /// Its file type.
         kind: &'static str,
     },
-    /// The user may not.
+    /// The user lacks permission.
     #[error("{}: permission denied; run as root, or check its permissions and immutable flag (ls -l, lsattr)", path.display())]
     Permission {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
     /// The medium cannot be written.
     #[error("{}: the medium is read-only; make it writable, or mount it with -o ro,single", path.display())]
     ReadOnlyMedium {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
     },
-    /// Somebody else uses it exclusively.
+    /// A mount, a device-mapper target or another process uses the device exclusively.
     #[error("{}: in use by a mount, a device-mapper target or another process; unmount or stop it first", path.display())]
     Busy {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
     },
     /// A device node without a device behind it.
     #[error("{}: the device node exists but no device is attached; reconnect the device, or check the name with lsblk", path.display())]
     NoDevice {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
     },
-    /// Nothing fits in it.
+    /// The device is smaller than one sector.
     #[error("{}: size is {size_bytes} bytes, less than one {sector_bytes}-byte sector; enlarge it (truncate -s), or check for an incomplete copy", path.display())]
     Empty {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
-        /// How large it is, in bytes.
+        /// Its size, in bytes.
         size_bytes: u64,
         /// Size of a sector, in bytes.
         sector_bytes: u32,
     },
-    /// Sectors of a size that lunfs cannot use.
+    /// The sector size is not supported.
     #[error("{}: unsupported sector size of {sector_bytes} bytes; use a device with sectors of 512 to {SECTOR_MAX_BYTES} bytes", path.display())]
     SectorSize {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
         /// Size of a sector, in bytes.
         sector_bytes: u32,
     },
-    /// A block device that can only be read through the page cache, which other machines do not see.
+    /// The block device refuses `O_DIRECT`. The page cache would hide the writes of other machines.
     #[error("{}: the device does not support direct I/O (O_DIRECT), which lunfs requires; use another device or driver", path.display())]
     DirectRefused {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
-    /// A file that is named .vhdx and is something else.
+    /// The file is named .vhdx but lacks the VHDX signature.
     #[error("{}: named .vhdx but has no VHDX signature; rename it if it is a raw image", path.display())]
     NotVhdx {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
     },
     /// A .vhdx file that cannot be used.
     #[error("{}: cannot open the VHDX image", path.display())]
     Vhdx {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
-        /// Why not.
+        /// The reason.
         #[source]
         source: VhdxError,
     },
-    /// No threads to serve the device.
+    /// The I/O threads cannot be started.
     #[error("{}: cannot start I/O threads; raise the process limit (ulimit -u, TasksMax)", path.display())]
     Threads {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
     /// The operating system reported another error.
     #[error("{}: {doing} failed", path.display())]
     Io {
-        /// What was to be opened.
+        /// The path to open.
         path: PathBuf,
-        /// What was being done.
+        /// The step that failed.
         doing: &'static str,
-        /// What the operating system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
@@ -161,8 +161,8 @@ impl OpenError {
 
 /// Opens a block device, an image file or a `.vhdx` file, which is recognised by its signature.
 ///
-/// The device is served by threads of this process, which a fork does not take along: a daemon forks first and opens
-/// then.
+/// Threads of this process serve the device, and a forked child does not inherit them. A daemon must therefore fork
+/// before it opens the device.
 ///
 /// # Errors
 /// One variant of [`OpenError`] for each reason.
@@ -170,9 +170,9 @@ pub fn open(path: &Path, options: OpenOptions) -> Result<Arc<dyn BlockDevice>, O
     open_through(path, options, FileCache::Bypassed)
 }
 
-/// Opens as [`open`] does, but an image file through the page cache. A filesystem allocates the space of many small
-/// writes into holes together then, and not while each of them waits; long writes bypass the cache all the same, which
-/// would only copy them. For whoever fills a new image and has claimed it.
+/// As [`open`], but accesses an image file through the page cache. Its filesystem can then allocate space for many
+/// small writes into holes at once, instead of during each write. Long writes still bypass the cache, which would only
+/// copy them. This is for a caller that fills a new image and has claimed it.
 ///
 /// # Errors
 /// As [`open`].
@@ -196,7 +196,7 @@ pub fn refuse_vhd_set(path: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Whether the page cache stands between us and an image file.
+/// Whether an image file is accessed through the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FileCache {
     Bypassed,
@@ -211,9 +211,9 @@ fn open_through(path: &Path, options: OpenOptions, cache: FileCache) -> Result<A
     }
 }
 
-/// Opens `path` as what it is, through the page cache for now.
+/// Opens `path`, still without `O_DIRECT`, and returns whether it is a block device or a file.
 fn open_medium(path: &Path, read_only: bool) -> Result<(OwnedFd, Medium), OpenError> {
-    // Looked at before it is opened: opening a pipe or a terminal can block or do something.
+    // Check the file type first: opening a pipe or a terminal can block or have side effects.
     let metadata = std::fs::metadata(path).map_err(|source| open_failed(path, source))?;
     let medium = medium_of(path, &metadata)?;
     let file = std::fs::OpenOptions::new()
@@ -249,7 +249,7 @@ fn medium_of(path: &Path, metadata: &Metadata) -> Result<Medium, OpenError> {
 }
 
 fn write_open_failed(path: &Path, medium: Medium, read_only: bool, source: io::Error) -> OpenError {
-    // Some drivers answer "permission denied" where they mean "write-protected".
+    // Some drivers report "permission denied" for a write-protected medium.
     if !read_only
         && medium == Medium::Device
         && source.kind() == io::ErrorKind::PermissionDenied
@@ -352,8 +352,8 @@ fn open_file(
     Ok(Arc::new(raw))
 }
 
-/// Switches to direct I/O where that works for single sectors; says whether it does. Images have sectors of 512 bytes
-/// whatever the disk below has, so that an image made elsewhere can be used here.
+/// Enables direct I/O if it works for single sectors, and returns whether it does. Images have sectors of 512 bytes
+/// regardless of the underlying disk, so that they are portable between hosts.
 fn go_direct(fd: &OwnedFd) -> bool {
     match sys::direct_io(fd) {
         DirectIo::None => return false,
@@ -363,7 +363,7 @@ fn go_direct(fd: &OwnedFd) -> bool {
     if sys::set_direct(fd, true).is_err() {
         return false;
     }
-    // The filesystem may agree to the flag and refuse the first request.
+    // The filesystem may accept the flag and still refuse the first request.
     let mut sector = IoBuf::zeroed(FILE_SECTOR_BYTES as usize);
     if sys::read_full(fd, &mut sector, 0).is_ok() {
         return true;
@@ -374,7 +374,7 @@ fn go_direct(fd: &OwnedFd) -> bool {
     false
 }
 
-/// The part of `size_bytes` that is whole sectors, if there is any.
+/// Rounds `size_bytes` down to whole sectors. Fails if the result is zero.
 fn whole_sectors(path: &Path, size_bytes: u64, sector_bytes: u32) -> Result<u64, OpenError> {
     let whole = size_bytes - size_bytes % u64::from(sector_bytes);
     if whole == 0 {

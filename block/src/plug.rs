@@ -36,7 +36,7 @@ pub(crate) fn is_holding() -> bool {
     IS_HOLDING.get()
 }
 
-/// This thread has held back a read of `queue`.
+/// Records that this thread has held back a read of `queue`.
 pub(crate) fn remember(queue: Weak<dyn Plugged>) {
     PLUGGED.set(Some(queue));
 }

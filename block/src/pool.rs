@@ -1,9 +1,9 @@
-//! Threads that run blocking calls.
+//! A pool of threads that run blocking calls.
 //!
-//! Laws
-//! * At most `max_threads` threads; they are started when there is work for them and stay.
-//! * A job that was accepted is run, whether or not anybody still waits for its answer.
-//! * Dropping the pool waits for the queue to drain, so that afterwards nothing of it is on its way to the device.
+//! Invariants
+//! * There are at most `max_threads` threads. They start on demand and run until the pool closes.
+//! * An accepted job runs, even if its caller has stopped waiting for the result.
+//! * Dropping the pool waits for the queue to drain, so that afterwards none of its requests is in flight.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -19,7 +19,8 @@ use crate::completion;
 type Job = Box<dyn FnOnce() + Send>;
 
 thread_local! {
-    /// The address of the pool whose queue this thread is about to look at, because its job is done; otherwise 0.
+    /// The address of the pool whose queue this thread is about to check, because its job is done; otherwise 0. A job
+    /// that this thread queues meanwhile needs no other thread.
     static RETURNS_TO: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -37,18 +38,18 @@ struct Shared {
 
 struct State {
     queue: VecDeque<Job>,
-    /// Threads that wait for work and have not been promised any.
+    /// The number of threads that wait for work and have not been notified.
     idle: usize,
     threads: Vec<JoinHandle<()>>,
     closing: bool,
 }
 
-/// The pool is closing, or the job died.
+/// The pool is closing, or the job panicked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Gone;
 
 impl Pool {
-    /// Starts a pool with its first thread, so that a system without threads to give says so here and not at a write.
+    /// Starts a pool with its first thread, so that a thread limit causes an error here and not at a write.
     pub(crate) fn start(name: &'static str, max_threads: usize) -> io::Result<Self> {
         let state = State { queue: VecDeque::new(), idle: 0, threads: Vec::new(), closing: false };
         let shared = Arc::new(Shared { state: Mutex::new(state), work: Condvar::new() });
@@ -81,7 +82,7 @@ impl Pool {
             state.idle -= 1;
             self.shared.work.notify_one();
         } else if state.threads.len() < self.max_threads {
-            // Without another thread the job waits for one of those that exist.
+            // If the thread cannot be started, the job waits for an existing one.
             match self.spawn() {
                 Ok(thread) => state.threads.push(thread),
                 Err(error) => {
@@ -92,14 +93,14 @@ impl Pool {
         Ok(())
     }
 
-    /// Runs `job` on one of the threads and waits for its answer.
+    /// Runs `job` on one of the threads and waits for its result.
     pub(crate) async fn call<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, Gone> {
         let (answer, answered) = oneshot::channel();
         let address = self.address();
         self.run(move || {
             let result = job();
             RETURNS_TO.set(address);
-            // Nobody may be waiting any more; the work was still worth doing.
+            // The send fails if the caller has stopped waiting, which is harmless.
             completion::announce(|| drop(answer.send(result)));
             RETURNS_TO.set(0);
         })?;
@@ -124,7 +125,7 @@ impl Shared {
 }
 
 impl Pool {
-    /// Takes no further job, and returns when those that were accepted are done.
+    /// Refuses further jobs, and returns when the accepted ones are done.
     pub(crate) fn close(&self) {
         let threads = {
             let mut state = self.shared.state.lock();
@@ -144,10 +145,10 @@ impl Drop for Pool {
     }
 }
 
-/// Waits for a thread to end. The last owner of a device may be a job of its own pool; a thread cannot wait for itself.
+/// Joins a thread, unless it is the calling one: the last owner of a device may be a job of its own pool.
 pub(crate) fn join_unless_self(thread: JoinHandle<()>) {
     if thread.thread().id() != std::thread::current().id() {
-        // A thread that panicked has nothing left to wait for.
+        // The error only says that the thread panicked, so it has exited too.
         let _ = thread.join();
     }
 }
@@ -176,7 +177,7 @@ mod tests {
     #[test]
     fn jobs_run_side_by_side_up_to_the_limit() {
         let pool = Pool::start("test", 4).unwrap();
-        // Each job waits for the three others: only four threads at once get past the barrier.
+        // Each job waits for the other three, so the barrier opens only if four threads run concurrently.
         let barrier = Arc::new(std::sync::Barrier::new(4));
         for _ in 0..4 {
             let barrier = Arc::clone(&barrier);

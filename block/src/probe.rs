@@ -125,7 +125,7 @@ fn run_blkid(file: File) -> io::Result<Output> {
     blkid().args(["-p", "-o", "export", "/proc/self/fd/0"]).stdin(file).output()
 }
 
-/// `None` if blkid gave no usable answer. BusyBox's blkid, for one, ignores the options and always succeeds.
+/// `None` if blkid gave no usable output. BusyBox's blkid, for example, ignores the options and always succeeds.
 fn parse_blkid(output: &Output) -> Option<Content> {
     let text = String::from_utf8_lossy(&output.stdout);
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));

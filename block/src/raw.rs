@@ -1,10 +1,10 @@
-//! Block devices and image files.
+//! Implements `BlockDevice` for block devices and raw image files.
 //!
-//! Laws
+//! Invariants
 //! * A block device is never read or written through the page cache: another machine may change it at any time.
-//! * Reads go through io_uring where it is to be had, else through threads. Writes, flushes and discards are
-//!   synchronous calls on threads of this process. Small transfers of a block device try [`aio`] first.
-//! * When the device is dropped, none of its requests is on its way any more.
+//! * Reads use io_uring if it is available, and otherwise threads. Writes, flushes and discards are synchronous calls
+//!   on threads of this process. Small transfers of a block device try [`aio`] first.
+//! * Once the device has been dropped, none of its requests is in flight.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -22,14 +22,14 @@ use crate::uring::Ring;
 use crate::window::BlockingWindow;
 use crate::writeback::WritebackErrors;
 
-/// Threads that write, flush and discard. Enough to keep a disk busy; a disk that hangs holds no more than these.
+/// The most threads that write, flush and discard. They keep a disk busy, and a hung disk blocks no more than these.
 const WRITERS_MAX: usize = 16;
-/// Threads that read where io_uring is refused.
+/// The most threads that read if io_uring is unavailable.
 const READERS_MAX: usize = 16;
-/// Shortest write, in bytes, that does not go through the page cache where others do.
+/// The shortest write, in bytes, that bypasses the page cache on an image that otherwise uses it.
 const DIRECT_FROM_BYTES: u64 = 512 << 10;
 
-/// What a raw device is kept on.
+/// The kind of file behind a raw device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Medium {
     /// A block device.
@@ -55,23 +55,24 @@ enum Reads {
     Ended,
 }
 
-/// The descriptor and what is known about it; shared with the threads.
+/// The descriptors and geometry of a device, shared with its I/O threads.
 pub(crate) struct RawFile {
     pub(crate) fd: Arc<OwnedFd>,
-    /// The same file past its page cache, for long writes, where `fd` goes through it.
+    /// An `O_DIRECT` descriptor of the same file for long writes, if `fd` uses the page cache.
     direct: Option<Arc<OwnedFd>>,
-    /// For durable writes. Where `fd` goes through a page cache the kernel tells each open file description once that something written before
-    /// is lost: then this is another one, so that the next flush of `fd` hears it as well.
+    /// The descriptor for durable writes. The kernel reports a writeback error once to each open file description. If
+    /// `fd` uses the page cache, this is therefore a separate open, so that the next flush of `fd` still gets the
+    /// error.
     durable: Arc<OwnedFd>,
-    /// Of a loop device.
+    /// The writeback errors of the backing file, if this is a loop device.
     writeback_errors: Option<WritebackErrors>,
-    /// How many of them a flush has reported.
+    /// How many of these errors a flush has reported.
     reported_errors: Mutex<u64>,
     medium: Medium,
-    /// Everything but the size, which `size_bytes` holds.
+    /// The geometry at the time of opening. `size_bytes` has the current size.
     fixed: Geometry,
     size_bytes: AtomicU64,
-    /// The medium took no discard although it should; it is not asked again.
+    /// The medium has refused a discard although it announced support, so it gets no further ones.
     discard_refused: AtomicBool,
 }
 
@@ -93,20 +94,20 @@ impl RawFile {
         }
     }
 
-    /// Makes long writes go through `direct`, which is the same file past the page cache.
+    /// Sends long writes through `direct`, an `O_DIRECT` descriptor of the same file.
     pub(crate) fn write_long_through(mut self, direct: OwnedFd) -> Self {
         self.direct = Some(Arc::new(direct));
         self
     }
 
-    /// Makes durable writes go through `durable`, which is the same file.
+    /// Sends durable writes through `durable`, another descriptor of the same file.
     pub(crate) fn write_durable_through(mut self, durable: OwnedFd) -> Self {
         self.durable = Arc::new(durable);
         self
     }
 
-    /// The descriptor for a write. One that is long enough gains nothing from the page cache and need not be copied to
-    /// it. Whole pages only: a page never has a part of each kind, so that neither can undo the other.
+    /// Selects the descriptor for a write. A long write gains nothing from the page cache and need not be copied to it.
+    /// Only whole pages bypass the cache, so that a direct and a buffered write cannot undo each other within a page.
     fn fd_to_write(&self, offset_bytes: u64, len_bytes: u64) -> Arc<OwnedFd> {
         let page = rustix::param::page_size() as u64;
         let is_long =
@@ -136,7 +137,7 @@ impl RawFile {
         self.writeback_errors.as_ref().map_or(Ok(()), |errors| errors.check(count))
     }
 
-    /// The geometry with the size that was seen last.
+    /// The geometry with the last known size.
     fn geometry_seen(&self) -> Geometry {
         Geometry {
             size_bytes: self.size_bytes.load(Ordering::Relaxed),
@@ -145,7 +146,7 @@ impl RawFile {
         }
     }
 
-    /// The geometry now: the medium may have been grown.
+    /// Queries the size again, because the medium may have grown, and returns the geometry.
     fn geometry_now(&self) -> Geometry {
         let size = match self.medium {
             Medium::Device => sys::device_size(&self.fd),
@@ -228,7 +229,7 @@ impl RawDevice {
         &self.file.fd
     }
 
-    /// The same for durable writes.
+    /// The descriptor for durable writes.
     pub(crate) fn durable_fd(&self) -> &Arc<OwnedFd> {
         &self.file.durable
     }
@@ -247,7 +248,7 @@ impl RawDevice {
         }
     }
 
-    /// Fills `buf` without looking at the size of the medium.
+    /// Fills `buf` without checking the size of the medium.
     pub(crate) async fn read_unchecked(&self, offset_bytes: u64, mut buf: IoBuf) -> Result<IoBuf, DeviceError> {
         let len_bytes = buf.len() as u64;
         let answer = match &self.reads {
@@ -269,7 +270,7 @@ impl RawDevice {
     }
 }
 
-/// Turns the answer of a thread into that of the device.
+/// Converts the result of an I/O thread into the result of a device request.
 pub(crate) fn finish<T, E: Into<io::Error>>(
     answer: Result<Result<T, E>, Gone>,
     operation: Operation,
@@ -285,7 +286,7 @@ pub(crate) fn finish<T, E: Into<io::Error>>(
 
 impl Drop for RawDevice {
     fn drop(&mut self) {
-        // The ring hands what it leaves unfinished to the writers, so it ends before them.
+        // The ring passes unfinished reads to the writer threads, so it must stop first.
         match std::mem::replace(&mut self.reads, Reads::Ended) {
             Reads::Ring(ring) => drop(ring),
             Reads::Threads(pool) => drop(pool),

@@ -1,6 +1,6 @@
-//! System calls on an open file or device: whole requests, interrupted and short calls repeated.
+//! System calls on an open file or device. Interrupted and short calls are repeated until the request is complete.
 
-// Block devices are asked and told through ioctl, which cannot be said in safe Rust.
+// The ioctls of block devices have no safe wrappers.
 #![allow(unsafe_code)]
 
 use std::io::IoSlice;
@@ -12,25 +12,25 @@ use rustix::ioctl::{self, Getter, Opcode, Setter, opcode};
 
 use crate::device::{IoBuf, ZEROES_BYTES};
 
-/// `BLKROGET`: is the device read-only?
+/// `BLKROGET`: whether the device is read-only.
 const BLKROGET: Opcode = opcode::none(0x12, 94);
-/// `BLKGETSIZE64`: size in bytes. The published number is made with the type `size_t`.
+/// `BLKGETSIZE64`: size in bytes. The kernel's header defines its number with the type `size_t`.
 const BLKGETSIZE64: Opcode = opcode::read::<usize>(0x12, 114);
 /// `BLKDISCARD`: discard of `[start, length]`, in bytes.
 const BLKDISCARD: Opcode = opcode::none(0x12, 119);
 /// `BLKZEROOUT`: zeroes `[start, length]`, in bytes.
 const BLKZEROOUT: Opcode = opcode::none(0x12, 127);
 
-/// Where a hole is punched to find out whether the filesystem can, if the file does not reach so far.
+/// The lowest offset at which `can_punch_holes` probes. In a larger file it probes beyond EOF.
 const PUNCH_PROBE_OFFSET_BYTES: u64 = 1 << 42;
 
-/// Most bytes that are zeroed in this way: a damaged file may ask for any number.
+/// The most bytes that `zero_range` writes if it cannot punch a hole. A corrupt VHDX log may specify any length.
 const ZEROES_WRITTEN_MAX_BYTES: u64 = 1 << 30;
 
-/// What the kernel says about direct I/O on a file.
+/// The direct I/O support that statx(2) reports for a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DirectIo {
-    /// The kernel or the filesystem does not tell.
+    /// The kernel or the filesystem does not report it.
     Unknown,
     /// Not supported.
     None,
@@ -43,7 +43,7 @@ pub(crate) fn read_full(fd: &OwnedFd, buf: &mut [u8], offset_bytes: u64) -> Resu
     let mut done = 0;
     while done < buf.len() {
         match rustix::io::pread(fd, &mut buf[done..], offset_bytes.saturating_add(done as u64)) {
-            // The end of the medium came before the end of the request.
+            // The request extends beyond the end of the medium.
             Ok(0) => return Err(Errno::NODATA),
             Ok(count) => done += count,
             Err(Errno::INTR) => {}
@@ -106,7 +106,7 @@ pub(crate) fn take_writeback_error(fd: &OwnedFd) -> Result<(), Errno> {
     }
 }
 
-/// Gives a range of a file back to its filesystem; it reads as zeroes afterwards.
+/// Deallocates a range of a file, which then reads as zeroes.
 pub(crate) fn punch_hole(fd: &OwnedFd, offset_bytes: u64, len_bytes: u64) -> Result<(), Errno> {
     let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     rustix::io::retry_on_intr(|| rustix::fs::fallocate(fd, mode, offset_bytes, len_bytes))
@@ -115,7 +115,7 @@ pub(crate) fn punch_hole(fd: &OwnedFd, offset_bytes: u64, len_bytes: u64) -> Res
 /// Whether the file's filesystem can punch holes. Changes nothing.
 pub(crate) fn can_punch_holes(fd: &OwnedFd) -> bool {
     let Ok(size) = file_size(fd) else { return false };
-    // Behind its end, where nothing is.
+    // The range is beyond EOF, so it holds no data.
     punch_hole(fd, size.next_multiple_of(4096).max(PUNCH_PROBE_OFFSET_BYTES), 4096).is_ok()
 }
 
@@ -173,7 +173,7 @@ pub(crate) fn device_discards(fd: &OwnedFd) -> bool {
 
 /// Size of a regular file, in bytes.
 pub(crate) fn file_size(fd: &OwnedFd) -> Result<u64, Errno> {
-    // A negative size does not exist; it would be one of a kernel that is broken.
+    // Only a kernel bug could yield a negative size.
     Ok(u64::try_from(rustix::fs::fstat(fd)?.st_size).unwrap_or(0))
 }
 
@@ -182,7 +182,7 @@ pub(crate) fn file_block_bytes(fd: &OwnedFd) -> Result<u32, Errno> {
     Ok(u32::try_from(rustix::fs::fstat(fd)?.st_blksize).unwrap_or(4096))
 }
 
-/// What the kernel says about direct I/O on a file.
+/// Queries the direct I/O support of a file.
 pub(crate) fn direct_io(fd: &OwnedFd) -> DirectIo {
     let Ok(stat) = rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else {
         return DirectIo::Unknown;
@@ -197,20 +197,20 @@ pub(crate) fn direct_io(fd: &OwnedFd) -> DirectIo {
     }
 }
 
-/// Switches the page cache off (or on again) for this descriptor.
+/// Sets or clears `O_DIRECT` on this descriptor.
 pub(crate) fn set_direct(fd: &OwnedFd, direct: bool) -> Result<(), Errno> {
     let mut flags = rustix::fs::fcntl_getfl(fd)?;
     flags.set(OFlags::DIRECT, direct);
     rustix::fs::fcntl_setfl(fd, flags)
 }
 
-/// Another descriptor of the same file, for reading and writing.
+/// Opens the same file again for reading and writing, as a new open file description.
 pub(crate) fn open_again(fd: &OwnedFd) -> Result<OwnedFd, Errno> {
     let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
     rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// Zeroes a range of a file.
+/// Zeroes a range of a file by punching a hole, or else by writing zeroes.
 pub(crate) fn zero_range(fd: &OwnedFd, offset_bytes: u64, len_bytes: u64) -> Result<(), Errno> {
     if len_bytes == 0 {
         return Ok(());

@@ -1,13 +1,13 @@
-//! Reads through io_uring: one ring and one completion thread per open device.
+//! Reads through io_uring, with one ring and one completion thread per open device.
 //!
-//! Laws
-//! * A request is submitted in place, by the thread that asks. No other thread is woken for it. A [`plug`] may
-//!   delay it until the next completion.
-//! * The ring owns a buffer from submission to completion; a caller that goes away frees nothing.
-//! * At most `IN_FLIGHT_MAX` requests are with the kernel, as far as the window admits them; the others wait in order.
-//! * Nothing is ever written through the ring (see the crate's laws).
+//! Invariants
+//! * The requesting thread submits its own read, so no other thread is woken for it. A [`plug`] may delay the
+//!   submission until the next completion.
+//! * The ring owns a buffer from submission to completion, so a cancelled caller frees nothing.
+//! * At most `IN_FLIGHT_MAX` requests are in flight, or fewer if the window limits them. Further ones wait in order.
+//! * Nothing is ever written through the ring (see the crate's invariants).
 
-// io_uring hands the kernel pointers to our buffers; that cannot be said in safe Rust.
+// io_uring passes buffer pointers to the kernel, which safe Rust cannot express.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -29,24 +29,24 @@ use crate::pool::{Pool, join_unless_self};
 use crate::sys;
 use crate::window::{Admission, Window};
 
-/// Requests with the kernel at a time. A fast disk is saturated by 64 to 128 small reads.
+/// The most requests in flight. A fast disk is saturated by 64 to 128 small reads.
 const IN_FLIGHT_MAX: u32 = 128;
-/// Entries of the submission queue: those in flight and the request to stop.
+/// The size of the submission queue, which must hold the requests in flight and the stop request.
 const ENTRIES: u32 = 256;
 /// The most reads that a plug holds back.
 const HELD_MAX: u32 = 16;
-/// Marks the completion that ends the thread; never the index of a slot.
+/// The `user_data` of the completion that stops the thread. It is never the index of a slot.
 const STOP: u64 = u64::MAX;
-/// Longest single read, in bytes; longer ones go on as the rest of a short read.
+/// The longest single read, in bytes. The rest of a longer request is handled as after a short read.
 const READ_MAX_BYTES: u32 = 1 << 30;
 /// The task that waits for a longer read does not run on the only completion thread: it is about to copy the data.
 const CONTINUED_MAX_BYTES: usize = 64 << 10;
-/// How long to wait before a submission that the kernel had no memory for is tried again.
+/// The pause before a submission is retried after the kernel lacked memory for it.
 const RETRY_AFTER: Duration = Duration::from_millis(1);
-/// `IORING_ENTER_GETEVENTS` of the system interface.
+/// The kernel's `IORING_ENTER_GETEVENTS`.
 const ENTER_GETEVENTS: u32 = 1;
 
-/// How a read ended: the buffer, full.
+/// The result of a read: on success, the filled buffer.
 pub(crate) type ReadAnswer = io::Result<IoBuf>;
 
 /// A ring that reads one file.
@@ -59,7 +59,7 @@ struct Shared {
     ring: IoUring,
     fd: Arc<OwnedFd>,
     state: Mutex<State>,
-    /// Finishes what the ring left unfinished (short reads, cancelled requests).
+    /// Finishes short reads and cancelled requests with synchronous calls.
     pool: Arc<Pool>,
 }
 
@@ -69,7 +69,7 @@ struct State {
     free: Vec<usize>,
     backlog: VecDeque<Request>,
     in_flight: u32,
-    /// Those of `in_flight` that no thread has undertaken to submit yet.
+    /// How many of `in_flight` are queued, but not being submitted by any thread yet.
     held: u32,
     closing: bool,
 }
@@ -87,7 +87,7 @@ struct Request {
 }
 
 impl Ring {
-    /// Makes a ring for `fd`. An error means that io_uring is not to be had here.
+    /// Creates a ring for `fd`. An error means that io_uring is unavailable.
     pub(crate) fn start(fd: Arc<OwnedFd>, pool: Arc<Pool>) -> io::Result<Self> {
         let ring = new_ring()?;
         let slots: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| None).collect();
@@ -157,7 +157,7 @@ impl Drop for Ring {
 }
 
 impl Shared {
-    /// Puts a request into a slot and its entry into the submission queue. There is a free slot.
+    /// Puts a request into a slot and its entry into the submission queue. The caller has checked for a free slot.
     fn begin(&self, state: &mut State, mut request: Request) {
         let Some(slot) = state.free.pop() else {
             state.backlog.push_front(request);
@@ -177,21 +177,23 @@ impl Shared {
     }
 
     fn push(&self, _state: &mut State, entry: &io_uring::squeue::Entry) {
-        // SAFETY: the submission queue is touched only by holders of the state's lock, which `_state` proves. What
-        // the entry points to stays in its slot until the kernel has answered; the descriptor lives as long as `self`.
+        // SAFETY: only holders of the state's lock access the submission queue, and `_state` proves that the lock is
+        // held. The entry's buffer stays in its slot until the completion, and the descriptor is valid as long as
+        // `self`.
         let pushed = unsafe { self.ring.submission_shared().push(entry) };
         // The queue has twice as many entries as there are slots.
         debug_assert!(pushed.is_ok(), "the submission queue has room for every slot");
     }
 
-    /// Gives the queued entries to the kernel.
+    /// Submits the queued entries to the kernel.
     fn submit(self: &Arc<Self>, state: MutexGuard<'_, State>) {
         if !self.try_submit(state) {
             self.submit_later();
         }
     }
 
-    /// Whether the kernel has taken the entries that were queued. The completion thread needs the lock meanwhile.
+    /// Returns whether the kernel has taken all queued entries. Releases the lock for the system call, because the
+    /// completion thread needs it meanwhile.
     fn try_submit(&self, mut state: MutexGuard<'_, State>) -> bool {
         state.held = 0;
         // SAFETY: the submission queue is touched only by holders of the state's lock.
@@ -210,8 +212,8 @@ impl Shared {
         unsafe { self.ring.submission_shared().is_empty() }
     }
 
-    /// The kernel had no memory: its entries stay in the queue and are submitted from another thread, so that the
-    /// caller does not wait.
+    /// Retries the submission on another thread after the kernel lacked memory, so that the caller does not wait. The
+    /// entries stay in the queue.
     fn submit_later(self: &Arc<Self>) {
         let shared = Arc::clone(self);
         let queued = self.pool.run(move || {
@@ -278,13 +280,13 @@ impl Shared {
         let Request { offset_bytes, mut buf, answer } = request;
         let done = match usize::try_from(result) {
             Ok(done) if done >= buf.len() => {
-                // A caller that went away does not want the answer.
+                // The send fails if the caller was cancelled, which is harmless.
                 let is_small = buf.len() <= CONTINUED_MAX_BYTES;
                 let send = || drop(answer.send(Ok(buf)));
                 return if is_small { completion::announce(send) } else { send() };
             }
             Ok(done) => done,
-            // A request whose submitting thread has ended may be cancelled; the read is still wanted.
+            // The kernel may cancel a request whose submitting thread has exited, although a task still waits for it.
             Err(_) if is_transient(result) => 0,
             Err(_) => {
                 let _ = answer.send(Err(io::Error::from_raw_os_error(result.wrapping_neg())));
@@ -292,7 +294,7 @@ impl Shared {
             }
         };
         let shared = Arc::clone(self);
-        // If the pool is gone, the answer is dropped with the job, and the caller is told that the device is closed.
+        // If the pool is closed, the sender is dropped with the job, and the caller gets `DeviceError::Closed`.
         let _ = self.pool.run(move || {
             let rest = sys::read_full(&shared.fd, &mut buf[done..], offset_bytes.saturating_add(done as u64));
             let _ = answer.send(rest.map(|()| buf).map_err(io::Error::from));

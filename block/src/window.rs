@@ -60,7 +60,7 @@ impl Window {
         let base = self.base.map_or(latency, |base| base.min(latency));
         self.base = Some(base);
         let target = DELAY_TARGET + base.min(2 * DELAY_TARGET);
-        // What the device completes within the target, at the rate that this request saw.
+        // The bytes that the device completes within the target, at the rate that this request saw.
         let fits = u128::from(admission.queued) * target.as_micros() / latency.as_micros().max(1);
         let fits = u64::try_from(fits).unwrap_or(u64::MAX);
         if latency > target {
@@ -103,7 +103,7 @@ impl BlockingWindow {
         self.queue.lock().window.enable();
     }
 
-    /// Calls `transfer` for consecutive ranges that cover `0..len`, each when the window has room. Stops at an error.
+    /// Calls `transfer` for consecutive ranges that cover `0..len`, each when the window admits it. Stops at an error.
     pub(crate) fn transfer<E>(
         &self,
         len: usize,

@@ -1,4 +1,4 @@
-//! Writeback errors below a loop device.
+//! Detects writeback errors of a loop device's backing file.
 //!
 //! A loop device writes through the page cache of its backing file and reports each writeback error to one flush only,
 //! which may be a heartbeat's or another process's. The kernel also reports it once to each other open of that file.

@@ -51,7 +51,7 @@ fn small_writes_need_no_thread_once_allowed_and_end_even_if_unattended() {
     assert!(writes_use_threads(&*device));
     drop(veto);
 
-    // More than the queue takes, and this thread no longer runs it.
+    // These writes exceed the queue's depth, and this thread has stopped polling it.
     model.chunks_mut(4096).zip((1..=251).cycle()).for_each(|(block, byte)| block.fill(byte));
     let blocks = model.chunks(4096).zip(0..);
     let writes = blocks.map(|(block, index)| device.write(index * 4096, IoBuf::copied_from(block), Durability::Cached));

@@ -1,4 +1,4 @@
-//! Claims of disks.
+//! Tests exclusive and shared claims on images and block devices.
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
@@ -41,7 +41,7 @@ fn a_block_device_has_one_exclusive_user_or_many_that_share() {
     let first = Claim::take(disk.path(), Sharing::Exclusive).unwrap();
     assert!(in_use(Claim::take(disk.path(), Sharing::Exclusive)));
     assert!(in_use(Claim::take(disk.path(), Sharing::Shared)));
-    // The device itself is opened beside the claim.
+    // The claim does not prevent opening the device for I/O.
     drop(block::open(disk.path(), block::OpenOptions::default()).unwrap());
     drop(first);
     let first = claim_when_free(disk.path(), Sharing::Shared);

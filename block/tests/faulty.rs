@@ -1,4 +1,4 @@
-//! Injected errors and counts.
+//! Tests the injected errors and request counts of `FaultyDevice`.
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 

@@ -1,4 +1,4 @@
-//! A process that is killed: what it was told to be written is there, its disk is whole, and its claim is gone.
+//! Tests a killed writer: its acknowledged writes are durable, its image is consistent, and its claim is released.
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
@@ -16,10 +16,11 @@ use crate::common::{Scratch, block_on};
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 256 * MIB;
-/// Set in the process that is to be killed: the disk it works on.
+/// Set in the child process, to the path of the disk that it writes.
 const DISK: &str = "LUNFS_TEST_KILLED_DISK";
 
-/// Every write goes somewhere else, so that each of the first ones needs a new block of a dynamic disk.
+/// The offset of write `index`. The offsets are scattered, so each of the first writes allocates a block of a dynamic
+/// disk.
 fn place(index: u64) -> u64 {
     index * 37 % 128 * 2 * MIB + index / 128 * 4096
 }
@@ -37,7 +38,7 @@ fn write_until_killed(path: &Path) {
     }
 }
 
-/// Kills a process that writes to `path` once `wanted` writes are done; gives how many were.
+/// Kills a process that writes to `path` after `wanted` writes. Returns how many writes it has acknowledged.
 fn write_and_kill(path: &Path, wanted: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "killed::a_killed_writers_disk_is_whole_and_free", "--nocapture"])
@@ -47,7 +48,7 @@ fn write_and_kill(path: &Path, wanted: u64) -> u64 {
         .unwrap();
     let mut done = 0;
     for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-        // Other lines may still come from the pipe when it has been killed.
+        // The pipe may still hold lines after the kill.
         let line = line.unwrap();
         let Some(index) = line.strip_prefix("wrote ") else { continue };
         done = index.parse::<u64>().unwrap() + 1;

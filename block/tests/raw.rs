@@ -1,4 +1,4 @@
-//! Image files and block devices.
+//! Tests I/O on raw image files and block devices.
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
@@ -27,7 +27,7 @@ fn works_like_an_array(path: &Path, options: OpenOptions, seed: u64) {
     work_at_random(&*device, &mut model, 400, 64 * 1024, seed);
     drop(device);
     assert_holds(&*open(path, READ_ONLY).unwrap(), &model);
-    // What other programs see, through the page cache.
+    // Other programs see the same content through the page cache.
     assert!(std::fs::read(path).unwrap()[..model.len()] == model[..]);
 }
 
@@ -45,7 +45,7 @@ fn an_image_on_a_filesystem_without_direct_io_behaves_the_same() {
     works_like_an_array(&scratch.image("threads", 4 * MIB), THREADS, 4);
 }
 
-/// Whether holes can be punched is found out behind the end.
+/// The probe for hole punching must stay beyond EOF.
 #[test]
 fn opening_a_large_image_changes_nothing() {
     let scratch = Scratch::new();
@@ -59,7 +59,7 @@ fn opening_a_large_image_changes_nothing() {
     assert_eq!(found, [7; 4096]);
 }
 
-/// Long writes pass the page cache, short ones do not: neither undoes the other.
+/// Long writes bypass the page cache and short ones do not. Neither kind may undo the other.
 #[test]
 fn an_image_that_is_filled_by_short_and_long_writes_holds_all_of_them() {
     let scratch = Scratch::new();
@@ -67,7 +67,7 @@ fn an_image_that_is_filled_by_short_and_long_writes_holds_all_of_them() {
     let device = open_to_fill(&path, RING).unwrap();
     let mut model = std::fs::read(&path).unwrap();
     let page = 4096;
-    // Side by side, over each other, and at places where only the page cache takes them.
+    // The ranges are adjacent or overlap, and some are shifted so that they must use the page cache.
     let places =
         [(0, 16), (16, 256), (272, 2), (274, 512), (100, 1), (786, 256), (800, 3), (780, 512), (1290, 200), (512, 2)];
     for (step, (first, pages)) in places.into_iter().cycle().take(60).enumerate() {
@@ -133,7 +133,7 @@ fn many_reads_at_once_are_all_answered_with_the_right_bytes() {
             for thread in 0..4 {
                 let (device, bytes) = (&device, &bytes);
                 scope.spawn(move || {
-                    // More at once than the device has in flight.
+                    // These reads exceed the device's limit of requests in flight.
                     let reads = (0..1024_usize).map(|index| device.read(index as u64 * 4096, IoBuf::zeroed(4096)));
                     let answers = block_on(futures_util::future::join_all(reads));
                     for (index, answer) in answers.into_iter().enumerate() {
@@ -182,7 +182,7 @@ fn a_caller_that_goes_away_takes_nothing_with_it() {
         let mut write = device.write(0, data, Durability::Cached);
         let _ = write.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         drop(write);
-        // Dropping the device waits for what was begun, so the write is there.
+        // Dropping the device waits for requests in flight, so the write has completed.
         drop(device);
         assert_eq!(std::fs::read(&path).unwrap()[..4096], [7; 4096]);
         std::fs::write(&path, vec![0; usize::try_from(MIB).unwrap()]).unwrap();

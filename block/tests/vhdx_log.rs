@@ -1,4 +1,4 @@
-//! Dirty logs of `.vhdx` files, and damage of any kind.
+//! Tests `.vhdx` files with dirty logs, and with random corruption.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,7 +28,7 @@ fn a_dirty_log_is_replayed_wherever_it_begins_in_the_ring() {
         let device = open(&path, WRITE).unwrap();
         assert_holds(&*device, &content);
         drop(device);
-        // The log is clean now: the other implementation would say so, and the tables hold without it.
+        // The log is clean: the tables are correct without it, and `qemu-img` would refuse a dirty one.
         assert_holds(&*open(&path, READ_ONLY).unwrap(), &content);
         assert!(converted_by_qemu(&scratch, &path).is_none_or(|seen| seen == content), "start {start}");
     }
@@ -64,7 +64,7 @@ fn a_dirty_log_of_a_file_that_is_read_only_is_replayed_in_memory() {
     content[2 * mib..3 * mib].copy_from_slice(&disk.blocks[..mib]);
     assert_holds(&*open(&path, READ_ONLY).unwrap(), &content);
     assert!(std::fs::read(&path).unwrap() == before, "the file did not change");
-    // A log that changes content as well cannot be hidden in this way.
+    // A log that also changes payload blocks cannot be replayed in memory.
     let (disk, _) = with_dirty_log(0);
     assert!(matches!(refused_file(&built(&scratch, &disk), READ_ONLY), VhdxError::LogNeedsWriting));
 }
@@ -75,10 +75,10 @@ fn entries_before_the_tail_or_of_an_older_log_are_not_replayed() {
     let mut disk = Disk::new(512);
     let content = disk.content();
     let table = disk.bat.clone();
-    // The first entry is done with: the tail is at the second.
+    // The first entry is obsolete, because the tail is at the second.
     let second = disk.log_entry(0, 20, 0, &[(BLOCKS_AT, Write::Zero(MIB))]);
     let third = disk.log_entry(second, 21, second, &[(BAT_AT, bat_sector(&table))]);
-    // What follows has a gap in its numbers, and then there is an older run.
+    // The next entry has a gap in its sequence number, and an older run follows.
     let fourth = disk.log_entry(third, 23, 40, &[(BLOCKS_AT, Write::Zero(MIB))]);
     disk.log_entry(fourth + 5, 7, fourth + 5, &[(BLOCKS_AT, Write::Zero(MIB))]);
     // Another log's entry.
@@ -187,7 +187,7 @@ fn no_damage_makes_opening_or_reading_panic_or_hang() {
     let path = built(&scratch, &disk);
     let whole = std::fs::read(&path).unwrap();
     let mut numbers = Rng::new(11);
-    // Where structures are, in bytes: damage elsewhere is damage of content.
+    // The offset and length of each structure, in bytes. Corruption elsewhere only changes content.
     let structures =
         [(64 << 10, 80), (192 << 10, 96), (LOG_AT, 24576), (METADATA_AT, 192), (METADATA_AT + 65536, 40), (BAT_AT, 40)];
     let file = std::fs::File::options().write(true).open(&path).unwrap();
@@ -198,7 +198,7 @@ fn no_damage_makes_opening_or_reading_panic_or_hang() {
             let place = usize::try_from(at + numbers.below(len)).unwrap();
             damaged[place] = numbers.next_u64().to_le_bytes()[0];
         }
-        // A damaged checksum hides everything behind it, so most rounds repair it.
+        // A wrong checksum would skip all further validation, so most rounds repair it.
         if numbers.below(4) != 0 {
             repair_checksums(&mut damaged);
         }

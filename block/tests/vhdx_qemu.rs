@@ -1,5 +1,4 @@
-//! `.vhdx` files against another implementation: what `qemu-img` makes is read and written right, and what is made and
-//! written here is right in its eyes.
+//! Tests `.vhdx` files against `qemu-img`: each implementation must read the images that the other creates and writes.
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
@@ -28,7 +27,7 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// What `qemu-img` says is on the disk.
+/// Checks the image with `qemu-img`, and returns the content that it reads.
 fn as_qemu_sees_it(scratch: &Scratch, vhdx: &Path) -> Vec<u8> {
     run("qemu-img", &["check", "-f", "vhdx", text(vhdx)]);
     let raw = scratch.path("converted");
@@ -40,14 +39,14 @@ fn zeroes(len_bytes: u64) -> Vec<u8> {
     vec![0; usize::try_from(len_bytes).unwrap()]
 }
 
-/// Works on a disk in several sessions; every byte has to be right here and there after each.
+/// Opens the image several times for random I/O. After each time, lunfs and `qemu-img` must read the model's content.
 fn is_read_and_written_right(scratch: &Scratch, vhdx: &Path, model: &mut [u8], seed: u64) {
     for session in 0..3 {
         let options = OpenOptions { read_only: false, io_uring: session % 2 == 0 };
         let device = open(vhdx, options).unwrap();
         assert_eq!(device.geometry().size_bytes, model.len() as u64);
         assert_holds(&*device, model);
-        // Now and then longer than a block of 1 MiB.
+        // Some requests are longer than a block of 1 MiB.
         let longest = if session == 2 { 3 * MIB } else { 64 * 1024 };
         work_at_random(&*device, model, 60, longest, seed + session);
         drop(device);
@@ -146,7 +145,8 @@ fn a_large_dynamic_disk_has_entries_for_sector_bitmaps_in_between() {
     if !qemu_is_here() {
         return;
     }
-    // With blocks of 1 MiB and sectors of 512 bytes every 4097th entry is one: a disk of 5 GiB has one.
+    // With blocks of 1 MiB and sectors of 512 bytes, every 4097th entry is for a sector bitmap. A disk of 5 GiB has
+    // one.
     let scratch = Scratch::new();
     let vhdx = scratch.path("large.vhdx");
     run("qemu-img", &["create", "-q", "-f", "vhdx", "-o", "block_size=1M", text(&vhdx), "5G"]);

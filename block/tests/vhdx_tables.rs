@@ -1,4 +1,4 @@
-//! The tables of a `.vhdx` file: right ones are followed, every wrong one is refused by name.
+//! Tests the tables of a `.vhdx` file: valid ones are used, and each invalid one is refused with a specific error.
 
 #![allow(
     clippy::unwrap_used,
@@ -238,7 +238,7 @@ fn writers_that_meet_in_a_new_block_lose_nothing() {
     let device = open(&path, WRITE).unwrap();
     let sectors: Vec<u64> = (0..64).collect();
     let fill = |sector: u64| u8::try_from(sector).unwrap() + 1;
-    // All at once, each to its own sector, in the two blocks that have no content yet.
+    // The writes are concurrent, each to its own sector, in the two unallocated blocks.
     let writes = sectors.iter().flat_map(|sector| [(0, *sector), (3 * MIB, *sector)]).map(|(block, sector)| {
         device.write(block + sector * 4096, IoBuf::copied_from(&[fill(sector); 512]), Durability::Cached)
     });
@@ -263,7 +263,7 @@ fn a_discarded_range_leaves_the_rest_as_it_was() {
     let path = built(&scratch, &disk);
     let device = open(&path, WRITE).unwrap();
     assert!(device.geometry().discards);
-    // From within the first block, which has no content, into the third.
+    // The range starts in the first block, which is unallocated, and ends in the third.
     block_on(device.discard(512, 2 * MIB + 512)).unwrap();
     drop(device);
     let mut content = disk.content();

@@ -42,7 +42,7 @@ struct Event {
 
 const _: () = assert!(size_of::<ControlBlock>() == 64 && size_of::<Event>() == 32);
 
-/// A read or a write. `tag` comes back with its result.
+/// A read or a write. `tag` is returned with its result.
 pub(super) struct Transfer<T> {
     pub(super) operation: Operation,
     pub(super) fd: std::sync::Arc<OwnedFd>,
@@ -51,10 +51,10 @@ pub(super) struct Transfer<T> {
     pub(super) tag: T,
 }
 
-/// A transfer with the number of bytes that it has moved, which is 0 if the kernel has refused it.
+/// A transfer and the number of bytes transferred, which is 0 if the kernel refused the submission.
 pub(super) type Ended<T> = (Box<Transfer<T>>, io::Result<usize>);
 
-/// An AIO context. It lasts as long as the address space, and owns each transfer until that has ended.
+/// An AIO context. It lasts as long as the address space, and owns each transfer until its completion.
 pub(super) struct Context<T> {
     id: libc::c_ulong,
     depth: usize,
@@ -63,7 +63,7 @@ pub(super) struct Context<T> {
 }
 
 impl<T> Context<T> {
-    /// For up to `depth` transfers at a time.
+    /// Creates a context for up to `depth` transfers in flight.
     pub(super) fn new(depth: usize) -> io::Result<Self> {
         let (completed, mut id) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
         // SAFETY: the kernel writes one `c_ulong`.
@@ -73,7 +73,7 @@ impl<T> Context<T> {
         Ok(Self { id, depth, completed, tags: std::marker::PhantomData })
     }
 
-    /// Becomes readable when a transfer ends.
+    /// An eventfd that becomes readable when a transfer completes.
     pub(super) fn completed(&self) -> BorrowedFd<'_> {
         self.completed.as_fd()
     }
@@ -82,7 +82,7 @@ impl<T> Context<T> {
     pub(super) fn submit(&self, transfers: Vec<Transfer<T>>) -> Vec<Ended<T>> {
         let mut blocks: Vec<ControlBlock> = transfers.into_iter().map(|transfer| self.describe(transfer)).collect();
         let list: Vec<*mut ControlBlock> = blocks.iter_mut().map(std::ptr::from_mut).collect();
-        // SAFETY: the control blocks outlive the call. Their buffers and descriptors stay until `reclaim`.
+        // SAFETY: the control blocks outlive the call. Their buffers and descriptors stay valid until `reclaim`.
         let taken = unsafe { libc::syscall(libc::SYS_io_submit, self.id, list.len(), list.as_ptr()) };
         let refused = blocks.iter().skip(usize::try_from(taken).unwrap_or(0));
         // SAFETY: the kernel takes control blocks in order, and reports no event for the rest.
@@ -115,7 +115,7 @@ impl<T> Context<T> {
         unsafe { Box::from_raw(std::ptr::with_exposed_provenance_mut(data as usize)) }
     }
 
-    /// The transfers that have ended. Does not wait.
+    /// Returns the completed transfers. Does not wait.
     pub(super) fn reap(&self) -> Vec<Ended<T>> {
         // The kernel signals after it has queued the event, so none is missed.
         if rustix::io::read(&self.completed, &mut [0; 8]).is_err() {
@@ -130,7 +130,7 @@ impl<T> Context<T> {
         }
         let error = |result: i64| io::Error::from_raw_os_error(i32::try_from(-result).unwrap_or(libc::EIO));
         let result = |event: &Event| usize::try_from(event.result).map_err(|_| error(event.result));
-        // SAFETY: the kernel reports each transfer once, when it has ended.
+        // SAFETY: the kernel reports each transfer once, after its completion.
         events.iter().map(|event| (unsafe { Self::reclaim(event.data) }, result(event))).collect()
     }
 }

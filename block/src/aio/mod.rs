@@ -1,10 +1,10 @@
 //! Small transfers through Linux AIO, for threads that have an event loop.
 //!
-//! Such a thread [attends](attend) the process's queue. It submits its transfers in batches and runs the tasks that wait
-//! for them, so no other thread is woken.
+//! Such a thread calls `register_thread` and then polls the process's queue. It submits its transfers in batches and
+//! runs the tasks that wait for them, so no other thread is woken.
 //!
 //! Invariants
-//! * Every transfer ends, whatever the attending threads do: a backstop thread also submits and reaps.
+//! * Every transfer completes, even if no registered thread polls: a backstop thread also submits and reaps.
 //! * One thread submits at a time, so a device whose queue is full blocks only one.
 //! * A write can outlive the process, but not its address space. Writes are therefore refused before [`allow_writes`],
 //!   and while a [`Veto`] exists.
@@ -52,15 +52,15 @@ static WRITES_ENDED: Condvar = Condvar::new();
 #[derive(Default)]
 struct Queue {
     unsubmitted: Vec<Transfer<Waiter>>,
-    /// The transfers that have not ended, and the writes among them.
+    /// The number of transfers that have not completed, and of the writes among them.
     outstanding: usize,
     writes: usize,
     allows_writes: bool,
     vetoes: usize,
     is_submitting: bool,
-    /// The backstop is awake.
+    /// The backstop thread is awake.
     is_active: bool,
-    /// An attending thread has reaped since the backstop last looked.
+    /// A registered thread has reaped since the backstop thread last checked.
     is_attended: bool,
 }
 
@@ -104,12 +104,13 @@ pub(crate) async fn transfer(
     replied.await.unwrap_or_else(|error| Outcome::Ended(Err(io::Error::other(error))))
 }
 
-/// From now on, this thread's small transfers go through the queue. It should follow [`demand`] whenever it is idle.
+/// Sends this thread's small transfers through the queue from now on. Whenever the thread is idle, it should do what
+/// `required_action` returns.
 pub fn attend() {
     IS_ATTENDING.set(true);
 }
 
-/// What the queue needs from an attending thread.
+/// What the queue needs from a registered thread.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Demand {
@@ -121,7 +122,7 @@ pub enum Demand {
     Watch(BorrowedFd<'static>),
 }
 
-/// What the queue needs now.
+/// Returns what a registered thread has to do next.
 pub fn demand() -> Demand {
     let queue = QUEUE.lock();
     match queue.is_active.then(|| CONTEXT.as_ref()).flatten() {
@@ -131,7 +132,7 @@ pub fn demand() -> Demand {
     }
 }
 
-/// Submits, and runs the tasks whose transfers have ended. The caller must hold no lock.
+/// Submits, and runs the tasks whose transfers have completed. The caller must hold no lock.
 pub fn run() {
     submit();
     QUEUE.lock().is_attended = true;
@@ -162,7 +163,7 @@ fn reap(deliver: Deliver) {
     CONTEXT.iter().for_each(|context| finish(context.reap(), deliver));
 }
 
-/// Accounts for all of `ended` before any task runs, because a task may wait for the device to drain.
+/// Accounts for all of `completions` before any task runs, because a task may wait for the device to drain.
 fn finish(ended: Vec<Ended<Waiter>>, deliver: Deliver) {
     if ended.is_empty() {
         return;
@@ -197,17 +198,18 @@ fn backstop() {
     }
 }
 
-/// The caller has arranged that the end of the address space, and not the exit, counts as the end of this process.
+/// Permits writes through AIO. The caller must have arranged that same-host fencing waits for the end of this process's
+/// address space, and not only for its exit.
 pub fn allow_writes() {
     QUEUE.lock().allows_writes = true;
 }
 
-/// While it exists, no write of this process can outlive its exit.
+/// Suspends AIO writes. While it exists, no write of this process can outlive its exit.
 #[derive(Debug)]
 pub struct Veto(());
 
 impl Veto {
-    /// Blocks until the queued writes have ended.
+    /// Blocks until the queued writes have completed.
     pub fn impose() -> Self {
         let mut queue = QUEUE.lock();
         queue.vetoes += 1;

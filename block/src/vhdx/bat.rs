@@ -1,4 +1,4 @@
-//! The block table: where in the file each block of the disk is.
+//! The block allocation table (BAT), which maps each block of the virtual disk to its offset in the file.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,31 +14,31 @@ use crate::vhdx::tables::{Disk, Extent};
 const PIECE_BYTES: usize = 1 << 20;
 /// Bits of an entry that hold the state.
 const STATE_MASK: u64 = 7;
-/// Bits of an entry that hold the place, in units of 1 MiB; below them are the state and unused bits.
+/// The position of an entry's file offset, which is in units of 1 MiB. The lower bits are the state and unused bits.
 const PLACE_SHIFT: u32 = 20;
 
 /// State of a block: its content is in the file.
 const FULLY_PRESENT: u64 = 6;
 /// State of a block: part of its content is in the parent.
 const PARTIALLY_PRESENT: u64 = 7;
-/// States of a block without content: never written, undefined, zeroes, unmapped. All read as zeroes here.
+/// The states of an unallocated block: not present, undefined, zero and unmapped. lunfs reads all of them as zeroes.
 const WITHOUT_CONTENT: std::ops::RangeInclusive<u64> = 0..=3;
 
-/// An entry for a block that is in the file at a multiple of 1 MiB.
+/// The entry for a block at `offset_bytes` in the file, a multiple of 1 MiB.
 pub(crate) fn entry_at(offset_bytes: u64) -> u64 {
     (offset_bytes / MIB) << PLACE_SHIFT | FULLY_PRESENT
 }
 
 /// The block table of an open disk.
 pub(crate) struct Bat {
-    /// For each payload block its place in bytes; zero, where the header is, for a block without content.
+    /// The file offset of each payload block, in bytes. Zero, where the header is, marks an unallocated block.
     places: Vec<AtomicU64>,
     region: Extent,
     disk: Disk,
 }
 
 impl Bat {
-    /// Reads and checks the table. `others` are the parts of the file where no block can be.
+    /// Reads and validates the table. `others` are the parts of the file that no block may overlap.
     pub(crate) fn read(file: &TableFile, disk: Disk, region: Extent, others: &[Extent]) -> Result<Self, VhdxError> {
         let needed_bytes = disk.bat_bytes();
         if needed_bytes > region.len_bytes {
@@ -58,7 +58,7 @@ impl Bat {
                     break;
                 }
                 entry += 1;
-                // The last of each chunk is for a sector bitmap, which only differencing disks have.
+                // The last entry of each chunk is for a sector bitmap, which only differencing disks have.
                 if entry.is_multiple_of(between_bitmaps) {
                     continue;
                 }
@@ -75,18 +75,18 @@ impl Bat {
         Ok(Self { places, region, disk })
     }
 
-    /// Where a block is, in bytes from the start of the file. `None` if it has no content.
+    /// The file offset of a block, in bytes. `None` if the block is unallocated.
     pub(crate) fn place(&self, block: u64) -> Option<u64> {
         let place = self.places.get(usize::try_from(block).ok()?)?.load(Ordering::Acquire);
         (place != 0).then_some(place)
     }
 
-    /// Whether each block has its place, which it never loses.
+    /// Whether every block is allocated. Blocks are never deallocated.
     pub(crate) fn is_full(&self) -> bool {
         self.places.iter().all(|place| place.load(Ordering::Relaxed) != 0)
     }
 
-    /// Whether any of the blocks that have content touches a range of the file.
+    /// Whether any allocated block overlaps a range of the file.
     pub(crate) fn touches(&self, offset_bytes: u64, len_bytes: u64) -> bool {
         let end = offset_bytes.saturating_add(len_bytes);
         self.places.iter().any(|place| {
@@ -95,15 +95,15 @@ impl Bat {
         })
     }
 
-    /// Gives a block its place, durably. What is there has to be durable already.
+    /// Durably records the file offset of a block. The block's content must be durable already.
     ///
-    /// The entry is 8 bytes within one sector, and the rest of the sector is written as it was: whatever part of the
-    /// write a power cut leaves, the table is the old or the new one. So this needs no log. One caller at a time.
+    /// The entry is 8 bytes within one sector, and the rest of the sector is rewritten unchanged. A write torn by a
+    /// power cut therefore leaves the old or the new table, so this needs no log. Calls must be serialized.
     pub(crate) fn set_place(&self, fd: &OwnedFd, block: u64, place: u64) -> Result<(), std::io::Error> {
         self.set_places(fd, &[(block, place)])
     }
 
-    /// As [`Bat::set_place`] for pairs of block and offset, with one write for adjacent pairs in the same table sector.
+    /// As `set_offset` for pairs of block and offset, with one write for adjacent pairs in the same table sector.
     pub(crate) fn set_places(&self, fd: &OwnedFd, places: &[(u64, u64)]) -> Result<(), std::io::Error> {
         let sector = LOG_SECTOR_BYTES as u64;
         let entry_offset = |block| self.region.offset_bytes + self.disk.entry_of(block) * BAT_ENTRY_BYTES;
@@ -162,7 +162,7 @@ fn checked_place(file: &TableFile, disk: Disk, block: u64, entry: u64) -> Result
     Ok(offset_bytes)
 }
 
-/// Two blocks in one place would overwrite each other.
+/// Fails if two extents overlap, because they would overwrite each other.
 pub(crate) fn refuse_overlaps(mut extents: Vec<Extent>) -> Result<(), VhdxError> {
     extents.sort_unstable_by_key(|extent| extent.offset_bytes);
     for pair in extents.windows(2) {
@@ -178,10 +178,10 @@ pub(crate) fn refuse_overlaps(mut extents: Vec<Extent>) -> Result<(), VhdxError>
     Ok(())
 }
 
-/// The first multiple of 1 MiB at or behind the end of the file: new blocks go there.
+/// The first multiple of 1 MiB at or beyond EOF, where new blocks go.
 ///
 /// # Errors
-/// `FileTooLarge` when there is no such number.
+/// `FileTooLarge` if that number overflows.
 pub(crate) fn end_of_file(file: &TableFile) -> Result<u64, VhdxError> {
     file.size_bytes
         .checked_next_multiple_of(MIB)

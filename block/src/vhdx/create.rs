@@ -1,4 +1,4 @@
-//! New `.vhdx` files.
+//! Creates `.vhdx` files.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -20,35 +20,35 @@ use crate::vhdx::format::{
 use crate::vhdx::header::seal;
 use crate::vhdx::tables::Disk;
 
-/// Where the log is, and how long it is, in bytes.
+/// The offset and length of the log, in bytes.
 const LOG_OFFSET_BYTES: u64 = MIB;
 const LOG_LEN_BYTES: u32 = 1 << 20;
-/// Where the metadata are, and how long they are, in bytes.
+/// The offset and length of the metadata region, in bytes.
 const METADATA_OFFSET_BYTES: u64 = 2 * MIB;
 const METADATA_LEN_BYTES: u32 = 1 << 20;
-/// Where the block table is, in bytes.
+/// The offset of the block table, in bytes.
 const BAT_OFFSET_BYTES: u64 = 3 * MIB;
 /// Block size of disks of at least `LARGE_DISK_BYTES`: each first write to a block costs two flushes.
 const LARGE_BLOCK_BYTES: u64 = 32 * MIB;
 /// Block size of smaller disks, whose files would otherwise be mostly empty blocks.
 const SMALL_BLOCK_BYTES: u64 = 2 * MIB;
 const LARGE_DISK_BYTES: u64 = 4 << 30;
-/// Where the first metadata item is, in bytes from the start of the metadata region.
+/// The offset of the first metadata item, in bytes from the start of the metadata region.
 const ITEMS_OFFSET_BYTES: u32 = 64 << 10;
 
-/// How a new disk takes its space.
+/// How a new image allocates its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// All at once.
+    /// All at creation.
     Fixed,
-    /// Block by block, when it is written.
+    /// Each at its first write.
     Dynamic,
 }
 
-/// Makes a new `.vhdx` file with a disk of zeroes. A file that exists is not touched.
+/// Creates a `.vhdx` file whose virtual disk contains zeroes. Fails if the file exists.
 ///
 /// # Errors
-/// `CannotCreate` for a size or sector that the format does not have, `Io`.
+/// `CannotCreate` for a size or sector size that the format does not allow, `Io`.
 pub fn create(path: &Path, size_bytes: u64, kind: Kind, sector_bytes: u32) -> Result<(), VhdxError> {
     let fits = size_bytes > 0 && size_bytes <= DISK_MAX_BYTES && matches!(sector_bytes, 512 | 4096);
     if !fits || !size_bytes.is_multiple_of(sector_bytes.into()) {
@@ -62,12 +62,12 @@ pub fn create(path: &Path, size_bytes: u64, kind: Kind, sector_bytes: u32) -> Re
         physical_sector_bytes: 4096,
         is_fixed: kind == Kind::Fixed,
     };
-    // As with a disk: who may read it may read everything on it.
+    // The mode is private, because read access to an image exposes every file in it.
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path);
     let file = file.map_err(io("creating the file"))?;
     let written = write_all(&file, disk, kind);
     if written.is_err() {
-        // Half a disk is of no use to anybody; that it is still there says less than the error.
+        // An incomplete image is useless. A failure to remove it matters less than the original error.
         let _ = std::fs::remove_file(path);
     }
     written
@@ -91,7 +91,7 @@ fn write_all(file: &File, disk: Disk, kind: Kind) -> Result<(), VhdxError> {
         reserve(file, payload_at, disk.blocks() * disk.block_bytes)?;
         write_full_table(file, disk, payload_at)?;
     }
-    // The headers come last and after everything else is durable: without them it is no disk.
+    // The headers make the image valid, so they are written after everything else is durable.
     file.sync_all().map_err(io("flushing the new image"))?;
     for (sequence, at) in (1..).zip(HEADER_OFFSETS) {
         put(header(sequence).as_bytes(), at)?;
@@ -99,7 +99,7 @@ fn write_all(file: &File, disk: Disk, kind: Kind) -> Result<(), VhdxError> {
     file.sync_all().map_err(io("flushing the new image"))
 }
 
-/// Takes the space of a fixed disk, as far as the filesystem can.
+/// Preallocates the space of a fixed disk, if the filesystem supports that.
 fn reserve(file: &File, at: u64, len_bytes: u64) -> Result<(), VhdxError> {
     // A fallocate that cannot succeed would first fill the filesystem for all its users.
     let is_full = |space: StatVfs| space.f_blocks > 0 && space.f_bfree.saturating_mul(space.f_frsize) < len_bytes;

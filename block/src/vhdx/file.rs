@@ -1,4 +1,4 @@
-//! The file below a `.vhdx` disk, as those see it who read its tables.
+//! Reads the headers, tables and log of a `.vhdx` file, with bounds checks.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -9,11 +9,11 @@ use crate::sys;
 use crate::vhdx::error::{VhdxError, io};
 use crate::vhdx::format::LOG_SECTOR_BYTES;
 
-/// The file, with the changes of a log on top that could not be written because the file is read-only.
+/// A `.vhdx` file. If it is read-only, its log is replayed into an overlay in memory.
 pub(crate) struct TableFile {
     pub(crate) fd: Arc<OwnedFd>,
     pub(crate) size_bytes: u64,
-    /// Log sectors that hide what is in the file, by their number in the file.
+    /// Sectors from the log that replace the file's content, by their sector number in the file.
     pub(crate) overlay: BTreeMap<u64, Box<[u8; LOG_SECTOR_BYTES]>>,
 }
 

@@ -1,5 +1,5 @@
-//! The structures of a `.vhdx` file, as Microsoft's published specification (MS-VHDX) gives them. All numbers are
-//! little-endian. Nothing here decides anything.
+//! The on-disk structures of a `.vhdx` file, from Microsoft's published specification (MS-VHDX). All numbers are
+//! little-endian. Other modules validate them.
 
 use std::mem::{offset_of, size_of};
 
@@ -7,11 +7,11 @@ use uuid::Uuid;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Everything large in the file begins at a multiple of this, in bytes.
+/// The alignment of the log, the regions and the payload blocks, in bytes.
 pub(crate) const MIB: u64 = 1 << 20;
-/// Where the two headers are, in bytes.
+/// The offsets of the two headers, in bytes.
 pub(crate) const HEADER_OFFSETS: [u64; 2] = [64 << 10, 128 << 10];
-/// Where the two region tables are, in bytes.
+/// The offsets of the two region tables, in bytes.
 pub(crate) const REGION_TABLE_OFFSETS: [u64; 2] = [192 << 10, 256 << 10];
 /// Size of a region table or a metadata table, in bytes.
 pub(crate) const TABLE_BYTES: usize = 64 << 10;
@@ -43,7 +43,7 @@ pub(crate) const DATA_SIGNATURE: [u8; 4] = *b"desc";
 /// First bytes of a sector of a log entry's data.
 pub(crate) const DATA_SECTOR_SIGNATURE: [u8; 4] = *b"data";
 
-/// An identifier as it is stored.
+/// A GUID in its on-disk byte order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(transparent)]
 pub(crate) struct Guid(pub(crate) [u8; 16]);
@@ -77,7 +77,7 @@ impl Guid {
         Self(Uuid::new_v4().to_bytes_le())
     }
 
-    /// In the form that is printed.
+    /// Converts it to the form that messages print.
     pub(crate) fn uuid(self) -> Uuid {
         Uuid::from_bytes_le(self.0)
     }
@@ -91,13 +91,13 @@ pub(crate) struct RawHeader {
     pub(crate) signature: [u8; 4],
     /// CRC-32C of the header with this field zero.
     pub(crate) checksum: U32,
-    /// The header with the greater number is in force.
+    /// The header with the greater number is the current one.
     pub(crate) sequence: U64,
     /// Changes when the file is written for the first time after it was opened.
     pub(crate) file_write_id: Guid,
     /// Changes when the disk's content is written for the first time after it was opened.
     pub(crate) data_write_id: Guid,
-    /// Names the log entries that are to be replayed; nil when there are none.
+    /// Identifies the log entries to replay; nil if there are none.
     pub(crate) log_id: Guid,
     /// Version of the log.
     pub(crate) log_version: U16,
@@ -105,7 +105,7 @@ pub(crate) struct RawHeader {
     pub(crate) version: U16,
     /// Length of the log, in bytes.
     pub(crate) log_len_bytes: U32,
-    /// Where the log is, in bytes from the start of the file.
+    /// The offset of the log, in bytes from the start of the file.
     pub(crate) log_offset_bytes: U64,
     /// Zero.
     pub(crate) reserved: [u8; 4016],
@@ -129,13 +129,13 @@ pub(crate) struct RawRegionTable {
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(crate) struct RawRegion {
-    /// What the region is.
+    /// The type of the region.
     pub(crate) id: Guid,
-    /// Where it is, in bytes from the start of the file.
+    /// The offset, in bytes from the start of the file.
     pub(crate) offset_bytes: U64,
-    /// How long, in bytes.
+    /// The length, in bytes.
     pub(crate) len_bytes: U32,
-    /// Bit 0: who does not know the region may not open the file.
+    /// Bit 0: an implementation that does not know the region must refuse the file.
     pub(crate) required: U32,
 }
 
@@ -157,13 +157,13 @@ pub(crate) struct RawMetadataTable {
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(crate) struct RawMetadata {
-    /// What the item is.
+    /// The type of the item.
     pub(crate) id: Guid,
-    /// Where it is, in bytes from the start of the metadata region.
+    /// The offset, in bytes from the start of the metadata region.
     pub(crate) offset_bytes: U32,
-    /// How long, in bytes.
+    /// The length, in bytes.
     pub(crate) len_bytes: U32,
-    /// `METADATA_DISK` and `METADATA_REQUIRED`; bit 0 marks items of the user.
+    /// `METADATA_DISK` and `METADATA_REQUIRED`; bit 0 marks user-defined items.
     pub(crate) flags: U32,
     /// Zero.
     pub(crate) reserved: U32,
@@ -171,7 +171,7 @@ pub(crate) struct RawMetadata {
 
 /// Flag of a metadata item: describes the disk, not the file.
 pub(crate) const METADATA_DISK: u32 = 2;
-/// Flag of a metadata item: who does not know it may not open the file.
+/// Flag of a metadata item: an implementation that does not know the item must refuse the file.
 pub(crate) const METADATA_REQUIRED: u32 = 4;
 
 /// Metadata item: file parameters.
@@ -199,35 +199,35 @@ pub(crate) struct RawLogEntry {
     pub(crate) checksum: U32,
     /// Length of the entry, in bytes; whole log sectors.
     pub(crate) len_bytes: U32,
-    /// Where the oldest entry is that is to be replayed, in bytes from the start of the log.
+    /// The offset of the oldest entry to replay, in bytes from the start of the log.
     pub(crate) tail_bytes: U32,
-    /// One more than that of the entry before.
+    /// One more than that of the previous entry.
     pub(crate) sequence: U64,
     /// How many descriptors follow.
     pub(crate) descriptor_count: U32,
     /// Zero.
     pub(crate) reserved: U32,
-    /// The header's identifier of the log.
+    /// The `log_id` of the header to which the entry belongs.
     pub(crate) log_id: Guid,
-    /// The file had this many bytes, durably, when the entry was written.
+    /// The durable size of the file when the entry was written, in bytes.
     pub(crate) flushed_bytes: U64,
-    /// The file has at least this many bytes when the entry is in force.
+    /// The minimum size of the file after the entry is replayed, in bytes.
     pub(crate) file_bytes: U64,
 }
 
-/// A descriptor in a log entry. Which kind it is, the signature says; both have the same shape.
+/// A descriptor in a log entry. The signature distinguishes data and zero descriptors, which share this layout.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(crate) struct RawDescriptor {
     /// `ZERO_SIGNATURE` or `DATA_SIGNATURE`.
     pub(crate) signature: [u8; 4],
-    /// Data: the last 4 bytes of the sector. Zero: nothing.
+    /// In a data descriptor, the last 4 bytes of the sector. Unused in a zero descriptor.
     pub(crate) trailing: [u8; 4],
-    /// Data: the first 8 bytes of the sector. Zero: how many bytes are zeroed.
+    /// In a data descriptor, the first 8 bytes of the sector. In a zero descriptor, the number of bytes to zero.
     pub(crate) leading: [u8; 8],
-    /// Where, in bytes from the start of the file.
+    /// The target offset, in bytes from the start of the file.
     pub(crate) offset_bytes: U64,
-    /// The entry's.
+    /// The entry's sequence number.
     pub(crate) sequence: U64,
 }
 
@@ -239,7 +239,7 @@ pub(crate) struct RawDataSector {
     pub(crate) signature: [u8; 4],
     /// Upper half of the entry's sequence number.
     pub(crate) sequence_high: U32,
-    /// What stands between the leading and the trailing bytes of the descriptor.
+    /// The bytes of the sector between the descriptor's `leading` and `trailing`.
     pub(crate) middle: [u8; 4084],
     /// Lower half of the entry's sequence number.
     pub(crate) sequence_low: U32,
@@ -261,10 +261,10 @@ const _: () = {
     assert!(offset_of!(RawLogEntry, checksum) == CHECKSUM_AT);
 };
 
-/// Where the checksum stands in each structure that has one, in bytes.
+/// The offset of the checksum in each structure that has one, in bytes.
 const CHECKSUM_AT: usize = 4;
 
-/// CRC-32C of a structure with its checksum taken as zero. What is too short to have one has no right one either.
+/// CRC-32C of a structure, with its checksum field counted as zero. Returns 0 if `bytes` is too short for that field.
 pub(crate) fn checksum(bytes: &[u8]) -> u32 {
     let (Some(before), Some(after)) = (bytes.get(..CHECKSUM_AT), bytes.get(CHECKSUM_AT + 4..)) else { return 0 };
     let crc = crc32c::crc32c_append(crc32c::crc32c(before), &[0; 4]);

@@ -1,4 +1,4 @@
-//! The two headers: which is in force, and how they are replaced so that one always is.
+//! Selects the current one of the two VHDX headers, and updates them so that one is always valid.
 
 use std::os::fd::OwnedFd;
 
@@ -10,7 +10,7 @@ use crate::vhdx::error::{VhdxError, io};
 use crate::vhdx::file::TableFile;
 use crate::vhdx::format::{Guid, HEADER_OFFSETS, HEADER_SIGNATURE, LOG_SECTOR_BYTES, MIB, RawHeader, checksum};
 
-/// The header in force, and which of the two places it has.
+/// The current header, and its index in `HEADER_OFFSETS`.
 #[derive(Debug, Clone)]
 pub(crate) struct Headers {
     pub(crate) current: RawHeader,
@@ -18,7 +18,7 @@ pub(crate) struct Headers {
 }
 
 impl Headers {
-    /// Finds the header in force.
+    /// Reads both headers and selects the current one.
     pub(crate) fn read(file: &TableFile) -> Result<Self, VhdxError> {
         let mut found: Option<Self> = None;
         for (place, offset) in HEADER_OFFSETS.into_iter().enumerate() {
@@ -41,7 +41,7 @@ impl Headers {
         Ok(found)
     }
 
-    /// Where the log is, in bytes: offset and length.
+    /// The offset and length of the log, in bytes.
     pub(crate) fn log_place(&self) -> Result<(u64, u64), VhdxError> {
         let (offset_bytes, len_bytes) =
             (self.current.log_offset_bytes.get(), u64::from(self.current.log_len_bytes.get()));
@@ -52,13 +52,13 @@ impl Headers {
         Ok((offset_bytes, len_bytes))
     }
 
-    /// Whether the log has to be replayed before anything else is believed.
+    /// Whether the log must be replayed before the tables can be trusted.
     pub(crate) fn log_is_dirty(&self) -> bool {
         self.current.log_id != Guid::NIL
     }
 
-    /// Puts a changed header in force, durably. The other place is written first, so that one of the two is intact at
-    /// any moment; then the same is done again, so that both say the same.
+    /// Durably updates the header. The older copy is overwritten first, so that one of the two is intact at any moment.
+    /// The second write gives both copies the same content.
     pub(crate) fn replace(&mut self, fd: &OwnedFd, change: impl FnOnce(&mut RawHeader)) -> Result<(), VhdxError> {
         let mut next = self.current;
         change(&mut next);

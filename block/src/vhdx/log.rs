@@ -1,9 +1,9 @@
-//! The log: changes of the tables that were under way when the file was last closed.
+//! Replays the VHDX log, which holds the table updates that were in progress when the file was last closed.
 //!
-//! Laws
-//! * An entry counts only whole: its structure, its checksum and its identifier are right.
-//! * What is replayed is the newest unbroken run of entries, from the tail that its last entry names.
-//! * Replay may be repeated: the header forgets the log only after everything is durable.
+//! Invariants
+//! * An entry is valid only if its structure, its checksum and its log identifier are correct.
+//! * Replay covers the newest run of consecutive entries, from the tail that its last entry names.
+//! * Replay is idempotent: the header's log identifier is cleared only after all changes are durable.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ use crate::vhdx::format::{
 };
 use crate::vhdx::header::Headers;
 
-/// Largest log that is replayed, in bytes. Programs make them 1 MiB long; the whole log is held in memory.
+/// The largest log that is replayed, in bytes, because it is read into memory. Logs usually have 1 MiB.
 const LOG_MAX_BYTES: u64 = 64 << 20;
-/// Largest file that a log may ask for, in bytes: the largest disk and as much again for everything else.
+/// The largest file size that a log may specify, in bytes: the largest disk, and as much again for everything else.
 const FILE_MAX_BYTES: u64 = 2 * DISK_MAX_BYTES;
 /// Most bytes that all zero descriptors of a read-only file may cover: they are kept in memory.
 const OVERLAY_ZEROES_MAX_BYTES: u64 = LOG_MAX_BYTES;
@@ -37,16 +37,16 @@ pub(crate) enum Change {
     Data { offset_bytes: u64, sector: Box<[u8; LOG_SECTOR_BYTES]> },
 }
 
-/// Everything that is to be done to replay a log.
+/// The changes that the replay of a log makes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// In this order.
+    /// In the order of replay.
     pub(crate) changes: Vec<Change>,
     /// The file has to be at least this long afterwards, in bytes.
     pub(crate) file_bytes: u64,
 }
 
-/// An entry that is whole.
+/// A valid log entry.
 #[derive(Debug)]
 struct Entry {
     header: RawLogEntry,
@@ -54,7 +54,7 @@ struct Entry {
     changes: Vec<Change>,
 }
 
-/// Replays the log that the header names: into the file, or over it if the file may not be written.
+/// Replays the log, if it is dirty: into the file, or into its overlay if the file is read-only.
 pub(crate) fn replay(file: &mut TableFile, headers: &mut Headers, read_only: bool) -> Result<(), VhdxError> {
     if !headers.log_is_dirty() {
         return Ok(());
@@ -85,7 +85,7 @@ pub(crate) fn replay(file: &mut TableFile, headers: &mut Headers, read_only: boo
 }
 
 impl Change {
-    /// A log changes neither the headers nor itself, and nothing outside of a file of a possible size.
+    /// Checks that the change is aligned, touches neither the headers nor the log, and ends within `FILE_MAX_BYTES`.
     fn check(&self, log_offset_bytes: u64, log_len_bytes: u64) -> Result<(), VhdxError> {
         let (offset_bytes, len_bytes) = match self {
             Self::Zero { offset_bytes, len_bytes } => (*offset_bytes, *len_bytes),
@@ -107,11 +107,11 @@ impl Change {
     }
 }
 
-/// Finds what is to be replayed.
+/// Scans the log and returns the changes to replay.
 pub(crate) fn plan(log: &[u8], id: Guid, file_bytes: u64) -> Result<Plan, VhdxError> {
     let sectors = log.len() / LOG_SECTOR_BYTES;
-    // Reading an entry stops at the first sector that cannot belong to it, and no sector can belong to two: the whole
-    // log is looked at once, whatever it contains.
+    // Parsing an entry stops at the first sector that cannot belong to it, and no sector can belong to two entries. The
+    // scan therefore takes linear time for any content.
     let mut entries: BTreeMap<usize, Entry> =
         (0..sectors).filter_map(|at| read_entry(log, at, id).map(|entry| (at, entry))).collect();
     let run = newest_run(&entries, sectors).ok_or(VhdxError::LogEmpty)?;
@@ -132,8 +132,8 @@ pub(crate) fn plan(log: &[u8], id: Guid, file_bytes: u64) -> Result<Plan, VhdxEr
     Ok(plan)
 }
 
-/// The places of the entries to replay, oldest first: of all unbroken runs whose last entry names a tail within the
-/// run, the one that ends with the greatest number.
+/// The first sectors of the entries to replay, oldest first. Among the runs of consecutive entries whose last entry
+/// names a tail within the run, this selects the one that ends with the highest sequence number.
 fn newest_run(entries: &BTreeMap<usize, Entry>, sectors: usize) -> Option<Vec<usize>> {
     let follower = |at: &usize| {
         let entry = entries.get(at)?;
@@ -149,7 +149,7 @@ fn newest_run(entries: &BTreeMap<usize, Entry>, sectors: usize) -> Option<Vec<us
     }
     let mut best: Option<(u64, Vec<usize>)> = None;
     for (first, _) in is_first.into_iter().filter(|(_, is_first)| *is_first) {
-        // Ends: the numbers rise by one with every step.
+        // This terminates, because the sequence number rises by one with every step.
         let run: Vec<usize> = std::iter::successors(Some(first), follower).collect();
         let Some(last) = run.last().and_then(|at| entries.get(at)) else { continue };
         let tail = usize::try_from(last.header.tail_bytes.get()).unwrap_or(usize::MAX);
@@ -162,10 +162,10 @@ fn newest_run(entries: &BTreeMap<usize, Entry>, sectors: usize) -> Option<Vec<us
     best.map(|(_, run)| run)
 }
 
-/// Reads the entry that begins at a sector of the log, if there is a whole one.
+/// Parses the entry that begins at sector `at` of the log, if it is valid.
 fn read_entry(log: &[u8], at: usize, id: Guid) -> Option<Entry> {
     let all = log.len() / LOG_SECTOR_BYTES;
-    // The log is a ring: an entry may go on at its start.
+    // The log is circular, so an entry may wrap around.
     let sector = |index: usize| {
         let start = (at + index) % all * LOG_SECTOR_BYTES;
         &log[start..start + LOG_SECTOR_BYTES]
@@ -209,7 +209,7 @@ fn read_entry(log: &[u8], at: usize, id: Guid) -> Option<Entry> {
     whole.then_some(Entry { header, sectors, changes })
 }
 
-/// Puts a sector together from its descriptor and its data.
+/// Assembles a sector from its descriptor and its data sector.
 fn assemble(
     descriptor: &RawDescriptor,
     data: &RawDataSector,

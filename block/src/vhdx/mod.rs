@@ -1,11 +1,12 @@
-//! Virtual disks in `.vhdx` files, after Microsoft's published specification (MS-VHDX). Fixed and dynamic disks;
-//! differencing disks are refused by name.
+//! Implements `BlockDevice` for `.vhdx` files, following Microsoft's published specification (MS-VHDX). Fixed and
+//! dynamic disks are supported; differencing disks are refused with a specific error.
 //!
-//! Laws
-//! * Nothing in the file is believed before it was checked; a damaged file is an error that names the rule it breaks.
-//! * A log left by somebody else is replayed before any table is read. We leave none: the only table that changes is
-//!   the block table, entry by entry, each after what it points to is durable.
-//! * A block without content reads as zeroes.
+//! Invariants
+//! * Nothing in the file is trusted before it is validated. A corrupt file yields an error that names the violated
+//!   rule.
+//! * A dirty log of another program is replayed before any table is read. lunfs writes no log: it changes only the
+//!   block table, entry by entry, each after its block is durable.
+//! * An unallocated block reads as zeroes.
 
 mod bat;
 mod create;
@@ -48,22 +49,22 @@ pub struct VhdxDevice {
     geometry: Geometry,
 }
 
-/// What the writer threads share.
+/// The state that the writer threads share.
 struct OpenDisk {
     fd: Arc<OwnedFd>,
     /// For durable writes: see `RawFile`.
     durable_fd: Arc<OwnedFd>,
     disk: Disk,
     bat: Bat,
-    /// The header says already that this session writes.
+    /// The header's write identifiers have been renewed since the file was opened.
     announced: AtomicBool,
-    /// Held while a block gets its place, and while the header changes.
+    /// Held while a block is allocated, and while the header changes.
     growing: Mutex<Growing>,
 }
 
 struct Growing {
     headers: Headers,
-    /// Where the next block goes, in bytes; a multiple of 1 MiB.
+    /// The file offset for the next block, in bytes; a multiple of 1 MiB.
     end_bytes: u64,
     /// From this multiple of 1 MiB on, the file contains only payload blocks and unused space.
     payload_start_bytes: u64,
@@ -77,7 +78,7 @@ struct Piece {
 }
 
 impl VhdxDevice {
-    /// Reads and checks the tables of a file; replays its log.
+    /// Replays the log of a file, then reads and validates its tables.
     pub(crate) fn open(raw: RawDevice) -> Result<Self, VhdxError> {
         let below = raw.geometry();
         let mut file = TableFile::new(Arc::clone(raw.fd()))?;
@@ -104,7 +105,7 @@ impl VhdxDevice {
             size_bytes: disk.size_bytes,
             logical_sector_bytes: disk.logical_sector_bytes,
             physical_sector_bytes: disk.physical_sector_bytes,
-            // Its owner has reserved the space.
+            // A fixed disk keeps the space that was preallocated for it.
             discards: below.discards && !disk.is_fixed,
             ..below
         };
@@ -132,7 +133,7 @@ impl VhdxDevice {
 }
 
 impl OpenDisk {
-    /// Where a range is in the file if it is within one block that has content.
+    /// The file offset of a range, if the range lies within one allocated block.
     fn place_of_all(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
         let (block, within_bytes) = (offset_bytes / self.disk.block_bytes, offset_bytes % self.disk.block_bytes);
         if within_bytes + len_bytes > self.disk.block_bytes {
@@ -141,7 +142,7 @@ impl OpenDisk {
         self.bat.place(block).map(|place| place + within_bytes)
     }
 
-    /// Cuts a range at the borders of blocks.
+    /// Splits a range at block boundaries.
     fn pieces(&self, offset_bytes: u64, len: usize) -> impl Iterator<Item = Piece> + use<> {
         let block_bytes = self.disk.block_bytes;
         let mut start: usize = 0;
@@ -156,7 +157,8 @@ impl OpenDisk {
         })
     }
 
-    /// Says in the header, once, that the file and the content of the disk are about to change.
+    /// Renews the write identifiers in the header, once per open. The format requires this before the file or the
+    /// content of the disk changes.
     fn announce(&self) -> io::Result<()> {
         if self.announced.load(Ordering::Acquire) {
             return Ok(());
@@ -179,7 +181,7 @@ impl OpenDisk {
             if range.len() == data.len() {
                 self.write_piece(block, within_bytes, data, durability)?;
             } else {
-                // A part may begin where direct I/O cannot: the copy is aligned.
+                // A piece may start at an address that is not aligned for direct I/O. The copy is aligned.
                 self.write_piece(block, within_bytes, &IoBuf::copied_from(&data[range]), durability)?;
             }
         }
@@ -201,8 +203,8 @@ impl OpenDisk {
         Ok(())
     }
 
-    /// Gives a block its place at the end of the file and writes to it, all durably. If somebody else gave it one
-    /// meanwhile, that place is returned and nothing is written.
+    /// Allocates a block at the end of the file and writes to it, all durably. If another thread has allocated the
+    /// block meanwhile, returns its offset and writes nothing.
     fn write_new(&self, block: u64, within_bytes: u64, data: &[u8]) -> io::Result<Option<u64>> {
         let mut growing = self.growing.lock();
         if let Some(place) = self.bat.place(block) {
@@ -210,9 +212,9 @@ impl OpenDisk {
         }
         let place = growing.end_bytes;
         let end = place.checked_add(self.disk.block_bytes).ok_or(Errno::FBIG)?;
-        // After a failure this place is not used again: nobody knows what is there, or whether the entry was written.
+        // After a failure this offset is not reused: its content is unknown, and the table entry may have been written.
         growing.end_bytes = end;
-        // A file that is extended reads as zeroes there, which is what the rest of the block has to be.
+        // The extension reads as zeroes, as the rest of the block must.
         rustix::fs::ftruncate(&self.fd, end)?;
         sys::write_full(&self.fd, data, place + within_bytes)?;
         sys::flush(&self.fd)?;
@@ -241,7 +243,7 @@ impl OpenDisk {
         self.bat.set_places(&self.fd, &places)
     }
 
-    /// Gives the space of a range back to the filesystem. Blocks keep their places.
+    /// Punches holes for a range. The blocks stay allocated in the block table.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         self.announce()?;
         let (mut at, end) = (offset_bytes, offset_bytes + len_bytes);

@@ -1,4 +1,4 @@
-//! The region table and the metadata table: what the disk is like, and where its block table is.
+//! Reads the region table and the metadata table, which locate the block table and describe the virtual disk.
 
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
@@ -32,14 +32,14 @@ pub(crate) struct Regions {
     pub(crate) end_bytes: u64,
 }
 
-/// What the disk is like. Every value is one that the format allows.
+/// The validated parameters of a virtual disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Disk {
     pub(crate) size_bytes: u64,
     pub(crate) block_bytes: u64,
     pub(crate) logical_sector_bytes: u32,
     pub(crate) physical_sector_bytes: u32,
-    /// All its blocks are there, and stay.
+    /// The image is marked as fixed: its blocks stay allocated.
     pub(crate) is_fixed: bool,
 }
 
@@ -54,7 +54,7 @@ impl Disk {
         SECTORS_PER_BITMAP * u64::from(self.logical_sector_bytes) / self.block_bytes
     }
 
-    /// Place of a payload block's entry in the block table, in entries.
+    /// The index of a payload block's entry in the block table.
     pub(crate) fn entry_of(&self, block: u64) -> u64 {
         block + block / self.chunk_ratio()
     }
@@ -64,7 +64,7 @@ impl Disk {
         (self.entry_of(self.blocks().saturating_sub(1)) + 1) * BAT_ENTRY_BYTES
     }
 
-    /// Bytes of a block that belong to the disk: the last one may be cut.
+    /// How many bytes of a block belong to the disk. The last block may be partial.
     pub(crate) fn used_bytes(&self, block: u64) -> u64 {
         self.size_bytes.saturating_sub(block.saturating_mul(self.block_bytes)).min(self.block_bytes)
     }
@@ -198,7 +198,7 @@ impl Items<'_> {
             return Err(VhdxError::MetadataTwice { what });
         }
         let (offset_bytes, len_bytes) = (u64::from(entry.offset_bytes.get()), u64::from(entry.len_bytes.get()));
-        // Items stand after the table and within the region, anywhere: also across two sectors.
+        // An item may be anywhere in the region after the table, and may span two sectors.
         let fits = len_bytes == size_of::<T>() as u64
             && offset_bytes >= TABLE_BYTES as u64
             && offset_bytes + len_bytes <= self.region.len_bytes;

@@ -1,4 +1,4 @@
-//! What the tests of this crate share.
+//! Helpers for the tests of this crate.
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
@@ -35,7 +35,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// A directory that goes away with the test.
+/// A temporary directory, which is removed on drop.
 pub(crate) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -53,12 +53,12 @@ impl Scratch {
         Self(path)
     }
 
-    /// A name in it.
+    /// The path of `name` in the directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// A file in it with a hole of `size_bytes`.
+    /// Creates a sparse file of `size_bytes` in the directory.
     pub(crate) fn image(&self, name: &str, size_bytes: u64) -> PathBuf {
         let path = self.path(name);
         std::fs::File::create(&path).unwrap().set_len(size_bytes).unwrap();
@@ -72,7 +72,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Runs a program that has to succeed, and gives what it printed.
+/// Runs a program, asserts that it succeeds, and returns its standard output.
 pub(crate) fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output().unwrap();
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -80,7 +80,7 @@ pub(crate) fn run(program: &str, arguments: &[&str]) -> String {
     out.into_owned()
 }
 
-/// A loop device over an image. `None` where this machine gives none to the user.
+/// A loop device over an image. `over` returns `None` if the user cannot set one up on this machine.
 pub(crate) struct Loop(String);
 
 impl Loop {
@@ -107,8 +107,8 @@ impl Drop for Loop {
     }
 }
 
-/// Claims a disk that nobody holds any more. Another test may be starting a program just now: until that runs, it has
-/// inherited every descriptor of this process, claims included.
+/// Claims a disk whose previous claims have been dropped. Retries, because another test may be starting a program:
+/// until its exec, the child has inherited every descriptor of this process, claims included.
 pub(crate) fn claim_when_free(path: &Path, sharing: Sharing) -> Claim {
     loop {
         match Claim::take(path, sharing) {
@@ -119,7 +119,7 @@ pub(crate) fn claim_when_free(path: &Path, sharing: Sharing) -> Claim {
 }
 
 /// Writes, reads, flushes and discards at random, and compares every byte that is read with `model`. Discarded ranges
-/// are written anew, because their content is undefined until then.
+/// are written again, because their content is undefined until then.
 pub(crate) fn work_at_random(device: &dyn BlockDevice, model: &mut [u8], steps: u32, longest_bytes: u64, seed: u64) {
     let mut numbers = Rng::new(seed);
     let sector = u64::from(device.geometry().logical_sector_bytes);

@@ -34,7 +34,7 @@ pub(crate) const METADATA_AT: u64 = 2 * MIB;
 pub(crate) const BAT_AT: u64 = 3 * MIB;
 pub(crate) const BLOCKS_AT: u64 = 4 * MIB;
 
-/// A disk to be built: as the specification wants it, unless a test changes a part.
+/// An image to build. It follows the specification, unless a test changes a part.
 #[derive(Clone)]
 pub(crate) struct Disk {
     pub(crate) headers: [RawHeader; 2],
@@ -69,7 +69,7 @@ pub(crate) fn present(block_in_file: u64) -> u64 {
 }
 
 impl Disk {
-    /// Four blocks of 1 MiB, of which the second and the third have content, in the other order.
+    /// Four blocks of 1 MiB. The second and third are allocated, in reverse order in the file.
     pub(crate) fn new(sector_bytes: u32) -> Self {
         let mut header = RawHeader::new_zeroed();
         header.signature = HEADER_SIGNATURE;
@@ -95,7 +95,7 @@ impl Disk {
         }
     }
 
-    /// What is on the disk.
+    /// The content of the virtual disk.
     pub(crate) fn content(&self) -> Vec<u8> {
         let mib = usize::try_from(MIB).unwrap();
         let mut content = vec![0; 4 * mib];
@@ -110,7 +110,7 @@ impl Disk {
         put(&SIGNATURE, 0);
         for (header, at) in self.headers.iter().zip(HEADER_OFFSETS) {
             let mut header = *header;
-            // A test that wants a wrong checksum gives one.
+            // A test that needs a wrong checksum sets it beforehand.
             if header.checksum.get() == 0 {
                 header.checksum.set(checksum(header.as_bytes()));
             }
@@ -159,7 +159,7 @@ impl Disk {
         item.1 = value.to_vec();
     }
 
-    /// Puts a log entry at a sector of the log, and marks the log as needed. Gives the sector behind it.
+    /// Writes a log entry at sector `at` of the log, and marks the log as dirty. Returns the sector after the entry.
     pub(crate) fn log_entry(&mut self, at: usize, sequence: u64, tail: usize, changes: &[(u64, Write)]) -> usize {
         self.log_entry_of(at, changes, |header| {
             header.sequence.set(sequence);
@@ -260,7 +260,7 @@ macro_rules! assert_refused {
 }
 pub(crate) use assert_refused;
 
-/// What `qemu-img` sees. It knows no disks with sectors of 4096 bytes.
+/// The content as `qemu-img` reads it, which does not support sectors of 4096 bytes.
 pub(crate) fn converted_by_qemu(scratch: &Scratch, path: &Path) -> Option<Vec<u8>> {
     let raw = scratch.path("raw");
     let output = std::process::Command::new("qemu-img")
