@@ -1,4 +1,5 @@
-//! The area of a volume that lunfs has not made: in a file, found through a pointer before the superblock.
+//! Tests the cluster area of an adopted volume, which lunfs did not format. That area is in a file, and a pointer
+//! before the superblock locates it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // a test
 
 use std::pin::pin;
@@ -17,7 +18,7 @@ use cluster::times::Lease;
 const SEAL: Seal = Seal { cluster: [7; 16], key: [9; 32] };
 const FILE: Extent = Extent { offset_bytes: 77 << 20, len_bytes: 4 << 20 };
 
-/// Nothing waits on a disk in memory.
+/// Polls a future once. Requests to a disk in memory complete at once.
 fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
@@ -33,7 +34,7 @@ fn open(device: &Arc<MemDevice>) -> Result<Area, AreaError> {
     now(Area::open(device.clone(), b"one"))
 }
 
-/// A volume with other people's data at its beginning and around the file.
+/// A volume with foreign data at its start and around the area's file.
 fn adopted() -> (Arc<MemDevice>, Area) {
     let device = Arc::new(MemDevice::new(130 << 20));
     for mib in [0, 76, 77, 78, 79, 80, 81, 129] {
@@ -71,11 +72,11 @@ fn an_area_that_is_not_there_any_more_is_not_mistaken() {
         Err(AreaError::Header(flaw)) => flaw,
         other => panic!("{other:?}"),
     };
-    // The file is another's now.
+    // The file's blocks have been reused for other data.
     let (device, area) = adopted();
     put(&device, FILE.offset_bytes, &vec![3; 4 << 20]);
     assert_eq!(header(open(&device)), Flaw::Foreign);
-    // Or it holds the area of another cluster, or one made with another key.
+    // They hold the area of another cluster, or one made with another key.
     for (seal, flaw) in
         [(Seal { cluster: [8; 16], ..SEAL }, Flaw::Cluster), (Seal { key: [8; 32], ..SEAL }, Flaw::Forged)]
     {
@@ -83,11 +84,11 @@ fn an_area_that_is_not_there_any_more_is_not_mistaken() {
         put(&device, POINTER_BYTES, &pointer::encode(FILE, &SEAL));
         assert_eq!(header(open(&device)), flaw);
     }
-    // `fsck.gfs2 -y` has wiped the pointer, and there is no gap.
+    // `fsck.gfs2 -y` has wiped the pointer, and there is no area in the gap after the superblock either.
     let (device, _) = adopted();
     put(&device, POINTER_BYTES, &[0; 4096]);
     assert_eq!(header(open(&device)), Flaw::Foreign);
-    // A pointer to somewhere else.
+    // The pointer names an invalid extent.
     for (offset_bytes, len_bytes) in [(0, 4 << 20), (77 << 20, 4096), (129 << 20, 4 << 20), (u64::MAX - 4095, 4 << 20)]
     {
         let extent = Extent { offset_bytes, len_bytes };

@@ -1,4 +1,5 @@
-//! The bytes of the area: they stay as they are, every change of them is noticed, and no bytes do harm.
+//! Tests the records of the cluster area: their encoding is stable, every modification is detected, and no input causes
+//! a panic.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation)] // a test
 
 use cluster::area::beat::{Beat, State};
@@ -97,7 +98,7 @@ fn what_is_written_is_read() {
     assert_eq!(Entry::decode(&seal, 8192, &entry().encode(&seal, 8192)), Ok(entry()));
 }
 
-/// Hash of each record: the MAC is over all of its bytes, and stands at byte 40.
+/// Compares each record's MAC, which is at byte 40 and covers all of its bytes.
 #[test]
 fn the_bytes_do_not_change() {
     let hex = |record: &[u8]| record[40..56].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -177,7 +178,7 @@ fn a_torn_write_of_a_register_loses_nothing_that_was_acknowledged() {
             let mut torn_slot = slot.clone();
             put(&mut torn_slot, &Record { sequence, nonce: Nonce(99), ..record() }, torn);
             let read = Record::of_slot(&seal, place, &torn_slot).unwrap();
-            // The end of the two is the same, so a part of the write may be all of it.
+            // Both records end with the same bytes, so a partial write may equal a complete one.
             assert!([sequence - 1, sequence].contains(&read.sequence), "{sequence} {torn}: {}", read.sequence);
         }
         put(&mut slot, &Record { sequence, nonce: Nonce(99), ..record() }, 8192);
@@ -204,7 +205,7 @@ proptest! {
         let _ = Beat::decode(&seal, 0, &bytes);
         let _ = Record::of_slot(&seal, 0, &bytes);
         let _ = Header::decode(0, &bytes);
-        // The same with a seal that is right, as a peer who has the key could write them.
+        // Repeat with a valid seal, as a peer that has the key could write it.
         let kinds = [
             cluster::area::seal::Kind::Header,
             cluster::area::seal::Kind::Claim,

@@ -1,5 +1,5 @@
-//! Small models, looked at to the last state. What is right holds; what is known to be wrong is found to be so, which says
-//! that the models would find it.
+//! Checks small models of the protocols exhaustively. The correct variants must hold. The deliberately wrong ones must
+//! fail, which shows that the models can detect such faults.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub)] // a test
 
 use stateright::{Checker, HasDiscoveries, Model};
@@ -16,7 +16,7 @@ fn agreement(ballots: u8, restarts: u8, variant: Variant) -> bool {
     holds
 }
 
-/// With `LUNFS_FULL` some models are larger: as far as a few minutes allow.
+/// With `LUNFS_FULL`, some models are as large as a few minutes allow.
 fn is_full() -> bool {
     std::env::var_os("LUNFS_FULL").is_some()
 }
@@ -84,10 +84,10 @@ fn locks_of_the_dead_are_granted_when_nothing_depends_on_them_any_more() {
     }
 }
 
-/// Number of states, and what does not hold.
+/// Returns the number of states, and the violated property, if any.
 fn recovery(mistake: Option<Mistake>) -> (usize, Option<&'static str>) {
     let checker = Recovery(mistake).checker().threads(2);
-    // One that is found is enough.
+    // One counterexample is enough.
     let checker = if mistake.is_some() { checker.finish_when(HasDiscoveries::AnyFailures) } else { checker };
     let checker = checker.spawn_bfs().join();
     let laws = ["one holder", "replayed first", "everybody is answered"];

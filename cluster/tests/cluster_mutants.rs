@@ -1,4 +1,4 @@
-//! A script, the model of agreement or the membership simulation detects each mutant.
+//! Checks that a script, the Paxos model or the membership simulation detects each mutant.
 
 use std::collections::{HashSet, VecDeque};
 

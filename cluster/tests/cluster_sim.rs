@@ -1,6 +1,7 @@
-//! Bad days of a cluster, played from seeds.
+//! Runs the membership simulation with random faults, drawn from seeds.
 //!
-//! `LUNFS_CLUSTER_SEED`: the first seed. `LUNFS_CLUSTER_SEEDS`: how many. A seed that fails is played again with a timeline.
+//! `LUNFS_CLUSTER_SEED` is the first seed, and `LUNFS_CLUSTER_SEEDS` their number. A failed seed runs again with a
+//! timeline.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

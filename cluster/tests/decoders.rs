@@ -1,7 +1,7 @@
-//! Whatever stands on the disk, or a disk answers: no decoder panics, and none returns more than its limits allow.
+//! Fuzzes the decoders of area records and reservation replies. None may panic or return more than its limits allow.
 //!
-//! Records are damaged and then sealed again, as somebody could do who has the key: so every field gets every kind of value.
-//! `LUNFS_CLUSTER_INPUTS`: how many inputs. `LUNFS_CLUSTER_INPUT`: the first one.
+//! Records are corrupted and then sealed again, as a holder of the key could do, so every field gets every kind of
+//! value. `LUNFS_CLUSTER_INPUTS` is the number of inputs, and `LUNFS_CLUSTER_INPUT` the first one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub)] // a test
 
 use cluster::area::beat::{Beat, State};
@@ -40,7 +40,7 @@ fn person() -> Person {
     }
 }
 
-/// One whole record of each kind.
+/// One valid record of each kind.
 fn records() -> [(Kind, Vec<u8>); 6] {
     let mut epoch = Epoch::none(Lease::DEFAULT);
     epoch.number = 41;
@@ -85,7 +85,7 @@ fn records() -> [(Kind, Vec<u8>); 6] {
     ]
 }
 
-/// Puts extreme and random values into some places, most of them near the beginning, where the fields are.
+/// Writes extreme and random values at some offsets, mostly near the start, where the fields are.
 fn damage(bytes: &mut Vec<u8>, rng: &mut Rng) {
     for _ in 0..rng.within(1..6) {
         let end = if rng.permille(700) { 1100 } else { bytes.len() as u64 };
@@ -109,7 +109,7 @@ fn is_sound(epoch: &Epoch) -> bool {
     epoch.is_sound() && epoch.members.len() <= MEMBER_COUNT_MAX && epoch.victims.len() <= SLOT_COUNT_MAX
 }
 
-/// Decodes; whether it was accepted. What is accepted is within its limits, and comes back from its own bytes.
+/// Returns whether the decoder accepts `bytes`. Asserts that an accepted record is within its limits and round-trips.
 fn decode(kind: Kind, bytes: &[u8]) -> bool {
     match kind {
         Kind::Header => Header::decode(PLACE, bytes).is_ok_and(|header| {
@@ -148,7 +148,7 @@ fn decode(kind: Kind, bytes: &[u8]) -> bool {
     }
 }
 
-/// A disk that answers anything.
+/// A disk that returns random replies.
 struct Liar(Rng);
 
 impl Liar {
@@ -178,7 +178,8 @@ impl nvme::Carrier for Liar {
     }
 }
 
-/// Keys of an answer: never more than fit into it.
+/// Queries the keys and the reservation, and returns whether the latter query succeeds. Asserts that there are no more
+/// keys than fit into a reply.
 fn ask(disk: &mut dyn Reservations) -> bool {
     let keys = disk.keys();
     assert!(keys.as_ref().is_ok_and(|keys| keys.len() <= 1024) || keys.is_err());
@@ -198,7 +199,7 @@ fn no_input_does_harm() {
             Some((kind, whole)) => {
                 let mut bytes = whole.clone();
                 damage(&mut bytes, &mut rng);
-                // The header brings its own key.
+                // The header contains the key that seals it.
                 let key = bytes.get(SEAL_BYTES..SEAL_BYTES + 32).filter(|_| *kind == Kind::Header);
                 let key = key.map_or(SEAL.key, |key| key.try_into().unwrap());
                 Seal { key, ..SEAL }.close(*kind, PLACE, &mut bytes);
@@ -211,6 +212,6 @@ fn no_input_does_harm() {
         accepted[choice] += u64::from(is_accepted.unwrap_or_else(|_| panic!("{again}")));
     }
     println!("{count} inputs, accepted of each kind: {accepted:?}");
-    // Damage that is always refused at the door would prove little.
+    // The test would prove little if the decoders rejected nearly all inputs.
     assert!(count < 8000 || accepted.iter().all(|accepted| *accepted > count / 1000), "{accepted:?}");
 }

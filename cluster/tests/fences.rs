@@ -1,4 +1,4 @@
-//! Fencing by agent and on the same host, with real programs and processes.
+//! Tests fencing by agent and on the same host, with real programs and processes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use std::io::{BufRead, BufReader};
@@ -18,11 +18,12 @@ fn target(nonce: u64, name: &str, host: Host) -> Target {
     }
 }
 
-/// An agent that keeps the state of its machines in files beside it.
+/// Installs `script` as a fence agent. `DIR` in it stands for its directory, where it keeps the state of its machines.
 fn agent(script: &str) -> (tempfile::TempDir, AgentFence) {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("fence_test");
-    // Not from this process: a child that another test starts at this moment would have it open for writing, and it could not run.
+    // A shell writes the file. If this process did, a child that another test starts at that moment would inherit it
+    // open for writing, and running it would fail with ETXTBSY.
     let written = Command::new("/bin/sh")
         .args(["-c", r#"printf %s "$1" > "$0" && chmod 755 "$0""#])
         .args([program.as_os_str(), script.replace("DIR", dir.path().to_str().unwrap()).as_ref()])
@@ -173,7 +174,7 @@ fn the_error_of_an_agent_has_its_bounded_output_without_secrets() {
     assert!(error.contains("timed out") && error.len() < 1000, "{error}");
 }
 
-/// A process that has said that it runs.
+/// Starts a process, and waits until it has reported that it runs.
 fn victim() -> (Child, Host) {
     let mut child = Command::new("/bin/sh")
         .args(["-c", "echo here; read forever"])
@@ -187,7 +188,7 @@ fn victim() -> (Child, Host) {
     (child, host)
 }
 
-/// Not every container has a machine id.
+/// Sets a machine ID, because not every container has one.
 fn known(host: &mut Host) {
     host.machine = [1; 16];
 }
@@ -238,7 +239,7 @@ fn a_process_whose_program_was_replaced_is_killed_as_well() {
     assert!(!child.wait().unwrap().success());
 }
 
-/// Runs itself again elsewhere, and says there how it would be known.
+/// Runs itself again in other namespaces, and prints there how it would identify them.
 #[test]
 fn a_process_with_other_numbers_or_clocks_is_not_known() {
     const ELSEWHERE: &str = "LUNFS_ELSEWHERE";
@@ -273,7 +274,7 @@ fn others_are_left_alone() {
     refused(&mut method, Host { namespaces: 1, ..host });
     refused(&mut method.clone(), method.own);
     refused(&mut SameHostFence { executable: "/bin/other".into(), ..method.clone() }, host);
-    // The number was given to another process: the one that is meant has exited, and the other is not touched.
+    // The PID has been reused: the target has exited, and the new process must not be killed.
     method.fence(&target(1, "child", Host { start_time: host.start_time + 1, ..host })).unwrap();
     assert!(child.try_wait().unwrap().is_none());
     child.kill().unwrap();

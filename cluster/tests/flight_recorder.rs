@@ -1,4 +1,4 @@
-//! What nodes leave on the disk of what has happened to them.
+//! Tests the event log that nodes record in the rings of the cluster area.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -68,7 +68,7 @@ fn nodes_with_the_same_name_are_told_apart_by_id() {
     assert!(events.iter().any(|event| event.text == format!("node web ({leaver}) left")), "{events:#?}");
 }
 
-/// Who takes the slot of a node that has died does not write over its last words.
+/// The next owner of a slot must not overwrite the last events of a previous one.
 #[test]
 fn what_earlier_owners_of_a_slot_have_recorded_stays() {
     let mut script = Script::new();

@@ -1,4 +1,4 @@
-//! The mildest safe reaction to partitions, crashes and reboots, as scripted scenarios.
+//! Scripted scenarios that check for the least disruptive safe reaction to partitions, crashes and reboots.
 
 use cluster::area::person::Fences;
 use cluster::engine::io::{Input, Output, Rung};
@@ -14,7 +14,7 @@ fn pair(fences: Fences) -> Script {
     script
 }
 
-/// Starts a node on machine `number`, in its boot `boot`.
+/// Starts a node on machine `number`, with the boot ID `boot`.
 fn start(script: &mut Script, number: u8, boot: u8, fences: Fences) -> usize {
     let (mut config, index) = (config(number, fences), script.nodes.len());
     (config.person.host.boot, config.person.host.pid, config.seed) = ([boot; 16], index as u32, 100 + index as u64);

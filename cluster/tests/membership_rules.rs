@@ -1,4 +1,5 @@
-//! Rules of membership that chance seldom tries: each is a story of a few engines and of writes that hang or fail.
+//! Tests membership rules that random runs rarely reach. Each test is a scripted scenario with a few engines and with
+//! writes that hang or fail.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -20,7 +21,7 @@ use cluster::times::Lease;
 use crate::script;
 use crate::script::{Fate, Kind, LAYOUT, Script, anybody_recovers, cluster, config, member, recovers, seal};
 
-/// Of two nodes the one that goes when they do not hear each other.
+/// The one of two nodes that is evicted in a partition, which is the one with the higher slot.
 fn loser(script: &Script) -> usize {
     usize::from(member(script, 1).slot > member(script, 0).slot)
 }
@@ -29,7 +30,7 @@ fn is_victim(script: &Script, observer: usize, node: NodeId) -> bool {
     script.nodes[observer].engine.epoch().victims.iter().any(|victim| victim.node == node)
 }
 
-/// Lets so many register writes of a node land, counted from when the switch is set; those after it hang.
+/// Lets the next `successes` register writes of a node succeed. Later ones hang.
 fn hang_registers_after(script: &mut Script, node: usize, lands: u32) {
     let left = Cell::new(lands);
     script.judge(node, move |kind, _| match (kind, left.get()) {
@@ -64,7 +65,7 @@ fn a_founder_that_lost_its_slot_comes_back_under_another_name() {
     script.until("it founds", |script| !script.nodes[node].hanging.is_empty());
     let slot = (0..24).map(SlotNo).find(|slot| script.beat(*slot).is_some()).unwrap();
     let name = script.nodes[node].engine.nonce();
-    // Somebody else has written there, and this node's next beat does not arrive.
+    // Another node has overwritten the slot, and this node's next heartbeat fails.
     let place = LAYOUT.slot(slot);
     let other = Beat { nonce: Nonce(1), ..script.beat(slot).unwrap() }.encode(&seal(), place);
     script.disk[place as usize..place as usize + 4096].copy_from_slice(&other);
@@ -99,8 +100,8 @@ fn a_register_write_that_fails_after_the_eviction_leaves_the_slot_in_doubt() {
 fn a_leaver_whose_register_write_failed_does_not_give_its_slot_away() {
     let mut script = cluster(2, Fences::default());
     let (node, old) = (1, member(&script, 1));
-    // The epoch that names it takes three writes. The next one, without it, is accepted by itself; what would say that it is
-    // decided hangs.
+    // The epoch that marks the node as leaving takes three writes. With two more, the node accepts its proposal of the
+    // next epoch, which omits it. The write that would record that decision hangs.
     hang_registers_after(&mut script, node, 5);
     script.tell(node, Input::Leave { clean: true });
     script.until("its wish is written", |script| !script.nodes[node].hanging.is_empty());
@@ -124,7 +125,7 @@ fn doubt_about_a_register_is_not_forgotten_with_the_claim_that_told_of_it() {
     script.tell(node, Input::Drained);
     script.until("its journal is to be recovered", |script| anybody_recovers(script, old).is_some());
     let recoverer = anybody_recovers(&script, old).unwrap();
-    // The claim sectors were used by others since.
+    // Other nodes have reused the join request sectors since.
     let claims = LAYOUT.claims as usize..LAYOUT.claims as usize + 4096 * usize::from(LAYOUT.claim_count);
     script.disk[claims].fill(0);
     script.run(2000);
@@ -195,7 +196,7 @@ fn a_beat_is_judged_by_the_lease_that_it_promised() {
     assert_eq!(script.nodes[0].engine.epoch().lease.as_ms(), 5000);
     script.nodes[1].said.clear();
     assert_eq!(script.nodes[1].hanging.len(), 1);
-    // Only this one; the next beat is quick, and fine.
+    // Only this heartbeat completes. The next one must hang, because it would be fast and rightly pet the watchdog.
     script.judge(1, |kind, _| if kind == Kind::Beat { Fate::Hangs } else { Fate::Lands });
     script.release(1, Ok(()));
     assert!(!script.nodes[1].said.contains(&Output::PetWatchdog), "others count on pets that come within a second");
@@ -209,7 +210,7 @@ fn a_lease_that_is_shortened_ends_when_the_others_think_so() {
     script.until("it has a long lease", |script| script.beat(member(script, 1).slot).unwrap().lease == lease(20_000));
     script.tell(0, Input::SetLease(lease(1000)));
     script.until("it hears of a short one", |script| script.nodes[1].engine.epoch().lease == lease(1000));
-    // It promises that, and learns nothing any more by which it could be renewed.
+    // Its next heartbeat states the short lease. Its reads hang, so it cannot renew that lease.
     script.nodes[1].reads_hang = true;
     let slot = member(&script, 1).slot;
     script.until("it promises a short one", |script| script.beat(slot).unwrap().lease == lease(1000));
@@ -223,7 +224,7 @@ fn who_was_evicted_by_a_newcomer_has_no_lease_again() {
     assert!(!script::thaw::serves_after_eviction());
 }
 
-/// Like [`config`], of a node that wants the volume for itself.
+/// Like [`config`], for a node in single-node mode.
 fn sole(number: u8) -> Config {
     let mut config = config(number, Fences::default());
     config.person.is_sole = true;
@@ -324,7 +325,7 @@ fn who_speaks_no_protocol_of_the_others_is_told_so() {
     let late = script.add(speaks(2, 3, 4));
     let other_version = Output::OtherVersion { of: vec!["n0".to_owned()] };
     script.until("it is told", |script| script.nodes[late].said.contains(&other_version));
-    // It understands one of them, and not all.
+    // Its protocol versions overlap with those of one member, but not of both.
     script.run(20_000);
     assert!(!script.serves(late) && script.serves(0) && script.serves(1));
 }
@@ -336,7 +337,7 @@ fn a_lease_that_has_lapsed_unseen_is_told_before_the_next_one() {
     let sequence = |script: &Script| script.beat(slot).unwrap().sequence;
     let last = sequence(&script);
     script.until("a beat", |script| sequence(script) != last);
-    // Its lease is 2.5 s from now. The next beat begins shortly before the end, and is answered shortly after it.
+    // Its lease ends in 2.5 s. The next heartbeat begins shortly before that, and completes shortly after it.
     script.nodes[0].is_stopped = true;
     script.run(2300);
     script.nodes[0].is_stopped = false;
@@ -368,7 +369,7 @@ fn a_machine_with_the_identity_of_another_one_is_not_its_next_boot() {
     script.until("it is evicted", |script| is_victim(script, 0, old));
     script.run(20_000);
     assert!(!recovers(&script, 0, old), "the other one's boot is no proof");
-    // But this is.
+    // A boot that began after the victim's last activity does confirm the fencing.
     let mut again = config(2, Fences::default());
     again.person.host.machine = [42; 16];
     script.add(again);
@@ -442,7 +443,7 @@ fn who_died_under_a_late_beat_of_another_one_can_still_be_fenced() {
     script.until("it is fenced", |script| script.nodes[0].said.iter().any(fenced));
 }
 
-/// In the time of the story, which is no clock's.
+/// The four seconds are simulated time.
 #[test]
 fn a_power_cut_is_over_within_four_seconds_where_the_disk_can_fence() {
     let mut script = cluster(3, Fences::RESERVATION);
@@ -459,7 +460,7 @@ fn a_power_cut_is_over_within_four_seconds_where_the_disk_can_fence() {
     assert!(took < Span::ms(4000), "{took:?}");
 }
 
-/// Members allow each other such a time, in which a path to the disk fails over.
+/// Members tolerate a disk stall of this length, as during a path failover, so a joining node must too.
 #[test]
 fn a_newcomer_fences_nobody_who_answers_it() {
     let mut script = cluster(2, Fences::RESERVATION);
@@ -485,7 +486,7 @@ fn fences(script: &Script, node: usize) -> bool {
     script.nodes[node].said.iter().any(|output| matches!(output, Output::Fence { .. }))
 }
 
-/// A copy of the disk names those who use the original. An agent would switch their machines off.
+/// A copy of the disk still lists the members that use the original. An agent would power off their machines.
 #[test]
 fn nobody_is_switched_off_who_lives_and_uses_another_disk() {
     let mut script = cluster(2, Fences::AGENT);
@@ -507,7 +508,7 @@ fn whose_disk_hangs_is_switched_off_by_the_next_one() {
     script.until("it is fenced", |script| fences(script, new));
 }
 
-/// Machines that come back after a power cut do not come back at the same time.
+/// After a power cut, machines do not all return at the same time.
 #[test]
 fn nobody_is_switched_off_who_starts_again() {
     let mut script = cluster(2, Fences::AGENT);
@@ -547,7 +548,7 @@ fn who_cannot_hand_over_goes_like_one_that_was_evicted() {
     script.until("its journal is looked at", |script| anybody_recovers(script, old).is_some());
 }
 
-/// The limit that docs/internals/membership.md names, for a small volume.
+/// Checks the limit that docs/internals/membership.md gives for a small volume.
 #[test]
 fn eight_nodes_that_die_together_eight_times_before_anything_is_recovered_can_begin_again() {
     let mut script = Script::new();
@@ -577,7 +578,7 @@ fn eight_nodes_that_die_together_eight_times_before_anything_is_recovered_can_be
             assert_eq!(deaths, 9, "each life after the first eight and seven costs one slot");
             return;
         }
-        // Whoever may come in does so.
+        // Every node that can be admitted joins.
         script.run(5000);
         for node in lives {
             (script.nodes[node].is_alone, script.nodes[node].is_stopped) = (true, true);
@@ -627,7 +628,7 @@ fn a_changed_watchdog_reaches_heartbeat_and_register_without_a_new_epoch() {
     assert_eq!(script.nodes[0].engine.epoch().number, epoch);
 }
 
-/// Nodes of one machine.
+/// A cluster of `count` nodes on one machine.
 fn neighbours(count: u8) -> Script {
     let mut script = Script::new();
     for number in 0..count {
@@ -645,7 +646,7 @@ fn whose_process_is_seen_to_exit_is_recovered_at_once_unless_something_of_it_may
     let drain = Lease::DEFAULT.times().drain();
     for (in_doubt, least) in [(false, Span(0)), (true, drain)] {
         let mut script = neighbours(4);
-        // Nobody waits for the one whose turn it would be: it is the one that is gone.
+        // The node with the lowest slot exits. It would be the first to propose, and its peers must not wait for it.
         let gone = (0..4).min_by_key(|node| member(&script, *node).slot).unwrap();
         let old = member(&script, gone);
         (script.nodes[gone].is_alone, script.nodes[gone].is_stopped) = (true, true);

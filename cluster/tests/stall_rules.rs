@@ -1,4 +1,4 @@
-//! Stall tolerance and resumption, as scripted scenarios.
+//! Tests stall tolerance and resumption with scripted scenarios.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
 
 use cluster::area::person::Fences;

@@ -1,4 +1,4 @@
-//! The disk traffic of idle members, and what they notice with it, in simulated time.
+//! Tests the disk traffic of idle members, and which changes they detect with it, in simulated time.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
 
 use cluster::area::Layout;

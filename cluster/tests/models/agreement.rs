@@ -1,23 +1,23 @@
-//! Disk Paxos with restarts and late writes: the shipped [`Proposer`], on a disk where a write lands at any time after it was
-//! submitted, and where registers are read one by one.
+//! A model of Disk Paxos with restarts and late writes. It runs the real [`Proposer`] on a disk where a write arrives
+//! at any time after its submission, and where registers are read one by one.
 
 use cluster::paxos::{Proposer, Register, Step};
 use stateright::{Model, Property};
 
-/// What is done wrong on purpose.
+/// The correct protocol, or a deliberate fault in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Variant {
-    /// Nothing.
+    /// No fault.
     Right,
-    /// Raising the ballot zeroes what was accepted.
+    /// Raising the ballot clears the accepted value.
     ForgetsOnRaising,
-    /// A restarted process remembers its ballot, not what it accepted.
+    /// A restarted process remembers its ballot, but not its accepted value.
     ForgetsOnRestart,
-    /// A write that was not answered is given up and the next one sent.
+    /// A process abandons an incomplete write and submits the next one.
     OverlapsItsWrites,
-    /// The next owner of a register begins while a write of the last one may still land.
+    /// The next owner of a register starts while a write of the previous owner is still in flight.
     SlotGivenAwayInDoubt,
-    /// Chosen as soon as the value is written.
+    /// A value counts as chosen as soon as it is written, without reading the other registers again.
     DoesNotConfirm,
 }
 
@@ -25,7 +25,7 @@ pub enum Variant {
 enum Doing {
     Idle,
     Writing,
-    /// Registers of the others, as far as they were read.
+    /// The registers of the other processes that have been read so far.
     Reading(Vec<Register<u8>>),
 }
 
@@ -33,7 +33,7 @@ enum Doing {
 pub struct Process {
     proposer: Option<Proposer<u8>>,
     doing: Doing,
-    /// Its register as it believes it to be on the disk.
+    /// The content that it assumes its register to have on the disk.
     mine: Register<u8>,
     ballots: u8,
     restarts: u8,
@@ -43,7 +43,7 @@ pub struct Process {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
     disk: Vec<Register<u8>>,
-    /// Writes that may land, by process, in the order in which they were submitted.
+    /// The writes in flight of each process, in the order of submission.
     flying: Vec<Vec<Register<u8>>>,
     processes: Vec<Process>,
     chosen: Vec<u8>,
@@ -53,9 +53,9 @@ pub struct State {
 pub enum Action {
     Begin(usize),
     Land(usize, usize),
-    /// The write is answered: it has landed.
+    /// The write completes, after it has reached the disk.
     Written(usize),
-    /// It is not waited for any longer.
+    /// The process stops waiting for the write.
     GiveUp(usize),
     ReadNext(usize),
     Crash(usize),
@@ -121,7 +121,7 @@ impl Model for Agreement {
             let flying = state.flying[who].len();
             actions.extend((0..flying).map(|index| Action::Land(who, index)));
             match &process.doing {
-                // Nothing is begun while an older write may land.
+                // No ballot begins while an older write is in flight.
                 Doing::Idle => {
                     let quiet = flying == 0
                         || self.variant == Variant::OverlapsItsWrites

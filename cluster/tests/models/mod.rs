@@ -1,4 +1,4 @@
-//! Models that are checked to the last state.
+//! Protocol models for exhaustive checking with stateright.
 #![allow(dead_code)] // each of the tests that share these models uses a part of them
 
 pub mod agreement;
@@ -8,7 +8,7 @@ pub mod thaw;
 
 use stateright::{Checker, Model};
 
-/// Whether `property` holds in every state that can be reached; the number of states looked at.
+/// Returns whether `property` holds in every reachable state, and the number of states visited.
 pub fn holds<M>(model: M, property: &'static str) -> (bool, usize)
 where
     M: Model + Send + Sync + 'static,

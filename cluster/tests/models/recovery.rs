@@ -1,41 +1,41 @@
-//! A node is evicted while locks, wishes and changes in its journal exist: what the lock manager may grant, and when
-//! (`docs/internals/lock-protocol.md`).
+//! A model of what the lock manager may grant, and when, after the eviction of a node that has locks, lock requests and
+//! changes in its journal (`docs/internals/lock-protocol.md`).
 //!
-//! Three nodes and two resources, which each node wants once, alone; only the heir does not want `KEPT`, which would add
-//! nothing but states. The master of `KEPT` survives. That of `LOST` is the victim, and who inherits it learns from the others
-//! who holds it.
+//! There are three nodes and two resources. Each node requests each resource once, exclusively, except that
+//! `NEW_MASTER` does not request `KEPT`, which would only add states. The master of `KEPT` survives. The master of
+//! `LOST` is the victim, and its new master learns the holders from the survivors.
 
 use stateright::{Model, Property};
 
-/// What is done wrong on purpose.
+/// A deliberate fault in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mistake {
-    /// What the victim held is free as soon as an epoch says that it is out.
+    /// The victim's locks become grantable as soon as an epoch evicts it.
     FreedByTheEpoch,
-    /// What the victim held is free once it is fenced.
+    /// The victim's locks become grantable as soon as it is fenced.
     FreedByTheFence,
-    /// What its journal names is granted before it is replayed.
+    /// Resources that the victim's journal touches are granted before the replay.
     JournalIgnored,
-    /// The heir grants before the other one has told what it holds.
+    /// The new master grants before the other survivor has reported its locks.
     ReportNotAwaited,
-    /// Who waited at the victim goes on waiting there.
+    /// A request that was waiting at the victim is not resent to the new master.
     NotAskedAgain,
 }
 
-/// Evicted in the course of things.
+/// The node that is evicted at some point.
 const VICTIM: usize = 0;
 /// Master of `KEPT`.
 const KEEPER: usize = 1;
-/// Master of `LOST` after the victim.
+/// Master of `LOST` after the victim's eviction.
 const HEIR: usize = 2;
 
 const KEPT: usize = 0;
 const LOST: usize = 1;
-/// Queues: that of `KEPT`, the victim's of `LOST`, the heir's of `LOST`.
+/// The number of lock queues: that of `KEPT`, and those of `LOST` at the victim and at the new master.
 const QUEUES: usize = 3;
 const INHERITED: usize = 2;
 
-/// What has become of the victim, and how much of that a survivor has heard.
+/// The progress of the victim's eviction and recovery, or a survivor's knowledge of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stage {
     Member,
@@ -65,7 +65,7 @@ enum Lock {
     Done,
 }
 
-/// On its way between a node and the master that it knows.
+/// A message in flight between a node and the master that it currently uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Message {
     Request,
@@ -80,7 +80,7 @@ enum Report {
     Arrived,
 }
 
-/// A master's view of a resource; nodes are bits.
+/// A master's view of a resource, as bit sets of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 struct Queue {
     holders: u8,
@@ -94,12 +94,12 @@ pub struct State {
     queues: [Queue; QUEUES],
     stage: Stage,
     heard: [Stage; 3],
-    /// The keeper's table had a lock of the victim when it heard of the eviction.
+    /// The victim held `KEPT` when its master learned of the eviction.
     has_ghost: bool,
     report: Report,
-    /// Resources that the victim has changed, and not written back.
+    /// The resources that the victim has changed and not written back.
     journal: u8,
-    /// Those that the journal named when it was scanned.
+    /// The resources that the scan found in the journal.
     named: u8,
 }
 
@@ -108,12 +108,12 @@ pub enum Action {
     Ask(usize, usize),
     Arrive(usize, usize),
     Grant(usize, usize),
-    /// The victim changes what it holds.
+    /// The victim changes a resource that it holds.
     Change(usize),
     GiveBack(usize, usize),
-    /// The next thing happens to the victim.
+    /// The victim advances to the next `Stage`.
     Proceed,
-    /// A survivor hears of it.
+    /// A survivor learns of the next `Stage`.
     Hear(usize),
     ReportArrives,
 }
@@ -126,7 +126,7 @@ const fn bit(index: usize) -> u8 {
 }
 
 impl State {
-    /// Fenced: it does nothing any more.
+    /// Whether `node` is the victim and has been fenced, after which it does nothing.
     fn is_gone(&self, node: usize) -> bool {
         node == VICTIM && self.stage >= Stage::Fenced
     }
@@ -135,7 +135,7 @@ impl State {
         self.heard[node] >= Stage::Evicted
     }
 
-    /// The queue that a node takes for that of a resource.
+    /// The queue to which a node currently sends its messages about a resource.
     fn queue_of(&self, node: usize, resource: usize) -> usize {
         match resource {
             KEPT => KEPT,
@@ -154,7 +154,7 @@ impl State {
 }
 
 impl Recovery {
-    /// Whether the master of a queue may grant nothing of it.
+    /// Whether recovery forbids the master of a queue to grant from it.
     fn is_gated(&self, state: &State, queue: usize) -> bool {
         let (master, resource) = match queue {
             KEPT => (KEEPER, KEPT),
@@ -175,7 +175,7 @@ impl Recovery {
             || queue == INHERITED && !(state.knows_eviction(HEIR) && is_reported)
     }
 
-    /// Who is the master itself hears it at once.
+    /// Sends a message. It arrives at once if the node is the master itself.
     fn send(state: &mut State, node: usize, resource: usize, message: Message) {
         state.wire[node][resource] = Some(message);
         if node == [KEEPER, VICTIM, HEIR][state.queue_of(node, resource)] {
@@ -193,10 +193,10 @@ impl Recovery {
             state.locks[node][resource] = Lock::Held;
         } else {
             let is_heard = match queue {
-                // Nobody listens to who is out.
+                // A master ignores a node whose eviction it knows of.
                 KEPT => node != VICTIM || !state.knows_eviction(KEEPER),
                 LOST => !state.is_gone(VICTIM),
-                // Behind the report on the same stream.
+                // The message follows the report on the same stream.
                 _ => state.knows_eviction(HEIR) && (node == HEIR || state.report == Report::Arrived),
             };
             if !is_heard {
@@ -223,7 +223,7 @@ impl Recovery {
         } else if holds {
             state.queues[INHERITED].holders |= bit(HEIR);
         }
-        // Whatever was on its way between it and the victim is void: it asks again.
+        // Messages in flight between this node and the victim are void, so the node resends its request.
         let waits = state.locks[node][LOST] == Lock::Wanted && self.0 != Some(Mistake::NotAskedAgain);
         state.wire[node][LOST] = None;
         if waits {
@@ -285,7 +285,7 @@ impl Model for Recovery {
                 }
                 state.queues[queue] = Queue { holders: bit(node), waiting: waiting & !bit(node) };
                 let resource = queue.min(LOST);
-                // It may have left this queue for the next one.
+                // The node may have switched to the new master's queue.
                 if state.queue_of(node, resource) == queue {
                     Self::send(&mut state, node, resource, Message::Grant);
                 }
@@ -302,7 +302,7 @@ impl Model for Recovery {
                     return None;
                 }
                 if node == VICTIM {
-                    // What it has changed is in its place, and void in the journal, before anybody hears.
+                    // The victim writes back and revokes its changes before it unlocks.
                     state.journal &= !bit(resource);
                 }
                 state.locks[node][resource] = Lock::Done;
@@ -347,7 +347,7 @@ impl Model for Recovery {
                 let waits = |node: usize| state.locks[node].contains(&Lock::Wanted);
                 !(waits(KEEPER) || waits(HEIR)) || model.can_go_on(state)
             }),
-            // Else the model would prove nothing.
+            // This state must be reachable, or the model would prove nothing.
             Property::sometimes("the others go on", |_, state: &State| {
                 state.stage == Stage::Scanned && state.journal != 0 && state.survivor_holds(LOST)
             }),

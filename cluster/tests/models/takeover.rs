@@ -1,40 +1,41 @@
-//! A holder of a lease that may be stopped anywhere between looking at its clock and its write reaching the medium, and
-//! another node that takes over: what each fencing method is worth. Time goes in steps; all clocks are right.
+//! A model that shows which fencing methods make a takeover safe. A lease holder may be paused anywhere between
+//! checking its lease and its write reaching the medium, while a peer takes over. Time advances in steps, and all
+//! clocks are correct.
 
 use stateright::{Model, Property};
 
-/// How the other node makes sure.
+/// How the peer fences the lease holder before it takes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Method {
-    /// Waits until the lease is over.
+    /// Waits until the lease has expired.
     LeaseOnly,
     /// Waits for three leases.
     ThreeLeases,
-    /// Waits until the watchdog has fired, no longer.
+    /// Waits only until the watchdog has fired.
     Watchdog,
-    /// And for what was in the fabric then.
+    /// Also waits for the writes that were in flight then.
     WatchdogAndDrain,
-    /// The same, but it is petted also when nothing was renewed.
+    /// As `WatchdogAndDrain`, but the victim also pets the watchdog without renewing its lease.
     WatchdogPettedAnyway,
-    /// The same, but the watchdog stops with the guest.
+    /// As `WatchdogAndDrain`, but the watchdog pauses with the guest.
     VirtualWatchdog,
-    /// Waits, but nothing bounds how long a write stays in the fabric.
+    /// As `WatchdogAndDrain`, but a write may stay in flight for any time.
     WatchdogUnbounded,
-    /// The disk refuses new writes of the victim; those it has accepted go on.
+    /// The disk refuses new writes of the victim, but completes those that it has accepted.
     Preempt,
-    /// And drops them.
+    /// The disk also aborts the accepted writes.
     PreemptAndAbort,
-    /// Its machine is switched off, and what it had sent gets the time to land.
+    /// Powers off the victim's machine, and waits for its writes in flight.
     AgentAndDrain,
-    /// It is switched off, and that is all.
+    /// Powers it off without waiting.
     AgentOnly,
-    /// The victim says itself that it is over: its gate is closed, and every write was answered.
+    /// The victim itself reports that it has drained: its lease gate is closed, and every write has completed.
     OwnWord,
-    /// It says so as soon as its gate is closed.
+    /// The victim reports that as soon as its lease gate is closed.
     OwnWordTooEarly,
-    /// Its process is killed, and has exited, writes included.
+    /// Kills the victim's process and waits for its exit, which waits for its writes.
     KillAndWait,
-    /// Kills, and does not wait.
+    /// Kills it without waiting.
     KillOnly,
 }
 
@@ -67,18 +68,18 @@ impl Method {
 }
 
 const LEASE: u8 = 2;
-/// From the last renewal on.
+/// The watchdog's timeout, counted from the last renewal.
 const WATCHDOG: u8 = 3;
-/// How long a write stays in the fabric at most.
+/// The longest time that a write stays in flight.
 const DRAIN: u8 = 2;
 const END: u8 = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Write {
     No,
-    /// The clock was looked at: the lease is valid.
+    /// The victim has checked that its lease is valid.
     Checked,
-    /// On its way since.
+    /// The write has been in flight since this time.
     Flying(u8),
 }
 
@@ -87,13 +88,13 @@ pub struct State {
     now: u8,
     renewed: u8,
     stopped: bool,
-    /// Steps that the watchdog's own clock has gone since the renewal.
+    /// The steps that the watchdog has counted since the renewal.
     watchdog: u8,
     dead: bool,
     killed: bool,
-    /// When it was switched off.
+    /// When the victim was powered off.
     off: Option<u8>,
-    /// It has closed its gate for good.
+    /// The victim has closed its lease gate permanently.
     closed: bool,
     write: Write,
     cut: bool,
@@ -107,7 +108,7 @@ pub enum Action {
     Renew,
     /// Pets the watchdog, and nothing else.
     Pet,
-    /// Closes its gate for good.
+    /// Closes the lease gate permanently.
     Close,
     Stop,
     GoOn,
@@ -182,7 +183,7 @@ impl Model for Takeover {
                 if state.now == END {
                     return None;
                 }
-                // What is in the fabric arrives within a bound, where there is one.
+                // Time cannot advance beyond the drain limit of a write in flight, if the method assumes that limit.
                 let bounded = !matches!(self.0, Method::WatchdogUnbounded | Method::LeaseOnly | Method::ThreeLeases);
                 if let Write::Flying(since) = state.write
                     && bounded
@@ -225,14 +226,14 @@ impl Model for Takeover {
                 if state.write != Write::Checked || state.killed {
                     return None;
                 }
-                // The disk refuses what comes after it was told to.
+                // The disk refuses writes after the preemption.
                 state.write = if state.cut { Write::No } else { Write::Flying(state.now) };
             }
             Action::Land => {
                 let Write::Flying(_) = state.write else { return None };
                 state.late |= state.taken;
                 state.write = Write::No;
-                // A process that was killed exits when its writes have landed.
+                // A killed process exits when its writes have completed.
                 state.dead |= state.killed;
             }
             Action::Fence => match self.0 {

@@ -1,28 +1,28 @@
-//! A node without a lease that gets one again, and another node that evicts it at the same time. Its watchdog is not armed,
-//! its machine is well, so only the order of writes and reads keeps them apart: each writes first and then looks at what the
-//! other one has written.
+//! A model of a suspended node that regains its lease while a peer evicts it. Its watchdog is not armed and its machine
+//! keeps running, so only the order of writes and reads excludes that both succeed: each node first writes, and then
+//! reads what the other one has written.
 
 use stateright::{Model, Property};
 
-/// What is done wrong on purpose.
+/// The correct order of writes and reads, or a deliberate fault in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// Nothing.
+    /// No fault.
     Right,
-    /// The evictor believes what it read before its decision stood on the disk.
+    /// The evictor relies on a read from before its decision reached the disk.
     ProofFromBefore,
-    /// The node looks for its eviction before its beat stands on the disk.
+    /// The node checks for its eviction before its heartbeat has reached the disk.
     LooksBeforeItsBeat,
-    /// The node does not look where the decision stands, because its author was nobody when it looked last.
+    /// The node does not read the register with the decision, because its owner was no member at the node's last read.
     LooksAtMembersOnly,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Node {
     Frozen,
-    /// Its beat is on its way.
+    /// Its heartbeat is in flight.
     Beating,
-    /// Its beat stands; it has not looked yet.
+    /// Its heartbeat is on the disk, and it has not checked for an eviction yet.
     Looking,
     Serving,
     /// It has read that it was evicted.
@@ -32,11 +32,11 @@ enum Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Evictor {
     Watching,
-    /// The node was silent for long enough, as of the last read.
+    /// At the last read, the node's heartbeats had been missing for long enough.
     Convinced,
-    /// The eviction stands on the disk.
+    /// The eviction is on the disk.
     Decided,
-    /// The node has moved since: the wait begins anew.
+    /// The node has written a heartbeat since, so the wait starts again.
     Surprised,
     Recovering,
 }
@@ -105,7 +105,7 @@ impl Model for Thaw {
             Property::always("one of them", |_, state: &State| {
                 state.node != Node::Serving || state.evictor != Evictor::Recovering
             }),
-            // Else the model would prove nothing.
+            // These states must be reachable, or the model would prove nothing.
             Property::sometimes("it thaws", |_, state: &State| state.node == Node::Serving),
             Property::sometimes("it is recovered", |_, state: &State| state.evictor == Evictor::Recovering),
         ]

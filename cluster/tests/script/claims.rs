@@ -1,10 +1,11 @@
-//! Two nodes claim in the same place, half a beat after each other, and nobody can let them in yet.
+//! A scenario in which two nodes write their join requests to the same sector, half a heartbeat interval apart, while
+//! no member can admit them.
 
 use cluster::area::person::Fences;
 
 use super::{Fate, Script, config, two_in_one_place};
 
-/// A member that may live or not.
+/// A cluster whose only member has failed and is not fenced.
 fn one_in_doubt() -> Script {
     let mut script = Script::new();
     let dead = script.add(config(0, Fences::default()));
@@ -13,7 +14,8 @@ fn one_in_doubt() -> Script {
     script
 }
 
-/// Whether only one of them can be seen, for ever: who could prove something about the dead by its being there may be the other one.
+/// Returns whether one of the two requests stays invisible. That would be a fault, because the hidden node may be the
+/// one whose presence confirms the fencing of the failed member.
 pub fn hide_each_other() -> bool {
     let mut script = two_in_one_place(one_in_doubt);
     for node in [1, 2] {

@@ -1,8 +1,10 @@
-//! Two nodes begin at the same moment, claim in the same place, and so take the same slot, each before it sees the other.
+//! A scenario in which two nodes bootstrap at the same moment. They choose the same join request sector, and therefore
+//! the same slot, before either sees the other.
 
 use super::{Fate, Kind, Script, two_in_one_place};
 
-/// Whether each of them serves without knowing of the other, or one never serves, however late the second one writes to the slot.
+/// Returns whether the two nodes fail to form one cluster in which both have a lease, for any of several delays of the
+/// second node's write to the slot.
 pub fn are_split() -> bool {
     [0, 50, 500, 2000].into_iter().any(|late_ms| {
         let mut script = two_in_one_place(Script::new);
@@ -12,7 +14,7 @@ pub fn are_split() -> bool {
         let place = |node: usize| script.nodes[node].hanging[0].1;
         assert_eq!(place(0), place(1), "they take one slot");
         for node in [0, 1] {
-            // Who votes is seen only after a while.
+            // Register writes hang, so a vote becomes visible only after a delay.
             script.judge(node, |kind, _| if kind == Kind::Register { Fate::Hangs } else { Fate::Lands });
             script.release(node, Ok(()));
             script.run(late_ms);

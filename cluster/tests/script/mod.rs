@@ -1,5 +1,5 @@
-//! A few engines on one disk, where a test says what becomes of each write. No chance: requests are answered at once and
-//! messages arrive at once, unless the test wants otherwise.
+//! A harness for scripted scenarios: a few engines on one disk, where the test decides the outcome of each write.
+//! Nothing is random. Requests complete and datagrams arrive at once, unless the test specifies otherwise.
 
 pub mod claims;
 pub mod founders;
@@ -28,17 +28,17 @@ pub fn seal() -> Seal {
     Seal { cluster: [7; 16], key: [9; 32] }
 }
 
-/// What becomes of a write.
+/// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     Lands,
-    /// Is not answered until the test does so.
+    /// The write stays in flight until the test completes it.
     Hangs,
-    /// Is answered with an error, and does not land.
+    /// The write completes with an error, and does not reach the disk.
     Fails,
 }
 
-/// What a write goes to.
+/// The kind of record that a write contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Claim,
@@ -60,25 +60,25 @@ pub struct Traffic {
 
 pub struct Node {
     pub engine: Engine,
-    /// Everything it has asked for but reads, writes and messages.
+    /// The engine's outputs, except for disk requests and datagrams.
     pub said: Vec<Output>,
-    /// Writes without an answer.
+    /// The writes in flight: token, offset and data.
     pub hanging: Vec<(Token, u64, Vec<u8>)>,
-    /// Reads are not answered until the test does so.
+    /// Its reads stay in flight until the test completes them.
     pub reads_hang: bool,
     hanging_reads: Vec<(Token, Vec<Range<u64>>)>,
     pub traffic: Traffic,
     /// Steady reads since its last other read.
     pub steady_reads_in_a_row: u64,
-    /// Neither hears anybody nor is heard.
+    /// It can neither send nor receive datagrams.
     pub is_alone: bool,
-    /// Nothing happens to it.
+    /// It is paused: its timers do not fire, its outputs wait, and datagrams to it are lost.
     pub is_stopped: bool,
-    /// Its clock is behind the others': it stood still with its machine.
+    /// How far its clock lags, because it stopped while the machine was suspended.
     pub behind: Span,
-    /// It uses a copy of the disk.
+    /// The copy of the disk that it uses instead of the original.
     pub copy: Option<Vec<u8>>,
-    /// When it leaves, it never comes to an end of what it has to tell the others.
+    /// When it leaves, the transfer of its lock state never finishes.
     pub keeps_all: bool,
     judge: Judge,
 }
@@ -106,7 +106,8 @@ pub fn config(number: u8, fences: Fences) -> Config {
     }
 }
 
-/// Two more nodes in what `begin` makes, which have chosen the same place for their claims. These have not landed yet.
+/// Adds two nodes to the script that `begin` creates, with seeds that make them choose the same sector for their join
+/// requests. Both writes are still in flight.
 pub fn two_in_one_place(begin: impl Fn() -> Script) -> Script {
     for seed in 51.. {
         let mut script = begin();
@@ -125,7 +126,7 @@ pub fn two_in_one_place(begin: impl Fn() -> Script) -> Script {
     unreachable!()
 }
 
-/// So many nodes that have joined one after the other.
+/// A cluster of `count` nodes that have joined one after the other.
 pub fn cluster(count: u8, fences: Fences) -> Script {
     let mut script = Script::new();
     for number in 0..count {
@@ -175,12 +176,12 @@ impl Script {
         self.nodes.len() - 1
     }
 
-    /// From now on `judge` says what becomes of this node's writes.
+    /// From now on `policy` decides the outcome of this node's writes.
     pub fn judge(&mut self, node: usize, judge: impl FnMut(Kind, &[u8]) -> Fate + 'static) {
         self.nodes[node].judge = Box::new(judge);
     }
 
-    /// What a node's clock says.
+    /// The time on a node's clock.
     fn clock(&self, node: usize) -> Tick {
         Tick(self.now.0 - self.nodes[node].behind.0)
     }
@@ -203,7 +204,7 @@ impl Script {
         self.nodes.iter().position(hears).filter(|_| !self.nodes[sender].is_alone)
     }
 
-    /// Lets a write land that hangs, and answers it.
+    /// Completes the node's hanging writes with `result`. They reach the disk if it is `Ok`.
     pub fn release(&mut self, node: usize, result: Result<(), IoFailed>) {
         for (token, place, bytes) in std::mem::take(&mut self.nodes[node].hanging) {
             if result.is_ok() {
@@ -213,7 +214,7 @@ impl Script {
         }
     }
 
-    /// Answers the reads that hang, with what stands on the disk now.
+    /// Completes the node's hanging reads with the current content of the disk.
     pub fn answer_reads(&mut self, node: usize) {
         self.nodes[node].reads_hang = false;
         for (token, ranges) in std::mem::take(&mut self.nodes[node].hanging_reads) {
@@ -227,7 +228,7 @@ impl Script {
         ranges.iter().map(|range| disk[range.start as usize..range.end as usize].to_vec()).collect()
     }
 
-    /// The answer to a read, unless it hangs.
+    /// Returns the input that completes a read, unless the read hangs.
     fn submit_read(&mut self, node: usize, token: Token, ranges: Vec<Range<u64>>) -> Option<Input> {
         self.nodes[node].traffic.reads += ranges.len();
         self.nodes[node].traffic.read_bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
@@ -243,7 +244,7 @@ impl Script {
         disk[place as usize..place as usize + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// Until nobody has anything to do at this moment.
+    /// Handles the engines' outputs until none is left, without advancing time.
     fn serve(&mut self) {
         for _ in 0..10_000 {
             let mut is_quiet = true;
@@ -332,7 +333,7 @@ impl Script {
         }
     }
 
-    /// Time passes, until `done` or for a minute.
+    /// Advances time until `done` returns true. Panics after a simulated minute.
     pub fn until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) {
         let end = self.now.after(Span::ms(60_000));
         self.serve();
@@ -366,7 +367,7 @@ impl Script {
         self.nodes[node].engine.has_lease()
     }
 
-    /// The beat that stands in a slot.
+    /// The heartbeat in a slot.
     pub fn beat(&self, slot: SlotNo) -> Option<Beat> {
         let at = self.layout.slot(slot);
         Beat::decode(&seal(), at, &self.disk[at as usize..at as usize + 4096]).ok()

@@ -1,4 +1,5 @@
-//! A disk that takes beats and loses every vote, for ten minutes: each attempt to found the cluster costs a slot, since the vote may land late.
+//! A scenario in which the disk accepts heartbeats but fails every register write for ten minutes. Each attempt to
+//! bootstrap costs a slot, because the failed write may still reach the disk.
 
 use cluster::area::person::Fences;
 use cluster::engine::io::{Input, Output};

@@ -1,4 +1,4 @@
-//! Scenarios for stall tolerance. Each returns whether it goes wrong.
+//! Scenarios for stall tolerance. Each returns whether its rule is violated.
 
 use cluster::area::person::Fences;
 use cluster::engine::io::{Config, Input, IoFailed, Output};
@@ -40,7 +40,7 @@ pub fn add(script: &mut Script, config: Config) -> usize {
     node
 }
 
-/// So many such nodes, which have read each other's heartbeats.
+/// A cluster of `count` such nodes, which have read each other's heartbeats.
 pub fn cluster(count: u8, config: impl Fn(u8) -> Config) -> Script {
     let mut script = Script::new();
     for number in 0..count {
@@ -64,8 +64,8 @@ pub fn is_victim(script: &Script, observer: usize, node: NodeId) -> bool {
     script.nodes[observer].engine.epoch().victims.iter().any(|victim| victim.node == node)
 }
 
-/// Fences whatever is asked for until `victim`, an incarnation of `node`, is recovered. Returns whether the services of
-/// `node` may still run then.
+/// Confirms every requested fencing until the recovery of `victim`, an incarnation of `node`, begins. Returns whether
+/// the services of `node` may still run then.
 fn overlaps(script: &mut Script, node: usize, victim: NodeId) -> bool {
     let end = script.now.after(Span::ms(200_000));
     while anybody_recovers(script, victim).is_none() {
@@ -182,7 +182,7 @@ fn mount_during_stall() -> bool {
     is_victim(&script, newcomer, stalled)
 }
 
-/// With `fence=lease`, each node goes on with its own half of a mirror while the network works.
+/// With `fence=lease`, each node continues on its own half of a mirror while the network works.
 fn split_mirror() -> bool {
     let mut script = cluster(2, |number| Config { trusts_silence: true, ..config(number, Fences::default()) });
     let nodes = [member(&script, 0), member(&script, 1)];
@@ -237,7 +237,8 @@ fn short_partition() -> bool {
     script.nodes.iter().any(|node| node.engine.epoch().number != epoch)
 }
 
-/// The peer judges the node by a failed heartbeat that overwrites a later one with a longer `dead_after`.
+/// A failed heartbeat arrives late and overwrites a newer one with a longer `dead_after`, so the peer applies the older
+/// value.
 fn late_heartbeat() -> bool {
     let mut script = cluster(2, reserving);
     script.judge(1, |kind, _| if kind == Kind::Beat { Fate::Hangs } else { Fate::Lands });

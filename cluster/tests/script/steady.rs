@@ -1,4 +1,4 @@
-//! Scenarios for steady reads. Each returns whether it goes wrong.
+//! Scenarios for steady reads. Each returns whether its rule is violated.
 
 use cluster::area::person::Fences;
 use cluster::engine::io::{Config, Input, Output};
@@ -52,7 +52,7 @@ fn evicted_by_a_peer() -> bool {
     renewals(&mut script, 1) > 0
 }
 
-/// The peer has decided the eviction. Its heartbeat states the old epoch, and that it hears the victim.
+/// The peer has decided the eviction, but its heartbeat still states the old epoch and lists the victim as reachable.
 fn evicted_between_heartbeats() -> bool {
     let mut script = cluster(2);
     let (peer, victim) = (member(&script, 0), member(&script, 1));
@@ -95,7 +95,7 @@ fn epoch_without_datagram() -> bool {
     script.tell(0, Input::SetLease(lease));
     assert_eq!(script.nodes[0].engine.epoch().lease, lease);
     script.nodes[1].is_alone = false;
-    // The proposer's next heartbeat, and the reader's.
+    // Wait for the proposer's next heartbeat, and then the reader's.
     script.run(Lease::DEFAULT.times().gap().plus(Span::ms(20)).as_ms());
     script.nodes[1].engine.epoch().lease != lease
 }

@@ -1,5 +1,6 @@
-//! The only member's machine is suspended, and its clock with it. Somebody else begins to found the cluster, and votes in a slot that was free
-//! before; then the member goes on as if nothing had happened, and lets others in.
+//! A scenario in which the only member's machine is suspended, together with its clock. Another node begins to
+//! bootstrap, and votes in a slot that was free. The member then continues, unaware of the pause, and admits other
+//! nodes.
 
 use cluster::area::person::Fences;
 use cluster::engine::io::Config;
@@ -7,7 +8,8 @@ use cluster::id::{SlotNo, Tick};
 
 use super::{Fate, Kind, Script, config};
 
-/// The member is suspended, the founder's vote on the way. Returns the founder's slot, and since when.
+/// Suspends the member, and runs until the bootstrapping node's vote is in flight. Returns the script, that node's
+/// slot, and the time of the suspension.
 fn founder_in_the_way() -> (Script, SlotNo, Tick) {
     for seed in 10.. {
         let mut script = Script::new();
@@ -28,7 +30,7 @@ fn founder_in_the_way() -> (Script, SlotNo, Tick) {
     unreachable!()
 }
 
-/// Whether the member gives the slot to somebody else, while the founder's vote may still land there.
+/// Returns whether the member assigns the slot to a third node, while the vote may still reach it.
 pub fn gives_a_slot_away_twice() -> bool {
     let (mut script, slot, suspended) = founder_in_the_way();
     script.add(config(2, Fences::AGENT));

@@ -1,12 +1,12 @@
-//! The story of a node that slept while another one, whom it has never met, took its place.
+//! A scenario in which the only member is paused, while a node that it has never seen bootstraps and evicts it.
 
 use cluster::area::person::Fences;
 use cluster::engine::io::Config;
 
 use super::{Script, config};
 
-/// Whether the sleeper has a lease at any time after its eviction was decided. Only the newcomer's register tells of it, in a
-/// slot that was empty when the sleeper last looked.
+/// Returns whether the paused node has a lease at any time after its eviction was decided. Only the new node's register
+/// records the eviction, in a slot that was empty at the paused node's last read.
 pub fn serves_after_eviction() -> bool {
     let mut script = Script::new();
     let sleeper = script.add(config(0, Fences::default()));
@@ -19,7 +19,7 @@ pub fn serves_after_eviction() -> bool {
         |script: &Script| script.nodes[newcomer].engine.epoch().victims.iter().any(|victim| victim.node == old);
     script.until("the newcomer evicts it", is_evicted);
     script.nodes[sleeper].is_stopped = false;
-    // It looks at its clock first.
+    // One step lets it notice that its old lease has expired.
     script.run(10);
     let mut serves = false;
     script.until("it learns of that", |script| {

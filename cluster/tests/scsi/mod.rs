@@ -118,7 +118,9 @@ impl Carrier for Nexus {
         assert_eq!(command[2], if is_register { 0 } else { 7 });
         match action {
             0 | 6 => return unit.register(self.number, other, flags),
-            1 => drop(unit.reserved_by.get_or_insert(self.number)),
+            1 => {
+                unit.reserved_by.get_or_insert(self.number);
+            }
             2 if unit.is_tgt => unit.reserved_by = None,
             PREEMPT | PREEMPT_AND_ABORT => return unit.preempt(self.number, other),
             action => panic!("service action {action}"),

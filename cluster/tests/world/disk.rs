@@ -1,14 +1,14 @@
-//! The shared disk, and what it may do to a request.
+//! The simulated shared disk, and its fault model.
 //!
-//! * A request takes from 0.1 to 8 ms; on a slow path up to seconds. Requests of one node overtake each other.
-//! * A write lands sector by sector: what is read meanwhile is torn.
-//! * A request may fail. A write that failed may have landed, may land later, or never.
-//! * A machine that is reset leaves its writes to the fabric: each lands, whole or in part, within the drain time, or never.
-//!   A process that is killed does not exit before its writes are answered; those that were answered with an error land
-//!   within the drain time of its exit, or never.
-//! * A path may be cut: nothing arrives; after a while everything fails.
-//! * With reservations: writes under a key that is not registered are refused; preempt-and-abort drops those on their way.
-//!   A disk may forget all registrations; then it refuses nobody until somebody registers again.
+//! * A request takes from 0.1 to 8 ms, and up to seconds on a slow path. Requests of one node may overtake each other.
+//! * A write reaches the disk sector by sector, so a concurrent read may be torn.
+//! * A request may fail. A failed write may have reached the disk, may reach it later, or never.
+//! * When a machine is reset, each of its writes in flight reaches the disk, wholly or in part, within the drain time,
+//!   or never. A killed process does not exit before its writes complete. Those that have failed reach the disk within
+//!   the drain time of its exit, or never.
+//! * A path may be cut: its requests fail after a delay.
+//! * With reservations, the disk refuses writes under an unregistered key, and preempt-and-abort drops those in flight.
+//!   A disk may lose all registrations, and then accepts every write until a node registers again.
 
 use cluster::id::{NodeId, Nonce};
 
@@ -19,31 +19,32 @@ use super::Us;
 pub enum Target {
     /// Bytes of the cluster area.
     Area { place: u64, bytes: Vec<u8> },
-    /// Something that a journal's owner may write: its journal, or data under its locks.
+    /// The journal of this node, or data under its locks.
     Journal(NodeId),
 }
 
-/// A write on its way.
+/// A write in flight.
 #[derive(Debug, Clone)]
 pub struct Flight {
     pub machine: usize,
     pub process: u64,
     pub key: Nonce,
     pub target: Target,
-    /// What the process waits for; `None`: it was told already that the write failed.
+    /// The part of the process that awaits the completion. `None` if the write has been reported as failed already, or
+    /// its machine was reset.
     pub answer: Option<Answer>,
-    /// Sectors that have landed so far, of those of the target.
+    /// How many of the target's sectors have reached the disk.
     pub landed: usize,
-    /// What has not landed by then never will.
+    /// Sectors that have not reached the disk by this time never will.
     pub lost_after: Us,
 }
 
-/// To whom the result goes.
+/// The part of a process that has submitted a write.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Answer {
-    /// The engine's request.
+    /// The engine, with the token of its request.
     Engine(u64),
-    /// The filesystem's write.
+    /// The filesystem.
     Data,
 }
 
@@ -52,7 +53,7 @@ pub struct Disk {
     pub bytes: Vec<u8>,
     pub has_reservations: bool,
     pub registered: std::collections::BTreeSet<Nonce>,
-    /// It has lost its reservations, and nobody has made them anew.
+    /// The disk has lost its reservations, and no node has registered since.
     pub has_forgotten: bool,
 }
 
@@ -66,7 +67,7 @@ impl Disk {
         !self.has_reservations || self.has_forgotten || self.registered.contains(&key)
     }
 
-    /// Puts sector `index` of a write onto the medium; `part`: only so many bytes of it.
+    /// Copies sector `index` of a write to the medium, but at most `part` bytes of it.
     pub fn land(&mut self, place: u64, bytes: &[u8], index: usize, part: usize) {
         let start = index * 4096;
         let end = bytes.len().min(start + part.min(4096));

@@ -1,5 +1,5 @@
-//! What stands between an engine and the world: it carries requests and answers, opens and closes the gate, pets the
-//! watchdog, and does the filesystem's work, which is to write to journals.
+//! The simulated driver of an engine. It executes the engine's requests and delivers their results, opens and closes
+//! the lease gate, and pets the watchdog. It also stands in for the filesystem by writing to journals.
 
 use cluster::engine::io::{Input, Output};
 use cluster::engine::stall::StallInput;
@@ -30,7 +30,7 @@ impl World {
         self.after(machine);
     }
 
-    /// Whatever a process on this machine has to do after something has happened.
+    /// Handles the engine's outputs after an input, and sets its next timer.
     pub(super) fn after(&mut self, machine: usize) {
         let Some(process) = &mut self.machines[machine].process else { return };
         let number = process.number;
@@ -60,7 +60,7 @@ impl World {
         self.settle(machine);
     }
 
-    /// Tells a process that a neighbour has exited, as soon as it has.
+    /// Polls until a same-host peer has exited, and then reports that to the engine of process `number`.
     pub(super) fn look_for_exit(&mut self, machine: usize, number: u64, node: NodeId, pid: u32) {
         if self.is_gone(u64::from(pid)) {
             self.input(machine, number, Input::Gone { node });
@@ -119,7 +119,10 @@ impl World {
                     (process.node, process.is_expelled, process.drained_said) = (Some(node), false, false);
                     process.is_frozen = false;
                     let leaves = matches!(process.leave, Some((true, _)));
-                    let reclaims = process.resuming.as_mut().map(|resuming| resuming.successor = Some(node)).is_some();
+                    let reclaims = process.resuming.is_some();
+                    if let Some(resuming) = &mut process.resuming {
+                        resuming.successor = Some(node);
+                    }
                     self.remembered.left_cleanly.extend(Some(node).filter(|_| leaves));
                     if reclaims {
                         self.start_reclaim(machine, number);
@@ -128,7 +131,7 @@ impl World {
             }
             Output::EpochChanged { epoch } => {
                 let Some(node) = self.process(machine, number).and_then(|process| process.node) else { return };
-                // Who shares locks tells what it knows, which takes a while, and may never come to an end.
+                // A leaving node transfers its lock state, which takes a while and may never finish.
                 if epoch.has(node) && epoch.leaving.contains(node.slot) && self.rng.permille(950) {
                     let input = Input::HandedOver { epoch: epoch.number };
                     let soon = now + self.rng.within(MS..200 * MS);
@@ -224,7 +227,7 @@ impl World {
         self.check_services(victim);
         let Some(by) = self.machines[machine].process.as_ref().and_then(|process| process.node) else { return };
         self.say(|| format!("m{machine}: {by} recovers {victim}"));
-        // Its gate, and that of whoever was to recover it before.
+        // The lease gates of the victim and of a previous recoverer must be closed.
         let mut owners = vec![(victim, self.identities.get(&victim).copied())];
         match self.journals.recovers(victim, number, by) {
             Ok(Some((process, node))) => owners.push((node, Some(process))),
@@ -238,7 +241,8 @@ impl World {
             let open = self
                 .process(home, process)
                 .is_some_and(|process| process.node == Some(node) && process.gate_is_open(local));
-            // A clock that has stood still, with its machine, says so too late: then there is only the disk to keep it out.
+            // A clock that stopped with its machine closes the gate too late. Only the disk's reservation then keeps
+            // the node from writing.
             let has_stood = self.process(home, process).is_some_and(|process| process.clock_has_stood);
             let cut = self.disk.has_reservations && !self.disk.registered.contains(&node.nonce);
             self.check(lease_ends_first::check(node, open && !(has_stood && cut)));
@@ -249,7 +253,8 @@ impl World {
         }
     }
 
-    /// Says what a driver says once nothing is on its way.
+    /// Tells the engine to continue after a loss of membership, or to leave, once no filesystem write is in flight.
+    /// Disarms an idle watchdog.
     pub(super) fn settle(&mut self, machine: usize) {
         let now = self.now;
         let local = self.local(machine);
@@ -261,7 +266,7 @@ impl World {
         let drained = process.is_drained(now);
         let idle = drained && process.engine_writes == 0;
         if !process.gate_is_open(local) && idle {
-            // A closed gate with nothing behind it: the watchdog has nothing to guard.
+            // With the gate closed and no write in flight, the watchdog has nothing to guard.
             self.machines[machine].watchdog = None;
         }
         let Some(process) = &mut self.machines[machine].process else { return };
@@ -307,8 +312,8 @@ impl World {
         for target in targets {
             self.submit(machine, number, target, Answer::Data);
         }
-        // Who was suspended after its last write had been answered, and fenced meanwhile, tells its engine of it only now. Somebody else has
-        // begun from the start, and nobody hears of it.
+        // A recoverer that was suspended after its last write, and fenced meanwhile, reports the completion to its
+        // engine only now. Another node has restarted the recovery, and the report reaches no peer.
         let is_fenced =
             self.process(machine, number).map(|process| process.key).is_some_and(|key| !self.disk.accepts(key));
         for victim in done {
@@ -326,7 +331,8 @@ impl World {
         self.at(next, Event::Work { machine, process: number });
     }
 
-    /// A disk that has forgotten its reservations keeps nobody out: whoever notices leaves, and joins under a new key.
+    /// A disk that has lost its reservations fences no node. A member that notices this leaves, and joins under a new
+    /// key.
     fn look_after_registration(&mut self, machine: usize, number: u64) {
         let forgets = self.disk.has_forgotten;
         let Some(process) = self.process(machine, number) else { return };

@@ -1,4 +1,4 @@
-//! What goes wrong, and when.
+//! Schedules and injects the simulation's faults.
 
 use super::disk::Disk;
 use super::machine::{Path, Trouble};
@@ -10,16 +10,16 @@ use cluster::engine::stall::StallInput;
 use cluster::id::NodeId;
 use cluster::times::{DeadAfter, Lease};
 
-/// Kinds of faults. A run has a random choice of them.
+/// The kinds of faults. Each run uses a random subset. The timeline prints these names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     Reset,
     Kill,
     /// The process is stopped.
     Pause,
-    /// The machine is stopped, and its clock with it.
+    /// The machine is suspended, and its clock stops.
     Suspend,
-    /// One direction of one link.
+    /// One direction of one link fails.
     CutLink,
     Isolate,
     Partition,
@@ -27,13 +27,13 @@ pub enum Fault {
     AllLoseDisk,
     SlowDisk,
     FailingDisk,
-    /// The next write takes long, and nobody knows.
+    /// The next write takes long, without any error.
     HangingWrite,
-    /// The next write of a register does.
+    /// The next register write takes long.
     HangingRegister,
-    /// The next write of a register fails, and may land late.
+    /// The next register write fails, and may reach the disk late.
     FailingRegister,
-    /// The disk forgets all reservations.
+    /// The disk loses all reservations.
     ForgetReservations,
     /// A machine sees a copy of the disk from now on.
     CopyDisk,
@@ -44,9 +44,11 @@ pub enum Fault {
     MendDisk,
     ChangeLease,
     ConfirmDead,
-    /// An administrator says that somebody is dead who is not.
+    /// An operator confirms the death of a live node.
     ConfirmWrongly,
+    /// Most nodes are killed or reset at once, and started again.
     Everybody,
+    /// The machine is reset in the middle of its next register write.
     TearRegister,
 }
 
@@ -89,7 +91,8 @@ impl World {
         if self.healing {
             return;
         }
-        // If everybody dies again and again, each life costs a slot: the last one is left for who is to recover them.
+        // In repeated total failures each incarnation costs a slot. The last slot must remain for the node that
+        // recovers them.
         if self.now < self.quiet_until || self.is_at_its_limit() {
             return self.schedule_fault();
         }
@@ -98,7 +101,7 @@ impl World {
         let other = self.rng.index(self.machines.len());
         let span = match self.rng.within(0..10) {
             0..5 => self.rng.within(100 * MS..3 * S),
-            // In this mode nobody may be silent for long and still live.
+            // The method `silence` is unsafe if a live node misses its heartbeats for long, so it gets no long faults.
             5..9 => self.rng.within(S..20 * S),
             _ if self.mode == Mode::Silence => self.rng.within(S..20 * S),
             _ => self.rng.within(20 * S..90 * S),
@@ -111,13 +114,14 @@ impl World {
         let until = self.now + span;
         self.say(|| format!("-- {kind:?} m{machine} m{other} {} ms", span / MS));
         match kind {
-            // On one host a reset would be the end of all of them.
+            // With all nodes on one host, a reset would end them all, so that mode kills the process instead.
             Fault::Reset if self.mode != Mode::SameHost => self.reset(machine),
             Fault::TearRegister => self.machines[machine].reset_in_write = self.mode != Mode::SameHost,
             Fault::Reset | Fault::Kill => self.kill(machine),
             Fault::Pause => self.pause(machine, span, false),
             Fault::Suspend => {
-                // A watchdog that counts is outside of what is suspended; and processes of one host share a clock.
+                // Only some modes stop the clock. A usable watchdog keeps counting while its machine is suspended, and
+                // processes of one host share a clock.
                 let alone = matches!(self.mode, Mode::Reservation | Mode::Agent | Mode::Nothing);
                 self.pause(machine, span, alone);
             }
@@ -195,7 +199,7 @@ impl World {
         }
     }
 
-    /// Somebody is alone with the journals of all others, and has taken one of the last slots.
+    /// Whether the unrecovered victims and at most one member occupy nearly all slots.
     fn is_at_its_limit(&self) -> bool {
         let last = self.chain.last();
         last.is_some_and(|epoch| epoch.members.len() <= 1 && epoch.victims.len() + 2 >= usize::from(LAYOUT.slot_count))
@@ -208,7 +212,8 @@ impl World {
         }
     }
 
-    /// The administrator has looked, and confirms the death of those who are dead.
+    /// Acts as a careful operator, which confirms the death of each node whose process has exited and has no write in
+    /// flight.
     pub fn confirm_dead(&mut self) {
         let known = self.identities.iter().chain(&self.blocked).map(|(node, process)| (*node, *process));
         let last = self.chain.last().cloned();
@@ -224,7 +229,7 @@ impl World {
         }
     }
 
-    /// Says everywhere that a node is dead; not where it would be heard late.
+    /// Sends an operator confirmation for `node` to every process, except paused ones, which would receive it late.
     fn tell_dead(&mut self, node: NodeId) {
         for machine in 0..self.machines.len() {
             let process = self.machines[machine].process.as_ref();
@@ -236,7 +241,8 @@ impl World {
         }
     }
 
-    /// Nobody can help it if the one who is said to be dead falls silent at that very moment; so it lives on for a while.
+    /// Confirms the death of a healthy node. No protocol could detect the mistake if that node's heartbeats stopped at
+    /// the same moment, so no fault follows for five seconds.
     fn confirm_wrongly(&mut self, machine: usize) {
         let path = self.machines[machine].path;
         let is_well = self.now >= path.cut_until.max(path.slow_until).max(path.failing_until) && path.hang.is_none();
@@ -253,8 +259,8 @@ impl World {
         }
     }
 
-    /// Who was fenced and is stopped in the middle of a write would write now, and nothing could keep it from that. So a
-    /// disk is well as long as somebody is out.
+    /// Clears all registrations, but only while no node is evicted or fenced. A fenced node that is paused in the
+    /// middle of a write would otherwise complete it, and nothing could prevent that.
     fn forget_reservations(&mut self) {
         let is_settled = self.chain.last().is_none_or(|epoch| epoch.victims.is_empty());
         let is_in = |process: &Process| process.node.is_none_or(|node| self.disk.registered.contains(&node.nonce));

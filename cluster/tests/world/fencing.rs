@@ -1,4 +1,4 @@
-//! What becomes of a request to fence somebody.
+//! Simulates the fencing methods, which sometimes fail.
 
 use cluster::engine::io::{Input, Rung};
 use cluster::id::NodeId;

@@ -1,4 +1,4 @@
-//! Machines: power, clocks, processes that start, stop, go on and end.
+//! Simulated machines: their power and clocks, and the start, pause and exit of their processes.
 
 use cluster::area::header::Header;
 use cluster::area::person::{Fences, Host, Person, Protocols};
@@ -9,33 +9,33 @@ use super::disk::{Answer, Target};
 use super::process::Process;
 use super::{Event, LAYOUT, MS, Mode, S, Us, World, seal};
 
-/// A hardware watchdog fires after that.
+/// The timeout of a hardware watchdog.
 pub const WATCHDOG: Us = 6 * S;
 
-/// A machine's way to the disk.
+/// A machine's path to the disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Path {
     pub cut_until: Us,
     pub slow_until: Us,
     pub failing_until: Us,
-    /// The next write takes so long, and nobody knows.
+    /// The next write takes this long, without any error.
     pub hang: Option<Us>,
-    /// The next write of a register takes so long, or fails and may land late.
+    /// The fault of the next register write.
     pub register: Option<Trouble>,
 }
 
-/// What happens to a write.
+/// A write either hangs for a time, or fails and may reach the disk late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trouble {
     Hangs(Us),
     Fails,
 }
 
-/// A machine's clock: what it shows at the world's beginning, and how fast it goes.
+/// A machine's clock: its value at the start of the simulation, and its rate.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     pub offset: u64,
-    /// Its microseconds in a million of the world's.
+    /// Its microseconds per million microseconds of simulation time.
     pub rate: u64,
 }
 
@@ -44,7 +44,7 @@ impl Clock {
         Tick(self.offset + now * self.rate / 1_000_000)
     }
 
-    /// The world's time at which it will show `local`.
+    /// The simulation time at which this clock shows `local`.
     pub fn when(self, local: Tick) -> Us {
         let passed = local.0.saturating_sub(self.offset);
         (u128::from(passed) * 1_000_000).div_ceil(u128::from(self.rate)) as u64
@@ -58,13 +58,13 @@ pub struct Machine {
     pub path: Path,
     /// When the hardware watchdog fires.
     pub watchdog: Option<Us>,
-    /// It is being reset until then.
+    /// It is rebooting until this time.
     pub down_until: Us,
-    /// Somebody wants it to be up.
+    /// The simulation restarts its process while the cluster heals.
     pub wanted: bool,
-    /// It is reset as soon as the first half of a register write has landed.
+    /// It is reset as soon as the first half of a register write has reached the disk.
     pub reset_in_write: bool,
-    /// What its path leads to is a copy of the disk.
+    /// Its path leads to a copy of the disk.
     pub has_copy: bool,
 }
 
@@ -125,7 +125,7 @@ impl World {
         self.at(self.now + 50 * MS, Event::Work { machine, process: number });
     }
 
-    /// Power is cut, or the watchdog fires: the process is gone, its writes are in the fabric.
+    /// Simulates a power cut or a watchdog reset. The process ends at once, while its writes stay in flight.
     pub fn reset(&mut self, machine: usize) {
         let off = self.rng.within(100 * MS..8 * S);
         self.machines[machine].boot += 1;
@@ -136,7 +136,7 @@ impl World {
         self.orphan_writes(machine);
     }
 
-    /// SIGKILL: it exits as soon as its writes are answered.
+    /// Simulates SIGKILL. The process exits as soon as its writes have completed.
     pub fn kill(&mut self, machine: usize) {
         if let Some(process) = &mut self.machines[machine].process {
             process.is_dying = true;
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// Stops the process. `with_clock`: the whole machine, which does not notice that time passes.
+    /// Pauses the process. With `with_clock`, the whole machine is suspended and does not notice that time passes.
     pub fn pause(&mut self, machine: usize, span: Us, with_clock: bool) {
         let until = self.now + span;
         let stuck = self.rng.permille(500);
@@ -176,7 +176,7 @@ impl World {
         let number = process.number;
         let hangs = process.journal_in_hand().filter(|_| open && self.mode != Mode::Silence && span > S);
         if let Some(node) = hangs.filter(|_| self.rng.permille(500)) {
-            // A write that hangs in the adapter as long as the machine is as it is.
+            // A write hangs in the adapter for at least the length of the pause.
             if let Some(process) = self.process(machine, number) {
                 process.outstanding += 1;
             }
@@ -206,7 +206,7 @@ impl World {
         }
         self.say(|| format!("m{machine}: process {number} goes on"));
         if let Some(node) = target {
-            // It had passed the gate before it was stopped.
+            // This write had passed the lease gate before the pause.
             if let Some(process) = self.process(machine, number) {
                 process.outstanding += 1;
             }

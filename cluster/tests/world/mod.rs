@@ -1,12 +1,13 @@
-//! A simulated world: nodes of the shipped engine on one simulated disk and network, with everything that can happen to
-//! them. One seed is one run.
+//! The membership simulation, which runs real engines on a simulated disk and network with injected faults. The seed
+//! determines the whole run.
 //!
-//! Where chance and order come from: one generator per world, an event queue ordered by time and number, ordered maps. The
-//! engine has its own generator, seeded from the world's.
+//! It is deterministic because it has one random generator, an event queue ordered by time and sequence number, and
+//! ordered maps. Each engine has its own generator, seeded from the simulation's.
 //!
-//! [`machine`]: power, processes, clocks. [`driver`]: what stands between the engine and the world. [`traffic`]: requests on
-//! their way to the [`disk`]. [`network`], [`fencing`], [`faults`]: as they say. [`run`]: one run from beginning to end.
-#![allow(dead_code)] // each of the tests that share this world uses a part of it
+//! [`machine`] has power, processes and clocks, and [`driver`] connects an engine to the simulation. [`traffic`] has
+//! the requests in flight to the [`disk`]. [`network`] and [`fencing`] simulate datagrams and fencing methods,
+//! [`faults`] injects the faults, and [`run`] sequences the phases of a run.
+#![allow(dead_code)] // each of the tests that share this simulation uses a part of it
 
 pub mod disk;
 mod driver;
@@ -39,12 +40,12 @@ use machine::Machine;
 use process::Process;
 use test_kit::Rng;
 
-/// Microseconds of the world's own clock.
+/// Microseconds of simulation time.
 pub type Us = u64;
 pub const MS: Us = 1000;
 pub const S: Us = 1000 * MS;
 
-/// What the cluster of a run fences with.
+/// The fencing method of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     Reservation,
@@ -91,29 +92,29 @@ enum Event {
 pub struct World {
     pub mode: Mode,
     pub lease: Lease,
-    /// The shortest lease that is ever in force: what is on its way lands within a time that follows from it.
+    /// The shortest lease that is ever in force. The drain time of writes in flight derives from it.
     pub shortest: Lease,
     pub rng: Rng,
     pub now: Us,
     pub machines: Vec<Machine>,
     pub disk: Disk,
-    /// A copy of it, as an array makes one: some machine may be given that instead.
+    /// A snapshot of the disk, which a machine may see instead of the original.
     pub copy: Option<Disk>,
-    /// `links[a][b]`: what `a` sends reaches `b`.
+    /// `links[a][b]` says whether datagrams from `a` reach `b`.
     pub links: Vec<Vec<bool>>,
-    /// Of a thousand messages so many are lost, and as many come late or twice.
+    /// The share of datagrams that are lost. The same share arrives late or twice.
     pub loss_permille: u64,
     flights: BTreeMap<u64, Flight>,
     events: BTreeMap<(Us, u64), Event>,
     event_next: u64,
     flight_next: u64,
     process_next: u64,
-    /// Which process was on which machine.
+    /// The machine of each process that was ever started.
     pub homes: BTreeMap<u64, usize>,
-    /// Members that processes were.
+    /// The process of each incarnation that has joined.
     pub identities: BTreeMap<NodeId, u64>,
     pub chain: OneChain,
-    /// Whom somebody is blocked by, and the process of each.
+    /// The nodes that an engine has reported as blocking it, each with its process.
     pub blocked: BTreeMap<NodeId, u64>,
     pub journals: JournalHasOneWriter,
     registers: RegisterHasOneWriter,
@@ -130,20 +131,20 @@ pub struct World {
     pub digest: u64,
     pub verbose: bool,
     pub timeline: Vec<String>,
-    /// Events that have happened at this moment.
+    /// The number of events at the current instant, which detects a livelock.
     steps: u64,
     pub takeovers: u64,
     pub release: stalls::Release,
     /// When an epoch first recorded each victim's fencing.
     fenced_at: BTreeMap<NodeId, Us>,
-    /// How many nodes have resumed, and how many routine stalls were played.
+    /// How many nodes have resumed, and how many routine stalls were injected.
     pub resumed: u64,
     pub stalls: u64,
     pub steady_reads: u64,
 }
 
 impl World {
-    /// How long a write may take to land after its machine was reset, or after it was said to have failed.
+    /// How long a write may take to reach the disk after its machine was reset, or after it was reported as failed.
     pub fn drain(&self) -> Us {
         self.shortest.times().drain().0 * 95 / 100
     }
@@ -175,7 +176,7 @@ impl World {
         self.digest = (self.digest ^ number).wrapping_mul(0x0000_0100_0000_01b3);
     }
 
-    /// The process with this number, where it is.
+    /// The process on `machine`, if it still has this number.
     pub fn process(&mut self, machine: usize, number: u64) -> Option<&mut Process> {
         self.machines[machine].process.as_mut().filter(|process| process.number == number)
     }
@@ -184,7 +185,7 @@ impl World {
         self.machines[machine].clock.at(self.now)
     }
 
-    /// Does the next event. `false`: there is none.
+    /// Handles the next event. Returns `false` if there is none.
     pub fn step(&mut self) -> bool {
         let Some(((when, number), event)) = self.events.pop_first() else { return false };
         self.steps = if when == self.now { self.steps + 1 } else { 0 };

@@ -1,4 +1,5 @@
-//! Messages: lost, late, twice, in any order, in one direction only.
+//! The simulated network. Datagrams may be lost, delayed, duplicated or reordered, and a link may fail in one
+//! direction.
 
 use cluster::engine::io::{Input, Message};
 use cluster::id::Nonce;

@@ -1,4 +1,5 @@
-//! A process: the engine, and the little that a driver and a filesystem add to it. One for each mount; a restart is another.
+//! A simulated daemon: the engine, and the state that its driver and filesystem add. Each mount or restart is a new
+//! process.
 
 use std::collections::VecDeque;
 
@@ -16,44 +17,44 @@ pub struct Process {
     pub engine: Engine,
     /// The key that is registered with the disk.
     pub key: Nonce,
-    /// Stopped until then: inputs wait.
+    /// It is paused until this time, and its inputs wait in `inbox`.
     pub paused_until: Option<Us>,
     pub inbox: VecDeque<Input>,
-    /// The machine's clock stands still since then.
+    /// When the machine's clock stopped, if the machine is suspended.
     pub clock_stopped_at: Option<Us>,
-    /// It did at some time.
+    /// The clock has been stopped at some time.
     pub clock_has_stood: bool,
-    /// It was stopped when it was about to pet the watchdog.
+    /// It was paused just before petting the watchdog.
     pub pet_is_late: bool,
-    /// By the local clock.
+    /// When the lease gate closes, on the local clock.
     pub gate_until: Tick,
-    /// The lease itself, which ends a little later.
+    /// When the lease expires, which is slightly later.
     pub lease_until: Tick,
-    /// It was told that its lease has ended, and not that there is a new one.
+    /// The engine has reported the end of its lease, and no new lease since.
     pub is_frozen: bool,
     pub node: Option<NodeId>,
-    /// The gate is closed for good.
+    /// Its incarnation has ended, so the lease gate stays closed until it joins again.
     pub is_expelled: bool,
-    /// Writes of the filesystem on their way.
+    /// The number of filesystem writes in flight.
     pub outstanding: u32,
-    /// Register writes of the engine on their way.
+    /// The number of register writes in flight.
     pub engine_writes: u32,
-    /// Nothing that failed lands after this.
+    /// No failed filesystem write reaches the disk after this time.
     pub drained_at: Us,
     pub drained_said: bool,
-    /// Journals that it is recovering, and writes that each still takes.
+    /// The journals that it is recovering, each with the number of writes left.
     pub recovering: Vec<(NodeId, u32)>,
-    /// A write passed the gate just before the process was stopped.
+    /// A write passed the lease gate just before the process was paused.
     pub stuck: bool,
-    /// Wants to leave: cleanly or not; said to the engine already.
+    /// A request to leave: whether it is clean, and whether the engine has received it.
     pub leave: Option<(bool, bool)>,
-    /// SIGKILL was sent; it exits when its writes have landed.
+    /// It was killed or has left, and exits when its writes have completed.
     pub is_dying: bool,
     /// Deadline for which a timer is set, by the local clock.
     pub timer: Option<Tick>,
     pub has_faulted: bool,
     pub last_beat: Option<LastBeat>,
-    /// Number of the last epoch that was looked at.
+    /// The number of the last epoch that the invariants have checked for it.
     pub epoch_known: u64,
     pub runs_services: bool,
     /// The incarnation under which its services run, and when they have stopped at the latest.
@@ -110,12 +111,12 @@ impl Process {
             && now < self.gate_until
     }
 
-    /// The journal that it writes to just now: one that it recovers, or its own.
+    /// The journal that it currently writes: one that it recovers, or else its own.
     pub fn journal_in_hand(&self) -> Option<NodeId> {
         self.recovering.first().map(|(victim, _)| *victim).or(self.node)
     }
 
-    /// Nothing is on its way but beats.
+    /// Whether no filesystem write can still reach the disk. The engine's own writes do not count.
     pub fn is_drained(&self, now: Us) -> bool {
         self.outstanding == 0 && !self.stuck && now >= self.drained_at
     }

@@ -1,4 +1,5 @@
-//! One run: faults first, then none and the cluster heals, then down to the last node.
+//! The phases of one simulation run. Faults are injected, and then stop so that the cluster heals. Some runs continue
+//! with a routine stall, a lasting partition, or the departure of all nodes but one.
 
 use std::collections::BTreeMap;
 
@@ -26,11 +27,11 @@ pub struct Outcome {
     pub steady_reads: u64,
 }
 
-/// How long healing may take: some leases, whatever a fencing method waits for, and time to join.
+/// How long healing may take: some leases, the wait of the fencing method, and the time to join.
 fn patience(mode: Mode) -> Us {
     match mode {
         Mode::Silence => 260 * S,
-        // Somebody may have been stopped for long just before.
+        // A long pause may have begun just before.
         _ => 200 * S,
     }
 }
@@ -60,13 +61,13 @@ impl World {
                 has_copy: false,
             })
             .collect();
-        // Each run has some kinds of faults only: what is rare beside others is frequent alone.
+        // Each run has only some kinds of faults, so that each of them is frequent in some runs.
         let mut kinds: Vec<Fault> = faults::ALL.into_iter().filter(|_| rng.permille(400)).collect();
         if !focus.faults.is_empty() {
             kinds = focus.faults.to_vec();
         }
         if mode == Mode::Silence {
-            // Silence is no proof: who is stopped for longer than anybody waits writes late.
+            // Missing heartbeats prove nothing: a node that stalls for longer than the timeout writes late.
             kinds.retain(|kind| *kind != Fault::FailingDisk);
         }
         kinds.extend([Fault::Start, Fault::MendNetwork, Fault::MendDisk, Fault::Pause]);
@@ -124,7 +125,7 @@ impl World {
                 look = self.now + 100 * MS;
             }
             if !self.step() {
-                // Nobody is there to do anything: time passes all the same.
+                // Time advances even if no event is pending.
                 self.now += 100 * MS;
             }
         }
@@ -180,7 +181,7 @@ impl World {
         self.check(answered::check(&waiting));
     }
 
-    /// All is well but some links, for as long as it takes.
+    /// Cuts random links, without other faults, and runs until the survivors reach each other.
     fn split(&mut self) {
         self.say(|| "== a split that lasts".to_owned());
         for a in 0..self.links.len() {
@@ -208,7 +209,7 @@ impl World {
         (0..self.machines.len()).filter(is_serving).collect()
     }
 
-    /// One after the other goes, in one way or another.
+    /// Removes all nodes but one, each in a random way, and checks that the last one serves.
     fn shrink(&mut self) {
         self.say(|| "== down to one".to_owned());
         let last = self.rng.index(self.machines.len());
@@ -229,7 +230,7 @@ impl World {
         let end = self.now + patience(self.mode);
         let mut asked = 0;
         let served = self.run_until(end, |world| {
-            // Left to himself, the administrator says what he knows after a while.
+            // Without a fencing method, the operator confirms the dead nodes every ten seconds.
             if matches!(world.mode, Mode::Nothing | Mode::Silence) && world.now >= asked + 10 * S {
                 asked = world.now;
                 world.confirm_dead();
@@ -251,20 +252,21 @@ impl World {
     }
 }
 
-/// What a run is restricted to, where it looks for something in particular.
+/// Restricts a run, so that it is likely to reach a particular case.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Focus {
     pub mode: Option<Mode>,
-    /// Empty: any.
+    /// The kinds of faults. Empty means a random subset.
     pub faults: &'static [Fault],
-    /// All machines have one identity, as copies of one image have. Whoever starts while another one is stopped cannot know.
+    /// All machines have the same identity, like clones of one image. A node that starts while its twin is paused
+    /// cannot detect it, so all nodes start before the first fault.
     pub has_twins: bool,
-    /// There is always a split that lasts.
+    /// The run always includes a lasting partition.
     pub has_split: bool,
     pub release: Release,
 }
 
-/// Plays one seed, mostly with nodes of the current release.
+/// Runs one seed, mostly with nodes of the current release.
 pub fn play(seed: u64, verbose: bool) -> Outcome {
     let release = match seed % 7 {
         0 => Release::First,
@@ -274,7 +276,7 @@ pub fn play(seed: u64, verbose: bool) -> Outcome {
     play_in(seed, &Focus { release, ..Focus::default() }, verbose)
 }
 
-/// Plays one seed under restrictions.
+/// Runs one seed under the restrictions of `focus`.
 pub fn play_in(seed: u64, focus: &Focus, verbose: bool) -> Outcome {
     let mut world = World::new(seed, focus, verbose);
     let (mode, lease, count) = (world.mode, world.lease, world.machines.len());

@@ -1,4 +1,4 @@
-//! Stall tolerance in the simulation: probes, services, nodes that resume, and a routine stall that must evict no one.
+//! Stall tolerance in the simulation: probes, services, nodes that resume, and a routine stall that must evict no node.
 
 use cluster::engine::stall::StallInput;
 use cluster::id::{NodeId, Nonce, Tick};
@@ -7,7 +7,7 @@ use cluster::times::{DISK_STALL, DeadAfter};
 use super::invariants::{resumed_before_fenced, services_stop_first};
 use super::{Event, MS, Mode, S, World};
 
-/// Which release the nodes of a run are of.
+/// The lunfs release that the nodes of a run have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Release {
     /// 0.1.0: all times derive from the lease.
@@ -92,7 +92,7 @@ impl World {
         })
     }
 
-    /// A recovery of `victim` begins.
+    /// Checks that the services of `victim` have stopped when its recovery begins.
     pub(super) fn check_services(&mut self, victim: NodeId) {
         for machine in 0..self.machines.len() {
             let process = self.machines[machine].process.as_ref();
@@ -107,14 +107,14 @@ impl World {
         }
     }
 
-    /// A successor has joined: its lock manager will report sooner or later.
+    /// Schedules the result of the lock reclaim of a successor that has joined.
     pub(super) fn start_reclaim(&mut self, machine: usize, number: u64) {
         let when = self.now + if self.rng.permille(700) { self.rng.within(MS..S) } else { self.rng.within(S..25 * S) };
         let input = StallInput::Reclaimed(self.rng.permille(900));
         self.at(when, Event::Stall { machine, process: number, input });
     }
 
-    /// A successor is told to recover its predecessor, and writes from now on.
+    /// Ends a resumption if `victim` is this process's predecessor. The successor may write from then on.
     pub(super) fn finish_resume(&mut self, machine: usize, number: u64, victim: NodeId) {
         let fenced_at = self.fenced_at.get(&victim).copied();
         let Some(process) = self.process(machine, number) else { return };

@@ -1,4 +1,4 @@
-//! Requests on their way to the disk and back.
+//! Simulates disk requests from their submission to their completion.
 
 use std::ops::Range;
 
@@ -49,7 +49,8 @@ impl World {
         }
         let answered = self.now + if cut { self.rng.within(300 * MS..2 * S) } else { latency };
         self.at(answered, Event::Answered { flight: number, failed: true });
-        // It may have landed, may land late, or never. While its process lives nobody knows for how long.
+        // The failed write may have reached the disk, may reach it late, or never. While its process runs, the delay of
+        // an area write may exceed the drain time.
         let latest = if is_data { self.drain() } else { self.drain() * 4 };
         let when = match self.rng.within(0..3) {
             0 => None,
@@ -65,12 +66,12 @@ impl World {
         }
     }
 
-    /// Sector `index` of a write lands; `usize::MAX`: nothing of it ever will.
+    /// Sector `index` of a write reaches the disk. `usize::MAX` means that the whole write is lost.
     pub(super) fn land(&mut self, number: u64, index: usize) {
         let Some(flight) = self.flights.get_mut(&number) else { return };
         let count = sectors(&flight.target);
         let is_lost = index == usize::MAX || self.now > flight.lost_after;
-        // What is lost has nothing left to land.
+        // A lost write has no sectors left to arrive.
         flight.landed = if is_lost { count } else { index + 1 };
         let (home, is_answered) = (flight.machine, flight.answer.is_none());
         let is_last = is_lost || index + 1 >= count;
@@ -105,7 +106,7 @@ impl World {
         }
     }
 
-    /// Whether what has just landed may.
+    /// Checks the invariants for a sector that has just reached the disk.
     fn judge(&mut self, flight: &Flight, index: usize) {
         match &flight.target {
             Target::Area { place, bytes } => {
@@ -195,12 +196,12 @@ impl World {
         self.flights.values().any(|flight| flight.process == process && flight.answer.is_some())
     }
 
-    /// Anything of a process may still land.
+    /// Whether any write of a process may still reach the disk.
     pub fn has_writes(&self, process: u64) -> bool {
         self.flights.values().any(|flight| flight.process == process)
     }
 
-    /// A process has exited. What was answered with an error before lands soon, or never.
+    /// After the exit of a process, its failed writes reach the disk within the drain time, or never.
     pub(super) fn hasten_failed_writes(&mut self, process: u64) {
         let last = self.now + self.drain();
         for flight in self.flights.values_mut().filter(|flight| flight.process == process) {
@@ -208,7 +209,7 @@ impl World {
         }
     }
 
-    /// The disk drops whatever was sent under this key.
+    /// The disk drops all writes in flight under this key.
     pub(super) fn abort_writes(&mut self, key: Nonce) {
         self.flights.retain(|_, flight| flight.key != key || flight.answer.is_some());
         for flight in self.flights.values_mut().filter(|flight| flight.key == key) {
@@ -216,7 +217,7 @@ impl World {
         }
     }
 
-    /// A machine was reset: each of its writes lands whole, in part, or not at all.
+    /// After the reset of a machine, each of its writes reaches the disk wholly, in part, or not at all.
     pub(super) fn orphan_writes(&mut self, machine: usize) {
         let drain = self.drain();
         let numbers: Vec<u64> =
@@ -231,7 +232,7 @@ impl World {
             if landed >= count || choice == 0 {
                 self.flights.remove(&number);
             } else if choice == 1 {
-                // Torn: what has landed so far, and a part of the next sector.
+                // A torn write: the sectors so far, and a part of the next one.
                 if let Some(flight) = self.flights.remove(&number) {
                     self.put(&flight, landed, part);
                 }

@@ -1,6 +1,6 @@
-//! Whoever wants to leave is let go.
+//! Invariant: every request to leave completes.
 
-/// `waiting`: names of nodes that asked to leave and were not answered.
+/// `waiting` names the nodes whose request to leave has not completed.
 pub fn check(waiting: &[String]) -> Result<(), String> {
     if waiting.is_empty() { Ok(()) } else { Err(format!("no answer to a request to leave: {waiting:?}")) }
 }

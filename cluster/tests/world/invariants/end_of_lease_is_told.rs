@@ -1,8 +1,9 @@
-//! A lease that has ended is told to have ended before there is a new one: caches were to be dropped in between.
+//! Invariant: the engine reports an expired lease before it grants a new one, because caches must be invalidated in
+//! between.
 
 use cluster::id::Tick;
 
-/// A new lease begins at `now`; the last one was valid up to `lease_until`.
+/// A new lease begins at `now`. The previous one was valid until `lease_until`.
 pub fn check(is_frozen: bool, lease_until: Tick, now: Tick) -> Result<(), String> {
     if is_frozen || now < lease_until {
         return Ok(());

@@ -1,9 +1,10 @@
-//! Nobody is fenced before his eviction is decided: else two halves would shoot each other.
+//! Invariant: no node is fenced before its eviction is decided. The two sides of a partition would otherwise fence each
+//! other.
 
 use cluster::epoch::Epoch;
 use cluster::id::NodeId;
 
-/// `known`: the last epoch that the one who fences knows.
+/// `known` is the latest epoch that the fencing node knows.
 pub fn check(victim: NodeId, known: &Epoch) -> Result<(), String> {
     if known.victims.iter().any(|other| other.node == victim) {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Slot and generation name one life of one node, and so does the nonce of whoever has begun it: nothing that was said to one
-//! can reach another, and nobody is let in twice.
+//! Invariant: slot and generation identify one incarnation, and so does the nonce of a node that has joined. A message
+//! for one incarnation therefore cannot reach another, and none is admitted twice.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ pub struct GenerationsAreNew {
 }
 
 impl GenerationsAreNew {
-    /// `has_joined`: whether a node has ever had a lease. Who was thrown out before that may come back under its name.
+    /// Checks a decided epoch. `has_joined` returns whether a node has ever had a lease. A node that was evicted before
+    /// that may return with the same nonce.
     pub fn decided(&mut self, epoch: &Epoch, has_joined: impl Fn(NodeId) -> bool) -> Result<(), String> {
         for node in &epoch.members {
             let owner = *self.owners.entry((node.slot, node.generation)).or_insert(*node);

@@ -1,7 +1,7 @@
-//! Once faults have stopped, everybody who is up is a member with a lease, in one epoch, and no journal waits: a node that
-//! was frozen has thawed or joined again.
+//! Invariant: once the faults have stopped, every running node becomes a member with a lease, all in the same epoch,
+//! and no journal awaits recovery. A suspended node has resumed or joined again.
 
-/// What a node is like, for the checks at the end.
+/// The state of a node, for the checks at the end of a run.
 #[derive(Debug, Clone)]
 pub struct NodeView {
     pub name: String,

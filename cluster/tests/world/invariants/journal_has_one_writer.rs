@@ -1,5 +1,5 @@
-//! A journal, and the data under its locks, has one writer at a time: its owner, then whoever recovers it. What another
-//! one has written before lands no more.
+//! Invariant: a journal, and the data under its locks, has one writer at a time: first its owner, then its recoverer.
+//! No write of an earlier writer reaches the disk afterwards.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use cluster::id::NodeId;
 
 #[derive(Default)]
 pub struct JournalHasOneWriter {
-    /// The last one who was told to recover each journal.
+    /// The latest recoverer of each journal, as process and member.
     recoverers: BTreeMap<NodeId, (u64, NodeId)>,
     done: std::collections::BTreeSet<NodeId>,
 }
@@ -29,12 +29,12 @@ impl JournalHasOneWriter {
         Ok(())
     }
 
-    /// The epoch without the victim is decided.
+    /// Records that the epoch without the victim is decided.
     pub fn retired(&mut self, victim: NodeId) {
         self.done.insert(victim);
     }
 
-    /// A write to a journal lands.
+    /// Checks a write to a journal as it reaches the disk.
     pub fn lands(&self, journal: NodeId, process: u64, writer: Option<NodeId>) -> Result<(), String> {
         let fine = match self.recoverers.get(&journal) {
             None => writer == Some(journal),

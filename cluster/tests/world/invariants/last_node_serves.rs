@@ -1,4 +1,4 @@
-//! Down to one: whoever is the last to be up serves, and has recovered the others.
+//! Invariant: the last running node has a lease, and has recovered all other nodes.
 
 use super::heals::NodeView;
 

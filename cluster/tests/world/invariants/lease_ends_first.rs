@@ -1,4 +1,5 @@
-//! Nobody's gate is open while his journal is being recovered, nor that of a recoverer whose work was given to another.
+//! Invariant: a node's lease gate is closed while its journal is being recovered. So is that of a recoverer that has
+//! been replaced.
 
 use cluster::id::NodeId;
 

@@ -1,10 +1,11 @@
-//! A lease is dated from before its beat was submitted, and the watchdog is petted only after a beat that was quick.
+//! Invariant: a lease runs from before the submission of its heartbeat, and the watchdog is petted only after a fast
+//! heartbeat.
 
 use cluster::area::seal::Kind;
 use cluster::id::{Span, Tick};
 use cluster::times::{Lease, Times};
 
-/// A node's last beat: when it was submitted, by its clock, and the lease that it promises.
+/// A node's last heartbeat: its time of submission on the node's clock, and the lease that it states.
 #[derive(Debug, Clone, Copy)]
 pub struct LastBeat {
     pub submitted: Tick,
@@ -12,7 +13,7 @@ pub struct LastBeat {
 }
 
 impl LastBeat {
-    /// If `sector` is a beat: its kind stands in the seal, its lease at a fixed place.
+    /// `None` unless `sector` is a heartbeat. The record's kind is in the seal, and its lease at a fixed offset.
     pub fn of(submitted: Tick, sector: &[u8]) -> Option<Self> {
         let is_beat = sector.len() == 4096 && u16::from_be_bytes([sector[4], sector[5]]) == Kind::Beat as u16;
         let lease = Lease::from_ms(u32::from_be_bytes(sector[100..104].try_into().unwrap()));

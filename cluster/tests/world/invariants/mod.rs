@@ -1,4 +1,4 @@
-//! What must hold at every moment, one file each.
+//! The invariants of the membership simulation, one per file.
 
 pub mod answered;
 pub mod end_of_lease_is_told;

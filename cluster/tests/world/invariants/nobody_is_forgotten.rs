@@ -1,5 +1,5 @@
-//! Whoever is a member no more has left everything in its place, and has told the others what only it knew, or is a victim;
-//! and a victim is one until its journal is recovered.
+//! Invariant: a former member either has written everything back and transferred its lock state, or is a victim. A
+//! victim remains one until its journal is recovered.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +10,12 @@ use cluster::id::NodeId;
 pub struct NobodyIsForgotten {
     pub left_cleanly: BTreeSet<NodeId>,
     pub recovered: BTreeSet<NodeId>,
-    /// Who has had nothing left to tell, and in which epoch.
+    /// The nodes that have transferred their lock state, each with the epoch in which it did.
     pub handed_over: BTreeSet<(NodeId, u64)>,
 }
 
 impl NobodyIsForgotten {
-    /// `next` follows `last`.
+    /// Checks the transition from the epoch `last` to `next`.
     pub fn follows(&self, last: &Epoch, next: &Epoch) -> Result<(), String> {
         if next.number != last.number + 1 {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Epochs form one chain: whatever anybody takes for decided under a number is the same everywhere, and nobody goes back.
+//! Invariant: epochs form one chain. All nodes agree on the decided epoch of each number, and no node returns to an
+//! earlier one.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ pub struct OneChain {
 }
 
 impl OneChain {
-    /// `process` takes `epoch` for decided.
+    /// Checks an epoch that `process` regards as decided.
     pub fn knows(&mut self, process: u64, epoch: &Epoch) -> Result<(), String> {
         if epoch.number == 0 {
             return Ok(());

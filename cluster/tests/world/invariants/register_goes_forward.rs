@@ -1,4 +1,4 @@
-//! What lands in a register is later than what has landed before: a write that failed is not overtaken by another one.
+//! Invariant: a node's register writes reach the disk in sequence order, so no later write overtakes a failed one.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ pub struct RegisterGoesForward {
 }
 
 impl RegisterGoesForward {
-    /// `record`: a register with its seal, behind which sequence number and author stand.
+    /// Checks a register write as it reaches the disk. In `record`, the sequence number and the writer's nonce follow
+    /// the seal.
     pub fn lands(&mut self, slot: SlotNo, record: &[u8]) -> Result<(), String> {
         let field = |at: usize| u64::from_be_bytes(record[at..at + 8].try_into().unwrap());
         let (sequence, nonce) = (field(SEAL_BYTES), Nonce(field(SEAL_BYTES + 8)));

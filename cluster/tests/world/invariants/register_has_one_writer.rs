@@ -1,4 +1,5 @@
-//! Register sectors have one writer after the other: once the next owner has written, nothing of an earlier one lands.
+//! Invariant: a register has one writer at a time. Once the next owner has written it, no write of an earlier owner
+//! reaches the disk.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! A successor goes on with its predecessor's locks only if it reclaimed them before any epoch released them.
+//! Invariant: a successor keeps its predecessor's locks only if it reclaimed them before any epoch released them.
 
 use cluster::id::NodeId;
 

@@ -1,4 +1,4 @@
-//! A node's services have stopped before its recovery begins, which lets another node start them.
+//! Invariant: a node's services have stopped before its recovery begins, which lets another node start them.
 
 use cluster::id::{NodeId, Tick};
 

@@ -1,6 +1,6 @@
-//! When a split lasts, those who go on hear each other, both ways; and somebody does go on.
+//! Invariant: in a lasting partition at least one node survives, and the survivors reach each other in both directions.
 
-/// `serving`: machines with an open gate. `links[a][b]`: `b` hears `a`.
+/// `serving` lists the machines with an open lease gate. `links[a][b]` says whether datagrams from `a` reach `b`.
 pub fn check(serving: &[usize], links: &[Vec<bool>]) -> Result<(), String> {
     if serving.is_empty() {
         return Err("a split, and nobody goes on".to_owned());
