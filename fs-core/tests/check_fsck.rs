@@ -1,7 +1,7 @@
-//! The checker against `fsck.gfs2 -n`, on volumes that were damaged a little: what the one reports, the other has to
-//! report as well, except for what is listed here with its reason.
+//! Compares the checker with `fsck.gfs2 -n` on slightly corrupted volumes. If one reports a volume, the other must too,
+//! except for the known differences in `common/differences.rs`.
 //!
-//! `LUNFS_CHECKED=5000` tries so many variants, `LUNFS_CHECKED_SEED=77` one of them again.
+//! `LUNFS_CHECKED=5000` sets the number of variants, and `LUNFS_CHECKED_SEED=77` repeats one.
 
 // A test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -20,17 +20,17 @@ use crate::common::damage::{Base, damage, make_bases};
 use crate::common::differences::{is_only_ours, is_only_theirs};
 use crate::common::{Maker, Rng, Step, checker, fixture, fsck, run};
 
-/// What one of the judges said of a variant.
+/// The results of the checker (`ours`) and of `fsck.gfs2` (`theirs`) for one variant.
 struct Verdict {
     story: String,
-    /// Rules that the checker found broken, with a finding of each.
+    /// The violated rules that the checker reported, each with one finding.
     ours: BTreeMap<String, String>,
-    /// Exit status of `fsck.gfs2 -n`; `None`: it crashed, or did not end.
+    /// Exit status of `fsck.gfs2 -n`; `None` if it crashed or timed out.
     theirs: Option<i32>,
     output: String,
 }
 
-/// A volume of the kernel, with extended attributes and everything else that this node cannot make yet.
+/// Loads a volume that kernel GFS2 wrote, with extended attributes and other features.
 fn kernel_volume(name: &str) -> Base {
     let disk = fixture(name);
     let size = BlockSize::new(u32::from_be_bytes({
@@ -42,7 +42,7 @@ fn kernel_volume(name: &str) -> Base {
     Base::new(name.to_owned(), size, disk, BTreeMap::new())
 }
 
-/// Images of all volumes, for one thread.
+/// One thread's image files of all base volumes.
 struct Images {
     dir: tempfile::TempDir,
 }
@@ -60,7 +60,7 @@ impl Images {
         self.dir.path().join(base.to_string())
     }
 
-    /// Damages a volume, asks both judges, and takes the damage back.
+    /// Corrupts a volume, runs both programs on it, and restores the image file.
     fn variant(&self, bases: &[Base], seed: u64) -> Verdict {
         let mut rng = Rng::from_state(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let index = rng.below(bases.len() as u64) as usize;
@@ -90,7 +90,7 @@ impl Images {
 }
 
 impl Verdict {
-    /// Why the judges must not differ like this; `None` when they agree, or the reason is known.
+    /// Describes the disagreement of the two programs; `None` if they agree or the difference is a known one.
     fn objection(&self) -> Option<String> {
         let rules: Vec<&str> = self.ours.keys().map(String::as_str).collect();
         match (self.theirs, self.ours.is_empty()) {

@@ -1,4 +1,5 @@
-//! Each rule of the checker: a volume with just this damage gives just this finding, or just those that follow from it.
+//! Tests each rule of the checker: a volume with a single corruption yields exactly the matching finding and those that
+//! follow from it.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
@@ -25,14 +26,14 @@ use crate::common;
 use crate::common::differences::is_only_ours;
 use crate::common::{ForkDisk, checker, fsck_objects, run};
 
-/// A kind of damage, and the rules that it breaks.
+/// The rules that a corruption violates, and the function that applies the corruption.
 type Case = (&'static [&'static str], fn(&Lab, &ForkDisk));
 
 fn cases() -> Vec<Case> {
     [structure::CASES, files::CASES, directories::CASES, xattrs::CASES, system::CASES].concat()
 }
 
-/// Names of the rules that are declared in the checker, as the report has them.
+/// The names of all rules that the checker's source declares, spelled as in the report.
 fn declared() -> BTreeSet<String> {
     let source = include_str!("../src/check/rule.rs");
     let (_, rules) = source.split_once("pub enum Rule {").unwrap();
@@ -74,10 +75,11 @@ fn each_damage_gives_its_findings_and_no_others() {
         missing.retain(|rule| !rules.contains(&rule.as_str()));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    // A device that cannot be read has a test of its own; the other is the rules of single structures.
+    // `unreadable` has a test of its own. `format` only wraps the rules of single structures, which have their own
+    // names.
     missing.remove("unreadable");
     missing.remove("format");
-    // So do those that are only looked at when that is asked for.
+    // The quota rules are checked only on request, and have a test of their own too.
     missing.remove("quota-usage");
     missing.remove("quota-ids");
     assert!(missing.is_empty(), "no test for {missing:?}");
@@ -90,7 +92,7 @@ fn what_users_have_is_compared_when_that_is_asked_for() {
         let options = Options { quotas: true, quota_ids_max: ids_max, ..Options::default() };
         run(checker::findings_with(Arc::new(lab.disk.fork()), options)).1
     };
-    // The volume was filled without quotas: the file knows the root directory only.
+    // The volume was filled without quotas, so the quota file accounts only for the root directory.
     let found = quotas(1 << 20);
     assert!(!found.is_empty());
     for finding in found {
@@ -106,12 +108,12 @@ fn what_users_have_is_compared_when_that_is_asked_for() {
 #[test]
 fn a_block_that_cannot_be_read_is_a_finding_and_ends_nothing() {
     let lab = run(Lab::new());
-    // A leaf of a directory, among many that are read with it.
+    // The bad sector is in a directory leaf, which the checker reads in one request with many other blocks.
     let hole = lab.leaf << lab.size.shift();
     let (report, findings) = run(checker::findings(Arc::new(ScratchedDisk::new(lab.disk.write_protected(), [hole]))));
     let unreadable: Vec<_> = findings.iter().filter(|finding| finding.rule.name() == "unreadable").collect();
     assert!(matches!(unreadable.as_slice(), [finding] if finding.block.0 == lab.leaf), "{findings:?}");
-    // Names that stood there are missed, and nothing else.
+    // The only other consequence is that the inodes named in that leaf have no entry.
     let rules: Vec<&str> = report.rules.keys().map(String::as_str).collect();
     assert_eq!(rules, ["unnamed", "unreadable"]);
 }
@@ -162,7 +164,7 @@ fn a_journal_that_ends_in_a_hole_is_refused_by_mounts_as_well() {
     });
 }
 
-/// Counts, and ends the check after a while.
+/// Counts findings and cancellation polls, and cancels the check after `cancel_after` polls.
 struct Counter {
     findings: AtomicU64,
     looks: AtomicU64,

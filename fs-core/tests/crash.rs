@@ -1,9 +1,9 @@
-//! Power cuts at random moments of random workloads, on a disk that loses, keeps or tears whatever it was not told to
-//! flush. Afterwards the volume mounts, everything that was made durable is there, nothing is older than it may be, nothing
-//! is there that was never written, and neither the checker nor `fsck.gfs2` finds anything to complain about.
+//! Cuts the power at random points of random workloads, on a disk that loses, keeps or tears each unflushed write.
+//! Afterwards the volume must mount, all durable changes must be present, no content may be older than permitted or
+//! never written, and neither the checker nor `fsck.gfs2` may find an error.
 //!
-//! `LUNFS_CRASH_IMAGES` sets how many images are tried, `LUNFS_CRASH_SEED` the first workload. A failure prints the line that
-//! repeats it, and the smallest one that was found.
+//! `LUNFS_CRASH_IMAGES` sets the number of images, and `LUNFS_CRASH_SEED` the seed of the first workload. A failure
+//! prints the command that repeats it, and the smallest failing workload that was found.
 
 #![allow(
     clippy::unwrap_used,
@@ -67,7 +67,7 @@ fn orphans_are_freed_after_a_mount_that_was_cut_off() {
             medium.advance(log.events.len());
             medium.image(&Default::default())
         };
-        // A file that is open and has no name any more, when the power goes.
+        // The power fails while an unlinked file is open.
         let disk = Disk::recording(image.clone(), Rng::new(1));
         let fs = mount(&disk, Options::default(), 1 << 20, clock()).await.unwrap();
         let ino = fs.mknod(fs.root(), b"name", 0o100_600, (0, 0), ROOT).await.unwrap().ino;
@@ -75,7 +75,7 @@ fn orphans_are_freed_after_a_mount_that_was_cut_off() {
         fs.unlink(fs.root(), b"name").await.unwrap();
         fs.sync().await.unwrap();
         let image = all_kept(&image, &disk);
-        // It goes again when the journal has been replayed, and nothing else has happened.
+        // The power fails again right after the replay, before the orphan is freed.
         let disk = Disk::recording(image.clone(), Rng::new(2));
         mount(&disk, Options::default(), 1 << 20, clock()).await.unwrap();
         let image = all_kept(&image, &disk);
@@ -90,7 +90,7 @@ fn orphans_are_freed_after_a_mount_that_was_cut_off() {
     });
 }
 
-/// Who looks for the journals reads the disk, and not the log: the directory of journals may be half written there.
+/// A mount finds the journals before any replay, so it may see a half-written `jindex` directory.
 #[test]
 fn a_journal_that_is_being_added_hides_no_other() {
     const JOURNALS: u32 = 8;
@@ -110,7 +110,8 @@ fn a_journal_that_is_being_added_hides_no_other() {
             medium.advance(cut);
             for _ in 0..setting("LUNFS_CRASH_EACH", 50) / 10 {
                 let disk = Disk::plain(medium.image(&medium.fates(&mut rng)));
-                // Who finds a journal half made looks again after a while: time passes when nothing else happens.
+                // A mount that finds a half-created journal retries after a sleep, so the clock must advance while it
+                // waits.
                 let clock = clock();
                 let time = async {
                     loop {

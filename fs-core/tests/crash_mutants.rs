@@ -1,6 +1,8 @@
-//! The power cuts detect each mutant of one node. Journals are short here, so that the log wraps and fills often.
+//! Tests that the power cut simulation detects each single-node mutant. Journals are short here, so that the log wraps
+//! and fills often.
 //!
-//! `LUNFS_SHORT_IMAGES` is the number of images without a mutant, and `LUNFS_CRASH_SEED` their first workload.
+//! `LUNFS_SHORT_IMAGES` is the number of images without a mutant, and `LUNFS_CRASH_SEED` the seed of their first
+//! workload.
 
 use fs_core::mutants::POWER_CUTS;
 use posix_model::flags::Flags;
@@ -15,7 +17,7 @@ use crate::machine::search::{Search, Tally, explain, search, try_plan};
 
 const JUDGES: Judges = Judges { fsck_permille: 0 };
 const SEEDS_MAX: u64 = 800;
-/// The power cuts in the workload of a witness.
+/// The number of power cuts in the workload of a witness, the seed that detects a mutant.
 const CUTS: u64 = 20;
 
 fn path(name: &str) -> Path {
@@ -56,7 +58,7 @@ fn fsync_without_commit(block_bytes: u64) -> Vec<Op> {
     [create("data"), create("other")].into_iter().chain((1..8).flat_map(round)).collect()
 }
 
-/// The workloads for a mutant that rarely matters.
+/// Biases the workloads for a mutant that random workloads rarely expose.
 fn focus(mutant: &str) -> Option<Focus> {
     use Favourite::SetFlags;
     let usual =

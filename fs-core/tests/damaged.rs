@@ -1,10 +1,10 @@
-//! Damaged volumes: whatever a disk says, there is no panic, no endless loop, no memory without bound and no request
-//! outside the device, and each error names the rule that is broken and the block.
+//! Runs the filesystem on corrupt volumes. No disk content may cause a panic, an endless loop, unbounded memory use or
+//! a request outside the device, and each error names the block and the violated rule.
 //!
-//! A few volumes are made once; each variant is a copy of one of them with a little damage, which is opened, walked,
-//! written to and closed; the checker looks at some of them first. `LUNFS_DAMAGED=20000` tries so many variants,
-//! `LUNFS_DAMAGED_SEED=77` one of them again. Another mkfs.gfs2 makes other volumes, so the image of a variant of its
-//! volumes that fails is kept, and `LUNFS_DAMAGED_IMAGE` puts it in the place of what the seed would make.
+//! A few base volumes are built once. Each variant is a slightly corrupted copy of one, which the test mounts, reads,
+//! modifies and unmounts; on some variants the checker runs first. `LUNFS_DAMAGED=20000` sets the number of variants,
+//! and `LUNFS_DAMAGED_SEED=77` repeats one. Another version of `mkfs.gfs2` makes different base volumes, so the image
+//! of a failed variant is saved, and `LUNFS_DAMAGED_IMAGE` uses it instead of the one that the seed would produce.
 
 // A test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -31,10 +31,12 @@ use crate::common::{ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, Step, checker, 
 
 /// Cache of each mount, in bytes.
 const CACHE_BYTES: u64 = 1 << 20;
-/// Memory that a variant may have at once, in bytes: caches, the log that is read ahead, what was written to the disk.
+/// The peak memory that a variant may use, in bytes. It covers caches, log readahead and the blocks written to the
+/// in-memory disk.
 const MEMORY_MAX: isize = 48 << 20;
 
-/// What may be answered on a damaged volume: never that the device failed.
+/// Asserts that `result` is permitted on a corrupt volume, and returns its value. Corruption must withdraw the node,
+/// and must never appear as a device error.
 fn judge<T>(fs: &Fs, what: &str, result: Result<T, FsError>) -> Option<T> {
     match result {
         Ok(value) => return Some(value),
@@ -51,7 +53,7 @@ fn judge<T>(fs: &Fs, what: &str, result: Result<T, FsError>) -> Option<T> {
     None
 }
 
-/// Looks at everything, within reason.
+/// Reads the tree, up to a fixed number of entries. With a `model`, it also verifies the contents.
 async fn walk(fs: &Fs, model: Option<&BTreeMap<Vec<u8>, Vec<u8>>>) {
     let mut todo = VecDeque::from([(Vec::new(), fs.root())]);
     let mut budget = 600;
@@ -124,7 +126,7 @@ async fn look(fs: &Fs, attr: Attr, expected: Option<&Vec<u8>>) {
     }
 }
 
-/// Changes a little of everything, in some order.
+/// Applies a random sequence of modifying operations.
 async fn change(fs: &Fs, rng: &mut Rng) {
     let root = fs.root();
     let mut known = vec![root];
@@ -170,7 +172,8 @@ async fn change(fs: &Fs, rng: &mut Rng) {
             }
             19 => {
                 let (start, len) = (rng.below(20 << 20), rng.below(40 << 20));
-                // So long a range that none is discarded: what a damaged bitmap calls free may be anything.
+                // The minimum length is so large that nothing is discarded: a corrupt bitmap may mark any block as
+                // free.
                 judge(fs, "trim", fs.trim(start, len, 1 << 30, Capabilities::ALL, &|| true).await);
             }
             17 => {
@@ -211,12 +214,12 @@ async fn change(fs: &Fs, rng: &mut Rng) {
     }
 }
 
-/// What became of a variant.
+/// The result of running one variant.
 #[derive(Default)]
 struct Outcome {
     mounted: bool,
     withdrawn: bool,
-    /// The rule that was found broken.
+    /// The violated rule that the mount reported.
     broken: Option<Discriminant<CorruptKind>>,
     peak: isize,
 }
@@ -241,7 +244,7 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
     if std::env::var_os("LUNFS_DAMAGED_SEED").is_some() {
         eprintln!("{story}");
     }
-    // Independent of how many numbers the damage took.
+    // A new generator, so that the workload does not depend on how many numbers the corruption drew.
     let mut rng = Rng::from_state(!seed);
     let disk = match std::env::var_os("LUNFS_DAMAGED_IMAGE") {
         Some(image) => Arc::new(ForkDisk::from_bytes(&std::fs::read(image).unwrap())),
@@ -284,7 +287,8 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
         })
     }));
     let peak = peak();
-    // A log may say that something goes there; a pointer of a file may not.
+    // A journal replay may overwrite the superblock and the resource groups, but a write through a file's pointer must
+    // not.
     let moved = landmarks != base.landmarks(&disk) && !base.name.ends_with("dirty");
     let complaint = match outcome {
         Ok(_) if moved => "file data was written over the volume's skeleton".to_owned(),
@@ -347,7 +351,7 @@ fn whatever_a_volume_says_there_is_an_error_that_names_it_and_nothing_worse() {
         "{count} variants: {mounted} mounted, {withdrawn} of them withdrew, {rules} different rules broken; at most {} KiB of memory (variant {})",
         largest.0, largest.1
     );
-    // A test that mounts nothing, or damages nothing that matters, would pass as well.
+    // Without this check, the test would also pass if nothing mounted or no corruption had an effect.
     if count >= 1000 {
         assert!(mounted * 2 > count && withdrawn * 20 > count && rules >= 20, "too little happened");
     }

@@ -1,6 +1,6 @@
-//! Devices that fail. A failed read fails one operation. After a failed write or flush the node withdraws and writes
-//! nothing more. No result is wrong, and the healthy device has everything that was synced. `LUNFS_DEVICE_ERRORS=200`
-//! tries more requests of each kind.
+//! Runs the filesystem on a failing device. A failed read fails one operation. After a failed write or flush the node
+//! withdraws and writes nothing more. No result is wrong, and once the device works again it has everything that was
+//! synced. `LUNFS_DEVICE_ERRORS=200` fails more requests of each kind.
 
 // A test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -29,13 +29,13 @@ use crate::common::{
 const CACHE_BYTES: u64 = 128 << 10;
 const EIO: i32 = 5;
 
-/// What was promised: files in the root directory that are written once, and whose fsync has returned.
+/// The data that must survive: files in the root directory that are written once, and whose fsync has returned.
 #[derive(Clone, Default)]
 struct Promises {
     files: BTreeMap<String, Vec<u8>>,
-    /// A name that is being changed to another: either may be found.
+    /// The old and the new name of a rename in progress. Either may exist afterwards.
     moving: Option<(String, String)>,
-    /// This file grows; so much of it is promised.
+    /// The synced length of the file `LOG`, which grows.
     log: usize,
 }
 
@@ -45,7 +45,7 @@ fn log_content(len: usize) -> Vec<u8> {
     pattern(4711, len)
 }
 
-/// A bit of everything. What can be read back equals what was written.
+/// The workload: a mix of operations, which asserts that each read returns the data written.
 async fn work(fs: &Fs, promises: &mut Promises) -> Result<(), FsError> {
     let root = fs.root();
     let kept = fs.mkdir(root, b"kept", 0o755, ROOT).await?.ino;
@@ -82,7 +82,7 @@ async fn work(fs: &Fs, promises: &mut Promises) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Changes that nobody waits for.
+/// Makes changes without syncing them.
 async fn churn(fs: &Fs, dir: InodeNo, round: usize) -> Result<(), FsError> {
     for index in 0..25 {
         let name = format!("a file that comes and goes, {round} {index}");
@@ -122,7 +122,7 @@ async fn churn(fs: &Fs, dir: InodeNo, round: usize) -> Result<(), FsError> {
         fs.forget(ino, 1 + u64::from(index % 5 == 4));
     }
     fs.mkdir(dir, format!("dir{round}").as_bytes(), 0o755, ROOT).await?;
-    // Through the log, past it, and back.
+    // Switches a file between journaled and ordered data, and writes in each mode.
     let ino = fs.mknod(dir, format!("journaled {round}").as_bytes(), 0o100_644, (0, 0), ROOT).await?.ino;
     for (step, wanted) in [InodeFlags::JOURNALED, InodeFlags::default()].into_iter().cycle().take(4).enumerate() {
         fs.set_flags(ino, wanted, InodeFlags::JOURNALED, ROOT, Capabilities::ALL).await?;
@@ -154,15 +154,15 @@ async fn read_all_of(fs: &Fs, dir: InodeNo) -> Result<(), FsError> {
     Ok(())
 }
 
-/// What a round does with the device: a mount, the workload, an unmount, with one fault.
+/// The fault of one round: request `nth` of this kind fails, and all later ones too if it is `persistent`.
 struct Fault {
     operation: Operation,
     nth: u64,
     for_ever: bool,
 }
 
-/// Runs the workload on a device that fails, and checks that nothing wrong follows. Returns what was promised, and whether
-/// the fault came up.
+/// Mounts, runs the workload and unmounts with `fault` injected, and checks the node's reaction. Returns the synced
+/// data, and whether the fault was triggered.
 async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
     let device = FaultyDevice::new(disk.clone());
     let mut promises = Promises::default();
@@ -186,7 +186,7 @@ async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
         assert_eq!(error.errno(), EIO, "{error}");
     }
     if fault.operation == Operation::Read {
-        // An unmount works around reads that fail. Otherwise the operations continue when the device is healthy.
+        // An unmount tolerates failed reads. After a single failed read, further operations succeed.
         if !fault.for_ever && met(&device) {
             if let Ok(kept) = fs.lookup(fs.root(), b"kept").await {
                 churn(&fs, kept.ino, 100).await.unwrap();
@@ -232,7 +232,7 @@ async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
     (promises, met(&device))
 }
 
-/// The healthy device has what was promised.
+/// Asserts that the device, without faults, has all synced data.
 async fn check(disk: Arc<ForkDisk>, promises: &Promises, fault: &str) {
     let fs = mount(disk, 8 << 20, false).await.unwrap_or_else(|error| panic!("{fault}: {error}"));
     let find = async |name: &str| fs.lookup(fs.root(), name.as_bytes()).await;
@@ -253,14 +253,14 @@ async fn check(disk: Arc<ForkDisk>, promises: &Promises, fault: &str) {
         assert!(content.len() >= promises.log, "{fault}: the log has lost its end");
         assert!(content[..promises.log] == log_content(promises.log), "{fault}: the log has changed");
     }
-    // Whatever else is there can be read.
+    // The unsynced files that survived must be readable.
     if let Ok(kept) = find("kept").await {
         read_all_of(&fs, kept.ino).await.unwrap();
     }
     fs.unmount().await.unwrap();
 }
 
-/// `count` numbers below `limit`, the first ones among them and the last.
+/// Returns `count` evenly spaced numbers below `limit`, plus the first eight and the last.
 fn spread(limit: u64, count: u64) -> Vec<u64> {
     let mut numbers: Vec<u64> = (0..count.min(limit)).map(|index| index * limit / count.min(limit)).collect();
     numbers.extend((0..limit.min(8)).chain([limit.saturating_sub(1)]));
@@ -272,7 +272,7 @@ fn spread(limit: u64, count: u64) -> Vec<u64> {
 async fn all_faults_of(maker: Maker, bytes: u32, rounds: u64) {
     let size = BlockSize::new(bytes).unwrap();
     let clean = Arc::new(new_volume(maker, size).await);
-    // The second volume has a log to be replayed.
+    // A run without faults counts the requests, and yields a second volume with a dirty journal.
     let healthy = Arc::new(clean.fork());
     let device = FaultyDevice::new(healthy.clone());
     let fs = mount(Arc::new(device.clone()), CACHE_BYTES, false).await.unwrap();
@@ -312,7 +312,8 @@ async fn all_faults_of(maker: Maker, bytes: u32, rounds: u64) {
     assert!(met * 10 > number * 9, "{met} faults of {number} came up");
 }
 
-/// Mounting a volume that was cut off fails at each of its requests, and does no harm.
+/// Fails each device request of the mount of a crashed volume in turn, and asserts that the next mount still recovers
+/// it.
 async fn replay_fails(cut_off: &Arc<ForkDisk>, promised: &Promises) {
     let device = FaultyDevice::new(Arc::new(cut_off.fork()));
     drop(mount(Arc::new(device.clone()), CACHE_BYTES, false).await.unwrap());
@@ -383,7 +384,7 @@ fn an_orphan_with_an_unreadable_block_is_left_to_the_next_mount() {
         let ino = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
         write_all(&fs, ino, 0, &pattern(1, 4 << 20)).await.unwrap();
         fs.unmount().await.unwrap();
-        // Its indirect blocks are among these.
+        // The file's indirect blocks are among these.
         disk.bad.lock().extend((1..1100).map(|block| (ino.get() + block) * 4096));
 
         let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();

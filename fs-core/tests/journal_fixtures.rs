@@ -1,8 +1,9 @@
-//! Journals that the Linux kernel left dirty, replayed by lunfs on one copy and by `fsck.gfs2` on another.
+//! Replays journals that the Linux kernel left dirty, with lunfs on one copy and `fsck.gfs2` on another, and compares
+//! the results.
 //!
-//! The images are those of `tests/fixtures`, or of the folder `LUNFS_FIXTURES`.
+//! The images come from `tests/fixtures`, or from the folder `LUNFS_FIXTURES`.
 
-// A test as a whole: what fails may panic.
+// A failed check panics.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use fs_core::journal::head;
 use fs_core::journal::owner::Owners;
 use fs_core::journal::recover::{Recovery, Replayed};
 
-/// Start of the entries of a directory, or of the pointers of a tree, in a dinode.
+/// The offset of the directory entries or block pointers in a dinode.
 const DINODE_PAYLOAD: usize = 232;
 
 fn fixture(name: &str) -> PathBuf {
@@ -136,7 +137,7 @@ fn fsck(path: &Path) -> i32 {
     done.status.code().unwrap()
 }
 
-/// Compares all but the journals.
+/// Asserts that two images are equal outside their journals.
 async fn assert_same(ours: &Path, theirs: &Path) {
     let (ours, theirs) = (open(ours).await, open(theirs).await);
     let journals = ours.journals().await;
@@ -164,7 +165,7 @@ async fn check(name: &str, journals: usize) {
         let unpacked =
             Command::new("zstd").args(["-d", "--long=27", "-q", "-f"]).arg(&packed).arg("-o").arg(target).status();
         assert!(unpacked.unwrap().success());
-        // Packed read-only, unpacked read-only.
+        // zstd copies the mode of the archive, which may be read-only.
         let mut permissions = std::fs::metadata(target).unwrap().permissions();
         std::os::unix::fs::PermissionsExt::set_mode(&mut permissions, 0o600);
         std::fs::set_permissions(target, permissions).unwrap();

@@ -1,4 +1,4 @@
-//! The filesystem of one node on images of mkfs.gfs2, judged by fsck.gfs2 and by the checker.
+//! Runs a single node on images made by `mkfs.gfs2`, and verifies them with `fsck.gfs2` and the checker.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::cast_possible_truncation, clippy::cast_possible_wrap)] // a test
 
@@ -105,7 +105,7 @@ async fn a_tree_is_written_changed_and_found_again_for_all_block_sizes() {
             assert_eq!(read_all(&fs, file).await, content, "block size {block_size}, {len} bytes");
             model.insert(name, content);
         }
-        // Many names: the directory becomes a hashed one.
+        // So many entries that the directory gets a hash table.
         let many = fs.mkdir(fs.root(), b"many", 0o755, ROOT).await.unwrap().ino;
         for index in 0..3000 {
             let name = format!("name number {index}");
@@ -117,7 +117,7 @@ async fn a_tree_is_written_changed_and_found_again_for_all_block_sizes() {
         }
         fs.rename(many, b"name number 1", sub, b"moved", RenameMode::Replace, ROOT).await.unwrap();
         model.insert(b"moved".to_vec(), Vec::new());
-        // Truncate down, up, sparse.
+        // Shrinks a file, extends it, and creates a sparse one.
         let name = b"file-11".to_vec();
         let file = fs.lookup(sub, &name).await.unwrap().ino;
         let size = |size_bytes| SetAttr { size_bytes: Some(size_bytes), ..SetAttr::default() };
@@ -160,7 +160,7 @@ async fn a_tree_is_written_changed_and_found_again_for_all_block_sizes() {
         names.sort();
         names.dedup();
         assert_eq!(names.len(), 2 + 1999);
-        // Everything goes again, and the space comes back.
+        // Removing everything restores the original free space.
         for name in names.iter().filter(|name| name.len() > 2) {
             fs.unlink(many, name).await.unwrap();
         }
@@ -186,7 +186,7 @@ async fn a_tree_is_written_changed_and_found_again_for_all_block_sizes() {
     }
 }
 
-/// After a crash the search for inodes without names goes through resource groups that are being changed already.
+/// After a crash, the orphan scan runs on resource groups that operations are already changing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_is_used_while_orphans_of_a_crash_are_searched_for() {
     let dir = tempfile::tempdir().unwrap();
@@ -196,7 +196,7 @@ async fn a_volume_is_used_while_orphans_of_a_crash_are_searched_for() {
     let orphan = fs.mknod(fs.root(), b"orphan", 0o100600, (0, 0), ROOT).await.unwrap().ino;
     fs.unlink(fs.root(), b"orphan").await.unwrap();
     fs.fsync(orphan).await.unwrap();
-    // A crash: nobody unmounts.
+    // Simulates a crash: no unmount.
     drop(fs);
 
     let fs = Fs::mount(device(), MountOptions::default(), Arc::new(HostEnv)).await.unwrap();

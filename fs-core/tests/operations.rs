@@ -1,4 +1,5 @@
-//! What operations do on a volume in memory, one module for each kind. One program for all: most of building one is the filesystem.
+//! Tests of filesystem operations on in-memory volumes, one module per subject. They share one program, because most of
+//! a test program's build time goes into the filesystem.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 

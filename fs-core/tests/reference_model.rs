@@ -1,8 +1,9 @@
-//! Random sequences by several users, on the model and on a volume in memory: the same answers, errors and trees. What
-//! permissions forbid is the kernel's to refuse, and is compared on real mounts (`tests/suites/posix/posix_model.rs`).
+//! Runs random operation sequences of several users on the POSIX model and on an in-memory volume, and compares
+//! results, errors and trees. The kernel enforces permissions, so those are compared on real mounts
+//! (`tests/tests/posix_model.rs`).
 //!
-//! `LUNFS_MODEL_SEQUENCES` sets how many sequences are tried, `LUNFS_MODEL_SEED` the first seed. A failure prints the line
-//! that repeats it, and the shortest sequence that was found to fail.
+//! `LUNFS_MODEL_SEQUENCES` sets the number of sequences, and `LUNFS_MODEL_SEED` the first seed. A failure prints the
+//! command that repeats it, and the shortest failing sequence that was found.
 
 #![allow(
     clippy::unwrap_used,
@@ -59,12 +60,12 @@ async fn mount(disk: &Disk) -> Arc<Fs> {
     Fs::mount(Arc::new(disk.clone()), options, Arc::new(Clock::new(20))).await.unwrap()
 }
 
-/// What was answered.
+/// Counts the successful and the failed steps.
 #[derive(Debug, Default, Clone)]
 struct Answers {
     done: u64,
     refused: BTreeMap<Errno, u64>,
-    /// Of each operation, by its name: done, refused.
+    /// The successes and failures of each operation, by its name.
     operations: BTreeMap<String, (u64, u64)>,
 }
 
@@ -96,7 +97,8 @@ impl Answers {
     }
 }
 
-/// Why the volume does not do what the model does. What the volume is asked for goes through `twist`.
+/// Runs a case, and returns the first difference between the volume and the model. `alter` changes each step for the
+/// volume only, so that a test can provoke a difference.
 async fn differs(base: &Image, case: &Case, twist: fn(Step) -> Step, answers: &mut Answers) -> Option<String> {
     let disk = Disk::plain(base.clone());
     let mut fs = mount(&disk).await;
@@ -135,12 +137,12 @@ async fn differs(base: &Image, case: &Case, twist: fn(Step) -> Step, answers: &m
     (!errors.is_empty()).then(|| format!("the checker finds {errors:#?}"))
 }
 
-/// A sequence, and what it runs on.
+/// A sequence of steps, and the block size of its volume.
 #[derive(Clone)]
 struct Case {
     block_bytes: u32,
     steps: Vec<Step>,
-    /// The volume is unmounted and mounted after this step, if there is one.
+    /// The index of the step after which the volume is remounted. It may lie beyond the last step.
     remount_at: usize,
 }
 
@@ -213,7 +215,7 @@ fn a_volume_answers_as_the_model_does() {
     let (failures, total) = (failures.into_inner(), total.into_inner());
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
     println!("{total:?}");
-    // Most steps do something, and every error comes up that a filesystem decides on.
+    // Most steps succeed, and each errno that depends on the filesystem occurs.
     assert!(total.done > sequences * STEPS as u64 / 2, "{total:?}");
     if sequences >= 500 {
         for errno in [ENOENT, EEXIST, ENOTDIR, EISDIR, EINVAL, ENOTEMPTY, EPERM, EACCES, ENODATA, EOPNOTSUPP, EBADF] {

@@ -1,5 +1,5 @@
-//! The scrub against the offline checker: it reports only volumes that the checker rejects, and survives any corruption.
-//! `LUNFS_DAMAGED` sets the number of variants.
+//! Compares the scrub with the offline checker: it reports only volumes that the checker rejects, and survives any
+//! corruption. `LUNFS_DAMAGED` sets the number of variants.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]

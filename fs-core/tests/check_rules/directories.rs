@@ -1,4 +1,4 @@
-//! Directories: entries, hash tables, leaves; names and counts of names.
+//! Corruptions of directories: entries, hash tables, leaves and link counts.
 
 use fs_core::format::rgrp::BlockState;
 
@@ -7,7 +7,7 @@ use super::lab::PAYLOAD;
 
 pub(crate) const CASES: &[Case] = &[
     (&["dirent-target"], |lab, disk| lab.put(disk, lab.dir, lab.entry(disk, lab.dir, ".").offset + 24, 2, 8)),
-    // An entry that leads to the root, which counts it as a link.
+    // An entry points to the root, whose link count includes it.
     (&["directory-twice", "unnamed"], |lab, disk| {
         lab.retarget(disk, lab.dir, "empty", lab.root);
         lab.add(disk, lab.root, 52, 4, 1);
@@ -18,7 +18,7 @@ pub(crate) const CASES: &[Case] = &[
     (&["leaf-owner"], |lab, disk| lab.put(disk, lab.leaf, 40, 8, lab.dir)),
     (&["leaf-depth"], |lab, disk| lab.put(disk, lab.leaf, 24, 2, 12)),
     (&["leaf-depth", "unnamed"], |lab, disk| lab.put(disk, lab.leaf, 24, 2, 18)),
-    // Its own address: a chain that is a circle, and too early.
+    // The leaf's next pointer is its own address: a cycle, and a chain below the maximum depth.
     (&["leaf-chain", "referenced-twice"], |lab, disk| lab.put(disk, lab.leaf, 32, 8, lab.leaf)),
     (&["hash-table-hole"], |lab, disk| {
         // The first leaf fills several slots.
@@ -43,7 +43,7 @@ pub(crate) const CASES: &[Case] = &[
     (&["dirent-target"], |lab, disk| lab.put(disk, lab.sub, lab.entry(disk, lab.sub, "file").offset + 24, 2, 10)),
     (&["dirent-target"], |lab, disk| lab.add(disk, lab.sub, lab.entry(disk, lab.sub, "file").offset, 8, 1)),
     (&["dirent-leaf"], |lab, disk| {
-        // A name of the last slots in the first leaf.
+        // The first leaf gets a name whose hash belongs to the last slots of the table.
         let (name, place) = lab.entries(disk, lab.leaf).pop().unwrap();
         let mut number = 0;
         let other = loop {
@@ -56,7 +56,7 @@ pub(crate) const CASES: &[Case] = &[
         assert_eq!(place.block, lab.leaf);
         lab.rename(disk, lab.leaf, &name, &other);
     }),
-    // It becomes a name like any other.
+    // The renamed `.` becomes an ordinary entry.
     (&["directory-twice", "dot-missing", "link-count"], |lab, disk| lab.rename(disk, lab.dir, ".", "x")),
     (&["dot-target"], |lab, disk| lab.retarget(disk, lab.dir, ".", lab.root)),
     (&["link-count", "top-parent"], |lab, disk| lab.retarget(disk, lab.root, "..", lab.dir)),
@@ -78,7 +78,7 @@ pub(crate) const CASES: &[Case] = &[
     (&["directory-twice", "link-count", "unnamed"], |lab, disk| lab.retarget(disk, lab.dir, "empty", lab.sub)),
     (&["link-count", "parent-wrong"], |lab, disk| lab.retarget(disk, lab.sub, "..", lab.root)),
     (&["directory-circle", "unnamed"], |lab, disk| {
-        // dir contains sub, and sub now contains dir, instead of a file.
+        // `dir` contains `sub`, and `sub` contains `dir` instead of a file.
         lab.retarget(disk, lab.sub, "file", lab.dir);
         lab.retarget(disk, lab.dir, "..", lab.sub);
         lab.add(disk, lab.sub, 52, 4, 1);

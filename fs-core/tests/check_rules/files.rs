@@ -1,4 +1,4 @@
-//! Dinodes, trees, and who uses which block.
+//! Corruptions of dinodes, block trees and block ownership.
 
 use fs_core::format::rgrp::BlockState;
 
@@ -29,7 +29,7 @@ pub(crate) const CASES: &[Case] = &[
     (&["truncation-unfinished"], |lab, disk| lab.put(disk, lab.file, 128, 4, 0x2000_0000)),
     (&["block-count"], |lab, disk| lab.add(disk, lab.file, 64, 8, 1)),
     (&["block-count"], |lab, disk| lab.add(disk, lab.many, 64, 8, -1)),
-    // Not an inode any more: its name leads nowhere.
+    // The block is not a valid dinode, so its directory entry dangles.
     (&["bad-magic", "entry-dangling"], |lab, disk| lab.put(disk, lab.empty, 0, 4, 0)),
     (&["dinode-address", "entry-dangling"], |lab, disk| lab.add(disk, lab.empty, 32, 8, 1)),
     (&["dinode-mode", "entry-dangling"], |lab, disk| lab.put(disk, lab.empty, 40, 4, 0o070_644)),
@@ -37,7 +37,7 @@ pub(crate) const CASES: &[Case] = &[
     (&["dinode-size"], |lab, disk| lab.put(disk, lab.file, 56, 8, 1 << 63)),
     (&["symlink-shape"], |lab, disk| lab.put(disk, lab.symlink, 56, 8, 0)),
     (&["directory-size"], |lab, disk| lab.add(disk, lab.many, 56, 8, 8)),
-    // Blocks: marked as free, as another inode, not at all.
+    // Referenced blocks that the bitmap marks as free or as a dinode, or does not cover.
     (&["referenced-state"], |lab, disk| {
         lab.set_state(disk, lab.pointer(disk, lab.file, PAYLOAD, 1), BlockState::Free);
     }),
@@ -55,10 +55,10 @@ pub(crate) const CASES: &[Case] = &[
         lab.put(disk, lab.file, PAYLOAD, 8, lab.pointer(disk, lab.system["journal0"], PAYLOAD, 0));
     }),
     (&["leaked"], |lab, disk| lab.set_state(disk, lab.free, BlockState::Used)),
-    // A pointer that is missing: its block is nobody's, and missed in the count.
+    // A zeroed pointer: its block is leaked, and the dinode's block count is too high.
     (&["block-count", "leaked"], |lab, disk| lab.put(disk, lab.file, PAYLOAD, 8, 0)),
     (&["bad-magic", "leaked"], |lab, disk| lab.put(disk, lab.pointer(disk, lab.big, PAYLOAD, 0), 0, 4, 1)),
-    // A tree that is a circle: what hung there is lost.
+    // An indirect block points to itself, so the blocks below it are leaked.
     (&["leaked", "referenced-twice"], |lab, disk| {
         let indirect = lab.pointer(disk, lab.big, PAYLOAD, 0);
         lab.put(disk, lab.big, 138, 2, 3);

@@ -1,4 +1,4 @@
-//! A sound volume whose parts are known, and tools to damage it.
+//! A consistent volume with known block addresses, and helpers that corrupt it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use crate::common::{ForkDisk, Maker, ROOT, mount, new_volume, pattern, write_all
 /// Offset of content and pointers in a dinode.
 pub(crate) const PAYLOAD: usize = 232;
 
-/// An entry of a directory, where it stands.
+/// The location and the target of a directory entry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Place {
     pub(crate) block: u64,
     pub(crate) offset: usize,
-    /// Offset of the one before it.
+    /// Offset of the previous entry.
     pub(crate) previous: usize,
     pub(crate) target: u64,
 }
 
-/// The volume: blocks of 1 KiB, made by mkfs.gfs2, so that no checksum is in the way.
+/// The test volume. It has blocks of 1 KiB and is made by `mkfs.gfs2`, so an edit violates no lunfs checksum.
 pub(crate) struct Lab {
     pub(crate) disk: ForkDisk,
     pub(crate) size: BlockSize,
     pub(crate) places: Vec<RgrpPlace>,
-    /// System files by name, and those of the journal's node.
+    /// The dinode addresses of the system files by name, including the journal and its per-node files.
     pub(crate) system: BTreeMap<String, u64>,
     pub(crate) root: u64,
     /// An empty file in `dir`, its last entry.
@@ -41,7 +41,7 @@ pub(crate) struct Lab {
     /// A file with indirect blocks.
     pub(crate) big: u64,
     pub(crate) symlink: u64,
-    /// Linear directories: one in the root, one in that.
+    /// Linear directories: `dir` is in the root, and `sub` is in `dir`.
     pub(crate) dir: u64,
     pub(crate) sub: u64,
     /// A directory with a hash table, and a leaf of it.
@@ -135,19 +135,19 @@ impl Lab {
         self.put(disk, block, at, len, self.get(disk, block, at, len).wrapping_add_signed(more));
     }
 
-    /// Sets a field of a resource group's header, and says that its crc is not set.
+    /// Sets a field in the header of the first resource group, and zeroes its CRC, which means "not set".
     pub(crate) fn put_rgrp(&self, disk: &ForkDisk, at: usize, len: usize, value: u64) {
         let addr = self.places[0].addr.0;
         self.put(disk, addr, at, len, value);
         self.put(disk, addr, 64, 4, 0);
     }
 
-    /// A pointer of the array behind byte `first`.
+    /// Reads pointer `index` of the array that starts at byte `first`.
     pub(crate) fn pointer(&self, disk: &ForkDisk, block: u64, first: usize, index: usize) -> u64 {
         self.get(disk, block, first + 8 * index, 8)
     }
 
-    /// Entries of the linear directory `dir`, or of a leaf.
+    /// The entries of a linear directory or of a leaf.
     pub(crate) fn entries(&self, disk: &ForkDisk, block: u64) -> Vec<(String, Place)> {
         let image = disk.block(block, self.size);
         let mut at = if get(&image, 4, 4) == 6 { 104 } else { PAYLOAD };
@@ -173,7 +173,7 @@ impl Lab {
         self.entries(disk, dir).into_iter().find(|(found, _)| found == name).unwrap().1
     }
 
-    /// Lets an entry of a linear directory name another inode, with its number and type.
+    /// Points an entry of a linear directory to another inode, with that inode's formal number and type.
     pub(crate) fn retarget(&self, disk: &ForkDisk, dir: u64, name: &str, target: u64) {
         let place = self.entry(disk, dir, name);
         self.put(disk, dir, place.offset, 8, self.get(disk, target, 24, 8));
@@ -190,7 +190,7 @@ impl Lab {
         disk.poke(dir << self.size.shift(), &image);
     }
 
-    /// Takes an entry out of a linear directory, and counts one less.
+    /// Removes an entry from a linear directory, and decrements the directory's entry count.
     pub(crate) fn remove(&self, disk: &ForkDisk, dir: u64, name: &str) {
         let place = self.entry(disk, dir, name);
         let len = self.get(disk, dir, place.offset + 20, 2) as i64;
@@ -209,7 +209,7 @@ impl Lab {
         BlockState::from_bits((self.get(disk, header, byte, 1) >> shift) as u8)
     }
 
-    /// Gives a block another state in the bitmap, and sets all counters right.
+    /// Changes the state of a block in the bitmap, and adjusts the resource group and statfs counters to match.
     pub(crate) fn set_state(&self, disk: &ForkDisk, block: u64, state: BlockState) {
         let old = self.state(disk, block);
         let (header, byte, shift) = self.bits(block);

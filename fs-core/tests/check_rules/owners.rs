@@ -1,4 +1,4 @@
-//! Block to owner, and inode to path.
+//! Tests the checker's reverse lookups: from a block to its owner, and from an inode to its paths.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

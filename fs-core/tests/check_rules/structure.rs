@@ -1,4 +1,4 @@
-//! Superblock, marker, resource index, resource groups.
+//! Corruptions of the superblock, the lunfs marker, the resource index and resource groups.
 
 use fs_core::format::marker::{self, RawMarker};
 use zerocopy::IntoBytes;
@@ -30,10 +30,10 @@ pub(crate) const CASES: &[Case] = &[
     (&["rgrp-copy"], |lab, disk| lab.put_rgrp(disk, 56, 4, 12)),
     (&["rgrp-copy"], |lab, disk| lab.put_rgrp(disk, 24, 4, 1 << 31)),
     (&["rgrp-skip"], |lab, disk| lab.put_rgrp(disk, 36, 4, 5)),
-    // Of what is in the group, nothing is known any more.
+    // The state of the group's blocks is then unknown, so they cause no further findings.
     (&["bad-magic"], |lab, disk| lab.put(disk, lab.places[0].addr.0, 0, 4, 1)),
     (&["wrong-kind"], |lab, disk| lab.put(disk, lab.places[0].addr.0 + 1, 4, 4, 9)),
-    // The last group is made 8 blocks smaller, and a header stands in the first of them.
+    // Shrinks the last group by 8 blocks, and writes a resource group header to the first of them.
     (&["rgrp-unlisted"], |lab, disk| {
         let place = lab.places.last().unwrap();
         let (rindex, at) = (lab.system["rindex"], PAYLOAD + 96 * (lab.places.len() - 1));

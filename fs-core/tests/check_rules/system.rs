@@ -1,4 +1,4 @@
-//! System files and journals.
+//! Corruptions of system files and journals.
 
 use fs_core::attr::Timestamp;
 use fs_core::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
@@ -7,7 +7,7 @@ use super::Case;
 use super::lab::{Lab, PAYLOAD};
 use crate::common::ForkDisk;
 
-/// Block `position` of the journal.
+/// The disk address of block `position` of the journal.
 fn log_block(lab: &Lab, disk: &ForkDisk, position: usize) -> u64 {
     // Three levels at most: the journal has 8192 blocks.
     let journal = lab.system["journal0"];
@@ -23,20 +23,20 @@ fn log_block(lab: &Lab, disk: &ForkDisk, position: usize) -> u64 {
     block
 }
 
-/// Blocks of the journal. mkfs.gfs2 starts the log at a random one of them.
+/// The length of the journal in blocks. `mkfs.gfs2` starts the log at a random one of them.
 const LOG_LEN: usize = 8192;
 
-/// The block of the log that comes `distance` behind `position`: the log goes around.
+/// The log position `distance` blocks after `position`. The log wraps.
 fn after(position: usize, distance: usize) -> usize {
     (position + distance) % LOG_LEN
 }
 
-/// A block of the log that nothing was written to since the volume was made.
+/// A log position that has not been written since mkfs.
 fn untouched(lab: &Lab, disk: &ForkDisk) -> usize {
     after(head(lab, disk).0, LOG_LEN / 2)
 }
 
-/// Where the log's last header is, and its number.
+/// The position and the sequence number of the newest log header.
 fn head(lab: &Lab, disk: &ForkDisk) -> (usize, u64) {
     let header =
         |position: usize| log::parse_header(&disk.block(log_block(lab, disk, position), lab.size), position as u32);
@@ -99,7 +99,7 @@ pub(crate) const CASES: &[Case] = &[
         lab.remove(disk, lab.system["per_node"], "inum_range0");
     }),
     (&["journal-names", "system-flag"], |lab, disk| {
-        // A second name in jindex, behind journal0, where there is room: the file that had only one gets two.
+        // Adds an entry to `jindex`, in the free space after `journal0`. It is a second link to the empty file.
         let place = lab.entry(disk, lab.system["jindex"], "journal0");
         let jindex = lab.system["jindex"];
         let rest = lab.get(disk, jindex, place.offset + 20, 2);
@@ -143,7 +143,7 @@ pub(crate) const CASES: &[Case] = &[
         put_header(lab, disk, next, sequence + 1, next, flags::FLUSH_NORMAL);
     }),
     (&["journal-chain", "journal-dirty"], |lab, disk| {
-        // The log starts at a block that is not of this turn.
+        // The tail points to a block that was not written in this pass over the log.
         let (position, sequence) = head(lab, disk);
         let tail = after(position, 1);
         put_header(lab, disk, after(position, 2), sequence + 1, tail, flags::FLUSH_NORMAL);

@@ -1,4 +1,4 @@
-//! Extended attributes, made by hand: the blocks of a file become blocks of its attributes.
+//! Corruptions of extended attributes. Each case first turns the data blocks of a file into attribute blocks.
 
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::rgrp::BlockState;
@@ -10,13 +10,13 @@ use crate::common::damage::put;
 
 /// Offset of the first record.
 const FIRST: usize = 24;
-/// Length of the first record: one with a name of one byte, and a value of three.
+/// Length of the first record, which has a name of one byte and a value of three.
 const FIRST_LEN: usize = 24;
-/// Length of the second one: a pointer to a value of 100 bytes.
+/// Length of the second record, which points to a value of 100 bytes.
 const SECOND_LEN: usize = 1000 - FIRST_LEN;
 
-/// Gives the file of three blocks two attributes, one of which has its value in a block, and a list of blocks.
-/// Returns the list, the block of records, and that of the value.
+/// Gives the three-block file two attributes, the second with its value in a separate block. Returns the addresses of
+/// the indirect block that lists the attribute blocks, of the block of records, and of the value block.
 fn make(lab: &Lab, disk: &ForkDisk) -> [u64; 3] {
     let blocks = [0, 1, 2].map(|index| lab.pointer(disk, lab.file, PAYLOAD, index));
     for (addr, kind) in blocks.iter().zip([BlockKind::INDIRECT, BlockKind::XATTR, BlockKind::XATTR_DATA]) {

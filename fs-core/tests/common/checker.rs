@@ -1,4 +1,4 @@
-//! The checker, as tests call it.
+//! Runs the checker for tests and formats its findings.
 
 #![allow(dead_code)] // each test uses a part of it
 
@@ -10,7 +10,7 @@ use fs_core::check::rule::{Finding, Rule, Severity};
 use fs_core::check::{Options, check};
 use parking_lot::Mutex;
 
-/// Keeps what it is told.
+/// Collects the findings.
 #[derive(Default)]
 struct Keep(Mutex<Vec<Finding>>);
 
@@ -25,26 +25,26 @@ pub(crate) async fn findings(device: Arc<dyn BlockDevice>) -> (Report, Vec<Findi
     findings_with(device, Options::default()).await
 }
 
-/// The same, but for the limit of findings as `options` say.
+/// Checks a volume with `options`, except that `findings_max` is always 20.
 pub(crate) async fn findings_with(device: Arc<dyn BlockDevice>, options: Options) -> (Report, Vec<Finding>) {
     let keep = Keep::default();
     let report = check(device, Options { findings_max: 20, ..options }, &keep).await;
     (report, keep.0.into_inner())
 }
 
-/// What is wrong with a volume on which every mount has counted what users and groups have; empty for a sound one.
+/// The errors of a volume, including wrong quota usage. Every mount of the volume must have had quota accounting on.
 pub(crate) async fn errors_with_quotas(device: Arc<dyn BlockDevice>) -> Vec<String> {
     let (report, findings) = findings_with(device, Options { quotas: true, ..Options::default() }).await;
     lines(&report, &findings, |rule| rule.severity() == Severity::Error || matches!(rule, Rule::QuotaUsage { .. }))
 }
 
-/// What is wrong with a volume, notes left out; empty for a sound one.
+/// The errors of a volume, without notes; empty if it is consistent.
 pub(crate) async fn errors(device: Arc<dyn BlockDevice>) -> Vec<String> {
     let (report, findings) = findings(device).await;
     errors_among(&report, &findings)
 }
 
-/// The same, of what was found.
+/// The errors among the findings of a finished check.
 pub(crate) fn errors_among(report: &Report, findings: &[Finding]) -> Vec<String> {
     lines(report, findings, |rule| rule.severity() == Severity::Error)
 }

@@ -1,5 +1,5 @@
-//! Volumes with some of everything, and ways to damage them a little: fields that are worth it, values that nobody
-//! expects.
+//! Builds volumes that have every kind of structure, and corrupts them slightly: it sets significant fields to
+//! unexpected values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,31 +16,33 @@ use zerocopy::FromBytes;
 
 use super::{ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, mount, new_volume, pattern, write_all};
 
-/// A volume that variants are made of.
+/// A volume from which corrupt variants are derived.
 pub(crate) struct Base {
     pub(crate) name: String,
     pub(crate) size: BlockSize,
     pub(crate) disk: ForkDisk,
-    /// Blocks by what they are; file data that is worth damaging among them.
+    /// Block addresses by metadata type. `KIND_RINDEX` and `KIND_COUNTERS` list the blocks with the content of the
+    /// resource index and of the statfs files.
     pub(crate) kinds: BTreeMap<u32, Vec<u64>>,
-    /// Resource index: blocks and where in them entries start.
+    /// The blocks of the resource index, each with the offset at which its entries start.
     pub(crate) rindex: Vec<(u64, usize)>,
-    /// Content of regular files by path, and targets of links.
+    /// The content of regular files and the targets of symlinks, by path.
     pub(crate) model: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// All metadata in place has checksums, and nothing will be replayed.
+    /// All metadata has checksums, and no journal needs a replay.
     pub(crate) protected: bool,
 }
 
 pub(crate) const KIND_RINDEX: u32 = 100;
 pub(crate) const KIND_COUNTERS: u32 = 101;
 
-/// Attributes of inode `number`: small and large ones, more than one block of records.
+/// The name and value of extended attribute `index` of file `number`. Values are small or large, and the names are long
+/// enough to need several blocks of records.
 pub(crate) fn attribute(number: u64, index: u64, block_bytes: usize) -> (Vec<u8>, Vec<u8>) {
     let len = [0, 20, block_bytes, 5 * block_bytes, 9][index as usize % 5];
     (format!("user.{index}{}", "n".repeat(100)).into_bytes(), pattern(number * 100 + index, len))
 }
 
-/// Sets an access control list and attributes.
+/// Sets `count` extended attributes and an ACL.
 async fn add_attributes(fs: &Fs, ino: InodeNo, number: u64, count: u64, block_bytes: usize) -> Result<(), FsError> {
     for index in 0..count {
         let (name, value) = attribute(number, index, block_bytes);
@@ -49,13 +51,13 @@ async fn add_attributes(fs: &Fs, ino: InodeNo, number: u64, count: u64, block_by
     fs.setxattr(ino, ACCESS, ACL, &SetXattr::default(), ROOT).await
 }
 
-/// Owner, user 5, group, mask, others: all may do everything.
+/// An ACL that grants rwx to the owner, user 5, the group, the mask and others.
 pub(crate) const ACL: &[u8] = &[
     2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 7, 0, 5, 0, 0, 0, 4, 0, 7, 0, 255, 255, 255, 255, 16, 0, 7, 0,
     255, 255, 255, 255, 32, 0, 7, 0, 255, 255, 255, 255,
 ];
 
-/// Fills a volume with one of everything.
+/// Fills a volume with every kind of inode and metadata block.
 pub(crate) async fn fill(fs: &Fs, model: &mut BTreeMap<Vec<u8>, Vec<u8>>, block_bytes: usize) -> Result<(), FsError> {
     let root = fs.root();
     let file = async |dir: InodeNo, name: &[u8]| fs.mknod(dir, name, 0o100_644, (0, 0), ROOT).await;
@@ -100,7 +102,7 @@ pub(crate) async fn make_bases(maker: Maker, size: BlockSize) -> Result<[Base; 2
     fs.unmount().await?;
     let clean = Base::new(format!("{maker:?} {} clean", size.bytes()), size, disk.fork(), model.clone());
 
-    // A second time, cut off: orphans, freed blocks, a log to be replayed.
+    // A second mount ends in a crash, which leaves orphans, freed blocks and a dirty journal.
     let fs = mount(disk.clone(), 8 << 20, false).await?;
     for (index, blocks) in [1, 70].into_iter().enumerate() {
         let name = format!("orphan{index}").into_bytes();
@@ -146,7 +148,7 @@ impl Base {
                 counters.push(addr);
             }
         }
-        // Headers in the unused part of the journal interest nobody.
+        // Headers in the unused part of the journal are not worth corrupting.
         let descriptors = kinds.get(&BlockKind::LOG_DESCRIPTOR.0).cloned().unwrap_or_default();
         if let Some(headers) = kinds.get_mut(&BlockKind::LOG_HEADER.0) {
             let (first, last) = (headers[0], *headers.last().unwrap());
@@ -161,8 +163,8 @@ impl Base {
 }
 
 impl Base {
-    /// What the superblock and the blocks of the resource groups say they are, wherever the resource index of the
-    /// undamaged volume has them.
+    /// The magic number and type that `disk` has in the superblock and in each resource group header and bitmap block.
+    /// The addresses come from the resource index of the uncorrupted volume.
     pub(crate) fn landmarks(&self, disk: &ForkDisk) -> Vec<Vec<u8>> {
         let mut addrs = vec![Superblock::addr(self.size).0];
         for (addr, start) in &self.rindex {
@@ -186,7 +188,7 @@ pub(crate) fn put(block: &mut [u8], at: usize, len: usize, value: u64) {
     }
 }
 
-/// A value that somebody might not expect: numbers of blocks of all kinds, limits.
+/// Picks an unexpected value for a field: the address of a block of any type, or a boundary value.
 pub(crate) fn value(rng: &mut Rng, base: &Base, own: u64, old: u64) -> u64 {
     let kinds: Vec<&Vec<u64>> = base.kinds.values().collect();
     let blocks = base.disk.blocks(base.size);
@@ -215,7 +217,7 @@ pub(crate) fn value(rng: &mut Rng, base: &Base, own: u64, old: u64) -> u64 {
     }
 }
 
-/// Fields of blocks of a kind: offset and length in bytes.
+/// Picks a field of a block of type `kind`. Returns its offset and length in bytes.
 pub(crate) fn fields(rng: &mut Rng, base: &Base, block: &[u8], kind: u32) -> (usize, usize) {
     const DINODE: [(usize, usize); 24] = [
         (24, 8),
@@ -252,7 +254,7 @@ pub(crate) fn fields(rng: &mut Rng, base: &Base, block: &[u8], kind: u32) -> (us
     const ENTRY: [(usize, usize); 5] = [(0, 8), (8, 4), (16, 8), (24, 4), (28, 4)];
     let len = block.len() as u64;
     if rng.one_in(12) {
-        // The header that all have.
+        // The metadata header, which all types share.
         return *rng.pick(&[(0, 4), (4, 4), (8, 4), (12, 4), (16, 4), (20, 4)]);
     }
     match BlockKind(kind) {
@@ -284,13 +286,13 @@ pub(crate) fn fields(rng: &mut Rng, base: &Base, block: &[u8], kind: u32) -> (us
     }
 }
 
-/// One of the pointers behind byte `first`, often one of the first.
+/// Picks a pointer of the array that starts at byte `first`, often one of the first four.
 pub(crate) fn pointer_field(rng: &mut Rng, block_bytes: u64, first: u64) -> (usize, usize) {
     let count = if rng.one_in(2) { 4 } else { (block_bytes - first) / 8 };
     ((first + 8 * rng.below(count)) as usize, 8)
 }
 
-/// A field of some directory entry of the area behind byte `first`.
+/// Picks a field of one of the directory entries that start at byte `first`.
 pub(crate) fn dirent_field(rng: &mut Rng, block: &[u8], first: usize) -> (usize, usize) {
     let mut starts = vec![first];
     let mut at = first;
@@ -303,7 +305,7 @@ pub(crate) fn dirent_field(rng: &mut Rng, block: &[u8], first: usize) -> (usize,
     if start + at + len <= block.len() { (start + at, len) } else { (first + at, len) }
 }
 
-/// A field, a byte of the name, or a pointer, of some attribute's record.
+/// Picks a field, a name byte or a pointer of an extended attribute record.
 fn xattr_field(rng: &mut Rng, block: &[u8]) -> (usize, usize) {
     let mut starts = vec![24];
     let mut at = 24;
@@ -317,7 +319,7 @@ fn xattr_field(rng: &mut Rng, block: &[u8]) -> (usize, usize) {
     if start + at + len <= block.len() { (start + at, len) } else { (24 + at, len) }
 }
 
-/// Makes checksums true again that were true before.
+/// Recomputes the checksums that the block had before it was changed.
 pub(crate) fn seal(addr: u64, block: &mut [u8]) {
     let Some(header) = meta::header(block) else { return };
     if header.kind.get() == BlockKind::LOG_HEADER.0 {
@@ -352,7 +354,7 @@ pub(crate) fn seal(addr: u64, block: &mut [u8]) {
     meta::seal(BlockAddr(addr), block, jid, version);
 }
 
-/// Damages the disk a little; says how, and whether checksums have to reveal it.
+/// Corrupts one block. Returns a description, and whether a checksum must detect the corruption.
 pub(crate) fn damage(rng: &mut Rng, base: &Base, disk: &ForkDisk) -> (String, bool) {
     let kinds: Vec<u32> = base.kinds.keys().copied().collect();
     let kind = *rng.pick(&kinds);

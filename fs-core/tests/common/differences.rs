@@ -1,12 +1,12 @@
-//! Where the checker and `fsck.gfs2 -n` (gfs2-utils 3.5) are of different opinions, and why.
+//! Lists the known differences between the checker and `fsck.gfs2 -n` (gfs2-utils 3.5), with their reasons.
 
-/// What the checker reports and `fsck.gfs2 -n` does not mind. By name of the rule.
+/// Rules that the checker reports and `fsck.gfs2 -n` does not. In the reasons, "it" is `fsck.gfs2`.
 const ONLY_OURS: &[(&str, &str)] = &[
-    // What it does not know.
+    // Extensions of lunfs, which `fsck.gfs2` does not know.
     ("bad-checksum", "it does not know lunfs's checksums"),
     ("marker-invalid", "it does not know lunfs's marker; a note"),
     ("cluster-area-overlap", "it does not know lunfs's marker"),
-    // What it does not look at, and readers do.
+    // Fields that `fsck.gfs2` does not check, although a mount depends on them.
     ("multihost-format", "no kernel mounts such a volume"),
     ("block-size", "it does not look at the shift; no kernel mounts such a volume"),
     ("repair-interrupted", "it goes on with the repair; nobody mounts such a volume"),
@@ -35,7 +35,7 @@ const ONLY_OURS: &[(&str, &str)] = &[
     ("journal-shape", "it does not look for holes in journals"),
     ("journal-dirty", "it says so, and examines what is in place, which may be sound"),
     ("journal-chain", "it does not read a log that it does not replay"),
-    // Notes.
+    // Findings that the checker reports only as notes.
     ("rgrp-copy", "readers do not look at it"),
     ("rgrp-skip", "readers do not look at it"),
     ("rgrp-unlisted", "an interrupted growth leaves one behind"),
@@ -48,23 +48,23 @@ const ONLY_OURS: &[(&str, &str)] = &[
     ("journal-sequence", "it minds more than ten"),
 ];
 
-/// Rules with which come others that follow from them.
+/// Rules that `fsck.gfs2` misses and that cause further findings. One of them excuses all findings of a volume.
 const EXCUSES: &[(&str, &str)] = &[
     ("xattr-list-hole", "it stops at the first zero in a list of extended attribute blocks; the kernel does not"),
     ("dirent-chain", "a record that leads out of its block ends its walk over the entries"),
     ("parent-wrong", "it sets `..` right in memory, also with -n, before it counts names"),
 ];
 
-/// What `fsck.gfs2 -n` reports, and the checker does not. By a part of what it prints. None was found.
+/// Problems that `fsck.gfs2 -n` reports and the checker does not, by a substring of the output. None is known.
 const ONLY_THEIRS: &[(&str, &str)] = &[];
 
-/// It is known that `fsck.gfs2` does not mind these rules being broken together.
+/// Whether `fsck.gfs2` is known to accept a volume that violates exactly these rules.
 pub(crate) fn is_only_ours(rules: &[&str]) -> bool {
     let is_in = |list: &[(&str, &str)], rule: &str| list.iter().any(|(name, _)| *name == rule);
     rules.iter().any(|rule| is_in(EXCUSES, rule)) || rules.iter().all(|rule| is_in(ONLY_OURS, rule))
 }
 
-/// It is known that the checker does not mind what `fsck.gfs2` says here.
+/// Whether the checker is known to accept the problem that `fsck.gfs2` reports in `output`.
 pub(crate) fn is_only_theirs(output: &str) -> bool {
     ONLY_THEIRS.iter().any(|(part, _)| output.contains(part))
 }

@@ -27,7 +27,7 @@ pub(crate) use test_kit::disk::ForkDisk;
 
 pub(crate) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
-/// A clock that ticks with every look at it.
+/// A clock that advances by one second each time it is read.
 #[derive(Default)]
 pub(crate) struct TickingEnv(AtomicI64);
 
@@ -40,17 +40,17 @@ impl Env for TickingEnv {
     }
 }
 
-/// Bytes that follow from a seed.
+/// Pseudorandom bytes that depend only on `seed`.
 pub(crate) fn pattern(seed: u64, len: usize) -> Vec<u8> {
     Rng::from_state(seed).bytes(len)
 }
 
-/// Who makes a volume.
+/// The program that formats a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Maker {
-    /// The crate mkfs: with checksums.
+    /// The `mkfs` crate, which writes checksums.
     Lunfs,
-    /// mkfs.gfs2: without.
+    /// `mkfs.gfs2`, which writes no lunfs checksums.
     Gfs2,
 }
 
@@ -59,7 +59,7 @@ pub(crate) async fn new_volume(maker: Maker, size: BlockSize) -> ForkDisk {
     new_volume_with(maker, size, 1).await
 }
 
-/// An empty volume of the crate mkfs.
+/// An empty volume, formatted by the `mkfs` crate.
 pub(crate) async fn new_volume_of(size_bytes: u64, size: BlockSize, journals: u32) -> ForkDisk {
     let disk = ForkDisk::new(size_bytes);
     let options = mkfs::options::Options {
@@ -70,7 +70,7 @@ pub(crate) async fn new_volume_of(size_bytes: u64, size: BlockSize, journals: u3
     };
     let plan = mkfs::plan::Plan::new(size_bytes, &disk.geometry(), &options).unwrap();
     let created = Timestamp { sec: 1_600_000_000, nsec: 0 };
-    // The same volume each time, so that a seed leads to the same variant of it.
+    // A fixed identity gives the same volume each time, so that a seed always yields the same corrupt variant.
     let identity = mkfs::options::Identity { uuid: uuid::Uuid::from_u128(0x1f5), created, seed: 5 };
     mkfs::format(&disk, &plan, &identity, false, &|_| ()).await.unwrap();
     disk
@@ -97,7 +97,8 @@ pub(crate) async fn new_volume_with(maker: Maker, size: BlockSize, journals: u32
     }
 }
 
-/// mkfs.gfs2, which makes the same volume each time. Its PID and the time seed the journals; only root can fix the PID.
+/// A `mkfs.gfs2` command that makes the same volume each time. Its PID and the time seed the journals; only root can
+/// fix the PID.
 pub(crate) fn mkfs_gfs2() -> std::process::Command {
     const SCRIPT: &str = r#"alone='unshare --pid --fork'
         $alone true 2>/dev/null || alone=
@@ -120,7 +121,7 @@ pub(crate) fn fixture(name: &str) -> ForkDisk {
     ForkDisk::from_bytes(&std::fs::read(&image).unwrap())
 }
 
-/// What `fsck.gfs2 -n` objects to; `None` for a clean volume.
+/// The output of `fsck.gfs2 -n` if it rejects the volume; `None` for a clean volume.
 pub(crate) fn fsck_objects(disk: &ForkDisk) -> Option<String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("image");
@@ -129,7 +130,7 @@ pub(crate) fn fsck_objects(disk: &ForkDisk) -> Option<String> {
     (status != Some(0)).then_some(text)
 }
 
-/// `fsck.gfs2 -n` on an image: its exit status, `None` when it crashed or ran in circles, and what it printed.
+/// Runs `fsck.gfs2 -n` on an image. Returns its exit status (`None` if it crashed or timed out) and its output.
 pub(crate) fn fsck(image: &Path) -> (Option<i32>, String) {
     let out = std::process::Command::new("timeout").args(["-k", "1", "10", "fsck.gfs2", "-n"]).arg(image).output();
     let out = out.expect("fsck.gfs2 (package gfs2-utils) is needed");
@@ -159,7 +160,7 @@ pub(crate) async fn read_whole(fs: &Fs, ino: InodeNo) -> Result<Vec<u8>, FsError
     }
 }
 
-/// Names of the attributes that `caller` sees.
+/// The names of the extended attributes that `caller` sees.
 pub(crate) async fn names(fs: &Fs, ino: InodeNo, caller: Caller) -> Vec<Vec<u8>> {
     let list = fs.listxattr(ino, caller).await.unwrap();
     list.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
@@ -171,18 +172,18 @@ pub(crate) fn assert_sound(disk: &ForkDisk, story: &str) {
     }
 }
 
-/// Names of the two access control lists.
+/// The attribute names of the access ACL and the default ACL.
 pub(crate) const ACCESS: &[u8] = b"system.posix_acl_access";
 pub(crate) const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// Runs a future on this thread alone.
+/// Runs a future to completion on the current thread.
 pub(crate) fn run<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
 }
 
 static STEPS: Mutex<BTreeMap<u64, (String, Instant)>> = Mutex::new(BTreeMap::new());
 
-/// Something that must end within [`STEP_MAX`]; ends when dropped.
+/// A watchdog guard: the test program exits unless it is dropped within [`STEP_MAX`].
 pub(crate) struct Step(u64);
 
 /// Many times what a step takes on a busy machine.
@@ -215,7 +216,7 @@ fn watch() {
     }
 }
 
-/// Unmounts, and asserts that the checker and the referee find nothing.
+/// Unmounts, and asserts that neither the checker nor `fsck.gfs2` finds an error.
 pub(crate) async fn close(fs: Arc<Fs>, disk: &Arc<ForkDisk>, story: &str) {
     fs.unmount().await.unwrap();
     drop(fs);
@@ -224,7 +225,7 @@ pub(crate) async fn close(fs: Arc<Fs>, disk: &Arc<ForkDisk>, story: &str) {
     assert_sound(disk, story);
 }
 
-/// A new volume of about so many resource groups of 32 MiB.
+/// A new volume with about `groups` resource groups of 32 MiB.
 pub(crate) async fn volume_of_groups(groups: u64) -> Arc<ForkDisk> {
     let (group_bytes, disk) = (32 << 20, Arc::new(ForkDisk::new(groups * (32 << 20))));
     let options = mkfs::options::Options {

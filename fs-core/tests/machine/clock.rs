@@ -1,4 +1,4 @@
-//! Time, which passes with the steps that are done, so that the same seed gives the same run.
+//! A virtual clock that advances with the steps of the workload, so that a seed always gives the same run.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use fs_core::attr::Timestamp;
 use fs_core::env::Env;
 
-/// The clock of a run. Each look at it is a second later; sleeping takes some steps.
+/// The clock of a run. Each reading is one second later than the last, and a sleep lasts a fixed number of steps.
 pub(crate) struct Clock {
     now: AtomicI64,
     steps: AtomicU64,
@@ -22,7 +22,7 @@ impl Clock {
         Self { now: AtomicI64::new(0), steps: AtomicU64::new(0), stepped: tokio::sync::Notify::new(), sleep_steps }
     }
 
-    /// A step was done.
+    /// Counts a finished step, and wakes the sleepers.
     pub(crate) fn step(&self) {
         self.steps.fetch_add(1, Ordering::Relaxed);
         self.stepped.notify_waiters();

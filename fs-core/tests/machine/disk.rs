@@ -1,8 +1,8 @@
-//! Disks in memory, and the log of one.
+//! In-memory disks that can record their writes and flushes.
 //!
-//! A disk of a workload yields at random within each request, so that requests overlap in all orders; a read that meets
-//! a write under way sees any mixture of old and new sectors. Two writes of one sector at the same time are nobody's
-//! right, and end the test.
+//! A recording disk yields at random within each request, so that requests overlap in all orders. A read that overlaps
+//! a write in flight sees any mixture of old and new sectors. Two concurrent writes of one sector are a bug of the
+//! filesystem, and fail the test.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use test_kit::Rng;
 
 pub(crate) const SECTOR: usize = 512;
 const CHUNK: usize = 4096;
-/// What stands where nobody has written: no metadata, no content, not zero.
+/// The content of unwritten and discarded bytes. It is not zero, and is neither valid metadata nor file content.
 pub(crate) const FILL: u8 = 0xdb;
 
 /// The content of a disk. A clone costs one pointer for each 4 KiB, and shares what neither side has changed.
@@ -22,7 +22,7 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// A disk on which nobody has written.
+    /// An image that has never been written.
     pub(crate) fn new(size_bytes: u64) -> Self {
         Self { chunks: vec![None; size_bytes as usize / CHUNK] }
     }
@@ -62,7 +62,7 @@ impl Image {
         }
     }
 
-    /// What stood there is gone.
+    /// Resets a range to `FILL`.
     fn discard(&mut self, offset: u64, len: usize) {
         let (mut at, end) = (offset as usize, offset as usize + len);
         while at < end {
@@ -84,12 +84,12 @@ impl Image {
     }
 }
 
-/// A write as it was asked for. A discard is one as well, of bytes that nobody wants.
+/// A recorded write request. A discard counts as a write of `FILL`.
 #[derive(Clone)]
 pub(crate) struct Write {
     pub(crate) offset: u64,
     pub(crate) len: usize,
-    /// `None`: discarded.
+    /// `None` for a discard.
     data: Option<IoBuf>,
     pub(crate) durable: bool,
 }
@@ -99,14 +99,14 @@ impl Write {
         self.data.is_none()
     }
 
-    /// What it makes of a sector of the disk.
+    /// The bytes that this request writes to `sector` of the disk.
     pub(crate) fn sector(&self, sector: u64) -> &[u8] {
         let start = (sector * SECTOR as u64 - self.offset) as usize;
         self.data.as_ref().map_or(&[FILL; SECTOR], |data| &data[start..start + SECTOR])
     }
 }
 
-/// What happened at a disk. Numbers count writes, or flushes.
+/// An event at a disk, with the number of the write or flush.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     Issued(usize),
@@ -115,7 +115,7 @@ pub(crate) enum Event {
     FlushDone(usize),
 }
 
-/// All that happened at a disk, in order.
+/// All writes and events of a disk, in order.
 #[derive(Default)]
 pub(crate) struct Log {
     pub(crate) writes: Vec<Write>,
@@ -128,18 +128,18 @@ struct State {
     log: Log,
     under_way: Vec<(u64, u64)>,
     rng: Rng,
-    /// So many requests out of a hundred take so many turns: as long as many others together.
+    /// The percentage of slow requests, and the most yields that one takes. Many other requests can complete meanwhile.
     slow: (u64, u64),
 }
 
-/// A disk. Clones are the same disk.
+/// A block device on an `Image`. Clones share the same disk.
 #[derive(Clone)]
 pub(crate) struct Disk {
     state: Arc<Mutex<State>>,
     size_bytes: u64,
-    /// Requests are logged, and overlap.
+    /// Writes and flushes are logged, and yield so that they overlap.
     recording: bool,
-    /// Reads overlap as well.
+    /// Reads yield too.
     slow_reads: bool,
 }
 
@@ -149,12 +149,12 @@ impl Disk {
         Self::with(image, rng, true)
     }
 
-    /// The same, whose reads take no time: what a mount reads side by side is much, and the order of it no matter.
+    /// Like `recording`, but reads complete at once: a mount issues many concurrent reads, whose order does not matter.
     pub(crate) fn recording_writes(image: Image, rng: Rng) -> Self {
         Self { slow_reads: false, ..Self::with(image, rng, true) }
     }
 
-    /// A disk that does at once what it is asked for.
+    /// A disk that completes each request at once and records nothing.
     pub(crate) fn plain(image: Image) -> Self {
         Self::with(image, Rng::new(0), false)
     }
@@ -166,7 +166,7 @@ impl Disk {
         Self { state: Arc::new(Mutex::new(state)), size_bytes, recording, slow_reads: recording }
     }
 
-    /// How many events there were so far.
+    /// The number of events so far.
     pub(crate) fn position(&self) -> usize {
         self.state.lock().log.events.len()
     }
@@ -179,7 +179,8 @@ impl Disk {
         self.state.lock().image.clone()
     }
 
-    /// A write is on its way; `early` is what it may have done to the image by then.
+    /// Logs a write as issued, and returns its number. `early` applies the part that reads can see while it is in
+    /// flight.
     fn begin(&self, write: Write, early: impl FnOnce(&mut Image, &mut Rng)) -> usize {
         let mut state = self.state.lock();
         let State { image, log, under_way, rng, .. } = &mut *state;
@@ -205,7 +206,7 @@ impl Disk {
         log.events.push(Event::Done(number));
     }
 
-    /// Lets others run for a while.
+    /// Yields a random number of times, so that other tasks run.
     async fn wait(&self) {
         if !self.recording {
             return;
@@ -293,7 +294,7 @@ impl BlockDevice for Disk {
         })
     }
 
-    /// From the moment it is asked for, nobody can count on what stood there.
+    /// The old content is lost as soon as the discard is issued.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         Box::pin(async move {
             self.geometry().check(Operation::Discard, offset_bytes, len_bytes)?;
@@ -304,7 +305,7 @@ impl BlockDevice for Disk {
             }
             let write = Write { offset: offset_bytes, len, data: None, durable: false };
             let number = self.begin(write, |image, _| image.discard(offset_bytes, len));
-            // They take long, on many disks.
+            // Discards are slow on many disks.
             for _ in 0..5 {
                 self.wait().await;
             }

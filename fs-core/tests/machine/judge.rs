@@ -1,4 +1,7 @@
-//! One image: everything that has to hold for what is on a disk after a power cut.
+//! The oracle of the power cut simulation: recovers one disk image and checks the result.
+//!
+//! The image must mount, each worker's tree must be in a state that its history permits, further operations must work,
+//! and the checker must find no error.
 
 use std::sync::Arc;
 
@@ -22,14 +25,14 @@ use super::see::{self, View};
 use super::story::Story;
 use super::volume;
 
-/// Who else judges.
+/// Selects the optional checks of an image.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Judges {
-    /// So many images out of a thousand are shown to fsck.gfs2.
+    /// How many images in a thousand `fsck.gfs2` checks too.
     pub(crate) fsck_permille: u64,
 }
 
-/// Why the image after a cut at `cut` must not be.
+/// Recovers and checks the image that a power cut after `cut` events has left. The error describes the violation.
 pub(crate) async fn judge(
     plan: &Plan,
     recording: &Recording,
@@ -38,7 +41,7 @@ pub(crate) async fn judge(
     mut rng: Rng,
     judges: Judges,
 ) -> Result<(), String> {
-    // Recovery may be cut off as well, and what follows it.
+    // Further power cuts may interrupt the recovery and the unmount after it.
     let mut replays = 0;
     while rng.chance(25) && replays < 3 {
         image = interrupted(image, plan.options, &mut rng).await?;
@@ -58,7 +61,7 @@ pub(crate) async fn judge(
     }
     fs.unmount().await.map_err(|error| after(&format!("unmounting fails: {error}")))?;
     drop(fs);
-    // Whoever counts, counts right; who does not, leaves behind what is wrong.
+    // Quota usage must be exact if the mounts had accounting on. Otherwise it is expected to be wrong.
     let counted = plan.options.quota.accounts();
     let look = check::Options { quotas: counted, ..check::Options::default() };
     let (report, findings) = checker::findings_with(Arc::new(disk.clone()), look).await;
@@ -66,7 +69,7 @@ pub(crate) async fn judge(
     if counted {
         errors.extend(findings.iter().filter(|found| matches!(found.rule, Rule::QuotaUsage { .. })).map(checker::line));
     }
-    // Each mount frees what an earlier one has left.
+    // The checker only notes orphans, but this mount must have freed all that earlier mounts left.
     errors.extend(findings.iter().filter(|finding| finding.rule == Rule::Orphan).map(checker::line));
     if !errors.is_empty() {
         return Err(after(&format!("the checker finds {errors:#?}")));
@@ -79,7 +82,7 @@ pub(crate) async fn judge(
     Ok(())
 }
 
-/// Mounts, perhaps unmounts, and cuts the power at any moment of that.
+/// Mounts, sometimes unmounts, and returns the image after a power cut at a random point of that.
 async fn interrupted(image: Image, options: Options, rng: &mut Rng) -> Result<Image, String> {
     let disk = Disk::recording_writes(image.clone(), rng.fork());
     let fs = mount(&disk, options, 1 << 20, Arc::new(Clock::new(1)))
@@ -96,10 +99,10 @@ async fn interrupted(image: Image, options: Options, rng: &mut Rng) -> Result<Im
     Ok(medium.image(&fates))
 }
 
-/// Writes and flushes at the end of a recording, among which a late power cut comes.
+/// A late power cut falls within this many events of the end of a recording.
 const LATE: u64 = 40;
 
-/// A power cut at any moment: what it leaves, and the trees that are there after recovery.
+/// Cuts the power at a random point of a recording. Returns the image before recovery, and the workers' trees after it.
 pub(crate) async fn cut_once(plan: &Plan, recording: &Recording, rng: &mut Rng) -> Result<(Image, Vec<Tree>), String> {
     let mut medium = Medium::new(&recording.base, &recording.log);
     let events = recording.log.events.len() as u64;
@@ -114,7 +117,7 @@ pub(crate) async fn cut_once(plan: &Plan, recording: &Recording, rng: &mut Rng) 
     Ok((image, trees))
 }
 
-/// The workers' trees, each in a state that it may be in after a cut at `cut`.
+/// Reads the workers' trees, and checks that each is in a state that a cut at `cut` permits.
 async fn trees(fs: &Fs, recording: &Recording, cut: usize) -> Result<Vec<Tree>, String> {
     let mut found = Vec::new();
     for (number, (story, root)) in recording.stories.iter().zip(&recording.roots).enumerate() {
@@ -124,7 +127,7 @@ async fn trees(fs: &Fs, recording: &Recording, cut: usize) -> Result<Vec<Tree>, 
     Ok(found)
 }
 
-/// The state that the tree is in, with the contents that its files have.
+/// Finds the latest permitted state that matches `view`. Returns its tree, with the file contents of `view`.
 fn state(story: &Story, view: &View, cut: usize) -> Result<Tree, String> {
     let possible = story.possible(cut);
     let mut reasons = Vec::new();
@@ -153,7 +156,7 @@ fn state(story: &Story, view: &View, cut: usize) -> Result<Tree, String> {
     ))
 }
 
-/// The volume can be used as if nothing had happened.
+/// Runs a few more random steps on the recovered volume, and compares the results with the model.
 async fn go_on(plan: &Plan, mut runner: Runner, mut tree: Tree, mut rng: Rng) -> Result<(), String> {
     let block_bytes = u64::from(plan.block_bytes);
     let profile = Profile {

@@ -1,13 +1,15 @@
-//! What a disk with a volatile cache has kept when the power goes.
+//! Models which writes a disk with a volatile cache retains after a power cut.
 //!
-//! Fault model
-//! * A write is in the cache from the moment it is asked for, and may reach the medium at any time from then on.
-//! * A flush makes durable every write that was complete when it began; a durable write (FUA) itself when it completes.
-//! * When the power goes, each write that is not durable is kept, lost or torn: of its sectors of 512 bytes any subset
-//!   reaches the medium; or shredded: of its words of eight bytes any subset does, as on a medium that was in the middle of
-//!   a sector. So writes between two flushes may be lost in any combination, which is any order.
-//! * Of two writes of one sector that are both kept, the later one counts.
-//! * A discard is a write of bytes that nobody wants: until a flush it may have happened, or not, or in part.
+//! The fault model:
+//! * A write is in the cache from the moment it is issued, and may reach the medium at any later time.
+//! * A flush makes every write durable that was complete when the flush began. A FUA write is durable when it
+//!   completes.
+//! * At a power cut, each write that is not durable is kept, lost, torn or shredded. Of a torn write, any subset of the
+//!   512-byte sectors reaches the medium. Of a shredded write, any subset of the 8-byte words does, as on a medium that
+//!   was in the middle of a sector. Writes between two flushes may thus be lost in any combination, which covers every
+//!   reordering.
+//! * If two writes of one sector are both kept, the later one wins.
+//! * A discard is a write of filler bytes: until a flush it may have taken effect fully, partly or not at all.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +17,14 @@ use super::disk::{Event, Image, Log, SECTOR};
 
 use test_kit::Rng;
 
-/// What became of a write that was not durable.
+/// The effect of a power cut on a write that was not durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
     Kept,
     Lost,
-    /// Some sectors are kept; which, follows from the number.
+    /// A subset of the sectors is kept. The seed selects it.
     Torn(u64),
-    /// Some words are.
+    /// A subset of the 8-byte words is kept. The seed selects it.
     Shredded(u64),
 }
 
@@ -36,7 +38,7 @@ impl Fate {
         }
     }
 
-    /// What becomes of a sector that is not lost.
+    /// Writes a surviving sector to `image`, or some of its words if the write is shredded.
     fn put(self, sector: u64, data: &[u8], image: &mut Image) {
         let at = sector * SECTOR as u64;
         let Self::Shredded(seed) = self else { return image.write(at, data) };
@@ -49,7 +51,7 @@ impl Fate {
     }
 }
 
-/// Fates by number of the write.
+/// The fate of each pending write, by its number.
 pub(crate) type Fates = BTreeMap<usize, Fate>;
 
 /// The medium and the cache after some events of a log.
@@ -57,10 +59,10 @@ pub(crate) struct Medium<'a> {
     log: &'a Log,
     at: usize,
     durable: Image,
-    /// By sector: writes that are not durable, oldest first.
+    /// For each sector, the numbers of the writes that are not durable, oldest first.
     cached: BTreeMap<u64, Vec<usize>>,
     done: Vec<bool>,
-    /// Writes that a flush under way covers.
+    /// For each flush in flight, the writes that it will make durable.
     flushes: BTreeMap<usize, Vec<usize>>,
 }
 
@@ -76,7 +78,7 @@ impl<'a> Medium<'a> {
         }
     }
 
-    /// Goes on to the moment after event number `to`.
+    /// Advances to the state after the first `to` events.
     pub(crate) fn advance(&mut self, to: usize) {
         while self.at < to {
             match self.log.events[self.at] {
@@ -115,12 +117,12 @@ impl<'a> Medium<'a> {
         self.log.writes[number].sector(sector)
     }
 
-    /// A write is durable, and what was there before it is history.
+    /// Makes a write durable, and drops the older cached versions of its sectors.
     fn settle(&mut self, number: usize) {
         for sector in self.sectors(number) {
             let data = self.sector(number, sector);
             let Some(versions) = self.cached.get_mut(&sector) else { continue };
-            // A later one may have been settled before.
+            // A later write of this sector may be durable already.
             let Some(index) = versions.iter().position(|version| *version == number) else { continue };
             versions.drain(..=index);
             if versions.is_empty() {
@@ -148,7 +150,7 @@ impl<'a> Medium<'a> {
         let mut fate = |number: usize| {
             let die = rng.below(100);
             match kind {
-                // All but one of them.
+                // Kinds 6 and 7 keep or lose all writes but one.
                 6 if number == one => Fate::Lost,
                 7 if number == one => Fate::Kept,
                 _ if die < lost => Fate::Lost,
@@ -160,7 +162,7 @@ impl<'a> Medium<'a> {
         pending.into_iter().map(|number| (number, fate(number))).collect()
     }
 
-    /// What the medium has if the power goes now.
+    /// The content of the medium if the power fails at this point and the pending writes have these fates.
     pub(crate) fn image(&self, fates: &Fates) -> Image {
         let mut image = self.durable.clone();
         for (sector, versions) in &self.cached {

@@ -1,4 +1,4 @@
-//! Workloads from seeds, and recording them.
+//! Generates a workload from a seed, and runs it on a recording disk.
 
 use std::sync::Arc;
 
@@ -25,31 +25,31 @@ use super::volume;
 /// Permissions of the directories that workers work in.
 pub(crate) const WORKER_MODE: u32 = 0o755;
 
-/// What workloads do more often than others.
+/// Biases the generated workloads towards certain operations.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Focus {
     pub(crate) favourites: &'static [Favourite],
     pub(crate) flags: Flags,
     pub(crate) chores_permille: u64,
-    /// Always those of [`Plan::returns`].
+    /// Whether every plan, or none, has `Plan::extends_eof`.
     pub(crate) returns: bool,
     /// The first operations of each worker, given the block size in bytes.
     pub(crate) opening: fn(u64) -> Vec<Op>,
 }
 
-/// Which volumes and workloads there are.
+/// Bounds on the volumes and workloads that are generated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
     /// Some volumes are made by mkfs.gfs2.
     pub(crate) foreign: bool,
-    /// Only the first part of each journal is used, so that the log comes around often, and is full often.
+    /// Only the first part of each journal is used, so that the log wraps and fills often.
     pub(crate) short_journals: bool,
-    /// Steps that all workers do together, at most.
+    /// Bounds the random number of steps of all workers together.
     pub(crate) steps: u64,
     pub(crate) focus: Option<Focus>,
 }
 
-/// How a volume is mounted, for the workload and ever after.
+/// The options of every mount of a volume, during the workload and after it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Options {
     pub(crate) quota: quota::Mode,
@@ -57,33 +57,33 @@ pub(crate) struct Options {
     discard: bool,
 }
 
-/// A workload, and what it is run on. The same plan always gives the same recording.
+/// A workload, with its volume and mount options. The same plan always gives the same recording.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) block_bytes: u32,
     /// Made by mkfs.gfs2, so without checksums.
     foreign: bool,
-    /// Blocks of the journal that are used, if not all.
+    /// The number of journal blocks that are used; `None` for all.
     journal_blocks: Option<u32>,
     /// Blocks from the start of the log to the end of the journal.
     before_end: u64,
-    /// About so many blocks are free; `None`: enough of them.
+    /// The approximate number of free blocks; `None` if space is ample.
     free_blocks: Option<u64>,
     cache_bytes: u64,
     pub(crate) options: Options,
-    /// What some users and groups may have, in blocks. It counts where quotas are on.
+    /// Quota limits of some users and groups, in blocks. Empty unless quotas are enforced.
     limits: Vec<(QuotaId, u64)>,
-    /// So many steps out of a thousand are followed by work on the volume as a whole: trims, and what administrators do.
+    /// How many steps in a thousand are followed by an administrative operation: a trim, a quota sync or a new limit.
     chores_permille: u64,
-    /// Steps between two commits in the background; `None`: nothing happens in the background.
+    /// Steps between two background commits; `None` if no background task runs.
     interval: Option<u64>,
     unmounts: bool,
-    /// So many steps out of a thousand are done before a first power cut. The others are done on what it has left.
+    /// How many steps in a thousand run before a first power cut. The rest runs on the image that this cut leaves.
     first_life_permille: usize,
-    /// The first power cut comes while a file is made longer, and the file is made longer again at once.
+    /// The first power cut interrupts an append, and the next mount extends the file again at once.
     returns: bool,
-    /// What each worker does.
+    /// The steps of each worker.
     pub(crate) workers: Vec<Vec<Step>>,
 }
 
@@ -98,7 +98,7 @@ impl Plan {
         let limits = if quota.enforces() { limits(&mut rng) } else { Vec::new() };
         let first_life_permille = if within.short_journals { 0 } else { *rng.pick(&[0, 0, 300, 700]) };
         let returns = within.focus.map_or_else(|| first_life_permille > 0 && rng.chance(30), |focus| focus.returns);
-        // What it writes has to find room.
+        // The steps of `eof_extension_steps` need free space.
         let free_blocks = free_blocks.filter(|_| !returns);
         let count = 1 + rng.below(3) as usize;
         let steps = (20 + rng.below(within.steps)) as usize / count;
@@ -145,7 +145,7 @@ impl Plan {
         }
     }
 
-    /// What it is, for people.
+    /// Describes the plan for a failure report.
     pub(crate) fn describe(&self) -> String {
         let mut text = format!(
             "seed {}: blocks of {} bytes, by {}, journal of {} blocks, log {} blocks before its end, free blocks: {}, cache of {} \
@@ -173,17 +173,17 @@ impl Plan {
         text
     }
 
-    /// A step may find that there is no room for it.
+    /// Whether a step may fail with ENOSPC.
     const fn is_full(&self) -> bool {
         self.free_blocks.is_some()
     }
 
-    /// The first power cut comes near the end of what was done.
+    /// Whether the first power cut falls near the end of the recording.
     pub(crate) const fn cuts_late(&self) -> bool {
         self.returns
     }
 
-    /// The journal is shorter than any that a volume can have, so one operation may be too much for it.
+    /// Whether the journal is shorter than that of any real volume, so that a single operation may not fit into it.
     pub(crate) const fn is_short(&self) -> bool {
         self.journal_blocks.is_some()
     }
@@ -194,7 +194,7 @@ impl Plan {
     }
 }
 
-/// Limits of some users, and of a group.
+/// Draws quota limits for some users and a group.
 fn limits(rng: &mut Rng) -> Vec<(QuotaId, u64)> {
     let mut limits = Vec::new();
     for user in USERS.iter().filter(|user| !user.is_root()) {
@@ -225,14 +225,15 @@ pub(crate) async fn mount(
     Fs::mount(Arc::new(disk.clone()), options, clock).await
 }
 
-/// How often a step found no room.
+/// The numbers of steps that ENOSPC or EDQUOT failed or cut short.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Refused {
     pub(crate) by_space: u64,
     pub(crate) by_quota: u64,
 }
 
-/// What a step has left behind that found no room for all it was to do; `None`: there is no excuse for what it answered.
+/// The tree after a step that lacked space, and therefore failed or copied only a part. `None` if a lack of space
+/// cannot explain the result.
 pub(crate) fn cut_short(before: &Tree, step: &Step, expected: &Outcome, found: &Outcome) -> Option<Tree> {
     let mut tree = before.clone();
     match (&step.op, expected, found) {
@@ -246,7 +247,7 @@ pub(crate) fn cut_short(before: &Tree, step: &Step, expected: &Outcome, found: &
     Some(tree)
 }
 
-/// A workload as it went.
+/// The record of one run of a workload.
 pub(crate) struct Recording {
     /// The disk before the mount.
     pub(crate) base: Image,
@@ -254,12 +255,14 @@ pub(crate) struct Recording {
     /// The workers' directories.
     pub(crate) roots: Vec<InodeNo>,
     pub(crate) stories: Vec<Story>,
-    /// Steps that found no room on the volume, and those that found none within a limit.
+    /// The steps that lacked space on the volume or within a quota.
     pub(crate) refused: Refused,
 }
 
-/// The last steps before a power cut and the first ones after it, which meet what it has left behind the end of a file: the data of an append
-/// without the larger size. There a write that ends just at the old end makes zeroes, in memory only, and one further on makes the file longer.
+/// The last steps before a power cut and the first steps after it, which exercise stale data beyond EOF.
+///
+/// The cut can leave the data of an append on the disk without the larger size. Afterwards, a write that ends exactly
+/// at the old EOF zeroes the rest of its block in memory only, and a write at a higher offset extends the file.
 fn longer(block_bytes: u64) -> (Vec<Step>, Vec<Step>) {
     let named = |name: &str| Path(vec![name.to_owned()]);
     let file = || Target::Named(named("longer"));
@@ -310,14 +313,14 @@ async fn prepare(plan: &Plan) -> Result<(Image, Vec<InodeNo>), FsError> {
     Ok((disk.image(), roots))
 }
 
-/// Leaves about `free` blocks.
+/// Fills the volume until about `free` blocks are left.
 async fn fill(fs: &Fs, free: u64) -> Result<(), FsError> {
     let ino = fs.mknod(fs.root(), b"ballast", Kind::File.bits() | 0o600, (0, 0), ROOT).await?.ino;
     let mut offset = 0;
     loop {
         let statfs = fs.statfs().await?;
         let left = statfs.blocks_free.saturating_sub(free) * u64::from(statfs.block_size_bytes);
-        // Pointers take a little as well.
+        // Leaves space for indirect blocks.
         let len = (left - left / 32).min(1 << 20);
         if len < 4 * u64::from(statfs.block_size_bytes) {
             return Ok(());
@@ -327,7 +330,7 @@ async fn fill(fs: &Fs, free: u64) -> Result<(), FsError> {
     }
 }
 
-/// Runs the workload. An error says what the filesystem did wrong on the way.
+/// Runs and records the workload. The error describes a wrong result of the filesystem.
 pub(crate) async fn record(plan: &Plan) -> Result<Recording, String> {
     fs_core::mutants::shorten_journals(plan.journal_blocks);
     let (base, roots) = prepare(plan).await.map_err(|error| format!("preparing the volume: {error}"))?;
@@ -350,7 +353,7 @@ pub(crate) async fn record(plan: &Plan) -> Result<Recording, String> {
     live(plan, left, recording.roots, trees, rest, plan.unmounts, &mut rng).await
 }
 
-/// The time from a mount to the end, at which the workers have done `steps`, beginning with `trees`.
+/// Mounts `base` and records one run, in which each worker executes its `steps`, starting from its tree in `trees`.
 async fn live(
     plan: &Plan,
     base: Image,
@@ -408,7 +411,7 @@ async fn live(
     }
     let log = disk.take_log();
     if let Some(background) = background {
-        // In the middle of its work, perhaps: nothing of that is in the log.
+        // The task may be in the middle of its work. The log has been taken, so the abort does not affect it.
         background.abort();
         let _ = background.await;
     }
@@ -419,7 +422,7 @@ async fn live(
     Ok(Recording { base, log, roots, stories, refused })
 }
 
-/// One worker: does its steps, and tells its story.
+/// A task that executes steps in its own directory, and records them in its history.
 struct Worker {
     number: usize,
     steps: Vec<Step>,
@@ -453,7 +456,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Work on the volume as a whole. It changes no tree.
+    /// Runs a random administrative operation, which changes no tree.
     async fn chore(&mut self) -> Result<(), FsError> {
         let fs = self.runner.fs();
         match self.rng.below(4) {
@@ -474,7 +477,7 @@ impl Worker {
         }
     }
 
-    /// There may be no room for a step that was answered so.
+    /// Whether the plan permits this result as a lack of space: on the volume, within a quota or in the journal.
     fn finds_no_room(&self, found: &Outcome) -> bool {
         match found {
             Err(ENOSPC) => self.full,
@@ -496,7 +499,7 @@ impl Worker {
         };
         let in_parts = match &step.op {
             Op::Copy { to, .. } => tree.find(&to.target).ok(),
-            // There the steps are so short that several are needed.
+            // With a short journal, an fallocate takes several transactions.
             Op::Allocate { target, .. } if fs_core::mutants::journal_blocks().is_some() => tree.find(target).ok(),
             _ => None,
         };
@@ -539,8 +542,8 @@ impl Worker {
     }
 }
 
-/// Inodes with the flag whose changes by `op` are durable when it returns: files of their content, directories of their
-/// names.
+/// The inodes with the `SYNC` flag whose changes by `op` are durable when it returns: the content of a file, or the
+/// entries of a directory.
 fn synchronous(tree: &Tree, op: &Op) -> Vec<Id> {
     let parent = |path: &Path| {
         let parents = path.0.split_last().map_or(&[][..], |(_, parents)| parents);

@@ -1,4 +1,5 @@
-//! Executes steps on a filesystem: what the kernel does with a system call before and after it asks the filesystem.
+//! Executes the steps of the model on a filesystem, including the kernel's part of each system call, such as path
+//! resolution.
 
 use std::sync::Arc;
 
@@ -20,17 +21,17 @@ pub(crate) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 pub(crate) const ACCESS: &[u8] = b"system.posix_acl_access";
 pub(crate) const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// Why a step has no answer: the filesystem has failed.
+/// An error that means that the filesystem itself has failed, so that the step has no result.
 pub(crate) type Fatal = FsError;
 
-/// A user of a directory, with what they have open.
+/// Executes steps below one directory, and holds their open files.
 pub(crate) struct Runner {
     fs: Arc<Fs>,
     root: InodeNo,
     slots: [Option<InodeNo>; SLOTS],
 }
 
-/// Inodes that an operation has looked up. They are given back when it is over.
+/// The inode references that a step has taken. Dropping it forgets them.
 struct Looked<'a> {
     fs: &'a Fs,
     inos: Vec<InodeNo>,
@@ -42,7 +43,7 @@ impl Drop for Looked<'_> {
     }
 }
 
-/// Either an error for the user, or one of the filesystem itself.
+/// An errno that the system call returns, or a failure of the filesystem itself.
 enum Failed {
     Answer(Errno),
     Fatal(Fatal),
@@ -89,7 +90,7 @@ pub(crate) fn stat_of(attr: &Attr) -> Stat {
     }
 }
 
-/// The answers are the same, as far as the model knows them.
+/// Whether two results are equal in the fields that the model knows.
 pub(crate) fn same(expected: &Outcome, found: &Outcome) -> bool {
     match (expected, found) {
         (Ok(Answer::Stat(expected)), Ok(Answer::Stat(found))) => same_stat(expected, found),
@@ -102,7 +103,7 @@ pub(crate) fn same_stat(expected: &Stat, found: &Stat) -> bool {
     *expected == Stat { mtime, ..found.clone() }
 }
 
-/// Flags, as the model and as the filesystem have them.
+/// Maps the inode flags of the model to those of the filesystem.
 const FLAGS: [(Flags, InodeFlags); 6] = [
     (Flags::SYNC, InodeFlags::SYNC),
     (Flags::IMMUTABLE, InodeFlags::IMMUTABLE),
@@ -130,7 +131,7 @@ const fn allocation(how: op::Allocation) -> Allocation {
     }
 }
 
-/// A regular file is open for that; other kinds are refused by the kernel.
+/// The modes in which a step opens a regular file. The kernel refuses other file types.
 const READ: OpenFlags = OpenFlags { write: false, truncate: false, append: false };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, append: false };
 
@@ -151,7 +152,7 @@ impl Runner {
         self.root
     }
 
-    /// Does what a step asks for.
+    /// Executes one step.
     pub(crate) async fn run(&mut self, step: &Step) -> Result<Outcome, Fatal> {
         let fs = Arc::clone(&self.fs);
         let mut looked = Looked { fs: &fs, inos: Vec::new() };
@@ -350,7 +351,7 @@ impl Runner {
             Op::Open { path, slot } => {
                 let ino = self.open(looked, &Target::Named(path.clone()), WRITE, caller).await?;
                 self.close(*slot);
-                // Its reference stays.
+                // The slot keeps the reference of the lookup.
                 looked.inos.pop();
                 self.slots[*slot] = Some(ino);
             }

@@ -1,4 +1,4 @@
-//! Many images, on all processors, until one of them must not be; and that one made small.
+//! Checks many power cut images on all processors until one fails, and shrinks that failure.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,12 +14,12 @@ use super::medium::{Fate, Fates, Medium};
 use super::on_this_thread;
 use super::plan::{Limits, Plan, Recording, record};
 
-/// What to try.
+/// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Search {
     pub(crate) limits: Limits,
     pub(crate) judges: Judges,
-    /// The first workload.
+    /// The seed of the first workload.
     pub(crate) seed: u64,
     /// Images in total, at most.
     pub(crate) images: u64,
@@ -27,16 +27,16 @@ pub(crate) struct Search {
     pub(crate) each: u64,
 }
 
-/// What was tried.
+/// Counts the cases that a search has covered.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) images: u64,
     pub(crate) workloads: u64,
     /// Images for which at least one write was lost or torn.
     pub(crate) with_losses: u64,
-    /// Images of which at least one step was promised.
+    /// Images in which at least one step had to be durable.
     pub(crate) with_promises: u64,
-    /// Steps that found no room on the volume, and those that found none within a limit.
+    /// Steps that lacked space on the volume, and steps that exceeded a quota.
     pub(crate) refused_by_space: u64,
     pub(crate) refused_by_quota: u64,
     /// Ranges that were discarded.
@@ -55,15 +55,16 @@ impl Tally {
     }
 }
 
-/// Something that must not be.
+/// A violation, with the plan that produced it.
 pub(crate) struct Failure {
     pub(crate) plan: Plan,
-    /// Which image of the workload; `None`: the workload itself went wrong.
+    /// The index of the failed image; `None` if the workload itself failed.
     pub(crate) image: Option<u64>,
     pub(crate) reason: String,
 }
 
-/// Where the power goes in image `index` of a workload, and what else is random about it.
+/// The position of the power cut in image `index` of a workload, and the generator for the image's other random
+/// choices.
 fn moment(seed: u64, index: u64, events: usize) -> (usize, Rng) {
     let mut rng = Rng::new(seed.wrapping_mul(0x1_0000_0001) ^ index << 20);
     (rng.below(events as u64 + 1) as usize, rng)
@@ -77,8 +78,8 @@ fn quietly<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     })
 }
 
-/// One workload and its images `which`: how many were right, or the first that was not. In the order of the log, so that
-/// the medium moves forward only.
+/// Records a workload and checks its images `which`, up to the first failure. It takes them in log order, because a
+/// `Medium` only moves forward.
 pub(crate) fn try_plan(plan: &Plan, judges: Judges, which: &[u64], tally: &mut Tally) -> Result<(), Box<Failure>> {
     let fail = |image, reason| Box::new(Failure { plan: plan.clone(), image, reason });
     let recording = quietly(|| on_this_thread(record(plan))).map_err(|reason| fail(None, reason))?;
@@ -115,7 +116,7 @@ fn judge_quietly(
     quietly(|| on_this_thread(judge(plan, recording, cut, image, rng, judges)))
 }
 
-/// Tries images until there are enough, or one is wrong.
+/// Checks images until `search.images` have passed or one fails.
 pub(crate) fn search(search: Search) -> (Tally, Option<Box<Failure>>) {
     let next = AtomicU64::new(0);
     let total = Mutex::new(Tally::default());
@@ -144,12 +145,12 @@ pub(crate) fn search(search: Search) -> (Tally, Option<Box<Failure>>) {
     (total.into_inner(), failure.into_inner())
 }
 
-/// Images of each shorter workload that are tried before it counts as right.
+/// The number of images that a shortened workload must pass to count as correct.
 const SHRINK_IMAGES: u64 = 100;
-/// Shorter workloads that are tried.
+/// The number of shortened workloads to try.
 const SHRINK_TRIES: usize = 50;
 
-/// A smaller failure: fewer steps, then an earlier cut, then fewer lost writes; as a text that explains it.
+/// Shrinks a failure and describes it: first to fewer steps, then to an earlier cut, then to fewer lost writes.
 pub(crate) fn explain(failure: &Failure, judges: Judges) -> String {
     let seed = failure.plan.seed;
     let mut text = format!("seed {seed}, image {:?}: {}\n", failure.image, failure.reason);
@@ -179,7 +180,7 @@ fn fewer_steps(failure: &Failure, judges: Judges) -> Plan {
     let mut which: Vec<u64> = (0..SHRINK_IMAGES).collect();
     which.extend(failure.image.filter(|image| *image >= SHRINK_IMAGES));
     let fails = |list: &[(usize, Step)]| match try_plan(&with(list), judges, &which, &mut Tally::default()) {
-        // A failure of the cut must not become one of the workload, or the other way around.
+        // Shrinking must not turn the failure of an image into a failure of the workload, or the reverse.
         Err(found) => found.image.is_some() == failure.image.is_some(),
         Ok(()) => false,
     };

@@ -1,4 +1,4 @@
-//! A tree as a filesystem shows it, and the comparison with the model.
+//! Reads a directory tree from a filesystem, and compares it with the model.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::run::{ACCESS, DEFAULT, ROOT, flags_of, same_stat, stat_of};
 
 type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// An inode.
+/// An inode as the filesystem reports it.
 pub(crate) struct Seen {
     stat: Stat,
     content: Vec<u8>,
@@ -23,7 +23,7 @@ pub(crate) struct Seen {
     flags: Flags,
 }
 
-/// All below a directory.
+/// A snapshot of the tree below a directory.
 pub(crate) struct View {
     root: InodeNo,
     inodes: BTreeMap<InodeNo, Seen>,
@@ -94,7 +94,8 @@ impl View {
         &self.inodes[&ino].content
     }
 
-    /// Why this is not `tree`; else which inode is which. What stands in files is for `content` to judge.
+    /// Compares this snapshot with `tree`. Returns the inode number of each of the model's inodes, or the first
+    /// difference. `content` checks the data of each regular file.
     pub(crate) fn compare(
         &self,
         tree: &Tree,
@@ -148,7 +149,7 @@ impl View {
         Ok(inos)
     }
 
-    /// Why this is not exactly `tree`.
+    /// The first difference from `tree`, including file contents.
     pub(crate) fn differs(&self, tree: &Tree) -> Option<String> {
         let exactly = |id: Id, found: &[u8]| {
             let wanted = &tree.inode(id).content;
@@ -158,7 +159,7 @@ impl View {
     }
 }
 
-/// Where two contents differ.
+/// Describes the first difference between two file contents.
 pub(crate) fn difference(wanted: &[u8], found: &[u8]) -> String {
     if wanted.len() != found.len() {
         return format!("{} bytes instead of {}", found.len(), wanted.len());

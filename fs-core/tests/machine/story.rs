@@ -1,19 +1,22 @@
-//! What may be there after a cut.
+//! Records the steps of one worker, and decides which states are permitted after a power cut.
 //!
-//! One worker's steps follow each other, and all changes of metadata go through one log in order. So names, attributes,
-//! and the content of small files, which is metadata as well, are those after some number of the worker's steps: at least
-//! as many as were made durable, at most as many as were begun. Content of files is written in place and may be newer than that;
-//! but each byte is one that the file had at or after its last fsync, and at or after the step that made it part of the file,
-//! since data is on the disk before what refers to it. Nothing else ever appears.
+//! A worker's steps are sequential, and all metadata changes pass through one log in order. Directory entries,
+//! attributes and the content of stuffed files, which is metadata too, are therefore those after some prefix of the
+//! steps. The prefix includes all steps that were made durable, and none that had not begun.
 //!
-//! * Content of journaled files is in the log like metadata: it is exactly that of the state.
-//! * A copy is done in parts. Of the last step that is there, a part may be, and then the file may not be as long as it was
-//!   to become.
+//! File data is written in place and may be newer than that prefix. But each byte must have a value that it had at or
+//! after the file's last fsync, and at or after the step that made it part of the file, because data reaches the disk
+//! before the metadata that refers to it. No other value may appear.
 //!
-//! What is made durable
-//! * by fsync, O_SYNC and the flag for synchronous changes: all content of the inode, and all steps up to the last one that
-//!   changed it, its names, or (of a directory) its entries;
-//! * by syncfs: all steps of all workers that had ended when it began; by unmounting: everything.
+//! * The content of a journaled file is logged like metadata, so it must match the prefix exactly.
+//! * A copy takes several transactions. If it is the last step of the prefix, it may be incomplete, and the file may be
+//!   shorter than its final size.
+//!
+//! These calls make steps durable:
+//! * fsync, `O_SYNC` and the inode flag `SYNC`: all content of the inode, and all steps up to the last one that changed
+//!   the inode, its links or, for a directory, its entries;
+//! * syncfs: all steps of all workers that had ended when it began;
+//! * an unmount: everything.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,38 +27,38 @@ use posix_model::tree::{Id, Inode, Tree};
 
 use super::see::difference;
 
-/// A promise, which holds for cuts at or after a position of the log.
+/// A durability guarantee, which holds for cuts at or after position `from` of the disk's log.
 struct Promise {
     from: usize,
-    /// So many steps are durable.
+    /// The number of steps that are durable.
     steps: usize,
-    /// The content of one file, or of all, as it was after so many steps.
+    /// The file whose content is durable (`None` for all files), and the number of steps that this content includes.
     content: (Option<Id>, usize),
 }
 
-/// Contents, each with the first state that has it.
+/// The successive contents of a file, each with the first state that has it.
 type Versions = Vec<(usize, Arc<Vec<u8>>)>;
 
-/// When a step was begun, and when it had ended.
+/// The positions in the disk's log at which a step began and ended.
 struct Span {
     begun: usize,
     ended: Option<usize>,
-    /// Of this file a part may be there.
+    /// The file that the step changes in several transactions, so that a cut may leave a part of the change.
     in_parts: Option<Id>,
 }
 
-/// The steps of one worker. State `k` is that after `k` steps.
+/// The steps of one worker. State `k` is the tree after `k` steps.
 pub(crate) struct Story {
     states: Vec<Tree>,
     spans: Vec<Span>,
     promises: Vec<Promise>,
-    /// The last step that changed an inode.
+    /// For each inode, the last step that changed it.
     touched: BTreeMap<Id, usize>,
-    /// Contents of files. Known when the story is over.
+    /// The contents of each file. `finish` computes them.
     versions: BTreeMap<Id, Versions>,
 }
 
-/// The states that are possible after a cut.
+/// The states that are permitted after a cut: `durable..=begun`.
 pub(crate) struct Possible {
     pub(crate) durable: usize,
     pub(crate) begun: usize,
@@ -81,12 +84,13 @@ impl Story {
         &self.states[number]
     }
 
-    /// Steps that have ended.
+    /// The number of steps that have ended.
     pub(crate) fn done(&self) -> usize {
         self.spans.iter().filter(|span| span.ended.is_some()).count()
     }
 
-    /// The next step is begun, and will leave this; what it makes of one file may be there in part.
+    /// Records the start of a step whose expected result is `tree`. A cut may leave a part of its change to
+    /// `partial_file`.
     pub(crate) fn begin(&mut self, tree: Tree, in_parts: Option<Id>, position: usize) {
         self.states.push(tree);
         self.spans.push(Span { begun: position, ended: None, in_parts });
@@ -105,26 +109,26 @@ impl Story {
         self.touched.extend(touched.into_iter().map(|id| (id, number)));
     }
 
-    /// The step has ended, and left something else than was expected.
+    /// Records the end of a step that has left `tree` instead of the expected result.
     pub(crate) fn end_as(&mut self, tree: Tree, position: usize) {
         *self.states.last_mut().unwrap() = tree;
         self.end(position);
     }
 
-    /// An fsync of `id`, the step that has just ended.
+    /// Records that the step that has just ended was an fsync of `id`.
     pub(crate) fn fsynced(&mut self, id: Id, from: usize) {
         let steps = self.touched.get(&id).copied().unwrap_or(0);
         self.promises.push(Promise { from, steps, content: (Some(id), self.spans.len()) });
     }
 
-    /// The step that has just ended has made its changes of `id` durable, if it made any.
+    /// Records that the step that has just ended has made its changes to `id` durable, if it made any.
     pub(crate) fn changed_synchronously(&mut self, id: Id, from: usize) {
         if self.touched.get(&id) == Some(&self.spans.len()) {
             self.fsynced(id, from);
         }
     }
 
-    /// All of the first `steps` is durable.
+    /// Records that the first `steps` steps are durable, with all file contents.
     pub(crate) fn synced(&mut self, steps: usize, from: usize) {
         self.promises.push(Promise { from, steps, content: (None, steps) });
     }
@@ -133,7 +137,7 @@ impl Story {
         self.synced(self.spans.len(), from);
     }
 
-    /// No step will follow.
+    /// Collects the versions of each file. Call it after the last step.
     pub(crate) fn finish(&mut self) {
         for (number, tree) in self.states.iter().enumerate() {
             for (id, inode) in tree.inodes().filter(|(_, inode)| inode.kind == Kind::File) {
@@ -145,32 +149,33 @@ impl Story {
         }
     }
 
-    /// The states that are possible when the power goes after `cut` events.
+    /// The states that are permitted if the power fails after `cut` events.
     pub(crate) fn possible(&self, cut: usize) -> Possible {
         let promised = self.promises.iter().filter(|promise| promise.from <= cut).map(|promise| promise.steps);
         let begun = self.spans.iter().take_while(|span| span.begun <= cut).count();
         Possible { durable: promised.max().unwrap_or(0), begun, cut }
     }
 
-    /// Up to which step the content of a file is durable.
+    /// The step up to which the content of a file is durable.
     fn synced_content(&self, id: Id, cut: usize) -> usize {
         let of_file = |promise: &&Promise| promise.from <= cut && promise.content.0.is_none_or(|file| file == id);
         self.promises.iter().filter(of_file).map(|promise| promise.content.1).max().unwrap_or(0)
     }
 
-    /// The step that leads to `state` has changed the file in parts, and need not have come to its end.
+    /// Whether the step that leads to `state` changes the file in several transactions, and may be incomplete.
     fn may_be_partial(&self, possible: &Possible, state: usize, id: Id) -> bool {
         let step = state.checked_sub(1).map(|step| &self.spans[step]);
         state > possible.durable && step.is_some_and(|step| step.in_parts == Some(id))
     }
 
-    /// The content of the file is in the log, and nothing of what came later is past it.
+    /// Whether the file has journaled data in `state` and in all later states that had begun, so that no write bypassed
+    /// the log.
     fn is_journaled(&self, possible: &Possible, state: usize, id: Id) -> bool {
         let mut later = self.states[state..=possible.begun].iter();
         later.all(|tree| tree.get(id).is_none_or(|inode| inode.flags.has(Flags::JOURNALED)))
     }
 
-    /// Why `found` cannot be the content of a file in state `state`.
+    /// Checks that `found` is a permitted content of the file `id` in `state`.
     pub(crate) fn check_content(&self, possible: &Possible, state: usize, id: Id, found: &[u8]) -> Result<(), String> {
         let wanted = &self.states[state].inode(id).content;
         if **wanted == found {
@@ -196,7 +201,8 @@ impl Story {
             if wanted[offset] == *byte {
                 continue;
             }
-            // The version that made the byte part of the file for good.
+            // The oldest version, not before the last fsync, from which on the file includes this offset without
+            // interruption.
             let born = (first..=last).rev().take_while(|version| versions[*version].1.len() > offset).last();
             let allowed = versions[born.unwrap_or(last)..=end]
                 .iter()

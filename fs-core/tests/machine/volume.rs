@@ -1,4 +1,4 @@
-//! New volumes, small ones.
+//! Formats small volumes for the simulation, and runs `fsck.gfs2` on them.
 
 use block::device::{BlockDevice, Durability, IoBuf};
 use fs_core::addr::BlockAddr;
@@ -10,18 +10,18 @@ use fs_core::format::meta::{self, BlockKind};
 use super::disk::{Disk, Image};
 
 const MIB: u64 = 1 << 20;
-/// The smallest journal that there is, and as much again.
+/// The smallest journal (8 MiB), and a little more than that for files.
 const SIZE_BYTES: u64 = 20 * MIB;
 
-/// A volume of the crate mkfs with one journal, on a disk full of what nobody wrote. Its log goes on `before_end` blocks
-/// before the end of the journal, of which only the first `journal_blocks` are used.
+/// Formats a volume with one journal, using the `mkfs` crate, on a disk full of filler bytes. The log continues
+/// `before_end` blocks before the end of the journal, of which only the first `journal_blocks` are used.
 pub(crate) async fn make(block_bytes: u32, seed: u64, before_end: u64, journal_blocks: Option<u32>) -> Image {
     let disk = format(SIZE_BYTES, 1, block_bytes, seed).await;
     rotate(&disk, BlockSize::new(block_bytes).unwrap(), before_end, journal_blocks).await;
     disk.image()
 }
 
-/// The same with so many journals, and room for more.
+/// Formats a volume with `journals` journals and space for more.
 pub(crate) async fn with_journals(journals: u32) -> Image {
     format((u64::from(journals) + 4) * 8 * MIB, journals, 4096, 1).await.image()
 }
@@ -44,7 +44,7 @@ async fn format(size_bytes: u64, journals: u32, block_bytes: u32, seed: u64) -> 
     disk
 }
 
-/// A volume of mkfs.gfs2, which has no checksums.
+/// Formats a volume with `mkfs.gfs2`, which writes no lunfs checksums.
 pub(crate) fn make_by_gfs2(block_bytes: u32) -> Image {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("image");
@@ -60,7 +60,8 @@ pub(crate) fn make_by_gfs2(block_bytes: u32) -> Image {
     image
 }
 
-/// Numbers the headers of a new journal so that its log has come around to a place before its end.
+/// Rewrites the headers of a new journal so that the log appears to have wrapped, with its head `before_end` blocks
+/// before the end.
 async fn rotate(disk: &Disk, size: BlockSize, before_end: u64, journal_blocks: Option<u32>) {
     let image = disk.image();
     let mut journal = Vec::new();
@@ -95,7 +96,7 @@ async fn rotate(disk: &Disk, size: BlockSize, before_end: u64, journal_blocks: O
     }
 }
 
-/// What `fsck.gfs2 -n` says of an image that it does not like; `None` if it does.
+/// The output of `fsck.gfs2 -n` if it rejects the image; `None` if the image is clean.
 pub(crate) fn fsck(image: &Image) -> Option<String> {
     let memory = std::path::Path::new("/dev/shm");
     let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap();
@@ -107,7 +108,7 @@ pub(crate) fn fsck(image: &Image) -> Option<String> {
     (!clean).then(|| String::from_utf8_lossy(&text).into_owned())
 }
 
-/// The referee is installed.
+/// Whether `fsck.gfs2` is installed.
 pub(crate) fn has_fsck() -> bool {
     std::process::Command::new("fsck.gfs2").arg("-V").output().is_ok()
 }

@@ -1,4 +1,5 @@
-//! Access control lists: what they do to modes, and what new inodes get; and which attributes an inode may have.
+//! Tests ACLs: their interaction with the mode, and their inheritance. Also tests which extended attributes an inode
+//! may have.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::common::{ACCESS, DEFAULT, Maker, ROOT, TickingEnv, assert_sound, moun
 
 const CACHE_BYTES: u64 = 8 << 20;
 
-/// A list with these entries: tag, permissions, id.
+/// Encodes an ACL from its entries: tag, permissions, ID.
 fn list(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let entry = |(tag, permissions, id): &(u16, u16, u32)| {
         [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()
@@ -41,7 +42,7 @@ fn lists_and_modes_follow_each_other() {
         let followed = list(&[(1, 7, NONE), (2, 7, 1000), (4, 4, NONE), (16, 4, NONE), (32, 1, NONE)]);
         assert_eq!(fs.getxattr(file, ACCESS).await.unwrap(), followed);
 
-        // What nine bits can say is not stored.
+        // An ACL that the nine permission bits can express is not stored.
         let plain = list(&[(1, 6, NONE), (4, 4, NONE), (32, 0, NONE)]);
         fs.setxattr(file, ACCESS, &plain, &how, ROOT).await.unwrap();
         assert_eq!(permissions(file).await, 0o640);
@@ -49,7 +50,8 @@ fn lists_and_modes_follow_each_other() {
         assert_eq!(fs.getattr(file).await.unwrap().sectors, 8);
         fs.removexattr(file, ACCESS).await.unwrap();
 
-        // Setgid goes where the kernel or the groups say so.
+        // Setting an ACL clears setgid if the kernel requests that, or if the caller is neither root nor in the file's
+        // group.
         for (setgid, caller, kept) in [
             (Setgid::Keep, USER, true),
             (Setgid::Clear, ROOT, false),
@@ -104,7 +106,7 @@ fn directories_hand_their_default_list_down() {
         fs.unmount().await.unwrap();
         assert_sound(&disk, "default lists");
 
-        // Without the option they are not there.
+        // A mount without `acl` hides the ACLs and does not apply them.
         let options = MountOptions { acl: false, ..MountOptions::default() };
         let fs = Fs::mount(disk.clone(), options, Arc::new(TickingEnv::default())).await.unwrap();
         let dir = fs.lookup(fs.root(), b"dir").await.unwrap().ino;

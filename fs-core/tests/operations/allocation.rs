@@ -1,7 +1,6 @@
-//! Ranges of files that get places on the disk, become zeroes, or become holes: content against a model, in all block
-//! sizes, on a disk full of old data; and what is refused.
+//! Tests fallocate: allocating, zeroing and punching ranges. It compares the content with a model in all block sizes,
+//! on a disk full of stale data, and checks which calls fail.
 
-// A test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +33,7 @@ async fn new_file(fs: &Fs, name: &str) -> InodeNo {
     fs.mknod(fs.root(), name.as_bytes(), 0o100_644, (0, 0), ROOT).await.unwrap().ino
 }
 
-/// A volume whose free blocks hold what somebody has deleted.
+/// A volume whose free blocks hold the data of a deleted file.
 async fn used_volume(maker: Maker, bytes: u32) -> Arc<ForkDisk> {
     let disk = Arc::new(new_volume(maker, BlockSize::new(bytes).unwrap()).await);
     let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -50,7 +49,7 @@ async fn used_volume(maker: Maker, bytes: u32) -> Arc<ForkDisk> {
     disk
 }
 
-/// As writing does: what was removed and is not free yet counts.
+/// Like a write, fallocate can use the blocks of a deleted file that are not free yet.
 #[test]
 fn what_was_just_removed_can_be_allocated() {
     run(async {
@@ -69,7 +68,7 @@ fn what_was_just_removed_can_be_allocated() {
     });
 }
 
-/// A tree with many holes takes more steps than it has blocks.
+/// Filling a tree with many holes takes more steps than the tree has blocks.
 #[test]
 fn a_file_of_few_blocks_far_apart_is_filled() {
     run(async {
@@ -121,7 +120,7 @@ fn a_repeated_search_for_a_hole_reads_nothing_and_follows_changes() {
     });
 }
 
-/// One random change of a file and of its model.
+/// Applies one random change to a file and to its model.
 async fn change(fs: &Fs, ino: InodeNo, content: &mut Vec<u8>, rng: &mut Rng, block: u64) {
     let limit = 200 * block;
     let mut offset = rng.below(limit);
@@ -192,7 +191,7 @@ fn content_is_what_the_calls_say_in_all_block_sizes() {
             let mut contents = vec![Vec::new(); names.len()];
             for step in 0..240 {
                 let file = rng.below(names.len() as u64) as usize;
-                // A quarter of the files stays so small that it has no blocks for a while.
+                // In the first half of the run, the first file stays small enough to be stuffed.
                 let block = if file == 0 && step < 120 { 1 } else { u64::from(bytes) };
                 change(&fs, inos[file], &mut contents[file], &mut rng, block).await;
                 if rng.one_in(60) {
@@ -230,14 +229,14 @@ fn what_is_allocated_takes_space_and_what_is_punched_gives_it_back() {
         let sectors = async || fs.getattr(ino).await.unwrap().sectors;
         let size = async || fs.getattr(ino).await.unwrap().size_bytes;
 
-        // In the dinode there is room already.
+        // The range fits into the stuffed dinode.
         fallocate(&fs, ino, 0, 3000, ALLOCATE).await.unwrap();
         assert_eq!((size().await, sectors().await), (3000, 8));
         fallocate(&fs, ino, 512 << 10, 1 << 20, KEEP).await.unwrap();
         assert_eq!(size().await, 3000);
         // The dinode, the block that its content moved to, and the range.
         assert_eq!(sectors().await, 8 * (1 + 1 + 256));
-        // Beyond the end is no data.
+        // Blocks beyond EOF do not count as data.
         assert_eq!(fs.seek(ino, 0, SeekTarget::Hole).await.unwrap(), 3000);
         fallocate(&fs, ino, 0, 2 << 20, ALLOCATE).await.unwrap();
         assert_eq!((size().await, sectors().await), (2 << 20, 8 * (1 + 2 + 512)), "two arrays of pointers");
@@ -247,11 +246,11 @@ fn what_is_allocated_takes_space_and_what_is_punched_gives_it_back() {
         assert_eq!((size().await, sectors().await), (2 << 20, 8 * (1 + 2 + 510)));
         assert_eq!(fs.seek(ino, 0, SeekTarget::Hole).await.unwrap(), 4096);
         assert_eq!(fs.seek(ino, 4096, SeekTarget::Data).await.unwrap(), 3 * 4096);
-        // With everything in them, the arrays go as well.
+        // Indirect blocks are freed with their last data block.
         fallocate(&fs, ino, 0, i64::MAX.unsigned_abs(), Allocation::Punch).await.unwrap();
         assert_eq!((size().await, sectors().await), (2 << 20, 8));
 
-        // Old content is never seen, also where only a part of a block is written afterwards.
+        // Stale data never appears, even if a later write covers only a part of a block.
         fallocate(&fs, ino, 0, 40_000, ALLOCATE).await.unwrap();
         write_all(&fs, ino, 5000, b"x").await.unwrap();
         let content = read_whole(&fs, ino).await.unwrap();
@@ -321,7 +320,8 @@ fn what_does_not_fit_is_refused_at_once_and_what_fits_is_there_for_good() {
         assert!(matches!(fallocate(&fs, ino, 1, i64::MAX as u64, ALLOCATE).await, Err(FsError::TooLarge)));
         assert!(matches!(fallocate(&fs, fs.root(), 0, 1, ALLOCATE).await, Err(FsError::IsDirectory)));
 
-        // All but a little; then another file takes the rest, and every byte can be written all the same.
+        // Preallocates almost all space. After another file has taken the rest, every preallocated byte can still be
+        // written.
         let len = (free - 40) * 4096 / 100 * 99;
         fallocate(&fs, ino, 0, len, KEEP).await.unwrap();
         let other = new_file(&fs, "other").await;
@@ -350,9 +350,9 @@ fn an_interruption_ends_it_and_leaves_a_sound_file() {
         assert!(matches!(ended, Err(FsError::Interrupted)), "{ended:?}");
         assert_eq!(read_whole(&fs, ino).await.unwrap(), b"content", "the size is the old one until all is done");
         assert!(fs.getattr(ino).await.unwrap().sectors > 8 << 10, "what has been done stays");
-        // Its blocks lie beyond the end, and go with a truncation to the size that it has.
+        // The allocated blocks lie beyond EOF, and a truncation to the current size frees them.
         fs.setattr(ino, &SetAttr { size_bytes: Some(7), ..SetAttr::default() }, ROOT).await.unwrap();
-        // The dinode, a block of data, and an array of pointers.
+        // The dinode, a data block and an indirect block.
         assert_eq!(fs.getattr(ino).await.unwrap().sectors, 24);
         close(fs, &disk, "interrupted").await;
     });
@@ -379,8 +379,8 @@ fn setuid_goes_and_times_move_with_every_mode() {
     });
 }
 
-/// A file that has blocks behind its end, in which a write had begun when the power went: its data is in place, and the size
-/// that makes it part of the file is not there. Returns the volume after the crash.
+/// Returns a crashed volume with a file that has preallocated blocks beyond EOF. The power failed during a write to
+/// them: the data is on the disk, but the larger size is not.
 async fn cut_off_behind_the_end(bytes: u32, blocks: u64) -> Arc<ForkDisk> {
     let disk = used_volume(Maker::Lunfs, bytes).await;
     let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -423,7 +423,7 @@ fn a_file_does_not_grow_over_what_a_crash_has_left_behind_its_end() {
         for bytes in [512, 4096] {
             let block = u64::from(bytes);
             for way in ["write", "truncate", "allocate", "copy", "copy of a hole", "zero"] {
-                // More than one transaction takes.
+                // More blocks than one transaction handles.
                 let crashed = cut_off_behind_the_end(bytes, 700).await;
                 let fs = mount(crashed.clone(), 8 << 20, false).await.unwrap();
                 let ino = fs.lookup(fs.root(), b"f").await.unwrap().ino;
@@ -454,7 +454,7 @@ fn a_file_does_not_grow_over_what_a_crash_has_left_behind_its_end() {
                 let found = read_whole(&fs, ino).await.unwrap();
                 assert!(found == wanted, "{way}, blocks of {bytes}: content");
                 close(fs, &crashed, way).await;
-                // And that is what stands on the disk.
+                // The disk has the same content.
                 let fs = mount(crashed.clone(), 8 << 20, false).await.unwrap();
                 assert!(read_whole(&fs, ino).await.unwrap() == wanted, "{way}, blocks of {bytes}: after a remount");
                 close(fs, &crashed, way).await;

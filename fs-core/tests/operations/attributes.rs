@@ -1,5 +1,5 @@
-//! Extended attributes against a model in memory: many names and sizes, in every block size, set, replaced, removed,
-//! listed, through remounts, power cuts and a full volume. `fsck.gfs2` judges what is left.
+//! Compares extended attributes with an in-memory model. It sets, replaces, removes and lists many names and sizes in
+//! every block size, across remounts, power cuts and a full volume. `fsck.gfs2` checks the result.
 //!
 //! `LUNFS_XATTR_SEED` repeats one run.
 
@@ -24,7 +24,7 @@ const NAMESPACES: [&str; 3] = ["user", "security", "trusted"];
 
 type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Inodes with what they are supposed to have.
+/// The expected attributes of each file, by file name.
 type Model = BTreeMap<Vec<u8>, Attributes>;
 
 async fn found(fs: &Fs, ino: InodeNo) -> Attributes {
@@ -65,7 +65,8 @@ fn some_value(rng: &mut Rng, size: BlockSize) -> Vec<u8> {
     pattern(rng.next_u64(), len as usize)
 }
 
-/// One change of one inode, to the model as well if it succeeds.
+/// Changes one attribute of one inode, and updates the model on success. Returns 1 if the change failed with ENOSPC,
+/// otherwise 0.
 async fn step(fs: &Fs, model: &mut Model, rng: &mut Rng, size: BlockSize, full: bool) -> u64 {
     let keys: Vec<Vec<u8>> = model.keys().cloned().collect();
     let file = rng.pick(&keys).clone();
@@ -119,7 +120,7 @@ async fn make_files(fs: &Fs, model: &mut Model) {
     model.insert(b"dir".to_vec(), Attributes::new());
 }
 
-/// Free blocks, once everything that waits to be freed is.
+/// The number of free blocks after all pending frees.
 async fn free_blocks(fs: &Fs) -> u64 {
     fs.sync().await.unwrap();
     fs.statfs().await.unwrap().blocks_free
@@ -144,7 +145,7 @@ async fn random_run(maker: Maker, size: BlockSize, seed: u64) {
             assert_sound(&disk, &story);
             fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
         } else {
-            // Killed after a sync: the log is replayed.
+            // Simulates a crash after a sync: mounting the copy replays the log.
             fs.sync().await.unwrap();
             let copy = Arc::new(disk.fork());
             let again = mount(copy.clone(), CACHE_BYTES, false).await.unwrap();
@@ -153,7 +154,7 @@ async fn random_run(maker: Maker, size: BlockSize, seed: u64) {
             assert_sound(&copy, &format!("{story}, replayed"));
         }
     }
-    // What is unlinked gives everything back, also what goes with attributes one by one.
+    // All blocks are freed, whether the attributes are removed one by one or together with their inode.
     for name in names(&fs, fs.lookup(fs.root(), b"file0").await.unwrap().ino, ROOT).await {
         let ino = fs.lookup(fs.root(), b"file0").await.unwrap().ino;
         fs.removexattr(ino, &name).await.unwrap();
@@ -183,7 +184,7 @@ fn attributes_are_what_the_model_says_in_every_block_size() {
     }
 }
 
-/// Fills the volume, so that every few sets fail for lack of space, and each that does has done nothing.
+/// On a nearly full volume, many setxattr calls fail with ENOSPC, and each of those changes nothing.
 #[test]
 fn a_full_volume_refuses_and_changes_nothing() {
     for bytes in [512, 4096] {
@@ -219,8 +220,8 @@ fn a_full_volume_refuses_and_changes_nothing() {
     }
 }
 
-/// As many attributes as the list of blocks can hold, and their removal, by name and with the inode, in a log of the
-/// smallest size.
+/// Sets as many attributes as the indirect block can list, and removes them by name or with the inode, in a journal of
+/// the minimum size.
 #[test]
 fn the_list_of_blocks_fills_up_and_goes_away() {
     run(async {
@@ -232,7 +233,7 @@ fn the_list_of_blocks_fills_up_and_goes_away() {
             let free = free_blocks(&fs).await;
             assert_eq!(*free_before.get_or_insert(free), free, "blocks are lost");
             let ino = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
-            // One to a block, each with 40 blocks of its own.
+            // Each attribute takes a block of records and 40 value blocks.
             let name = |index: usize| format!("user.{index:0>100}").into_bytes();
             let mut set = 0;
             while let Ok(()) = fs.setxattr(ino, &name(set), &vec![3; 40 * 488], &SetXattr::default(), ROOT).await {
@@ -254,7 +255,7 @@ fn the_list_of_blocks_fills_up_and_goes_away() {
     });
 }
 
-/// Remembers the disk as it was after each write, counts reads, and lets others run at each of them.
+/// A disk that saves a snapshot after each write, counts reads, and yields in each read.
 struct Recorder {
     disk: ForkDisk,
     states: Mutex<Vec<ForkDisk>>,
@@ -287,7 +288,7 @@ impl BlockDevice for Recorder {
     }
 }
 
-/// An inode whose attributes were being freed at a power cut is freed by the next mount, whatever had reached the disk.
+/// If a power cut interrupts the freeing of an inode's attributes after any write, the next mount frees the inode.
 #[test]
 fn freeing_attributes_goes_on_after_a_power_cut() {
     run(async {
@@ -297,7 +298,7 @@ fn freeing_attributes_goes_on_after_a_power_cut() {
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
             let free_before = free_blocks(&fs).await;
             let ino = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
-            // More than one transaction frees.
+            // More blocks than one transaction frees.
             for index in 0..if bytes == 512 { 50 } else { 150 } {
                 let value = pattern(index, if bytes == 512 { 28_000 } else { 65_536 });
                 let name = format!("user.{index}").into_bytes();
@@ -332,8 +333,8 @@ fn freeing_attributes_goes_on_after_a_power_cut() {
     });
 }
 
-/// The kernel's driver replaces a value that has blocks in two transactions. A crash between them leaves a free record
-/// that owns the old blocks: nobody loses them.
+/// Kernel GFS2 replaces a value that has blocks in two transactions. A crash between them leaves a free record that
+/// owns the old blocks, which lunfs must not leak.
 #[test]
 fn blocks_of_a_value_that_the_kernel_has_half_replaced_are_freed() {
     run(async {
@@ -347,7 +348,7 @@ fn blocks_of_a_value_that_the_kernel_has_half_replaced_are_freed() {
             fs.setxattr(ino, b"user.other", b"value", &how, ROOT).await.unwrap();
             fs.unmount().await.unwrap();
             let is_record_block = |addr: &u64| disk.block(*addr, size)[..8] == [1, 0x16, 0x19, 0x70, 0, 0, 0, 10];
-            // The log holds images as well; the last one is in place.
+            // The journal has copies of the block too. The last match is the block itself.
             let addr = (0..disk.blocks(size)).rfind(is_record_block).unwrap();
             let mut block = disk.block(addr, size);
             assert_eq!((block[24 + 9], block[24 + 11]), (1, 10), "a user attribute with ten blocks");
@@ -372,7 +373,7 @@ fn blocks_of_a_value_that_the_kernel_has_half_replaced_are_freed() {
     });
 }
 
-/// `ls -l` asks for attributes of every file: one that has none costs no read.
+/// `ls -l` requests attributes of every file, so a file without any must cost no read.
 #[test]
 fn an_inode_without_attributes_answers_from_memory() {
     run(async {

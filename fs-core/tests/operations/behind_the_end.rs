@@ -1,5 +1,5 @@
-//! What a crash has left behind the end of a file is nobody's: it never becomes part of the file, also when the file grows
-//! in the same breath in which it was overwritten in memory, and the power goes again.
+//! Tests that stale data beyond EOF, left by a crash, never becomes part of the file. That must hold even if the data
+//! is zeroed only in memory just before the file grows, and the power then fails again.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::common::{ForkDisk, Maker, ROOT, close, mount, new_volume, read_whole,
 
 const CACHE_BYTES: u64 = 16 << 20;
 const BLOCK: u64 = 4096;
-/// The file ends in the middle of its second block, and has places for some more.
+/// The file ends inside its second block, and has preallocated blocks up to `ALLOCATED`.
 const SIZE: u64 = BLOCK + 1000;
 const PLACES: u64 = 16 * BLOCK;
 
@@ -21,8 +21,8 @@ fn always() -> bool {
     true
 }
 
-/// A volume with such a file, and what a crash between writing the data of an append and the header that commits it has left
-/// behind its end.
+/// A volume with such a file and stale data beyond its EOF: the power failed after the data of an append was written,
+/// and before the log header that commits it.
 async fn after_a_crash() -> ForkDisk {
     let disk = Arc::new(VolatileDisk::new(&new_volume(Maker::Lunfs, BlockSize::MAX).await));
     let fs = mount(Arc::clone(&disk) as _, CACHE_BYTES, false).await.unwrap();
@@ -63,7 +63,7 @@ fn nothing_appears_behind_the_old_end_after_a_second_crash() {
                 let disk = Arc::new(VolatileDisk::new(&left));
                 let fs = mount(Arc::clone(&disk) as _, CACHE_BYTES, false).await.unwrap();
                 let file = fs.lookup(fs.root(), b"file").await.unwrap().ino;
-                // In memory there are zeroes behind the end now; not on the disk, and nothing waits for them.
+                // These operations zero bytes beyond EOF in memory only. No commit waits for those zeroes.
                 match first {
                     "overwrite" => overwrite(&fs, file).await,
                     "zero" => zero_behind(&fs, file).await,
@@ -76,7 +76,7 @@ fn nothing_appears_behind_the_old_end_after_a_second_crash() {
                     let longer = SetAttr { size_bytes: Some(PLACES), ..SetAttr::default() };
                     fs.setattr(file, &longer, ROOT).await.unwrap();
                 }
-                // Commits the size of the other file as well.
+                // This fsync also commits the new size of `file`.
                 let other = fs.mknod(fs.root(), b"other", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
                 fs.fsync(other).await.unwrap();
 
@@ -92,7 +92,7 @@ fn nothing_appears_behind_the_old_end_after_a_second_crash() {
     });
 }
 
-/// No mapping makes a file longer (mmap(2)): a page may come from before another node has cut it.
+/// Writeback of a mapping never extends a file (mmap(2)): the page may predate a truncation by a peer.
 #[test]
 fn what_comes_from_a_page_cache_ends_where_the_file_does() {
     run(async {

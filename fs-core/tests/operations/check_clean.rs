@@ -1,7 +1,6 @@
-//! Volumes that are sound, and on which the checker must find nothing: new ones in all shapes, and those that the Linux
-//! kernel wrote, some of them after their journals were replayed.
+//! Tests that the checker accepts consistent volumes: new ones of all shapes, and those that the Linux kernel wrote,
+//! some of them after a journal replay.
 
-// A test.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use crate::common::{ForkDisk, Rng, checker, fixture, mount, run};
 
 const MIB: u64 = 1 << 20;
 
-/// Asserts that there is nothing to say about a volume, not even a note.
+/// Asserts that the checker has no finding, not even a note.
 fn assert_nothing(disk: ForkDisk, what: &str) {
     let (report, findings) = run(checker::findings(Arc::new(disk)));
     let lines: Vec<String> = findings.iter().map(checker::line).collect();
@@ -59,7 +58,7 @@ fn new_volumes_of_all_block_sizes_and_shapes() {
             assert_nothing(made_by_gfs2(size_bytes, &arguments), &format!("mkfs.gfs2 {what}"));
         }
     }
-    // The older format; groups that begin at stripes of a disk array; small groups.
+    // The older format, resource groups aligned to RAID stripes, and small resource groups.
     for arguments in ["-o format=1801", "-o swidth=262144,sunit=65536", "-r 32"] {
         let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
         assert_nothing(made_by_gfs2(300 * MIB, &arguments), &format!("{arguments:?}"));
@@ -90,7 +89,7 @@ fn volumes_of_the_kernel_after_replay() {
     }
 }
 
-/// Which thread looks first at a block makes no difference to what is said of it.
+/// The findings do not depend on which thread reaches a block first.
 #[test]
 fn several_threads_find_what_one_finds() {
     let disk = Arc::new(fixture("features-4096"));

@@ -1,6 +1,5 @@
-//! Copies between files inside the filesystem: content against a model, holes, what is refused, and that no call takes long.
+//! Tests copy_file_range: content against a model, holes, errors, and the bound on the duration of one call.
 
-// A test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -161,7 +160,7 @@ fn what_cannot_be_copied_is_refused_and_a_full_volume_says_so() {
         assert!(matches!(copy(&fs, (source, 0), (target, u64::MAX - 4), 5).await, Err(FsError::TooLarge)));
         assert_eq!(copy(&fs, (source, u64::MAX), (target, 0), 5).await.unwrap(), 0);
         assert_eq!(copy(&fs, (source, 0), (target, 0), 0).await.unwrap(), 0);
-        // More than is free: as much as there is room for, and then the truth.
+        // A copy that exceeds the free space is short, and the next one fails with ENOSPC.
         let done = copy(&fs, (source, 0), (target, 0), 13 << 20).await.unwrap();
         assert!(done > 5 << 20 && done < 13 << 20, "{done}");
         let rest = copy(&fs, (source, done), (target, done), (13 << 20) - done).await;
@@ -178,7 +177,7 @@ fn what_cannot_be_copied_is_refused_and_a_full_volume_says_so() {
     });
 }
 
-/// Two files copied onto each other at once, again and again: nobody waits for ever.
+/// Tasks repeatedly copy two files onto each other at the same time.
 #[test]
 fn copies_in_both_directions_do_not_wait_for_each_other() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_time().build().unwrap();

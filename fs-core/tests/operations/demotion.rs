@@ -1,4 +1,4 @@
-//! The I/O that a demotion and fdatasync take, and what a power cut leaves of them.
+//! Tests how much I/O a glock demotion and fdatasync take, and that a power cut during either is safe.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -274,7 +274,7 @@ async fn demotion_costs_the_same_with_100_mib_of_unrelated_changes() {
     let quiet = (overwrite().await, create("quiet").await);
     assert_eq!((quiet.0.flushes, quiet.1.flushes), (2, 4));
 
-    // Committed blocks that are not in place, and dirty data with new timestamps.
+    // Adds committed blocks that are not checkpointed, and dirty data with new timestamps.
     let large = node.create(root, "large", &vec![1; 100 << 20]).await;
     for number in 0..500 {
         node.create(root, &format!("small{number}"), b"small").await;
@@ -282,7 +282,7 @@ async fn demotion_costs_the_same_with_100_mib_of_unrelated_changes() {
     node.fs.sync().await.unwrap();
     write_all(&node.fs, large, 0, &vec![2; 100 << 20]).await.unwrap();
     assert_eq!(overwrite().await, quiet.0);
-    // The commit also has the large file's dinode, and a bitmap block behind the group's header.
+    // The commit also includes the large file's dinode, and a bitmap block that follows the resource group's header.
     let busy = create("busy").await;
     assert!(busy.flushes == 4 && busy.bytes <= quiet.1.bytes + 2 * 4096, "{busy:?}");
 

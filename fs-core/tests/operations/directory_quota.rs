@@ -1,4 +1,5 @@
-//! Directory quotas: the usage equals the blocks of the tree, whatever runs beside a count or interrupts it.
+//! Tests directory quotas: the usage equals the blocks of the tree, even if other operations run during a count or a
+//! crash interrupts it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -145,7 +146,7 @@ fn the_first_quota_finds_space_that_was_just_freed() {
     });
 }
 
-/// Random changes of a tree that free no inode.
+/// Makes random changes to a tree, none of which frees an inode.
 struct Tree {
     rng: Rng,
     directories: Vec<InodeNo>,

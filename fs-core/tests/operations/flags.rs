@@ -1,4 +1,4 @@
-//! Flags of inodes: what comes first where several rules forbid something, as on ext4.
+//! Tests inode flags: where several rules forbid an operation, they take precedence as on ext4.
 
 use std::sync::Arc;
 

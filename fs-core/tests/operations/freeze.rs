@@ -1,4 +1,4 @@
-//! A volume that is frozen, or made read-only, while it is mounted.
+//! Tests freezing a mounted volume, and making it read-only.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -30,7 +30,7 @@ async fn used_volume() -> (Arc<ForkDisk>, Arc<Fs>) {
     (disk, fs)
 }
 
-/// One of each operation that changes the volume; all of them can be done, in this order.
+/// One future for each operation that changes the volume. All succeed if they run in this order.
 async fn changes(fs: &Fs) -> Vec<(&'static str, OpFuture<'_, ()>)> {
     let root = fs.root();
     let (one, two) = (fs.lookup(root, b"one").await.unwrap().ino, fs.lookup(root, b"two").await.unwrap().ino);
@@ -62,7 +62,7 @@ async fn assert_looks_unmounted(disk: &ForkDisk) {
     assert_sound(&copy, "a copy");
     let errors = checker::errors(Arc::new(disk.fork())).await;
     assert!(errors.is_empty(), "{errors:#?}");
-    // Without a write a volume can be mounted only if there is nothing to be replayed.
+    // A write-protected device mounts only if no journal needs a replay.
     mount(Arc::new(disk.write_protected()), CACHE_BYTES, true).await.unwrap();
 }
 
@@ -81,7 +81,7 @@ fn while_a_volume_is_frozen_it_is_clean_and_changes_wait() {
         for (name, change) in &mut waiting {
             assert!(change.now_or_never().is_none(), "{name} did not wait");
         }
-        // Reading goes on, and does not wait for those who do.
+        // Reads continue, and do not queue behind the blocked changes.
         let one = fs.lookup(fs.root(), b"one").await.unwrap().ino;
         assert_eq!(read_whole(&fs, one).await.unwrap(), [7; 10_000]);
         assert_eq!(fs.getxattr(one, b"user.a").await.unwrap(), b"b");
@@ -158,7 +158,7 @@ fn who_freezes_waits_for_a_step_of_a_long_allocation_and_not_for_all() {
         };
         let how = Allocation::Allocate { keep_size: true };
         let mut allocation = fs.fallocate(one, 0, 15 << 20, how, ROOT, &freeze_at_the_second);
-        // It yields after each step.
+        // The allocation yields after each step.
         assert!((0..100).all(|_| (&mut allocation).now_or_never().is_none()), "it went on while the volume was frozen");
         assert_looks_unmounted(&disk).await;
         assert!(fs.thaw());

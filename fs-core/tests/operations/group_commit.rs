@@ -1,4 +1,4 @@
-//! Concurrent fsyncs share commits.
+//! Tests that concurrent fsyncs share commits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::others::Others;
 use crate::common::{ForkDisk, ROOT, volume_of_groups, write_all};
 
-/// A disk and a clock that only its writes advance.
+/// A disk whose writes take 5 ms each, and a clock that only those writes advance.
 struct Distant(Arc<ForkDisk>, Mutex<Duration>);
 
 impl BlockDevice for Distant {

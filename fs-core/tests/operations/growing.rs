@@ -1,4 +1,4 @@
-//! A mounted volume that takes what its device has become larger by.
+//! Tests growing a mounted volume after its device was enlarged.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ fn a_full_volume_gets_the_room_behind_it() {
     }
 }
 
-/// More groups than one block of the index names, and than there were.
+/// Adds more resource groups than the volume had, and more than one block of the resource index holds.
 #[test]
 fn a_volume_becomes_many_times_as_large() {
     run(async {

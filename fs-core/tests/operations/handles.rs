@@ -1,4 +1,4 @@
-//! Inodes that are found by their number alone: what a file handle leads to, and every number that leads nowhere.
+//! Tests the lookup of an inode by its number, as for an NFS file handle, with valid and invalid numbers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ async fn mounted(disk: &Arc<ForkDisk>) -> Arc<Fs> {
     mount(Arc::clone(disk) as _, CACHE_BYTES, false).await.unwrap()
 }
 
-/// The inode by its number, and gives the reference back.
+/// Looks an inode up by its number, and forgets the reference again.
 async fn by_number(fs: &Fs, ino: InodeNo) -> Result<Attr, FsError> {
     let found = fs.lookup(ino, b".").await?;
     fs.forget(found.ino, 1);
@@ -119,7 +119,7 @@ fn above_a_directory_is_its_parent_until_it_is_removed() {
             fs.forget(parent, 1);
         }
         assert!(matches!(fs.lookup(file, b"..").await, Err(FsError::NotDirectory)));
-        // Somebody still has `lower` open when both are gone.
+        // `lower` is still referenced after both directories are removed.
         fs.rmdir(upper, b"lower").await.unwrap();
         fs.unlink(upper, b"file").await.unwrap();
         fs.rmdir(root, b"upper").await.unwrap();

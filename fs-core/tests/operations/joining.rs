@@ -1,4 +1,4 @@
-//! What the nodes of a shared volume do when a peer joins or fails.
+//! Tests the quota accounting and the orphan scans of a shared volume when a peer joins or fails.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -124,7 +124,7 @@ async fn a_survivor_counts_the_quota_usage_of_a_failed_node_once() {
     assert_eq!(checker::errors_with_quotas(nodes.disk.clone()).await, [""; 0]);
 }
 
-/// Does what a node does after a change of membership. Returns whether it has a scan to do, and completes that.
+/// Runs a node's reaction to a membership change. Returns whether an orphan scan was due, and marks it as complete.
 async fn scans(node: &Volume) -> bool {
     counts::take_over(node).await.unwrap();
     let Some(scan) = node.survey_due.lock().await.take() else { return false };
@@ -150,7 +150,7 @@ async fn a_join_starts_no_scan_for_a_recovered_journal_that_an_idle_peer_uses() 
     let _last = nodes.join(4, false).await;
     assert!(!scans(&peer).await && !scans(&heir).await, "the mounted nodes");
 
-    // The flag still counts once its node is gone.
+    // The journal's request for a scan takes effect again once the node that uses the journal is gone.
     nodes.remove(2);
     assert!(scans(&peer).await);
 }

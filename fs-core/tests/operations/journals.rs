@@ -1,4 +1,4 @@
-//! Journals that are added to a mounted volume.
+//! Tests adding journals to a mounted volume.
 
 use std::sync::Arc;
 
@@ -18,13 +18,13 @@ fn a_volume_gets_more_journals_while_it_is_used() {
             let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
             let file = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap();
             write_all(&fs, file.ino, 0, &[7; 100_000]).await.unwrap();
-            // More than fit into the dinodes of the directories.
+            // Adds more entries than the stuffed system directories hold.
             for count in 1..=6 {
                 assert_eq!(fs.journals().await.unwrap().count, count);
                 fs.add_journal().await.unwrap();
             }
             fs.sync().await.unwrap();
-            // A crash now finds them, too.
+            // The new journals also survive a crash at this point.
             let crashed = Arc::new(disk.fork());
             close(fs, &disk, "with more journals").await;
             let again = mount(crashed.clone(), 8 << 20, false).await.unwrap();

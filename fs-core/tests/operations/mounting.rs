@@ -1,4 +1,5 @@
-//! What options of a mount change: owners of new inodes, what is durable at once, journals that nobody replays.
+//! Tests mount options: the owner of new inodes (`suiddir`), synchronous changes (`sync`, `dirsync`), and mounts
+//! without a replay (`norecovery`).
 
 use std::sync::Arc;
 
@@ -46,7 +47,7 @@ fn a_setuid_directory_hands_down_its_owner_where_that_is_asked_for() {
             let fs = Arc::clone(&fs);
             async move { of(fs.mknod(dir, name.as_bytes(), 0o100_000 | mode, (0, 0), caller).await.unwrap()) }
         };
-        // Nobody leaves a program, or a privilege, in another's name: not root either.
+        // No caller, not even root, can create an executable or setuid file that belongs to another user.
         assert_eq!(file(shared, "a", 0o7755, OTHER).await, (2000, 1000, 0o644));
         assert_eq!(file(shared, "b", 0o755, ROOT).await, (2000, 0, 0o644));
         assert_eq!(file(shared, "c", 0o6755, OWNER).await, (2000, 2000, 0o6755));
@@ -54,12 +55,12 @@ fn a_setuid_directory_hands_down_its_owner_where_that_is_asked_for() {
         assert_eq!(of(fs.symlink(shared, b"link", b"a", OTHER).await.unwrap()), (2000, 1000, 0o777));
         let sub = fs.lookup(shared, b"sub").await.unwrap().ino;
         assert_eq!(file(sub, "below", 0o700, OTHER).await, (2000, 1000, 0o600), "and so on, further down");
-        // Not root's, not without the bit.
+        // The owner is not inherited from a directory of root, or from one without the setuid bit.
         for (name, mode, uid) in [("roots", 0o4777, 0), ("plain", 0o777, 2000)] {
             let dir = dir(name, mode, uid).await;
             assert_eq!(file(dir, "a", 0o755, OTHER).await, (1000, 1000, 0o755), "{name}");
         }
-        // The group comes from setgid, as ever.
+        // The setgid bit decides the group, as usual.
         let both = dir("both", 0o6777, 2000).await;
         assert_eq!(file(both, "a", 0o755, OTHER).await, (2000, 0, 0o644));
         fs.unmount().await.unwrap();
@@ -70,7 +71,8 @@ fn a_setuid_directory_hands_down_its_owner_where_that_is_asked_for() {
     });
 }
 
-/// Changes one after the other; each is there at once, and [`is_done`] tells by the names and contents of a volume.
+/// A sequence of changes, each with its name and whether it changes directory entries. Each alters the result of
+/// `state`.
 fn changes(fs: &Fs, file: InodeNo) -> Vec<(&'static str, bool, OpFuture<'_, ()>)> {
     let root = fs.root();
     let shorter = SetAttr { size_bytes: Some(2), ..SetAttr::default() };
@@ -94,7 +96,7 @@ fn changes(fs: &Fs, file: InodeNo) -> Vec<(&'static str, bool, OpFuture<'_, ()>)
     ]
 }
 
-/// All that the changes above change.
+/// Describes everything on a volume that `changes` affects.
 async fn state(device: Arc<dyn BlockDevice>) -> Vec<String> {
     let fs = mounted(device, MountOptions { read_only: true, ..MountOptions::default() }).await.unwrap();
     let mut found = Vec::new();
@@ -143,7 +145,7 @@ fn a_mount_says_which_changes_are_durable_when_they_return() {
     });
 }
 
-/// A volume that was left in the middle, with a journal to be replayed.
+/// A crashed volume, whose journal needs a replay.
 async fn left_volume() -> ForkDisk {
     let disk = fresh().await;
     let fs = mount(Arc::clone(&disk) as _, CACHE_BYTES, false).await.unwrap();
@@ -184,7 +186,7 @@ fn who_does_not_replay_changes_not_a_byte() {
             mounted(Arc::new(left.write_protected()), MountOptions { read_only: true, ..MountOptions::default() });
         let Err(FsError::NotMountable(line)) = refused.await else { panic!("replayed on a disk that takes no write") };
         assert!(line.contains("-o norecovery"), "{line}");
-        // Whoever replays, later, has everything.
+        // A later mount that replays the journal finds the logged file.
         let fs = mount(Arc::new(left.fork()), CACHE_BYTES, false).await.unwrap();
         let logged = fs.lookup(fs.root(), b"logged").await.unwrap().ino;
         assert_eq!(read_whole(&fs, logged).await.unwrap(), [2; 20_000]);

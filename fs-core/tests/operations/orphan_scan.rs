@@ -1,4 +1,4 @@
-//! The bitmap scan that frees the orphans of a crash.
+//! Tests the bitmap scan that frees the orphans of a crash.
 
 use std::sync::Arc;
 

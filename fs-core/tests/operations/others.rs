@@ -1,4 +1,5 @@
-//! A volume that others share: they want every lock, or hold what this node needs and do not answer.
+//! Tests a shared mount whose peers request its glocks, or hold the glocks that it needs and do not reply. `Peers`
+//! simulates them, also for other modules.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -19,17 +20,17 @@ use crate::common::{
     ForkDisk, Maker, ROOT, Step, TickingEnv, close, mount, new_volume, pattern, read_whole, write_all,
 };
 
-/// The locks of a volume that others share.
+/// A lock service that simulates the peers of one node.
 pub(crate) struct Others {
     held: Mutex<HashMap<Name, Mode>>,
     demands: OnceLock<Arc<Demands>>,
-    /// They hold all that this node has not, and give nothing back.
+    /// While set, the peers hold every glock that this node lacks, and do not demote it.
     are_silent: watch::Sender<bool>,
-    /// Much waits to be sent to them.
+    /// While set, the send queue to the peers is congested.
     is_behind: watch::Sender<bool>,
-    /// The requests that an operation has waited for.
+    /// The number of blocking lock requests.
     pub(crate) waits: Mutex<usize>,
-    /// If set, they change nothing and return each payload with the next grant.
+    /// If set, the peers change nothing and return each payload with the next grant.
     pub(crate) payloads: OnceLock<Mutex<HashMap<Name, Arc<[u8]>>>>,
 }
 
@@ -45,7 +46,7 @@ impl Others {
         })
     }
 
-    /// They request one lock, and have it on return.
+    /// Requests the demotion of a glock to unlocked, and waits for it.
     pub(crate) async fn take(&self, name: Name) {
         self.demote(name, Mode::Unlocked).await;
     }
@@ -57,7 +58,7 @@ impl Others {
         }
     }
 
-    /// They want all locks of one kind that this node has.
+    /// Requests the demotion of all glocks of one kind that this node holds, without waiting.
     fn want_all(&self, kind: Kind) {
         let names: Vec<Name> = self.held.lock().keys().filter(|name| name.kind == kind).copied().collect();
         let demands = self.demands.get().unwrap();
@@ -132,7 +133,8 @@ async fn free_blocks(fs: &Fs) -> u64 {
     fs.statfs().await.unwrap().blocks_free
 }
 
-/// What was written before is durable in time, the volume can be unmounted, and what was removed is free in the end.
+/// While the peers do not reply, earlier writes still become durable and the volume can be unmounted. A file that was
+/// deleted meanwhile is freed once they reply.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_does_not_answer_keeps_nothing_from_the_disk() {
     let _step = Step::new("others do not answer".to_owned());
@@ -174,7 +176,8 @@ async fn who_does_not_answer_keeps_nothing_from_the_disk() {
     assert!(read_whole(&fs, kept).await.unwrap() == pattern(4, 100_000));
 }
 
-/// The kernel forgets a million inodes at once when it needs memory. Whoever waits for a lock does not wait for all that to be told.
+/// Under memory pressure the kernel forgets a million inodes at once. Their unlock messages must not delay a peer that
+/// waits for a glock.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_nobody_waits_for_is_given_back_when_there_is_room() {
     let _step = Step::new("room to give locks back".to_owned());
@@ -197,7 +200,8 @@ async fn what_nobody_waits_for_is_given_back_when_there_is_room() {
         others.want_all(Kind::Inode);
         until(&|| !has(Name::inode(fs.root()))).await;
     };
-    // Who serves them was waiting for the next inode to be forgotten, and looks at the room after that.
+    // The demotion task is already waiting for the next forgotten inode. It sees the congestion only after it has
+    // served another request.
     want_root().await;
     fs.forget(file, 1);
     want_root().await;
@@ -207,7 +211,8 @@ async fn what_nobody_waits_for_is_given_back_when_there_is_room() {
     close(fs, &disk, "unmounted with room").await;
 }
 
-/// The locks of a node that mounts while another one leaves: that one is done when its journal is asked for.
+/// The lock service of a node that mounts while a peer unmounts. The peer finishes when this node requests a journal
+/// glock.
 struct Leaving {
     rest: Arc<Others>,
     node: Mutex<Option<Arc<Fs>>>,
@@ -242,7 +247,8 @@ impl LockService for Leaving {
     }
 }
 
-/// The log goes on where the last one who wrote it has ended it, not where it ended when the next one began to mount.
+/// The log must continue where the previous owner of the journal ended it, not where it ended when the next node began
+/// to mount.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_takes_over_a_journal_that_was_just_closed_loses_nothing() {
     let _step = Step::new("a journal that was just closed".to_owned());
@@ -260,7 +266,8 @@ async fn who_takes_over_a_journal_that_was_just_closed_loses_nothing() {
     }
 }
 
-/// Who finds no space has the trim stop, and may need the resource group that is just being trimmed, for which another node waits.
+/// A writer that finds no space pauses the trim. It may need the resource group that is being trimmed, for which a peer
+/// also waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn trims_that_others_and_writers_meet_go_on() {
     let _step = Step::new("trims among others".to_owned());
@@ -272,7 +279,7 @@ async fn trims_that_others_and_writers_meet_go_on() {
         let fs = Arc::clone(&fs);
         async move {
             loop {
-                // Never marked as done, so always all of it.
+                // With a minimum length above one block, no group is marked as trimmed, so each pass covers all groups.
                 fs.trim(0, u64::MAX, 1024, Capabilities::ALL, &|| true).await.unwrap();
                 tokio::task::yield_now().await;
             }
@@ -302,7 +309,8 @@ async fn trims_that_others_and_writers_meet_go_on() {
     wants.abort();
 }
 
-/// A command is no request of the kernel: who unmounts waits for it by himself, before others get the blocks that it knows as free.
+/// A trim that a command started is no FUSE request, so the unmount itself must wait for it. Otherwise peers could
+/// allocate blocks that the trim still regards as free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_trim_ends_before_the_volume_is_unmounted() {
     let _step = Step::new("unmounting during a trim".to_owned());
@@ -313,7 +321,7 @@ async fn a_trim_ends_before_the_volume_is_unmounted() {
     let trim = tokio::spawn({
         let (fs, goes) = (Arc::clone(&fs), Mutex::new(goes));
         async move {
-            // Asked before each piece, when the group is locked.
+            // The trim calls this before each piece, while it holds the resource group's glock.
             let go_on = || begins.send(()).is_ok() && goes.lock().recv().is_ok();
             fs.trim(0, u64::MAX, 1, Capabilities::ALL, &go_on).await
         }

@@ -1,4 +1,4 @@
-//! `O_DIRECT` overwrites: they reach the device together, and are as atomic and as durable as other writes.
+//! Tests `O_DIRECT` overwrites: they reach the device concurrently, and are as atomic and as durable as other writes.
 
 use std::pin::pin;
 use std::sync::Arc;

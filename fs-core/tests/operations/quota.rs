@@ -1,5 +1,5 @@
-//! Quotas: what users and groups have is what a recount finds, whatever happened; limits hold exactly; what other nodes
-//! left behind is gathered; what the kernel wrote is read.
+//! Tests user and group quotas: the usage always equals a recount, limits are exact, a mount applies the pending
+//! changes of other nodes, and lunfs reads the quotas that kernel GFS2 wrote.
 //!
 //! `LUNFS_QUOTA_SEED` repeats one random run.
 
@@ -54,14 +54,14 @@ async fn all(fs: &Fs, kind: Kind) -> Vec<Quota> {
     found
 }
 
-/// Everything is in order on a volume that is not mounted.
+/// Asserts that an unmounted volume is consistent, and that its quota usage equals a recount.
 async fn assert_counted(disk: &Arc<ForkDisk>, story: &str) {
     let errors = errors_with_quotas(disk.clone()).await;
     assert!(errors.is_empty(), "{story}: {errors:#?}");
     assert_sound(disk, story);
 }
 
-/// A random change by a random user. Whoever has no room left is refused.
+/// Makes a random change as a random user. `refused` counts the changes that fail with EDQUOT.
 async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, refused: &mut u64) {
     let who = caller(rng.below(6) as u32 * 700, rng.below(4) as u32 * 333);
     let is_new = names.is_empty() || rng.one_in(4);
@@ -90,7 +90,7 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
         }
         (Some(ino), 5) => {
             let (uid, gid) = (Some(rng.below(6) as u32 * 700), Some(rng.below(4) as u32 * 333));
-            // Sometimes it is made longer or shorter in the same moment.
+            // Sometimes the same setattr also changes the size.
             let size_bytes = rng.one_in(3).then(|| rng.below(200 * block));
             fs.setattr(ino, &SetAttr { uid, gid, size_bytes, ..SetAttr::default() }, ROOT).await.map(drop)
         }
@@ -120,7 +120,7 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
             assert!(quota.limit_blocks > 0);
             *refused += 1;
         }
-        // A directory or a link has no content, and is not replaced by a file.
+        // The random operation may not suit the file type: a directory or symlink cannot be written, for example.
         Ok(())
         | Err(
             FsError::IsDirectory
@@ -134,7 +134,7 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
     }
 }
 
-/// Returns how often somebody came to a limit.
+/// Returns the number of changes that failed with EDQUOT.
 async fn random_run(maker: Maker, size: BlockSize, seed: u64) -> u64 {
     let story = format!("{maker:?} blocks of {} seed {seed}", size.bytes());
     let _step = Step::new(story.clone());
@@ -156,7 +156,7 @@ async fn random_run(maker: Maker, size: BlockSize, seed: u64) -> u64 {
             assert_counted(&disk, &story).await;
             fs = mount(&disk, Mode::On, false).await;
         } else {
-            // Killed after a sync: the log is replayed, and what was pending gathered.
+            // Simulates a crash after a sync: mounting the copy replays the log and applies the pending quota changes.
             fs.sync().await.unwrap();
             let copy = Arc::new(disk.fork());
             let again = mount(&copy, Mode::Account, false).await;
@@ -208,20 +208,21 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
             let holes = file_of(&fs, b"holes", who).await;
             write(&fs, holes, 3 * block, block, who).await.unwrap();
             write(&fs, holes, 0, 1, who).await.unwrap();
-            // What does not fit is cut off at the limit.
+            // A write that exceeds the limit is short.
             let written = u64::from(write(&fs, file, 0, 4000 * block, who).await.unwrap());
             assert!(written.is_multiple_of(block) && written > 80 * block, "{written}");
             assert_eq!(used(&fs, user).await, 100);
-            // Nothing more, of no kind. What stands there can be changed.
+            // Every further allocation fails, but overwrites succeed.
             assert!(is_refused(&write(&fs, file, written, 1, who).await));
             assert!(is_refused(&write(&fs, file, 1 << 30, 1, who).await));
             assert_eq!(write(&fs, file, 0, block, who).await.unwrap(), bytes);
             let flags = WriteFlags { append: true, ..WriteFlags::default() };
             assert!(is_refused(&fs.write(file, 0, vec![1], flags, who).await));
-            // Of a mapping it is not known who wrote; root is as good as nobody.
+            // Writeback of a mapping does not identify the writer, so the limit applies to root too.
             let flags = WriteFlags { from_cache: true, ..WriteFlags::default() };
             assert!(is_refused(&fs.write(holes, block, vec![1], flags, ROOT).await));
-            // The kernel forgets all that it was not refused: so it is refused, and what has a place is there.
+            // The kernel treats all pages as written unless the request fails. So it fails, but the blocks that are
+            // already allocated get their data.
             let pages = vec![7; 4 * size.bytes()];
             assert!(is_refused(&fs.write(holes, 0, pages.clone(), flags, ROOT).await));
             let found = read_whole(&fs, holes).await.unwrap();
@@ -238,7 +239,7 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
                 is_refused(&fs.setattr(other, &give, ROOT).await),
                 "not even root gives files to somebody who is full"
             );
-            // A directory of his that others make grow.
+            // Another user cannot make this user's directory grow.
             let mut made = 0;
             let refused = loop {
                 let name = format!("{made:0>200}").into_bytes();
@@ -252,19 +253,19 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
             let (root, long) = (fs.root(), "x".repeat(250));
             let renamed = fs.rename(root, b"other", dir, long.as_bytes(), RenameMode::Replace, caller(9, 9));
             assert!(is_refused(&renamed.await));
-            // Growing without a block is nobody's loss.
+            // An extension that allocates no block succeeds.
             let larger = SetAttr { size_bytes: Some(1 << 40), ..SetAttr::default() };
             fs.setattr(file, &larger, who).await.unwrap();
             assert_eq!(used(&fs, user).await, 100, "nothing of what was refused has happened");
-            // Root goes on, and it counts.
+            // Root may exceed the limit, and the owner is charged.
             write(&fs, file, 200 * block, block, ROOT).await.unwrap();
             assert!(used(&fs, user).await > 100);
-            // What is deleted is there again at once, also if the inode waits for its turn.
+            // The quota of a deleted file is available at once, even if the inode is still queued to be freed.
             fs.unlink(fs.root(), b"file").await.unwrap();
             fs.forget(file, 1);
             let again = fs.mknod(fs.root(), b"again", 0o100_600, (0, 0), who).await.unwrap().ino;
             assert_eq!(u64::from(write(&fs, again, 0, 20 * block, who).await.unwrap()), 20 * block);
-            // Limits of groups, and a file that is moved into one.
+            // A group limit also applies to a chgrp into that group.
             limit(&fs, QuotaId::group(50), 5).await;
             let give = SetAttr { gid: Some(50), ..SetAttr::default() };
             assert!(is_refused(&fs.setattr(again, &give, who).await));
@@ -312,13 +313,13 @@ fn accounting_counts_and_refuses_nothing_and_off_does_neither() {
         assert_counted(&disk, "accounting").await;
         let fs = mount(&disk, Mode::Off, false).await;
         write(&fs, file, 4096 * 10, 4096, who).await.unwrap();
-        // Limits can be looked at and set all the same.
+        // With quotas off, limits can still be read and set.
         limit(&fs, QuotaId::user(7), 4).await;
         assert_eq!(used(&fs, QuotaId::user(7)).await, 11);
         fs.unmount().await.unwrap();
         let errors = errors_with_quotas(disk.clone()).await;
         assert!(errors.len() == 2 && errors.iter().all(|error| error.starts_with("quota-usage")), "{errors:?}");
-        // Whoever has counted again can set it right.
+        // After a recount, an operator can correct the usage.
         let fs = mount(&disk, Mode::On, false).await;
         for id in [QuotaId::user(7), QuotaId::group(8)] {
             let change = SetQuota { used_blocks: Some(12), ..SetQuota::default() };
@@ -408,7 +409,7 @@ fn more_users_than_the_change_file_has_slots_get_in_turn() {
             let attr = fs.mknod(dir, number.to_string().as_bytes(), 0o100_600, (0, 0), who).await.unwrap();
             fs.forget(attr.ino, 1);
         }
-        // Nobody has asked for it, but most of it is in the quota file.
+        // Most changes have reached the quota file, although no quota sync was requested.
         fs.sync().await.unwrap();
         let copy = mount(&Arc::new(disk.fork()), Mode::Off, true).await;
         assert!(all(&copy, Kind::User).await.len() > 10_000);
@@ -430,7 +431,7 @@ fn a_full_volume_leaves_changes_pending_and_loses_none() {
             end += u64::from(written);
         }
         assert_eq!(fs.statfs().await.unwrap().blocks_free, 0);
-        // Nobody has a block in the quota file there.
+        // The quota file has no blocks for these IDs yet.
         let give = SetAttr { uid: Some(4_000_000_000), gid: Some(3_000_000_000), ..SetAttr::default() };
         fs.setattr(small, &give, ROOT).await.unwrap();
         fs.sync_quotas().await.unwrap();
@@ -470,13 +471,13 @@ fn what_other_nodes_left_in_their_change_files_is_gathered() {
         let disk = Arc::new(new_volume_with(Maker::Gfs2, BlockSize::MAX, 2).await);
         let blocks = change_blocks(&disk, BlockSize::MAX);
         assert_eq!(blocks.len(), 512);
-        // Limits do not count for what has been taken.
+        // The limit does not apply to pending changes, whose blocks are already allocated.
         let fs = mount(&disk, Mode::On, false).await;
         limit(&fs, QuotaId::user(77), 20).await;
         fs.unmount().await.unwrap();
         put_slot(&disk, blocks[0], 3, 5, 1, 77);
         put_slot(&disk, blocks[0], 4, -2, 0, 77);
-        // Twice in one file, which nobody should write.
+        // A second slot for the same ID in one file, which no implementation should write.
         put_slot(&disk, blocks[255], 253, 10, 1, 77);
         put_slot(&disk, blocks[256], 0, 100, 1, 77);
         put_slot(&disk, blocks[511], 253, 7, 0, 77);
@@ -530,7 +531,8 @@ fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
             file_of(&fs, format!("of {id}").as_bytes(), caller(id, id)).await;
         }
         fs.unmount().await.unwrap();
-        // The quota file with all its blocks, the change file, and what names them: everything that is not in the root.
+        // All dinodes, indirect blocks and quota change blocks, which include those of the quota file and the change
+        // file.
         let kinds = [4, 5, 14];
         let blocks: Vec<u64> = (0..disk.blocks(BlockSize::MAX))
             .filter(|addr| {
@@ -581,7 +583,8 @@ fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
     });
 }
 
-/// Nobody may be charged for the quota file: what it grows by would have to be written into it.
+/// The quota file must be a system file, which is charged to no user: its own growth would otherwise have to be
+/// recorded in it.
 #[test]
 fn a_quota_file_that_belongs_to_somebody_is_damage_for_those_who_count() {
     const SYSTEM: u32 = 0x200;
@@ -608,7 +611,7 @@ fn a_quota_file_that_belongs_to_somebody_is_damage_for_those_who_count() {
     });
 }
 
-/// A number behind `key` in a line of a fixture.
+/// The number after `key` in a JSON line of a fixture.
 fn number(line: &str, key: &str) -> u64 {
     let rest = line.split_once(&format!("\"{key}\": ")).unwrap().1;
     rest.split([',', '}']).next().unwrap().parse().unwrap()

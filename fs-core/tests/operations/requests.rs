@@ -1,4 +1,4 @@
-//! The device requests of streams, scans and commits, which decide their speed on a network disk.
+//! Counts the device requests of sequential reads, scans and commits, which decide their speed on a network disk.
 
 use std::sync::Arc;
 

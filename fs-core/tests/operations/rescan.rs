@@ -1,4 +1,5 @@
-//! Repeated scans of a shared volume with more files than the queue of idle glocks, or the block cache, holds.
+//! Tests repeated scans of a shared volume that has more files than the queue of idle glocks, or the block cache,
+//! holds.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -80,7 +81,7 @@ impl Node {
         files
     }
 
-    /// The same through a listing.
+    /// Takes a reference to each file with readdirplus.
     async fn list_all(&self) {
         self.fs.readdirplus(self.fs.root(), 0, &mut |_: &DirEntry, _: &Attr| true).await.unwrap();
     }
@@ -114,8 +115,8 @@ async fn second_scan_finds_the_glocks_and_dinodes_of_all_files_cached() {
     let files: Vec<InodeNo> = node.look_up_all().await.iter().map(|attr| attr.ino).collect();
     let costs = [node.cost_of(node.look_up_all()).await, node.cost_of(node.list_all()).await];
     for (requests, reads) in costs {
-        // The glocks of system files, which the host does not reference, still drop out of the idle queue, and the first
-        // scan may have evicted directory leaves.
+        // The glocks of system files, which the kernel does not reference, still drop out of the idle queue, and the
+        // first scan may have evicted directory leaves.
         assert!(requests < 10 && reads < FILES / 20, "lock requests and reads of two scans: {costs:?}");
     }
 

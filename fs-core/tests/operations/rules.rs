@@ -1,7 +1,6 @@
-//! Volumes on which one rule is broken, on purpose and at a known place: the error names the rule, and nobody waits for
-//! ever.
+//! Tests volumes with one deliberate corruption at a known address: the error names the violated rule, and no operation
+//! hangs. Also tests withdrawal after internal failures, and the log headers and marker that a mount leaves.
 
-// A test.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ fn size() -> BlockSize {
     BlockSize::new(4096).unwrap()
 }
 
-/// Changes a metadata block, and makes its checksum true again.
+/// Changes a metadata block, and recomputes its checksum.
 fn damage(disk: &ForkDisk, addr: BlockAddr, change: impl FnOnce(&mut [u8])) {
     let mut block = disk.block(addr.0, size());
     let header = meta::header(&block).unwrap();
@@ -44,7 +43,7 @@ fn put(block: &mut [u8], at: usize, value: u64) {
     block[at..at + 8].copy_from_slice(&value.to_be_bytes());
 }
 
-/// Where in a directory that has its entries in its dinode the entry of `name` starts.
+/// The offset of the entry for `name` in the dinode of a stuffed directory.
 fn entry_of(block: &[u8], name: &[u8]) -> usize {
     let at = block.windows(name.len()).rposition(|part| part == name).unwrap();
     at - 40
@@ -58,7 +57,8 @@ async fn file(fs: &Fs, dir: InodeNo, name: &[u8]) -> InodeNo {
 fn an_inode_that_cannot_have_more_blocks_gets_none() {
     run(async {
         let whole = u64::from(size().bytes_u32());
-        // What is there, and what is written then: into a stuffed file, behind the end, on another level.
+        // The file's size, and the offset of a write that must allocate: it unstuffs the file, extends it, or adds a
+        // tree level.
         for (len, offset) in [(10, whole), (5000, 5 * whole), (5000, 4 << 30)] {
             let disk = Arc::new(new_volume(Maker::Lunfs, size()).await);
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
@@ -76,7 +76,8 @@ fn an_inode_that_cannot_have_more_blocks_gets_none() {
     });
 }
 
-/// `/P/D`, where names in `D` lead up: `up` is a directory and `liar` a file, both of them `P`.
+/// Builds `/P/D`, where two entries of `D` point to `P`: `up` has the type directory, and `liar` the type regular file.
+/// Returns the disk, `P` and `D`.
 async fn circle() -> (ForkDisk, InodeNo, InodeNo) {
     let disk = Arc::new(new_volume(Maker::Lunfs, size()).await);
     let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
@@ -103,7 +104,7 @@ fn names_that_lead_up_make_nobody_wait_for_ever() {
         for operation in 0..6 {
             let _step = Step::new(format!("operation {operation} in a directory that names its parent"));
             let fs = mount(Arc::new(YieldingDisk(disk.fork().into())), CACHE_BYTES, false).await.unwrap();
-            // The parent is in memory, so that the second one has it locked while the first one reads.
+            // Caches the parent, so that the second operation locks it while the first one waits for a read.
             fs.getattr(parent).await.unwrap();
             let first = async {
                 match operation {
@@ -119,14 +120,14 @@ fn names_that_lead_up_make_nobody_wait_for_ever() {
             println!("{operation}: {first:?}, {second:?}");
             let second = second.unwrap_err();
             assert!(matches!(second, FsError::NotEmpty | FsError::Withdrawn | FsError::Corrupt { .. }), "{second}");
-            // A wrong type is seen, and directories get no second name. The others may find nothing wrong, once they are
-            // alone: only the lookups of a whole way would.
+            // The unlink detects the wrong type, and the link fails because a directory gets no second entry. The other
+            // operations may succeed once they run alone: only lookups along the whole path would reveal the cycle.
             assert!(first.is_some() || !matches!(operation, 2 | 5), "operation {operation} was done");
         }
     });
 }
 
-/// A disk that says it is larger than it is; zeroes are behind the end.
+/// A disk that reports a size of 1 TiB, and reads as zeroes beyond its real end.
 struct Huge(ForkDisk);
 
 impl BlockDevice for Huge {
@@ -172,7 +173,7 @@ fn a_resource_index_of_any_size_takes_no_memory_for_what_is_not_there() {
         let _step = Step::new("a resource index that fills the device, with a hole".into());
         let disk = new_volume(Maker::Lunfs, size()).await;
         let rindex = rindex(&disk);
-        // As many entries as a device of 1 TiB has room for: 5 GB, of which nothing is there.
+        // The size of as many entries as a device of 1 TiB can need: 5 GB, all of it a hole.
         damage(&disk, rindex, |block| {
             put(block, 56, (1 << 28) / 5 * 96);
             block[138..140].copy_from_slice(&3_u16.to_be_bytes());
@@ -189,7 +190,7 @@ fn a_resource_index_is_read_up_to_the_first_entry_that_is_wrong() {
     run(async {
         let disk = new_volume(Maker::Lunfs, size()).await;
         let (rindex, file) = (rindex(&disk), disk.blocks(size()) - 1);
-        // Every pointer leads to one block, which has a group in front, and then nothing.
+        // Every pointer refers to the same block, which has one valid entry and then zeroes.
         let content = disk.block(rindex.0, size())[232..].to_vec();
         let mut block = content[..96].to_vec();
         block.resize(size().bytes(), 0);
@@ -206,7 +207,7 @@ fn a_resource_index_is_read_up_to_the_first_entry_that_is_wrong() {
     });
 }
 
-/// A disk whose writes do not return, or panic, once that was asked for.
+/// A disk whose writes can be made to hang or to panic.
 struct Trap {
     disk: ForkDisk,
     trap: AtomicU8,
@@ -285,10 +286,10 @@ fn last_header(disk: &ForkDisk, jid: u32) -> RawLogHeader {
     headers.filter(|raw| raw.jinode.get() == inode).max_by_key(|raw| raw.sequence.get()).unwrap()
 }
 
-/// Closes a journal once more.
+/// Appends another header with `flags` to a clean journal.
 fn close_again(disk: &ForkDisk, jid: u32, flags: u32, write: fn(&mut [u8], &NewHeader)) {
     let head = last_header(disk, jid);
-    // Journals are in one piece here.
+    // The journals are contiguous here.
     let blkno = (head.blkno.get() + 1) % ((8 << 20) / size().bytes_u32());
     let mut block = vec![0; size().bytes()];
     let closed = NewHeader {
@@ -338,7 +339,7 @@ fn a_read_only_mount_leaves_the_marker_where_another_implementation_has_written(
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, size()).await);
         mount(disk.clone(), CACHE_BYTES, false).await.unwrap().unmount().await.unwrap();
-        // Somebody without stamps has closed the journal last.
+        // Another implementation, which does not stamp its log headers, has closed the journal last.
         close_again(&disk, 0, log::flags::UNMOUNT, log::write_header_unstamped);
 
         let marker = || {

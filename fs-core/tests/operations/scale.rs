@@ -1,4 +1,4 @@
-//! Files stay contiguous, and the work of an operation does not grow with the volume.
+//! Tests that files stay contiguous, and that the work of an operation does not grow with the volume.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +27,7 @@ async fn resize(fs: &Fs, ino: InodeNo, size: u64) {
     fs.setattr(ino, &SetAttr { size_bytes: Some(size), ..SetAttr::default() }, ROOT).await.unwrap();
 }
 
-/// A gap for indirect blocks is no break.
+/// Counts the extents of a file. A gap for indirect blocks does not start a new one.
 async fn pieces(fs: &Fs, ino: InodeNo) -> usize {
     let (mut count, mut last) = (0, 0);
     for offset in (0..fs.getattr(ino).await.unwrap().size_bytes).step_by(4096) {
@@ -156,12 +156,13 @@ async fn yields(work: impl Future<Output = ()>) -> usize {
     count
 }
 
-/// The disk answers at once, as the cache does. A file of 64 MiB takes 16 transactions.
+/// The disk completes requests at once, like the cache, so only explicit yields count. A file of 64 MiB takes 16
+/// transactions.
 #[test]
 fn freeing_many_blocks_or_inodes_does_not_keep_the_thread() {
     run(async {
         let fs = mount(volume_of_groups(16).await, 64 << 20, false).await.unwrap();
-        // statfs frees the orphans if the background work has started. That is not polled again.
+        // statfs frees the orphans if the background task has started. The test does not poll that task again.
         let mut background = Arc::clone(&fs).background();
         assert!(futures_util::poll!(&mut background).is_pending());
         let fallocate = async |ino, how| fs.fallocate(ino, 0, 64 << 20, how, ROOT, &|| true).await.unwrap();

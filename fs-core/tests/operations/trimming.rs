@@ -1,7 +1,6 @@
-//! Free blocks that are told to the device, which then forgets them: nothing in use is among them, what has been told is
-//! not told again, and who needs space finds it.
+//! Tests FITRIM and `-o discard`: no block in use is discarded, a trimmed resource group is not trimmed again, and
+//! writers still find the free space.
 
-// A test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +37,7 @@ async fn trim(fs: &Fs) -> u64 {
     fs.trim(0, u64::MAX, 0, ALL, &|| true).await.unwrap()
 }
 
-/// Blocks of the device that were discarded last.
+/// The number of blocks that were discarded and not written since.
 fn discarded(disk: &ForkDisk) -> usize {
     (0..disk.blocks(BlockSize::MAX))
         .filter(|addr| disk.block(*addr, BlockSize::MAX).iter().all(|byte| *byte == 0xDB))
@@ -55,7 +54,7 @@ fn all_that_is_free_is_trimmed_once_and_nothing_else() {
             let kept = new_file(&fs, "kept", 3 << 20).await;
             let gone = new_file(&fs, "gone", 2 << 20).await;
             remove(&fs, "gone", gone).await;
-            // What was freed just now is durable afterwards, and trimmed as well.
+            // The trim first makes recent frees durable, so that it covers them too.
             let first = trim(&fs).await;
             let statfs = fs.statfs().await.unwrap();
             assert_eq!(first, statfs.blocks_free * u64::from(statfs.block_size_bytes), "{story}");
@@ -66,7 +65,7 @@ fn all_that_is_free_is_trimmed_once_and_nothing_else() {
             assert!(trim(&fs).await >= 1 << 20, "{story}: something was");
             assert!(read_whole(&fs, kept).await.unwrap() == pattern(3 << 20, 3 << 20), "{story}");
             close(fs, &disk, &story).await;
-            // It stands on the disk.
+            // The trimmed state is stored on the disk.
             let fs = mount(disk.clone(), false).await;
             assert_eq!(trim(&fs).await, 0, "{story}: after a remount");
             let kept = fs.lookup(fs.root(), b"kept").await.unwrap().ino;
@@ -81,7 +80,7 @@ fn a_range_and_a_least_length_are_honoured() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), false).await;
-        // Every second of small files goes: free ranges of one block, and a long one.
+        // Deleting every second small file leaves free ranges of one block, besides the long one at the end.
         let mut inos = Vec::new();
         for number in 0..100 {
             inos.push(new_file(&fs, &format!("f{number}"), 100).await);
@@ -94,7 +93,7 @@ fn a_range_and_a_least_length_are_honoured() {
         let all = fs.statfs().await.unwrap().blocks_free * 4096;
         assert!(long < all && long > all - (1 << 20), "{long} of {all}");
         assert_eq!(discarded(&disk) as u64 * 4096, long);
-        // What was left out then is not forgotten, and a part of a group is no whole one.
+        // Neither a trim that skipped short ranges nor a trim of a part of a group marks the group as trimmed.
         assert_eq!(fs.trim(0, 4096, 0, ALL, &|| true).await.unwrap(), 0);
         let end = fs.trim(31 << 20, 1 << 19, 0, ALL, &|| true).await.unwrap();
         assert_eq!(end, 1 << 19);
@@ -138,7 +137,7 @@ fn what_is_freed_is_discarded_once_that_is_durable() {
         fs.sync().await.unwrap();
         assert_eq!(discarded(&disk), 0);
         remove(&fs, "file", ino).await;
-        // Frees it; nothing of that is durable, and nothing was told to the device.
+        // This operation frees the deleted file. That is not durable yet, so nothing is discarded.
         let other = new_file(&fs, "other", 100).await;
         assert_eq!(discarded(&disk), 0);
         let background = tokio::spawn(Arc::clone(&fs).background());
@@ -178,7 +177,7 @@ fn a_device_that_fails_to_discard_loses_nothing() {
     });
 }
 
-/// A volume that is nearly full, always trimmed and always written to: who needs space finds it, as without.
+/// On a nearly full volume that is trimmed continuously, writers find as much space as without trims.
 #[test]
 fn trims_take_no_space_from_those_who_write() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_time().build().unwrap();
@@ -193,7 +192,8 @@ fn trims_take_no_space_from_those_who_write() {
                 let (fs, ended) = (Arc::clone(&fs), Arc::clone(&ended));
                 tokio::spawn(async move {
                     while !ended.load(Ordering::Relaxed) {
-                        // Never marked as done, so always all of it.
+                        // With a minimum length above one block, no group is marked as trimmed, so each pass covers all
+                        // groups.
                         fs.trim(0, u64::MAX, 8192, ALL, &|| true).await.unwrap();
                         tokio::task::yield_now().await;
                     }

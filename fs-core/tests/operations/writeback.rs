@@ -1,5 +1,5 @@
-//! `data=writeback`: a crash may leave a file longer than what was written to it, and never takes away what fsync has
-//! acknowledged, wherever that moves.
+//! Tests `data=writeback`: a crash may leave a file's new size without its new data, but never loses data that fsync
+//! has acknowledged, even if that data moves to another block.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ async fn new_file(fs: &Fs, name: &str) -> InodeNo {
     fs.mknod(fs.root(), name.as_bytes(), 0o100_644, (0, 0), ROOT).await.unwrap().ino
 }
 
-/// What is in the files after the crash, and that all else is sound.
+/// Recovers a crashed volume, asserts that it is consistent, and returns the contents of the files `names`.
 async fn contents(after: ForkDisk, names: &[&str]) -> Vec<Vec<u8>> {
     let disk = Arc::new(after);
     let fs = mount(Arc::clone(&disk) as _, CACHE_BYTES, false).await.unwrap();
@@ -40,7 +40,7 @@ async fn contents(after: ForkDisk, names: &[&str]) -> Vec<Vec<u8>> {
     found
 }
 
-/// Free space on the volume holds what somebody had there.
+/// A volume whose free blocks hold the data of a deleted file.
 async fn used_volume() -> ForkDisk {
     let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
     let fs = mount(Arc::clone(&disk) as _, CACHE_BYTES, false).await.unwrap();
@@ -66,7 +66,7 @@ fn only_with_writeback_a_crash_shows_what_was_there_before() {
             assert_eq!(found[1], [b'x'; 50_000], "{data:?}: what fsync has promised");
             assert_eq!(found[0].len(), written.len(), "{data:?}: the file is as long as it was made");
             assert_eq!(found[0] == written, is_whole, "{data:?}");
-            // And what fsync promises does not depend on it.
+            // After an fsync, the data survives in both modes.
             fs.fsync(big).await.unwrap();
             assert_eq!(contents(disk.after_power_cut(), &["big"]).await[0], written, "{data:?}");
         }
@@ -97,13 +97,14 @@ fn what_was_in_the_inode_is_not_lost_when_it_moves_out() {
     });
 }
 
-/// One file of the random test: what fsync has acknowledged, and from where on it may be anything since.
+/// The model of one file in the random test: the content that fsync has acknowledged, and the parts that have changed
+/// since.
 struct Known {
     name: String,
     ino: InodeNo,
     now: Vec<u8>,
     acknowledged: Vec<u8>,
-    /// Bytes that were written or cut off since, one flag each; what lies behind is free.
+    /// For each acknowledged byte, whether it was overwritten since. Bytes from `cut_to` on may have any value.
     touched: Vec<bool>,
     cut_to: usize,
 }
@@ -144,7 +145,7 @@ fn what_fsync_acknowledged_survives_whatever_else_is_lost() {
                 let len = file.now.len() as u64;
                 match rng.below(10) {
                     0..=4 => {
-                        // Small at first, so that some stay in their inode for a while.
+                        // Files start small, so that some stay stuffed for a while.
                         let from = rng.below(len + 3) as usize;
                         let size = *rng.pick(&[1, 20, 500, 4000, 9000, 40_000]);
                         let data = pattern(seed << 20 | step, 1 + rng.below(size) as usize);
