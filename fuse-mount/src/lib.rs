@@ -3,6 +3,7 @@
 //! From the bottom: [`kernel`] speaks FUSE, `takeover` lets a connection outlive its daemon, `coherence` keeps the
 //! kernel's caches correct, and `file_locks` implements flock(2) and fcntl(2) locks across nodes. The node reaches those
 //! through `kernel_host`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the processes.
+//! `caller` inspects the thread that waits for a request.
 //!
 //! Laws
 //! * [`kernel`] is the only module that knows a FUSE library. It turns what arrives into calls of [`handlers`], and
@@ -16,6 +17,7 @@
 extern crate mutant;
 
 mod bounded;
+mod caller;
 mod coherence;
 mod compat;
 pub mod daemon;

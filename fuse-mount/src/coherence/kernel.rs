@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+pub use crate::caller::Destination;
 use crate::kernel::{Errno, NodeId, Protocol};
 
 /// A call that can wait for a lock that a request holds. It has started, and goes on if this is dropped.
@@ -105,14 +106,6 @@ pub struct Finding {
     /// The mode without the file type.
     pub permissions: u32,
     pub ctime: Timestamp,
-}
-
-/// A `part` of the data of a READ, which goes to `offset` of a mapped file.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Destination {
-    pub ino: u64,
-    pub offset: u64,
-    pub part: Range<u64>,
 }
 
 /// Why a probe found nothing.

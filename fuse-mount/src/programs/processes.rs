@@ -119,14 +119,6 @@ fn control_group(thread: u32) -> Option<u64> {
     Some(root.join(path).metadata().ok()?.ino())
 }
 
-/// Whether a thread is blocked in one of these system calls.
-pub(crate) fn is_in_call(thread: u32, calls: &[libc::c_long]) -> bool {
-    proc::text(thread, "syscall")
-        .ok()
-        .and_then(|call| call.split(' ').next()?.parse().ok())
-        .is_some_and(|call| calls.contains(&call))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

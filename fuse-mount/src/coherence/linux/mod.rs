@@ -1,9 +1,7 @@
 //! The kernel and the clock of a real mount.
 
-mod buffer;
 mod probe;
 mod prune;
-mod thread;
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -17,8 +15,8 @@ use node::runtime::platform::Clock;
 use tokio::runtime::Handle;
 
 use super::kernel::{Call, Destination, Failure, Finding, Kernel, Probe};
+use crate::caller::{self, Transfer};
 use crate::kernel::{NodeId, Notifier, Protocol};
-use crate::programs::processes::is_in_call;
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
 pub(crate) use probe::execute as execute_probe;
@@ -37,9 +35,9 @@ impl Linux {
         Self { notifier, fs, probes: probe::Probes::default(), pruner: Arc::default() }
     }
 
-    fn transfer(&self, thread: u32, node: NodeId, range: Range<u64>) -> Option<buffer::Transfer> {
+    fn transfer(&self, thread: u32, node: NodeId, range: Range<u64>) -> Option<Transfer> {
         let (fs, len) = (self.fs.get()?, range.end - range.start);
-        Some(buffer::Transfer { fs: (fs.major, fs.minor), thread, ino: node.0, offset: range.start, len })
+        Some(Transfer { fs: (fs.major, fs.minor), thread, ino: node.0, offset: range.start, len })
     }
 
     fn call<T: Default + Send + 'static>(&self, call: impl FnOnce(&Notifier) -> T + Send + 'static) -> Call<T> {
@@ -97,7 +95,7 @@ impl Kernel for Linux {
     }
 
     fn has_applied_reply(&self, thread: u32) -> Call<bool> {
-        self.call(move |_| thread::has_applied_reply(thread))
+        self.call(move |_| caller::has_applied_reply(thread))
     }
 
     fn read_destination(&self, thread: u32, node: NodeId, offset: u64, len: usize) -> Call<Vec<Destination>> {
@@ -111,15 +109,15 @@ impl Kernel for Linux {
     }
 
     fn truncates_in_write(&self, thread: u32) -> Call<Option<bool>> {
-        self.call(move |_| thread::truncates_in_write(thread))
+        self.call(move |_| caller::truncates_in_write(thread))
     }
 
     fn is_in_stat(&self, thread: u32) -> Call<bool> {
-        self.call(move |_| is_in_call(thread, &[libc::SYS_statx, libc::SYS_newfstatat]))
+        self.call(move |_| caller::is_in_stat(thread))
     }
 
     fn is_in_rename(&self, thread: u32) -> Call<Option<bool>> {
-        self.call(move |_| thread::is_in_rename(thread))
+        self.call(move |_| caller::is_in_rename(thread))
     }
 
     fn is_aborted_and_mounted(&self) -> bool {

@@ -16,8 +16,7 @@ use serde::{Deserialize, Serialize};
 use support::proc;
 use tokio::sync::Semaphore;
 
-use super::buffer::Transfer;
-use super::thread;
+use crate::caller::{self, Transfer};
 use crate::coherence::cache::POLL;
 use crate::coherence::kernel::{self, Action, Destination, Failure, Finding, Probe};
 use crate::proxy::{self, Kind};
@@ -111,7 +110,7 @@ pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<Probe>) -> bool {
     };
     let began = Instant::now();
     while !relay.is_finished() {
-        if probe.is_revalidating() && thread::waits_for_directory(probe.thread.load(Ordering::SeqCst)) {
+        if probe.is_revalidating() && caller::waits_for_directory(probe.thread.load(Ordering::SeqCst)) {
             return true;
         }
         if began.elapsed() > LOOKUP_MAX {

@@ -11,10 +11,11 @@ use futures_util::future::BoxFuture;
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::usage::Usage;
 use super::{Intake, Tracker};
+use crate::caller::is_in_sync;
 use crate::kernel::native::intercept::{OnChange, Pending};
 use crate::kernel::native::{Header, Opcode, Request, Setattr};
 use crate::kernel::{Entry, Errno, Lock, LockKind, NodeId};
-use crate::programs::{Author, processes};
+use crate::programs::Author;
 use crate::takeover::ledger::{Field, Slot, state};
 
 /// What the ledger records if the request succeeds.
@@ -50,11 +51,6 @@ enum Clearance {
     Exempt,
     /// None: the writeback of a file that a refused program may have mapped.
     Nobody,
-}
-
-/// Whether a thread is in sync(2), or in the reconfiguration by which the daemon evicts inodes. Both discard errors.
-fn is_in_sync(thread: u32) -> bool {
-    processes::is_in_call(thread, &[libc::SYS_sync, libc::SYS_fsconfig])
 }
 
 /// A request of a connection that has a ledger.

@@ -9,30 +9,31 @@ use rustix::fs::{AtFlags, CWD, StatxFlags};
 use serde::{Deserialize, Serialize};
 use support::proc;
 
+use super::syscall::{Abi, Form, Kind};
 use super::thread::system_call;
-use crate::coherence::kernel::Destination;
 
-/// The plain call, the one with a position, and the vectored ones: with native numbers, and with those of i386.
-type Calls = [[libc::c_long; 5]; 2];
-const READS: Calls = [
-    [libc::SYS_read, libc::SYS_pread64, libc::SYS_readv, libc::SYS_preadv, libc::SYS_preadv2],
-    [3, 180, 145, 333, 378],
-];
-const WRITES: Calls = [
-    [libc::SYS_write, libc::SYS_pwrite64, libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2],
-    [4, 181, 146, 334, 379],
-];
 /// `UIO_MAXIOV`.
 const VECTORS_MAX: u64 = 1024;
 
 /// A READ or WRITE of `len` bytes at `offset` of the file `ino`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Transfer {
-    pub(super) fs: (u32, u32),
-    pub(super) thread: u32,
-    pub(super) ino: u64,
-    pub(super) offset: u64,
-    pub(super) len: u64,
+pub(crate) struct Transfer {
+    pub(crate) fs: (u32, u32),
+    pub(crate) thread: u32,
+    pub(crate) ino: u64,
+    pub(crate) offset: u64,
+    pub(crate) len: u64,
+}
+
+/// A `part` of the data of a READ, which goes to `offset` of a mapped file.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Destination {
+    /// The mapped file.
+    pub ino: u64,
+    /// The position in that file.
+    pub offset: u64,
+    /// The positions in the data.
+    pub part: Range<u64>,
 }
 
 /// A shared, writable mapping.
@@ -64,20 +65,21 @@ fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mappin
 
 impl Transfer {
     /// `None`: the thread has such mappings, but is in no read call of the file. Its read is asynchronous.
-    pub(super) fn destinations(self) -> Option<Vec<Destination>> {
+    pub(crate) fn destinations(self) -> Option<Vec<Destination>> {
         let found = proc::Mapping::all(self.thread, self.fs).into_iter().filter(|it| it.can_store);
         let mappings =
             Vec::from_iter(found.map(|it| Mapping { addresses: it.addresses, ino: it.ino, offset: it.offset }));
         if mappings.is_empty() {
             return Some(Vec::new());
         }
-        let (buffers, position) = self.call(READS)?;
+        let (buffers, position) = self.call(Kind::Read)?;
         Some(intersect(&buffers, self.offset.checked_sub(position)?, self.len, &mappings))
     }
 
     /// The bytes in the buffer of a write.
-    pub(super) fn source(self) -> Option<Vec<u8>> {
-        let ((buffers, position), memory) = (self.call(WRITES)?, Mapping { addresses: 0..u64::MAX, ino: 0, offset: 0 });
+    pub(crate) fn source(self) -> Option<Vec<u8>> {
+        let ((buffers, position), memory) =
+            (self.call(Kind::Write)?, Mapping { addresses: 0..u64::MAX, ino: 0, offset: 0 });
         let parts = intersect(&buffers, self.offset.checked_sub(position)?, self.len, &[memory]);
         let parts: Option<Vec<_>> = parts.iter().map(|it| self.copy(it.offset, it.part.end - it.part.start)).collect();
         Some(parts?.concat())
@@ -90,23 +92,21 @@ impl Transfer {
     }
 
     /// The buffers of the running call, and the position in the file at which it began.
-    fn call(&self, [native, i386]: Calls) -> Option<(Vec<Range<u64>>, u64)> {
+    fn call(&self, direction: fn(Form) -> Kind) -> Option<(Vec<Range<u64>>, u64)> {
         let call = system_call(self.thread)?;
-        let mut words = call.split_ascii_whitespace();
-        let number: libc::c_long = words.next()?.parse().ok()?;
-        let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
-        let (fd, address, count, position) = (argument()? & u64::from(u32::MAX), argument()?, argument()?, argument()?);
-        // No native call with one of these numbers sleeps with a descriptor of the file as its first argument.
-        let (calls, position, word_bytes) = if cfg!(target_arch = "x86_64") && i386.contains(&number) {
-            (i386, argument()? << 32 | position, 4)
-        } else {
-            (native, position, 8)
+        let number = call.number?;
+        let [fd, address, count, position] = *call.registers.first_chunk()?;
+        let fd = fd & u64::from(u32::MAX);
+        let form_in = |abi| Form::ALL.into_iter().find(|form| number.is(direction(*form), abi));
+        let (form, position, word_bytes) = match form_in(Abi::Compat) {
+            Some(form) => (form, *call.registers.get(4)? << 32 | position, 4),
+            None => (form_in(Abi::Native)?, position, 8),
         };
-        let (is_vector, has_position) = match calls.iter().position(|call| *call == number)? {
-            0 => (false, false),
-            1 => (false, true),
-            2 => (true, false),
-            _ => (true, position != u64::MAX),
+        let (is_vector, has_position) = match form {
+            Form::Plain => (false, false),
+            Form::Positioned => (false, true),
+            Form::Vectored => (true, false),
+            Form::VectoredPositioned => (true, position != u64::MAX),
         };
         let link = proc::path(self.thread, &format!("fd/{fd}"));
         let file = rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;

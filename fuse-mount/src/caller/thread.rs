@@ -1,9 +1,13 @@
-//! What /proc shows of the thread that waits for a request. All calls may block.
+//! What a calling thread is doing, from its system call, scheduler state, wchan and kernel stack.
+
+use std::time::Duration;
 
 use support::proc::{self, Stat};
 
-use crate::coherence::cache::POLL;
+use super::syscall::{Abi, Kind, SystemCall};
 
+/// The interval at which a running thread is inspected again.
+const POLL: Duration = Duration::from_millis(1);
 /// A thread that uses this many clock ticks of CPU time is not about to wait for its request.
 const BUSY_TICKS: u64 = 3;
 const RUNNING_POLLS: usize = 200;
@@ -29,21 +33,12 @@ const DIRECTORY_LOCKERS: &[&str] = &[
     "dirop",
     "iterate_dir",
 ];
-/// rename(2), renameat(2) and renameat2(2), then those of 32-bit programs. No native call with the number of one of the
-/// latter looks up a name.
-#[cfg(target_arch = "x86_64")]
-const RENAMES: &[libc::c_long] = &[libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2, 38, 302, 353];
-#[cfg(target_arch = "aarch64")]
-const RENAMES: &[libc::c_long] = &[38, libc::SYS_renameat2, 329, 382];
-#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-const RENAMES: &[libc::c_long] = &[];
 
-/// The number and the arguments of the system call in which `thread` sleeps. `None`: it keeps running, or is hidden.
-pub(super) fn system_call(thread: u32) -> Option<String> {
+/// The system call in which `thread` sleeps. `None`: it keeps running, or is hidden.
+pub(super) fn system_call(thread: u32) -> Option<SystemCall> {
     let mut first_ticks = None;
     loop {
-        let call = proc::text(thread, "syscall").ok()?;
-        if call.trim() != "running" {
+        if let Some(call) = SystemCall::of(thread).ok()? {
             return Some(call);
         }
         let ticks = Stat::of(thread).ok()?.cpu_time;
@@ -55,7 +50,7 @@ pub(super) fn system_call(thread: u32) -> Option<String> {
 }
 
 /// Whether `thread` sleeps on a directory's inode lock.  Unlike the stack, wchan needs no right to trace it.
-pub(super) fn waits_for_directory(thread: u32) -> bool {
+pub(crate) fn waits_for_directory(thread: u32) -> bool {
     // With the ORC unwinder, wchan is 0 before Linux 5.16. The stack omits the scheduler's functions as it does.
     let innermost =
         || functions(&proc::text(thread, "stack").ok()?).find(|it| !it.starts_with("rwsem_")).map(str::to_owned);
@@ -64,7 +59,7 @@ pub(super) fn waits_for_directory(thread: u32) -> bool {
 }
 
 /// A reply wakes its thread, which sleeps only uninterruptibly, and takes no directory, until it has applied it.
-pub(super) fn has_applied_reply(thread: u32) -> bool {
+pub(crate) fn has_applied_reply(thread: u32) -> bool {
     let mut first_ticks = None;
     for _ in 0..RUNNING_POLLS {
         match Stat::of(thread).ok().map(|stat| (stat.state, stat.cpu_time)) {
@@ -81,36 +76,39 @@ fn functions(stack: &str) -> impl Iterator<Item = &str> {
     stack.lines().filter_map(|line| line.split(' ').nth(1)?.split(['+', '.']).next())
 }
 
-pub(super) fn truncates_in_write(thread: u32) -> Option<bool> {
+pub(crate) fn truncates_in_write(thread: u32) -> Option<bool> {
     is_write(&system_call(thread)?)
 }
 
 /// `None` unless the number proves it.
-fn is_write(call: &str) -> Option<bool> {
-    use libc::{SYS_io_submit, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
-    let writes = [SYS_io_submit, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
-    let truncations = [libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2];
-    let number = number(call)?;
-    // open(2) and creat(2), then the calls of i386 that truncate. No write has one of these numbers.
-    let is_legacy = cfg!(target_arch = "x86_64") && [2, 85, 5, 8, 92, 93, 193, 194, 295].contains(&number);
-    (writes.contains(&number) || truncations.contains(&number) || is_legacy).then(|| writes.contains(&number))
+fn is_write(call: &SystemCall) -> Option<bool> {
+    let number = call.user_number()?;
+    let is_write = number.kinds(Abi::Native).any(|kind| matches!(kind, Kind::Write(_) | Kind::IoSubmit));
+    (is_write || number.is_in_any_abi(Kind::Truncate)).then_some(is_write)
 }
 
-pub(super) fn is_in_rename(thread: u32) -> Option<bool> {
-    match number(&system_call(thread)?) {
-        Some(number) => (!RENAMES.is_empty()).then(|| RENAMES.contains(&number)),
+pub(crate) fn is_in_rename(thread: u32) -> Option<bool> {
+    match system_call(thread)?.user_number() {
+        Some(number) => Kind::Rename.is_listed().then(|| number.is_in_any_abi(Kind::Rename)),
         // Only its kernel stack shows the operation of an io_uring worker.
         None => functions(&proc::text(thread, "stack").ok()?).any(|it| it == "io_renameat").then_some(true),
     }
 }
 
-fn number(call: &str) -> Option<libc::c_long> {
-    match call.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-        // A kernel thread has no user stack, and an io_uring worker has the number of the thread that has started it.
-        [] | [.., "0x0", "0x0"] => None,
-        // Bit 30 marks the x32 ABI.
-        [number, ..] => number.parse().ok().map(|number: libc::c_long| number & !(1 << 30)),
-    }
+/// Whether `thread` is blocked in statx(2) or fstatat(2).
+pub(crate) fn is_in_stat(thread: u32) -> bool {
+    is_blocked_in(thread, Kind::Stat)
+}
+
+/// Whether a thread is in sync(2), or in the reconfiguration by which the daemon evicts inodes. Both discard errors.
+pub(crate) fn is_in_sync(thread: u32) -> bool {
+    is_blocked_in(thread, Kind::Sync)
+}
+
+/// Knows only native calls, and does not wait for a running thread.
+fn is_blocked_in(thread: u32, kind: Kind) -> bool {
+    let number = SystemCall::of(thread).ok().flatten().and_then(|call| call.number);
+    number.is_some_and(|number| number.is(kind, Abi::Native))
 }
 
 #[cfg(test)]
@@ -119,6 +117,7 @@ mod tests {
 
     #[test]
     fn only_a_known_call_counts_as_a_write_or_a_truncation() {
+        let is_write = |text: &str| is_write(&SystemCall::parse(text));
         let call = |number: libc::c_long| format!("{number} 0x3 0x0 0x0 0x0 0x0 0x0 0x7ffd 0x7f00");
         assert_eq!(is_write(&call(libc::SYS_io_submit)), Some(true));
         assert_eq!(is_write(&call(libc::SYS_ftruncate)), Some(false));

@@ -1,0 +1,15 @@
+//! Inspection of the thread that waits for a request, through /proc. All calls may block.
+//!
+//! `syscall` parses /proc/PID/syscall and has the table of system calls. `thread` tells what a thread is doing, and
+//! `buffer` finds the buffer of its read or write. The transport, [`crate::kernel`], reads credentials and pending
+//! signals itself.
+
+mod buffer;
+mod syscall;
+mod thread;
+
+pub use buffer::Destination;
+pub(crate) use buffer::Transfer;
+pub(crate) use thread::{
+    has_applied_reply, is_in_rename, is_in_stat, is_in_sync, truncates_in_write, waits_for_directory,
+};

@@ -1,0 +1,153 @@
+//! The parser of /proc/PID/syscall, and the table of system calls.
+
+use std::io;
+
+use libc::c_long;
+use support::proc;
+
+/// How a read or write call takes its buffer and its position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    Plain,
+    Positioned,
+    Vectored,
+    VectoredPositioned,
+}
+
+impl Form {
+    pub(super) const ALL: [Self; 4] = [Self::Plain, Self::Positioned, Self::Vectored, Self::VectoredPositioned];
+}
+
+/// The groups of system calls that the daemon distinguishes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Read(Form),
+    Write(Form),
+    IoSubmit,
+    /// Can truncate a file.
+    Truncate,
+    Rename,
+    Stat,
+    /// Writes back the filesystem, and discards errors.
+    Sync,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Abi {
+    Native,
+    /// That of 32-bit programs: i386 on x86-64, and arm on AArch64.
+    Compat,
+}
+
+/// /proc does not show the ABI, so a number can match a row of each.
+const CALLS: &[(Kind, Abi, &[c_long])] = &[
+    (Kind::Read(Form::Plain), Abi::Native, &[libc::SYS_read]),
+    (Kind::Read(Form::Positioned), Abi::Native, &[libc::SYS_pread64]),
+    (Kind::Read(Form::Vectored), Abi::Native, &[libc::SYS_readv]),
+    (Kind::Read(Form::VectoredPositioned), Abi::Native, &[libc::SYS_preadv, libc::SYS_preadv2]),
+    (Kind::Write(Form::Plain), Abi::Native, &[libc::SYS_write]),
+    (Kind::Write(Form::Positioned), Abi::Native, &[libc::SYS_pwrite64]),
+    (Kind::Write(Form::Vectored), Abi::Native, &[libc::SYS_writev]),
+    (Kind::Write(Form::VectoredPositioned), Abi::Native, &[libc::SYS_pwritev, libc::SYS_pwritev2]),
+    (Kind::IoSubmit, Abi::Native, &[libc::SYS_io_submit]),
+    (Kind::Truncate, Abi::Native, &[libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2]),
+    (Kind::Stat, Abi::Native, &[libc::SYS_statx, libc::SYS_newfstatat]),
+    (Kind::Sync, Abi::Native, &[libc::SYS_sync, libc::SYS_fsconfig]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Truncate, Abi::Native, &[libc::SYS_open, libc::SYS_creat]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Rename, Abi::Native, &[libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2]),
+    // The first is renameat(2), and also rename(2) of 32-bit programs.
+    #[cfg(target_arch = "aarch64")]
+    (Kind::Rename, Abi::Native, &[38, libc::SYS_renameat2]),
+    // No native call with one of these numbers sleeps with a descriptor of the file as its first argument.
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Read(Form::Plain), Abi::Compat, &[3]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Read(Form::Positioned), Abi::Compat, &[180]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Read(Form::Vectored), Abi::Compat, &[145]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Read(Form::VectoredPositioned), Abi::Compat, &[333, 378]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Write(Form::Plain), Abi::Compat, &[4]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Write(Form::Positioned), Abi::Compat, &[181]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Write(Form::Vectored), Abi::Compat, &[146]),
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Write(Form::VectoredPositioned), Abi::Compat, &[334, 379]),
+    // No native write has one of these numbers.
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Truncate, Abi::Compat, &[5, 8, 92, 93, 193, 194, 295]),
+    // No native call with one of these numbers looks up a name.
+    #[cfg(target_arch = "x86_64")]
+    (Kind::Rename, Abi::Compat, &[38, 302, 353]),
+    #[cfg(target_arch = "aarch64")]
+    (Kind::Rename, Abi::Compat, &[329, 382]),
+];
+
+/// Marks the numbers of the x32 ABI.
+const X32_BIT: c_long = 1 << 30;
+
+impl Kind {
+    /// Whether the table has such calls for this architecture.
+    pub(super) fn is_listed(self) -> bool {
+        CALLS.iter().any(|(kind, ..)| *kind == self)
+    }
+}
+
+/// The number of a system call.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Number(c_long);
+
+impl Number {
+    pub(super) fn kinds(self, abi: Abi) -> impl Iterator<Item = Kind> {
+        let rows = CALLS.iter().filter(move |(_, row_abi, numbers)| *row_abi == abi && numbers.contains(&self.0));
+        rows.map(|(kind, ..)| *kind)
+    }
+
+    pub(super) fn is(self, kind: Kind, abi: Abi) -> bool {
+        self.kinds(abi).any(|other| other == kind)
+    }
+
+    pub(super) fn is_in_any_abi(self, kind: Kind) -> bool {
+        self.is(kind, Abi::Native) || self.is(kind, Abi::Compat)
+    }
+}
+
+/// The content of /proc/PID/syscall for a sleeping thread.
+#[derive(Debug)]
+pub(super) struct SystemCall {
+    /// As the kernel shows it. `None` if the text is malformed.
+    pub(super) number: Option<Number>,
+    /// The arguments, followed by the stack pointer and the program counter.
+    pub(super) registers: Vec<u64>,
+}
+
+impl SystemCall {
+    /// `None` if the thread is running.
+    ///
+    /// # Errors
+    /// The thread has ended or is hidden.
+    pub(super) fn of(thread: u32) -> io::Result<Option<Self>> {
+        let text = proc::text(thread, "syscall")?;
+        Ok((text.trim() != "running").then(|| Self::parse(&text)))
+    }
+
+    pub(super) fn parse(text: &str) -> Self {
+        let mut words = text.split_ascii_whitespace();
+        let number = words.next().and_then(|word| word.parse().ok()).map(Number);
+        let registers = words.map_while(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok()).collect();
+        Self { number, registers }
+    }
+
+    /// The number without the mark of x32, if the thread has made the call from user space.
+    pub(super) fn user_number(&self) -> Option<Number> {
+        // A kernel thread has no user stack, and an io_uring worker has the number of the thread that has started it.
+        if self.registers.ends_with(&[0, 0]) {
+            return None;
+        }
+        self.number.map(|Number(number)| Number(number & !X32_BIT))
+    }
+}
