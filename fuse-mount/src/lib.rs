@@ -1,8 +1,8 @@
 //! The real world of one mounted node: FUSE, the daemon behind a mount, and what mount(8) and umount(8) call.
 //!
 //! From the bottom: [`kernel`] speaks FUSE, `takeover` lets a connection outlive its daemon, `coherence` keeps the
-//! kernel's caches correct, and `file_locks` implements flock(2) and fcntl(2) locks across nodes. The node reaches those
-//! through `kernel_host`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the processes.
+//! kernel's caches correct, and `file_locks` implements flock(2) and fcntl(2) locks across nodes. The node reaches
+//! both through `kernel_host`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the processes.
 //! `caller` inspects the thread that waits for a request.
 //!
 //! Laws

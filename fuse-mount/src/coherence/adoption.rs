@@ -8,9 +8,10 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::FileKind;
 use fs_core::ops::handle::Orphan;
 
-use super::files::{LISTING, MAPPER, READER, WRITER, kind_of};
+use super::cache::KernelCache;
+use super::handles::{KIND_BITS, LISTING, MAPPER, READER, WRITER, kind_of};
 use super::pages::ALL;
-use super::{Coherence, KernelCache, Policy};
+use super::{Coherence, Policy};
 use crate::kernel::{Errno, NodeId};
 use crate::takeover::{Field, Inherited, Inventory, Ledger, StoredDentry, Tracker};
 
@@ -20,11 +21,11 @@ const EXPIRY_SLACK: Duration = Duration::from_millis(250);
 impl Coherence {
     /// The connection has a ledger. Called before the first request.
     pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
-        self.opens.store(Tracker::first_handle(ledger) >> super::files::KIND_BITS, Ordering::Relaxed);
+        self.opens.store(Tracker::first_handle(ledger) >> KIND_BITS, Ordering::Relaxed);
         ledger.set(Field::OmitsOpens, self.omits_opens.into());
         match &self.policy {
             Policy::Shared(cache) => {
-                cache.table.lock().direct_reads.last_inherited = ledger.last_request();
+                cache.table.lock().pages.set_last_inherited(ledger.last_request());
                 cache.table.lock().open_store(ledger, cache.now());
                 cache.ledger.set(Arc::clone(ledger)).ok();
             }

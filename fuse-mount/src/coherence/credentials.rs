@@ -6,7 +6,7 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::Ownership;
 use fs_core::credentials::Credentials;
 
-use super::KernelCache;
+use super::cache::KernelCache;
 use crate::kernel::requester;
 
 /// The thread behind the running request. Has the cache of a shared mount.

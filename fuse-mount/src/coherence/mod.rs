@@ -6,38 +6,41 @@
 //!    dentry or reads a page, so they bound all caches except mappings, which the daemon or its guardian invalidates.
 //! 3. A demotion never waits for a kernel lock that a request may hold while it waits for a peer.
 //!
+//! Each kind of cache has a folder, which defines its state and keeps the fields private: `dentries`, `attributes` and
+//! `pages`. The `table` composes those states, for the mount and for each inode, and `cache` holds it under one mutex.
+//! A folder adds its transitions to `Table`, its waits and calls of the kernel to [`KernelCache`], and the entry points
+//! for handlers to [`Coherence`]. The other files span the caches:
+//!
 //! | Concern | Module |
 //! | --- | --- |
-//! | The calls that handlers make | `replies`, `files` |
-//! | A mount without peers | `unshared` |
-//! | Demotion, loss of the lease, end of the mount | `cache` |
-//! | The record of each inode | `table` |
-//! | Timeouts of attributes, dentries and listings | `metadata`, `barrier`, `blockage`, `locations` |
-//! | `i_size`, mode and owner | `attributes`, `size`, `credentials` |
-//! | Pages | `pages`, `failed_writes` |
+//! | Whether a reply may get a timeout, and its bounds | `grant`, `timeouts` |
+//! | Requests that concern several caches | `replies`, `opens`, `handles`, `credentials` |
+//! | Demotion, end of the mount | `demotion` |
+//! | Calls on the daemon's own mount | `probes` |
 //! | Inodes from an earlier daemon | `adoption` |
+//! | A mount without peers | `unshared` |
 //! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `generations` |
 //!
 //! `docs/internals/coherence.md` describes the protocol.
 
 mod adoption;
 mod attributes;
-mod barrier;
-mod blockage;
 mod cache;
 mod credentials;
-mod failed_writes;
-mod files;
+mod demotion;
+mod dentries;
 mod generations;
+mod grant;
+mod handles;
 #[doc(hidden)]
 pub(crate) mod kernel;
 mod linux;
-mod locations;
-mod metadata;
+mod opens;
 mod pages;
+mod probes;
 mod replies;
-mod size;
 mod table;
+mod timeouts;
 mod unshared;
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -46,34 +49,13 @@ use std::sync::{Arc, OnceLock};
 use fs_core::fs::Fs;
 
 use crate::kernel::NodeId;
-pub(crate) use cache::KernelCache;
-use failed_writes::FailedWrites;
+use attributes::FailedWrites;
+pub(crate) use cache::{KernelCache, Mode};
 use kernel::Kernel;
 pub(crate) use linux::{Linux, Uptime, execute_probe};
-pub use metadata::TIMEOUT_MAX;
 pub(crate) use pages::ALL;
+pub use timeouts::TIMEOUT_MAX;
 use unshared::Unshared;
-
-/// Who else can change the volume, and so what the kernel may cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    /// No other node can. Nothing expires.
-    Private,
-    /// No other node can while this one has its lease. Nothing expires; the daemon invalidates on a lease loss.
-    Single,
-    /// As `Single`, but the node cannot write to the disk and only notices others. Timeouts are short.
-    Unseen,
-    /// Peers can. The kernel caches only mapped pages.
-    Strict,
-    /// Peers can. The kernel caches what the node's glocks cover.
-    Cached,
-}
-
-impl Mode {
-    pub(crate) const fn is_shared(self) -> bool {
-        matches!(self, Self::Strict | Self::Cached)
-    }
-}
 
 enum Policy {
     Unshared(Unshared),
@@ -126,7 +108,7 @@ impl Coherence {
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
         self.fs.check_credentials(Box::new(credentials::Requester(self.shared().cloned())));
         if let Some(cache) = self.shared() {
-            cache.table.lock().records_max = self.fs.inode_budget().saturating_mul(3) / 2;
+            cache.table.lock().dentries.set_records_max(self.fs.inode_budget().saturating_mul(3) / 2);
             cache.connect(Arc::clone(&kernel), self.fs.root().get(), self.mode);
         }
         self.kernel.set(kernel).ok();

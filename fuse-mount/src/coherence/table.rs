@@ -1,28 +1,24 @@
 //! One record for each inode of which the kernel may have cached something. A state machine without I/O.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
-use std::time::Duration;
-
 use fs_core::types::fast::{HashMap, make_room, shrink};
 
-use super::attributes::Held;
-use super::locations::{Location, Locations};
-use super::metadata::{Directory, Grant, Lookups, Retention, Ticket};
-use super::pages::{DirectReads, File};
+use super::attributes::{AttributeState, Held, Timeout};
+use super::dentries::{DentryState, InodeDentries};
+use super::grant::{Grant, Ticket};
+use super::pages::{File, PageState};
+use super::timeouts::Time;
 use crate::kernel::NodeId;
-
-/// A time of the mount's clock.
-pub(super) type Time = Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct Inode {
     /// Replies that named the inode, less those that FORGET has returned.
     pub(super) lookups: u64,
-    /// The glock, and the timeout that it backs.
     pub(super) grant: Grant,
+    /// The timeout of the attributes.
+    pub(super) timeout: Timeout,
     /// The attributes that the kernel holds.
     pub(super) held: Option<Held>,
-    pub(super) directory: Option<Box<Directory>>,
+    pub(super) dentries: InodeDentries,
     /// Open descriptions and pages.
     pub(super) file: Option<Box<File>>,
     /// The kernel opens it without a request.
@@ -31,37 +27,19 @@ pub(super) struct Inode {
 
 impl Inode {
     pub(super) fn is_open(&self) -> bool {
-        self.opens_unseen && self.lookups > 0 || self.file.as_ref().is_some_and(|file| file.opens > 0)
+        self.opens_unseen && self.lookups > 0 || self.file.as_ref().is_some_and(|file| file.is_open())
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) inodes: HashMap<NodeId, Box<Inode>>,
-    pub(super) locations: Locations,
-    pub(super) lookups: Lookups,
-    pub(super) retention: Retention,
-    pub(super) direct_reads: DirectReads,
-    /// The inodes whose attributes must be invalidated as soon as the kernel has them.
-    pub(super) missed: BTreeSet<NodeId>,
-    /// For each thread, the change of mode or owner that its last reply carries, by its number in the inode's record.
-    pub(super) unapplied_access: HashMap<u32, (NodeId, u64)>,
+    pub(super) dentries: DentryState,
+    pub(super) attributes: AttributeState,
+    pub(super) pages: PageState,
     pub(super) clock: Ticket,
     /// The latest loss of a glock among the inodes that have left the table.
     untracked_lost: Ticket,
-    /// An upper bound of the dentry records, exact after a sweep.
-    pub(super) records: usize,
-    /// Further dentries get no timeout.
-    pub(super) records_max: usize,
-    /// The dentries of deleted directories that a task is invalidating, the current one first.
-    pub(super) deleted: VecDeque<Location>,
-    /// The directories that a sweep visits.
-    pub(super) with_records: HashSet<NodeId>,
-    pub(super) swept: Time,
-    /// When the last attributes expire.
-    pub(super) last_expiry: Time,
-    /// No writable page is cached.
-    pub(super) is_frozen: bool,
     /// The kernel sends no OPEN, so every file that it knows counts as open.
     pub(super) omits_opens: bool,
 }
@@ -71,7 +49,7 @@ impl Table {
         // The kernel holds a reference to the root from the start.
         Self {
             inodes: [(NodeId::ROOT, Box::new(Inode { lookups: 1, ..Inode::default() }))].into_iter().collect(),
-            records_max: usize::MAX,
+            dentries: DentryState::new(),
             ..Self::default()
         }
     }
@@ -101,16 +79,38 @@ impl Table {
         let Some(inode) = self.inodes.get_mut(&node) else { return };
         inode.lookups = inode.lookups.saturating_sub(count);
         if inode.lookups == 0 {
-            (inode.grant.expiry, inode.directory) = (None, None);
+            inode.timeout.clear();
+            inode.dentries.forget();
             inode.file.iter_mut().for_each(|file| file.evict());
-            self.missed.remove(&node);
-            self.locations.forget(node);
+            self.attributes.forget(node);
+            self.dentries.forget(node);
             self.tidy(node);
         }
     }
 
     pub(super) fn is_known(&self, node: NodeId) -> bool {
         self.inodes.get(&node).is_some_and(|inode| inode.lookups > 0)
+    }
+
+    pub(super) const fn tick(&mut self) -> Ticket {
+        self.clock.0 += 1;
+        self.clock
+    }
+
+    pub(super) fn grant(&mut self, node: NodeId) -> Option<&mut Grant> {
+        self.inodes.get_mut(&node).map(|inode| &mut inode.grant)
+    }
+
+    pub(super) fn is_held_since(&self, node: NodeId, ticket: Ticket) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_held_since(ticket))
+    }
+
+    pub(super) fn is_contended(&self, node: NodeId, now: Time) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now))
+    }
+
+    pub(super) fn is_wanted_by_peer(&self, node: NodeId, now: Time) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now) || now < inode.grant.wanted_until)
     }
 
     /// The inodes that satisfy `condition`, in an order that a simulation can repeat.

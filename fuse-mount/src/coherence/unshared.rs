@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::Mode;
-use super::files::MAPPER;
+use super::cache::Mode;
+use super::handles::MAPPER;
 use super::kernel::Kernel;
 use super::pages::ALL;
-use super::replies::{FOREVER, SHORT};
+use super::timeouts::{FOREVER, SHORT};
 use crate::kernel::requester::{self, Access};
 use crate::kernel::{NodeId, Opened};
 use crate::takeover::Inventory;

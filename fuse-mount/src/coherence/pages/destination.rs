@@ -5,43 +5,28 @@
 //! *disturbed* looks up where its buffer is, and writes the data to the mapped file itself. An invalidation waits for
 //! the replies of the others.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::super::KernelCache;
-use super::super::kernel::Destination;
+use crate::coherence::cache::KernelCache;
+use crate::coherence::kernel::Destination;
 use crate::kernel::{NodeId, requester};
 
 /// Further threads count as disturbed.
 const THREADS_MAX: usize = 4096;
 
-#[derive(Debug, Default)]
-pub(in super::super) struct DirectReads {
-    /// The files whose pages were disturbed, for as long as they can be mapped for writing.
-    pub(super) exposed: HashSet<NodeId>,
-    /// Requests up to this number may have pinned pages of an earlier daemon.
-    pub(in super::super) last_inherited: u64,
-    /// Disturbances in progress.
-    disturbances: usize,
-    /// The threads that have had a reply since the last disturbance, and so have pinned their buffers after it.
-    undisturbed: HashSet<u32>,
-    /// Replies that an invalidation waits for.
-    replies: usize,
-}
-
 /// An invalidation or a writeback of pages that a mapping can dirty.
-pub(in super::super) struct Disturbance<'a>(&'a KernelCache);
+pub(super) struct Disturbance<'a>(&'a KernelCache);
 
 impl Disturbance<'_> {
     /// Returns when the undisturbed READs have copied their data.
     pub(super) async fn await_replies(&self) {
-        self.0.wait_until(|table| table.direct_reads.replies == 0).await;
+        self.0.wait_until(|table| table.pages.direct_reads.replies == 0).await;
     }
 }
 
 impl Drop for Disturbance<'_> {
     fn drop(&mut self) {
-        self.0.table.lock().direct_reads.disturbances -= 1;
+        self.0.table.lock().pages.direct_reads.disturbances -= 1;
     }
 }
 
@@ -49,7 +34,7 @@ struct Reply(Arc<KernelCache>);
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        let reads = &mut self.0.table.lock().direct_reads;
+        let reads = &mut self.0.table.lock().pages.direct_reads;
         reads.replies -= 1;
         if reads.replies == 0 && reads.disturbances > 0 {
             self.0.changed.notify_waiters();
@@ -59,10 +44,10 @@ impl Drop for Reply {
 
 impl KernelCache {
     /// `None` if no mapping can dirty the cached pages of `node`.
-    pub(in super::super) fn disturb(&self, node: NodeId) -> Option<Disturbance<'_>> {
+    pub(super) fn disturb(&self, node: NodeId) -> Option<Disturbance<'_>> {
         let mut table = self.table.lock();
         table.file(node).filter(|file| file.is_writable && file.mappers > 0)?;
-        let reads = &mut table.direct_reads;
+        let reads = &mut table.pages.direct_reads;
         reads.exposed.insert(node);
         reads.undisturbed.clear();
         reads.disturbances += 1;
@@ -71,7 +56,7 @@ impl KernelCache {
 
     /// A direct READ of `node` is about to return `len` bytes from `offset`. Returns the parts that the caller must
     /// write to mapped files, and then calls [`KernelCache::end_disturbed_read`]. `None`: the READ is undisturbed.
-    pub(in super::super) async fn destinations(
+    pub(super) async fn destinations(
         self: &Arc<Self>,
         node: NodeId,
         offset: u64,
@@ -82,7 +67,7 @@ impl KernelCache {
             return None;
         }
         let is_undisturbed = {
-            let reads = &mut self.table.lock().direct_reads;
+            let reads = &mut self.table.lock().pages.direct_reads;
             let is_undisturbed = reads.exposed.is_empty() || reads.undisturbed.contains(&thread);
             reads.replies += usize::from(is_undisturbed);
             is_undisturbed
@@ -95,15 +80,16 @@ impl KernelCache {
     }
 
     /// Whether a direct READ goes to a mapping whose pages were dropped before this daemon took over.
-    pub(in super::super) async fn has_lost_buffer(&self, node: NodeId, offset: u64, len: usize) -> bool {
-        let is_inherited = (1..=self.table.lock().direct_reads.last_inherited).contains(&requester::intent().sequence);
+    pub(super) async fn has_lost_buffer(&self, node: NodeId, offset: u64, len: usize) -> bool {
+        let is_inherited =
+            (1..=self.table.lock().pages.direct_reads.last_inherited).contains(&requester::intent().sequence);
         let Some(kernel) = self.kernel().filter(|_| is_inherited) else { return false };
         let found = self.while_serving(kernel.read_destination(requester::thread(), node, offset, len)).await;
         found.is_some_and(|parts| !parts.is_empty())
     }
 
-    pub(in super::super) fn end_disturbed_read(&self) {
-        let reads = &mut self.table.lock().direct_reads;
+    pub(super) fn end_disturbed_read(&self) {
+        let reads = &mut self.table.lock().pages.direct_reads;
         if reads.disturbances == 0 && reads.undisturbed.len() < THREADS_MAX {
             reads.undisturbed.insert(requester::thread());
         }

@@ -4,67 +4,11 @@ use std::ops::Range;
 
 use tokio::sync::oneshot;
 
-use super::{Reading, pages_of};
+use super::ranges::{ALL, Ranges, overlap, pages_of};
+use super::reading::Reading;
 use crate::kernel::NodeId;
 
-/// A file with more separate ranges is tracked as one range.
-const RANGES_MAX: usize = 256;
 const FOLIO_MAX_BYTES: u64 = 2 << 20;
-
-pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
-    one.start.max(other.start) < one.end.min(other.end)
-}
-
-/// A superset of some byte ranges.
-#[derive(Debug, Default)]
-pub(super) struct Ranges(Vec<Range<u64>>);
-
-impl Ranges {
-    pub(super) const fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(super) fn overlaps(&self, range: &Range<u64>) -> bool {
-        self.0.iter().any(|other| overlap(other, range))
-    }
-
-    /// The parts that lie within `range`.
-    pub(super) fn within(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
-        let parts = self.0.iter().map(|part| part.start.max(range.start)..part.end.min(range.end));
-        parts.filter(|part| !part.is_empty())
-    }
-
-    pub(super) fn insert(&mut self, mut range: Range<u64>) {
-        self.0.retain(|other| {
-            let touches = other.start <= range.end && range.start <= other.end;
-            if touches {
-                range = range.start.min(other.start)..range.end.max(other.end);
-            }
-            !touches
-        });
-        // Most files keep one range, and a vector would start with room for four.
-        self.0.reserve_exact(usize::from(self.0.is_empty()));
-        self.0.push(range);
-        if self.0.len() > RANGES_MAX {
-            let all = self.0.drain(..).reduce(|one, other| one.start.min(other.start)..one.end.max(other.end));
-            self.0.extend(all);
-        }
-    }
-
-    pub(super) fn remove(&mut self, range: &Range<u64>) {
-        if !self.overlaps(range) {
-            return;
-        }
-        let (before, after) = (0..range.start, range.end..u64::MAX);
-        let hull = |parts: Vec<Range<u64>>| parts.into_iter().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
-        let (before, after): (Vec<_>, Vec<_>) = (self.within(&before).collect(), self.within(&after).collect());
-        self.0 = if before.len() + after.len() > RANGES_MAX {
-            hull(before).into_iter().chain(hull(after)).collect()
-        } else {
-            [before, after].concat()
-        };
-    }
-}
 
 /// A READ that waits for the end of a recall, a write-through or a freeze. The kernel has its pages locked.
 #[derive(Debug)]
@@ -83,7 +27,7 @@ pub(super) struct Refills {
 }
 
 #[derive(Debug, Default)]
-pub(in super::super) struct File {
+pub(crate) struct File {
     pub(super) cached: Ranges,
     /// The range that a recall is invalidating. It is not in `cached`.
     pub(super) invalidating: Option<Range<u64>>,
@@ -92,7 +36,7 @@ pub(in super::super) struct File {
     /// The kernel has written back a mapping.
     pub(super) has_writeback: bool,
     /// Open descriptions; those among them that can write; and those among these that can be mapped.
-    pub(in super::super) opens: usize,
+    pub(super) opens: usize,
     pub(super) writers: usize,
     pub(super) mappers: usize,
     /// Invalidations that must end before the kernel learns the file's size.
@@ -118,11 +62,15 @@ pub(in super::super) struct File {
 }
 
 impl File {
-    pub(in super::super) const fn has_pages(&self) -> bool {
+    pub(crate) const fn has_pages(&self) -> bool {
         !self.cached.is_empty() || self.invalidating.is_some()
     }
 
-    pub(in super::super) const fn is_idle(&self) -> bool {
+    pub(crate) const fn is_open(&self) -> bool {
+        self.opens > 0
+    }
+
+    pub(crate) const fn is_idle(&self) -> bool {
         !self.has_pages()
             && self.reading.is_empty()
             && self.parked.is_empty()
@@ -145,13 +93,13 @@ impl File {
 
     /// What lies beyond `size` in its folio. A folio of several pages is filled by one READ.
     pub(super) fn rest_of_folio(&self, size: u64) -> Range<u64> {
-        let around = size.saturating_sub(1)..size.min(super::ALL.end).next_multiple_of(FOLIO_MAX_BYTES);
+        let around = size.saturating_sub(1)..size.min(ALL.end).next_multiple_of(FOLIO_MAX_BYTES);
         let filled = self.filled.within(&around).find(|part| part.start == around.start);
         size..filled.map_or(pages_of(&(size..size)).end, |part| part.end)
     }
 
     /// A reply may lower `i_size` to `size`, or a writeback has ended there.
-    pub(in super::super) fn note_shrinking(&mut self, size: u64) {
+    pub(crate) fn note_shrinking(&mut self, size: u64) {
         let rest = self.rest_of_folio(size);
         if self.mappers > 0 && !rest.is_empty() {
             self.cuts.insert(rest);
@@ -166,7 +114,7 @@ impl File {
     }
 
     /// The kernel has evicted the inode.
-    pub(in super::super) fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         self.cached = Ranges::default();
         self.is_writable &= self.has_pages();
     }
@@ -222,23 +170,7 @@ impl File {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ALL;
     use super::*;
-
-    #[test]
-    fn ranges_stay_a_bounded_superset() {
-        let mut ranges = Ranges::default();
-        [0..10, 20..30, 10..20, 50..60].into_iter().for_each(|range| ranges.insert(range));
-        assert_eq!(ranges.0, [0..30, 50..60]);
-        (0..2000).for_each(|number| ranges.insert(number * 10..number * 10 + 1));
-        assert!(ranges.0.len() <= RANGES_MAX && (0..2000).all(|n| ranges.overlaps(&(n * 10..n * 10 + 1))));
-        ranges.insert(0..100_000);
-        for start in (0..100_000).step_by(10) {
-            ranges.remove(&(start..start + 1));
-            assert!(ranges.0.len() <= RANGES_MAX && !ranges.overlaps(&(start..start + 1)));
-        }
-        assert!((0..10_000).all(|number| ranges.overlaps(&(number * 10 + 1..number * 10 + 2))));
-    }
 
     #[test]
     fn a_range_counts_as_cached_until_its_invalidation_is_done() {

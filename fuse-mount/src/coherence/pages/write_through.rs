@@ -11,9 +11,13 @@ use std::time::Duration;
 
 use fs_core::attr::Timestamp;
 
-use super::super::generations::Mappings;
-use super::file::{File, Refills, overlap};
-use super::{Invalidator, KernelCache, Recall, STUCK_AFTER, YIELD_MAX, pages_of};
+use super::file::{File, Refills};
+use super::ranges::{overlap, pages_of};
+use super::recall::{Invalidator, Recall};
+use super::{STUCK_AFTER, YIELD_MAX};
+use crate::coherence::attributes::Held;
+use crate::coherence::cache::KernelCache;
+use crate::coherence::generations::Mappings;
 use crate::kernel::{NodeId, requester};
 
 /// Reading this much again costs about as much as one GETATTR.
@@ -22,7 +26,7 @@ const REPEATS_MAX: u64 = 4096;
 
 /// A write-through whose pages hold its data or are absent. No READ refills them until this is dropped.
 #[derive(Debug)]
-pub(in super::super) struct WriteThrough {
+pub(super) struct WriteThrough {
     recall: Recall,
     /// The first page whose invalidation may still be in progress.
     doubtful: Option<u64>,
@@ -43,10 +47,7 @@ impl KernelCache {
         if !requester::intent().is_for_size || !self.holds(node, |file| file.is_writable) {
             return None;
         }
-        self.with_held(node, |held| {
-            held.mtime_repeats = held.mtime_repeats.checked_sub(1)?;
-            Some(held.mtime)
-        })?
+        self.with_held(node, Held::repeat_mtime)?
     }
 
     /// Drops the pages of a failed write-through, whether or not the glock covers them. Some kernels would keep
@@ -64,7 +65,7 @@ impl KernelCache {
     }
 
     /// Returns when `data` may be written at `offset`. The pages of `beyond_size` go like refilled ones.
-    pub(in super::super) async fn begin_write_through(
+    pub(super) async fn begin_write_through(
         self: &Arc<Self>,
         node: NodeId,
         offset: u64,
@@ -75,7 +76,7 @@ impl KernelCache {
             self.clock.sleep(STUCK_AFTER * 100).await;
         }
         let end = offset.saturating_add(data.len() as u64);
-        self.with_held(node, |held| held.mtime_repeats = (held.read_end / BYTES_PER_REPEAT).min(REPEATS_MAX));
+        self.with_held(node, |held| held.set_mtime_repeats((held.read_end() / BYTES_PER_REPEAT).min(REPEATS_MAX)));
         let pages = pages_of(&(offset..end));
         let last = pages_of(&(end.saturating_sub(1)..end));
         let mut write = WriteThrough { recall: self.recall(node, pages.clone(), false), doubtful: None };
@@ -134,7 +135,7 @@ impl KernelCache {
     /// The write-through of `range` is about to fail. The kernel then reads those pages again, even over the stores to
     /// a mapping, so they are written back first. If that is blocked, as it is by a page that the writer holds, the
     /// READs of those that the kernel still has fail until it has ended.
-    pub(in super::super) async fn save_stores(self: &Arc<Self>, node: NodeId, range: Range<u64>) {
+    pub(super) async fn save_stores(self: &Arc<Self>, node: NodeId, range: Range<u64>) {
         let pages = pages_of(&range);
         let may_be_dirty = |file: &File| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
         if range.is_empty() || !self.holds(node, may_be_dirty) || mutant!(RereadFailedWrite) {
@@ -154,7 +155,7 @@ impl KernelCache {
 
     /// Whether the node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through
     /// that still waits for the glock.
-    pub(in super::super) async fn covers_writeback(&self, node: NodeId, range: &Range<u64>) -> bool {
+    pub(super) async fn covers_writeback(&self, node: NodeId, range: &Range<u64>) -> bool {
         let is_early =
             |file: &File| !file.has_cached(range) && file.writing.as_ref().is_some_and(|w| overlap(w, range));
         self.wait_while(node, is_early).await;
@@ -163,7 +164,7 @@ impl KernelCache {
 
     /// Whether the kernel has the pages of a writeback that the glock does not cover. No READ has filled them, so they
     /// belong to a write-through of whole pages, which waits for this writeback before it sends its request.
-    pub(in super::super) async fn precedes_write_through(&self, node: NodeId, range: &Range<u64>) -> bool {
+    pub(super) async fn precedes_write_through(&self, node: NodeId, range: &Range<u64>) -> bool {
         let kernel = self.kernel().filter(|_| !mutant!(RefuseEarlyWriteback));
         let Some(kernel) = kernel.filter(|it| Mappings::of(it.protocol()) != Mappings::ReadOnly) else {
             return false;
@@ -200,7 +201,7 @@ impl Drop for WriteThrough {
         let Recall { cache, node, range, .. } = &self.recall;
         cache.update_file(*node, |file| (file.writing, file.refills) = (None, Refills::default()));
         // A freeze that began meanwhile has missed these pages.
-        let is_frozen = cache.table.lock().is_frozen;
+        let is_frozen = cache.table.lock().pages.is_frozen;
         let zeroable = cache.with(*node, |file| file.zeroable);
         if let Some(offset) = [is_frozen.then_some(range.start), self.doubtful, zeroable].into_iter().flatten().min() {
             cache.invalidate_tail(*node, offset);

@@ -13,8 +13,10 @@ use std::sync::Arc;
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
 
-use super::super::kernel::Action;
-use super::{KernelCache, STUCK_AFTER, YIELD_MAX, pages_of};
+use super::ranges::pages_of;
+use super::{STUCK_AFTER, YIELD_MAX};
+use crate::coherence::cache::KernelCache;
+use crate::coherence::kernel::Action;
 use crate::kernel::{Errno, NodeId, requester};
 
 /// Compares `data`, which begins at a page boundary, with the `stored` bytes from index `zeroable` on. In each page
@@ -38,7 +40,7 @@ impl KernelCache {
     ///
     /// # Errors
     /// As [`KernelCache::hold_read`].
-    pub(in super::super) async fn writable_read(
+    pub(super) async fn writable_read(
         self: &Arc<Self>,
         fs: &Fs,
         ino: InodeNo,
@@ -124,7 +126,7 @@ impl KernelCache {
     ///
     /// # Errors
     /// Those of reading the file.
-    pub(in super::super) async fn restore_writeback(
+    pub(super) async fn restore_writeback(
         &self,
         fs: &Fs,
         ino: InodeNo,
@@ -148,7 +150,7 @@ impl KernelCache {
     }
 
     /// A writeback ends at `end`. If that is `i_size`, zeroes in a write to the rest of that folio are in doubt.
-    pub(in super::super) fn note_zeroed_tail(&self, node: NodeId, end: u64) {
+    pub(super) fn note_zeroed_tail(&self, node: NodeId, end: u64) {
         if !pages_of(&(end..end)).is_empty() {
             self.with(node, |file| file.note_shrinking(end));
         }
@@ -158,12 +160,12 @@ impl KernelCache {
     ///
     /// # Errors
     /// That of the probe.
-    pub(in super::super) async fn cached_beyond_size(
+    pub(super) async fn cached_beyond_size(
         &self,
         node: NodeId,
         write: &Range<u64>,
     ) -> Result<Option<Range<u64>>, Errno> {
-        let size = match self.with_held(node, |held| (held.size.exact(), held.read_end)) {
+        let size = match self.with_held(node, |held| (held.size.exact(), held.read_end())) {
             Some((Some(size), _)) => size,
             Some((None, read_end)) => self.probe(node, Action::Nothing).await?.map_or(read_end, |it| it.0.size),
             None => return Ok(None),
@@ -185,7 +187,7 @@ impl KernelCache {
     ///
     /// # Errors
     /// `EINTR`, once, if the buffer cannot be read.
-    pub(in super::super) async fn restore_zeroed(
+    pub(super) async fn restore_zeroed(
         &self,
         node: NodeId,
         offset: u64,

@@ -1,38 +1,40 @@
 //! The dentries and the listing that the kernel may have cached for one directory.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fs_core::attr::FileKind;
 use fs_core::dir::Link;
+use futures_util::future::Shared;
 
-use super::retention::TRACKED;
-use super::{Dentries, TIMEOUT_LONG, TIMEOUT_MAX, Ticket};
-use crate::coherence::blockage::Blockage;
-use crate::coherence::table::Time;
+use crate::coherence::grant::Ticket;
+use crate::coherence::kernel::Call;
+use crate::coherence::timeouts::{GRACE, TIMEOUT_LONG, TIMEOUT_MAX, Time};
 use crate::kernel::NodeId;
 use crate::takeover::StoredDentry;
 
-/// The kernel counts a timeout from when the requester wakes up, so a record outlives its timeout by this much.
-pub(in super::super) const GRACE: Duration = Duration::from_secs(3);
+/// How long a dentry with a long timeout is tracked. The kernel starts the timeout when the requester runs, which can
+/// be much later.
+pub(super) const TRACKED: Duration = Duration::from_secs(300);
 /// Further threads count as one that the daemon cannot see.
 const APPLIERS_MAX: usize = 64;
 
 pub(super) type Records = HashMap<Box<[u8]>, Record>;
+pub(super) type Dentries = Vec<(Box<[u8]>, Record)>;
 
 /// A dentry that was given a timeout.
 #[derive(Debug, Clone)]
-pub(in super::super) struct Record {
+pub(super) struct Record {
     /// `None`: a negative dentry.
-    pub(in super::super) target: Option<NodeId>,
+    pub(super) target: Option<NodeId>,
     /// The target is a directory or a symlink.
-    pub(in super::super) is_path: bool,
+    pub(super) is_path: bool,
     /// The target's glock was held after this ticket. `None`: it was not held.
     pub(super) held_since: Option<Ticket>,
-    pub(in super::super) expiry: Time,
+    pub(super) expiry: Time,
     /// Present if the timeout is long.
-    pub(in super::super) stored: Option<Arc<StoredDentry>>,
+    pub(super) stored: Option<Arc<StoredDentry>>,
     /// It is from an earlier daemon, so another file may have taken the target's block.
     pub(super) is_inherited: bool,
     /// A later LOOKUP has got no timeout, as that of a repeated rename does.
@@ -46,13 +48,13 @@ impl Record {
         stored.is_none_or(|(_, stored)| kind == FileKind::Regular && stored == generation)
     }
 
-    pub(in super::super) fn matches(&self, entry: Option<(NodeId, Link)>) -> bool {
+    pub(super) fn matches(&self, entry: Option<(NodeId, Link)>) -> bool {
         self.target == entry.map(|(node, _)| node)
             && entry.is_none_or(|(_, link)| !self.is_inherited || self.is_same_file(link.kind, link.formal))
     }
 
     /// Whether it is a negative dentry that a short timeout would have ended.
-    pub(in super::super) fn is_old_negative(&self, now: Time) -> bool {
+    pub(super) fn is_old_negative(&self, now: Time) -> bool {
         self.target.is_none() && self.stored.is_some() && now + TRACKED >= self.expiry + TIMEOUT_MAX + GRACE
     }
 
@@ -85,7 +87,7 @@ pub(super) enum Listing {
 
 /// How a directory is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum ListingUse {
+pub(super) enum ListingUse {
     Uncached,
     Cached,
     /// Cached, once the old listing is invalidated.
@@ -95,14 +97,27 @@ pub(in super::super) enum ListingUse {
 /// A local change of a cached dentry. The kernel applies it at an unknown time after the reply, before it releases the
 /// directory's inode lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) struct Unapplied {
+pub(super) struct Unapplied {
     pub(super) thread: u32,
     /// When the old dentry expires.
-    pub(in super::super) expiry: Time,
+    pub(super) expiry: Time,
+}
+
+/// A blocked invalidation.
+pub(super) struct Blockage {
+    pub(super) ended: Shared<Call<()>>,
+    pub(super) forced: tokio::sync::Mutex<Forced>,
+}
+
+/// The dentries that forced lookups have dropped since a local change. A rename can bring one back.
+#[derive(Default)]
+pub(super) struct Forced {
+    pub(super) since: Option<Ticket>,
+    pub(super) names: HashSet<Box<[u8]>>,
 }
 
 #[derive(Debug, Default)]
-pub(in super::super) struct Directory {
+pub(super) struct Directory {
     pub(super) check: Check,
     /// Held by the request that runs the barrier.
     pub(super) checker: Arc<tokio::sync::Mutex<()>>,
@@ -112,17 +127,17 @@ pub(in super::super) struct Directory {
     /// The records that a local change in progress has taken.
     pub(super) taken: Dentries,
     /// The threads that may hold the inode lock to apply a reply, with the time of that reply.
-    pub(in super::super) appliers: Vec<(u32, Time)>,
+    pub(super) appliers: Vec<(u32, Time)>,
     /// Each of those replies has a reference until it is sent.
-    pub(in super::super) unsent: Arc<()>,
-    pub(in super::super) blockage: Weak<Blockage>,
+    pub(super) unsent: Arc<()>,
+    pub(super) blockage: Weak<Blockage>,
     pub(super) inherited_files: Vec<NodeId>,
     /// The files that have had a short timeout or none since the listing was begun.
     pub(super) short_entries: usize,
     /// Local changes in progress.
-    pub(in super::super) changes: u32,
+    pub(super) changes: u32,
     /// When the last local change began or ended.
-    pub(in super::super) changed: Option<(Ticket, Time)>,
+    pub(super) changed: Option<(Ticket, Time)>,
     pub(super) unapplied: Option<Unapplied>,
     /// The last name that this node has unlinked.
     pub(super) removed: Vec<u8>,
@@ -135,7 +150,7 @@ pub(in super::super) struct Directory {
 
 impl Directory {
     /// A reply to `thread` adds or moves dentries. The result must be kept until it is sent.
-    pub(in super::super) fn note_applier(&mut self, thread: u32, now: Time) -> Arc<()> {
+    pub(super) fn note_applier(&mut self, thread: u32, now: Time) -> Arc<()> {
         self.appliers.retain(|(other, at)| *other != thread && now < *at + TIMEOUT_MAX + GRACE);
         if self.appliers.len() >= APPLIERS_MAX {
             let at = self.appliers.drain(..APPLIERS_MAX / 2).map(|(_, at)| at).max();

@@ -12,14 +12,14 @@ use crate::kernel::{NodeId, Process};
 const THREADS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct FailedWrites {
+pub(crate) struct FailedWrites {
     /// Threads whose write to a file has failed, newest last. All threads outside the daemon's container are 0.
     threads: Mutex<VecDeque<(u32, NodeId)>>,
 }
 
 impl FailedWrites {
     /// A write of `process` is about to fail.
-    pub(super) fn expect_truncation(&self, node: NodeId, process: Process) {
+    pub(crate) fn expect_truncation(&self, node: NodeId, process: Process) {
         let mut threads = self.threads.lock();
         threads.retain(|failed| *failed != (process.pid, node));
         threads.push_back((process.pid, node));

@@ -22,10 +22,11 @@ use futures_util::FutureExt;
 use futures_util::future::{Shared, join_all};
 
 use super::barrier::unless;
-use super::cache::{KernelCache, POLL};
-use super::kernel::{Action, Call, Kernel};
-use super::metadata::{Dentries, GRACE, TIMEOUT_MAX, Ticket};
-use super::table::Time;
+use super::directory::{Blockage, Dentries, Forced};
+use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::grant::Ticket;
+use crate::coherence::kernel::{Action, Call, Kernel};
+use crate::coherence::timeouts::{GRACE, TIMEOUT_MAX, Time};
 use crate::kernel::NodeId;
 
 const BLOCKED_AFTER: Duration = Duration::from_millis(5);
@@ -46,19 +47,6 @@ pub(super) enum Outcome {
     Retry,
     /// It is still blocked, but the running request cannot reach an outdated dentry.
     Pass,
-}
-
-/// A blocked invalidation.
-pub(super) struct Blockage {
-    ended: Shared<Call<()>>,
-    forced: tokio::sync::Mutex<Forced>,
-}
-
-/// The dentries that forced lookups have dropped since a local change. A rename can bring one back.
-#[derive(Default)]
-struct Forced {
-    since: Option<Ticket>,
-    names: HashSet<Box<[u8]>>,
 }
 
 impl KernelCache {
@@ -206,12 +194,12 @@ impl KernelCache {
     }
 
     /// Counts the running GETATTR if it is a forced lookup's check of its directory. Returns whether it is the first.
-    pub(super) fn restarts_forced_lookup(&self, node: NodeId) -> bool {
+    pub(in super::super) fn restarts_forced_lookup(&self, node: NodeId) -> bool {
         let probe = self.running_probe().filter(|probe| probe.name.is_some() && probe.node == node);
         probe.is_some_and(|probe| probe.checks.fetch_add(1, Ordering::SeqCst) == 0)
     }
 
-    pub(super) fn serves_forced_lookup(&self) -> bool {
+    pub(in super::super) fn serves_forced_lookup(&self) -> bool {
         self.running_probe().is_some_and(|probe| probe.is_revalidating())
     }
 }

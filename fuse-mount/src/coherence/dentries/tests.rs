@@ -1,9 +1,19 @@
 //! Interleavings that a mount produces too rarely for a test to rely on.
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::*;
+use fs_core::addr::InodeNo;
+use fs_core::attr::{Attr, FileKind, Timestamp};
+
+use super::blockage::NEGATIVE_MAX;
+use super::changes::HeldName;
+use super::checks::Step;
+use super::directory::ListingUse;
+use crate::coherence::grant::{CONTENDED, Ticket};
+use crate::coherence::table::Table;
+use crate::coherence::timeouts::{TIMEOUT_MAX, Time};
+use crate::kernel::NodeId;
 
 const DIR: NodeId = NodeId(10);
 const OTHER_DIR: NodeId = NodeId(11);
@@ -32,40 +42,40 @@ fn attr(kind: FileKind) -> Attr {
 }
 
 struct Mount {
-    metadata: Table,
+    table: Table,
     now: Time,
 }
 
 impl Mount {
     fn new() -> Self {
         let now = Time::ZERO;
-        let mut metadata = Table::new();
-        [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| metadata.track(node).lookups += 1);
-        Self { metadata, now }
+        let mut table = Table::new();
+        [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| table.track(node).lookups += 1);
+        Self { table, now }
     }
 
     fn demote(&mut self, node: NodeId) {
-        self.metadata.begin_demotion(node, self.now);
-        self.metadata.complete_demotion(node, false, self.now);
-        self.metadata.end_demotion(node, self.now);
+        self.table.begin_demotion(node, self.now);
+        self.table.complete_demotion(node, false, self.now);
+        self.table.end_demotion(node, self.now);
     }
 
     fn caches_attributes(&mut self, node: NodeId, kind: FileKind, ticket: Ticket) -> bool {
-        !self.metadata.grant_attributes((node, &attr(kind)), ticket, TIMEOUT_MAX, self.now).is_zero()
+        !self.table.grant_attributes((node, &attr(kind)), ticket, TIMEOUT_MAX, self.now).is_zero()
     }
 
     fn caches_dentry(&mut self, name: &str, target: Option<(NodeId, FileKind)>, ticket: Ticket) -> bool {
         let attr = attr(target.map_or(FileKind::Regular, |(_, kind)| kind));
         let target = target.map(|(node, _)| (node, &attr));
-        !self.metadata.grant_dentry((DIR, name.as_bytes()), target, (ticket, THREAD), TIMEOUT_MAX, self.now).is_zero()
+        !self.table.grant_dentry((DIR, name.as_bytes()), target, (ticket, THREAD), TIMEOUT_MAX, self.now).is_zero()
     }
 
     fn look_up(&mut self, name: &str, target: Option<(NodeId, FileKind)>) -> bool {
-        self.caches_dentry(name, target, self.metadata.clock)
+        self.caches_dentry(name, target, self.table.clock)
     }
 
     fn suspects(&mut self, node: NodeId) -> Vec<String> {
-        let Some(Step::Compare(suspects)) = self.metadata.next_step(node, THREAD, self.now) else { panic!("no step") };
+        let Some(Step::Compare(suspects)) = self.table.next_step(node, THREAD, self.now) else { panic!("no step") };
         let mut names: Vec<_> = suspects.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect();
         names.sort();
         names
@@ -82,24 +92,24 @@ const A_DIR: Option<(NodeId, FileKind)> = Some((OTHER_DIR, FileKind::Directory))
 #[test]
 fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
     let mut mount = Mount::new();
-    let before = mount.metadata.clock;
-    mount.metadata.begin_demotion(DIR, mount.now);
-    let during = mount.metadata.clock;
+    let before = mount.table.clock;
+    mount.table.begin_demotion(DIR, mount.now);
+    let during = mount.table.clock;
     assert!(!mount.caches_attributes(DIR, FileKind::Directory, during));
-    mount.metadata.end_demotion(DIR, mount.now);
+    mount.table.end_demotion(DIR, mount.now);
     for ticket in [before, during] {
         assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket) && !mount.caches_dentry("d", A_DIR, ticket));
     }
     assert!(mount.caches_attributes(FILE, FileKind::Regular, before), "another inode is not affected");
-    assert!(mount.caches_attributes(DIR, FileKind::Directory, mount.metadata.clock) && mount.look_up("d", A_DIR));
+    assert!(mount.caches_attributes(DIR, FileKind::Directory, mount.table.clock) && mount.look_up("d", A_DIR));
 }
 
 #[test]
 fn a_long_timeout_that_a_stalled_thread_starts_late_is_still_checked() {
     let mut mount = Mount::new();
-    mount.metadata.open_store(&Arc::new(crate::takeover::Ledger::create().unwrap()), mount.now);
+    mount.table.open_store(&Arc::new(crate::takeover::Ledger::create().unwrap()), mount.now);
     assert!(mount.look_up("absent", None));
-    let timeout = mount.metadata.retain_dentry((DIR, b"absent"), None, THREAD, mount.now).unwrap();
+    let timeout = mount.table.retain_dentry((DIR, b"absent"), None, THREAD, mount.now).unwrap();
     mount.now += Duration::from_secs(200) + timeout;
     mount.demote(DIR);
     assert_eq!(mount.suspects(DIR), ["absent"]);
@@ -108,9 +118,9 @@ fn a_long_timeout_that_a_stalled_thread_starts_late_is_still_checked() {
 #[test]
 fn a_demotion_counts_for_an_inode_that_the_kernel_does_not_know_yet() {
     let (mut mount, new) = (Mount::new(), NodeId(99));
-    let ticket = mount.metadata.clock;
+    let ticket = mount.table.clock;
     mount.demote(new);
-    mount.metadata.track(new).lookups += 1;
+    mount.table.track(new).lookups += 1;
     assert!(!mount.caches_attributes(new, FileKind::Regular, ticket));
 }
 
@@ -120,9 +130,9 @@ fn contention_suspends_the_caching_of_files_and_negative_dentries() {
     mount.demote(DIR);
     mount.demote(FILE);
     for is_cached in [false, true] {
-        assert_eq!(mount.caches_attributes(FILE, FileKind::Regular, mount.metadata.clock), is_cached);
+        assert_eq!(mount.caches_attributes(FILE, FileKind::Regular, mount.table.clock), is_cached);
         assert_eq!([mount.look_up("file", A_FILE), mount.look_up("missing", None)], [is_cached; 2]);
-        assert_eq!(mount.metadata.open_listing(DIR, mount.now) == ListingUse::Cached, is_cached);
+        assert_eq!(mount.table.open_listing(DIR, mount.now) == ListingUse::Cached, is_cached);
         mount.now += CONTENDED;
     }
 }
@@ -135,7 +145,7 @@ fn the_barrier_compares_negative_dentries_and_those_whose_glock_was_lost() {
     assert_eq!(mount.suspects(DIR), ["missing"]);
     mount.demote(FILE);
     assert_eq!(mount.suspects(DIR), ["file", "missing"]);
-    assert!(!mount.caches_dentry("dir", Some((FILE, FileKind::Symlink)), mount.metadata.clock), "the record stays");
+    assert!(!mount.caches_dentry("dir", Some((FILE, FileKind::Symlink)), mount.table.clock), "the record stays");
 }
 
 #[test]
@@ -143,24 +153,24 @@ fn a_directory_is_checked_only_if_its_glock_was_held_throughout_the_barrier() {
     let mut mount = Mount::new();
     assert!(mount.look_up("missing", None));
     mount.demote(DIR);
-    let ticket = mount.metadata.clock;
-    mount.metadata.finish_check(DIR, None);
+    let ticket = mount.table.clock;
+    mount.table.finish_check(DIR, None);
     assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket), "answered by a glimpse");
     mount.demote(DIR);
-    mount.metadata.finish_check(DIR, Some(ticket));
-    let ticket = mount.metadata.clock;
+    mount.table.finish_check(DIR, Some(ticket));
+    let ticket = mount.table.clock;
     assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket), "lost during the barrier");
-    mount.metadata.finish_check(DIR, Some(ticket));
+    mount.table.finish_check(DIR, Some(ticket));
     assert!(mount.caches_attributes(DIR, FileKind::Directory, ticket));
 }
 
 #[test]
 fn a_lookup_that_overlaps_a_local_change_gets_no_timeout() {
     let mut mount = Mount::new();
-    let (before, mut names) = (mount.metadata.clock, [held(DIR, "dir")]);
-    let began = mount.metadata.begin_change(&mut names, THREAD, mount.now);
+    let (before, mut names) = (mount.table.clock, [held(DIR, "dir")]);
+    let began = mount.table.begin_change(&mut names, THREAD, mount.now);
     assert!(!mount.look_up("dir", A_DIR));
-    mount.metadata.end_change(&names, began, mount.now);
+    mount.table.end_change(&names, began, mount.now);
     assert!(!mount.caches_dentry("dir", A_DIR, before) && mount.look_up("dir", A_DIR));
 }
 
@@ -169,10 +179,10 @@ fn a_peer_that_reads_a_local_change_makes_other_threads_wait_until_the_kernel_ha
     let mut mount = Mount::new();
     assert!(mount.look_up("file", A_FILE));
     let mut names = [held(DIR, "file")];
-    let began = mount.metadata.begin_change(&mut names, THREAD, mount.now);
-    mount.metadata.end_change(&[held(DIR, "file")], began, mount.now);
-    assert!(mount.metadata.complete_demotion(DIR, true, mount.now));
-    assert!(matches!(mount.metadata.next_step(DIR, THREAD + 1, mount.now), Some(Step::AwaitChange(_))));
+    let began = mount.table.begin_change(&mut names, THREAD, mount.now);
+    mount.table.end_change(&[held(DIR, "file")], began, mount.now);
+    assert!(mount.table.complete_demotion(DIR, true, mount.now));
+    assert!(matches!(mount.table.next_step(DIR, THREAD + 1, mount.now), Some(Step::AwaitChange(_))));
     assert_eq!(mount.suspects(DIR), [""; 0]);
 }
 
@@ -183,56 +193,56 @@ fn a_dentry_that_is_renamed_out_of_an_unchecked_directory_is_checked_in_the_targ
     mount.demote(DIR);
     mount.demote(FILE);
     let mut names = [held(DIR, "old"), held(OTHER_DIR, "new")];
-    let began = mount.metadata.begin_change(&mut names, THREAD, mount.now);
+    let began = mount.table.begin_change(&mut names, THREAD, mount.now);
     names[1].record = names[0].record.take();
-    assert_eq!(mount.metadata.end_change(&names, began, mount.now), [OTHER_DIR]);
+    assert_eq!(mount.table.end_change(&names, began, mount.now), [OTHER_DIR]);
     assert_eq!(mount.suspects(OTHER_DIR), ["new"]);
 }
 
 #[test]
 fn an_acl_that_is_read_during_a_demotion_is_invalidated_again() {
     let mut mount = Mount::new();
-    mount.metadata.grant(FILE).unwrap().has_acl = true;
-    mount.metadata.begin_demotion(FILE, mount.now);
-    assert!(!mount.metadata.complete_demotion(FILE, false, mount.now));
-    mount.metadata.grant(FILE).unwrap().has_acl = true;
-    assert!(mount.metadata.complete_demotion(FILE, false, mount.now));
+    mount.table.timeout(FILE).unwrap().note_acl();
+    mount.table.begin_demotion(FILE, mount.now);
+    assert!(!mount.table.complete_demotion(FILE, false, mount.now));
+    mount.table.timeout(FILE).unwrap().note_acl();
+    assert!(mount.table.complete_demotion(FILE, false, mount.now));
 }
 
 #[test]
 fn a_new_listing_starts_only_when_the_users_of_the_old_one_are_gone() {
     let mut mount = Mount::new();
-    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Cached);
+    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Cached);
     mount.demote(DIR);
     mount.now += CONTENDED;
-    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Uncached);
-    mount.metadata.close_listing(DIR);
-    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::AfterClearing);
-    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Uncached);
-    mount.metadata.listing_cleared(DIR, mount.now);
-    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Cached);
+    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Uncached);
+    mount.table.close_listing(DIR);
+    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::AfterClearing);
+    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Uncached);
+    mount.table.listing_cleared(DIR, mount.now);
+    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Cached);
 }
 
 #[test]
 fn records_and_inodes_do_not_accumulate() {
     let mut mount = Mount::new();
-    mount.metadata.records_max = 1000;
+    mount.table.dentries.records_max = 1000;
     let negative = (0..1010).filter(|number| mount.look_up(&number.to_string(), None)).count();
     let file = Some((FILE, FileKind::Regular));
     let positive = (0..1010).filter(|number| mount.look_up(&format!("link{number}"), file)).count();
     assert_eq!((negative, negative + positive), (NEGATIVE_MAX, 1000));
     mount.now += CONTENDED * 2;
-    assert!(mount.look_up("missing", None) && mount.metadata.records == 1);
-    [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| mount.metadata.forget(node, 1));
-    assert_eq!(mount.metadata.inodes.len(), 1);
+    assert!(mount.look_up("missing", None) && mount.table.dentries.records == 1);
+    [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| mount.table.forget(node, 1));
+    assert_eq!(mount.table.inodes.len(), 1);
 }
 
 #[test]
 fn a_missed_invalidation_makes_the_barrier_wait_for_the_reply_that_names_the_inode() {
     let mut mount = Mount::new();
     assert!(mount.look_up("file", Some((FILE, FileKind::Regular))));
-    assert_eq!(mount.metadata.miss_invalidation(FILE, mount.now), [DIR]);
-    assert!(matches!(mount.metadata.next_step(DIR, THREAD, mount.now), Some(Step::AwaitChange(_))));
-    mount.metadata.forget(FILE, 1);
-    assert!(mount.metadata.missed.is_empty());
+    assert_eq!(mount.table.miss_invalidation(FILE, mount.now), [DIR]);
+    assert!(matches!(mount.table.next_step(DIR, THREAD, mount.now), Some(Step::AwaitChange(_))));
+    mount.table.forget(FILE, 1);
+    assert!(!mount.table.attributes.has_missed());
 }

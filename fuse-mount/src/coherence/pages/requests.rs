@@ -1,34 +1,21 @@
-//! Opens, reads and writes.
+//! The requests that read and write file content.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, Caller, OpenFlags, WriteFlags};
+use fs_core::attr::{Caller, WriteFlags};
 use fs_core::fs::ReadData;
 use fs_core::ops::data::ReadKind;
 
-use super::attributes::Updating;
-use super::generations::Mappings;
-use super::kernel::Destination;
-use super::metadata::ListingUse;
-use super::pages::{ALL, Recall};
-use super::size::Effect;
-use super::{Coherence, KernelCache, Mode, Policy};
-use crate::kernel::requester::{self, Access};
-use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
-
-/// The low bits of a handle say what its release must undo. They are 0 if there is nothing.
-pub(super) const KIND_BITS: u32 = 3;
-pub(super) const READER: u64 = 1;
-pub(super) const WRITER: u64 = 2;
-pub(super) const MAPPER: u64 = 3;
-pub(super) const LISTING: u64 = 4;
-
-pub(super) const fn kind_of(handle: u64) -> u64 {
-    handle & ((1 << KIND_BITS) - 1)
-}
+use super::ranges::ALL;
+use super::recall::Recall;
+use crate::coherence::attributes::{Effect, Updating};
+use crate::coherence::cache::{KernelCache, Mode};
+use crate::coherence::generations::Mappings;
+use crate::coherence::kernel::Destination;
+use crate::coherence::{Coherence, Policy};
+use crate::kernel::{Errno, NodeId, Process, Reader, requester};
 
 fn unless_direct(kind: ReadKind) -> ReadKind {
     if requester::intent().is_direct { ReadKind::Direct } else { kind }
@@ -53,151 +40,6 @@ impl Drop for Overwrite<'_> {
 }
 
 impl Coherence {
-    fn handle(&self, kind: u64) -> u64 {
-        (self.opens.fetch_add(1, Ordering::Relaxed) + 1) << KIND_BITS | kind
-    }
-
-    /// OPEN.
-    pub(crate) async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
-        if self.omits_opens {
-            return Err(Errno::NOSYS);
-        }
-        let (node, opened) = (NodeId(ino.get()), self.open_without_barrier(ino, flags, caller).await?);
-        if let Some(cache) = self.shared() {
-            cache.repeat_missed_invalidations();
-            cache.attribute_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
-        }
-        Ok(opened)
-    }
-
-    /// CREATE of a file that a peer has created since the kernel's lookup. The reply sets the size.
-    pub(crate) async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
-        let node = NodeId(found.ino.get());
-        let Some(cache) = self.shared() else { return self.open_without_barrier(found.ino, flags, caller).await };
-        // The request does not name this inode, so the kernel may not hold it, or it may not have been adopted.
-        cache.report(node, found, 1);
-        let open = async {
-            cache.await_tail(node).await?;
-            self.drop_inherited_pages(node).await;
-            self.open_without_barrier(found.ino, flags, caller).await
-        };
-        let opened = open.await;
-        cache.table.lock().forget(node, 1);
-        opened
-    }
-
-    async fn open_without_barrier(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
-        let node = NodeId(ino.get());
-        // Registered first: a lease loss then either recalls the file's pages or delays this open.
-        let mut opened = self.register(node);
-        let checked = async {
-            self.fs.open(ino, flags, caller).await?;
-            self.choose_caching(node, &mut opened, flags, false).await;
-            // Cached reads do not reach the daemon.
-            let reads_cache = self.mode == Mode::Cached && !opened.direct;
-            if reads_cache && !requester::intent().keeps_atime && self.fs.access(ino).await? {
-                self.invalidate_attributes(node);
-            }
-            Ok(())
-        };
-        checked.await.map(|()| opened).inspect_err(|_| self.close(node, opened.handle))
-    }
-
-    /// Opens the file that CREATE or TMPFILE has just made.
-    pub(crate) async fn open_new(&self, node: NodeId, flags: OpenFlags, is_temporary: bool) -> Opened {
-        let mut opened = self.register(node);
-        self.choose_caching(node, &mut opened, flags, is_temporary).await;
-        opened
-    }
-
-    /// Whether this node has just removed a file of this name, as a database does with its rollback journal.
-    pub(crate) fn is_recreated(&self, parent: NodeId, name: &[u8]) -> bool {
-        self.shared().is_some_and(|cache| cache.table.lock().was_removed_last(parent, name))
-    }
-
-    fn register(&self, node: NodeId) -> Opened {
-        match &self.policy {
-            Policy::Unshared(unshared) => return unshared.open(node),
-            Policy::Shared(cache) => cache.open(node),
-        }
-        Opened { keep_cache: true, direct: true, handle: self.handle(READER) }
-    }
-
-    async fn choose_caching(&self, node: NodeId, opened: &mut Opened, flags: OpenFlags, is_temporary: bool) {
-        let Some((cache, kernel)) = self.shared().zip(self.kernel.get()) else { return };
-        let (mappings, intent) = (Mappings::of(kernel.protocol()), requester::intent());
-        let can_map = matches!(intent.access, Access::ReadWrite | Access::ReadAppend);
-        if flags.write {
-            cache.add_writer(node, can_map).await;
-            opened.handle = self.handle(if can_map { MAPPER } else { WRITER });
-        }
-        if self.mode == Mode::Cached {
-            let has_writers = cache.has_writers(node);
-            let pays = if flags.write {
-                // A writer's pages need the exclusive glock, so a peer that only reads would take them too.
-                let is_wanted = cache.table.lock().is_wanted_by_peer(node, cache.now());
-                // The daemon could not restore the data that a writeback zeroes under this thread's write.
-                let is_hidden = requester::thread() == 0;
-                self.caches_read_write
-                    && !(is_wanted
-                        || is_hidden
-                        || is_temporary
-                        || self.fs.records_each_access(false)
-                        || self.fs.is_frozen())
-            } else {
-                !has_writers && !cache.table.lock().is_contended(node, cache.now())
-            };
-            // On a frozen volume, READs for pages that a mapping could dirty wait for the thaw.
-            let needs_daemon =
-                !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
-            opened.direct = needs_daemon || !mappings.caches(intent, pays);
-        }
-        if can_map && opened.direct && mappings != Mappings::Direct {
-            self.warn_of_mappings(node, mappings);
-        }
-    }
-
-    /// The kernel refuses such a mapping without a request, so the daemon can only explain it in advance.
-    fn warn_of_mappings(&self, node: NodeId, mappings: Mappings) {
-        if self.has_warned_of_mappings.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let (cause, remedy) = match mappings {
-            _ if self.mode == Mode::Strict => ("the mount has coherence=strict", "mount without that option"),
-            Mappings::WriteThrough => ("it is open with O_APPEND or O_DIRECT", "map a descriptor without them"),
-            _ => ("this kernel's writeback cannot be ordered", "mount with -o single"),
-        };
-        tracing::info!(
-            inode = node.0,
-            "mmap with MAP_SHARED would fail with ENODEV on this file because {cause}; if a program needs it, {remedy} \
-             or use Linux 6.12 or later. This is logged once"
-        );
-    }
-
-    /// OPENDIR. Returns a handle if the kernel may cache the listing.
-    pub(crate) async fn open_directory(&self, node: NodeId) -> Option<u64> {
-        let cache = self.shared().filter(|_| self.mode == Mode::Cached && !self.fs.records_each_access(true))?;
-        let how = cache.table.lock().open_listing(node, cache.now());
-        if how == ListingUse::AfterClearing {
-            cache.invalidate_listing(node).await;
-            cache.table.lock().listing_cleared(node, cache.now());
-        }
-        (how != ListingUse::Uncached).then(|| self.handle(LISTING))
-    }
-
-    /// RELEASE and RELEASEDIR.
-    pub(crate) fn close(&self, node: NodeId, handle: u64) {
-        let cache = match &self.policy {
-            Policy::Unshared(unshared) => return unshared.close(node, handle),
-            Policy::Shared(cache) => cache,
-        };
-        match kind_of(handle) {
-            LISTING => cache.table.lock().close_listing(node),
-            kind @ (READER | WRITER | MAPPER) => cache.close(node, kind != READER, kind == MAPPER),
-            _ => {}
-        }
-    }
-
     /// To be awaited before a reply that carries a file's size, except by the request that set it: the kernel holds
     /// back writeback during that one.
     pub(crate) async fn await_tail(&self, node: NodeId) -> Result<(), Errno> {
@@ -212,14 +54,6 @@ impl Coherence {
         if let Some(cache) = self.shared() {
             cache.drop_cut_page(node, size).await;
         }
-    }
-
-    /// A file lock was granted: gives the kernel the file's current size before the process continues.
-    pub(crate) async fn locked(&self, node: NodeId, ino: InodeNo) -> Result<(), Errno> {
-        let Some(cache) = self.shared() else { return Ok(()) };
-        cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
-        // On a frozen volume, a pending update waits for the thaw with the inode lock held.
-        if self.fs.is_frozen() { cache.attribute_barrier(node).await } else { cache.lock_barrier(node).await }
     }
 
     /// READ.

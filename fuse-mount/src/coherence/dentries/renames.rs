@@ -9,39 +9,22 @@
 //! A repeated call can begin with the same lookup, but checks the directory's permissions first. To tell the two apart,
 //! the directory's attributes get no timeout after a refused lookup, until the thread has sent a GETATTR.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher;
 
-use fs_core::attr::FileKind;
+use fs_core::attr::{Attr, FileKind};
+use futures_util::future::OptionFuture;
 
-use super::{CONTENDED, Check, Table, Time};
-use crate::kernel::NodeId;
+use super::directory::Check;
+use super::lookups::Lookup;
+use super::state::Name;
+use crate::coherence::cache::KernelCache;
+use crate::coherence::grant::CONTENDED;
+use crate::coherence::table::Table;
+use crate::coherence::timeouts::{GRACE, Time};
+use crate::kernel::{NodeId, requester};
 
-/// Old entries are dropped each time that the table has grown by this many threads.
-const SWEEP_EVERY: usize = 4096;
 /// A call from before the replacement of a daemon continues within this many sequence numbers.
 const FIRST_REQUESTS: u64 = 1024;
-
-/// The last lookup of each thread, and the one that counts if that is replaced.
-#[derive(Debug, Default)]
-pub(in super::super) struct Lookups {
-    by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
-    /// The threads that have begun no path walk since a lookup was refused, with its directory and time.
-    failed: HashMap<u32, (NodeId, Time)>,
-    hasher: RandomState,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Lookup {
-    node: NodeId,
-    /// A hash of directory and name.
-    name: u64,
-    at: Time,
-    /// The lookups that the repetition of a call may still make. It uses no cached dentry.
-    repeated: u8,
-    /// That call is known to be a rename.
-    is_rename: bool,
-}
 
 /// The reply to a lookup that has found an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,72 +34,35 @@ pub(in super::super) enum Verdict {
     Hide,
 }
 
-impl Lookups {
-    /// The lookup that precedes one of `name`.
-    fn before(&self, thread: u32, name: (NodeId, &[u8])) -> Option<Lookup> {
-        let (last, earlier) = self.by_thread.get(&thread)?;
-        if last.name == self.hasher.hash_one(name) && !mutant!(ForgetOldName) { *earlier } else { Some(*last) }
-    }
-
-    pub(super) fn awaits_walk(&self, directory: NodeId, now: Time) -> bool {
-        self.failed.values().any(|(node, at)| *node == directory && now < *at + CONTENDED)
-    }
-
-    /// `thread` has sent a GETATTR for a directory. Around a repetition, this shows that its last lookup was of no old
-    /// name, and that the next one does not replace it.
-    pub(in super::super) fn note_walk(&mut self, thread: u32) {
-        self.failed.remove(&thread);
-        if let Some((last, earlier)) = self.by_thread.get_mut(&thread)
-            && (last.repeated > 0 || earlier.is_some_and(|it| it.repeated > 0))
-        {
-            last.node = NodeId(0);
-            *earlier = Some(*last);
-        }
-    }
-
-    fn record(&mut self, thread: u32, lookup: Lookup, earlier: Option<Lookup>) {
-        let threads = &mut self.by_thread;
-        if threads.insert(thread, (lookup, earlier)).is_none() && threads.len().is_multiple_of(SWEEP_EVERY) {
-            threads.retain(|_, (last, _)| lookup.at < last.at + CONTENDED);
-        }
-    }
-}
-
 impl Table {
     /// Whether `thread`, which has found the file `node`, may hold it under another name.
-    pub(in super::super) fn may_hold_old_name(
-        &self,
-        thread: u32,
-        name: (NodeId, &[u8]),
-        node: NodeId,
-        now: Time,
-    ) -> bool {
-        let last = self.lookups.before(thread, name);
-        last.is_some_and(|last| last.node == node && last.name != self.lookups.hasher.hash_one(name))
+    fn may_hold_old_name(&self, thread: u32, name: (NodeId, &[u8]), node: NodeId, now: Time) -> bool {
+        let last = self.dentries.lookups.before(thread, name);
+        last.is_some_and(|last| last.node == node && last.name != self.dentries.lookups.hasher.hash_one(name))
             || last.is_none_or(|last| last.repeated == 0 || now >= last.at + CONTENDED)
                 && self.has_other_dentry(name, node, now)
     }
 
     /// Whether an earlier daemon may have served the previous lookup of the thread that sends request `sequence`.
-    pub(in super::super) fn may_continue_call(&self, thread: u32, name: (NodeId, &[u8]), sequence: u64) -> bool {
-        let inherited = self.direct_reads.last_inherited;
-        inherited > 0 && sequence <= inherited + FIRST_REQUESTS && self.lookups.before(thread, name).is_none()
+    fn may_continue_call(&self, thread: u32, name: (NodeId, &[u8]), sequence: u64) -> bool {
+        let inherited = self.pages.last_inherited();
+        inherited > 0 && sequence <= inherited + FIRST_REQUESTS && self.dentries.lookups.before(thread, name).is_none()
     }
 
-    pub(in super::super) fn repeats_rename(&self, thread: u32, name: (NodeId, &[u8])) -> bool {
-        self.lookups.before(thread, name).is_some_and(|last| last.is_rename && last.repeated > 0)
+    fn repeats_rename(&self, thread: u32, name: (NodeId, &[u8])) -> bool {
+        self.dentries.lookups.before(thread, name).is_some_and(|last| last.is_rename && last.repeated > 0)
     }
 
     /// Records a lookup. `is_moved` is the result of [`Table::may_hold_old_name`]. Unless the file is shown, the
     /// directory's attributes must be invalidated.
-    pub(in super::super) fn judge_lookup(
+    fn judge_lookup(
         &mut self,
         (thread, is_rename): (u32, Option<bool>),
         name: (NodeId, &[u8]),
         (node, kind, is_moved): (NodeId, FileKind, bool),
         now: Time,
     ) -> Verdict {
-        let last = self.lookups.before(thread, name);
+        let last = self.dentries.lookups.before(thread, name);
         let left = last.map_or(0, |last| last.repeated);
         let (verdict, node, repeated) = match is_rename {
             Some(false) => (Verdict::Show, node, 0),
@@ -127,19 +73,24 @@ impl Table {
             _ => (Verdict::Show, node, left.saturating_sub(1)),
         };
         if verdict != Verdict::Show {
-            self.lookups.failed.retain(|_, (_, at)| now < *at + CONTENDED);
-            self.lookups.failed.insert(thread, (name.0, now));
+            self.dentries.lookups.failed.retain(|_, (_, at)| now < *at + CONTENDED);
+            self.dentries.lookups.failed.insert(thread, (name.0, now));
         }
-        let name = self.lookups.hasher.hash_one(name);
+        let name = self.dentries.lookups.hasher.hash_one(name);
         let lookup = Lookup { node, name, at: now, repeated, is_rename: is_rename == Some(true) };
-        self.lookups.record(thread, lookup, if is_rename == Some(false) { Some(lookup) } else { last });
+        self.dentries.lookups.record(thread, lookup, if is_rename == Some(false) { Some(lookup) } else { last });
         verdict
+    }
+
+    /// See [`Lookups::note_walk`](super::lookups::Lookups::note_walk).
+    pub(in super::super) fn note_walk(&mut self, thread: u32) {
+        self.dentries.lookups.note_walk(thread);
     }
 
     /// Whether a directory that a peer may have changed has another dentry of `node` with a timeout.
     fn has_other_dentry(&self, name: (NodeId, &[u8]), node: NodeId, now: Time) -> bool {
-        let grant = self.inodes.get(&node).map(|inode| &inode.grant).filter(|grant| grant.is_contended(now));
-        let Some(parent) = grant.and_then(|grant| grant.dentry_parent) else { return false };
+        let inode = self.inodes.get(&node).filter(|inode| inode.grant.is_contended(now));
+        let Some(parent) = inode.and_then(|inode| inode.dentries.parent) else { return false };
         self.directory(parent).filter(|directory| directory.check == Check::Unchecked).is_some_and(|directory| {
             let mut records = directory.records.iter();
             records
@@ -153,9 +104,9 @@ impl Table {
         let mut taken = self.directory(name.0).into_iter().flat_map(|directory| &directory.taken);
         let is_outdated = taken.any(|(other, it)| **other == *name.1 && !it.is_refuted && it.target != Some(node));
         if is_outdated && thread != 0 {
-            let name = self.lookups.hasher.hash_one(name);
+            let name = self.dentries.lookups.hasher.hash_one(name);
             let lookup = Lookup { node: NodeId(0), name, at: now, repeated: 2, is_rename: true };
-            self.lookups.record(thread, lookup, Some(lookup));
+            self.dentries.lookups.record(thread, lookup, Some(lookup));
         }
         !is_outdated
     }
@@ -169,15 +120,39 @@ impl Table {
 
     /// Records a lookup that has found nothing.
     pub(in super::super) fn note_missing(&mut self, thread: u32, name: (NodeId, &[u8]), now: Time) {
-        if let Some(earlier) = self.lookups.before(thread, name) {
-            let name = self.lookups.hasher.hash_one(name);
+        if let Some(earlier) = self.dentries.lookups.before(thread, name) {
+            let name = self.dentries.lookups.hasher.hash_one(name);
             let lookup = Lookup { node: NodeId(0), name, at: now, repeated: 0, is_rename: false };
-            self.lookups.record(thread, lookup, Some(earlier));
+            self.dentries.lookups.record(thread, lookup, Some(earlier));
         }
     }
 
     /// `thread` has begun a change, so its next lookup of a file belongs to another call.
-    pub(in super::super) fn end_lookups(&mut self, thread: u32) {
-        self.lookups.by_thread.remove(&thread);
+    pub(super) fn end_lookups(&mut self, thread: u32) {
+        self.dentries.lookups.by_thread.remove(&thread);
+    }
+}
+
+impl KernelCache {
+    pub(in super::super) async fn judge_lookup(&self, name: Name<'_>, attr: &Attr, began: Time) -> Verdict {
+        let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
+        let is_file = attr.kind != FileKind::Directory && name.1 != b".";
+        let (is_repetition, is_moved, is_doubtful) = {
+            let (table, now) = (self.table.lock(), self.now());
+            let is_repetition = table.repeats_rename(thread, name);
+            if thread == 0 || !is_file && !is_repetition || mutant!(IgnoreOldName) {
+                return Verdict::Show;
+            }
+            let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
+            // The old name may be another link. The record of a dentry may have ended during a long lookup.
+            let is_doubtful = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
+                || now >= began + GRACE / 2
+                || table.may_continue_call(thread, name, requester::intent().sequence);
+            (is_repetition, has_old_name && attr.nlink == 1, is_doubtful && !is_repetition)
+        };
+        let kernel = self.kernel().filter(|_| is_moved || is_doubtful || is_repetition);
+        let is_rename = OptionFuture::from(kernel.map(|kernel| kernel.is_in_rename(thread))).await.flatten();
+        let is_moved = is_moved || is_doubtful && is_rename.is_some();
+        self.table.lock().judge_lookup((thread, is_rename), name, (node, attr.kind, is_moved), self.now())
     }
 }

@@ -11,11 +11,10 @@
 
 use std::time::Duration;
 
-use super::table::Time;
+use crate::coherence::timeouts::Time;
 
 /// A probe confirms an update this long after its reply, if no earlier event proves that it is applied.
 const CONFIRM_AFTER: Duration = Duration::from_secs(10);
-
 /// Beyond this many former sizes, only the smallest are kept.
 const FORMER_MAX: usize = 8;
 
@@ -46,7 +45,7 @@ struct Update {
 
 /// The kernel's `i_size`, not counting the pending update.
 #[derive(Debug)]
-pub(super) struct SizeState {
+pub(crate) struct SizeState {
     size: u64,
     /// The kernel holds `size`, and no report in flight carries another value.
     is_exact: bool,
@@ -93,7 +92,7 @@ impl SizeState {
     }
 
     /// Whether the reply to a SETATTR or LINK may still replace the kernel's attributes.
-    pub(super) fn is_replacing(&self) -> bool {
+    pub(crate) fn is_replacing(&self) -> bool {
         self.update.is_some_and(|update| !matches!(update.effect, Effect::AtLeast(_)))
     }
 
@@ -108,7 +107,7 @@ impl SizeState {
     }
 
     /// The values of `i_size` below `end` that a thread may act on.
-    pub(super) fn below(&self, end: u64) -> Vec<u64> {
+    pub(crate) fn below(&self, end: u64) -> Vec<u64> {
         let sizes = self.former.iter().copied().chain([self.size]).chain(self.pending_size());
         sizes.filter(|size| *size < end).collect()
     }
@@ -122,7 +121,7 @@ impl SizeState {
     }
 
     /// The kernel may hold `size`, or has held it.
-    pub(super) fn note_former(&mut self, size: u64) {
+    pub(crate) fn note_former(&mut self, size: u64) {
         if let Err(index) = self.former.binary_search(&size) {
             self.former.insert(index, size);
             self.former.truncate(FORMER_MAX);
@@ -130,24 +129,24 @@ impl SizeState {
     }
 
     /// The kernel has held `size` since `version`, and the calls that had read an earlier size have ended.
-    pub(super) fn drop_former(&mut self, version: u64, size: u64) {
+    pub(crate) fn drop_former(&mut self, version: u64, size: u64) {
         if self.version == version && self.size == size && self.is_settled() {
             self.former = Vec::new();
         }
     }
 
     /// The pending update, and whether it has its reply.
-    pub(super) fn pending(&self) -> Option<(u64, bool)> {
+    pub(crate) fn pending(&self) -> Option<(u64, bool)> {
         self.update.map(|update| (update.id, update.replied.is_some()))
     }
 
     /// `i_size` before the pending update, if it is certain.
-    pub(super) fn exact(&self) -> Option<u64> {
+    pub(crate) fn exact(&self) -> Option<u64> {
         self.is_exact.then_some(self.size)
     }
 
     /// The value to pass to [`SizeState::confirm`].
-    pub(super) const fn version(&self) -> u64 {
+    pub(crate) const fn version(&self) -> u64 {
         self.version
     }
 
@@ -163,7 +162,7 @@ impl SizeState {
     }
 
     /// `thread` sent a request from a new system call, so its earlier update is applied.
-    pub(super) fn returned(&mut self, thread: u32) {
+    pub(crate) fn returned(&mut self, thread: u32) {
         self.apply_if(|update| update.replied.is_some() && thread != 0 && update.thread == thread);
     }
 
@@ -176,14 +175,14 @@ impl SizeState {
     }
 
     /// The file has no open description left, so no write is in progress.
-    pub(super) fn closed(&mut self) {
+    pub(crate) fn closed(&mut self) {
         self.apply_if(|update| matches!(update.effect, Effect::AtLeast(_)));
         self.drop_former(self.version, self.size);
         self.shrunk_from = 0;
     }
 
     /// The inode lock was free at some time after update `id` began.
-    pub(super) fn unlocked(&mut self, id: u64) {
+    pub(crate) fn unlocked(&mut self, id: u64) {
         self.apply_if(|update| update.id == id);
     }
 

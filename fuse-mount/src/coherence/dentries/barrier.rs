@@ -13,9 +13,10 @@ use fs_core::fs::Fs;
 use futures_util::FutureExt;
 
 use super::blockage::Outcome;
-use super::cache::{KernelCache, POLL};
-use super::metadata::{Dentries, Step, Ticket};
-use super::pages::ALL;
+use super::checks::Step;
+use super::directory::Dentries;
+use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::grant::Ticket;
 use crate::kernel::{NO_NAME, NodeId, requester};
 
 impl KernelCache {
@@ -24,7 +25,7 @@ impl KernelCache {
     ///
     /// # Errors
     /// Those of reading the directory.
-    pub(super) async fn directory_barrier(
+    pub(in super::super) async fn directory_barrier(
         &self,
         fs: &Fs,
         (node, attr): (NodeId, &Attr),
@@ -101,13 +102,6 @@ impl KernelCache {
         let target = |link: Link| (self.node_of(link.ino.get()), link);
         let compared = suspects.into_iter().zip(found);
         Ok(compared.filter(|((_, record), found)| !record.matches(found.map(target))).map(|(entry, _)| entry).collect())
-    }
-
-    /// Drops the kernel's cached listing of `node`.
-    pub(super) async fn invalidate_listing(&self, node: NodeId) {
-        if let Some(kernel) = self.kernel().filter(|_| !mutant!(KeepListing)) {
-            kernel.invalidate_pages(node, ALL).await;
-        }
     }
 }
 

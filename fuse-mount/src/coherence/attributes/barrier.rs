@@ -1,0 +1,154 @@
+//! The attribute barrier.
+//!
+//! lseek, sendfile, splice, copy_file_range, AIO and page faults use the kernel's `i_size`, and permission checks its
+//! mode and owner. The kernel may discard the reply that carries new ones, and go on with the old. The *attribute
+//! barrier* delays a lock grant, an OPEN or a GETATTR until a probe has seen current values in the kernel. It costs
+//! nothing while the record proves that the kernel's are right.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fs_core::addr::InodeNo;
+
+use super::held::Barrier;
+use crate::coherence::Coherence;
+use crate::coherence::cache::KernelCache;
+use crate::coherence::kernel::Action;
+use crate::coherence::probes::{WARN_AFTER, unless_killed};
+use crate::kernel::{Errno, NodeId};
+
+/// After a failed probe, writes and invalidations of the file wait for the barrier. The limit on that wait doubles
+/// with each failure. There is a limit because a probe can itself wait for a write or a demotion.
+const HOLD_FIRST: Duration = Duration::from_millis(2);
+const HOLD_MAX: Duration = Duration::from_millis(250);
+/// Probes fail for as long as a local truncate, fallocate or copy runs. After a few, the barrier pauses between them.
+const EAGER_PROBES: u32 = 3;
+const PAUSE: Duration = Duration::from_millis(2);
+
+/// Ends the hold when the probing request ends, however it ends.
+struct Holding<'a>(&'a Barrier);
+
+impl Drop for Holding<'_> {
+    fn drop(&mut self) {
+        self.0.progress.lock().hold = Duration::ZERO;
+        self.0.passed.notify_waiters();
+    }
+}
+
+impl KernelCache {
+    /// Lets a barrier finish whose probes keep failing. To be awaited, with no lock held, before anything that makes
+    /// the kernel discard replies.
+    pub(in super::super) async fn yield_to_barrier(&self, node: NodeId) {
+        let Some(barrier) = self.with_held(node, |held| held.barrier.upgrade()).flatten() else { return };
+        let passed = barrier.passed.notified();
+        let hold = barrier.progress.lock().hold;
+        if !hold.is_zero() {
+            self.clock.timeout(hold, passed).await;
+        }
+    }
+
+    /// The attribute barrier: returns when the kernel's attributes are at least as recent as the last report.
+    ///
+    /// # Errors
+    /// `EINTR` if the requester was killed; the error of the probe's request.
+    pub(in super::super) async fn attribute_barrier(self: &Arc<Self>, node: NodeId) -> Result<(), Errno> {
+        if !self.is_in_doubt(node) || self.serves_probe() {
+            return Ok(());
+        }
+        if let Some(update) = self.with_held(node, |held| held.size.take_overdue(self.now())).flatten() {
+            // The requester may hold the inode lock.
+            let cache = Arc::clone(self);
+            self.clock.spawn(async move {
+                if cache.probe(node, Action::PassInodeLock).await.is_ok() {
+                    cache.with_held(node, |held| held.size.unlocked(update));
+                }
+            });
+        }
+        let barrier = self.with_held(node, |held| {
+            let barrier = held.barrier.upgrade().unwrap_or_default();
+            held.barrier = Arc::downgrade(&barrier);
+            barrier
+        });
+        unless_killed(self.probe_until_current(node, &barrier.unwrap_or_default())).await
+    }
+
+    /// The barrier of a lock grant. It also waits for a local update that could replace the size afterwards,
+    /// which is possible only because the requester does not hold the inode lock.
+    ///
+    /// # Errors
+    /// As [`KernelCache::attribute_barrier`].
+    async fn lock_barrier(self: &Arc<Self>, node: NodeId) -> Result<(), Errno> {
+        if let Some(update) = self.with_held(node, |held| held.size.pending_change()).flatten()
+            && !mutant!(SkipLockBarrier)
+            && unless_killed(self.probe(node, Action::PassInodeLock)).await?.is_some()
+        {
+            self.with_held(node, |held| held.size.unlocked(update));
+        }
+        self.attribute_barrier(node).await
+    }
+
+    async fn probe_until_current(&self, node: NodeId, barrier: &Barrier) -> Result<(), Errno> {
+        let arrival = barrier.progress.lock().started;
+        let _turn = barrier.turn.lock().await;
+        // A probe that started after this request arrived serves it too.
+        if barrier.progress.lock().succeeded > arrival {
+            return Ok(());
+        }
+        let _holding = Holding(barrier);
+        let (mut failures, mut warn_at) = (0, self.now() + WARN_AFTER);
+        loop {
+            let versions = self.with_held(node, |held| (held.size.version(), held.access_changes));
+            let Some((version, access)) = versions.filter(|_| self.is_in_doubt(node)) else { return Ok(()) };
+            let is_open = self.is_open(node);
+            barrier.progress.lock().started += 1;
+            let Some((found, reported)) = self.probe(node, Action::Refresh).await? else {
+                self.with_held(node, |held| held.access_confirmed = held.access_changes);
+                return Ok(());
+            };
+            {
+                let mut progress = barrier.progress.lock();
+                let has_size = reported.is_some_and(|reported| reported.size == found.size);
+                // A probe through an idmapped mount sees another owner.
+                let has_access = reported.is_some_and(|reported| {
+                    reported.permissions == found.permissions
+                        && (reported.owner == found.owner || reported.ctime == found.ctime)
+                });
+                if has_access && (has_size || !is_open) {
+                    self.with_held(node, |held| {
+                        if has_size {
+                            progress.succeeded = progress.started;
+                            held.size.confirm(version);
+                        }
+                        if !held.size.is_replacing() || held.access_replied == access {
+                            held.access_confirmed = held.access_confirmed.max(access);
+                        }
+                    });
+                    return Ok(());
+                }
+                progress.hold = (progress.hold * 2).clamp(HOLD_FIRST, HOLD_MAX);
+            }
+            if failures < EAGER_PROBES {
+                failures += 1;
+            } else {
+                self.clock.sleep(PAUSE).await;
+            }
+            if self.now() >= warn_at {
+                warn_at += WARN_AFTER;
+                tracing::warn!(
+                    inode = node.0,
+                    "open, stat and lock requests wait for a local change of the file's size"
+                );
+            }
+        }
+    }
+}
+
+impl Coherence {
+    /// A file lock was granted: gives the kernel the file's current size before the process continues.
+    pub(crate) async fn locked(&self, node: NodeId, ino: InodeNo) -> Result<(), Errno> {
+        let Some(cache) = self.shared() else { return Ok(()) };
+        cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
+        // On a frozen volume, a pending update waits for the thaw with the inode lock held.
+        if self.fs.is_frozen() { cache.attribute_barrier(node).await } else { cache.lock_barrier(node).await }
+    }
+}

@@ -1,0 +1,96 @@
+//! The size, mode and owner that the kernel holds for one inode.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use fs_core::attr::{Attr, Ownership, Timestamp};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::size::SizeState;
+
+/// What the kernel holds of an inode.
+#[derive(Debug)]
+pub(crate) struct Held {
+    pub(super) ino: u64,
+    pub(super) generation: u64,
+    pub(crate) size: SizeState,
+    /// The owner that was last reported, and whether the kernel is known to hold it.
+    pub(super) owner: Ownership,
+    pub(super) is_owner_exact: bool,
+    pub(super) permissions: u32,
+    /// Counts the changes of mode or owner, and those among them that the kernel is known to hold.
+    pub(super) access_changes: u64,
+    pub(super) access_confirmed: u64,
+    /// The change that the last reply to an update carries.
+    pub(super) access_replied: u64,
+    /// A SETATTR that sets the size is being served.
+    pub(super) is_truncating: bool,
+    /// No READ has returned data beyond this offset since the last truncation.
+    pub(super) read_end: u64,
+    /// The mtime of the last reply, and the number of further reads that may get it in place of a newer one.
+    pub(super) mtime: Timestamp,
+    pub(super) mtime_repeats: u64,
+    pub(super) barrier: Weak<Barrier>,
+    /// Counts reports and replies to updates.
+    pub(super) replies: u64,
+    /// The last report, if it was read after every other reply. A probe repeats it instead of asking the glock's
+    /// holder again, which would force a demotion.
+    pub(super) latest: Option<Box<Attr>>,
+}
+
+impl Held {
+    /// The inode number and the generation.
+    pub(crate) const fn identity(&self) -> (u64, u64) {
+        (self.ino, self.generation)
+    }
+
+    pub(crate) const fn read_end(&self) -> u64 {
+        self.read_end
+    }
+
+    /// The mtime of the last reply, if one more read may get it.
+    pub(crate) fn repeat_mtime(&mut self) -> Option<Timestamp> {
+        self.mtime_repeats = self.mtime_repeats.checked_sub(1)?;
+        Some(self.mtime)
+    }
+
+    pub(crate) const fn set_mtime_repeats(&mut self, repeats: u64) {
+        self.mtime_repeats = repeats;
+    }
+
+    pub(super) fn note_access(&mut self, attr: &Attr) {
+        self.access_changes += u64::from((self.owner, self.permissions) != (owner_of(attr), attr.permissions));
+        (self.owner, self.permissions) = (owner_of(attr), attr.permissions);
+        if std::mem::replace(&mut self.mtime, attr.mtime) != attr.mtime {
+            self.mtime_repeats = 0;
+        }
+    }
+
+    pub(super) fn count_reply(&mut self) {
+        self.replies += 1;
+        self.latest = None;
+    }
+}
+
+pub(super) const fn owner_of(attr: &Attr) -> Ownership {
+    Ownership { uid: attr.uid, gid: attr.gid }
+}
+
+/// Shared by the requests that wait for one inode's attributes.
+#[derive(Debug, Default)]
+pub(super) struct Barrier {
+    /// Held by the request that runs probes.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) progress: Mutex<Progress>,
+    pub(super) passed: Notify,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// Probes are numbered from 1.
+    pub(super) started: u64,
+    pub(super) succeeded: u64,
+    /// How long a write or an invalidation waits for the barrier.
+    pub(super) hold: Duration,
+}

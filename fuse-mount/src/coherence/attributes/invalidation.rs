@@ -1,0 +1,70 @@
+//! The invalidation of attributes, and its repetition while the kernel does not know the inode yet.
+
+use std::sync::Arc;
+
+use super::state::Timeout;
+use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::kernel::Kernel;
+use crate::coherence::table::Table;
+use crate::coherence::timeouts::Time;
+use crate::kernel::NodeId;
+
+impl Table {
+    /// An invalidation has failed, because a reply that names `node` is still unapplied. Returns the directories whose
+    /// attributes must be invalidated next.
+    pub(in super::super) fn miss_invalidation(&mut self, node: NodeId, now: Time) -> Vec<NodeId> {
+        self.attributes.missed.insert(node);
+        self.note_unapplied_reply(node, now)
+    }
+}
+
+impl KernelCache {
+    /// The part of a demotion that concerns attributes.
+    pub(in super::super) async fn invalidate_for_demotion(self: &Arc<Self>, node: NodeId, keeps_shared: bool) {
+        let Some(kernel) = self.kernel() else { return };
+        if keeps_shared || !self.table.lock().is_known(node) || mutant!(KeepAttributes) {
+            return;
+        }
+        self.yield_to_barrier(node).await;
+        // This fails while the reply that names the inode, or the FORGET that ends it, is in flight.
+        while !kernel.invalidate_attributes(node) && !mutant!(InvalidateOnce) {
+            let Some(expiry) = self.table.lock().timeout(node).and_then(|timeout| timeout.expiry) else { break };
+            // A listing is applied after the lookups of its names, which can wait for the peer that wants this glock.
+            if self.now() >= expiry {
+                self.defer_invalidation(kernel, node);
+                break;
+            }
+            self.clock.sleep(POLL).await;
+        }
+        self.table.lock().timeout(node).into_iter().for_each(Timeout::clear);
+    }
+
+    /// Invalidates all attributes, and with them all dentries. For a node whose locks peers get before its lease ends.
+    pub(crate) fn invalidate_all_attributes(&self) {
+        let nodes = self.table.lock().with_timeout(self.now());
+        self.kernel().inspect(|kernel| nodes.into_iter().for_each(|node| _ = kernel.invalidate_attributes(node)));
+    }
+
+    /// Leaves an invalidation to the requests through which a process reaches the inode, and to a task.
+    fn defer_invalidation(self: &Arc<Self>, kernel: &dyn Kernel, node: NodeId) {
+        let mut table = self.table.lock();
+        let (has_task, parents) = (table.attributes.has_missed(), table.miss_invalidation(node, self.now()));
+        drop(table);
+        parents.into_iter().for_each(|parent| _ = kernel.invalidate_attributes(parent));
+        let cache = Arc::clone(self);
+        if !has_task {
+            self.clock.spawn(async move {
+                while cache.table.lock().attributes.has_missed() {
+                    cache.clock.sleep(POLL).await;
+                    cache.repeat_missed_invalidations();
+                }
+            });
+        }
+    }
+
+    pub(in super::super) fn repeat_missed_invalidations(&self) {
+        let missed = self.table.lock().attributes.missed.clone();
+        let is_done = |node: &NodeId| self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(*node));
+        missed.into_iter().filter(is_done).for_each(|node| _ = self.table.lock().attributes.missed.remove(&node));
+    }
+}

@@ -1,0 +1,27 @@
+//! The attributes that the kernel caches.
+//!
+//! | Concern | Module |
+//! | --- | --- |
+//! | The state | `state`, `held`, `size` |
+//! | How long the kernel may use them | `timeouts`, `invalidation` |
+//! | Replies that the kernel may discard, and those that it always applies | `reports`, `updates` |
+//! | The wait until the kernel has the current size, mode and owner | `barrier` |
+//! | Calls in which the kernel acts on outdated values | `reads`, `failed_writes`, `owners` |
+
+mod barrier;
+mod failed_writes;
+mod held;
+mod invalidation;
+mod owners;
+mod reads;
+mod reports;
+mod size;
+mod state;
+mod timeouts;
+mod updates;
+
+pub(super) use failed_writes::FailedWrites;
+pub(super) use held::Held;
+pub(super) use size::Effect;
+pub(super) use state::{AttributeState, Timeout};
+pub(super) use updates::Updating;

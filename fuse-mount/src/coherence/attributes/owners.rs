@@ -1,0 +1,49 @@
+//! Requests that the kernel may have checked against a previous owner.
+
+use fs_core::attr::Ownership;
+
+use super::held::Held;
+use crate::coherence::Coherence;
+use crate::coherence::cache::KernelCache;
+use crate::coherence::kernel::Action;
+use crate::coherence::probes::unless_killed;
+use crate::kernel::{Errno, NodeId, Process};
+
+impl KernelCache {
+    /// The owner against which the kernel checks requests, if that is certain.
+    fn owner(&self, node: NodeId) -> Option<Ownership> {
+        self.with_held(node, |held| held.is_owner_exact.then_some(held.owner)).flatten()
+    }
+
+    /// Whether the kernel now holds the owner `current`, for a request that holds the inode lock. The kernel may still
+    /// have checked that request against the previous owner.
+    async fn confirm_owner(&self, node: NodeId, current: Ownership) -> bool {
+        let found = unless_killed(self.probe(node, Action::Nothing)).await;
+        let is_held = matches!(found, Ok(Some((found, _))) if found.owner == current);
+        let confirm = |held: &mut Held| {
+            held.is_owner_exact |= is_held && held.owner == current;
+            held.is_owner_exact && held.owner == current
+        };
+        self.with_held(node, confirm) == Some(true)
+    }
+}
+
+impl Coherence {
+    /// The owner against which the kernel has checked the running request, if that is certain.
+    pub(crate) fn checked_owner(&self, node: NodeId) -> Option<Ownership> {
+        self.shared()?.owner(node)
+    }
+
+    /// Authorises a request that the kernel may have checked against a previous owner.
+    pub(crate) async fn check_owner(&self, node: NodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
+        if process.counts_as(owner) {
+            return Ok(());
+        }
+        // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. After ESTALE it
+        // checks and repeats a call that names a path.
+        match self.shared() {
+            Some(cache) if cache.confirm_owner(node, owner).await => Err(Errno::STALE),
+            _ => Err(Errno::PERM),
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The state of the attribute cache for a mount, and the timeout of one inode.
+
+use std::collections::BTreeSet;
+
+use fs_core::types::fast::HashMap;
+
+use crate::coherence::grant::Ticket;
+use crate::coherence::timeouts::Time;
+use crate::kernel::NodeId;
+
+#[derive(Debug, Default)]
+pub(crate) struct AttributeState {
+    /// The inodes whose attributes must be invalidated as soon as the kernel has them.
+    pub(super) missed: BTreeSet<NodeId>,
+    /// For each thread, the change of mode or owner that its last reply carries, by its number in the inode's record.
+    pub(super) unapplied_access: HashMap<u32, (NodeId, u64)>,
+    /// When the last attributes expire.
+    pub(super) last_expiry: Time,
+}
+
+impl AttributeState {
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.missed.remove(&node);
+    }
+
+    pub(crate) fn has_missed(&self) -> bool {
+        !self.missed.is_empty()
+    }
+
+    pub(crate) fn clear_missed(&mut self) {
+        self.missed.clear();
+    }
+
+    pub(crate) const fn last_expiry(&self) -> Time {
+        self.last_expiry
+    }
+}
+
+/// The timeout of an inode's attributes, and the history that decides the next one.
+#[derive(Debug, Default)]
+pub(crate) struct Timeout {
+    /// Local updates of the attributes in progress, and when the last one ended.
+    pub(super) updates: u32,
+    pub(super) updated: Ticket,
+    /// When the short timeout of the attributes ends, unless they were invalidated.
+    pub(super) expiry: Option<Time>,
+    /// They may have a long timeout instead.
+    pub(super) is_retained: bool,
+    /// Whether the file was opened since its last refresh while closed, and after how many of those in a row.
+    pub(super) was_opened: bool,
+    pub(super) opens: u8,
+    /// The kernel has read an ACL, which has no timeout, since the last invalidation.
+    pub(super) has_acl: bool,
+}
+
+impl Timeout {
+    /// The kernel has dropped the attributes.
+    pub(crate) const fn clear(&mut self) {
+        self.expiry = None;
+    }
+
+    pub(crate) const fn is_cleared(&self) -> bool {
+        self.expiry.is_none()
+    }
+
+    /// The kernel has dropped the attributes that had a long timeout.
+    pub(crate) const fn end_retention(&mut self) {
+        self.is_retained = false;
+    }
+
+    /// The kernel is about to read an ACL.
+    pub(crate) const fn note_acl(&mut self) {
+        self.has_acl = true;
+    }
+
+    /// Returns whether the kernel has read an ACL since the last call.
+    pub(crate) fn take_acl(&mut self) -> bool {
+        std::mem::take(&mut self.has_acl)
+    }
+}

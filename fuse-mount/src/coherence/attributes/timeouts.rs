@@ -1,0 +1,134 @@
+//! The timeouts that replies give to attributes.
+//!
+//! A closed file's attributes can get a long timeout under the invariants of `dentries::retention`.
+
+use std::time::Duration;
+
+use fs_core::attr::{Attr, FileKind};
+
+use super::state::Timeout;
+use crate::coherence::Coherence;
+use crate::coherence::cache::KernelCache;
+use crate::coherence::grant::Ticket;
+use crate::coherence::table::{Inode, Table};
+use crate::coherence::timeouts::{TIMEOUT_LONG, TIMEOUT_MAX, Time};
+use crate::kernel::NodeId;
+
+/// A file that was opened after this many refreshes in a row gets short timeouts, which its next OPEN need not end.
+/// In a listing, which renews them cheaply, one open suffices.
+const OPENS_MAX: u8 = 3;
+
+impl Table {
+    pub(in super::super) fn timeout(&mut self, node: NodeId) -> Option<&mut Timeout> {
+        self.inodes.get_mut(&node).map(|inode| &mut inode.timeout)
+    }
+
+    /// The timeout, at most `limit`, for attributes that were read after `ticket`.
+    pub(in super::super) fn grant_attributes(
+        &mut self,
+        (node, attr): (NodeId, &Attr),
+        ticket: Ticket,
+        limit: Duration,
+        now: Time,
+    ) -> Duration {
+        let is_directory = attr.kind == FileKind::Directory;
+        let needs_request = is_directory && self.needs_getattr(node, now);
+        if limit.is_zero() || attr.is_passing || needs_request {
+            return Duration::ZERO;
+        }
+        let Some(Inode { grant, timeout, .. }) = self.inodes.get_mut(&node).map(Box::as_mut) else {
+            return Duration::ZERO;
+        };
+        // The kernel marks attributes valid before it stores them, so caching a file that peers keep changing would
+        // let a concurrent stat(2) see the previous ones. A directory is needed for every path through it.
+        let is_outdated = !grant.is_held_since(ticket) || timeout.updates > 0 || timeout.updated > ticket;
+        if is_outdated || !is_directory && grant.is_contended(now) {
+            return Duration::ZERO;
+        }
+        timeout.is_retained &= timeout.expiry.is_some();
+        timeout.expiry = timeout.expiry.max(Some(now + limit));
+        self.attributes.last_expiry = self.attributes.last_expiry.max(now + limit);
+        limit
+    }
+
+    /// Extends the timeout that [`Table::grant_attributes`] has just returned for a regular file, if it may.
+    fn retain_attributes(&mut self, node: NodeId, is_listed: bool) -> Option<Duration> {
+        if !self.dentries.allows_long_timeouts() {
+            return None;
+        }
+        let timeout = &mut self.inodes.get_mut(&node).filter(|inode| !inode.is_open())?.timeout;
+        let was_opened = std::mem::take(&mut timeout.was_opened);
+        timeout.opens = if was_opened { timeout.opens.saturating_add(1) } else { 0 };
+        // Without an expiry, a demotion or an update has invalidated the attributes since.
+        timeout.expiry.filter(|_| timeout.opens < if is_listed { 1 } else { OPENS_MAX })?;
+        timeout.is_retained = true;
+        if was_opened {
+            self.note_long_file(node);
+        }
+        Some(TIMEOUT_LONG)
+    }
+
+    /// A file is being opened. Returns whether its attributes must be invalidated.
+    pub(in super::super) fn note_open(&mut self, node: NodeId) -> bool {
+        let Some(timeout) = self.timeout(node) else { return false };
+        let (is_first, is_retained) = (!std::mem::replace(&mut timeout.was_opened, true), timeout.is_retained);
+        if is_first {
+            self.note_short_file(node);
+        }
+        is_retained
+    }
+
+    /// A local request is about to change attributes. A peer can read them before the kernel has applied the reply, so
+    /// the old ones must go first. Returns whether they have had a timeout.
+    pub(super) fn begin_update(&mut self, node: NodeId) -> bool {
+        self.timeout(node).is_some_and(|timeout| {
+            timeout.updates += 1;
+            timeout.expiry.is_some()
+        })
+    }
+
+    pub(super) fn end_update(&mut self, node: NodeId) {
+        let ticket = self.tick();
+        self.timeout(node).into_iter().for_each(|it| (it.updates, it.updated) = (it.updates.saturating_sub(1), ticket));
+    }
+
+    /// The inodes whose attributes have not expired.
+    pub(super) fn with_timeout(&self, now: Time) -> Vec<NodeId> {
+        self.select(|inode| {
+            inode.timeout.expiry.is_some_and(|expiry| inode.timeout.is_retained || now < expiry + TIMEOUT_MAX)
+        })
+    }
+}
+
+impl KernelCache {
+    pub(in super::super) fn attribute_timeout(
+        &self,
+        node: NodeId,
+        attr: &Attr,
+        ticket: Ticket,
+        limit: Duration,
+    ) -> Duration {
+        // A probe may repeat an earlier reply.
+        if self.is_in_doubt(node) || self.serves_probe() {
+            return Duration::ZERO;
+        }
+        self.table.lock().grant_attributes((node, attr), ticket, limit.min(self.timeout_limit()), self.now())
+    }
+
+    /// Extends the `timeout` of a closed file's attributes.
+    pub(in super::super) fn retained(&self, node: NodeId, attr: &Attr, timeout: Duration, is_listed: bool) -> Duration {
+        if timeout.is_zero() || attr.kind != FileKind::Regular {
+            return timeout;
+        }
+        self.table.lock().retain_attributes(node, is_listed).unwrap_or(timeout)
+    }
+}
+
+impl Coherence {
+    /// The kernel is about to read an ACL.
+    pub(crate) fn reads_acl(&self, node: NodeId) {
+        if let Some(cache) = self.shared() {
+            cache.table.lock().timeout(node).into_iter().for_each(Timeout::note_acl);
+        }
+    }
+}

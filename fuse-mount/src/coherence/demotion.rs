@@ -1,0 +1,149 @@
+//! The release of glocks: the demotion of one, and the end of the mount. It invalidates each kind of cache.
+
+use std::sync::Arc;
+
+use fs_core::glock::service::{self, Done};
+
+use super::attributes::Timeout;
+use super::cache::{KernelCache, POLL};
+use super::grant::CONTENDED;
+use super::kernel::Kernel;
+use super::pages::{ALL, Recall};
+use super::table::{Inode, Table};
+use super::timeouts::Time;
+use crate::kernel::{NodeId, TICK_MAX};
+
+impl Table {
+    /// Ends the timeouts of replies in flight.
+    pub(super) fn lose(&mut self, node: NodeId, now: Time) {
+        self.track(node).grant.lost = self.tick();
+        if let Some(inode) = self.inodes.get_mut(&node) {
+            inode.dentries.lose(now);
+        }
+    }
+
+    /// A peer is about to get the glock exclusively. The attributes must be invalidated next.
+    pub(super) fn begin_demotion(&mut self, node: NodeId, now: Time) {
+        self.lose(node, now);
+        let inode = self.track(node);
+        inode.grant.demotions += 1;
+        inode.timeout.take_acl();
+    }
+
+    /// No operation holds the glock, and it is about to be released. Returns whether the attributes must be
+    /// invalidated (again).
+    pub(super) fn complete_demotion(&mut self, node: NodeId, keeps_shared: bool, now: Time) -> bool {
+        self.grant(node).into_iter().for_each(|grant| grant.wanted_until = now + CONTENDED);
+        // A peer that only reads may see a local change that the kernel has not applied yet.
+        let is_unapplied = self.has_unapplied_change(node, now);
+        if is_unapplied {
+            self.lose(node, now);
+        }
+        let has_acl = !keeps_shared && self.timeout(node).is_some_and(Timeout::take_acl);
+        is_unapplied || has_acl
+    }
+
+    /// A peer is about to change the inode, so the kernel must ask before it uses anything of it.
+    fn check_released(&self, node: NodeId) {
+        let Some(Inode { grant, timeout, dentries, file, .. }) = self.inodes.get(&node).map(Box::as_ref) else {
+            return;
+        };
+        let inode = node.0;
+        invariant!(grant.demotions > 0, "inode {inode} can get timeouts during its demotion");
+        invariant!(timeout.is_cleared(), "inode {inode} is demoted with cached attributes");
+        invariant!(file.as_ref().is_none_or(|file| !file.has_pages()), "inode {inode} is demoted with cached pages");
+        invariant!(
+            dentries.are_absent_or_unchecked(),
+            "directory {inode} is demoted with dentries that no barrier will check"
+        );
+    }
+
+    /// Ends [`Table::begin_demotion`].
+    pub(super) fn end_demotion(&mut self, node: NodeId, now: Time) {
+        self.lose(node, now);
+        let grant = &mut self.track(node).grant;
+        (grant.demotions, grant.contended_until) = (grant.demotions - 1, now + CONTENDED);
+        self.tidy(node);
+    }
+}
+
+impl KernelCache {
+    /// Begins to give up an inode's glock, except for shared access if `keeps_shared`.
+    pub(crate) fn demote(self: &Arc<Self>, number: u64, keeps_shared: bool) -> Demotion<'_> {
+        let node = self.node_of(number);
+        if !keeps_shared {
+            self.table.lock().begin_demotion(node, self.now());
+        }
+        let mut pages = self.recall(node, ALL, keeps_shared);
+        pages.passes_inode_lock = true;
+        Demotion { cache: self, node, keeps_shared, pages }
+    }
+
+    /// The session has ended. Returns when the kernel answers nothing from its caches, so that the locks can go.
+    pub(crate) async fn drain(self: &Arc<Self>) {
+        drop(self.recall_pages().await);
+        if self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
+            self.invalidate_all_attributes();
+        }
+        let has_timeouts = || self.now() < self.table.lock().attributes.last_expiry() + TICK_MAX;
+        while has_timeouts() && self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
+            self.clock.sleep(POLL).await;
+        }
+        // The kernel sends no FORGET now.
+        self.table.lock().inodes.values_mut().for_each(|inode| inode.timeout.clear());
+        self.table.lock().attributes.clear_missed();
+    }
+}
+
+/// A demotion of an inode's glock. No reply gets a timeout for the inode until this is dropped.
+pub(crate) struct Demotion<'a> {
+    cache: &'a Arc<KernelCache>,
+    node: NodeId,
+    keeps_shared: bool,
+    pages: Recall,
+}
+
+impl Demotion<'_> {
+    /// Invalidates attributes and pages while local operations still run, since the kernel may wait for one.
+    pub(crate) async fn invalidate(&self) {
+        let pages = async {
+            if !mutant!(KeepPages) {
+                self.pages.invalidate().await;
+            }
+        };
+        tokio::join!(self.cache.invalidate_for_demotion(self.node, self.keeps_shared), pages);
+    }
+
+    /// Called while no operation holds the glock. False: the kernel has cached pages again.
+    pub(crate) fn complete(&self) -> bool {
+        if !self.pages.is_complete() && !mutant!(KeepPages) {
+            return false;
+        }
+        if cfg!(debug_assertions) && !self.keeps_shared && self.cache.kernel().is_some() {
+            self.cache.table.lock().check_released(self.node);
+        }
+        let is_cached = self.cache.table.lock().complete_demotion(self.node, self.keeps_shared, self.cache.now());
+        if let Some(kernel) = self.cache.kernel().filter(|_| is_cached) {
+            kernel.invalidate_attributes(self.node);
+        }
+        true
+    }
+}
+
+impl service::Recall for Demotion<'_> {
+    fn taken_back(&mut self) -> Done<'_> {
+        Box::pin(self.invalidate())
+    }
+
+    fn is_complete(&self) -> bool {
+        self.complete()
+    }
+}
+
+impl Drop for Demotion<'_> {
+    fn drop(&mut self) {
+        if !self.keeps_shared {
+            self.cache.table.lock().end_demotion(self.node, self.cache.now());
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The steps of a directory's barrier. A state machine without I/O.
+
+use std::sync::Arc;
+
+use super::directory::{Check, Dentries, Directory, Record, Unapplied};
+use crate::coherence::grant::{CONTENDED, Ticket};
+use crate::coherence::table::Table;
+use crate::coherence::timeouts::{TIMEOUT_MAX, Time};
+use crate::kernel::NodeId;
+
+/// The next step of a directory's barrier.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// Wait until the kernel has applied a local change.
+    AwaitChange(Unapplied),
+    /// Compare these dentries with the directory.
+    Compare(Dentries),
+}
+
+impl Table {
+    pub(in super::super) fn is_unchecked(&self, node: NodeId) -> bool {
+        self.directory(node).is_some_and(|directory| directory.check == Check::Unchecked)
+            || self.dentries.retention.inherited.contains_key(&node)
+    }
+
+    /// Whether the next path walk through the directory must send GETATTR.
+    pub(in super::super) fn needs_getattr(&self, node: NodeId, now: Time) -> bool {
+        self.is_unchecked(node) || self.dentries.lookups.awaits_walk(node, now)
+    }
+
+    /// The lock that serialises the barrier of `node`, if that needs one.
+    pub(super) fn checker(&self, node: NodeId) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        let directory = self.directory(node).filter(|directory| directory.check == Check::Unchecked)?;
+        Some(Arc::clone(&directory.checker))
+    }
+
+    /// The next step of the barrier that `thread` waits for. `None`: the directory is checked.
+    pub(super) fn next_step(&mut self, node: NodeId, thread: u32, now: Time) -> Option<Step> {
+        let directory = self.directory_mut(node).filter(|directory| directory.check == Check::Unchecked)?;
+        // A new request of the same thread proves that its change is applied.
+        if let Some(unapplied) = directory.live_unapplied(now).filter(|change| thread == 0 || change.thread != thread)
+            && !mutant!(SkipUnappliedChange)
+        {
+            return Some(Step::AwaitChange(unapplied));
+        }
+        directory.unapplied = None;
+        Some(Step::Compare(self.suspects(node, now)))
+    }
+
+    /// The records that a local change in progress has taken from the directory.
+    pub(super) fn taken(&self, node: NodeId) -> Dentries {
+        self.directory(node).map_or(Vec::new(), |directory| directory.taken.clone())
+    }
+
+    /// The dentries that a peer may have changed.
+    pub(super) fn suspects(&self, node: NodeId, now: Time) -> Dentries {
+        let Some(directory) = self.directory(node) else { return Vec::new() };
+        let is_suspect = |record: &Record| match record.target {
+            _ if record.is_inherited => true,
+            None => !mutant!(TrustNegativeDentries),
+            // Unlink and rename take the inode's glock exclusively. Without the inode the kernel has no dentry.
+            Some(target) => self.inodes.get(&target).is_some_and(|inode| {
+                !record.held_since.is_some_and(|since| inode.grant.is_held_since(since))
+                    && !mutant!(TrustPositiveDentries)
+            }),
+        };
+        let suspects = directory.records.iter().filter(|(_, record)| record.is_live(now) && is_suspect(record));
+        let mut suspects: Vec<_> = suspects.map(|(name, record)| (name.clone(), record.clone())).collect();
+        suspects.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        suspects
+    }
+
+    /// The kernel has applied `change`, or its dentry has expired.
+    pub(super) fn applied(&mut self, node: NodeId, change: Unapplied) {
+        if let Some(directory) = self.directory_mut(node) {
+            directory.unapplied.take_if(|unapplied| *unapplied == change);
+        }
+    }
+
+    /// The kernel no longer has these names. Returns whether their records were still in place.
+    pub(super) fn drop_records(&mut self, node: NodeId, changed: &[(Box<[u8]>, Record)], now: Time) -> bool {
+        let Some(directory) = self.directory_mut(node) else { return true };
+        let before = directory.records.len();
+        for (name, record) in changed {
+            if directory.records.get(name).is_some_and(|current| current.target == record.target) {
+                directory.records.remove(name);
+            }
+            if record.is_path {
+                directory.paths_contended_until = Some(now + CONTENDED);
+            }
+        }
+        before - directory.records.len() == changed.len()
+    }
+
+    /// Ends a barrier. The directory's glock was held at some time between `held_since` and the selection of the
+    /// suspects.
+    pub(super) fn finish_check(&mut self, node: NodeId, held_since: Option<Ticket>) {
+        if held_since.is_some_and(|ticket| self.is_held_since(node, ticket)) {
+            self.directory_mut(node).into_iter().for_each(|directory| directory.check = Check::Checked);
+        }
+    }
+
+    /// A reply that names `node` is still unapplied, under the inode lock of a directory. Makes the barriers of those
+    /// directories wait for it, and returns them: their attributes must be invalidated next.
+    pub(in super::super) fn note_unapplied_reply(&mut self, node: NodeId, now: Time) -> Vec<NodeId> {
+        let names_it = |directory: &Directory| directory.records.values().any(|record| record.target == Some(node));
+        let mut parents: Vec<_> =
+            self.dentries.with_records.iter().copied().filter(|it| self.directory(*it).is_some_and(names_it)).collect();
+        parents.sort_unstable();
+        for parent in &parents {
+            self.named_directory(*parent).unapplied = Some(Unapplied { thread: 0, expiry: now + TIMEOUT_MAX });
+            self.lose(*parent, now);
+        }
+        parents
+    }
+}

@@ -1,0 +1,35 @@
+//! The dentries and listings that the kernel caches.
+//!
+//! Invariants:
+//! * A reply gets a timeout only if the glock was held from before the request was executed until now.
+//! * Every dentry with a timeout has a record, or belongs to a local change.
+//! * A directory's attributes get a timeout only while all its recorded dentries are correct. The kernel checks a
+//!   directory's permissions, and so refreshes its attributes, before it uses one of its dentries.
+//!
+//! | Concern | Module |
+//! | --- | --- |
+//! | The state | `state`, `directory`, `locations`, `lookups` |
+//! | Timeouts, short and long | `records`, `retention` |
+//! | The directory barrier | `checks`, `barrier`, `blockage` |
+//! | Local changes, and renames that race with a peer's | `changes`, `renames` |
+//! | Directories that a peer has moved or deleted | `relocation` |
+//! | Listings | `listings` |
+
+mod barrier;
+mod blockage;
+mod changes;
+mod checks;
+mod directory;
+mod listings;
+mod locations;
+mod lookups;
+mod records;
+mod relocation;
+mod renames;
+mod retention;
+mod state;
+#[cfg(test)]
+mod tests;
+
+pub(super) use renames::Verdict;
+pub(super) use state::{DentryState, InodeDentries, Name, Relocations};

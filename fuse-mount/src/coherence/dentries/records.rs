@@ -1,0 +1,151 @@
+//! The timeouts that replies give to dentries, and their records.
+
+use std::time::Duration;
+
+use fs_core::attr::{Attr, FileKind};
+
+use super::blockage::NEGATIVE_MAX;
+use super::directory::{Directory, Record};
+use super::state::Name;
+use crate::coherence::Coherence;
+use crate::coherence::grant::Ticket;
+use crate::coherence::table::{Inode, Table};
+use crate::coherence::timeouts::Time;
+use crate::kernel::{NodeId, requester};
+
+/// A directory that a local process changed more recently than this is not worth caching.
+pub(super) const QUIET_MIN: Duration = Duration::from_millis(50);
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// Sweeps are that much further apart for each multiple of this many records.
+const SWEEP_RECORDS: usize = 1 << 16;
+
+impl Table {
+    pub(super) fn directory(&self, node: NodeId) -> Option<&Directory> {
+        self.inodes.get(&node)?.dentries.directory.as_deref()
+    }
+
+    pub(super) fn directory_mut(&mut self, node: NodeId) -> Option<&mut Directory> {
+        self.inodes.get_mut(&node)?.dentries.directory.as_deref_mut()
+    }
+
+    /// Makes the record if there is none. A request names only inodes that the kernel holds.
+    pub(super) fn named_directory(&mut self, node: NodeId) -> &mut Directory {
+        self.track(node).dentries.directory.get_or_insert_default()
+    }
+
+    /// The timeout, at most `limit`, for a dentry that was read after `ticket`.
+    pub(super) fn grant_dentry(
+        &mut self,
+        (parent, name): (NodeId, &[u8]),
+        target: Option<(NodeId, &Attr)>,
+        (ticket, thread): (Ticket, u32),
+        limit: Duration,
+        now: Time,
+    ) -> Duration {
+        self.sweep(now);
+        let is_evicted =
+            self.directory(parent).and_then(|it| it.records.get(name)).is_some_and(|it| self.is_evicted(it));
+        let inode = self.inodes.get_mut(&parent).map(Box::as_mut).filter(|inode| inode.grant.is_held_since(ticket));
+        let Some(Inode { grant, dentries, .. }) =
+            inode.filter(|_| !limit.is_zero() && self.dentries.records < self.dentries.records_max)
+        else {
+            return Duration::ZERO;
+        };
+        let directory = dentries.directory.get_or_insert_default();
+        if directory.changes > 0 || directory.changed.is_some_and(|(changed, _)| changed > ticket) {
+            return Duration::ZERO;
+        }
+        // A local create or unlink can block the invalidation of a dentry. So timeouts are zero where peers make changes,
+        // except for the dentries that paths lead through, and short where threads that the daemon cannot see do.
+        // In a directory that only grows, a missing name is about to be created.
+        let ignores_changes = thread != 0 && (target.is_some() || !directory.removed.is_empty());
+        let quiet = if ignores_changes { Duration::MAX } else { directory.quiet_for(now) };
+        let is_path = target.is_some_and(|(_, attr)| matches!(attr.kind, FileKind::Directory | FileKind::Symlink));
+        let timeout = match quiet {
+            quiet if is_path && directory.paths_contended_until.is_none_or(|until| until <= now) => {
+                limit.min(quiet.max(QUIET_MIN))
+            }
+            quiet if !is_path && quiet >= QUIET_MIN && !grant.is_contended(now) => limit.min(quiet),
+            _ => return Duration::ZERO,
+        };
+        let held_since = target.is_some_and(|(_, attr)| !attr.is_passing).then_some(ticket);
+        let (node, expiry) = (target.map(|(node, _)| node), now + timeout);
+        let record =
+            Record { target: node, is_path, held_since, expiry, stored: None, is_inherited: false, is_refuted: false };
+        let is_same =
+            |old: &Record| old.target == node && target.is_none_or(|(_, it)| old.is_same_file(it.kind, it.generation));
+        match directory.records.get_mut(name) {
+            Some(old) if is_same(old) => {
+                *old = Record { expiry: expiry.max(old.expiry), stored: old.stored.take(), ..record }
+            }
+            // The kernel keeps the old dentry until it has processed this reply, so the barrier needs the old record.
+            Some(old) if old.is_live(now) && !is_evicted && (old.target != node || old.is_inherited) => {
+                return Duration::ZERO;
+            }
+            _ if node.is_none() && directory.negatives >= NEGATIVE_MAX => return Duration::ZERO,
+            _ => {
+                directory.negatives += usize::from(node.is_none());
+                self.dentries.records += usize::from(directory.records.insert(name.into(), record).is_none());
+            }
+        }
+        self.note_dentry(parent, node);
+        timeout
+    }
+
+    /// Without the inode the kernel has no dentry.
+    fn is_evicted(&self, record: &Record) -> bool {
+        !record.is_inherited && record.target.is_some_and(|target| !self.inodes.contains_key(&target))
+    }
+
+    pub(super) fn note_dentry(&mut self, parent: NodeId, target: Option<NodeId>) {
+        self.dentries.with_records.insert(parent);
+        if let Some(inode) = target.and_then(|target| self.inodes.get_mut(&target)) {
+            inode.dentries.parent = Some(parent);
+        }
+    }
+
+    fn sweep(&mut self, now: Time) {
+        if now
+            < self.dentries.swept + SWEEP_EVERY * u32::try_from(1 + self.dentries.records / SWEEP_RECORDS).unwrap_or(1)
+        {
+            return;
+        }
+        (self.dentries.swept, self.dentries.records) = (now, 0);
+        self.dentries.retention.inherited.retain(|_, records| records.values().any(|record| record.is_live(now)));
+        let mut with_records = std::mem::take(&mut self.dentries.with_records);
+        with_records.retain(|node| {
+            let Some(mut records) = self.directory_mut(*node).map(|it| std::mem::take(&mut it.records)) else {
+                return false;
+            };
+            records.retain(|_, record| record.is_live(now) && !self.is_evicted(record));
+            records.shrink_to(records.len() + records.len() / 8);
+            let count = records.len();
+            self.dentries.records += count;
+            let directory = self.named_directory(*node);
+            directory.negatives = records.values().filter(|record| record.target.is_none()).count();
+            directory.records = records;
+            count > 0
+        });
+        self.dentries.with_records = with_records;
+    }
+}
+
+impl Coherence {
+    /// The timeout of a dentry that was read after `ticket`; `None` is a negative one.
+    pub(in super::super) fn dentry_timeout(
+        &self,
+        name: Name<'_>,
+        target: Option<(NodeId, &Attr)>,
+        ticket: Ticket,
+    ) -> Duration {
+        let Some(cache) = self.shared().filter(|_| !matches!(name.1, b"." | b"..")) else {
+            return self.plain_timeout();
+        };
+        let (limit, thread, now) = (cache.timeout_limit(), requester::thread(), cache.now());
+        let mut table = cache.table.lock();
+        let timeout = table.grant_dentry(name, target, (ticket, thread), limit, now);
+        let Some(directory) = table.directory_mut(name.0).filter(|_| !timeout.is_zero()) else { return timeout };
+        requester::keep_until_reply(Box::new(directory.note_applier(thread, now)));
+        table.retain_dentry(name, target.map(|(_, attr)| attr), thread, now).unwrap_or(timeout)
+    }
+}

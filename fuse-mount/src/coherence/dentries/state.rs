@@ -1,0 +1,87 @@
+//! The state of the dentry cache for a mount, and for one inode.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::directory::{Check, Directory, Records};
+use super::locations::{Location, Locations};
+use super::lookups::Lookups;
+use crate::coherence::timeouts::Time;
+use crate::kernel::NodeId;
+use crate::takeover::DentryStore;
+
+/// A directory and a name in it.
+pub(crate) type Name<'a> = (NodeId, &'a [u8]);
+
+#[derive(Debug, Default)]
+pub(crate) struct DentryState {
+    pub(super) locations: Locations,
+    pub(super) lookups: Lookups,
+    pub(super) retention: Retention,
+    /// An upper bound of the dentry records, exact after a sweep.
+    pub(super) records: usize,
+    /// Further dentries get no timeout.
+    pub(super) records_max: usize,
+    /// The dentries of deleted directories that a task is invalidating, the current one first.
+    pub(super) deleted: VecDeque<Location>,
+    /// The directories that a sweep visits.
+    pub(super) with_records: HashSet<NodeId>,
+    pub(super) swept: Time,
+}
+
+impl DentryState {
+    pub(crate) fn new() -> Self {
+        Self { records_max: usize::MAX, ..Self::default() }
+    }
+
+    pub(crate) const fn set_records_max(&mut self, records_max: usize) {
+        self.records_max = records_max;
+    }
+
+    pub(crate) const fn allows_long_timeouts(&self) -> bool {
+        self.retention.store.is_some()
+    }
+
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.locations.forget(node);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    pub(super) store: Option<Arc<DentryStore>>,
+    /// The dentries of earlier daemons, in the directories that no request has named since.
+    pub(super) inherited: HashMap<NodeId, Records>,
+}
+
+/// The dentries in an inode, and the one that leads to it.
+#[derive(Debug, Default)]
+pub(crate) struct InodeDentries {
+    pub(super) directory: Option<Box<Directory>>,
+    /// The directory of the last dentry that got a timeout.
+    pub(super) parent: Option<NodeId>,
+}
+
+impl InodeDentries {
+    /// The kernel has evicted the inode.
+    pub(crate) fn forget(&mut self) {
+        self.directory = None;
+    }
+
+    /// A peer may change the inode.
+    pub(crate) fn lose(&mut self, now: Time) {
+        if let Some(directory) = &mut self.directory {
+            directory.lose(now);
+        }
+    }
+
+    pub(crate) fn are_absent_or_unchecked(&self) -> bool {
+        self.directory.as_ref().is_none_or(|it| it.records.is_empty() || it.check == Check::Unchecked)
+    }
+}
+
+/// The number of old locations that are being invalidated, and when the last one began.
+#[derive(Default)]
+pub(crate) struct Relocations(pub(super) Arc<watch::Sender<(usize, Time)>>);

@@ -1,0 +1,12 @@
+//! The file handles that OPEN and OPENDIR return.
+
+/// The low bits of a handle say what its release must undo. They are 0 if there is nothing.
+pub(super) const KIND_BITS: u32 = 3;
+pub(super) const READER: u64 = 1;
+pub(super) const WRITER: u64 = 2;
+pub(super) const MAPPER: u64 = 3;
+pub(super) const LISTING: u64 = 4;
+
+pub(super) const fn kind_of(handle: u64) -> u64 {
+    handle & ((1 << KIND_BITS) - 1)
+}

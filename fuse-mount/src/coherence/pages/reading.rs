@@ -1,0 +1,92 @@
+//! The admission of READs for the page cache.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use fs_core::interrupt;
+use tokio::sync::oneshot;
+
+use super::file::{File, Parked};
+use super::ranges::overlap;
+use crate::coherence::cache::KernelCache;
+use crate::kernel::{Errno, NodeId, requester};
+
+/// A READ for the page cache that is being served.
+#[derive(Debug)]
+pub(super) struct Reading {
+    pub(super) cache: Arc<KernelCache>,
+    pub(super) node: NodeId,
+    pub(super) range: Range<u64>,
+    /// A mapping may dirty the pages.
+    pub(super) is_writable: bool,
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        self.cache.update_file(self.node, |file| {
+            if let Some(index) = file.reading.iter().position(|range| *range == self.range) {
+                file.reading.swap_remove(index);
+            }
+            // The record lasts as long as the file's pages.
+            if file.reading.is_empty() {
+                file.reading = Vec::new();
+            }
+        });
+    }
+}
+
+impl KernelCache {
+    pub(super) fn admit(self: &Arc<Self>, node: NodeId, file: &mut File, range: Range<u64>, thread: u32) -> Reading {
+        file.admit(range.clone(), thread);
+        Reading { cache: Arc::clone(self), node, range, is_writable: file.writers > 0 }
+    }
+
+    /// Returns when a READ for the page cache may be served.
+    ///
+    /// # Errors
+    /// `EINTR` if the requester was killed, or if the reply could overwrite [stores](KernelCache::save_stores).
+    pub(super) async fn begin_read(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Result<Reading, Errno> {
+        if self.holds(node, |file| file.unsaved.overlaps(&range)) {
+            return Err(Errno::INTR);
+        }
+        let thread = requester::thread();
+        loop {
+            let admitted = self.table.lock().with_file(node, |file, is_frozen| {
+                // These pages are locked and empty, so no invalidation needs to wait for them.
+                file.cached.remove(&range);
+                file.refills.ranges.remove(&range);
+                if file.admits_reads(is_frozen) {
+                    return Ok(self.admit(node, file, range.clone(), thread));
+                }
+                let (admit, admitted) = oneshot::channel();
+                file.parked.push(Parked { range: range.clone(), thread, admit });
+                Err(admitted)
+            });
+            let admitted = match admitted {
+                Ok(reading) => return Ok(reading),
+                Err(admitted) => admitted,
+            };
+            tokio::select! {
+                biased;
+                admitted = admitted => if let Ok(reading) = admitted { return Ok(reading) },
+                () = interrupt::came() => return Err(Errno::INTR),
+            }
+        }
+    }
+
+    pub(super) fn admit_parked(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
+        let mut of_killed = Vec::new();
+        self.with(node, |file| {
+            for parked in std::mem::take(&mut file.parked) {
+                let is_written = file.writing.as_ref().is_some_and(|writing| overlap(writing, &parked.range));
+                if overlap(&parked.range, range) && !is_written {
+                    of_killed.extend(parked.admit.send(self.admit(node, file, parked.range, parked.thread)).err());
+                } else {
+                    file.parked.push(parked);
+                }
+            }
+        });
+        // Dropping one locks the table.
+        drop(of_killed);
+    }
+}

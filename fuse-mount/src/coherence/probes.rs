@@ -1,0 +1,91 @@
+//! Probes: calls on the daemon's own mount that show which attributes the kernel holds, or force a lookup.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use fs_core::interrupt;
+
+use super::cache::KernelCache;
+use super::kernel::{Action, Failure, Finding, Probe};
+use crate::kernel::{Errno, NodeId, requester};
+
+pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
+
+impl KernelCache {
+    /// The probe that has sent the running request.
+    pub(super) fn running_probe(&self) -> Option<Arc<Probe>> {
+        let is_requester = |probe: &Arc<Probe>| probe.thread.load(Ordering::SeqCst) == requester::thread();
+        self.probes.lock().iter().filter_map(Weak::upgrade).find(is_requester).filter(|_| requester::thread() != 0)
+    }
+
+    pub(super) fn serves_probe(&self) -> bool {
+        self.running_probe().is_some()
+    }
+
+    /// Whether the running request is that of a probe which lowers the kernel's size to `size`.
+    pub(super) fn lowers_size(&self, size: u64) -> bool {
+        self.running_probe().is_some_and(|probe| size < probe.held_size)
+    }
+
+    /// Returns what the kernel holds, and what the daemon has reported to the probe. `None`: the daemon cannot reach
+    /// the inode, and the request proceeds without its guarantee.
+    pub(super) async fn probe(
+        &self,
+        node: NodeId,
+        action: Action,
+    ) -> Result<Option<(Finding, Option<Finding>)>, Errno> {
+        self.probe_from(0, node, action).await
+    }
+
+    pub(super) fn new_probe(
+        &self,
+        held_size: u64,
+        node: NodeId,
+        action: Action,
+        name: Option<Box<[u8]>>,
+    ) -> Option<Arc<Probe>> {
+        let (ino, generation) = self.with_held(node, |held| held.identity())?;
+        let (requester, (thread, reported, checks)) = (requester::thread(), Default::default());
+        let probe =
+            Arc::new(Probe { node, ino, generation, requester, action, thread, held_size, reported, name, checks });
+        self.probes.lock().retain(|probe| probe.strong_count() > 0);
+        self.probes.lock().push(Arc::downgrade(&probe));
+        Some(probe)
+    }
+
+    pub(super) async fn probe_from(
+        &self,
+        held_size: u64,
+        node: NodeId,
+        action: Action,
+    ) -> Result<Option<(Finding, Option<Finding>)>, Errno> {
+        let Some((kernel, probe)) = self.kernel().zip(self.new_probe(held_size, node, action, None)) else {
+            return Ok(None);
+        };
+        match self.while_serving(kernel.probe(Arc::clone(&probe))).await.ok_or(Errno::IO)? {
+            Ok(found) => Ok(Some((found, *probe.reported.lock()))),
+            Err(Failure::Request(errno)) => Err(errno),
+            Err(Failure::Unreachable(error)) => {
+                if !self.has_warned_of_probes.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(
+                        inode = probe.ino,
+                        %error,
+                        "cannot open a file through this mount to verify its size in the kernel; programs that \
+                         neither lock nor fstat a file may use an outdated size. Keep the mount point visible to \
+                         the daemon, and give the daemon CAP_DAC_READ_SEARCH"
+                    );
+                }
+                Ok(None)
+            }
+        }
+    }
+}
+
+pub(super) async fn unless_killed<T>(work: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+    tokio::select! {
+        biased;
+        done = work => done,
+        () = interrupt::came() => Err(Errno::INTR),
+    }
+}
