@@ -45,6 +45,7 @@ mod ask;
 pub(crate) mod clean;
 pub mod counts;
 pub mod dead;
+pub(crate) mod jindex;
 mod journals;
 mod quotas;
 pub(crate) mod survey;

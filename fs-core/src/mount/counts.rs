@@ -14,8 +14,7 @@ use crate::format::system_files::RawStatfs;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::{self, Steps, patiently};
-use crate::mount::survey;
-use crate::ops::journals;
+use crate::mount::{jindex, survey};
 use crate::quota::{directory, leftover};
 use crate::stage::Stage;
 use crate::types::InodeNo;
@@ -107,9 +106,9 @@ pub async fn fold(volume: &Volume) -> Result<(), FsError> {
 pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
     // Nobody looks for a free journal meanwhile.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
-    let files = journals::node_files(volume, "statfs_change").await?;
+    let files = jindex::node_files(volume, "statfs_change").await?;
     let has_quotas = directory::is_used(volume).await? || volume.options.quota.accounts();
-    let quota_files = if has_quotas { journals::node_files(volume, "quota_change").await? } else { Vec::new() };
+    let quota_files = if has_quotas { jindex::node_files(volume, "quota_change").await? } else { Vec::new() };
     // Before any counters are read: who has done half of this, and died, had this lock.
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;
     let mut journals = Vec::new();

@@ -26,7 +26,7 @@ use crate::journal::chain::Bounds;
 use crate::journal::extents::{Extent, JournalMap};
 use crate::journal::head::{self, Head};
 use crate::journal::recover::{Recovery, Replayed};
-use crate::ops::journals::JOURNALS_MAX;
+use crate::mount::jindex::JOURNALS_MAX;
 use crate::quota::certificate;
 use crate::types::options::{MountOptions, Replay};
 use crate::types::{BlockAddr, InodeNo};

@@ -3,8 +3,8 @@
 use super::system::SystemFiles;
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
+use crate::mount::jindex;
 use crate::ops::directory_quota::maintenance;
-use crate::ops::journals;
 use crate::quota::{certificate, directory, leftover};
 use crate::types::options::Replay;
 use crate::volume::Volume;
@@ -32,7 +32,7 @@ pub(super) async fn prepare(
 
     let mut changes = vec![files.quota_change];
     if is_first || recounts {
-        let all = journals::node_files(volume, "quota_change").await?;
+        let all = jindex::node_files(volume, "quota_change").await?;
         changes.extend(all.into_iter().map(|(_, ino)| ino).filter(|ino| *ino != files.quota_change));
     }
     leftover::settle(volume, &changes).await?;
@@ -45,7 +45,7 @@ pub(super) async fn prepare(
 
 /// Whether no peer has a journal. Those that mount at the same time still wait for the mount glock.
 async fn is_only_mount(volume: &Volume) -> Result<bool, FsError> {
-    for jid in (0..journals::count(volume).await?).filter(|jid| *jid != volume.journal.jid()) {
+    for jid in (0..jindex::count(volume).await?).filter(|jid| *jid != volume.journal.jid()) {
         match volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
             Some(journal) => journal.give_back(Mode::Unlocked),
             None => return Ok(false),
