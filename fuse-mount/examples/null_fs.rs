@@ -1,9 +1,9 @@
-//! A filesystem that does nothing: names and sizes are kept in memory, data is thrown away and reads as zeroes.
+//! A filesystem that does nothing: it keeps directory entries and sizes in memory, discards data and reads zeroes.
 //!
-//! It is the floor for benchmarks: what FUSE and a transport cost when the filesystem behind them costs nothing. It asks
-//! the kernel for the same as a mount of lunfs does.
+//! It is the baseline for benchmarks: the cost of FUSE and a transport when the filesystem itself costs nothing. It
+//! negotiates the same FUSE features as a lunfs mount.
 //!
-//! `null_fs DIR [native|fuser]` mounts it, and ends when DIR is unmounted.
+//! `null_fs DIR [native|fuser]` mounts it, and exits when DIR is unmounted.
 
 use std::collections::HashMap;
 use std::ops::Deref;
@@ -27,7 +27,7 @@ const BLOCK_BYTES: u32 = 4096;
 const EXISTS: Errno = Errno(17);
 const NOT_FOUND: Errno = Errno(2);
 
-/// Inodes and the names in directories. Inodes are never freed: a benchmark ends before that matters.
+/// Inodes and directory entries. Inodes are never freed: a benchmark ends before that matters.
 struct Tree {
     inodes: HashMap<u64, Attr>,
     names: HashMap<(u64, Vec<u8>), u64>,
@@ -39,7 +39,7 @@ struct NullFs {
     zeroes: Arc<[u8]>,
 }
 
-/// So many zeroes.
+/// The first `len` bytes of a shared buffer of zeroes.
 struct Zeroes {
     all: Arc<[u8]>,
     len: usize,
@@ -83,7 +83,8 @@ impl NullFs {
         self.tree().names.remove(&(parent.0, name.to_vec())).map(drop).ok_or(NOT_FOUND)
     }
 
-    /// By ascending inode number, which is stable while names come and go.
+    /// The entries of `dir` above cookie `after`. The cookie is the inode number, so the order is stable under creates
+    /// and removals.
     fn names_of(&self, dir: NodeId, after: u64) -> Vec<(DirEntry, Attr)> {
         let tree = self.tree();
         let mut names: Vec<_> =

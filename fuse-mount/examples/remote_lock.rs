@@ -1,9 +1,11 @@
-//! What a lock costs that another node masters, compared with a bare TCP round trip: same runtime, same machine, same length of message,
-//! same run; and how many locks a second one node takes, and five.
+//! Measures the latency of a lock that a peer masters, and the lock throughput of one node and of five.
+//!
+//! The latency is compared with a bare TCP round trip in the same run, with the same runtime, machine and message
+//! length.
 //!
 //! `cargo run --release -p fuse-mount --example remote_lock [ROUNDS]`
 //!
-//! Each node is a process with a thread for everything. They meet on an image file in the folder for temporary files.
+//! Each node is a single-threaded process. The cluster area is in an image file in the temporary directory.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -27,15 +29,15 @@ use tokio::sync::{Notify, oneshot};
 
 type Failed = Box<dyn Error>;
 
-/// Round trips in one round: short, so that many rounds pass undisturbed on a machine that others use.
+/// Round trips in one round. Rounds are short, so that many of them pass undisturbed on a shared machine.
 const TRIPS: u64 = 200;
-/// What a conversion and its answer take on the wire.
+/// The size on the wire of a conversion request and of its reply.
 const MESSAGE_BYTES: usize = 64;
-/// Resources that the other node masters.
+/// The number of resources that the peer masters.
 const RESOURCES: u64 = 8;
 const SECONDS: u64 = 3;
 
-/// Hears the answers.
+/// Receives grants and membership changes.
 #[derive(Default)]
 struct Ears {
     answers: Mutex<BTreeMap<LockId, oneshot::Sender<()>>>,
@@ -47,7 +49,7 @@ impl Client for Ears {
     fn hear(&self, _: &Member, news: Output) {
         match news {
             Output::Locks(dlm::Output::Granted { lock, .. }) => {
-                // Who asked may not wait for it.
+                // The requester may have stopped waiting.
                 let _: Option<Result<(), ()>> = self.answers.lock().remove(&lock).map(|sender| sender.send(()));
             }
             Output::Membership(
@@ -81,7 +83,7 @@ impl Node {
         Ok(Self { member: Member::join(settings, client)?, ears })
     }
 
-    /// Waits until there are so many members, and names are served.
+    /// Waits until the cluster has at least `members` members and the lockspace has settled.
     async fn wait_for(&self, members: u64) {
         loop {
             let changed = self.ears.changed.notified();
@@ -95,7 +97,7 @@ impl Node {
         }
     }
 
-    /// Asks for something, and waits until it is granted.
+    /// Submits `input`, and waits until `lock` is granted.
     async fn ask(&self, lock: LockId, input: Input) -> Result<(), Failed> {
         let (sender, answer) = oneshot::channel();
         self.ears.answers.lock().insert(lock, sender);
@@ -120,7 +122,8 @@ impl Node {
     }
 }
 
-/// The other process: masters some resources, echoes bare messages, or takes locks for a while.
+/// Runs a peer process. Node 1 first masters some resources and echoes bare messages. Every node then measures its
+/// throughput.
 async fn serve(image: &Path, number: u64) -> Result<(), Failed> {
     let node = Node::join(image, &format!("node {number}")).await?;
     node.wait_for(1).await;
@@ -141,7 +144,7 @@ async fn serve(image: &Path, number: u64) -> Result<(), Failed> {
     std::future::pending().await
 }
 
-/// Takes and gives back locks on names that nobody else uses, one at a time; how many a second.
+/// Locks and unlocks uncontended resources, one at a time. Returns the locks per second.
 async fn hammer(node: &Node, number: u64, members: u64) -> Result<u64, Failed> {
     node.wait_for(members).await;
     let (started, mut count) = (Instant::now(), 0);
@@ -156,8 +159,8 @@ async fn hammer(node: &Node, number: u64, members: u64) -> Result<u64, Failed> {
     Ok(count / SECONDS)
 }
 
-/// The mean of bare round trips and of grants, which take turns. A conversion up is granted by the other node; the one down costs no
-/// answer, and has arrived when the next grant is asked for.
+/// Returns the mean times of bare round trips and of grants, which alternate. The peer grants each up-conversion. The
+/// down-conversion needs no reply, and reaches the peer before the next request.
 async fn trips(stream: &mut TcpStream, node: &Node, locks: &[LockId]) -> Result<(Duration, Duration), Failed> {
     let mut message = [7; MESSAGE_BYTES];
     let (mut bare, mut granted) = (Duration::ZERO, Duration::ZERO);
@@ -216,7 +219,7 @@ async fn measure(image: &Path, rounds: u64, children: &mut Vec<Child>) -> Result
         held.push(node.take(resource, Mode::ConcurrentRead).await?);
     }
     let (mut bare, mut locks) = (Vec::new(), Vec::new());
-    // The first round of each warms up.
+    // The first round is a warm-up.
     for round in 0..=rounds {
         let times = trips(&mut stream, &node, &held).await?;
         if round > 0 {
@@ -238,7 +241,7 @@ async fn measure(image: &Path, rounds: u64, children: &mut Vec<Child>) -> Result
     }
     let mut sum = hammer(&node, 9, 5).await?;
     for mut lines in all {
-        // Who blocks its only thread has no lease any more, and is fenced.
+        // A node that blocks its only thread loses its lease and is fenced.
         let line = tokio::task::spawn_blocking(move || line(&mut lines).map_err(|error| error.to_string()));
         sum += line.await??.parse::<u64>()?;
     }

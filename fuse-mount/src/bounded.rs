@@ -1,4 +1,4 @@
-//! Queries of the filesystem whose caller waits only for a limited time.
+//! Runs filesystem queries whose caller waits only for a limited time.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ impl Interrupt for Unmounting {
     }
 }
 
-/// Returns `None` if `query` takes longer than [`WAIT_MAX`]. It then runs on, because an operation must not be dropped.
+/// Returns `None` if `query` takes longer than [`WAIT_MAX`], or if too many queries are running. A late query continues
+/// in the background, because an operation must not be dropped.
 pub(crate) async fn run<T, F>(fs: &Arc<Fs>, query: impl FnOnce(Arc<Fs>) -> F) -> Result<Option<T>, FsError>
 where
     T: Send + 'static,

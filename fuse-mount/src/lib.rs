@@ -1,17 +1,18 @@
-//! The real world of one mounted node: FUSE, the daemon behind a mount, and what mount(8) and umount(8) call.
+//! Mounts a volume on Linux: the FUSE transport, the daemon behind a mount, and the helpers of mount(8) and umount(8).
 //!
 //! From the bottom: [`kernel`] speaks FUSE, `takeover` lets a connection outlive its daemon, `coherence` keeps the
-//! kernel's caches correct, and `file_locks` implements flock(2) and fcntl(2) locks across nodes. The node reaches
-//! both through `kernel_host`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the processes.
-//! `caller` inspects the thread that waits for a request.
+//! kernel's caches correct, and `file_locks` implements flock(2) and fcntl(2) locks across nodes. The `node` crate
+//! reaches the last two through `kernel_host`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the
+//! processes. `caller` inspects the thread that waits for a request.
 //!
-//! Laws
-//! * [`kernel`] is the only module that knows a FUSE library. It turns what arrives into calls of [`handlers`], and
-//!   their answers into bytes.
+//! Invariants:
+//! * [`kernel`] is the only module that knows a FUSE library. It decodes requests into calls of [`handlers`], and
+//!   encodes their replies.
 //! * A handler calls the filesystem and tells `coherence` what the kernel is about to cache. Filesystem rules belong in
 //!   `fs-core`; a handler adds only what the kernel's behaviour requires.
 //! * A request that waits holds no FUSE thread.
-//! * A mount appears only when the filesystem behind it can answer, and the daemon ends only when all is on disk.
+//! * A mount appears only when its filesystem can serve requests, and the daemon exits only when all changes are on
+//!   disk.
 
 #[macro_use(invariant, mutant)]
 extern crate mutant;

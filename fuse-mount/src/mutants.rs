@@ -1,4 +1,4 @@
-//! The mutants of this crate, for its tests. Not a stable interface.
+//! The mutants of this crate: deliberate faults that its tests must detect. Not a stable interface.
 
 mutant::declare! {
     /// Each omits one step of cache coherence.
@@ -15,7 +15,7 @@ mutant::declare! {
         TrustPositiveDentries,
         /// A rename does not move the record of its dentry.
         LoseRenamedRecord,
-        /// A cached listing is used again after a change.
+        /// The readdir cache is used again after a change.
         KeepListing,
         /// A direct write leaves its range in the page cache.
         KeepOverwrittenPages,
@@ -37,7 +37,7 @@ mutant::declare! {
         SkipShortRead,
         /// A page that the kernel has zeroed beyond its outdated size stays cached.
         KeepStaleTail,
-        /// A recall does not wait for the copies of pages that an old kernel writes back.
+        /// A page invalidation does not wait for the copies of pages that an old kernel writes back.
         SkipLateWriteback,
         /// The directory barrier does not wait for the kernel to apply a local change.
         SkipUnappliedChange,
@@ -55,7 +55,7 @@ mutant::declare! {
         RefuseEarlyWriteback,
         /// A lookup returns a file that the thread holds under its name from before a peer's rename.
         IgnoreOldName,
-        /// The same happens after a failed revalidation of the new name.
+        /// As `IgnoreOldName`, after a failed revalidation of the new name.
         ForgetOldName,
         /// The old attributes stay cached until the kernel has applied the reply to a local change.
         KeepAttributesInUpdate,
@@ -89,11 +89,11 @@ mutant::declare! {
         TrustStickyCheck,
         /// A SETATTR that carries the checked owner is not recognised as a touch.
         MissTouch,
-        /// A node without a lease goes on although its pages cannot be invalidated.
+        /// A node without a lease continues although its pages cannot be invalidated.
         IgnoreBlockedPages,
     }
 
-    /// Not faults, but conditions that a test cannot otherwise bring about.
+    /// Not faults, but conditions that a test cannot otherwise produce.
     CONDITIONS {
         /// The mount behaves as on a kernel that cannot map a direct open.
         NoDirectMappings,

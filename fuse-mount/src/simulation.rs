@@ -39,7 +39,7 @@ pub type Session = stepped::Session<Handlers>;
 
 const FS: FsId = FsId { major: 0, minor: 0 };
 
-/// The kernel's side of one daemon.
+/// The kernel-facing state of one simulated daemon: its caches and file locks.
 pub struct Host(Arc<KernelHost>);
 
 impl Drop for Host {
@@ -54,9 +54,11 @@ impl Host {
         Self(Arc::new(KernelHost::on(takeover::Host { clock, processes })))
     }
 
-    /// The daemon is to continue the connection of `state`, if that has had one.
+    /// Prepares the daemon to continue the connection of `state`, if an earlier daemon has served it.
     pub fn continues(&self, state: &State) {
-        state.0.durable().inspect(|durable| self.for_node().on_durable(*durable));
+        if let Some(durable) = state.0.durable() {
+            self.for_node().on_durable(durable);
+        }
     }
 
     pub fn for_node(&self) -> Arc<dyn node::runtime::Host> {
@@ -67,8 +69,8 @@ impl Host {
         self.0.cache.lease.get().cloned().zip(self.0.epoch.lock().clone())
     }
 
-    /// Connects a volume to a new kernel, or with `go` to that of an earlier daemon. The future starts the daemon's
-    /// tasks, and precedes the first request.
+    /// Connects a volume to a new kernel or, with `handover`, to that of an earlier daemon. The returned future starts
+    /// the daemon's tasks, and must run before the first request.
     pub async fn attach(
         &self,
         fs: Arc<Fs>,

@@ -1,6 +1,6 @@
-//! Handlers on a real volume in memory: what the kernel is told.
+//! Tests the handlers' replies to the kernel, on a real volume in memory.
 
-// A test that meets something unexpected has failed.
+// An unexpected result fails the test.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::sync::Arc;
@@ -36,7 +36,7 @@ async fn volume() -> (Arc<Fs>, Handlers) {
     (Arc::clone(&fs), Handlers::new(fs))
 }
 
-/// As other implementations may have it. The block says that it has no checksum.
+/// Gives the root a non-zero generation, as other implementations may. The block is marked as having no checksum.
 async fn give_root_a_generation(device: &MemDevice) {
     use block::device::{BlockDevice, Durability, IoBuf};
     let superblock = fs_core::mount::read_superblock(device).await.unwrap();
@@ -114,7 +114,8 @@ async fn create_opens_what_somebody_else_has_made_unless_it_is_exclusive() {
     assert_eq!(refused.unwrap_err(), Errno(17));
 }
 
-/// The kernel takes what CREATE opens for a new file, and checks nothing: where there is something to be checked it has to look again.
+/// The kernel treats a file that CREATE opens as new, and checks nothing. If a check is needed, ESTALE makes it repeat
+/// the lookup.
 #[tokio::test]
 async fn create_sends_the_kernel_back_to_what_it_has_to_look_at() {
     let (_fs, handlers) = volume().await;
@@ -180,7 +181,7 @@ async fn a_removed_file_lives_until_the_kernel_forgets_it() {
     handlers.unlink(ROOT, b"other").await.unwrap();
     assert_eq!(handlers.getattr(file).await.unwrap().attr.nlink, 0);
     handlers.forget(file, 1);
-    // The root's reference is never given back, whatever arrives.
+    // A FORGET never drops the root's reference.
     handlers.forget(ROOT, 1);
     handlers.getattr(ROOT).await.unwrap();
     fs.unmount().await.unwrap();

@@ -1,6 +1,6 @@
-//! The one test program of this package. Each file beside this one is a suite.
+//! The one test program of this package. Each other file in this folder is a suite.
 
-// A failed check panics, and a wrapped value fails the test that made it.
+// A failed check panics, and a cast that wraps fails its own test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 

@@ -1,5 +1,7 @@
-//! Finds the buffer of a thread's read or write call through /proc. Runs in the [proxy](crate::proxy),
-//! because reading the thread's memory can wait for a request of the mount.
+//! Finds the buffer of a thread's read or write call through /proc.
+//!
+//! This runs in the [proxy](crate::proxy) process, because reading the thread's memory can cause a page fault that
+//! waits for a request to the daemon.
 
 use std::fs::File;
 use std::ops::Range;
@@ -15,7 +17,8 @@ use super::thread::system_call;
 /// `UIO_MAXIOV`.
 const VECTORS_MAX: u64 = 1024;
 
-/// A READ or WRITE of `len` bytes at `offset` of the file `ino`.
+/// A READ or WRITE request of `thread` for `len` bytes at `offset` of the file `ino`. `fs` is the device number of the
+/// mount.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Transfer {
     pub(crate) fs: (u32, u32),
@@ -25,14 +28,14 @@ pub(crate) struct Transfer {
     pub(crate) len: u64,
 }
 
-/// A `part` of the data of a READ, which goes to `offset` of a mapped file.
+/// A part of a READ's data whose buffer is a shared mapping of a file on this mount.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Destination {
     /// The mapped file.
     pub ino: u64,
     /// The position in that file.
     pub offset: u64,
-    /// The positions in the data.
+    /// The byte range within the READ's data.
     pub part: Range<u64>,
 }
 
@@ -44,7 +47,8 @@ struct Mapping {
     offset: u64,
 }
 
-/// The parts of `len` bytes that lie in `mappings`. The bytes follow the first `skip` of `buffers`.
+/// Returns the parts of a transfer of `len` bytes that lie in `mappings`. The transfer starts `skip` bytes into
+/// `buffers`.
 fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mapping]) -> Vec<Destination> {
     let (mut parts, mut done) = (Vec::new(), 0);
     for buffer in buffers {
@@ -64,7 +68,8 @@ fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mappin
 }
 
 impl Transfer {
-    /// `None`: the thread has such mappings, but is in no read call of the file. Its read is asynchronous.
+    /// Returns the parts of this READ that go to shared, writable mappings of this mount. `None`: the thread has such
+    /// mappings but is not in a read call on the file, so the read is asynchronous.
     pub(crate) fn destinations(self) -> Option<Vec<Destination>> {
         let found = proc::Mapping::all(self.thread, self.fs).into_iter().filter(|it| it.can_store);
         let mappings =
@@ -76,7 +81,7 @@ impl Transfer {
         Some(intersect(&buffers, self.offset.checked_sub(position)?, self.len, &mappings))
     }
 
-    /// The bytes in the buffer of a write.
+    /// Copies the data of this WRITE from the buffer of the thread's write call.
     pub(crate) fn source(self) -> Option<Vec<u8>> {
         let ((buffers, position), memory) =
             (self.call(Kind::Write)?, Mapping { addresses: 0..u64::MAX, ino: 0, offset: 0 });
@@ -91,7 +96,8 @@ impl Transfer {
         Some(bytes)
     }
 
-    /// The buffers of the running call, and the position in the file at which it began.
+    /// Returns the buffers of the thread's current call, and the file position at which that call began. `None` unless
+    /// it is a call of this `direction` on this file.
     fn call(&self, direction: fn(Form) -> Kind) -> Option<(Vec<Range<u64>>, u64)> {
         let call = system_call(self.thread)?;
         let number = call.number?;

@@ -1,6 +1,6 @@
-//! Inspection of the thread that waits for a request, through /proc. All calls may block.
+//! Inspects, through /proc, the thread that waits for the reply to a FUSE request. All calls may block.
 //!
-//! `syscall` parses /proc/PID/syscall and has the table of system calls. `thread` tells what a thread is doing, and
+//! `syscall` parses /proc/PID/syscall and has the table of system calls. `thread` finds out what a thread is doing, and
 //! `buffer` finds the buffer of its read or write. The transport, [`crate::kernel`], reads credentials and pending
 //! signals itself.
 

@@ -1,4 +1,4 @@
-//! The parser of /proc/PID/syscall, and the table of system calls.
+//! Parses /proc/PID/syscall, and classifies system calls by their number.
 
 use std::io;
 
@@ -35,11 +35,12 @@ pub(super) enum Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Abi {
     Native,
-    /// That of 32-bit programs: i386 on x86-64, and arm on AArch64.
+    /// The ABI of 32-bit programs: i386 on x86-64, and arm on AArch64.
     Compat,
 }
 
-/// /proc does not show the ABI, so a number can match a row of each.
+/// The system call numbers of each kind and ABI. /proc does not show the ABI, so a number can match a native row and a
+/// compat row.
 const CALLS: &[(Kind, Abi, &[c_long])] = &[
     (Kind::Read(Form::Plain), Abi::Native, &[libc::SYS_read]),
     (Kind::Read(Form::Positioned), Abi::Native, &[libc::SYS_pread64]),
@@ -91,7 +92,7 @@ const CALLS: &[(Kind, Abi, &[c_long])] = &[
 const X32_BIT: c_long = 1 << 30;
 
 impl Kind {
-    /// Whether the table has such calls for this architecture.
+    /// Whether the table has calls of this kind for this architecture.
     pub(super) fn is_listed(self) -> bool {
         CALLS.iter().any(|(kind, ..)| *kind == self)
     }
@@ -119,17 +120,17 @@ impl Number {
 /// The content of /proc/PID/syscall for a sleeping thread.
 #[derive(Debug)]
 pub(super) struct SystemCall {
-    /// As the kernel shows it. `None` if the text is malformed.
+    /// The raw number. `None` if the text is malformed.
     pub(super) number: Option<Number>,
     /// The arguments, followed by the stack pointer and the program counter.
     pub(super) registers: Vec<u64>,
 }
 
 impl SystemCall {
-    /// `None` if the thread is running.
+    /// Reads the call in which `thread` sleeps. `None` if the thread is running.
     ///
     /// # Errors
-    /// The thread has ended or is hidden.
+    /// The thread has exited, or the daemon may not inspect it.
     pub(super) fn of(thread: u32) -> io::Result<Option<Self>> {
         let text = proc::text(thread, "syscall")?;
         Ok((text.trim() != "running").then(|| Self::parse(&text)))
@@ -142,9 +143,10 @@ impl SystemCall {
         Self { number, registers }
     }
 
-    /// The number without the mark of x32, if the thread has made the call from user space.
+    /// The number without the x32 bit, if the thread has made the call from user space.
     pub(super) fn user_number(&self) -> Option<Number> {
-        // A kernel thread has no user stack, and an io_uring worker has the number of the thread that has started it.
+        // A kernel thread has no user stack, and an io_uring worker shows the call number of the thread that started
+        // it.
         if self.registers.ends_with(&[0, 0]) {
             return None;
         }

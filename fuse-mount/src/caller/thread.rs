@@ -1,4 +1,4 @@
-//! What a calling thread is doing, from its system call, scheduler state, wchan and kernel stack.
+//! Finds out what a calling thread is doing, from its system call, scheduler state, wchan and kernel stack.
 
 use std::time::Duration;
 
@@ -11,8 +11,9 @@ const POLL: Duration = Duration::from_millis(1);
 /// A thread that uses this many clock ticks of CPU time is not about to wait for its request.
 const BUSY_TICKS: u64 = 3;
 const RUNNING_POLLS: usize = 200;
-/// Parts of the names of the kernel functions that lock a directory, or into which those are inlined. A thread that
-/// sleeps in any other function counts as busy, so a missing name makes a barrier wait or fail, but never pass.
+/// Substrings of the names of the kernel functions that lock a directory, or into which the locking is inlined. A
+/// thread that sleeps in any other function counts as busy, so a missing name makes the directory barrier wait or fail,
+/// but never pass.
 const DIRECTORY_LOCKERS: &[&str] = &[
     "rwsem_down",
     "lookup_slow",
@@ -34,7 +35,7 @@ const DIRECTORY_LOCKERS: &[&str] = &[
     "iterate_dir",
 ];
 
-/// The system call in which `thread` sleeps. `None`: it keeps running, or is hidden.
+/// Waits until `thread` sleeps, and returns its system call. `None`: it keeps running, or the daemon cannot inspect it.
 pub(super) fn system_call(thread: u32) -> Option<SystemCall> {
     let mut first_ticks = None;
     loop {
@@ -49,16 +50,20 @@ pub(super) fn system_call(thread: u32) -> Option<SystemCall> {
     }
 }
 
-/// Whether `thread` sleeps on a directory's inode lock.  Unlike the stack, wchan needs no right to trace it.
+/// Whether `thread` sleeps on a directory's inode lock. Reads wchan first, which unlike the stack needs no ptrace
+/// permission.
 pub(crate) fn waits_for_directory(thread: u32) -> bool {
-    // With the ORC unwinder, wchan is 0 before Linux 5.16. The stack omits the scheduler's functions as it does.
+    // With the ORC unwinder, wchan is 0 before Linux 5.16. Like wchan, the stack omits the scheduler's functions.
     let innermost =
         || functions(&proc::text(thread, "stack").ok()?).find(|it| !it.starts_with("rwsem_")).map(str::to_owned);
     let function = proc::text(thread, "wchan").ok().filter(|function| function != "0").or_else(innermost);
     function.is_some_and(|function| DIRECTORY_LOCKERS.iter().any(|part| function.contains(part)))
 }
 
-/// A reply wakes its thread, which sleeps only uninterruptibly, and takes no directory, until it has applied it.
+/// Whether the kernel code in `thread` has applied the last FUSE reply to its caches.
+///
+/// A reply wakes its thread. Until the thread has applied the reply, it sleeps only uninterruptibly and locks no
+/// directory. Any other sleep therefore proves that it is done, and so does sustained CPU use.
 pub(crate) fn has_applied_reply(thread: u32) -> bool {
     let mut first_ticks = None;
     for _ in 0..RUNNING_POLLS {
@@ -71,22 +76,24 @@ pub(crate) fn has_applied_reply(thread: u32) -> bool {
     false
 }
 
-/// The names of the functions in the text of /proc/PID/stack, without the suffixes of the compiler.
+/// The function names in the text of /proc/PID/stack, without compiler suffixes.
 fn functions(stack: &str) -> impl Iterator<Item = &str> {
     stack.lines().filter_map(|line| line.split(' ').nth(1)?.split(['+', '.']).next())
 }
 
+/// Whether the truncation that `thread` waits for was issued by the kernel, inside a write call. `None`: unknown.
 pub(crate) fn truncates_in_write(thread: u32) -> Option<bool> {
     is_write(&system_call(thread)?)
 }
 
-/// `None` unless the number proves it.
+/// `Some(true)` for a write call, `Some(false)` for a call that truncates, and `None` if the number proves neither.
 fn is_write(call: &SystemCall) -> Option<bool> {
     let number = call.user_number()?;
     let is_write = number.kinds(Abi::Native).any(|kind| matches!(kind, Kind::Write(_) | Kind::IoSubmit));
     (is_write || number.is_in_any_abi(Kind::Truncate)).then_some(is_write)
 }
 
+/// Whether `thread` is in rename(2) or a variant of it. `None`: unknown.
 pub(crate) fn is_in_rename(thread: u32) -> Option<bool> {
     match system_call(thread)?.user_number() {
         Some(number) => Kind::Rename.is_listed().then(|| number.is_in_any_abi(Kind::Rename)),
@@ -100,12 +107,12 @@ pub(crate) fn is_in_stat(thread: u32) -> bool {
     is_blocked_in(thread, Kind::Stat)
 }
 
-/// Whether a thread is in sync(2), or in the reconfiguration by which the daemon evicts inodes. Both discard errors.
+/// Whether `thread` is in sync(2), or in the fsconfig(2) by which the daemon evicts inodes. Both discard errors.
 pub(crate) fn is_in_sync(thread: u32) -> bool {
     is_blocked_in(thread, Kind::Sync)
 }
 
-/// Knows only native calls, and does not wait for a running thread.
+/// Recognises only native calls, and does not wait for a running thread to sleep.
 fn is_blocked_in(thread: u32, kind: Kind) -> bool {
     let number = SystemCall::of(thread).ok().flatten().and_then(|call| call.number);
     number.is_some_and(|number| number.is(kind, Abi::Native))

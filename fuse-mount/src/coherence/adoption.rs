@@ -1,4 +1,7 @@
-//! Inodes that an earlier daemon gave to the kernel, and the caches that this daemon leaves to the next one.
+//! Keeps the kernel's caches coherent when one daemon replaces another on the same FUSE connection.
+//!
+//! A new daemon *adopts* the inodes that the kernel got from an earlier one. The *ledger* is the shared memory in which
+//! each daemon records the state of the connection for the next.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +22,7 @@ use crate::takeover::{Field, Inherited, Inventory, Ledger, StoredDentry, Tracker
 const EXPIRY_SLACK: Duration = Duration::from_millis(250);
 
 impl Coherence {
-    /// The connection has a ledger. Called before the first request.
+    /// Starts to use the connection's ledger. Called before the first request.
     pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
         self.opens.store(Tracker::first_handle(ledger) >> KIND_BITS, Ordering::Relaxed);
         ledger.set(Field::OmitsOpens, self.omits_opens.into());
@@ -33,12 +36,16 @@ impl Coherence {
         }
     }
 
+    /// Called when this daemon has left the connection to the next one.
     pub(crate) fn handed_over(&self) {
-        self.shared().inspect(|cache| cache.table.lock().close_store());
-        self.shared().map(|cache| cache.is_handed_over.send_replace(true));
+        if let Some(cache) = self.shared() {
+            cache.table.lock().close_store();
+            cache.is_handed_over.send_replace(true);
+        }
     }
 
-    /// Invalidates the pages that the kernel may have from an earlier daemon, unless this one has opened the file.
+    /// Invalidates the pages that the kernel may have from an earlier daemon, unless this daemon counts the file as
+    /// open.
     pub(super) async fn drop_inherited_pages(&self, node: NodeId) {
         let is_inherited = |cache: &KernelCache| cache.ledger.get().is_some_and(|it| it.get(Field::Incarnation) > 0);
         let cache = self.shared().filter(|cache| is_inherited(cache) && !cache.is_open(node));
@@ -47,7 +54,7 @@ impl Coherence {
         }
     }
 
-    /// Verifies an inherited inode, takes one reference to it, and assumes the worst about the kernel's copy.
+    /// Verifies an inherited inode, takes one reference to it, and treats the kernel's cached copy as stale.
     pub(crate) async fn adopt(&self, ino: InodeNo, inherited: Inherited, orphan: Orphan) -> Result<(), Errno> {
         let (Some(cache), node) = (self.shared(), inherited.node) else { return Err(Errno::STALE) };
         let attr = match node {
@@ -60,8 +67,8 @@ impl Coherence {
         if attr.kind == FileKind::Directory {
             cache.table.lock().inherit_listing(node, kinds().filter(|kind| *kind == LISTING).count());
         } else if attr.kind == FileKind::Regular && !inherited.is_open {
-            // The guardian or the previous daemon has invalidated the open files. The target of a symlink never
-            // changes, and a READLINK holds its page.
+            // The guardian or the previous daemon has already invalidated the open files. Symlinks are skipped: the
+            // target never changes, and a READLINK holds its page locked.
             self.drop_inherited_pages(node).await;
         }
         self.invalidate_attributes(node);
@@ -79,8 +86,9 @@ impl Coherence {
 }
 
 impl KernelCache {
-    /// Awaits a call that can wait for a request. `None`: that request is left to the next daemon, which starts only
-    /// after the exit of this one. No reply is sent any more, and the guardian invalidates the caches.
+    /// Awaits a call into the kernel that can block on a FUSE request. Returns `None` once the connection is handed
+    /// over: that request is then left to the next daemon, which starts only after this one has exited. This daemon
+    /// sends no more replies, and the guardian invalidates the caches.
     pub(super) async fn while_serving<T>(&self, call: impl Future<Output = T>) -> Option<T> {
         let mut is_handed_over = self.is_handed_over.subscribe();
         tokio::select! {
@@ -90,18 +98,19 @@ impl KernelCache {
         }
     }
 
-    /// How long the kernel may still use a dentry with a short timeout. Those are not in the ledger, so the next daemon
-    /// cannot check them.
+    /// How long the kernel may still use a dentry with a short timeout. Such dentries are not in the ledger, so the
+    /// next daemon cannot check them.
     pub(crate) fn until_expiry(&self, ledger: &Ledger) -> Duration {
         (Duration::from_micros(ledger.get(Field::CacheExpiry)) + EXPIRY_SLACK).saturating_sub(self.env.monotonic())
     }
 
-    /// The dentries with a long timeout, except those that a local change holds. `None`: there are none of either kind.
+    /// The dentries with a long timeout, except those involved in a local change in progress. `None`: the ledger has no
+    /// dentries at all.
     pub(crate) fn stored_dentries(&self) -> Option<Vec<Arc<StoredDentry>>> {
         self.table.lock().stored_dentries()
     }
 
-    /// The kernel will look this dentry up again.
+    /// Drops the record of `dentry`, because the kernel will look it up again before using it.
     pub(crate) fn note_expired(&self, dentry: &Arc<StoredDentry>) {
         self.table.lock().note_expired(dentry);
     }
@@ -113,7 +122,7 @@ impl KernelCache {
 }
 
 impl Drop for KernelCache {
-    /// The kernel keeps its dentries.
+    /// Closes the store first, so that the ledger keeps the dentries: the kernel still has them.
     fn drop(&mut self) {
         self.table.get_mut().close_store();
     }

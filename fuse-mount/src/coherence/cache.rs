@@ -1,4 +1,4 @@
-//! The state of the kernel's caches that requests and demotions share.
+//! Defines the caching modes of a mount, and `KernelCache`, the state that requests and glock demotions share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -20,18 +20,20 @@ use crate::takeover::{Field, Ledger};
 /// The interval of polls for something that the kernel does not signal.
 pub(super) const POLL: Duration = Duration::from_millis(1);
 
-/// Who else can change the volume, and so what the kernel may cache.
+/// Whether other nodes can change the volume, and so what the kernel may cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// No other node can. Nothing expires.
+    /// No other node can change it. Nothing expires.
     Private,
-    /// No other node can while this one has its lease. Nothing expires; the daemon invalidates on a lease loss.
+    /// No other node can change it while this node has its lease. Nothing expires; the daemon invalidates on a lease
+    /// loss.
     Single,
-    /// As `Single`, but the node cannot write to the disk and only notices others. Timeouts are short.
+    /// As `Single`, but the device is read-only, so this node cannot announce itself and only detects that another node
+    /// has mounted the volume. Timeouts are short.
     Unseen,
-    /// Peers can. The kernel caches only mapped pages.
+    /// Peers can change it. The kernel caches only mapped pages.
     Strict,
-    /// Peers can. The kernel caches what the node's glocks cover.
+    /// Peers can change it. The kernel caches what this node's glocks cover.
     Cached,
 }
 
@@ -41,10 +43,10 @@ impl Mode {
     }
 }
 
-/// Everything that the kernel may have cached of one shared mount.
+/// Tracks everything that the kernel may have cached for one shared mount.
 pub(crate) struct KernelCache {
     pub(crate) clock: Arc<dyn Clock>,
-    /// Its monotonic time is that of the ledger, which all daemons of the mount share.
+    /// Provides the monotonic time that the ledger uses, which all daemons of the mount share.
     pub(super) env: Arc<dyn Env>,
     /// The node's lease, which no cache timeout may outlast.
     pub(crate) lease: OnceLock<Arc<Gate>>,
@@ -56,7 +58,7 @@ pub(crate) struct KernelCache {
     pub(super) probes: Mutex<Vec<Weak<Probe>>>,
     pub(super) has_warned_of_probes: AtomicBool,
     pub(super) ledger: OnceLock<Arc<Ledger>>,
-    /// A restart is waiting for the timeouts to expire.
+    /// A daemon restart is waiting for the timeouts to expire, so replies get none.
     pub(super) is_uncached: AtomicBool,
     pub(super) is_handed_over: watch::Sender<bool>,
     pub(super) relocations: Relocations,

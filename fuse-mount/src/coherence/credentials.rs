@@ -1,4 +1,4 @@
-//! The checks that the kernel cannot make, because a peer can change an inode after the kernel has looked at it.
+//! Makes the checks that the kernel cannot make reliably, because a peer can change an inode after the kernel's lookup.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use fs_core::credentials::Credentials;
 use super::cache::KernelCache;
 use crate::kernel::requester;
 
-/// The thread behind the running request. Has the cache of a shared mount.
+/// The credentials of the thread that sent the running request. Holds the cache if the mount is shared.
 #[derive(Debug)]
 pub(super) struct Requester(pub(super) Option<Arc<KernelCache>>);
 
@@ -27,8 +27,8 @@ impl Credentials for Requester {
     fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool {
         let Some(cache) = self.0.as_ref().filter(|_| !mutant!(TrustStickyCheck)) else { return true };
         let process = requester::process();
-        // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. It has checked the
-        // right inode unless a peer has had the directory since its lookup.
+        // Only the kernel knows the credentials that apply below overlayfs or on an idmapped mount. Its sticky-bit
+        // check has seen the right inode unless a peer has taken the directory's glock since the lookup.
         owners.iter().any(|owner| owner.uid == process.caller.uid || process.counts_as(*owner))
             || !cache.table.lock().is_contended(cache.node_of(directory.get()), cache.now())
     }

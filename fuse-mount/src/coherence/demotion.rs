@@ -1,4 +1,4 @@
-//! The release of glocks: the demotion of one, and the end of the mount. It invalidates each kind of cache.
+//! Invalidates the kernel's caches before an inode glock is demoted, and when the mount ends.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use super::timeouts::Time;
 use crate::kernel::{NodeId, TICK_MAX};
 
 impl Table {
-    /// Ends the timeouts of replies in flight.
+    /// Records that a peer may change the inode: replies in flight get no timeout, and a directory's dentries must be
+    /// checked.
     pub(super) fn lose(&mut self, node: NodeId, now: Time) {
         self.track(node).grant.lost = self.tick();
         if let Some(inode) = self.inodes.get_mut(&node) {
@@ -22,7 +23,7 @@ impl Table {
         }
     }
 
-    /// A peer is about to get the glock exclusively. The attributes must be invalidated next.
+    /// Records that a peer is about to get the glock exclusively. The attributes must be invalidated next.
     pub(super) fn begin_demotion(&mut self, node: NodeId, now: Time) {
         self.lose(node, now);
         let inode = self.track(node);
@@ -30,7 +31,7 @@ impl Table {
         inode.timeout.take_acl();
     }
 
-    /// No operation holds the glock, and it is about to be released. Returns whether the attributes must be
+    /// Called just before the glock is demoted, while no operation holds it. Returns whether the attributes must be
     /// invalidated (again).
     pub(super) fn complete_demotion(&mut self, node: NodeId, keeps_shared: bool, now: Time) -> bool {
         self.grant(node).into_iter().for_each(|grant| grant.wanted_until = now + CONTENDED);
@@ -43,7 +44,7 @@ impl Table {
         is_unapplied || has_acl
     }
 
-    /// A peer is about to change the inode, so the kernel must ask before it uses anything of it.
+    /// Asserts that the kernel must send a request before it uses anything of an inode that a peer is about to change.
     fn check_released(&self, node: NodeId) {
         let Some(Inode { grant, timeout, dentries, file, .. }) = self.inodes.get(&node).map(Box::as_ref) else {
             return;
@@ -58,7 +59,7 @@ impl Table {
         );
     }
 
-    /// Ends [`Table::begin_demotion`].
+    /// Ends `begin_demotion`.
     pub(super) fn end_demotion(&mut self, node: NodeId, now: Time) {
         self.lose(node, now);
         let grant = &mut self.track(node).grant;
@@ -68,7 +69,7 @@ impl Table {
 }
 
 impl KernelCache {
-    /// Begins to give up an inode's glock, except for shared access if `keeps_shared`.
+    /// Begins to demote an inode's glock: to shared if `keeps_shared`, and otherwise to unlocked.
     pub(crate) fn demote(self: &Arc<Self>, number: u64, keeps_shared: bool) -> Demotion<'_> {
         let node = self.node_of(number);
         if !keeps_shared {
@@ -79,7 +80,8 @@ impl KernelCache {
         Demotion { cache: self, node, keeps_shared, pages }
     }
 
-    /// The session has ended. Returns when the kernel answers nothing from its caches, so that the locks can go.
+    /// Called when the FUSE session has ended. Returns when the kernel serves nothing from its caches, so that the
+    /// glocks can be unlocked.
     pub(crate) async fn drain(self: &Arc<Self>) {
         drop(self.recall_pages().await);
         if self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
@@ -95,7 +97,8 @@ impl KernelCache {
     }
 }
 
-/// A demotion of an inode's glock. No reply gets a timeout for the inode until this is dropped.
+/// A demotion of an inode's glock. In a demotion to unlocked, no reply gets a timeout for the inode until this is
+/// dropped.
 pub(crate) struct Demotion<'a> {
     cache: &'a Arc<KernelCache>,
     node: NodeId,
@@ -114,7 +117,8 @@ impl Demotion<'_> {
         tokio::join!(self.cache.invalidate_for_demotion(self.node, self.keeps_shared), pages);
     }
 
-    /// Called while no operation holds the glock. False: the kernel has cached pages again.
+    /// Called while no operation holds the glock. Returns false if the kernel has cached pages again, so that
+    /// `invalidate` must be repeated.
     pub(crate) fn complete(&self) -> bool {
         if !self.pages.is_complete() && !mutant!(KeepPages) {
             return false;

@@ -15,8 +15,8 @@
 //! | Mainline | Evidence | Feature | Without it |
 //! | --- | --- | --- | --- |
 //! | 5.14 | FUSE 7.34 | A cached write unlocks its pages | No write-through, so no writable `MAP_SHARED` |
-//! | 6.12 | FUSE 7.41 and its flag | A direct open can be mapped | The page cache, `KernelCache::collect_stores` |
-//! | 6.16 | FUSE 7.44 and `/proc/vmstat` | Invalidation waits for writeback | `Recall::await_writeback` |
+//! | 6.12 | FUSE 7.41 and its flag | A direct open can be mapped | The page cache, `KernelCache::write_back_mappings` |
+//! | 6.16 | FUSE 7.44 and `/proc/vmstat` | Invalidation waits for writeback | `PageInvalidation::await_writeback` |
 //! | 6.16 | The reply | `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
 //! | 6.18 | The reply | `PRUNE` | `Kernel::prune` evicts all unused inodes |
 
@@ -26,7 +26,7 @@ use crate::kernel::{Protocol, supports_shared_mappings};
 /// How a kernel can provide `MAP_SHARED` on a shared mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mappings {
-    /// On any open.
+    /// Any open can be mapped, including a direct one.
     Direct,
     /// Only on opens that use the page cache, whose writes then go through it.
     WriteThrough,
@@ -45,7 +45,7 @@ impl Mappings {
         }
     }
 
-    /// Whether an open uses the page cache. `pays` says whether cached reads would be of use.
+    /// Whether an open uses the page cache. `is_worthwhile` says whether cached reads would be useful.
     pub(super) fn caches(self, intent: Intent, pays: bool) -> bool {
         match intent.access {
             _ if intent.is_direct => false,

@@ -1,4 +1,4 @@
-//! The history of an inode's glock, which decides whether a reply may get a timeout.
+//! Records when an inode's glock was last lost to a peer, which decides whether a reply may get a cache timeout.
 
 use std::time::Duration;
 
@@ -7,18 +7,20 @@ use super::timeouts::Time;
 /// An inode is contended for this long after a peer has taken its glock.
 pub(super) const CONTENDED: Duration = Duration::from_secs(5);
 
-/// A point in the order of demotions and local changes. A request takes one before it reads the filesystem.
+/// A logical time that orders demotions and local changes. A request takes a ticket before it reads the filesystem. Its
+/// reply may be cached only if the glock was not lost after that ticket.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket(pub(super) u64);
 
-/// The history of an inode's glock.
+/// The recent demotions of an inode's glock.
 #[derive(Debug, Default)]
 pub(super) struct Grant {
-    /// When a demotion last began or ended.
+    /// When a demotion to unlocked last began or ended, or another event outdated the replies in flight.
     pub(super) lost: Ticket,
+    /// The demotions to unlocked that are in progress.
     pub(super) demotions: u32,
     pub(super) contended_until: Time,
-    /// The same, counting demotions to shared too.
+    /// As `contended_until`, counting demotions to shared too.
     pub(super) wanted_until: Time,
 }
 

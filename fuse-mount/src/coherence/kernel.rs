@@ -14,36 +14,38 @@ use serde::{Deserialize, Serialize};
 pub use crate::caller::Destination;
 use crate::kernel::{Errno, NodeId, Protocol};
 
-/// A call that can wait for a lock that a request holds. It has started, and goes on if this is dropped.
+/// A call into the kernel that can wait for a lock that a request holds. It has already started, and continues if this
+/// future is dropped.
 pub type Call<T> = BoxFuture<'static, T>;
 
 /// One FUSE connection. An invalidation does nothing if the kernel does not know the inode.
 pub trait Kernel: std::fmt::Debug + Send + Sync {
     fn protocol(&self) -> Protocol;
-    /// Never waits. Returns whether the kernel knows the inode.
+    /// Invalidates the attributes without blocking. Returns whether the kernel knows the inode.
     fn invalidate_attributes(&self, node: NodeId) -> bool;
     /// Invalidates the attributes, and writes back and drops the pages of `range`.
     fn invalidate_pages(&self, node: NodeId, range: Range<u64>) -> Call<()>;
     /// Drops dentries, each under the inode lock of `parent`.
     fn invalidate_entries(&self, parent: NodeId, names: Vec<Box<[u8]>>) -> Call<()>;
     /// Waits for the replies to the writeback of `range` that the kernel has sent. `None` on a kernel whose
-    /// invalidation does that.
+    /// invalidation already waits for them.
     fn await_writeback(&self, node: NodeId, range: Range<u64>) -> Option<Call<()>>;
-    /// Returns when the daemon has started every request that the kernel has queued. It must know one of `files`.
+    /// Returns when the daemon has started every request that the kernel has queued. The kernel must know one of
+    /// `files`.
     fn await_queued(&self, files: Vec<NodeId>) -> Call<()>;
     /// Copies `range` from the page cache without locking a page, up to `i_size` or the first absent page.
     fn retrieve(&self, node: NodeId, range: Range<u64>) -> Call<Vec<u8>>;
     /// Starts to evict inodes. A FORGET follows for each that is not in use.
     fn prune(&self, nodes: Vec<NodeId>);
     fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>>;
-    /// Has a thread look up [`Probe::name`]. Returns true when it has revalidated the dentry, although it may still wait
-    /// for the directory's inode lock.
+    /// Has a thread look up [`MountProbe::name`], so that the kernel drops that dentry. Returns true when the thread
+    /// has revalidated the dentry, although it may still wait for the directory's inode lock.
     fn force_lookup(&self, probe: Arc<Probe>) -> Call<bool>;
     /// Whether `thread` is known to have applied the replies that were sent to it.
     fn has_applied_reply(&self, thread: u32) -> Call<bool>;
     /// The parts of the buffer of a direct READ of `thread` that are shared, writable mappings of this mount.
     fn read_destination(&self, thread: u32, node: NodeId, offset: u64, len: usize) -> Call<Vec<Destination>>;
-    /// What the write call of `thread` has in its buffer for `range` of the file.
+    /// The data for `range` of the file in the buffer of the write call of `thread`.
     fn write_source(&self, thread: u32, node: NodeId, range: Range<u64>) -> Call<Option<Vec<u8>>>;
     /// Whether the truncation that `thread` waits for comes from the kernel, inside a write call. `None`: the daemon
     /// cannot see the thread, or does not know its call.
@@ -59,8 +61,8 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     fn is_aborted_and_mounted(&self) -> bool;
 }
 
-/// System calls that the daemon has a thread make on its own mount. FUSE never tells a server whether the kernel
-/// applied a reply, but the thread that made the request can look.
+/// A *probe*: system calls that the daemon has a thread make on its own mount. FUSE never tells a server whether the
+/// kernel applied a reply, but the thread that made the request can read the cached result.
 #[derive(Debug)]
 pub struct Probe {
     pub node: NodeId,
@@ -73,9 +75,9 @@ pub struct Probe {
     pub thread: AtomicU32,
     /// A size that the kernel is known to hold, or 0.
     pub(super) held_size: u64,
-    /// What the daemon has replied to that thread.
+    /// The attributes that the daemon has replied to the probing thread.
     pub(super) reported: Mutex<Option<Finding>>,
-    /// The entry of a forced lookup, and the number of its permission checks of the directory.
+    /// The entry name of a forced lookup, and the number of its permission checks of the directory.
     pub name: Option<Box<[u8]>>,
     pub(super) checks: AtomicU32,
 }
@@ -98,7 +100,7 @@ pub enum Action {
     PassInodeLock,
 }
 
-/// The attributes that the kernel acts on without a request.
+/// The attributes that the kernel acts on without a request, as a probe has read them or a reply has carried them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Finding {
     pub size: u64,
@@ -108,7 +110,7 @@ pub struct Finding {
     pub ctime: Timestamp,
 }
 
-/// Why a probe found nothing.
+/// Why a probe failed.
 #[derive(Debug)]
 pub enum Failure {
     /// The daemon cannot open the inode.

@@ -1,25 +1,29 @@
-//! The kernel's caches, and what keeps them coherent with the other nodes.
+//! Keeps the kernel's caches coherent with the other nodes.
 //!
 //! Invariants:
-//! 1. The kernel caches an inode's attributes, dentries, listing and pages only while the node holds its glock.
+//! 1. The kernel caches an inode's attributes, dentries, readdir results and pages only while this node holds its
+//!    glock.
 //! 2. The attributes of directories and open files expire within the lease. The kernel refreshes them before it uses a
 //!    dentry or reads a page, so they bound all caches except mappings, which the daemon or its guardian invalidates.
-//! 3. A demotion never waits for a kernel lock that a request may hold while it waits for a peer.
+//! 3. A glock demotion never waits for a kernel lock that a request may hold while it waits for a peer.
 //!
 //! Each kind of cache has a folder, which defines its state and keeps the fields private: `dentries`, `attributes` and
 //! `pages`. The `table` composes those states, for the mount and for each inode, and `cache` holds it under one mutex.
-//! A folder adds its transitions to `Table`, its waits and calls of the kernel to [`KernelCache`], and the entry points
-//! for handlers to [`Coherence`]. The other files span the caches:
+//! A folder adds its transitions to `CacheTable`, its waits and calls into the kernel to [`KernelCache`], and the entry
+//! points for handlers to [`Coherence`]. The other files span the caches:
 //!
 //! | Concern | Module |
 //! | --- | --- |
-//! | Whether a reply may get a timeout, and its bounds | `grant`, `timeouts` |
+//! | Whether a reply may get a timeout, and its bounds | `glock_history`, `timeouts` |
 //! | Requests that concern several caches | `replies`, `opens`, `handles`, `credentials` |
 //! | Demotion, end of the mount | `demotion` |
 //! | Calls on the daemon's own mount | `probes` |
 //! | Inodes from an earlier daemon | `adoption` |
 //! | A mount without peers | `unshared` |
 //! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `generations` |
+//!
+//! In this module, a `NodeId` is FUSE's ID of an inode, not a cluster node. The *requester* is the thread that waits
+//! for the running request; its ID is 0 if the daemon cannot see it.
 //!
 //! `docs/internals/coherence.md` describes the protocol.
 
@@ -69,16 +73,16 @@ pub(crate) struct Coherence {
     policy: Policy,
     kernel: OnceLock<Arc<dyn Kernel>>,
     failed_writes: FailedWrites,
-    /// Numbers the open descriptions.
+    /// Numbers the open file descriptions.
     opens: AtomicU64,
     has_warned_of_mappings: AtomicBool,
     pub(crate) omits_opens: bool,
-    /// `rdwr=cached`.
+    /// The mount has the option `rdwr=cached`.
     pub(crate) caches_read_write: bool,
 }
 
 impl Coherence {
-    /// A cluster member has a `cache`.
+    /// `cache` is present if this node is a cluster member.
     pub(crate) fn new(fs: Arc<Fs>, mode: Mode, cache: Option<Arc<KernelCache>>) -> Self {
         let unshared = || Policy::Unshared(Unshared::new(mode));
         let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, Policy::Shared);
@@ -114,15 +118,19 @@ impl Coherence {
         self.kernel.set(kernel).ok();
     }
 
-    /// Lets the kernel open files without a request, if it may cache them. To be called before any other method.
+    /// Lets the kernel open files without sending OPEN, if it may cache them. Call this before any other method.
     pub(crate) fn omit_opens(&mut self) {
         self.omits_opens = self.mode == Mode::Cached;
-        self.shared().inspect(|cache| cache.table.lock().omits_opens = self.omits_opens);
+        if let Some(cache) = self.shared() {
+            cache.table.lock().omits_opens = self.omits_opens;
+        }
     }
 
-    /// A request has changed attributes in a way that the kernel does not expect.
+    /// Invalidates the attributes of `node`, after a request has changed them in a way that the kernel does not expect.
     pub(crate) fn invalidate_attributes(&self, node: NodeId) {
-        self.kernel.get().map(|kernel| kernel.invalidate_attributes(node));
+        if let Some(kernel) = self.kernel.get() {
+            kernel.invalidate_attributes(node);
+        }
     }
 
     /// Whether the running request comes from the daemon's own probe.

@@ -1,4 +1,4 @@
-//! Opens and releases.
+//! Serves opens and releases, and decides whether an open file uses the page cache.
 
 use std::sync::atomic::Ordering;
 
@@ -17,7 +17,7 @@ impl Coherence {
         (self.opens.fetch_add(1, Ordering::Relaxed) + 1) << KIND_BITS | kind
     }
 
-    /// OPEN.
+    /// Serves OPEN. The reply waits until the kernel has the file's current size, mode and owner.
     pub(crate) async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         if self.omits_opens {
             return Err(Errno::NOSYS);
@@ -30,11 +30,13 @@ impl Coherence {
         Ok(opened)
     }
 
-    /// CREATE of a file that a peer has created since the kernel's lookup. The reply sets the size.
+    /// Opens, for a CREATE, a file that a peer has created since the kernel's lookup. The reply sets the size, so no
+    /// barrier is needed.
     pub(crate) async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         let node = NodeId(found.ino.get());
         let Some(cache) = self.shared() else { return self.open_without_barrier(found.ino, flags, caller).await };
-        // The request does not name this inode, so the kernel may not hold it, or it may not have been adopted.
+        // The request does not refer to this inode, so the kernel may not hold it, or this daemon may not have adopted
+        // it yet.
         cache.report(node, found, 1);
         let open = async {
             cache.await_tail(node).await?;
@@ -48,12 +50,12 @@ impl Coherence {
 
     async fn open_without_barrier(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         let node = NodeId(ino.get());
-        // Registered first: a lease loss then either recalls the file's pages or delays this open.
+        // Registered first: a lease loss then either invalidates the file's pages or delays this open.
         let mut opened = self.register(node);
         let checked = async {
             self.fs.open(ino, flags, caller).await?;
             self.choose_caching(node, &mut opened, flags, false).await;
-            // Cached reads do not reach the daemon.
+            // Cached reads do not reach the daemon, so the open updates atime.
             let reads_cache = self.mode == Mode::Cached && !opened.direct;
             if reads_cache && !requester::intent().keeps_atime && self.fs.access(ino).await? {
                 self.invalidate_attributes(node);
@@ -89,9 +91,10 @@ impl Coherence {
         if self.mode == Mode::Cached {
             let has_writers = cache.has_writers(node);
             let pays = if flags.write {
-                // A writer's pages need the exclusive glock, so a peer that only reads would take them too.
+                // A writer's pages need the exclusive glock, so even a peer that only reads would invalidate them.
                 let is_wanted = cache.table.lock().is_wanted_by_peer(node, cache.now());
-                // The daemon could not restore the data that a writeback zeroes under this thread's write.
+                // If the daemon cannot see the thread, it cannot restore data that a writeback zeroes during the
+                // thread's write.
                 let is_hidden = requester::thread() == 0;
                 self.caches_read_write
                     && !(is_wanted
@@ -112,7 +115,8 @@ impl Coherence {
         }
     }
 
-    /// The kernel refuses such a mapping without a request, so the daemon can only explain it in advance.
+    /// Logs once that `MAP_SHARED` would fail on this open. The kernel refuses such a mapping without a request, so the
+    /// daemon can only explain it in advance.
     fn warn_of_mappings(&self, node: NodeId, mappings: Mappings) {
         if self.has_warned_of_mappings.swap(true, Ordering::Relaxed) {
             return;
@@ -129,7 +133,7 @@ impl Coherence {
         );
     }
 
-    /// RELEASE and RELEASEDIR.
+    /// Serves RELEASE and RELEASEDIR.
     pub(crate) fn close(&self, node: NodeId, handle: u64) {
         let cache = match &self.policy {
             Policy::Unshared(unshared) => return unshared.close(node, handle),

@@ -1,4 +1,5 @@
-//! Probes: calls on the daemon's own mount that show which attributes the kernel holds, or force a lookup.
+//! Runs *probes*: system calls on the daemon's own mount that show which attributes the kernel has cached, or force a
+//! lookup.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -28,8 +29,9 @@ impl KernelCache {
         self.running_probe().is_some_and(|probe| size < probe.held_size)
     }
 
-    /// Returns what the kernel holds, and what the daemon has reported to the probe. `None`: the daemon cannot reach
-    /// the inode, and the request proceeds without its guarantee.
+    /// Runs a probe. Returns the attributes that the kernel holds, and those that the daemon has replied to the probe's
+    /// own request. `None`: the daemon cannot reach the inode, and the running request proceeds without its coherence
+    /// guarantee.
     pub(super) async fn probe(
         &self,
         node: NodeId,

@@ -1,4 +1,7 @@
-//! The replies that carry both attributes and dentries, or pass the barriers of several caches.
+//! Builds the replies to GETATTR, LOOKUP, creates and READDIRPLUS, which involve several of the kernel's caches.
+//!
+//! A *barrier* delays a reply until the kernel's cached state is current: the directory barrier for dentries, and the
+//! attribute barrier for size, mode and owner.
 
 use std::time::Duration;
 
@@ -15,7 +18,8 @@ use super::{Coherence, Policy};
 use crate::kernel::{Attributes, Entry, Errno, Found, NodeId, requester};
 
 impl KernelCache {
-    /// To be awaited between reading attributes and replying with them.
+    /// Waits for a directory's barrier, or for the invalidation of a file's stale tail. Await this between reading
+    /// attributes and replying with them.
     async fn barriers(&self, fs: &Fs, attr: &Attr, ticket: Ticket, is_lookup: bool) -> Result<(), Errno> {
         let node = self.node_of(attr.ino.get());
         match attr.kind {
@@ -27,7 +31,8 @@ impl KernelCache {
                 }
                 self.directory_barrier(fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
             }
-            // A short read waits for this, and the invalidation of the tail for that read.
+            // Waiting would deadlock: a short read waits for this probe, and the invalidation of the tail waits for
+            // that read.
             _ if self.lowers_size(attr.size_bytes) => Ok(()),
             _ => self.await_tail(node).await,
         }
@@ -35,12 +40,13 @@ impl KernelCache {
 }
 
 impl Coherence {
-    /// To be taken before a request reads what it replies with.
+    /// The current logical time. A request takes it before it reads the filesystem, so that a later demotion denies its
+    /// reply a timeout.
     pub(crate) fn ticket(&self) -> Ticket {
         self.shared().map_or_else(Ticket::default, |cache| cache.table.lock().clock)
     }
 
-    /// The timeout of whatever no glock backs.
+    /// The timeout of a reply that no glock covers.
     pub(super) const fn plain_timeout(&self) -> Duration {
         match &self.policy {
             Policy::Unshared(unshared) => unshared.timeout,
@@ -48,7 +54,8 @@ impl Coherence {
         }
     }
 
-    /// Gives `entry` the timeout of its dentry. Its attributes get a long one only if the ledger has that dentry.
+    /// Sets the dentry timeout of `entry`. Its attributes get a long timeout only if the dentry has one, and so is in
+    /// the ledger.
     fn name_entry(&self, name: Name<'_>, entry: &mut Entry, ticket: Ticket, is_listed: bool) {
         entry.valid = self.dentry_timeout(name, Some((entry.node, &entry.attr)), ticket);
         let Some(cache) = self.shared().filter(|_| entry.attr.kind != FileKind::Directory) else { return };
@@ -64,7 +71,8 @@ impl Coherence {
         if ino == self.fs.root() { NodeId::ROOT } else { NodeId(ino.get()) }
     }
 
-    /// A reply that passes one of the filesystem's references to the kernel. `limit` bounds the attributes' timeout.
+    /// Builds a reply that passes one of the filesystem's inode references to the kernel. `limit` bounds the
+    /// attributes' timeout.
     pub(super) fn entry(&self, attr: Attr, ticket: Ticket, limit: Duration) -> Entry {
         let node = self.node_of(attr.ino);
         let attr_valid = match &self.policy {
@@ -77,12 +85,12 @@ impl Coherence {
                 cache.attribute_timeout(node, &attr, ticket, limit)
             }
         };
-        // The kernel's root has generation 0, and would take any other for a different inode.
+        // The kernel's root has generation 0, and the kernel would treat any other generation as a different inode.
         let attr = if node == NodeId::ROOT { Attr { generation: 0, ..attr } } else { attr };
         Entry { node, attr, valid: self.plain_timeout(), attr_valid }
     }
 
-    /// FORGET.
+    /// Serves FORGET.
     pub(crate) fn forget(&self, node: NodeId, count: u64) {
         // The kernel never returns its first reference to the root.
         let Some(ino) = InodeNo::new(node.0).filter(|_| node != NodeId::ROOT) else { return };
@@ -93,7 +101,7 @@ impl Coherence {
         self.fs.forget(ino, count);
     }
 
-    /// GETATTR.
+    /// Serves GETATTR.
     pub(crate) async fn attributes(&self, node: NodeId, ino: InodeNo) -> Result<Attributes, Errno> {
         let read = async { self.fs.getattr(ino).await.map_err(Errno::from) };
         let Some(cache) = self.shared() else {
@@ -124,7 +132,8 @@ impl Coherence {
         })
     }
 
-    /// The ticket of a LOOKUP, and its time.
+    /// Begins a LOOKUP, and returns its ticket and start time. Fails a forced lookup with ESTALE, so that the kernel
+    /// drops the dentry.
     pub(crate) async fn begin_lookup(&self) -> Result<(Ticket, Time), Errno> {
         if let Some(cache) = self.shared() {
             if cache.serves_forced_lookup() {
@@ -135,7 +144,7 @@ impl Coherence {
         Ok((self.ticket(), self.shared().map_or(Time::ZERO, |cache| cache.now())))
     }
 
-    /// The reply to a LOOKUP. It consumes the reference to the inode, even if it fails.
+    /// Builds the reply to a LOOKUP that has found an inode. It consumes the reference to the inode, even if it fails.
     pub(crate) async fn found(
         &self,
         name: Name<'_>,
@@ -163,22 +172,24 @@ impl Coherence {
         Ok(Found::Entry(entry))
     }
 
-    /// The reply to a LOOKUP that has found nothing.
+    /// Builds the reply to a LOOKUP that has found nothing.
     pub(crate) fn not_found(&self, name: Name<'_>, ticket: Ticket) -> Found {
-        self.shared().inspect(|cache| cache.table.lock().note_missing(requester::thread(), name, cache.now()));
+        if let Some(cache) = self.shared() {
+            cache.table.lock().note_missing(requester::thread(), name, cache.now());
+        }
         Found::Nothing { valid: self.dentry_timeout(name, None, ticket) }
     }
 
-    /// The reply for a new inode.
+    /// Builds the reply for a new inode.
     pub(crate) async fn created(&self, name: Name<'_>, attr: Attr, ticket: Ticket) -> Entry {
         let entry = self.entry(attr, ticket, SHORT);
         OptionFuture::from(self.shared().map(|cache| cache.locate(name, &entry))).await;
         entry
     }
 
-    /// To be awaited for each inode of a READDIRPLUS, before the first call of [`Coherence::listed`].
+    /// Await this for each inode of a READDIRPLUS, before the first call of [`Coherence::add_readdirplus_entry`].
     pub(crate) async fn prepare_listed(&self, attr: &Attr) {
-        // A killed requester gets no reply.
+        // This fails only if the requester was killed, which then gets no reply.
         self.await_tail(self.node_of(attr.ino)).await.ok();
     }
 

@@ -1,4 +1,4 @@
-//! One record for each inode of which the kernel may have cached something. A state machine without I/O.
+//! Keeps one record for each inode of which the kernel may have cached something. A state machine without I/O.
 
 use fs_core::types::fast::{HashMap, make_room, shrink};
 
@@ -11,7 +11,7 @@ use crate::kernel::NodeId;
 
 #[derive(Debug, Default)]
 pub(super) struct Inode {
-    /// Replies that named the inode, less those that FORGET has returned.
+    /// The kernel's lookup count: the replies that gave it a reference, less the references that FORGET has returned.
     pub(super) lookups: u64,
     pub(super) grant: Grant,
     /// The timeout of the attributes.
@@ -19,9 +19,9 @@ pub(super) struct Inode {
     /// The attributes that the kernel holds.
     pub(super) held: Option<Held>,
     pub(super) dentries: InodeDentries,
-    /// Open descriptions and pages.
+    /// Open file descriptions and pages.
     pub(super) file: Option<Box<File>>,
-    /// The kernel opens it without a request.
+    /// The kernel opens this file without sending OPEN.
     pub(super) opens_unseen: bool,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Table {
     pub(super) attributes: AttributeState,
     pub(super) pages: PageState,
     pub(super) clock: Ticket,
-    /// The latest loss of a glock among the inodes that have left the table.
+    /// The latest loss of a glock among the inodes that have left the table. A new record starts from it.
     untracked_lost: Ticket,
     /// The kernel sends no OPEN, so every file that it knows counts as open.
     pub(super) omits_opens: bool,
@@ -74,7 +74,7 @@ impl Table {
         }
     }
 
-    /// FORGET.
+    /// Returns `count` of the kernel's references. With the last one, the kernel has dropped all caches of the inode.
     pub(super) fn forget(&mut self, node: NodeId, count: u64) {
         let Some(inode) = self.inodes.get_mut(&node) else { return };
         inode.lookups = inode.lookups.saturating_sub(count);
@@ -113,7 +113,7 @@ impl Table {
         self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now) || now < inode.grant.wanted_until)
     }
 
-    /// The inodes that satisfy `condition`, in an order that a simulation can repeat.
+    /// The inodes that satisfy `condition`, sorted so that simulations are deterministic.
     pub(super) fn select(&self, condition: impl Fn(&Inode) -> bool) -> Vec<NodeId> {
         let selected = self.inodes.iter().filter(|(_, inode)| condition(inode));
         let mut nodes: Vec<_> = selected.map(|(node, _)| *node).collect();

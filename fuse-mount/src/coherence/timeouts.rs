@@ -1,17 +1,18 @@
-//! The time of the mount, and the bounds of the timeouts that replies get.
+//! The bounds of the cache timeouts that replies get.
 
 use std::time::Duration;
 
-/// A time of the mount's clock.
+/// A point in time on the clock that measures the cache timeouts.
 pub(super) type Time = Duration;
 
-/// The longest timeout that the lease bounds.
+/// The longest *short* timeout, which must also end within the lease.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// The *long* timeout, which may outlast the lease. See `dentries::retention`.
 pub(super) const TIMEOUT_LONG: Duration = Duration::from_secs(60);
-/// The kernel itself drops what its own requests change.
+/// The timeout on a mount without peers, where the kernel itself invalidates whatever its own requests change.
 pub(super) const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// The timeout of `Mode::Unseen`, and the limit for a new inode: the kernel applies the reply that creates one even
-/// if it was invalidated a moment earlier.
+/// The timeout of `CacheMode::Unseen`, and the limit for a new inode: the kernel applies the reply that creates one
+/// even if it was invalidated a moment earlier.
 pub(super) const SHORT: Duration = Duration::from_millis(200);
 /// The kernel counts a timeout from when the requester wakes up, so a record outlives its timeout by this much.
 pub(super) const GRACE: Duration = Duration::from_secs(3);

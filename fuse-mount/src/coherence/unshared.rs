@@ -1,5 +1,5 @@
-//! The policy of a mount without peers. The kernel itself drops what its own requests change, so the daemon keeps no
-//! record of its caches.
+//! The caching policy of a mount without peers. The kernel itself invalidates whatever its own requests change, so the
+//! daemon keeps no record of its caches.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -19,13 +19,13 @@ use crate::takeover::Inventory;
 
 #[derive(Debug)]
 pub(super) struct Unshared {
-    /// Of all attributes and dentries.
+    /// The timeout of all attributes and dentries.
     pub(super) timeout: Duration,
-    /// Set on a `single` mount.
+    /// The list of the kernel's inodes, for their invalidation when the lease ends. Set on a `single` mount.
     pub(super) inventory: OnceLock<Inventory>,
     /// The files of which the kernel has written back a mapping.
     pub(super) written_back: Mutex<HashSet<NodeId>>,
-    /// The number of descriptions of each file that can be mapped for writing.
+    /// For each file, the number of open file descriptions that can be mapped for writing.
     mappers: Mutex<HashMap<NodeId, usize>>,
     /// Files with an invalidation in progress, once for each.
     invalidating: Arc<Mutex<Vec<NodeId>>>,
@@ -42,17 +42,21 @@ impl Unshared {
         Self { timeout, inventory, written_back, mappers, invalidating }
     }
 
-    /// A reply is about to give the kernel a reference to `node`.
+    /// Records that a reply is about to give the kernel a reference to `node`.
     pub(super) fn count_lookup(&self, node: NodeId) {
-        self.inventory.get().inspect(|inventory| inventory.count_lookup(node));
+        if let Some(inventory) = self.inventory.get() {
+            inventory.count_lookup(node);
+        }
     }
 
     pub(super) fn forget(&self, node: NodeId, count: u64) {
         self.written_back.lock().remove(&node);
-        self.inventory.get().inspect(|inventory| inventory.forget(node, count));
+        if let Some(inventory) = self.inventory.get() {
+            inventory.forget(node, count);
+        }
     }
 
-    /// An open that could overtake an invalidation drops the pages itself.
+    /// Counts an open. If it could overtake an invalidation in progress, its reply has the kernel drop the pages.
     pub(super) fn open(&self, node: NodeId) -> Opened {
         let can_map = matches!(requester::intent().access, Access::ReadWrite | Access::ReadAppend);
         if can_map {
@@ -71,7 +75,7 @@ impl Unshared {
         }
     }
 
-    /// Has the stores to all mappings written back.
+    /// Has the kernel write back all dirty mappings.
     pub(super) async fn collect_all_stores(&self, kernel: &dyn Kernel) {
         let nodes = Vec::from_iter(self.mappers.lock().keys().copied());
         for node in nodes {
@@ -79,8 +83,8 @@ impl Unshared {
         }
     }
 
-    /// A cached write is about to fail, and Linux 7.3 would keep showing its data. The invalidation completes when the
-    /// kernel unlocks the pages after the reply.
+    /// Invalidates the pages of a cached write that is about to fail, because Linux 7.3 would keep showing its data.
+    /// The invalidation completes when the kernel unlocks the pages after the reply.
     pub(super) fn write_failed(&self, kernel: &dyn Kernel, node: NodeId, range: Range<u64>) {
         let files = Arc::clone(&self.invalidating);
         files.lock().push(node);

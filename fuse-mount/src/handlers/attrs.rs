@@ -1,4 +1,4 @@
-//! Attributes and the targets of symbolic links.
+//! Handlers for attributes and symlink targets.
 
 use fs_core::attr::{Attr, SetAttr};
 use fs_core::error::FsError;
@@ -6,7 +6,7 @@ use fs_core::error::FsError;
 use super::{Handlers, refused, statfs};
 use crate::kernel::{Attributes, Errno, NodeId, Process};
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// GETATTR.
     pub async fn getattr(&self, node: NodeId) -> Result<Attributes, Errno> {
@@ -34,7 +34,8 @@ impl Handlers {
         let (ino, mut change) = (self.inode(node)?, *change);
         if self.coherence.is_kernel_truncation(node, &change, process).await? {
             let attr = self.fs.getattr(ino).await.map_err(refused)?;
-            // The kernel goes on with the size that it knows, and asks when somebody wants to know.
+            // Skip the truncation. The kernel keeps the size that it knows, and sends GETATTR when a process needs the
+            // current one.
             return Ok(Attr { size_bytes: change.size_bytes.unwrap_or(attr.size_bytes), ..attr });
         }
         change.counts_as = self.coherence.checked_owner(node);

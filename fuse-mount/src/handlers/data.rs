@@ -1,4 +1,4 @@
-//! The content of files.
+//! Handlers that open, read, write, seek and sync files.
 
 use fs_core::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
 use fs_core::fs::ReadData;
@@ -7,7 +7,7 @@ use super::{Handlers, refused};
 use crate::coherence::ALL;
 use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// OPEN.
     pub async fn open(&self, node: NodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
@@ -25,7 +25,7 @@ impl Handlers {
         self.coherence.read(self.inode(node)?, offset_bytes, len_bytes, reader).await
     }
 
-    /// WRITE: how many bytes were written.
+    /// WRITE. Returns the number of bytes written.
     pub async fn write(
         &self,
         node: NodeId,
@@ -44,7 +44,7 @@ impl Handlers {
     /// LSEEK for data or a hole.
     pub async fn seek(&self, node: NodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
         let offset = u64::try_from(offset_bytes).map_err(|_| Errno::NXIO)?;
-        // What programs have stored through mappings is no hole.
+        // Write back dirty mappings first, so that their data does not appear as a hole.
         let _excluded = self.coherence.exclude_pages(node, ALL).await;
         let found = self.fs.seek(self.inode(node)?, offset, target).await.map_err(refused)?;
         i64::try_from(found).map_err(|_| Errno::NXIO)

@@ -1,4 +1,5 @@
-//! The daemon's side of [`crate::quota::directory`]. A process that can open a directory may see its quota.
+//! Serves the ioctl of [`crate::quota::directory`]. A process that can open a directory may read its quota; the other
+//! operations need `CAP_SYS_ADMIN`.
 
 use fs_core::addr::InodeNo;
 use fs_core::error::FsError;

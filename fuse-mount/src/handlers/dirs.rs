@@ -1,4 +1,4 @@
-//! Listing directories.
+//! Handlers for READDIR and READDIRPLUS.
 
 use fs_core::attr::{Attr, DirEntry};
 use fs_core::error::FsError;
@@ -6,9 +6,9 @@ use fs_core::error::FsError;
 use super::{Handlers, refused};
 use crate::kernel::{Entry, Errno, NodeId};
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
-    /// READDIR: gives names to `add` until it returns false.
+    /// READDIR. Passes the entries after cookie `after` to `add`, until that returns false.
     pub async fn readdir(
         &self,
         node: NodeId,
@@ -22,7 +22,8 @@ impl Handlers {
             is_taken
         };
         match self.fs.readdir(self.inode(node)?, after, &mut note).await {
-            // The next request meets it again. A node that was expelled knows nothing for certain.
+            // Return the entries so far; the next request meets the error again. After a withdrawal or eviction, even
+            // those entries are unreliable.
             Err(error) if has_some && !matches!(error, FsError::Withdrawn) => {
                 tracing::debug!(%error, "readdir ended early");
                 Ok(())
@@ -31,7 +32,7 @@ impl Handlers {
         }
     }
 
-    /// READDIRPLUS: the same with attributes. `add` takes no more than `count_max` entries.
+    /// READDIRPLUS. As `readdir`, with attributes. `add` accepts no more than `count_max` entries.
     pub async fn readdirplus(
         &self,
         node: NodeId,
@@ -41,7 +42,7 @@ impl Handlers {
     ) -> Result<(), Errno> {
         let (ino, ticket) = (self.inode(node)?, self.coherence.ticket());
         if (self.is_degraded)() {
-            // A listing must not wait for an entry that a failed node holds.
+            // A readdir must not wait for an inode whose glock a failed node holds.
             return self.list_without_attributes(node, after, add).await;
         }
         let mut found: Vec<(DirEntry, Attr)> = Vec::new();

@@ -1,4 +1,4 @@
-//! Names: lookup, creation, removal, renaming.
+//! Handlers that look up, create, remove and rename directory entries.
 
 use fs_core::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 use fs_core::error::FsError;
@@ -12,17 +12,17 @@ use crate::kernel::{Entry, Errno, Found, NO_NAME, NodeId, Opened};
 const S_IFREG: u32 = 0o100_000;
 const S_IFMT: u32 = 0o170_000;
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
-    /// LOOKUP. `.` asks for the node itself, of which the kernel knows nothing but a file handle.
+    /// LOOKUP. The name `.` asks for `parent` itself, when the kernel has only a file handle for it.
     pub async fn lookup(&self, parent: NodeId, name: &[u8]) -> Result<Found, Errno> {
-        // Answered without a lock: see [`NO_NAME`].
+        // Refused without taking a glock: no directory has a name as long as `NO_NAME`.
         if name.len() >= NO_NAME.len() {
             return Err(refused(FsError::NameTooLong));
         }
         let start @ (ticket, _) = self.coherence.begin_lookup().await?;
         match self.fs.lookup(self.inode(parent)?, name).await {
-            // The root by its number: no handle that the kernel gave out says that.
+            // This addresses the root by its inode number, which no file handle from the kernel does.
             Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != NodeId::ROOT => {
                 self.fs.forget(attr.ino, 1);
                 Err(Errno::STALE)
@@ -33,7 +33,7 @@ impl Handlers {
         }
     }
 
-    /// FORGET: `count` references are given back.
+    /// FORGET. The kernel returns `count` references.
     pub fn forget(&self, node: NodeId, count: u64) {
         self.coherence.forget(node, count);
     }
@@ -58,7 +58,8 @@ impl Handlers {
         self.make((parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller)).await.map_err(refused)
     }
 
-    /// CREATE: makes a regular file and opens it, or opens the one that somebody else has made meanwhile.
+    /// CREATE. Creates a regular file and opens it. Unless `exclusive`, it opens the file that a peer has created
+    /// meanwhile.
     pub async fn create(
         &self,
         parent: NodeId,
@@ -79,29 +80,30 @@ impl Handlers {
             }
             match self.fs.lookup(dir, name).await {
                 Ok(attr) => return self.open_as_made(attr, flags, caller).await,
-                // It has gone again.
+                // The entry has been removed again, so retry the create.
                 Err(FsError::NotFound) => {}
                 Err(error) => return Err(refused(error)),
             }
         }
     }
 
-    /// CREATE of what another node has made since the kernel has looked. The kernel takes it for new, and checks nothing.
+    /// Serves a CREATE of a file that a peer has created since the kernel's lookup. The kernel treats the file as new
+    /// and checks neither type nor permissions, so only a regular file that the caller may certainly use is opened.
     async fn open_as_made(&self, found: Attr, flags: OpenFlags, caller: Caller) -> Result<(Entry, Opened), Errno> {
         let may_surely = caller.uid == 0 || (found.uid == caller.uid && found.permissions & 0o600 == 0o600);
         let opened = match found.kind {
             FileKind::Regular if may_surely => self.coherence.open_existing(&found, flags, caller).await,
-            // Then it looks once more, and does what is right.
+            // After ESTALE the kernel repeats the lookup, and makes its own checks.
             _ => Err(Errno::STALE),
         };
         let opened = opened.inspect_err(|_| self.fs.forget(found.ino, 1))?;
-        // Opening may have truncated it.
+        // The open may have truncated the file.
         let replacement = self.coherence.replace_attributes(NodeId(found.ino.get()));
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
         Ok((replacement.entry(attr), opened))
     }
 
-    /// TMPFILE: makes a regular file without a name, and opens it.
+    /// TMPFILE. Creates an unlinked regular file, and opens it.
     pub async fn tmpfile(
         &self,
         parent: NodeId,
@@ -151,7 +153,7 @@ impl Handlers {
         Ok(())
     }
 
-    /// RENAME and RENAME2: `source` and `target` are directory and name.
+    /// RENAME and RENAME2. `source` and `target` are each a directory and a name.
     pub async fn rename(
         &self,
         source: (NodeId, &[u8]),
@@ -162,7 +164,7 @@ impl Handlers {
         self.rename_as(source, target, (mode, false), caller).await
     }
 
-    /// The same; with `whiteout`, the source becomes one.
+    /// As `rename`. With `whiteout`, a whiteout replaces the source entry.
     pub(super) async fn rename_as(
         &self,
         source: (NodeId, &[u8]),

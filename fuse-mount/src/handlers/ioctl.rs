@@ -1,9 +1,9 @@
-//! Ioctls: flags of inodes, the label, trimming, quotas.
+//! Handles ioctls: inode flags, the label, trimming, quotas and shutdown.
 
 use super::{Handlers, refused};
 use crate::kernel::{Asker, Errno, Interruption, Ioctl, IoctlAnswer, NodeId, Trim};
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// IOCTL.
     pub async fn ioctl(
@@ -20,7 +20,7 @@ impl Handlers {
             Ioctl::ExtendedFlags => self.fs.flags(ino).await.map(IoctlAnswer::ExtendedFlags),
             Ioctl::SetFlags { wanted, within } => {
                 let set = self.fs.set_flags(ino, wanted, within, process.caller, capabilities).await;
-                // The kernel does not know that an ioctl changes the time of change.
+                // The kernel does not know that this ioctl changes the ctime.
                 self.coherence.invalidate_attributes(node);
                 set.map(|()| IoctlAnswer::Done)
             }

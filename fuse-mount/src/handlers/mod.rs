@@ -1,6 +1,6 @@
-//! What is done with each request: decode, call one operation of the filesystem, encode.
+//! Serves decoded FUSE requests: each handler calls the filesystem and builds the reply.
 //!
-//! One file per group of requests. Nothing here knows how requests arrive.
+//! There is one file per group of requests. The handlers are independent of the transport.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -43,10 +43,10 @@ pub struct Handlers {
     clock: Option<Arc<dyn Clock>>,
     /// Whether a peer has failed or is stalled.
     is_degraded: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The locks that programs of all nodes have on files.
+    /// The cluster-wide flock(2) and fcntl(2) locks. `None` if the kernel handles them locally.
     file_locks: Option<Arc<FileLocks>>,
     allows_idmap: bool,
-    /// The kernel must not learn where files are on the device.
+    /// BMAP is refused, so that the kernel does not learn where files are on the device.
     hides_blocks: AtomicBool,
 }
 
@@ -92,7 +92,7 @@ impl Handlers {
         self.coherence.connect(kernel);
     }
 
-    /// As what the kernel knows the filesystem.
+    /// Records the device number that the kernel has given the mount.
     pub(crate) fn mounted_as(&self, fs: FsId) {
         self.mount.set(fs).ok();
     }
@@ -116,7 +116,7 @@ impl Handlers {
     }
 }
 
-/// Chooses the errno. What made the node withdraw has been logged where it happened.
+/// Converts an error to its errno. The cause of a withdrawal has already been logged where it occurred.
 fn refused(error: FsError) -> Errno {
     error.into()
 }

@@ -1,4 +1,5 @@
-//! Quotas, as [`crate::quota`] asks for them: who has CAP_SYS_ADMIN may do everything, others may see what is theirs.
+//! Serves the user and group quota ioctls of [`crate::quota`]. A process with `CAP_SYS_ADMIN` may use all of them;
+//! other processes may read only the quotas of their own user and groups.
 
 use fs_core::quota::{Kind, Mode, Quota, QuotaId, SetQuota};
 use zerocopy::{FromBytes, IntoBytes};
@@ -7,12 +8,12 @@ use super::{Handlers, refused};
 use crate::kernel::{Asker, Errno};
 use crate::quota::{Record, command, kind, mode, set};
 
-/// As quotactl(2) asks for it.
+/// Requires `CAP_SYS_ADMIN`, as quotactl(2) does.
 fn may_administer(asker: Asker) -> Result<(), Errno> {
     if asker.capabilities.system { Ok(()) } else { Err(Errno::PERM) }
 }
 
-/// Whom a record is about.
+/// The user or group that a record refers to.
 fn id_of(record: &Record) -> Result<QuotaId, Errno> {
     match record.kind {
         kind::USER => Ok(QuotaId::user(record.id)),
@@ -41,9 +42,9 @@ fn change(record: &Record) -> Result<SetQuota, Errno> {
     })
 }
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
-    /// The commands of [`crate::quota::command`], on any directory or file of the volume.
+    /// Runs a command of [`crate::quota::command`], which any directory or file of the volume accepts.
     pub(super) async fn quota_ioctl(&self, command: u32, data: &[u8], asker: Asker) -> Result<Vec<u8>, Errno> {
         let record = || Record::read_from_bytes(data).map_err(|_| Errno::INVAL);
         match command {

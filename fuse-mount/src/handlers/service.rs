@@ -1,4 +1,4 @@
-//! The handlers as a transport calls them: each request has one.
+//! Implements `Service`, the interface that a FUSE transport calls, mostly by forwarding each request to its handler.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! Places of files on the disk.
+//! Handlers for FALLOCATE and COPY_FILE_RANGE.
 
 use fs_core::attr::{Allocation, Caller};
 use fs_core::ops::copy::Spot;
@@ -6,10 +6,11 @@ use fs_core::ops::copy::Spot;
 use super::{Handlers, refused};
 use crate::kernel::{Errno, Interruption, NodeId};
 
-/// The kernel accepts no new size while a copy extends a file, so stat(2) of that file waits for the end of the call.
+/// Limits one copy on a shared mount. The kernel accepts no new size while a copy extends a file, so stat(2) of that
+/// file waits for the end of the call.
 const SHARED_COPY_MAX_BYTES: u64 = 64 << 20;
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// FALLOCATE.
     pub async fn fallocate(
@@ -26,13 +27,13 @@ impl Handlers {
         let _overwrite = self.coherence.overwrite(node, end, Some(offset_bytes..end)).await;
         let done = self.fs.fallocate(self.inode(node)?, offset_bytes, len_bytes, how, caller, &go_on).await;
         if done.is_err() {
-            // The kernel believes that nothing has happened.
+            // The operation may have been partly done, but the kernel assumes that nothing has changed.
             self.coherence.invalidate_attributes(node);
         }
         done.map_err(refused)
     }
 
-    /// COPY_FILE_RANGE: from node and offset to node and offset; how many bytes were copied.
+    /// COPY_FILE_RANGE. `source` and `target` are each an inode and an offset. Returns the number of bytes copied.
     pub async fn copy_file_range(
         &self,
         source: (NodeId, u64),
@@ -50,8 +51,9 @@ impl Handlers {
         self.fs.copy_range(spot(source)?, spot(target)?, len_bytes, caller, &go_on).await.map_err(refused)
     }
 
-    /// Refuses a copy that begins or ends inside a page of the file. The kernel forgets each page that a copy has touched without writing it back, with
-    /// what programs have stored there beside. When it is refused it copies by reading and writing.
+    /// Refuses a copy that begins inside a page of the target, or ends inside one before EOF. The kernel drops each
+    /// page that a copy has touched without writing it back, which would lose stores to the rest of that page. After
+    /// the refusal, the kernel copies by reading and writing.
     async fn check_pages(&self, (node, offset): (NodeId, u64), len_bytes: u64) -> Result<(), Errno> {
         let (page_bytes, end) = (rustix::param::page_size() as u64, offset.saturating_add(len_bytes));
         let size_bytes = self.fs.getattr(self.inode(node)?).await.map_err(refused)?.size_bytes;

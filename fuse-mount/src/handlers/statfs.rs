@@ -1,4 +1,4 @@
-//! Space on the volume.
+//! Serves STATFS, and keeps df(1) from hanging while the volume is blocked.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::kernel::{Errno, StatfsAnswer, requester};
 
 const DF_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Runs a request for the attributes of the root directory, whose glock a failed node may hold. df(1) calls stat(2)
-/// before statfs(2), and gets ETIMEDOUT after a while. Every other program waits, as each of its paths needs the reply.
+/// Runs a GETATTR of the root directory, whose glock a failed node may hold. df(1) calls stat(2) before statfs(2), and
+/// gets ETIMEDOUT after `DF_WAIT_MAX`. Every other program waits, as each of its paths needs the reply.
 pub(super) async fn unless_df_waits<T>(
     clock: &dyn Clock,
     request: impl Future<Output = Result<T, Errno>>,
@@ -43,7 +43,7 @@ impl Handlers {
     /// STATFS. If current figures take too long, it returns the last known ones.
     ///
     /// # Errors
-    /// What the operation's error says.
+    /// The errno of the failed operation.
     pub async fn statfs(&self) -> Result<StatfsAnswer, Errno> {
         self.space_for(self.fs.root()).await
     }

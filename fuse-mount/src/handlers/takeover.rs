@@ -1,4 +1,7 @@
-//! The handlers as the tracker of a ledger sees them.
+//! Implements `Successor`, the interface through which the replacement of a daemon reaches the handlers.
+//!
+//! A new daemon uses it to adopt the inodes that the kernel got from an earlier one, and every daemon to record
+//! unsynced changes in the ledger.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -28,7 +31,8 @@ struct Continuation {
 
 impl Handlers {
     /// Prepares for a connection with a ledger. Until `orphans_until`, no peer can have begun to deallocate an unlinked
-    /// file that is open here; later it could be half gone. Each of `pinned` has a reference until its adoption.
+    /// file that is open on this node; later it could be partly freed. Each inode in `pinned` has an extra reference
+    /// until its adoption.
     pub(crate) fn successor(
         self: &Arc<Self>,
         ledger: &Arc<Ledger>,

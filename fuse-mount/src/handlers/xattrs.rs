@@ -1,4 +1,4 @@
-//! Extended attributes and access control lists.
+//! Handlers for extended attributes and ACLs.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,7 @@ use support::proc;
 use super::{Handlers, refused};
 use crate::kernel::{Errno, NodeId, Process};
 
-/// How the names of both access control lists begin.
+/// The common prefix of the names of the access ACL and the default ACL.
 const LISTS: &[u8] = b"system.posix_acl_";
 /// On the root directory, the attribute that processes call [`ATTRIBUTE`] is stored under this name. File tools therefore
 /// never reach the service definitions, and restoring a backup that contains some succeeds and starts nothing.
@@ -20,7 +20,7 @@ const LABEL: &[u8] = b"security.selinux";
 static LACKS_SELINUX: LazyLock<bool> =
     LazyLock::new(|| proc::system("filesystems").is_ok_and(|types| !types.contains("selinuxfs")));
 
-#[allow(clippy::missing_errors_doc)] // all return what the operation's error says
+#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// The name under which an attribute of `node` is stored.
     fn stored_name<'a>(&self, node: NodeId, name: &'a [u8]) -> Result<&'a [u8], Errno> {
@@ -31,7 +31,7 @@ impl Handlers {
         }
     }
 
-    /// GETXATTR: the whole value, however much of it was asked for.
+    /// GETXATTR. Returns the whole value, whatever the size of the caller's buffer.
     pub async fn getxattr(&self, node: NodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
         if name.starts_with(LISTS) {
@@ -44,7 +44,7 @@ impl Handlers {
         }
     }
 
-    /// LISTXATTR: all names, each ended by a zero.
+    /// LISTXATTR. Returns all names, each terminated by a NUL.
     pub async fn listxattr(&self, node: NodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
         let names = self.fs.listxattr(ino, caller).await.map_err(refused)?;
@@ -80,11 +80,11 @@ impl Handlers {
     /// REMOVEXATTR.
     pub async fn removexattr(&self, node: NodeId, name: &[u8], process: Process) -> Result<(), Errno> {
         if self.coherence.serves_probe() {
-            // The probe only wanted the inode lock.
+            // The daemon's probe makes this call only to take the inode lock.
             return Err(Errno::OPNOTSUPP);
         }
         if name.starts_with(LISTS) {
-            // Who may do that depends on whose the file is, as for a list without entries.
+            // Removing an ACL needs the same ownership check as setting an empty one.
             return self.setxattr(node, name, &[], &SetXattr::default(), process).await;
         }
         self.fs.removexattr(self.inode(node)?, self.stored_name(node, name)?).await.map_err(refused)

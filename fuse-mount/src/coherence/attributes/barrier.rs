@@ -1,9 +1,10 @@
-//! The attribute barrier.
+//! The attribute barrier: delays a request until the kernel has an inode's current size, mode and owner.
 //!
-//! lseek, sendfile, splice, copy_file_range, AIO and page faults use the kernel's `i_size`, and permission checks its
-//! mode and owner. The kernel may discard the reply that carries new ones, and go on with the old. The *attribute
-//! barrier* delays a lock grant, an OPEN or a GETATTR until a probe has seen current values in the kernel. It costs
-//! nothing while the record proves that the kernel's are right.
+//! lseek, sendfile, splice, copy_file_range, AIO and page faults use the kernel's `i_size`, and permission checks use
+//! its mode and owner. The kernel may discard the reply that carries new values, and keep the old ones. The barrier
+//! therefore delays a file lock grant, an OPEN or a GETATTR until a *probe*, a statx(2) by the daemon on its own mount,
+//! has seen current values. A probe fails if the kernel has discarded the reply to it. The barrier costs nothing while
+//! `CachedAttributes` proves that the kernel's values are current.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +18,13 @@ use crate::coherence::kernel::Action;
 use crate::coherence::probes::{WARN_AFTER, unless_killed};
 use crate::kernel::{Errno, NodeId};
 
-/// After a failed probe, writes and invalidations of the file wait for the barrier. The limit on that wait doubles
-/// with each failure. There is a limit because a probe can itself wait for a write or a demotion.
+/// After a failed probe, writes and invalidations of the file wait for the barrier, because they make the kernel
+/// discard replies. The limit on that wait, the *hold*, doubles with each failure. There is a limit because a probe can
+/// itself wait for a write or a demotion.
 const HOLD_FIRST: Duration = Duration::from_millis(2);
 const HOLD_MAX: Duration = Duration::from_millis(250);
-/// Probes fail for as long as a local truncate, fallocate or copy runs. After a few, the barrier pauses between them.
+/// Probes fail for as long as a local truncate, fallocate or copy runs. After this many failures, the barrier pauses
+/// between probes.
 const EAGER_PROBES: u32 = 3;
 const PAUSE: Duration = Duration::from_millis(2);
 
@@ -36,8 +39,8 @@ impl Drop for Holding<'_> {
 }
 
 impl KernelCache {
-    /// Lets a barrier finish whose probes keep failing. To be awaited, with no lock held, before anything that makes
-    /// the kernel discard replies.
+    /// Waits for a barrier whose probes keep failing, so that it can finish. Await this, with no lock held, before any
+    /// action that makes the kernel discard replies.
     pub(in super::super) async fn yield_to_barrier(&self, node: NodeId) {
         let Some(barrier) = self.with_held(node, |held| held.barrier.upgrade()).flatten() else { return };
         let passed = barrier.passed.notified();
@@ -47,7 +50,7 @@ impl KernelCache {
         }
     }
 
-    /// The attribute barrier: returns when the kernel's attributes are at least as recent as the last report.
+    /// Returns when the kernel's attributes are at least as recent as the last ones that the daemon has reported.
     ///
     /// # Errors
     /// `EINTR` if the requester was killed; the error of the probe's request.
@@ -56,7 +59,7 @@ impl KernelCache {
             return Ok(());
         }
         if let Some(update) = self.with_held(node, |held| held.size.take_overdue(self.now())).flatten() {
-            // The requester may hold the inode lock.
+            // This probe waits for the inode lock, which the requester may hold, so it runs in the background.
             let cache = Arc::clone(self);
             self.clock.spawn(async move {
                 if cache.probe(node, Action::PassInodeLock).await.is_ok() {
@@ -72,8 +75,8 @@ impl KernelCache {
         unless_killed(self.probe_until_current(node, &barrier.unwrap_or_default())).await
     }
 
-    /// The barrier of a lock grant. It also waits for a local update that could replace the size afterwards,
-    /// which is possible only because the requester does not hold the inode lock.
+    /// The barrier for a file lock grant. It first waits for a pending local update, which could replace the size
+    /// afterwards. That wait is possible only because the requester does not hold the inode lock.
     ///
     /// # Errors
     /// As [`KernelCache::attribute_barrier`].
@@ -108,7 +111,7 @@ impl KernelCache {
             {
                 let mut progress = barrier.progress.lock();
                 let has_size = reported.is_some_and(|reported| reported.size == found.size);
-                // A probe through an idmapped mount sees another owner.
+                // A probe through an idmapped mount sees a different owner, so an equal ctime is accepted instead.
                 let has_access = reported.is_some_and(|reported| {
                     reported.permissions == found.permissions
                         && (reported.owner == found.owner || reported.ctime == found.ctime)
@@ -144,7 +147,7 @@ impl KernelCache {
 }
 
 impl Coherence {
-    /// A file lock was granted: gives the kernel the file's current size before the process continues.
+    /// Gives the kernel the file's current size after a file lock was granted, before the process continues.
     pub(crate) async fn locked(&self, node: NodeId, ino: InodeNo) -> Result<(), Errno> {
         let Some(cache) = self.shared() else { return Ok(()) };
         cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;

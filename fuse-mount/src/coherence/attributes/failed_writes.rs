@@ -1,5 +1,7 @@
-//! After a failed extending O_DIRECT write, the kernel truncates the file to its `i_size`. On a shared mount that would
-//! discard a peer's appends, so the daemon ignores the request.
+//! Recognises the truncation that the kernel issues after a failed write.
+//!
+//! After a failed extending `O_DIRECT` write, the kernel truncates the file to its `i_size`. On a shared mount that
+//! would discard a peer's appends, so the daemon ignores the request.
 
 use std::collections::VecDeque;
 
@@ -18,7 +20,7 @@ pub(crate) struct FailedWrites {
 }
 
 impl FailedWrites {
-    /// A write of `process` is about to fail.
+    /// Records that a write of `process` is about to fail.
     pub(crate) fn expect_truncation(&self, node: NodeId, process: Process) {
         let mut threads = self.threads.lock();
         threads.retain(|failed| *failed != (process.pid, node));
@@ -28,7 +30,8 @@ impl FailedWrites {
         }
     }
 
-    /// Whether `change` may come from the kernel. It can also come from a process that truncates after the error.
+    /// Whether `change` may be the kernel's truncation. It can also come from a process that truncates after the error.
+    /// Consumes the record of the failed write.
     pub(super) fn is_expected(&self, node: NodeId, change: &SetAttr, process: Process) -> bool {
         let has_failed = {
             let mut threads = self.threads.lock();

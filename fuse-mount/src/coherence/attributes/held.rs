@@ -1,4 +1,7 @@
-//! The size, mode and owner that the kernel holds for one inode.
+//! Tracks the size, mode and owner that the kernel has cached for one inode.
+//!
+//! A *report* is a reply whose attributes the kernel may discard, and an *update* is a request whose reply it always
+//! applies. A *probe* reads the kernel's values through the daemon's own mount.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -9,7 +12,7 @@ use tokio::sync::Notify;
 
 use super::size::SizeState;
 
-/// What the kernel holds of an inode.
+/// The daemon's record of the attributes that the kernel has cached for an inode.
 #[derive(Debug)]
 pub(crate) struct Held {
     pub(super) ino: u64,
@@ -19,23 +22,23 @@ pub(crate) struct Held {
     pub(super) owner: Ownership,
     pub(super) is_owner_exact: bool,
     pub(super) permissions: u32,
-    /// Counts the changes of mode or owner, and those among them that the kernel is known to hold.
+    /// The number of changes of mode or owner, and the number of the last change that the kernel is known to hold.
     pub(super) access_changes: u64,
     pub(super) access_confirmed: u64,
-    /// The change that the last reply to an update carries.
+    /// The number of the change that the last reply to an update carries.
     pub(super) access_replied: u64,
     /// A SETATTR that sets the size is being served.
     pub(super) is_truncating: bool,
     /// No READ has returned data beyond this offset since the last truncation.
     pub(super) read_end: u64,
-    /// The mtime of the last reply, and the number of further reads that may get it in place of a newer one.
+    /// The mtime of the last reply, and the number of further reads whose GETATTR may return it instead of a newer one.
     pub(super) mtime: Timestamp,
     pub(super) mtime_repeats: u64,
     pub(super) barrier: Weak<Barrier>,
     /// Counts reports and replies to updates.
     pub(super) replies: u64,
-    /// The last report, if it was read after every other reply. A probe repeats it instead of asking the glock's
-    /// holder again, which would force a demotion.
+    /// The last report, if it was read after every other reply. The reply to a probe repeats it, because asking the
+    /// peer that holds the glock again would force a demotion.
     pub(super) latest: Option<Box<Attr>>,
 }
 
@@ -49,7 +52,7 @@ impl Held {
         self.read_end
     }
 
-    /// The mtime of the last reply, if one more read may get it.
+    /// Returns the mtime of the last reply and uses up one repeat. `None` if no repeat is left.
     pub(crate) fn repeat_mtime(&mut self) -> Option<Timestamp> {
         self.mtime_repeats = self.mtime_repeats.checked_sub(1)?;
         Some(self.mtime)
@@ -77,7 +80,7 @@ pub(super) const fn owner_of(attr: &Attr) -> Ownership {
     Ownership { uid: attr.uid, gid: attr.gid }
 }
 
-/// Shared by the requests that wait for one inode's attributes.
+/// The state of one inode's attribute barrier, shared by the requests that wait in it.
 #[derive(Debug, Default)]
 pub(super) struct Barrier {
     /// Held by the request that runs probes.
@@ -88,7 +91,7 @@ pub(super) struct Barrier {
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// Probes are numbered from 1.
+    /// The numbers of the last probe that has started and of the last that has succeeded. Probes are numbered from 1.
     pub(super) started: u64,
     pub(super) succeeded: u64,
     /// How long a write or an invalidation waits for the barrier.

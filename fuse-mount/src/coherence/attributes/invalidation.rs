@@ -1,4 +1,4 @@
-//! The invalidation of attributes, and its repetition while the kernel does not know the inode yet.
+//! Invalidates the kernel's attributes, and retries while the kernel does not know the inode yet.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::coherence::timeouts::Time;
 use crate::kernel::NodeId;
 
 impl Table {
-    /// An invalidation has failed, because a reply that names `node` is still unapplied. Returns the directories whose
-    /// attributes must be invalidated next.
+    /// Records that an invalidation has failed, because the kernel has not yet applied the reply that introduces
+    /// `node`. Returns the directories whose attributes must be invalidated next.
     pub(in super::super) fn miss_invalidation(&mut self, node: NodeId, now: Time) -> Vec<NodeId> {
         self.attributes.missed.insert(node);
         self.note_unapplied_reply(node, now)
@@ -19,17 +19,18 @@ impl Table {
 }
 
 impl KernelCache {
-    /// The part of a demotion that concerns attributes.
+    /// Invalidates the attributes for a glock demotion. They stay valid if the node keeps the glock shared.
     pub(in super::super) async fn invalidate_for_demotion(self: &Arc<Self>, node: NodeId, keeps_shared: bool) {
         let Some(kernel) = self.kernel() else { return };
         if keeps_shared || !self.table.lock().is_known(node) || mutant!(KeepAttributes) {
             return;
         }
         self.yield_to_barrier(node).await;
-        // This fails while the reply that names the inode, or the FORGET that ends it, is in flight.
+        // This fails while the reply that introduces the inode, or its last FORGET, is in flight.
         while !kernel.invalidate_attributes(node) && !mutant!(InvalidateOnce) {
             let Some(expiry) = self.table.lock().timeout(node).and_then(|timeout| timeout.expiry) else { break };
-            // A listing is applied after the lookups of its names, which can wait for the peer that wants this glock.
+            // Stop waiting: the kernel applies a READDIRPLUS reply only after concurrent lookups of its entries, and
+            // those can wait for the peer that has requested this glock.
             if self.now() >= expiry {
                 self.defer_invalidation(kernel, node);
                 break;
@@ -39,13 +40,15 @@ impl KernelCache {
         self.table.lock().timeout(node).into_iter().for_each(Timeout::clear);
     }
 
-    /// Invalidates all attributes, and with them all dentries. For a node whose locks peers get before its lease ends.
+    /// Invalidates all attributes, so that the kernel also uses no dentry without a request. For a node whose locks
+    /// pass to peers before its lease ends.
     pub(crate) fn invalidate_all_attributes(&self) {
         let nodes = self.table.lock().with_timeout(self.now());
         self.kernel().inspect(|kernel| nodes.into_iter().for_each(|node| _ = kernel.invalidate_attributes(node)));
     }
 
-    /// Leaves an invalidation to the requests through which a process reaches the inode, and to a task.
+    /// Leaves a failed invalidation to a background task, and to the requests through which a process reaches the
+    /// inode.
     fn defer_invalidation(self: &Arc<Self>, kernel: &dyn Kernel, node: NodeId) {
         let mut table = self.table.lock();
         let (has_task, parents) = (table.attributes.has_missed(), table.miss_invalidation(node, self.now()));

@@ -1,9 +1,9 @@
-//! The attributes that the kernel caches.
+//! Keeps the kernel's attribute cache coherent.
 //!
 //! | Concern | Module |
 //! | --- | --- |
-//! | The state | `state`, `held`, `size` |
-//! | How long the kernel may use them | `timeouts`, `invalidation` |
+//! | The state | `state`, `cached`, `size` |
+//! | How long the kernel may use attributes | `timeouts`, `invalidation` |
 //! | Replies that the kernel may discard, and those that it always applies | `reports`, `updates` |
 //! | The wait until the kernel has the current size, mode and owner | `barrier` |
 //! | Calls in which the kernel acts on outdated values | `reads`, `failed_writes`, `owners` |

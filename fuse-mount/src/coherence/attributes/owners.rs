@@ -1,4 +1,5 @@
-//! Requests that the kernel may have checked against a previous owner.
+//! Authorises requests, such as a chmod, that the kernel may have checked against an owner that a peer has since
+//! changed.
 
 use fs_core::attr::Ownership;
 
@@ -15,8 +16,8 @@ impl KernelCache {
         self.with_held(node, |held| held.is_owner_exact.then_some(held.owner)).flatten()
     }
 
-    /// Whether the kernel now holds the owner `current`, for a request that holds the inode lock. The kernel may still
-    /// have checked that request against the previous owner.
+    /// Returns whether the kernel now holds the owner `current`. The probe takes no lock, because the request holds the
+    /// inode lock. The kernel may still have checked that request against the previous owner.
     async fn confirm_owner(&self, node: NodeId, current: Ownership) -> bool {
         let found = unless_killed(self.probe(node, Action::Nothing)).await;
         let is_held = matches!(found, Ok(Some((found, _))) if found.owner == current);
@@ -34,13 +35,13 @@ impl Coherence {
         self.shared()?.owner(node)
     }
 
-    /// Authorises a request that the kernel may have checked against a previous owner.
+    /// Authorises a request that the kernel may have checked against a previous owner. `owner` is the current one.
     pub(crate) async fn check_owner(&self, node: NodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
         if process.counts_as(owner) {
             return Ok(());
         }
-        // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. After ESTALE it
-        // checks and repeats a call that names a path.
+        // Only the kernel knows the credentials that apply below overlayfs or on an idmapped mount. After ESTALE it
+        // repeats a path-based call, including the permission check.
         match self.shared() {
             Some(cache) if cache.confirm_owner(node, owner).await => Err(Errno::STALE),
             _ => Err(Errno::PERM),

@@ -1,4 +1,6 @@
-//! READs whose end contradicts the kernel's `i_size`.
+//! Delays page cache READs whose end contradicts the kernel's `i_size`, because a peer has resized the file.
+//!
+//! The daemon reads and refreshes `i_size` with *probes*: statx(2) calls on its own mount.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +12,10 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
 use crate::kernel::{Errno, NodeId};
 
-/// A kernel that discards this many sizes over this time has a local resize in progress, which may wait for a read.
+/// If the kernel discards this many sizes, over at least this time, a local resize is in progress. That resize may be
+/// waiting for the read.
 const DISCARDS_MAX: (u32, Duration) = (8, Duration::from_millis(100));
-/// A read that waits longer for the size to change is itself in the way.
+/// A READ that has waited this long for `i_size` to change is assumed to block that change itself.
 const READ_MAX: Duration = Duration::from_secs(1);
 
 impl KernelCache {
@@ -20,18 +23,20 @@ impl KernelCache {
         self.with_held(node, |held| held.read_end = held.read_end.max(end));
     }
 
-    /// The file was truncated to `size`. Returns whether the kernel may hold that size already, and data beyond it.
+    /// Records a truncation to `size`. Returns whether the kernel may already hold that size, and cached data beyond
+    /// it.
     pub(in super::super) fn note_cut(&self, node: NodeId, size: u64) -> bool {
         self.with_held(node, |held| std::mem::replace(&mut held.read_end, size) > size && held.size.may_be(size))
             == Some(true)
     }
 
-    /// A page cache read ends early, at `end`. Returns when `i_size` is no larger than the file: the kernel fills the
-    /// pages with zeroes, and does not lower `i_size` itself if the inode was invalidated during the read. Zeroes are
-    /// right where the file has grown since, because a write to those pages waits for the read.
+    /// Handles a page cache READ that ends early, at `end`. Returns when `i_size` is no larger than the file. Otherwise
+    /// a process would read zeroes beyond EOF: the kernel fills the rest of the pages with zeroes, and does not lower
+    /// `i_size` itself if the inode was invalidated during the read. Zeroes are correct where the file has grown since,
+    /// because a write to those pages waits for the read.
     ///
     /// # Errors
-    /// As [`KernelCache::hold_read`].
+    /// As [`KernelCache::delay_read`].
     pub(in super::super) async fn short_read(self: &Arc<Self>, fs: &Fs, ino: InodeNo, end: u64) -> Result<(), Errno> {
         let node = NodeId(ino.get());
         let is_in_doubt = self.with_held(node, |held| {
@@ -42,8 +47,8 @@ impl KernelCache {
         if is_in_doubt != Some(true) || mutant!(SkipShortRead) {
             return Ok(());
         }
-        if !self.hold_read(fs, ino, end, |held, size| held > size).await? {
-            // As on a local filesystem, a read beside a resize can return zeroes in place of the end of the file.
+        if !self.hold_read(fs, ino, end, |i_size, size| i_size > size).await? {
+            // As on a local filesystem, a read that races with a resize can return zeroes instead of EOF.
             self.invalidate_tail(node, end);
         }
         Ok(())
@@ -53,7 +58,8 @@ impl KernelCache {
     /// false if a local resize prevents that.
     ///
     /// # Errors
-    /// `EINTR` if the probes stall, which frees the pages. The kernel repeats a readahead, and the process a read.
+    /// `EINTR` if the probes stall. The error unlocks the pages; the kernel then repeats a readahead, and the process a
+    /// read.
     pub(in super::super) async fn hold_read(
         &self,
         fs: &Fs,
@@ -67,7 +73,8 @@ impl KernelCache {
         if !contradicts(held_size().await?, end) {
             return Ok(true);
         }
-        // A refresh that changes the size then waits for this read's pages, so a second probe has to watch.
+        // A refresh that changes the size then blocks on this read's locked pages, so a second probe watches for the
+        // change.
         let refresh = async {
             let (mut discards, until) = (0, self.now() + DISCARDS_MAX.1);
             while self.probe_from(held_size().await?, node, Action::Refresh).await?.is_some() {
@@ -79,9 +86,9 @@ impl KernelCache {
             Ok(true)
         };
         let watch = async {
-            while let held = held_size().await?
-                && contradicts(held, end)
-                && contradicts(held, fs.getattr(ino).await?.size_bytes)
+            while let i_size = held_size().await?
+                && contradicts(i_size, end)
+                && contradicts(i_size, fs.getattr(ino).await?.size_bytes)
             {}
             Ok(true)
         };

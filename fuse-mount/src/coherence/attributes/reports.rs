@@ -1,4 +1,4 @@
-//! Reports: replies with attributes that the kernel may discard.
+//! Records *reports*: replies to GETATTR, LOOKUP and READDIRPLUS, whose attributes the kernel may discard.
 
 use std::sync::Weak;
 
@@ -22,7 +22,7 @@ impl Inode {
 }
 
 impl KernelCache {
-    /// The kernel has this inode from an earlier daemon, with an unknown size and owner.
+    /// Records an inode that the kernel has from an earlier daemon, with an unknown size, mode and owner.
     pub(in super::super) fn inherit(&self, node: NodeId, attr: &Attr) {
         self.report(node, attr, 1);
         self.with_held(node, |held| {
@@ -36,8 +36,8 @@ impl KernelCache {
         self.table.lock().inodes.get_mut(&node)?.held.as_mut().map(work)
     }
 
-    /// To be called before each reply that carries attributes which the kernel may discard. The reply gives the kernel
-    /// `lookups` references.
+    /// Records a report. Call this before each reply that carries attributes which the kernel may discard. The reply
+    /// gives the kernel `lookups` references.
     pub(in super::super) fn report(&self, node: NodeId, attr: &Attr, lookups: u64) {
         let (owner, probe) = (owner_of(attr), self.running_probe());
         let mut table = self.table.lock();
@@ -82,7 +82,8 @@ impl KernelCache {
         }
     }
 
-    /// Reports the attributes that `read` returns, for a request that goes on to a barrier.
+    /// Records the attributes that `read` returns as a report, for a request that then enters the attribute barrier.
+    /// The barrier's own probe reuses that result instead of awaiting `read`, unless another reply came in between.
     ///
     /// # Errors
     /// Those of `read`.
@@ -108,8 +109,8 @@ impl KernelCache {
         Ok(attr)
     }
 
-    /// Whether a reply may change attributes that the kernel acts on. It then needs a timeout of zero: the kernel marks
-    /// attributes valid before it stores them, and reads both without a lock.
+    /// Whether the kernel may act on outdated attributes, which a reply would change. That reply then needs a timeout
+    /// of zero: the kernel marks attributes valid before it stores them, and reads both without a lock.
     pub(super) fn is_in_doubt(&self, node: NodeId) -> bool {
         self.table.lock().inodes.get(&node).is_some_and(|inode| inode.is_in_doubt())
     }

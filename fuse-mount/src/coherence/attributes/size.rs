@@ -1,13 +1,17 @@
-//! What the daemon can prove about the kernel's `i_size` of one file. A state machine without I/O.
+//! Tracks what the daemon can prove about the kernel's `i_size` of one file. A state machine without I/O.
 //!
-//! The kernel changes `i_size` in two ways, both in the caller's thread and at an unknown time after the daemon's reply:
+//! The kernel changes `i_size` in two ways, both in the caller's thread and at an unknown time after the daemon's
+//! reply:
 //! * A *report* (a reply to GETATTR, LOOKUP or READDIRPLUS) is discarded if the inode was updated or invalidated after
 //!   the request was issued.
-//! * An *update* (a reply to WRITE, SETATTR, FALLOCATE, COPY_FILE_RANGE or LINK) is always applied, and so discards
-//!   the reports in flight. The caller holds the inode lock until then, so a file has one update at a time.
+//! * An *update* (a reply to WRITE, SETATTR, FALLOCATE, COPY_FILE_RANGE or LINK) is always applied, and so discards the
+//!   reports in flight. The caller holds the inode lock until then, so a file has one update at a time.
 //!
 //! Asynchronous direct writes look like other writes, but can overlap later updates. Those within `i_size` never change
 //! it. An extending one holds the inode lock, and the kernel applies its parts together after the last reply.
+//!
+//! Where the replies prove nothing, a *probe* (a system call by the daemon on its own mount) reads `i_size` or waits
+//! for the inode lock.
 
 use std::time::Duration;
 
@@ -38,7 +42,7 @@ struct Update {
     effect: Effect,
     /// [`SizeState::version`] when the effect became known.
     version: u64,
-    /// The kernel may have taken this write for one within `i_size`.
+    /// The kernel may have treated this write as one within `i_size`, which does not change the size.
     is_optional: bool,
     replied: Option<Time>,
 }
@@ -49,11 +53,11 @@ pub(crate) struct SizeState {
     size: u64,
     /// The kernel holds `size`, and no report in flight carries another value.
     is_exact: bool,
-    /// Advances whenever `size` changes or is put in doubt.
+    /// Advances whenever `size` changes or becomes uncertain.
     version: u64,
     update: Option<Update>,
     updates: u64,
-    /// The position in the kernel's queue of the last update.
+    /// The position of the last update in the kernel's request queue.
     sequence: u64,
     /// The largest size that a report has lowered since the file was last closed.
     shrunk_from: u64,
@@ -120,7 +124,7 @@ impl SizeState {
         }
     }
 
-    /// The kernel may hold `size`, or has held it.
+    /// Records that the kernel may hold `size`, or has held it.
     pub(crate) fn note_former(&mut self, size: u64) {
         if let Err(index) = self.former.binary_search(&size) {
             self.former.insert(index, size);
@@ -128,14 +132,15 @@ impl SizeState {
         }
     }
 
-    /// The kernel has held `size` since `version`, and the calls that had read an earlier size have ended.
+    /// Clears the former sizes. The caller knows that the kernel has held `size` since `version`, and that the calls
+    /// that had read an earlier size have ended.
     pub(crate) fn drop_former(&mut self, version: u64, size: u64) {
         if self.version == version && self.size == size && self.is_settled() {
             self.former = Vec::new();
         }
     }
 
-    /// The pending update, and whether it has its reply.
+    /// The ID of the pending update, and whether the daemon has replied to it.
     pub(crate) fn pending(&self) -> Option<(u64, bool)> {
         self.update.map(|update| (update.id, update.replied.is_some()))
     }
@@ -150,23 +155,24 @@ impl SizeState {
         self.version
     }
 
-    /// A probe that started at `version` found its own report in the kernel.
+    /// Records that a probe which started at `version` has found its own report in the kernel.
     pub(super) const fn confirm(&mut self, version: u64) {
         self.is_exact |= self.version == version;
     }
 
-    /// The kernel may hold any size.
+    /// Records that the kernel may hold any size.
     pub(super) const fn doubt(&mut self) {
         self.is_exact = false;
         self.version += 1;
     }
 
-    /// `thread` sent a request from a new system call, so its earlier update is applied.
+    /// Records that `thread` has sent a request from a new system call, which proves that its earlier update is
+    /// applied.
     pub(crate) fn returned(&mut self, thread: u32) {
         self.apply_if(|update| update.replied.is_some() && thread != 0 && update.thread == thread);
     }
 
-    /// The update that a probe is to confirm now.
+    /// Returns the pending update if a probe is due to confirm it, and restarts its timer.
     pub(super) fn take_overdue(&mut self, now: Time) -> Option<u64> {
         let update =
             self.update.as_mut().filter(|update| update.replied.is_some_and(|at| now >= at + CONFIRM_AFTER))?;
@@ -174,19 +180,19 @@ impl SizeState {
         Some(update.id)
     }
 
-    /// The file has no open description left, so no write is in progress.
+    /// Records that the last open file description is closed, so no write is in progress.
     pub(crate) fn closed(&mut self) {
         self.apply_if(|update| matches!(update.effect, Effect::AtLeast(_)));
         self.drop_former(self.version, self.size);
         self.shrunk_from = 0;
     }
 
-    /// The inode lock was free at some time after update `id` began.
+    /// Records that the inode lock was free at some time after update `id` began, which proves that it is applied.
     pub(crate) fn unlocked(&mut self, id: u64) {
         self.apply_if(|update| update.id == id);
     }
 
-    /// The daemon is about to report `size`.
+    /// Records that the daemon is about to report `size`.
     pub(super) fn report(&mut self, size: u64) {
         if size != self.size || self.pending_change().is_some() {
             let pending = match self.update.map(|update| update.effect) {
@@ -203,7 +209,8 @@ impl SizeState {
         }
     }
 
-    /// A page cache read returns fewer bytes than requested, ending at `end`. The kernel may lower `i_size` to that.
+    /// Records that a page cache read returns fewer bytes than requested, up to `end`. The kernel may lower `i_size` to
+    /// that.
     pub(super) fn short_read(&mut self, end: u64) {
         if end < self.size || self.pending_change().is_some() {
             self.note_former(end);
@@ -211,7 +218,7 @@ impl SizeState {
         }
     }
 
-    /// An update begins, which proves that the one queued before it is applied. Returns its id.
+    /// Begins an update, which proves that the one queued before it is applied. Returns its ID.
     pub(super) fn begin(&mut self, thread: u32, sequence: u64, effect: Effect) -> u64 {
         self.updates += 1;
         // Only an asynchronous write can be overtaken: it has no effect, or a later part of the same call has a larger one.
@@ -227,7 +234,8 @@ impl SizeState {
         self.updates
     }
 
-    /// The daemon is about to reply to update `id`. `effect` is `None` if the request failed or did less than planned.
+    /// Records that the daemon is about to reply to update `id`. `effect` is `None` if the request failed or did less
+    /// than planned.
     pub(super) fn reply(&mut self, id: u64, effect: Option<Effect>, now: Time) {
         let Some(mut update) = self.update.filter(|update| update.id == id) else {
             // A complete write that a later update has replaced adds nothing to that one.

@@ -1,4 +1,4 @@
-//! [`SizeState`] against a model of the kernel, under seeded interleavings.
+//! Tests [`SizeState`] against a model of the kernel, under seeded interleavings.
 
 use super::*;
 

@@ -10,11 +10,12 @@ use crate::kernel::NodeId;
 
 #[derive(Debug, Default)]
 pub(crate) struct AttributeState {
-    /// The inodes whose attributes must be invalidated as soon as the kernel has them.
+    /// The inodes whose invalidation has failed. It must be repeated as soon as the kernel knows them.
     pub(super) missed: BTreeSet<NodeId>,
-    /// For each thread, the change of mode or owner that its last reply carries, by its number in the inode's record.
+    /// For each thread, the inode and the number (`access_changes`) of the mode or owner change that its last reply
+    /// carries.
     pub(super) unapplied_access: HashMap<u32, (NodeId, u64)>,
-    /// When the last attributes expire.
+    /// The latest expiry of any short attribute timeout.
     pub(super) last_expiry: Time,
 }
 
@@ -44,9 +45,10 @@ pub(crate) struct Timeout {
     pub(super) updated: Ticket,
     /// When the short timeout of the attributes ends, unless they were invalidated.
     pub(super) expiry: Option<Time>,
-    /// They may have a long timeout instead.
+    /// The attributes may have a long timeout instead, which outlasts `expiry`.
     pub(super) is_retained: bool,
-    /// Whether the file was opened since its last refresh while closed, and after how many of those in a row.
+    /// Whether the file was opened since its attributes were last refreshed while it was closed, and how many
+    /// consecutive such refreshes were followed by an open.
     pub(super) was_opened: bool,
     pub(super) opens: u8,
     /// The kernel has read an ACL, which has no timeout, since the last invalidation.
@@ -54,7 +56,7 @@ pub(crate) struct Timeout {
 }
 
 impl Timeout {
-    /// The kernel has dropped the attributes.
+    /// Records that the kernel has dropped the attributes.
     pub(crate) const fn clear(&mut self) {
         self.expiry = None;
     }
@@ -63,12 +65,12 @@ impl Timeout {
         self.expiry.is_none()
     }
 
-    /// The kernel has dropped the attributes that had a long timeout.
+    /// Records that the kernel has dropped the attributes that had a long timeout.
     pub(crate) const fn end_retention(&mut self) {
         self.is_retained = false;
     }
 
-    /// The kernel is about to read an ACL.
+    /// Records that the kernel is about to read an ACL.
     pub(crate) const fn note_acl(&mut self) {
         self.has_acl = true;
     }

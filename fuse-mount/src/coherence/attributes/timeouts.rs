@@ -1,6 +1,7 @@
-//! The timeouts that replies give to attributes.
+//! Chooses the timeouts that replies give to attributes.
 //!
-//! A closed file's attributes can get a long timeout under the invariants of `dentries::retention`.
+//! A short timeout ends within the lease. A closed file's attributes can get a long one (they are *retained*), under
+//! the invariants of `dentries::retention`.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use crate::coherence::table::{Inode, Table};
 use crate::coherence::timeouts::{TIMEOUT_LONG, TIMEOUT_MAX, Time};
 use crate::kernel::NodeId;
 
-/// A file that was opened after this many refreshes in a row gets short timeouts, which its next OPEN need not end.
-/// In a listing, which renews them cheaply, one open suffices.
+/// A file that was opened after this many consecutive refreshes gets short timeouts, which its next OPEN need not
+/// invalidate. In READDIRPLUS, which renews timeouts cheaply, one open suffices.
 const OPENS_MAX: u8 = 3;
 
 impl Table {
@@ -23,7 +24,8 @@ impl Table {
         self.inodes.get_mut(&node).map(|inode| &mut inode.timeout)
     }
 
-    /// The timeout, at most `limit`, for attributes that were read after `ticket`.
+    /// Returns and records the timeout, at most `limit`, for attributes that were read after `ticket` was taken. It is
+    /// zero if a demotion or a local update may have outdated them since.
     pub(in super::super) fn grant_attributes(
         &mut self,
         (node, attr): (NodeId, &Attr),
@@ -39,8 +41,9 @@ impl Table {
         let Some(Inode { grant, timeout, .. }) = self.inodes.get_mut(&node).map(Box::as_mut) else {
             return Duration::ZERO;
         };
-        // The kernel marks attributes valid before it stores them, so caching a file that peers keep changing would
-        // let a concurrent stat(2) see the previous ones. A directory is needed for every path through it.
+        // The kernel marks attributes valid before it stores them, so caching a file that peers keep changing would let
+        // a concurrent stat(2) see the previous ones. A contended directory is still cached, because every path through
+        // it needs its attributes.
         let is_outdated = !grant.is_held_since(ticket) || timeout.updates > 0 || timeout.updated > ticket;
         if is_outdated || !is_directory && grant.is_contended(now) {
             return Duration::ZERO;
@@ -51,7 +54,8 @@ impl Table {
         limit
     }
 
-    /// Extends the timeout that [`Table::grant_attributes`] has just returned for a regular file, if it may.
+    /// Extends the timeout that `grant_attributes` has just returned for a regular file to a long one, if that is
+    /// allowed.
     fn retain_attributes(&mut self, node: NodeId, is_listed: bool) -> Option<Duration> {
         if !self.dentries.allows_long_timeouts() {
             return None;
@@ -68,7 +72,7 @@ impl Table {
         Some(TIMEOUT_LONG)
     }
 
-    /// A file is being opened. Returns whether its attributes must be invalidated.
+    /// Records an open of a file. Returns whether its attributes have a long timeout, and so must be invalidated.
     pub(in super::super) fn note_open(&mut self, node: NodeId) -> bool {
         let Some(timeout) = self.timeout(node) else { return false };
         let (is_first, is_retained) = (!std::mem::replace(&mut timeout.was_opened, true), timeout.is_retained);
@@ -78,8 +82,8 @@ impl Table {
         is_retained
     }
 
-    /// A local request is about to change attributes. A peer can read them before the kernel has applied the reply, so
-    /// the old ones must go first. Returns whether they have had a timeout.
+    /// Records that a local request is about to change attributes. A peer can read the new values before the kernel has
+    /// applied the reply, so the cached ones must be invalidated first. Returns whether they have had a timeout.
     pub(super) fn begin_update(&mut self, node: NodeId) -> bool {
         self.timeout(node).is_some_and(|timeout| {
             timeout.updates += 1;
@@ -92,7 +96,7 @@ impl Table {
         self.timeout(node).into_iter().for_each(|it| (it.updates, it.updated) = (it.updates.saturating_sub(1), ticket));
     }
 
-    /// The inodes whose attributes have not expired.
+    /// The inodes whose attributes may not have expired.
     pub(super) fn with_timeout(&self, now: Time) -> Vec<NodeId> {
         self.select(|inode| {
             inode.timeout.expiry.is_some_and(|expiry| inode.timeout.is_retained || now < expiry + TIMEOUT_MAX)
@@ -108,14 +112,14 @@ impl KernelCache {
         ticket: Ticket,
         limit: Duration,
     ) -> Duration {
-        // A probe may repeat an earlier reply.
+        // The reply to a probe may repeat an earlier reply, so it must not be cached.
         if self.is_in_doubt(node) || self.serves_probe() {
             return Duration::ZERO;
         }
         self.table.lock().grant_attributes((node, attr), ticket, limit.min(self.timeout_limit()), self.now())
     }
 
-    /// Extends the `timeout` of a closed file's attributes.
+    /// Returns a long timeout instead of `timeout` if the attributes are those of a closed file that qualifies.
     pub(in super::super) fn retained(&self, node: NodeId, attr: &Attr, timeout: Duration, is_listed: bool) -> Duration {
         if timeout.is_zero() || attr.kind != FileKind::Regular {
             return timeout;
@@ -125,7 +129,7 @@ impl KernelCache {
 }
 
 impl Coherence {
-    /// The kernel is about to read an ACL.
+    /// Records that the kernel is about to read an ACL, which it caches without a timeout.
     pub(crate) fn reads_acl(&self, node: NodeId) {
         if let Some(cache) = self.shared() {
             cache.table.lock().timeout(node).into_iter().for_each(Timeout::note_acl);

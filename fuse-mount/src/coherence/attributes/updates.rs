@@ -1,4 +1,4 @@
-//! Updates: requests whose reply the kernel always applies to its attributes.
+//! Records *updates*: requests, such as WRITE and SETATTR, whose reply the kernel always applies to its attributes.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::coherence::table::Table;
 use crate::coherence::timeouts::SHORT;
 use crate::kernel::{Attributes, Entry, Errno, NodeId, Process, requester};
 
-/// Beyond this many threads, probes confirm their changes of mode or owner.
+/// Limits `unapplied_access`. When it is full it is cleared, and probes confirm those changes of mode or owner instead.
 const THREADS_MAX: usize = 4096;
 
 impl Table {
-    /// `thread` has sent a new request, so the kernel has applied its last reply.
+    /// Records that `thread` has sent a new request, so the kernel has applied the mode and owner in its last reply.
     pub(super) fn confirm_access(&mut self, thread: u32) {
         if let Some((node, change)) = self.attributes.unapplied_access.remove(&thread)
             && let Some(held) = self.inodes.get_mut(&node).and_then(|inode| inode.held.as_mut())
@@ -29,7 +29,7 @@ impl Table {
     }
 }
 
-/// A request whose reply the kernel always applies to `i_size`. To be dropped just before the reply.
+/// An update in progress: a request whose reply the kernel always applies to `i_size`. Drop it just before the reply.
 #[derive(Debug)]
 pub(crate) struct Updating<'a> {
     cache: &'a KernelCache,
@@ -37,22 +37,23 @@ pub(crate) struct Updating<'a> {
     id: u64,
     effect: Option<Effect>,
     is_truncation: bool,
-    /// It changes more than the times.
+    /// The update may change more than the timestamps.
     is_visible: bool,
 }
 
 impl Updating<'_> {
-    /// The request sets the size.
+    /// Marks the request as one that sets the size.
     pub(crate) fn truncates(&mut self) {
         self.is_truncation = self.cache.with_held(self.node, |held| held.is_truncating = true).is_some();
     }
 
-    /// The request succeeded with this effect. Without this call, the size is in doubt afterwards.
+    /// Records that the request succeeded with `effect`. Without this call, it counts as failed, which can make the
+    /// size uncertain.
     pub(crate) fn succeeded(mut self, effect: Effect) {
         self.effect = Some(effect);
     }
 
-    /// The request succeeded, and the kernel applies all of `attr`.
+    /// Records that the request succeeded, and that the kernel will apply all of `attr`.
     pub(crate) fn replies_with(self, attr: &Attr) {
         let change = self.cache.with_held(self.node, |held| {
             held.note_access(attr);
@@ -136,7 +137,7 @@ pub(crate) struct Replacement<'a> {
 }
 
 impl Replacement<'_> {
-    /// The request sets the size.
+    /// Marks the request as one that sets the size.
     pub(crate) async fn truncates(&mut self) {
         self.updating.iter_mut().for_each(Updating::truncates);
         if let Some(cache) = self.coherence.shared().filter(|_| mutant!(SlowTruncation)) {
@@ -144,7 +145,7 @@ impl Replacement<'_> {
         }
     }
 
-    /// The reply to SETATTR.
+    /// Builds the reply to SETATTR.
     pub(crate) fn attributes(self, attr: Attr) -> Attributes {
         if let Some(updating) = self.updating {
             updating.replies_with(&attr);
@@ -153,7 +154,7 @@ impl Replacement<'_> {
         Attributes { attr, valid: limit.map_or(self.coherence.plain_timeout(), |cache| cache.timeout_limit()) }
     }
 
-    /// The reply to LINK or CREATE. It consumes a reference to the inode.
+    /// Builds the reply to LINK or CREATE. It consumes a reference to the inode.
     pub(crate) fn entry(self, attr: Attr) -> Entry {
         let entry = self.coherence.entry(attr, Ticket::default(), Duration::ZERO);
         self.attributes(attr);

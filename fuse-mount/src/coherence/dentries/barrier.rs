@@ -1,9 +1,9 @@
 //! The directory barrier: invalidates the dentries that a peer has changed, before the kernel can use them again.
 //!
 //! Invalidating a dentry takes the directory's inode lock, which a local request may hold while it waits for a peer. A
-//! demotion therefore invalidates only the directory's attributes. The kernel refreshes them before it uses a dentry,
-//! and that request waits here, holding no glock. A create or an unlink refreshes them once more, with the inode lock
-//! held, and so can block the invalidation that it waits for. [`super::blockage`] resolves that.
+//! glock demotion therefore invalidates only the directory's attributes. The kernel refreshes them before it uses a
+//! dentry, and that request waits here, holding no glock. A create or an unlink refreshes them once more, with the
+//! inode lock held, and so can block the invalidation that it waits for. [`super::blockage`] resolves that.
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::Attr;
@@ -20,8 +20,8 @@ use crate::coherence::grant::Ticket;
 use crate::kernel::{NO_NAME, NodeId, requester};
 
 impl KernelCache {
-    /// Returns when the kernel has no dentry in `node` that a completed operation has outdated. `attr` was read after
-    /// `ticket`. The reply to a LOOKUP need not wait, because a GETATTR follows it.
+    /// Returns when the kernel has no dentry in the directory `node` that a completed operation has outdated. `attr`
+    /// was read after `ticket` was taken. The reply to a LOOKUP need not wait, because a GETATTR follows it.
     ///
     /// # Errors
     /// Those of reading the directory.
@@ -45,7 +45,8 @@ impl KernelCache {
             match step {
                 None => return Ok(()),
                 Some(Step::Compare(mut suspects)) => {
-                    // Comparing these in each barrier would keep taking the glock from a peer that creates files.
+                    // Old negative dentries are invalidated unchecked. Comparing them in each barrier would keep taking
+                    // the glock from a peer that creates files.
                     let mut changed: Dentries =
                         suspects.extract_if(.., |(_, it)| it.is_old_negative(self.now())).collect();
                     changed.extend(self.changed_dentries(fs, attr.ino, suspects).await?);
@@ -56,7 +57,8 @@ impl KernelCache {
                         None => Outcome::Done,
                     };
                     match outcome {
-                        // A local rename may have moved one of them to another name first.
+                        // A local rename may have moved one of the dentries to another name first. The loop then
+                        // repeats.
                         Outcome::Done if self.table.lock().drop_records(node, &changed, self.now()) => {
                             break Some(turn);
                         }
@@ -67,7 +69,7 @@ impl KernelCache {
                 Some(Step::AwaitChange(change)) => {
                     // The thread that made the change may need the barrier for its next one, with the inode lock held.
                     drop(turn);
-                    // No directory has this name, so the notification only passes through the inode lock.
+                    // No directory has an entry of this name, so the notification only waits for the inode lock.
                     match invalidate(vec![NO_NAME.into()], change.expiry).await? {
                         Outcome::Done => self.table.lock().applied(node, change),
                         Outcome::Retry => {}
@@ -86,11 +88,12 @@ impl KernelCache {
         Ok(())
     }
 
-    /// Ready after a moment if the running request need not wait for the barrier, and otherwise never.
+    /// Completes after a moment if the running request need not wait for the barrier, and otherwise never.
     async fn until_exempt(&self, is_lookup: bool) {
         if is_lookup || mutant!(ExemptPathWalk) { self.clock.sleep(POLL).await } else { std::future::pending().await }
     }
 
+    /// Returns the `suspects` that differ from the directory's current entries.
     pub(super) async fn changed_dentries(
         &self,
         fs: &Fs,
@@ -105,6 +108,7 @@ impl KernelCache {
     }
 }
 
+/// Awaits `wait`. Returns `None` if `exemption` completes first.
 pub(super) async fn unless<T>(exemption: impl Future<Output = ()>, wait: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;

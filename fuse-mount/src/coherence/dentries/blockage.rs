@@ -1,8 +1,9 @@
-//! A directory barrier whose invalidation cannot get the inode lock.
+//! Drops outdated dentries when the directory barrier's invalidation cannot get the directory's inode lock.
 //!
-//! The holder may wait for a peer, or for this barrier. A *forced lookup* drops a dentry without that lock: a probe
-//! looks the name up, and the daemon fails its permission check with ESTALE. The kernel repeats the call and now
-//! revalidates the dentry whatever its timeout. That fails too, so the kernel drops it, and only then takes the lock.
+//! The holder of that lock may wait for a peer, or for this barrier. A *forced lookup* drops a dentry without the lock:
+//! the daemon looks the name up through its own mount, and fails the GETATTR of the permission check with ESTALE. The
+//! kernel repeats the call and now revalidates the dentry whatever its timeout. The daemon fails that too, so the
+//! kernel drops the dentry, and only then takes the lock.
 //!
 //! Requests then pass the barrier. The directory stays unchecked until the invalidation has ended.
 //!
@@ -31,9 +32,9 @@ use crate::kernel::NodeId;
 
 const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 const FORCE_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// No short timeout lasts longer.
+/// How long a request waits for a blocked invalidation before it fails. No short timeout lasts longer.
 const BLOCKED_MAX: Duration = TIMEOUT_MAX.saturating_add(GRACE);
-/// Each forced lookup occupies a thread until the lock is free.
+/// Limits the forced lookups, each of which occupies a thread until the inode lock is free.
 const FORCED_MAX: usize = 512;
 /// Limits the negative dentries of a directory. The remaining forced lookups are for inodes that are in use.
 pub(super) const NEGATIVE_MAX: usize = FORCED_MAX / 4 * 3;
@@ -45,12 +46,12 @@ pub(super) enum Outcome {
     Done,
     /// An earlier invalidation has ended, and this one was not sent.
     Retry,
-    /// It is still blocked, but the running request cannot reach an outdated dentry.
+    /// The invalidation is still blocked, but the running request cannot reach an outdated dentry.
     Pass,
 }
 
 impl KernelCache {
-    /// Invalidates `names` in `directory`, whose timeouts end at `expiry`.
+    /// Invalidates the dentries `names` in `directory`. Their timeouts end at `expiry`.
     ///
     /// # Errors
     /// Those of reading the directory. `Stale` if only an error can make the holder release the inode lock.
@@ -84,7 +85,7 @@ impl KernelCache {
             return Ok(outcome);
         }
         let blockage = earlier.or_else(|| self.blockage(node)).unwrap_or_else(|| self.begin_blockage(node, ended));
-        // For each request, so that the kernel's one retry waits again.
+        // Each request has its own deadline, so that the kernel's one retry after ESTALE waits again.
         let deadline = self.now() + BLOCKED_MAX;
         loop {
             let (change, is_changing) = self.last_change(node);
@@ -96,7 +97,8 @@ impl KernelCache {
                 self.changed_dentries(fs, directory, suspects).await?,
                 self.changed_dentries(fs, directory, taken).await?,
             );
-            // The local change itself may have moved that directory, whose mounts must stay.
+            // Do not force a subdirectory or symlink that the local change involves. That change may itself have moved
+            // the directory, whose mounts must stay.
             let may_force = taken.iter().all(|(_, record)| !record.is_path) && !mutant!(SkipForcedLookups);
             changed.extend(taken);
             let force = async { may_force && self.force_lookups(kernel, node, &blockage, (changed, change)).await };
@@ -139,7 +141,8 @@ impl KernelCache {
         table.directory_mut(node).map_or((None, false), |it| (it.changed.map(|(ticket, _)| ticket), it.changes > 0))
     }
 
-    /// Returns whether the kernel has none of the dentries that were found `changed` after the local `change`.
+    /// Drops the dentries in `changed`, which were compared after the local change `change`. Returns whether the kernel
+    /// has none of them left.
     async fn force_lookups(
         &self,
         kernel: &dyn Kernel,
@@ -177,7 +180,7 @@ impl KernelCache {
         true
     }
 
-    /// Returns when no earlier reply can add a dentry after its forced lookup.
+    /// Waits until the kernel has applied the earlier replies, so that none can add a dentry after its forced lookup.
     async fn await_appliers(&self, kernel: &dyn Kernel, node: NodeId) {
         let found = self.table.lock().directory_mut(node).map(|it| (it.appliers.clone(), Arc::downgrade(&it.unsent)));
         let (appliers, unsent) = found.unwrap_or_default();
@@ -193,7 +196,8 @@ impl KernelCache {
         }
     }
 
-    /// Counts the running GETATTR if it is a forced lookup's check of its directory. Returns whether it is the first.
+    /// Counts the running GETATTR if it is a forced lookup's permission check of its directory. Returns true for the
+    /// first one, which must fail with ESTALE.
     pub(in super::super) fn restarts_forced_lookup(&self, node: NodeId) -> bool {
         let probe = self.running_probe().filter(|probe| probe.name.is_some() && probe.node == node);
         probe.is_some_and(|probe| probe.checks.fetch_add(1, Ordering::SeqCst) == 0)

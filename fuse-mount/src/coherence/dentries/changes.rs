@@ -1,4 +1,7 @@
-//! Local changes of directory entries.
+//! Keeps the dentry records correct across local creates, links, removals and renames.
+//!
+//! The kernel changes its dentries itself, at an unknown time after the reply. A peer can take the directory's glock in
+//! between.
 
 use std::sync::Arc;
 
@@ -12,7 +15,7 @@ use crate::coherence::timeouts::Time;
 use crate::kernel::{NodeId, requester};
 use crate::takeover::StoredDentry;
 
-/// A name that a local change holds. Its record is out of the directory meanwhile.
+/// A directory entry that a local change involves. Its record is moved here from the directory for that time.
 #[derive(Debug)]
 pub(super) struct HeldName<'a> {
     pub(super) parent: NodeId,
@@ -21,8 +24,8 @@ pub(super) struct HeldName<'a> {
 }
 
 impl Table {
-    /// `thread` begins to change `names`, and holds the inode locks of their directories. Returns the ticket for
-    /// [`Table::end_change`], or `None` if a record may be outdated already.
+    /// Records that `thread` begins to change `entries`, holding the inode locks of their directories. Returns the
+    /// ticket for `end_change`, or `None` if a record may be outdated already.
     pub(super) fn begin_change(&mut self, names: &mut [HeldName<'_>], thread: u32, now: Time) -> Option<Ticket> {
         let ticket = self.tick();
         self.end_lookups(thread);
@@ -46,7 +49,7 @@ impl Table {
         names.iter().all(is_checked).then_some(ticket)
     }
 
-    /// Ends a change. `names` has the records of the dentries that the kernel keeps. Returns the directories whose
+    /// Ends a change. `entries` has the records of the dentries that the kernel keeps. Returns the directories whose
     /// attributes must be invalidated before the reply.
     pub(super) fn end_change(&mut self, names: &[HeldName<'_>], began: Option<Ticket>, now: Time) -> Vec<NodeId> {
         let is_held = |held: &HeldName<'_>| began.is_some_and(|began| self.is_held_since(held.parent, began));
@@ -83,7 +86,7 @@ impl Table {
 }
 
 impl Coherence {
-    /// Begins a local change of directory entries. It ends when the result is dropped, before the reply.
+    /// Begins a local change of directory entries. Dropping the result ends it, which must precede the reply.
     pub(crate) fn change<'a, const N: usize>(&'a self, names: [Name<'a>; N]) -> Change<'a, N> {
         let mut names = names.map(|(parent, name)| HeldName { parent, name, record: None });
         let begin =
@@ -105,19 +108,20 @@ pub(crate) struct Change<'a, const N: usize> {
     coherence: &'a Coherence,
     names: [HeldName<'a>; N],
     began: Option<Ticket>,
-    /// The kernel keeps these dentries if the daemon ends before its reply.
+    /// Keeps these dentries in the ledger until the reply, because the kernel keeps them if the daemon exits before
+    /// that.
     stored: [Option<Arc<StoredDentry>>; N],
     has_dentry: bool,
     has_succeeded: bool,
 }
 
 impl Change<'_, 1> {
-    /// The name was created or removed, which ends the timeout of its dentry.
+    /// Records that the entry was created or removed, which ends the timeout of its dentry.
     pub(crate) fn succeeded(mut self) {
         (self.names[0].record, self.has_succeeded) = (None, true);
     }
 
-    /// The same for UNLINK.
+    /// As `succeeded`, for UNLINK.
     pub(crate) fn unlinked(self) {
         if let (Some(cache), [held]) = (self.coherence.shared(), &self.names) {
             cache.table.lock().note_removal(held.parent, held.name);
@@ -125,7 +129,7 @@ impl Change<'_, 1> {
         self.succeeded();
     }
 
-    /// The same for RMDIR.
+    /// As `succeeded`, for RMDIR.
     pub(crate) fn removed_directory(self) {
         if let (Some(cache), [held]) = (self.coherence.shared(), &self.names) {
             cache.table.lock().dentries.locations.clear(&(held.parent, held.name.to_vec()));
@@ -135,7 +139,8 @@ impl Change<'_, 1> {
 }
 
 impl Change<'_, 2> {
-    /// The first name has replaced the second, or the two were exchanged. A moved dentry keeps its timeout.
+    /// Records that the first entry has replaced the second, or that the two were exchanged. A moved dentry keeps its
+    /// timeout.
     pub(crate) fn renamed(mut self, is_exchange: bool) {
         self.has_succeeded = true;
         let [source, target] = &mut self.names;
@@ -155,7 +160,7 @@ impl Change<'_, 2> {
 impl<const N: usize> Drop for Change<'_, N> {
     fn drop(&mut self) {
         if let Some(cache) = self.coherence.shared() {
-            // A failed request may have changed the directory all the same.
+            // A failed request may still have changed the directory.
             let began = self.began.filter(|_| self.has_succeeded);
             let (thread, now, mut table) = (requester::thread(), cache.now(), cache.table.lock());
             let unsent = self.names.each_ref().map(|held| {

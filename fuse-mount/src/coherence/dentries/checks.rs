@@ -1,4 +1,7 @@
-//! The steps of a directory's barrier. A state machine without I/O.
+//! Decides the steps of the directory barrier. A state machine without I/O.
+//!
+//! A directory is *unchecked* after a peer may have changed it. Its barrier compares the cached dentries that may be
+//! outdated, the *suspects*, with the directory, and invalidates those that differ.
 
 use std::sync::Arc;
 
@@ -28,7 +31,7 @@ impl Table {
         self.is_unchecked(node) || self.dentries.lookups.awaits_walk(node, now)
     }
 
-    /// The lock that serialises the barrier of `node`, if that needs one.
+    /// The lock that serialises the barrier of `node`. `None` if the directory needs no barrier.
     pub(super) fn checker(&self, node: NodeId) -> Option<Arc<tokio::sync::Mutex<()>>> {
         let directory = self.directory(node).filter(|directory| directory.check == Check::Unchecked)?;
         Some(Arc::clone(&directory.checker))
@@ -47,7 +50,7 @@ impl Table {
         Some(Step::Compare(self.suspects(node, now)))
     }
 
-    /// The records that a local change in progress has taken from the directory.
+    /// The records that a local change in progress has moved out of the directory.
     pub(super) fn taken(&self, node: NodeId) -> Dentries {
         self.directory(node).map_or(Vec::new(), |directory| directory.taken.clone())
     }
@@ -58,7 +61,8 @@ impl Table {
         let is_suspect = |record: &Record| match record.target {
             _ if record.is_inherited => true,
             None => !mutant!(TrustNegativeDentries),
-            // Unlink and rename take the inode's glock exclusively. Without the inode the kernel has no dentry.
+            // Unlink and rename take the target's glock exclusively, so a dentry is current if that glock was held
+            // throughout. If the kernel has evicted the target, it has no dentry.
             Some(target) => self.inodes.get(&target).is_some_and(|inode| {
                 !record.held_since.is_some_and(|since| inode.grant.is_held_since(since))
                     && !mutant!(TrustPositiveDentries)
@@ -70,14 +74,14 @@ impl Table {
         suspects
     }
 
-    /// The kernel has applied `change`, or its dentry has expired.
+    /// Records that the kernel has applied `change`, or that its dentry has expired.
     pub(super) fn applied(&mut self, node: NodeId, change: Unapplied) {
         if let Some(directory) = self.directory_mut(node) {
             directory.unapplied.take_if(|unapplied| *unapplied == change);
         }
     }
 
-    /// The kernel no longer has these names. Returns whether their records were still in place.
+    /// Drops the records of dentries that the kernel no longer has. Returns whether all of them were still in place.
     pub(super) fn drop_records(&mut self, node: NodeId, changed: &[(Box<[u8]>, Record)], now: Time) -> bool {
         let Some(directory) = self.directory_mut(node) else { return true };
         let before = directory.records.len();
@@ -93,15 +97,16 @@ impl Table {
     }
 
     /// Ends a barrier. The directory's glock was held at some time between `held_since` and the selection of the
-    /// suspects.
+    /// suspects. The directory becomes checked unless that glock was lost after `held_since`.
     pub(super) fn finish_check(&mut self, node: NodeId, held_since: Option<Ticket>) {
         if held_since.is_some_and(|ticket| self.is_held_since(node, ticket)) {
             self.directory_mut(node).into_iter().for_each(|directory| directory.check = Check::Checked);
         }
     }
 
-    /// A reply that names `node` is still unapplied, under the inode lock of a directory. Makes the barriers of those
-    /// directories wait for it, and returns them: their attributes must be invalidated next.
+    /// Records that the kernel has yet to apply a reply that introduces `node`, which it does under the inode lock of a
+    /// parent directory. Makes the barriers of those directories wait for that, and returns them: their attributes must
+    /// be invalidated next.
     pub(in super::super) fn note_unapplied_reply(&mut self, node: NodeId, now: Time) -> Vec<NodeId> {
         let names_it = |directory: &Directory| directory.records.values().any(|record| record.target == Some(node));
         let mut parents: Vec<_> =

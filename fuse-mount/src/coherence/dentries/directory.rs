@@ -1,4 +1,4 @@
-//! The dentries and the listing that the kernel may have cached for one directory.
+//! Tracks the dentries and the readdir results that the kernel may have cached for one directory.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -17,32 +17,33 @@ use crate::takeover::StoredDentry;
 /// How long a dentry with a long timeout is tracked. The kernel starts the timeout when the requester runs, which can
 /// be much later.
 pub(super) const TRACKED: Duration = Duration::from_secs(300);
-/// Further threads count as one that the daemon cannot see.
+/// Beyond this many `appliers`, the older half is merged into one entry for thread 0, which stands for an unknown
+/// thread.
 const APPLIERS_MAX: usize = 64;
 
 pub(super) type Records = HashMap<Box<[u8]>, Record>;
 pub(super) type Dentries = Vec<(Box<[u8]>, Record)>;
 
-/// A dentry that was given a timeout.
+/// The record of a dentry that was given a timeout.
 #[derive(Debug, Clone)]
 pub(super) struct Record {
     /// `None`: a negative dentry.
     pub(super) target: Option<NodeId>,
     /// The target is a directory or a symlink.
     pub(super) is_path: bool,
-    /// The target's glock was held after this ticket. `None`: it was not held.
+    /// The target's glock was held after this ticket was taken. `None`: it was not held.
     pub(super) held_since: Option<Ticket>,
     pub(super) expiry: Time,
-    /// Present if the timeout is long.
+    /// The dentry's entry in the ledger, which the next daemon inherits. Present if the timeout is long.
     pub(super) stored: Option<Arc<StoredDentry>>,
-    /// It is from an earlier daemon, so another file may have taken the target's block.
+    /// The dentry is from an earlier daemon, so another file may have reused the target's inode number.
     pub(super) is_inherited: bool,
-    /// A later LOOKUP has got no timeout, as that of a repeated rename does.
+    /// A later LOOKUP of this name has got a timeout of zero, as happens when the kernel repeats a rename.
     pub(super) is_refuted: bool,
 }
 
 impl Record {
-    /// Whether the target, which has the right number, is also the file of this type and generation.
+    /// Whether the target, whose inode number matches, is also the file of this type and generation.
     pub(super) fn is_same_file(&self, kind: FileKind, generation: u64) -> bool {
         let stored = self.stored.as_ref().and_then(|stored| stored.target());
         stored.is_none_or(|(_, stored)| kind == FileKind::Regular && stored == generation)
@@ -53,7 +54,7 @@ impl Record {
             && entry.is_none_or(|(_, link)| !self.is_inherited || self.is_same_file(link.kind, link.formal))
     }
 
-    /// Whether it is a negative dentry that a short timeout would have ended.
+    /// Whether this is a negative dentry with a long timeout, and so old that a short one would have expired.
     pub(super) fn is_old_negative(&self, now: Time) -> bool {
         self.target.is_none() && self.stored.is_some() && now + TRACKED >= self.expiry + TIMEOUT_MAX + GRACE
     }
@@ -63,7 +64,7 @@ impl Record {
     }
 }
 
-/// Whether the kernel may walk through the directory without asking.
+/// Whether the kernel may use the directory's cached dentries without a request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Check {
     /// Every cached dentry is correct.
@@ -73,24 +74,24 @@ pub(super) enum Check {
     Unchecked,
 }
 
-/// The kernel's cached listing.
+/// The state of the kernel's readdir cache for a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Listing {
     #[default]
     Empty,
-    /// Read after this time, and the directory has not changed since.
+    /// Filled after this time, and the directory has not changed since.
     Current(Time),
     Outdated,
     /// An OPENDIR is invalidating it.
     Clearing,
 }
 
-/// How a directory is opened.
+/// Whether an OPENDIR may use the readdir cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListingUse {
     Uncached,
     Cached,
-    /// Cached, once the old listing is invalidated.
+    /// It may, once the old contents are invalidated.
     AfterClearing,
 }
 
@@ -103,13 +104,13 @@ pub(super) struct Unapplied {
     pub(super) expiry: Time,
 }
 
-/// A blocked invalidation.
+/// An invalidation of dentries that is blocked on the directory's inode lock.
 pub(super) struct Blockage {
     pub(super) ended: Shared<Call<()>>,
     pub(super) forced: tokio::sync::Mutex<Forced>,
 }
 
-/// The dentries that forced lookups have dropped since a local change. A rename can bring one back.
+/// The dentries that forced lookups have dropped since the local change `since`. A later rename can bring one back.
 #[derive(Default)]
 pub(super) struct Forced {
     pub(super) since: Option<Ticket>,
@@ -124,32 +125,32 @@ pub(super) struct Directory {
     pub(super) records: Records,
     /// The approximate number of negative records. Each sweep counts them again.
     pub(super) negatives: usize,
-    /// The records that a local change in progress has taken.
+    /// The records that a local change in progress has moved out of `records`.
     pub(super) taken: Dentries,
     /// The threads that may hold the inode lock to apply a reply, with the time of that reply.
     pub(super) appliers: Vec<(u32, Time)>,
-    /// Each of those replies has a reference until it is sent.
+    /// Each of those replies holds a clone of this until it is sent.
     pub(super) unsent: Arc<()>,
     pub(super) blockage: Weak<Blockage>,
     pub(super) inherited_files: Vec<NodeId>,
-    /// The files that have had a short timeout or none since the listing was begun.
+    /// The files that have got a short timeout or none since the kernel began to fill the readdir cache.
     pub(super) short_entries: usize,
     /// Local changes in progress.
     pub(super) changes: u32,
     /// When the last local change began or ended.
     pub(super) changed: Option<(Ticket, Time)>,
     pub(super) unapplied: Option<Unapplied>,
-    /// The last name that this node has unlinked.
+    /// The name of the last entry that this node has unlinked.
     pub(super) removed: Vec<u8>,
     /// Subdirectories and symlinks get no timeout before this, because a peer has changed one.
     pub(super) paths_contended_until: Option<Time>,
     pub(super) listing: Listing,
-    /// Open descriptions that use the cached listing.
+    /// The open file descriptions that use the readdir cache.
     pub(super) listing_users: u32,
 }
 
 impl Directory {
-    /// A reply to `thread` adds or moves dentries. The result must be kept until it is sent.
+    /// Records that a reply to `thread` adds or moves dentries. Keep the result until the reply is sent.
     pub(super) fn note_applier(&mut self, thread: u32, now: Time) -> Arc<()> {
         self.appliers.retain(|(other, at)| *other != thread && now < *at + TIMEOUT_MAX + GRACE);
         if self.appliers.len() >= APPLIERS_MAX {
@@ -164,7 +165,7 @@ impl Directory {
         self.unapplied.filter(|unapplied| now < unapplied.expiry + GRACE)
     }
 
-    /// A peer may change the directory.
+    /// Records that a peer may change the directory.
     pub(super) fn lose(&mut self, now: Time) {
         if !self.records.is_empty() || self.listing_users > 0 || self.live_unapplied(now).is_some() {
             self.check = Check::Unchecked;
@@ -187,8 +188,9 @@ impl Directory {
         }
     }
 
-    /// An old description could append outdated entries to a new listing, so a new one starts only when all of those
-    /// are closed. A listing also ends with the timeouts of most entries: it replaces READDIRPLUS, which renews them.
+    /// Decides whether an OPENDIR may use the readdir cache. An old file description could append outdated entries to a
+    /// new cache, so the cache is refilled only when all of those are closed. It also expires with the timeouts of most
+    /// entries, because it suppresses the READDIRPLUS that would renew them.
     pub(super) fn open_listing(&mut self, now: Time) -> ListingUse {
         let is_used = self.listing_users > 0;
         let timeout = if self.short_entries > self.records.len() / 2 { TIMEOUT_MAX } else { TIMEOUT_LONG };

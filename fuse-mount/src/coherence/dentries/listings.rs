@@ -1,4 +1,4 @@
-//! The listings that the kernel caches.
+//! Decides when the kernel may cache readdir results, and invalidates that cache.
 
 use super::directory::{Check, Listing, ListingUse};
 use super::records::QUIET_MIN;
@@ -11,7 +11,8 @@ use crate::coherence::timeouts::Time;
 use crate::kernel::NodeId;
 
 impl Table {
-    /// The kernel may have a listing from an earlier daemon, and `users` descriptions that read it.
+    /// Records that the kernel may have a readdir cache from an earlier daemon, and `users` file descriptions that read
+    /// it.
     pub(in super::super) fn inherit_listing(&mut self, node: NodeId, users: usize) {
         let directory = self.named_directory(node);
         (directory.listing, directory.listing_users) = (Listing::Outdated, u32::try_from(users).unwrap_or(u32::MAX));
@@ -20,7 +21,7 @@ impl Table {
         }
     }
 
-    /// OPENDIR.
+    /// Decides whether an OPENDIR may use the readdir cache. A contended or recently changed directory is not cached.
     pub(super) fn open_listing(&mut self, node: NodeId, now: Time) -> ListingUse {
         if self.inodes.get(&node).is_none_or(|inode| inode.grant.is_contended(now)) {
             return ListingUse::Uncached;
@@ -29,38 +30,38 @@ impl Table {
         if directory.quiet_for(now) < QUIET_MIN { ListingUse::Uncached } else { directory.open_listing(now) }
     }
 
-    /// Follows [`ListingUse::AfterClearing`].
+    /// Records the end of the invalidation that [`ReaddirCacheUse::AfterClearing`] has asked for.
     pub(super) fn listing_cleared(&mut self, node: NodeId, now: Time) {
         if let Some(directory) = self.directory_mut(node) {
             directory.listing = Listing::Current(now);
         }
     }
 
-    /// A description that used the cached listing was closed.
+    /// Records the close of a file description that used the readdir cache.
     pub(in super::super) fn close_listing(&mut self, node: NodeId) {
         if let Some(directory) = self.directory_mut(node) {
             directory.listing_users = directory.listing_users.saturating_sub(1);
         }
     }
 
-    /// Whether an open description could still read an outdated listing.
+    /// Whether an open file description could still read an outdated readdir cache.
     pub(super) fn has_outdated_listing_in_use(&self, node: NodeId) -> bool {
         self.directory(node).is_some_and(|dir| dir.listing == Listing::Outdated && dir.listing_users > 0)
     }
 
-    /// A file of this directory will need a request after a pause.
+    /// Counts a file of `parent` whose attributes have no long timeout, and so will need a request after a pause.
     pub(in super::super) fn note_short_entry(&mut self, parent: NodeId) {
         self.directory_mut(parent).into_iter().for_each(|it| it.short_entries = it.short_entries.saturating_add(1));
     }
 
-    /// The same for the directory of the last dentry of `file`.
+    /// As `note_short_entry`, for the directory of the last dentry of `file`.
     pub(in super::super) fn note_short_file(&mut self, file: NodeId) {
         if let Some(parent) = self.dentry_parent(file) {
             self.note_short_entry(parent);
         }
     }
 
-    /// Undoes [`Table::note_short_file`].
+    /// Undoes `note_short_file`.
     pub(in super::super) fn note_long_file(&mut self, file: NodeId) {
         if let Some(directory) = self.dentry_parent(file).and_then(|it| self.directory_mut(it)) {
             directory.short_entries = directory.short_entries.saturating_sub(1);
@@ -73,7 +74,7 @@ impl Table {
 }
 
 impl KernelCache {
-    /// Drops the kernel's cached listing of `node`.
+    /// Drops the kernel's readdir cache of `node`, which is stored in the directory's pages.
     pub(super) async fn invalidate_listing(&self, node: NodeId) {
         if let Some(kernel) = self.kernel().filter(|_| !mutant!(KeepListing)) {
             kernel.invalidate_pages(node, ALL).await;
@@ -82,7 +83,7 @@ impl KernelCache {
 }
 
 impl Coherence {
-    /// OPENDIR. Returns a handle if the kernel may cache the listing.
+    /// Serves OPENDIR. Returns a handle if the kernel may cache the readdir results.
     pub(crate) async fn open_directory(&self, node: NodeId) -> Option<u64> {
         let cache = self.shared().filter(|_| self.mode == Mode::Cached && !self.fs.records_each_access(true))?;
         let how = cache.table.lock().open_listing(node, cache.now());

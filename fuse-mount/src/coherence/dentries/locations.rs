@@ -1,4 +1,4 @@
-//! The location that the kernel has for each directory.
+//! Tracks the parent and name under which the kernel knows each directory.
 //!
 //! The kernel keeps one dentry per directory. When a lookup finds the directory elsewhere, the kernel moves that
 //! dentry, but fails with ESTALE if a local rename holds the rename lock. So after a peer has moved a directory, the
@@ -11,7 +11,7 @@ use crate::kernel::NodeId;
 /// A parent directory and a name in it.
 pub(super) type Location = (NodeId, Vec<u8>);
 
-/// The directories that the kernel knows by name.
+/// The directories for which the kernel has a dentry.
 #[derive(Debug, Default)]
 pub(super) struct Locations {
     of: HashMap<NodeId, Location>,
@@ -29,14 +29,15 @@ impl Locations {
         self.at.contains_key(location)
     }
 
-    /// Returns the directory that was there.
+    /// Clears `location`, and returns the directory that was there.
     pub(super) fn clear(&mut self, location: &Location) -> Option<NodeId> {
         let dir = self.at.remove(location)?;
         self.of.remove(&dir);
         Some(dir)
     }
 
-    /// A lookup is about to report `dir` as `name` in `parent`. Returns the location to invalidate first.
+    /// Records that a LOOKUP is about to report `dir` as `name` in `parent`. Returns the old location to invalidate
+    /// first.
     pub(super) fn found(&mut self, dir: NodeId, parent: NodeId, name: &[u8]) -> Option<Location> {
         let before = self.of.get(&dir);
         if before.is_some_and(|(before, called)| *before == parent && called == name) {
@@ -51,14 +52,14 @@ impl Locations {
         before
     }
 
-    /// A listing is about to report `dir`. That does not replace a known location.
+    /// Records that a READDIRPLUS is about to report `dir`. That does not replace a known location.
     pub(super) fn listed(&mut self, dir: NodeId, parent: NodeId, name: &[u8]) {
         if !self.of.contains_key(&dir) {
             self.put(dir, (parent, name.to_vec()));
         }
     }
 
-    /// A local process has renamed an entry, or exchanged two.
+    /// Records that a local process has renamed an entry, or exchanged two.
     pub(super) fn renamed(&mut self, source: Location, target: Location, is_exchange: bool) {
         let (moved, replaced) = (self.clear(&source), self.clear(&target));
         if let Some(dir) = replaced.filter(|_| is_exchange) {
@@ -69,7 +70,7 @@ impl Locations {
         }
     }
 
-    /// The kernel has dropped its last reference to `node`, or is about to. Returns its location.
+    /// Removes `node`, whose last reference the kernel has dropped or is about to drop. Returns its location.
     pub(super) fn forget(&mut self, node: NodeId) -> Option<Location> {
         let location = self.of.remove(&node).filter(|location| self.at.get(location) == Some(&node))?;
         self.at.remove(&location);

@@ -1,4 +1,7 @@
-//! The last lookups of each thread, from which `renames` recognises a lost race.
+//! Records the last lookups of each thread, from which `renames` recognises a rename(2) that has lost a race with a
+//! peer.
+//!
+//! The daemon fails such a lookup with ESTALE, and the kernel then repeats the whole system call: the *repetition*.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -7,32 +10,34 @@ use crate::coherence::grant::CONTENDED;
 use crate::coherence::timeouts::Time;
 use crate::kernel::NodeId;
 
-/// Old entries are dropped each time that the table has grown by this many threads.
+/// Old entries are dropped whenever the number of threads reaches a multiple of this.
 const SWEEP_EVERY: usize = 4096;
 
-/// The last lookup of each thread, and the one that counts if that is replaced.
+/// The last lookup of each thread, and the one before it. The earlier one counts if the kernel looks up the last name
+/// again, as it does after a failed revalidation.
 #[derive(Debug, Default)]
 pub(super) struct Lookups {
     pub(super) by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
-    /// The threads that have begun no path walk since a lookup was refused, with its directory and time.
+    /// The threads that have begun no path walk since the daemon refused their lookup, with its directory and time.
     pub(super) failed: HashMap<u32, (NodeId, Time)>,
     pub(super) hasher: RandomState,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lookup {
+    /// The inode that was found; 0 if the thread holds none from this lookup.
     pub(super) node: NodeId,
     /// A hash of directory and name.
     pub(super) name: u64,
     pub(super) at: Time,
-    /// The lookups that the repetition of a call may still make. It uses no cached dentry.
+    /// The number of lookups that a repetition may still make. A repetition uses no cached dentry.
     pub(super) repeated: u8,
-    /// That call is known to be a rename.
+    /// The system call is known to be a rename.
     pub(super) is_rename: bool,
 }
 
 impl Lookups {
-    /// The lookup that precedes one of `name`.
+    /// The lookup of `thread` that precedes a lookup of `name`. A last lookup of `name` itself is skipped.
     pub(super) fn before(&self, thread: u32, name: (NodeId, &[u8])) -> Option<Lookup> {
         let (last, earlier) = self.by_thread.get(&thread)?;
         if last.name == self.hasher.hash_one(name) && !mutant!(ForgetOldName) { *earlier } else { Some(*last) }
@@ -42,8 +47,9 @@ impl Lookups {
         self.failed.values().any(|(node, at)| *node == directory && now < *at + CONTENDED)
     }
 
-    /// `thread` has sent a GETATTR for a directory. Around a repetition, this shows that its last lookup was of no old
-    /// name, and that the next one does not replace it.
+    /// Records that `thread` has sent a GETATTR for a directory, so it is walking a path. During or just after a
+    /// repetition, this shows that its last lookup was not that of a rename's old name, and that the next lookup does
+    /// not replace it.
     pub(super) fn note_walk(&mut self, thread: u32) {
         self.failed.remove(&thread);
         if let Some((last, earlier)) = self.by_thread.get_mut(&thread)

@@ -1,4 +1,4 @@
-//! The dentries and listings that the kernel caches.
+//! Keeps the kernel's dentry cache and readdir cache coherent.
 //!
 //! Invariants:
 //! * A reply gets a timeout only if the glock was held from before the request was executed until now.
@@ -10,10 +10,10 @@
 //! | --- | --- |
 //! | The state | `state`, `directory`, `locations`, `lookups` |
 //! | Timeouts, short and long | `records`, `retention` |
-//! | The directory barrier | `checks`, `barrier`, `blockage` |
+//! | The directory barrier, which checks dentries after a demotion | `checks`, `barrier`, `blockage` |
 //! | Local changes, and renames that race with a peer's | `changes`, `renames` |
 //! | Directories that a peer has moved or deleted | `relocation` |
-//! | Listings | `listings` |
+//! | The readdir cache | `readdir` |
 
 mod barrier;
 mod blockage;

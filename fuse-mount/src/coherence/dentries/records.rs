@@ -1,4 +1,5 @@
-//! The timeouts that replies give to dentries, and their records.
+//! Chooses the timeouts that replies give to dentries, and keeps a record of each such dentry for the directory
+//! barrier.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::kernel::{NodeId, requester};
 /// A directory that a local process changed more recently than this is not worth caching.
 pub(super) const QUIET_MIN: Duration = Duration::from_millis(50);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
-/// Sweeps are that much further apart for each multiple of this many records.
+/// Each multiple of this many records adds `SWEEP_EVERY` to the interval between sweeps.
 const SWEEP_RECORDS: usize = 1 << 16;
 
 impl Table {
@@ -28,12 +29,13 @@ impl Table {
         self.inodes.get_mut(&node)?.dentries.directory.as_deref_mut()
     }
 
-    /// Makes the record if there is none. A request names only inodes that the kernel holds.
+    /// Returns the directory's record, and creates it if necessary. A request refers only to inodes that the kernel
+    /// holds.
     pub(super) fn named_directory(&mut self, node: NodeId) -> &mut Directory {
         self.track(node).dentries.directory.get_or_insert_default()
     }
 
-    /// The timeout, at most `limit`, for a dentry that was read after `ticket`.
+    /// Returns and records the timeout, at most `limit`, for a directory entry that was read after `ticket` was taken.
     pub(super) fn grant_dentry(
         &mut self,
         (parent, name): (NodeId, &[u8]),
@@ -55,9 +57,10 @@ impl Table {
         if directory.changes > 0 || directory.changed.is_some_and(|(changed, _)| changed > ticket) {
             return Duration::ZERO;
         }
-        // A local create or unlink can block the invalidation of a dentry. So timeouts are zero where peers make changes,
-        // except for the dentries that paths lead through, and short where threads that the daemon cannot see do.
-        // In a directory that only grows, a missing name is about to be created.
+        // A local create or unlink can block the invalidation of a dentry. So timeouts are zero in a directory that
+        // peers change, except for subdirectories and symlinks, which paths lead through. They are short in a directory
+        // that changes locally if the daemon cannot see the thread (`thread` is 0). The same holds for a negative
+        // dentry in a directory that only grows, where a missing entry is about to be created.
         let ignores_changes = thread != 0 && (target.is_some() || !directory.removed.is_empty());
         let quiet = if ignores_changes { Duration::MAX } else { directory.quiet_for(now) };
         let is_path = target.is_some_and(|(_, attr)| matches!(attr.kind, FileKind::Directory | FileKind::Symlink));
@@ -92,7 +95,7 @@ impl Table {
         timeout
     }
 
-    /// Without the inode the kernel has no dentry.
+    /// Whether the kernel has evicted the target, and with it the dentry.
     fn is_evicted(&self, record: &Record) -> bool {
         !record.is_inherited && record.target.is_some_and(|target| !self.inodes.contains_key(&target))
     }
@@ -104,6 +107,7 @@ impl Table {
         }
     }
 
+    /// Drops the records of expired and evicted dentries, if a sweep is due.
     fn sweep(&mut self, now: Time) {
         if now
             < self.dentries.swept + SWEEP_EVERY * u32::try_from(1 + self.dentries.records / SWEEP_RECORDS).unwrap_or(1)
@@ -131,7 +135,8 @@ impl Table {
 }
 
 impl Coherence {
-    /// The timeout of a dentry that was read after `ticket`; `None` is a negative one.
+    /// Returns the timeout of a directory entry that was read after `ticket` was taken. `target` is `None` for a
+    /// negative dentry.
     pub(in super::super) fn dentry_timeout(
         &self,
         name: Name<'_>,

@@ -1,4 +1,4 @@
-//! The invalidation of directories that a peer has moved or deleted.
+//! Invalidates the dentries of directories that a peer has moved or deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const RELOCATION_WAIT: Duration = Duration::from_millis(100);
 const RELOCATION_STUCK: Duration = Duration::from_secs(1);
 
 impl Table {
-    /// A listing is about to report the directory `node`.
+    /// Records that a READDIRPLUS is about to report the directory `node`.
     pub(in super::super) fn note_listed(&mut self, node: NodeId, parent: NodeId, name: &[u8]) {
         self.dentries.locations.listed(node, parent, name);
     }
@@ -32,7 +32,7 @@ impl KernelCache {
         }
     }
 
-    /// Invalidates the old location of a directory that a peer has moved. If the requester holds that directory's inode
+    /// Invalidates the old location of a directory that a peer has moved. If the requester holds the old parent's inode
     /// lock, its lookup fails with ESTALE, and the kernel's retry waits for the invalidation.
     async fn invalidate_location(&self, (parent, name): Location) {
         let Some(kernel) = self.kernel() else { return };
@@ -54,7 +54,8 @@ impl KernelCache {
         }
     }
 
-    /// A peer wants to deallocate an inode. The dentries in a directory pin it until its own dentry is invalidated.
+    /// Has the kernel evict an inode that a peer is about to deallocate. The dentries in a directory pin it until its
+    /// own dentry is invalidated.
     pub(crate) fn prune(self: &Arc<Self>, number: u64) {
         let Some(kernel) = self.kernel() else { return };
         let mut table = self.table.lock();
@@ -68,14 +69,15 @@ impl KernelCache {
         }
     }
 
-    /// One at a time, because each can block a thread on the inode lock of its parent.
+    /// Invalidates the dentries of deleted directories one at a time, because each can block a thread on the inode lock
+    /// of its parent.
     async fn invalidate_deleted(self: Arc<Self>) {
         let mut next = self.table.lock().dentries.deleted.front().cloned();
         while let Some(((parent, name), kernel)) = next.zip(self.kernel()) {
             kernel.invalidate_entries(parent, vec![name.into()]).await;
             let DentryState { deleted, locations, .. } = &mut self.table.lock().dentries;
             deleted.pop_front();
-            // A new directory under the name has replaced the dentry, and may be in use.
+            // A new directory of the same name has replaced the dentry, and may be in use.
             while deleted.front().is_some_and(|location| locations.is_taken(location)) {
                 deleted.pop_front();
             }

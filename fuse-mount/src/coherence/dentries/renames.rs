@@ -1,13 +1,14 @@
-//! One winner among nodes that rename a file to the same new name.
+//! Lets only one node succeed when several rename a file to the same new name.
 //!
-//! The kernel looks up the old name and then the new one. If a peer renames the file in between, both lead to one inode,
-//! and the kernel reports success without a request, as for two links. So a lookup fails once with ESTALE if it finds a
-//! file that the thread may hold under another name. The kernel then repeats the call with new lookups.
-//! It does so only once. If the repetition loses the same race, the new name is hidden, so that the daemon decides.
+//! The kernel looks up the old name and then the new one. If a peer renames the file in between, both lead to one
+//! inode, and the kernel reports success without a request, as for two hard links. So a lookup fails once with ESTALE
+//! if it finds a file that the thread may hold under another name. The kernel then repeats the call with new lookups,
+//! but only once. If that *repetition* loses the same race, the daemon reports the new name as missing, so that the
+//! kernel sends RENAME and the daemon decides.
 //!
-//! If the revalidation of a dentry fails, the kernel looks that name up again. The second lookup replaces the first.
-//! A repeated call can begin with the same lookup, but checks the directory's permissions first. To tell the two apart,
-//! the directory's attributes get no timeout after a refused lookup, until the thread has sent a GETATTR.
+//! If the revalidation of a dentry fails, the kernel looks that name up again. The second lookup replaces the first. A
+//! repetition can begin with the same lookup, but checks the directory's permissions first. To tell the two apart, the
+//! directory's attributes get no timeout after a refused lookup, until the thread has sent a GETATTR.
 
 use std::hash::BuildHasher;
 
@@ -23,14 +24,17 @@ use crate::coherence::table::Table;
 use crate::coherence::timeouts::{GRACE, Time};
 use crate::kernel::{NodeId, requester};
 
-/// A call from before the replacement of a daemon continues within this many sequence numbers.
+/// A system call that began under the previous daemon sends its next request within this many sequence numbers.
 const FIRST_REQUESTS: u64 = 1024;
 
 /// The reply to a lookup that has found an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum Verdict {
+    /// Return the inode.
     Show,
+    /// Fail with ESTALE, so that the kernel repeats the system call.
     Repeat,
+    /// Report the entry as missing.
     Hide,
 }
 
@@ -53,8 +57,8 @@ impl Table {
         self.dentries.lookups.before(thread, name).is_some_and(|last| last.is_rename && last.repeated > 0)
     }
 
-    /// Records a lookup. `is_moved` is the result of [`Table::may_hold_old_name`]. Unless the file is shown, the
-    /// directory's attributes must be invalidated.
+    /// Decides the reply to a lookup, and records the lookup. `is_moved`: the thread may hold the file under its old
+    /// name. Unless the result is `Show`, the directory's attributes must be invalidated.
     fn judge_lookup(
         &mut self,
         (thread, is_rename): (u32, Option<bool>),
@@ -68,7 +72,7 @@ impl Table {
             Some(false) => (Verdict::Show, node, 0),
             Some(true) if is_moved && self.repeats_rename(thread, name) => (Verdict::Hide, node, 0),
             _ if is_moved => (Verdict::Repeat, NodeId(0), 2),
-            // The path may lead through it.
+            // A directory or symlink may be only a component of the path, so it does not count.
             _ if left == 2 && matches!(kind, FileKind::Directory | FileKind::Symlink) => (Verdict::Show, node, left),
             _ => (Verdict::Show, node, left.saturating_sub(1)),
         };
@@ -98,8 +102,9 @@ impl Table {
         })
     }
 
-    /// Whether a rename may move the entry of `node`. If the kernel has a valid dentry of another file there, it would
-    /// show that file under the new name to the lookups that wait for the directory. The kernel then repeats the call.
+    /// Whether a rename may move the entry of `node`. It may not if the kernel has a valid dentry of another file
+    /// there: the kernel would show that file under the new name to the lookups that wait for the directory. After the
+    /// refusal, the kernel repeats the call.
     pub(in super::super) fn may_move(&mut self, thread: u32, name: (NodeId, &[u8]), node: NodeId, now: Time) -> bool {
         let mut taken = self.directory(name.0).into_iter().flat_map(|directory| &directory.taken);
         let is_outdated = taken.any(|(other, it)| **other == *name.1 && !it.is_refuted && it.target != Some(node));
@@ -111,7 +116,7 @@ impl Table {
         !is_outdated
     }
 
-    /// A LOOKUP of this name gets no timeout.
+    /// Records that a LOOKUP of this name has got a timeout of zero.
     pub(in super::super) fn refute(&mut self, (parent, name): (NodeId, &[u8])) {
         if let Some(record) = self.directory_mut(parent).and_then(|directory| directory.records.get_mut(name)) {
             record.is_refuted = true;
@@ -127,13 +132,16 @@ impl Table {
         }
     }
 
-    /// `thread` has begun a change, so its next lookup of a file belongs to another call.
+    /// Drops the lookups of `thread`. It has begun a change, so its next lookup of a file belongs to another system
+    /// call.
     pub(super) fn end_lookups(&mut self, thread: u32) {
         self.dentries.lookups.by_thread.remove(&thread);
     }
 }
 
 impl KernelCache {
+    /// Decides the reply to a LOOKUP that started at `began` and has found `attr`. In a suspicious case it inspects the
+    /// thread to see whether that is in a rename.
     pub(in super::super) async fn judge_lookup(&self, name: Name<'_>, attr: &Attr, began: Time) -> Verdict {
         let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
         let is_file = attr.kind != FileKind::Directory && name.1 != b".";
@@ -144,7 +152,8 @@ impl KernelCache {
                 return Verdict::Show;
             }
             let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
-            // The old name may be another link. The record of a dentry may have ended during a long lookup.
+            // The old name may be another hard link. Also, the record of a dentry may have expired during a slow
+            // lookup.
             let is_doubtful = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
                 || now >= began + GRACE / 2
                 || table.may_continue_call(thread, name, requester::intent().sequence);

@@ -1,9 +1,10 @@
-//! Timeouts that outlast the lease, for the dentries of regular files, negative dentries, and closed files' attributes.
+//! Gives long timeouts, which outlast the lease, to the dentries of regular files and to negative dentries.
 //!
-//! Invariants:
-//! * A path walk reaches them only through a directory's attributes, whose timeout ends with the lease.
+//! The attributes of closed files get them too. Invariants:
+//! * A path walk reaches all of these only through a directory's attributes, whose timeout ends with the lease.
 //! * OPEN ends a file's long timeout, because reads through the descriptor pass no directory.
-//! * Each such dentry is in the ledger from before its reply until the kernel has lost it, for the next daemon's barrier.
+//! * Each such dentry is in the ledger from before its reply until the kernel has dropped it. The ledger is shared
+//!   memory that outlives the daemon, so the next daemon's directory barrier can check those dentries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::coherence::timeouts::{TIMEOUT_LONG, TIMEOUT_MAX, Time};
 use crate::kernel::NodeId;
 use crate::takeover::{DentryStore, Ledger, StoredDentry};
 
-/// Bounds the work of each barrier while those timeouts last.
+/// Limits the dentries with a long timeout in one directory, and so the work of each barrier.
 const PER_DIRECTORY_MAX: usize = 4096;
 
 impl Table {
@@ -27,7 +28,7 @@ impl Table {
         for dentry in dentries.into_iter().filter(|_| !mutant!(LoseInheritedDentries)) {
             let (records, name): (_, Box<[u8]>) =
                 (self.dentries.retention.inherited.entry(dentry.parent()).or_default(), dentry.name().into());
-            // The daemon has ended during a rename, so the kernel may have either.
+            // The previous daemon exited during a rename, so the kernel may have either target.
             if records.contains_key(&name) {
                 dentry.doubt();
             }
@@ -52,7 +53,8 @@ impl Table {
         self.dentries.retention.store.iter().for_each(|store| store.close());
     }
 
-    /// Passes the inherited dentries of a directory to its barrier.
+    /// Moves the inherited dentries of a directory into its records, and marks it unchecked so that its barrier
+    /// compares them.
     pub(in super::super) fn adopt_dentries(&mut self, node: NodeId, now: Time) {
         let Some(records) = self.dentries.retention.inherited.remove(&node) else { return };
         self.dentries.records += records.len();
@@ -65,14 +67,14 @@ impl Table {
         directory.unapplied.get_or_insert(Unapplied { thread: 0, expiry: now + TIMEOUT_MAX });
     }
 
-    /// The files whose attributes the kernel may have taken from a reply of an earlier daemon after the guardian's
-    /// invalidation. `is_final`: the kernel has applied all such replies.
+    /// The files whose attributes the kernel may have taken from an earlier daemon's reply after the guardian's
+    /// invalidation. `is_final`: the kernel has applied all such replies, so the list is cleared.
     pub(super) fn inherited_files(&mut self, node: NodeId, is_final: bool) -> Vec<NodeId> {
         let files = self.directory_mut(node).map(|directory| &mut directory.inherited_files);
         files.map_or(Vec::new(), |files| if is_final { std::mem::take(files) } else { files.clone() })
     }
 
-    /// Extends the timeout that [`Table::grant_dentry`] has just returned, if it may.
+    /// Extends the timeout that `grant_dentry` has just returned to a long one, if that is allowed.
     pub(super) fn retain_dentry(
         &mut self,
         (parent, name): (NodeId, &[u8]),

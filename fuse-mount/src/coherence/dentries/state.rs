@@ -20,9 +20,9 @@ pub(crate) struct DentryState {
     pub(super) locations: Locations,
     pub(super) lookups: Lookups,
     pub(super) retention: Retention,
-    /// An upper bound of the dentry records, exact after a sweep.
+    /// An upper bound on the number of dentry records, exact after a sweep.
     pub(super) records: usize,
-    /// Further dentries get no timeout.
+    /// Beyond this many records, dentries get no timeout.
     pub(super) records_max: usize,
     /// The dentries of deleted directories that a task is invalidating, the current one first.
     pub(super) deleted: VecDeque<Location>,
@@ -52,11 +52,11 @@ impl DentryState {
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     pub(super) store: Option<Arc<DentryStore>>,
-    /// The dentries of earlier daemons, in the directories that no request has named since.
+    /// The dentries from earlier daemons, for each directory that no request has referred to since.
     pub(super) inherited: HashMap<NodeId, Records>,
 }
 
-/// The dentries in an inode, and the one that leads to it.
+/// The dentry state of an inode: its children if it is a directory, and its parent.
 #[derive(Debug, Default)]
 pub(crate) struct InodeDentries {
     pub(super) directory: Option<Box<Directory>>,
@@ -65,12 +65,12 @@ pub(crate) struct InodeDentries {
 }
 
 impl InodeDentries {
-    /// The kernel has evicted the inode.
+    /// Records that the kernel has evicted the inode.
     pub(crate) fn forget(&mut self) {
         self.directory = None;
     }
 
-    /// A peer may change the inode.
+    /// Records that a peer may change the inode.
     pub(crate) fn lose(&mut self, now: Time) {
         if let Some(directory) = &mut self.directory {
             directory.lose(now);
@@ -82,6 +82,6 @@ impl InodeDentries {
     }
 }
 
-/// The number of old locations that are being invalidated, and when the last one began.
+/// The number of moved directories whose old location is being invalidated, and when the last invalidation began.
 #[derive(Default)]
 pub(crate) struct Relocations(pub(super) Arc<watch::Sender<(usize, Time)>>);

@@ -1,4 +1,4 @@
-//! Interleavings that a mount produces too rarely for a test to rely on.
+//! Tests the dentry and attribute state under interleavings that a real mount produces too rarely.
 
 use std::sync::Arc;
 use std::time::Duration;

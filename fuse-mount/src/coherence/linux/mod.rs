@@ -1,4 +1,4 @@
-//! The kernel and the clock of a real mount.
+//! Implements the `Kernel` interface and the clock for a real mount. Calls that can block run on blocking threads.
 
 mod probe;
 mod prune;

@@ -1,4 +1,6 @@
-//! Runs probes on a worker thread of the [proxy](crate::proxy).
+//! Runs probes, the daemon's system calls on its own mount, on a worker thread of the [proxy](crate::proxy) process.
+//!
+//! This file has both sides: the daemon sends a `ProbeRequest` as JSON, and the proxy serves it in `execute`.
 #![allow(unsafe_code)] // rustix has no `open_by_handle_at`.
 
 use std::io;
@@ -22,14 +24,14 @@ use crate::coherence::kernel::{self, Action, Destination, Failure, Finding, Prob
 use crate::proxy::{self, Kind};
 use crate::system::mountinfo::{self, FsId};
 
-/// Concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
+/// Limits the concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
 const RUNNING_MAX: usize = 256;
-/// A forced lookup that is not seen waiting for the directory by then counts as failed.
+/// A forced lookup counts as failed if it has neither ended nor been seen waiting for the directory after this time.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 /// The type of a FUSE file handle without a parent.
 const FILEID_INO64_GEN: i32 = 0x81;
 
-/// A probe as the proxy gets it.
+/// The inode and action of a probe, as sent to the proxy.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Call {
     fs: (u32, u32),
@@ -52,7 +54,7 @@ enum Request {
 /// Size, user, group, mode and ctime; or the error number of the probe's request.
 type Outcome = Result<(u64, u32, u32, u16, (i64, u32)), i32>;
 
-/// In the proxy: where the mount was last found.
+/// In the proxy: the mount point at which the mount was last found.
 static POINT: Mutex<PathBuf> = Mutex::new(PathBuf::new());
 
 /// Limits the concurrent probes.
@@ -66,7 +68,7 @@ impl Default for Probes {
 }
 
 impl Probes {
-    /// `node` is the kernel's ID of the inode.
+    /// Runs `probe` in the proxy. `node` is the kernel's node ID of the inode.
     pub(super) fn run(&self, fs: Option<FsId>, node: u64, probe: Arc<Probe>) -> kernel::Call<Result<Finding, Failure>> {
         let permit = Arc::clone(&self.0).acquire_owned();
         Box::pin(async move {
@@ -104,7 +106,7 @@ pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<Probe>) -> bool {
         }
         relayed.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
     };
-    // It can wait for long, and must not take a thread that an invalidation needs.
+    // The lookup can block for long, so it must not occupy a pool thread that an invalidation needs.
     let Ok(relay) = std::thread::Builder::new().spawn(move || ask(&request, observe).unwrap_or(false)) else {
         return false;
     };
@@ -121,17 +123,18 @@ pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<Probe>) -> bool {
     relay.join().unwrap_or(false) && probe.is_revalidating()
 }
 
-/// The proxy's side of that. Returns whether the lookup has failed as the daemon intends.
+/// The proxy's side of a forced lookup. Returns whether the lookup has failed with ESTALE, as the daemon intends.
 fn look_up(target: Call, name: &[u8]) -> io::Result<bool> {
     let mount = open_mount(FsId { major: target.fs.0, minor: target.fs.1 })?;
-    // Opening by handle checks the permissions of the mount's root, which the daemon would take for the lookup's check.
+    // Opening by handle checks the permissions of the mount's root, which the daemon would mistake for the lookup's
+    // check.
     let is_root = stat(&mount, AtFlags::STATX_DONT_SYNC)?.stx_ino == target.ino;
     let directory = if is_root { mount } else { open_by_handle(&mount, target)? };
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(rustix::fs::openat(directory, name, flags, Mode::empty()).err() == Some(Errno::STALE))
 }
 
-/// Blocks.
+/// Has the proxy find the parts of a READ's buffer that are shared mappings of this mount. Blocks.
 pub(super) fn find_buffer(read: Transfer) -> Vec<Destination> {
     static WARNING: Once = Once::new();
     let found: Option<Vec<_>> = ask(&Request::Buffer(read), |_, _| {}).ok().flatten();
@@ -147,7 +150,7 @@ pub(super) fn find_buffer(read: Transfer) -> Vec<Destination> {
     found.unwrap_or_default()
 }
 
-/// Blocks.
+/// Has the proxy copy the data of a WRITE from the caller's buffer. Blocks.
 pub(super) fn copy_buffer(write: Transfer) -> Option<Vec<u8>> {
     ask(&Request::Source(write), |_, _| {}).ok()?
 }
@@ -197,7 +200,8 @@ fn act(inode: &OwnedFd, action: Action) -> io::Result<()> {
         Action::Refresh => drop(stat(inode, AtFlags::STATX_FORCE_SYNC)?),
         Action::PassInodeLock => {
             let path = format!("/proc/thread-self/fd/{}", inode.as_raw_fd());
-            // This takes the lock and then fails, without opening the file. A read-only mount refuses it too early.
+            // This takes the inode lock and then fails, without opening the file. A read-only mount refuses it before
+            // taking the lock, so a seek to the end takes the lock there.
             if rustix::fs::removexattr(&path, "lunfs.probe") == Err(Errno::ROFS) {
                 let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
                 rustix::fs::seek(file, SeekFrom::End(0))?;
@@ -251,6 +255,6 @@ fn open_like_requester(fs: FsId, target: Call) -> Option<OwnedFd> {
     links
         .filter(|link| rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).is_ok_and(is_target))
         .filter_map(|link| open_path(&link).ok())
-        // The requester may have reused the number meanwhile.
+        // The requester may have reused the descriptor number meanwhile.
         .find(|inode| stat(inode, AtFlags::STATX_DONT_SYNC).is_ok_and(is_target))
 }

@@ -49,6 +49,7 @@ impl Pauses {
 }
 
 impl Pruner {
+    /// Asks the kernel to evict `node`. A kernel without the PRUNE notification evicts all unused inodes instead.
     /// Blocks.
     pub(super) fn prune(&self, notifier: &Notifier, fs: Option<FsId>, node: NodeId) {
         let pruned = match notifier.prune(&[node]) {

@@ -1,9 +1,9 @@
-//! Direct reads into a shared mapping of this mount.
+//! Protects direct reads whose buffer is a shared mapping of a file on this mount.
 //!
-//! The kernel pins the pages of the buffer before it sends the READ, and an invalidation drops them all the same. The
-//! reply then goes to pages that no longer belong to the file. So a READ that an invalidation or a writeback may have
-//! *disturbed* looks up where its buffer is, and writes the data to the mapped file itself. An invalidation waits for
-//! the replies of the others.
+//! The kernel pins the pages of the buffer before it sends the READ, but an invalidation still drops them. The reply
+//! then goes to pages that no longer belong to the file. So if an invalidation or a writeback may have *disturbed* a
+//! READ, the daemon looks up where its buffer is, and writes the data to the mapped file itself. An invalidation waits
+//! for the replies to undisturbed READs.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Destination;
 use crate::kernel::{NodeId, requester};
 
-/// Further threads count as disturbed.
+/// Limits the set of undisturbed threads. Further threads count as disturbed.
 const THREADS_MAX: usize = 4096;
 
-/// An invalidation or a writeback of pages that a mapping can dirty.
+/// An invalidation or a writeback, in progress, of pages that a mapping can dirty.
 pub(super) struct Disturbance<'a>(&'a KernelCache);
 
 impl Disturbance<'_> {
@@ -30,6 +30,7 @@ impl Drop for Disturbance<'_> {
     }
 }
 
+/// Counts the reply to an undisturbed READ until it is sent.
 struct Reply(Arc<KernelCache>);
 
 impl Drop for Reply {
@@ -43,7 +44,7 @@ impl Drop for Reply {
 }
 
 impl KernelCache {
-    /// `None` if no mapping can dirty the cached pages of `node`.
+    /// Begins a disturbance. `None` if no mapping can dirty the cached pages of `node`.
     pub(super) fn disturb(&self, node: NodeId) -> Option<Disturbance<'_>> {
         let mut table = self.table.lock();
         table.file(node).filter(|file| file.is_writable && file.mappers > 0)?;
@@ -54,8 +55,9 @@ impl KernelCache {
         Some(Disturbance(self))
     }
 
-    /// A direct READ of `node` is about to return `len` bytes from `offset`. Returns the parts that the caller must
-    /// write to mapped files, and then calls [`KernelCache::end_disturbed_read`]. `None`: the READ is undisturbed.
+    /// Called before a direct READ of `node` returns `len` bytes from `offset`. Returns the parts that the caller must
+    /// write to mapped files, before it calls [`KernelCache::end_disturbed_read`]. `None`: the READ is undisturbed, or
+    /// the daemon cannot see its thread.
     pub(super) async fn destinations(
         self: &Arc<Self>,
         node: NodeId,

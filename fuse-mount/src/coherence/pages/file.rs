@@ -1,4 +1,4 @@
-//! The pages that the kernel may have cached for one file. A state machine without I/O.
+//! Tracks the pages that the kernel may have cached for one file, and its opens and READs. A state machine without I/O.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::kernel::NodeId;
 
 const FOLIO_MAX_BYTES: u64 = 2 << 20;
 
-/// A READ that waits for the end of a recall, a write-through or a freeze. The kernel has its pages locked.
+/// A READ that waits for the end of a page invalidation, a write-through or a freeze. The kernel has its pages locked.
 #[derive(Debug)]
 pub(super) struct Parked {
     pub(super) range: Range<u64>,
@@ -22,37 +22,39 @@ pub(super) struct Parked {
 #[derive(Debug, Default)]
 pub(super) struct Refills {
     pub(super) ranges: Ranges,
-    /// The thread behind all those READs; 0 if there were several.
+    /// The thread that sent all those READs; 0 if there were several.
     pub(super) thread: u32,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct File {
     pub(super) cached: Ranges,
-    /// The range that a recall is invalidating. It is not in `cached`.
+    /// The range that the kernel is invalidating right now. It is not in `cached`.
     pub(super) invalidating: Option<Range<u64>>,
-    /// A mapping may dirty the cached pages, so the node holds the glock exclusively.
+    /// A mapping may dirty the cached pages, so this node holds the glock exclusively.
     pub(super) is_writable: bool,
     /// The kernel has written back a mapping.
     pub(super) has_writeback: bool,
-    /// Open descriptions; those among them that can write; and those among these that can be mapped.
+    /// The numbers of open file descriptions, of those that can write, and of the writers that can also be mapped.
     pub(super) opens: usize,
     pub(super) writers: usize,
     pub(super) mappers: usize,
-    /// Invalidations that must end before the kernel learns the file's size.
+    /// Background invalidations (`invalidate_tail`) that must end before the kernel learns the file's size.
     pub(super) stale_tails: usize,
-    /// The pages of a failed write-through that may be dirty until those have ended.
+    /// The pages of a failed write-through that may be dirty until those invalidations have ended.
     pub(super) unsaved: Ranges,
     /// The READs that are being served.
     pub(super) reading: Vec<Range<u64>>,
     pub(super) parked: Vec<Parked>,
+    /// The live `PageInvalidation`s. New READs are parked while there is one.
     pub(super) recalls: usize,
     /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
     pub(super) invalidators: usize,
     pub(super) refills: Refills,
-    /// The pages that READs may have brought up to date for a writer.
+    /// The pages that READs may have brought up to date while the file had a writer.
     pub(super) filled: Ranges,
-    /// The offset from which the kernel may zero data in cached pages, and the tasks that will invalidate those.
+    /// The offset from which the kernel may zero data in cached pages, and the number of tasks that will invalidate
+    /// those pages.
     pub(super) zeroable: Option<u64>,
     pub(super) exposures: usize,
     /// The parts of folios that the kernel zeroes when it applies a smaller size.
@@ -77,9 +79,10 @@ impl File {
             && self.opens + self.writers + self.stale_tails + self.recalls + self.invalidators + self.exposures == 0
     }
 
-    /// Checks the record between two of its changes.
+    /// Asserts the record's invariants after a change.
     pub(super) fn check(&self, NodeId(inode): NodeId) {
-        // A demotion to shared would leave such pages to a mapping, which changes them without a request.
+        // A demotion to shared keeps read-only pages, and the writer's mapping could then change them without a
+        // request.
         invariant!(
             self.writers == 0 || !self.has_pages() || self.is_writable,
             "inode {inode} has a writer beside read-only pages"
@@ -91,14 +94,15 @@ impl File {
         self.recalls == 0 && !(is_frozen && self.mappers > 0)
     }
 
-    /// What lies beyond `size` in its folio. A folio of several pages is filled by one READ.
+    /// The part of the folio around `size` that lies beyond it. A folio of several pages is filled by one READ.
     pub(super) fn rest_of_folio(&self, size: u64) -> Range<u64> {
         let around = size.saturating_sub(1)..size.min(ALL.end).next_multiple_of(FOLIO_MAX_BYTES);
         let filled = self.filled.within(&around).find(|part| part.start == around.start);
         size..filled.map_or(pages_of(&(size..size)).end, |part| part.end)
     }
 
-    /// A reply may lower `i_size` to `size`, or a writeback has ended there.
+    /// Records that a reply may lower `i_size` to `size`, or that a writeback has ended there. The kernel zeroes the
+    /// rest of that folio.
     pub(crate) fn note_shrinking(&mut self, size: u64) {
         let rest = self.rest_of_folio(size);
         if self.mappers > 0 && !rest.is_empty() {
@@ -113,7 +117,7 @@ impl File {
         }
     }
 
-    /// The kernel has evicted the inode.
+    /// Records that the kernel has evicted the inode.
     pub(crate) fn evict(&mut self) {
         self.cached = Ranges::default();
         self.is_writable &= self.has_pages();
@@ -160,7 +164,7 @@ impl File {
         (!range.is_empty()).then_some(range)
     }
 
-    /// Ends [`File::begin_invalidation`]. If it was abandoned, the kernel may still have the pages.
+    /// Ends `begin_notification`. Unless `is_done`, it was abandoned, and the kernel may still have the pages.
     pub(super) fn end_invalidation(&mut self, is_done: bool) {
         if let Some(range) = self.invalidating.take().filter(|_| !is_done) {
             self.cached.insert(range);

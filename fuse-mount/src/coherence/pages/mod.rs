@@ -1,16 +1,19 @@
-//! The kernel's page cache on a shared mount.
+//! Keeps the kernel's page cache coherent on a shared mount.
 //!
 //! Invariants:
-//! * Pages are cached only while the node holds the inode's glock. While the file is open for writing, that glock is
+//! * Pages are cached only while this node holds the inode's glock. While the file is open for writing, that glock is
 //!   exclusive, because a mapping changes pages without a request.
-//! * Before a demotion, and before a write that bypasses the page cache, a *recall* writes back and invalidates them.
-//! * The kernel invalidates a page only when no request holds it, so no such request waits for the recall. New READs
-//!   are parked; if the kernel turns out to wait for one, it is admitted and its pages are invalidated again.
+//! * Before a demotion, and before a write that bypasses the page cache, a `PageInvalidation` has the kernel write back
+//!   and drop the pages.
+//! * The kernel invalidates a page only when no request has it locked, so such a request must not wait for the
+//!   invalidation to end. New READs are *parked* (delayed); if the kernel turns out to wait for one, it is *admitted*
+//!   (served) and its pages are invalidated again.
 //! * Read-only pages are invalidated before the first writer opens the file. So a node that waits for the exclusive
 //!   glock has no pages that a demotion would wait for.
 //!
 //! `state` and `file` hold the state, and `requests` has the entry points for READ and WRITE. `reading` admits READs
-//! and `recall` invalidates pages. `write_through`, `zeroing` and `destination` each guard against one kind of race.
+//! and `invalidation` invalidates pages. `write_through`, `zeroing` and `destination` each guard against one kind of
+//! race.
 
 mod destination;
 mod file;
@@ -42,8 +45,8 @@ use ranges::{Ranges, pages_of};
 pub(super) use recall::Recall;
 pub(super) use state::PageState;
 
-/// An invalidation that takes longer waits for a parked READ, or writes back many pages. In the second case admitting
-/// READs could keep it from ever ending, so the time doubles with each attempt.
+/// An invalidation that takes longer is waiting for a parked READ, or writing back many pages. In the second case
+/// admitting READs could keep it from ever ending, so the time doubles with each attempt.
 const STUCK_AFTER: Duration = Duration::from_millis(2);
 /// The longest time that a GETATTR yields to an invalidation, or a write to READs.
 const YIELD_MAX: Duration = Duration::from_millis(50);
@@ -54,7 +57,8 @@ impl Table {
         self.inodes.get(&node)?.file.as_deref()
     }
 
-    /// `work` also learns whether the volume is frozen.
+    /// Runs `work` on the file's record, which is created if necessary. Its second argument says whether the volume is
+    /// frozen.
     fn with_file<T>(&mut self, node: NodeId, work: impl FnOnce(&mut File, bool) -> T) -> T {
         let is_frozen = self.pages.is_frozen;
         let file = self.track(node).file.get_or_insert_default();
@@ -71,7 +75,7 @@ impl KernelCache {
         self.table.lock().with_file(node, |file, _| work(file))
     }
 
-    /// Makes a change that other tasks may wait for.
+    /// Changes the file's record, and wakes the tasks that may wait for that.
     fn update_file(&self, node: NodeId, change: impl FnOnce(&mut File)) {
         self.with(node, change);
         self.changed.notify_waiters();
@@ -107,11 +111,11 @@ impl KernelCache {
     pub(crate) fn thaw(&self) {
         self.table.lock().pages.is_frozen = false;
         let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| !file.parked.is_empty()));
-        // They try again.
+        // Dropping a parked READ's sender makes it try again.
         nodes.into_iter().for_each(|node| drop(self.with(node, |file| std::mem::take(&mut file.parked))));
     }
 
-    /// The kernel is about to get this range. The caller holds the glock.
+    /// Records that the kernel is about to cache `range`. The caller holds the glock.
     pub(crate) fn cache_pages(&self, node: NodeId, range: Range<u64>) {
         self.with(node, |file| file.cache(range));
     }
@@ -129,7 +133,7 @@ impl KernelCache {
         self.holds(node, |file| file.writers > 0)
     }
 
-    /// The kernel writes back a mapping.
+    /// Records that the kernel is writing back a mapping.
     fn note_writeback(&self, node: NodeId) {
         self.with(node, |file| file.has_writeback = true);
         drop(self.disturb(node));
@@ -139,7 +143,7 @@ impl KernelCache {
         self.holds(node, |file| file.has_writeback)
     }
 
-    /// Has the stores to mappings of `range` written back, for a direct read.
+    /// Has the kernel write back the pages of `range` that a mapping may have dirtied, so that a direct read sees them.
     async fn collect_stores(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
         if self.holds(node, |file| file.is_writable && file.mappers > 0 && file.has_cached(range)) {
             let mut recall = self.recall(node, pages_of(range), true);
@@ -148,14 +152,14 @@ impl KernelCache {
         }
     }
 
-    /// The same for all files.
+    /// As `write_back_mappings`, for all files.
     pub(crate) async fn collect_all_stores(self: &Arc<Self>) {
         let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0));
         let collect = |node| self.collect_stores(node, &ALL);
         futures_util::stream::iter(nodes).for_each_concurrent(COLLECTED_AT_ONCE, collect).await;
     }
 
-    /// A description is being opened.
+    /// Counts a new open file description, and ends a long timeout of the file's attributes.
     pub(super) fn open(&self, node: NodeId) {
         let mut table = self.table.lock();
         table.with_file(node, |file, _| file.opens += 1);
@@ -167,7 +171,8 @@ impl KernelCache {
         }
     }
 
-    /// That description can write. On return, READs take the glock exclusively.
+    /// Counts that file description as a writer, after invalidating read-only pages. On return, READs take the glock
+    /// exclusively.
     pub(super) async fn add_writer(self: &Arc<Self>, node: NodeId, can_map: bool) {
         let add = |file: &mut File, is_frozen: bool| {
             let may_keep_pages = file.is_writable && !(can_map && is_frozen) || mutant!(KeepReadOnlyPages);
@@ -203,15 +208,15 @@ impl KernelCache {
         }
     }
 
-    /// The kernel has no page of `range` from the return until the result is dropped.
+    /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
     async fn exclude(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Recall {
         let recall = self.recall(node, pages_of(&range), false);
         recall.invalidate_after_reads().await;
         recall
     }
 
-    /// Invalidates the file from `offset` on, in the background. Until then [`KernelCache::await_tail`] keeps the kernel from
-    /// refreshing the file's attributes.
+    /// Invalidates the file's *stale tail*, from `offset` on, in the background. Until that ends,
+    /// [`KernelCache::await_tail`] keeps the kernel from refreshing the file's attributes.
     pub(super) fn invalidate_tail(self: &Arc<Self>, node: NodeId, offset: u64) {
         self.begin_tail(node, offset, false);
     }
@@ -228,8 +233,9 @@ impl KernelCache {
         });
     }
 
-    /// The kernel skips a truncation of its pages if its outdated `i_size` is the new `size`. The last page would keep
-    /// the data that a peer had appended. If it is dirty, its invalidation ends only after the reply.
+    /// Invalidates the last page after a truncation to `size`. The kernel does not truncate its pages if its outdated
+    /// `i_size` already equals `size`, so that page would keep the data that a peer had appended. If the page is dirty,
+    /// its invalidation ends only after the reply.
     async fn drop_cut_page(self: &Arc<Self>, node: NodeId, size: u64) {
         let page = pages_of(&(size..size));
         if self.note_cut(node, size) && !page.is_empty() && self.has_cached(node, &page) {
@@ -266,13 +272,13 @@ impl KernelCache {
         }
     }
 
-    /// Begins a recall of `range`, or only of writable pages if `keeps_readable`.
+    /// Begins to invalidate `range`, or only writable pages if `keeps_readable`. New READs are parked from now on.
     pub(super) fn recall(self: &Arc<Self>, node: NodeId, range: Range<u64>, keeps_readable: bool) -> Recall {
         self.with(node, |file| file.recalls += 1);
         Recall { cache: Arc::clone(self), node, range, keeps_readable, passes_inode_lock: false }
     }
 
-    /// Begins a recall of each open file, because the node has no lease. OPEN waits for the lease.
+    /// Begins to invalidate the pages of each open file, because this node has no lease. OPEN waits for the lease.
     pub(crate) fn recall_open_files(self: &Arc<Self>) -> Vec<Recall> {
         let nodes = self.table.lock().select(Inode::is_open);
         nodes.into_iter().map(|node| self.recall(node, ALL, false)).collect()

@@ -1,13 +1,13 @@
-//! Byte ranges of a file.
+//! Sets of byte ranges of a file, with bounded memory.
 
 use std::ops::Range;
 
 /// The whole file: the kernel has no larger offset.
 pub(crate) const ALL: Range<u64> = 0..i64::MAX.unsigned_abs();
-/// A file with more separate ranges is tracked as one range.
+/// A set with more separate ranges is merged into one range that covers them.
 const RANGES_MAX: usize = 256;
 
-/// The pages that contain `range`.
+/// Widens `range` to page boundaries.
 pub(super) fn pages_of(range: &Range<u64>) -> Range<u64> {
     let page_bytes = rustix::param::page_size() as u64;
     range.start - range.start % page_bytes..range.end.min(ALL.end).next_multiple_of(page_bytes).min(ALL.end)
@@ -17,7 +17,7 @@ pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start.max(other.start) < one.end.min(other.end)
 }
 
-/// A superset of some byte ranges.
+/// A set of byte ranges that may also cover bytes that were never inserted.
 #[derive(Debug, Default)]
 pub(super) struct Ranges(Vec<Range<u64>>);
 
@@ -44,7 +44,7 @@ impl Ranges {
             }
             !touches
         });
-        // Most files keep one range, and a vector would start with room for four.
+        // Most files keep one range, and a vector would start with a capacity of four.
         self.0.reserve_exact(usize::from(self.0.is_empty()));
         self.0.push(range);
         if self.0.len() > RANGES_MAX {

@@ -1,4 +1,5 @@
-//! The admission of READs for the page cache.
+//! Admits READs that fill the page cache, or *parks* them while the file's pages are being invalidated or the volume is
+//! frozen.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ impl Drop for Reading {
             if let Some(index) = file.reading.iter().position(|range| *range == self.range) {
                 file.reading.swap_remove(index);
             }
-            // The record lasts as long as the file's pages.
+            // Frees the vector's memory, because the record lasts as long as the file's pages.
             if file.reading.is_empty() {
                 file.reading = Vec::new();
             }
@@ -44,7 +45,8 @@ impl KernelCache {
     /// Returns when a READ for the page cache may be served.
     ///
     /// # Errors
-    /// `EINTR` if the requester was killed, or if the reply could overwrite [stores](KernelCache::save_stores).
+    /// `EINTR` if the requester was killed, or if the reply could overwrite [stores to a
+    /// mapping](KernelCache::save_stores).
     pub(super) async fn begin_read(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Result<Reading, Errno> {
         if self.holds(node, |file| file.unsaved.overlaps(&range)) {
             return Err(Errno::INTR);
@@ -74,6 +76,7 @@ impl KernelCache {
         }
     }
 
+    /// Admits the parked READs that overlap `range`, except those of pages that a write-through is writing.
     pub(super) fn admit_parked(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
         let mut of_killed = Vec::new();
         self.with(node, |file| {
@@ -86,7 +89,7 @@ impl KernelCache {
                 }
             }
         });
-        // Dropping one locks the table.
+        // Dropping an `AdmittedRead` locks the table, so it must happen outside the closure.
         drop(of_killed);
     }
 }

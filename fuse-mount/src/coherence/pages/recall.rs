@@ -1,4 +1,7 @@
-//! A recall: has the kernel write back and invalidate pages while new READs are parked.
+//! Has the kernel write back and invalidate a file's pages, while new READs are *parked* (delayed).
+//!
+//! A parked READ has its pages locked, so the kernel's invalidation may wait for it. A blocked invalidation therefore
+//! admits the parked READs, and then invalidates their pages too.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,17 +18,19 @@ use crate::coherence::probes::WARN_AFTER;
 use crate::kernel::NodeId;
 
 const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
-/// A holder of the inode lock that takes longer, and truncates nothing, waits for a peer and holds back no writeback.
+/// How long to wait for the inode lock. A holder that takes longer and is not truncating is waiting for a peer, and
+/// holds back no writeback.
 const SYNC_MAX: Duration = Duration::from_secs(1);
 
-/// Parks the file's new READs until it is dropped.
+/// An invalidation of `range`. It parks the file's new READs until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Recall {
     pub(super) cache: Arc<KernelCache>,
     pub(super) node: NodeId,
     pub(super) range: Range<u64>,
     pub(super) keeps_readable: bool,
-    /// The requester holds no inode lock, so the recall can wait for writeback that the kernel holds back.
+    /// The requester holds no inode lock, so the invalidation may wait for that lock, and with it for the writeback
+    /// that the kernel holds back.
     pub(in super::super) passes_inode_lock: bool,
 }
 
@@ -34,7 +39,7 @@ impl Recall {
         (file.is_writable || !self.keeps_readable) && file.has_cached(&self.range)
     }
 
-    /// Returns when the kernel has none of the recalled pages. READs in flight may cache more.
+    /// Returns when the kernel has none of the pages to be invalidated. READs in flight may cache more.
     pub(crate) async fn invalidate(&self) {
         if self.is_complete() {
             return;
@@ -55,7 +60,7 @@ impl Recall {
     }
 
     /// Has the kernel write back and invalidate `range`. Each time that this has been blocked for `stuck_after`, the
-    /// parked READs of the recalled range are admitted, and `stuck_after` doubles for the next call.
+    /// parked READs of `self.range` are admitted, and `stuck_after` doubles for the next call.
     pub(super) async fn notify(&self, range: Range<u64>, stuck_after: &mut Duration) {
         let (cache, node) = (&self.cache, self.node);
         let Some(kernel) = cache.kernel() else { return };
@@ -85,8 +90,9 @@ impl Recall {
         }
     }
 
-    /// Before Linux 6.16 the kernel writes back copies of pages, which an invalidation does not wait for. It also holds
-    /// them back while a thread truncates or syncs the file, and sends them before that thread frees the inode lock.
+    /// Waits for writeback that outlasts the notification. Before Linux 6.16 the kernel writes back copies of pages,
+    /// which an invalidation does not wait for. It also holds them back while a thread truncates or syncs the file, and
+    /// sends them before that thread releases the inode lock.
     pub(super) async fn await_writeback(&self, kernel: &dyn Kernel, range: Range<u64>) {
         let (cache, node) = (&self.cache, self.node);
         let Some(sent) = kernel.await_writeback(node, range.clone()) else { return };
@@ -100,7 +106,7 @@ impl Recall {
         }
     }
 
-    /// The same as [`Recall::invalidate`], including the pages of READs in flight.
+    /// As `invalidate`, including the pages of READs in flight.
     pub(super) async fn invalidate_after_reads(&self) {
         let is_reading = |file: &File| !file.reading.is_empty();
         while self.cache.holds(self.node, |file| is_reading(file) || self.has_work(file)) {
@@ -132,7 +138,7 @@ impl Drop for Recall {
         let (cache, node) = (&self.cache, self.node);
         let sent: Vec<_> = cache.table.lock().with_file(node, |file, is_frozen| {
             file.recalls -= 1;
-            // Under the same lock, so that the next recall cannot overtake them.
+            // Parked READs are admitted under the same lock, so that the next invalidation cannot overtake them.
             let admitted = if file.admits_reads(is_frozen) { std::mem::take(&mut file.parked) } else { Vec::new() };
             let admit = |parked: Parked| parked.admit.send(cache.admit(node, file, parked.range, parked.thread));
             admitted.into_iter().map(admit).collect()
@@ -143,7 +149,7 @@ impl Drop for Recall {
     }
 }
 
-/// Ends an invalidation even if its task is cancelled, as that of a freeze is after a timeout.
+/// Ends one notification even if its task is cancelled, as that of a freeze is after a timeout.
 struct Invalidation<'a> {
     recall: &'a Recall,
     is_done: bool,
@@ -155,7 +161,7 @@ impl Drop for Invalidation<'_> {
     }
 }
 
-/// Counts a task in [`File::invalidators`].
+/// Counts a task in `CachedFile::invalidators`.
 pub(super) struct Invalidator<'a>(&'a KernelCache, NodeId);
 
 impl<'a> Invalidator<'a> {

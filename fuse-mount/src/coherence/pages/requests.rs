@@ -1,4 +1,7 @@
-//! The requests that read and write file content.
+//! Serves READ and WRITE, and keeps the page cache coherent with them and with other changes of file content.
+//!
+//! There are three kinds of WRITE: a direct write, which bypasses the page cache; a *write-through*, whose data the
+//! kernel has also copied into its pages; and the writeback of a mapping.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +24,7 @@ fn unless_direct(kind: ReadKind) -> ReadKind {
     if requester::intent().is_direct { ReadKind::Direct } else { kind }
 }
 
-/// A change of a file's content that bypasses the page cache. To be dropped just before the reply.
+/// A change of a file's content that bypasses the page cache. Drop it just before the reply.
 pub(crate) struct Overwrite<'a> {
     coherence: &'a Coherence,
     node: NodeId,
@@ -32,7 +35,8 @@ pub(crate) struct Overwrite<'a> {
 
 impl Drop for Overwrite<'_> {
     fn drop(&mut self) {
-        // The count is per filesystem, so this may invalidate without need.
+        // The change may have cleared setuid or setgid bits. The count is per filesystem, so this may invalidate
+        // needlessly.
         if self.coherence.fs.privileges_dropped() != self.privileges_dropped {
             self.coherence.invalidate_attributes(self.node);
         }
@@ -40,8 +44,8 @@ impl Drop for Overwrite<'_> {
 }
 
 impl Coherence {
-    /// To be awaited before a reply that carries a file's size, except by the request that set it: the kernel holds
-    /// back writeback during that one.
+    /// Waits for the background invalidation of the file's stale tail. Await this before a reply that carries a file's
+    /// size, except in the request that set the size: the kernel holds back writeback during that one.
     pub(crate) async fn await_tail(&self, node: NodeId) -> Result<(), Errno> {
         match self.shared() {
             Some(cache) => cache.await_tail(node).await,
@@ -49,14 +53,14 @@ impl Coherence {
         }
     }
 
-    /// To be awaited between a truncation and its reply.
+    /// Await this between a truncation and its reply.
     pub(crate) async fn truncated(&self, node: NodeId, size: u64) {
         if let Some(cache) = self.shared() {
             cache.drop_cut_page(node, size).await;
         }
     }
 
-    /// READ.
+    /// Serves READ.
     pub(crate) async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
         let Some(cache) = self.shared() else {
             return self.fs.read_as(ino, offset, len, unless_direct(ReadKind::Cached)).await.map_err(Errno::from);
@@ -92,7 +96,8 @@ impl Coherence {
             cache.collect_stores(node, &range).await;
         }
         let data = self.fs.read_as(ino, range.start, len, unless_direct(ReadKind::Uncached)).await?;
-        // The mapped file may be lost or stale, which only a new page fault finds out.
+        // The mapped file may have lost changes or be stale. Only a new page fault detects that, so the caller must
+        // retry.
         if cache.has_lost_buffer(node, range.start, data.len()).await {
             return Err(Errno::INTR);
         }
@@ -111,7 +116,7 @@ impl Coherence {
         Ok(data)
     }
 
-    /// Has the stores to all mappings written back. sync(2) may only have started that.
+    /// Has the kernel write back all dirty mappings, and waits for that. sync(2) may only have started the writeback.
     pub(crate) async fn collect_all_stores(&self) {
         match (&self.policy, self.kernel.get()) {
             (Policy::Shared(cache), _) => cache.collect_all_stores().await,
@@ -128,13 +133,14 @@ impl Coherence {
         }
     }
 
-    /// The kernel has no page of `range` from the return until the result is dropped.
+    /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
     pub(crate) async fn exclude_pages(&self, node: NodeId, range: Range<u64>) -> Option<Recall> {
         let cache = self.shared().filter(|_| !mutant!(KeepOverwrittenPages))?;
         Some(cache.exclude(node, range).await)
     }
 
-    /// Begins a request that may extend the file to `end`, and changes `excluded` behind the page cache.
+    /// Begins a request that may extend the file to `end`, and that changes `excluded` without going through the page
+    /// cache.
     pub(crate) async fn overwrite(&self, node: NodeId, end: u64, excluded: Option<Range<u64>>) -> Overwrite<'_> {
         let mut updating = None;
         if let Some(cache) = self.shared() {
@@ -143,7 +149,7 @@ impl Coherence {
         }
         let mut recall = None;
         if let Some(range) = excluded {
-            // A recall would park the file's READs until the thaw.
+            // An invalidation that began now would park the file's READs until the thaw.
             self.fs.until_thawed().await;
             if let Some(cache) = self.shared() {
                 cache.yield_to_reads(node).await;
@@ -153,7 +159,7 @@ impl Coherence {
         Overwrite { coherence: self, node, privileges_dropped: self.fs.privileges_dropped(), recall, updating }
     }
 
-    /// WRITE.
+    /// Serves WRITE.
     pub(crate) async fn write(
         &self,
         ino: InodeNo,
@@ -204,9 +210,11 @@ impl Coherence {
         written
     }
 
-    /// A write through the page cache is about to fail without having been executed.
+    /// Drops the pages of a write-through that is about to fail without having been executed.
     pub(crate) fn write_refused(&self, node: NodeId, range: &Range<u64>) {
-        self.shared().inspect(|cache| cache.discard_unwritten(node, range));
+        if let Some(cache) = self.shared() {
+            cache.discard_unwritten(node, range);
+        }
     }
 
     async fn write_through(
@@ -233,7 +241,7 @@ impl Coherence {
         self.caches_read_write && self.mode == Mode::Cached || mappings == Some(Mappings::WriteThrough)
     }
 
-    /// Writeback of a mapping.
+    /// Serves the writeback of a mapping.
     async fn write_back(
         &self,
         ino: InodeNo,
@@ -263,7 +271,7 @@ impl Coherence {
         let is_complete = cache.restore_writeback(&self.fs, ino, range.start, &mut data).await?;
         let written = self.fs.write_back(ino, range.start, data, flags).await?;
         // Writeback ends inside a page only at the kernel's `i_size`. The kernel zeroes the rest of that page, where a
-        // peer has appended.
+        // peer has appended, so the page is stale.
         if !range.end.is_multiple_of(rustix::param::page_size() as u64)
             && range.end < written.size_bytes
             && !mutant!(KeepStaleTail)

@@ -7,12 +7,12 @@ use crate::kernel::NodeId;
 #[derive(Debug, Default)]
 pub(crate) struct PageState {
     pub(super) direct_reads: DirectReads,
-    /// No writable page is cached.
+    /// The volume is frozen, so no page that a mapping can dirty may be cached.
     pub(super) is_frozen: bool,
 }
 
 impl PageState {
-    /// The number of the last request that an earlier daemon has seen; 0 if there was none.
+    /// The sequence number of the last request that an earlier daemon has seen; 0 if there was none.
     pub(crate) const fn last_inherited(&self) -> u64 {
         self.direct_reads.last_inherited
     }
@@ -22,16 +22,17 @@ impl PageState {
     }
 }
 
+/// The state with which `destination` protects direct reads into a shared mapping of this mount.
 #[derive(Debug, Default)]
 pub(super) struct DirectReads {
-    /// The files whose pages were disturbed, for as long as they can be mapped for writing.
+    /// The files whose pages were invalidated or written back, for as long as they can be mapped for writing.
     pub(super) exposed: HashSet<NodeId>,
-    /// Requests up to this number may have pinned pages of an earlier daemon.
+    /// Requests up to this sequence number may have pinned pages that were cached under an earlier daemon.
     pub(super) last_inherited: u64,
-    /// Disturbances in progress.
+    /// Invalidations and writebacks of such pages (*disturbances*) in progress.
     pub(super) disturbances: usize,
     /// The threads that have had a reply since the last disturbance, and so have pinned their buffers after it.
     pub(super) undisturbed: HashSet<u32>,
-    /// Replies that an invalidation waits for.
+    /// The unsent replies to undisturbed READs. An invalidation waits for them.
     pub(super) replies: usize,
 }

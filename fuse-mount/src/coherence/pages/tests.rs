@@ -1,4 +1,4 @@
-//! Recalls and write-throughs against a pipe that stands in for the kernel.
+//! Tests page invalidations and write-throughs against a pipe that stands in for the kernel.
 
 use std::io::{PipeReader, Read};
 use std::pin::pin;
@@ -20,7 +20,7 @@ fn connect_to(cache: &KernelCache, kernel: std::io::PipeWriter) {
     cache.connect(Arc::new(Linux::new(Notifier::over(kernel.into()), Arc::default())), 2, Mode::Cached);
 }
 
-/// Notifications succeed at once, and can be read from the result.
+/// Connects a kernel whose notifications succeed at once, and can be read from the result.
 fn connect(cache: &KernelCache) -> PipeReader {
     let (reader, kernel) = std::io::pipe().unwrap();
     rustix::io::ioctl_fionbio(&reader, true).unwrap();
@@ -39,7 +39,7 @@ fn invalidated(kernel: &mut PipeReader) -> Vec<(u64, u64)> {
     std::iter::from_fn(next).collect()
 }
 
-/// Notifications block until the reader is dropped.
+/// A cache whose notifications block until the reader is dropped.
 fn blocked() -> (Arc<KernelCache>, PipeReader) {
     let (pages, (reader, kernel)) = (pages(), std::io::pipe().unwrap());
     rustix::io::ioctl_fionbio(&kernel, true).unwrap();
@@ -172,7 +172,7 @@ async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     let mut write = pin!(pages.begin_write_through(FILE, 0, &data, None));
     assert!(poll!(&mut write).is_pending(), "the READ may return the old data");
     drop(refill);
-    // No timer fires while the runtime has no turn. The write would otherwise wait for a page from the pipe.
+    // Polling here keeps the runtime from firing timers. The write would otherwise wait for a page from the pipe.
     while poll!(&mut write).is_pending() {
         std::thread::yield_now();
     }

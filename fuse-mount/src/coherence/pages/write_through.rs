@@ -1,9 +1,9 @@
-//! Writes through the page cache.
+//! Keeps *write-throughs*, which are writes through the page cache, from racing with invalidations and READs.
 //!
 //! The kernel copies the data into its pages and then sends the WRITE. In between, an invalidation followed by a READ
-//! can put the old data back (a *refill*). Refilled pages must go before the write is executed: a mapping could dirty
-//! one, and its writeback would undo the write. If the last page is partial and was not cached, the writer keeps it
-//! locked until the reply, so an invalidation of that page may not be awaited.
+//! can put the old data back (a *refill*). Refilled pages must be invalidated before the write is executed: a mapping
+//! could dirty one, and its writeback would undo the write. If the last page is partial and was not cached, the writer
+//! keeps it locked until the reply, so the daemon must not wait for an invalidation of that page.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ const REPEATS_MAX: u64 = 4096;
 #[derive(Debug)]
 pub(super) struct WriteThrough {
     recall: Recall,
-    /// The first page whose invalidation may still be in progress.
+    /// The offset of the first page that may be wrong, or whose invalidation may still be in progress. The file is
+    /// invalidated from there when the write ends.
     doubtful: Option<u64>,
 }
 
@@ -40,9 +41,11 @@ enum Next {
 }
 
 impl KernelCache {
+    /// Returns the mtime that lets a GETATTR keep the cached pages; `None` if it gets the current mtime.
+    ///
     /// The kernel sends GETATTR before the first read after a write, and drops all pages if the mtime has changed. So
-    /// that request gets the previous mtime and no timeout, until the requests since the last write have cost as much
-    /// as the pages are worth. `None`: the running request gets the current mtime.
+    /// that request gets the previous mtime and no timeout, until the GETATTRs since the last write have cost as much
+    /// as reading the pages again.
     pub(in super::super) fn mtime_of_pages(&self, node: NodeId) -> Option<Timestamp> {
         if !requester::intent().is_for_size || !self.holds(node, |file| file.is_writable) {
             return None;
@@ -64,7 +67,7 @@ impl KernelCache {
         });
     }
 
-    /// Returns when `data` may be written at `offset`. The pages of `beyond_size` go like refilled ones.
+    /// Returns when `data` may be written at `offset`. The pages of `beyond_size` are invalidated like refilled ones.
     pub(super) async fn begin_write_through(
         self: &Arc<Self>,
         node: NodeId,
@@ -132,9 +135,9 @@ impl KernelCache {
         }
     }
 
-    /// The write-through of `range` is about to fail. The kernel then reads those pages again, even over the stores to
-    /// a mapping, so they are written back first. If that is blocked, as it is by a page that the writer holds, the
-    /// READs of those that the kernel still has fail until it has ended.
+    /// Saves the stores to mappings of `range` before its write-through fails. The kernel then reads those pages again,
+    /// even if they are dirty, so they are written back first. That can block, for example on a page that the writer
+    /// holds. READs of the pages that the kernel still has then fail until the writeback has ended.
     pub(super) async fn save_stores(self: &Arc<Self>, node: NodeId, range: Range<u64>) {
         let pages = pages_of(&range);
         let may_be_dirty = |file: &File| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
@@ -147,14 +150,16 @@ impl KernelCache {
         for start in pages.step_by(rustix::param::page_size()).take_while(|_| self.has_stale_tail(node)) {
             if !kernel.retrieve(node, start..start + 1).await.is_empty() {
                 self.with(node, |file| {
-                    (file.stale_tails > 0).then(|| file.unsaved.insert(pages_of(&(start..start + 1))))
+                    if file.stale_tails > 0 {
+                        file.unsaved.insert(pages_of(&(start..start + 1)));
+                    }
                 });
             }
         }
     }
 
-    /// Whether the node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through
-    /// that still waits for the glock.
+    /// Whether this node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through
+    /// that still waits for the glock, so this first waits for such a write.
     pub(super) async fn covers_writeback(&self, node: NodeId, range: &Range<u64>) -> bool {
         let is_early =
             |file: &File| !file.has_cached(range) && file.writing.as_ref().is_some_and(|w| overlap(w, range));
@@ -190,7 +195,8 @@ impl KernelCache {
 }
 
 impl WriteThrough {
-    /// The kernel may have cached the data at an offset other than the one it was written to.
+    /// Has all pages from the start of this write invalidated when it ends. The kernel may have cached the data at an
+    /// offset other than the one it was written to, or zeroed some of it.
     pub(in super::super) const fn doubt(&mut self) {
         self.doubtful = Some(self.recall.range.start);
     }

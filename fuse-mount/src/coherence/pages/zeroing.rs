@@ -1,10 +1,11 @@
-//! Keeps the zeroes that the kernel puts into cached pages from the disk.
+//! Prevents the zeroes that the kernel writes into cached pages beyond `i_size` from reaching the disk.
 //!
 //! The kernel assumes that a folio has no data beyond `i_size`. It zeroes that part in writeback, and in a call that
 //! raises `i_size`, from the size that the call has read under the inode lock. Data gets there in two ways:
-//! * A READ returns an append that `i_size` lacks. Its reply waits until `i_size` is current and such calls have ended.
-//!   If one of them waits for the READ, the pages are *exposed* until their invalidation: writeback is checked.
-//!   A zero in place of the file's data may be the kernel's or a store, so that writeback fails with EIO.
+//! * A READ returns a peer's append that `i_size` does not include yet. Its reply waits until `i_size` is current and
+//!   such calls have ended. If one of them waits for the READ, the pages are *exposed* until their invalidation, and
+//!   their writeback is compared with the file. A zero that replaces the file's data may come from the kernel or from a
+//!   store, so that writeback fails with EIO.
 //! * A write-through extends the file. Its folio is invalidated first, and its data compared with the writer's buffer.
 
 use std::ops::Range;
@@ -20,7 +21,8 @@ use crate::coherence::kernel::Action;
 use crate::kernel::{Errno, NodeId, requester};
 
 /// Compares `data`, which begins at a page boundary, with the `stored` bytes from index `zeroable` on. In each page
-/// where a zero has replaced one of those, they all keep their stored value. Returns false if there is such a page.
+/// where a zero has replaced a stored byte, that whole part is reset to the stored bytes. Returns false if there is
+/// such a page.
 fn keep_stored(data: &mut [u8], stored: &[u8], zeroable: usize, page_bytes: usize) -> bool {
     let mut is_complete = true;
     for (index, (page, stored)) in data.chunks_mut(page_bytes).zip(stored.chunks(page_bytes)).enumerate() {
@@ -36,10 +38,11 @@ fn keep_stored(data: &mut [u8], stored: &[u8], zeroable: usize, page_bytes: usiz
 }
 
 impl KernelCache {
-    /// A READ is about to fill writable pages with `data`.
+    /// Called before a READ fills writable pages with `data`. Waits until the kernel will not zero that data, or else
+    /// marks the pages as exposed.
     ///
     /// # Errors
-    /// As [`KernelCache::hold_read`].
+    /// As [`KernelCache::delay_read`].
     pub(super) async fn writable_read(
         self: &Arc<Self>,
         fs: &Fs,
@@ -62,8 +65,9 @@ impl KernelCache {
         if sizes.is_empty() {
             return Ok(());
         }
-        // The invalidation of a stale tail withholds the size until these pages are gone again.
-        self.hold_read(fs, ino, end, |held, size| held < size && !self.has_stale_tail(node)).await?;
+        // Do not wait during the invalidation of a stale tail, which withholds the size until these pages are dropped
+        // again.
+        self.hold_read(fs, ino, end, |i_size, size| i_size < size && !self.has_stale_tail(node)).await?;
         let version = self.with_held(node, |held| held.size.version()).unwrap_or(0);
         let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
         let passed = self.clock.timeout(YIELD_MAX, self.pass_resize(node, may_write_through, found.size));
@@ -77,7 +81,7 @@ impl KernelCache {
         Ok(())
     }
 
-    /// Returns `i_size` when no call acts on a value from before `size`.
+    /// Waits until no call acts on an `i_size` from before `size`, and returns the current one.
     async fn pass_resize(&self, node: NodeId, may_write_through: bool, size: u64) -> Result<u64, Errno> {
         let pending = || self.with_held(node, |held| held.size.pending()).flatten();
         let update = pending();
@@ -101,6 +105,7 @@ impl KernelCache {
         Ok(found.map_or(size, |(found, _)| found.size))
     }
 
+    /// Marks the pages from the smallest of `sizes` on as exposed, and invalidates them once the inode lock is free.
     fn expose(self: &Arc<Self>, node: NodeId, sizes: Vec<u64>) {
         let Some(first) = sizes.iter().min().copied().filter(|_| !mutant!(TrustExposedPages)) else { return };
         tracing::debug!(inode = node.0, ?sizes, "the kernel may zero cached data");
@@ -149,7 +154,8 @@ impl KernelCache {
         Ok(is_complete)
     }
 
-    /// A writeback ends at `end`. If that is `i_size`, zeroes in a write to the rest of that folio are in doubt.
+    /// Records that a writeback ends at `end`. If that is `i_size`, zeroes in a write to the rest of that folio may
+    /// come from the kernel.
     pub(super) fn note_zeroed_tail(&self, node: NodeId, end: u64) {
         if !pages_of(&(end..end)).is_empty() {
             self.with(node, |file| file.note_shrinking(end));
@@ -181,9 +187,9 @@ impl KernelCache {
         }))
     }
 
-    /// A writeback, or a thread that learns of a peer's truncation, zeroes the part of a folio to which the writer may
-    /// just have copied its data. Takes such zeroes from the writer's buffer again, and returns whether that has
-    /// others.
+    /// Restores data of a write-through that the kernel may have zeroed. A writeback, or a thread that learns of a
+    /// peer's truncation, zeroes the part of a folio to which the writer may just have copied its data. This rereads
+    /// such zero bytes from the writer's buffer, and returns whether any of them differed.
     ///
     /// # Errors
     /// `EINTR`, once, if the buffer cannot be read.
@@ -204,7 +210,7 @@ impl KernelCache {
             let Some(part) = data.get_mut(index(cut.start)..index(cut.end)).filter(|it| it.contains(&0)) else {
                 continue;
             };
-            // The arguments of an append do not tell its offset.
+            // The arguments of an append call do not give its file offset, so its buffer cannot be matched.
             let read = || self.while_serving(kernel.write_source(requester::thread(), node, cut.clone()));
             let source = if is_append { None } else { read().await.ok_or(Errno::IO)? };
             if let Some(source) = source.filter(|source| source.len() == part.len()) {
