@@ -1,4 +1,5 @@
-//! The kernel's caches and file locks, as the node reaches them.
+//! Implements the node's frontend for a FUSE mount: the callbacks through which the node invalidates the kernel's
+//! caches and reaches the file locks.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -16,20 +17,21 @@ use crate::file_locks::FileLocks;
 use crate::programs::processes::Proc;
 use crate::takeover::{self, Ledger, Tracker};
 
-/// The kernel's side of one mount.
+/// The frontend of one mount.
 pub(crate) struct KernelHost {
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) machine: takeover::Host,
-    /// Set when the node has joined. They refer to the node, which refers to this host.
+    /// Set when the node has joined. This forms a reference cycle: the file locks refer to the node, which refers to
+    /// this frontend.
     pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
-    /// Told of the failures of peers.
+    /// The tracker that is notified when a peer fails.
     pub(crate) survivor: OnceLock<Weak<Tracker>>,
-    /// Set if a new daemon would take over the connection.
+    /// The same tracker, but set only if a new daemon would take over the connection.
     pub(crate) tracker: OnceLock<Weak<Tracker>>,
     pub(crate) epoch: Mutex<Option<Epoch>>,
     is_writable: bool,
     is_successor: bool,
-    /// The latest, and the ledger that keeps it for the next daemon.
+    /// The latest durable heartbeat and commit, and the ledger that keeps them for the next daemon.
     durable: Mutex<(Option<Durable>, Option<Arc<Ledger>>)>,
 }
 
@@ -62,10 +64,13 @@ impl KernelHost {
         Self { is_writable, is_successor, durable: Mutex::new((durable, None)), ..self }
     }
 
-    /// Keeps what the node makes durable in `ledger`. To be called before the first request.
+    /// Records the node's durable heartbeat and commit in `ledger` from now on. Must be called before the first
+    /// request.
     pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
         let mut durable = self.durable.lock();
-        durable.0.inspect(|durable| ledger.set_durable(*durable));
+        if let Some(latest) = durable.0 {
+            ledger.set_durable(latest);
+        }
         durable.1 = Some(Arc::clone(ledger));
     }
 }
@@ -78,8 +83,10 @@ impl Host for KernelHost {
     }
 
     fn on_epoch(&self, epoch: &Epoch, predecessor: Option<NodeId>) {
-        // A new member may not know how to ask for them, and a new incarnation has no beacon.
-        self.locks().inspect(|locks| locks.release_cached_later());
+        // A new member may not know how to ask for cached flock(2) locks, and a new incarnation has no beacon.
+        if let Some(locks) = self.locks() {
+            locks.release_cached_later();
+        }
         let Some(before) = self.epoch.lock().replace(epoch.clone()) else { return };
         // An epoch that this node has missed may have evicted a node that was leaving.
         let is_next = before.number.checked_add(1) == Some(epoch.number);
@@ -138,11 +145,15 @@ impl Host for KernelHost {
     }
 
     fn on_synchronous(&self, is_synchronous: bool) {
-        self.tracker.get().and_then(Weak::upgrade).inspect(|tracker| tracker.set_synchronous(is_synchronous));
+        if let Some(tracker) = self.tracker.get().and_then(Weak::upgrade) {
+            tracker.set_synchronous(is_synchronous);
+        }
     }
 
     fn pause(&self) {
-        self.tracker.get().and_then(Weak::upgrade).inspect(|tracker| tracker.pause());
+        if let Some(tracker) = self.tracker.get().and_then(Weak::upgrade) {
+            tracker.pause();
+        }
     }
 
     fn thaw(&self) {
@@ -177,10 +188,16 @@ impl Host for KernelHost {
     }
 
     fn release_file_locks(&self) {
-        self.locks().inspect(|locks| locks.witness.close()).inspect(|locks| locks.give_all_back());
+        if let Some(locks) = self.locks() {
+            locks.witness.close();
+            locks.give_all_back();
+        }
     }
 
     fn end_file_locks(&self) {
-        self.locks().inspect(|locks| locks.witness.close()).inspect(|locks| locks.end());
+        if let Some(locks) = self.locks() {
+            locks.witness.close();
+            locks.end();
+        }
     }
 }

@@ -1,9 +1,10 @@
-//! Quotas of a mounted volume, asked for from outside: ioctls that its daemon answers. FUSE passes quotactl(2) on to nobody.
+//! Defines the ioctls for the user and group quotas of a mounted volume, and their client. FUSE does not forward
+//! quotactl(2).
 //!
-//! An ioctl reaches the daemon through any file or directory of the mount, and carries with it who asks. Numbers are the
-//! machine's own: both sides are the same program.
+//! An ioctl reaches the daemon through any file or directory of the mount, and identifies the calling process. Numbers
+//! are in native byte order, because both sides are the same program.
 
-// An ioctl cannot be said in safe Rust.
+// Safe Rust cannot make an ioctl.
 #![allow(unsafe_code)]
 
 #[doc(hidden)]
@@ -17,53 +18,53 @@ use rustix::io::Errno;
 use rustix::ioctl::{NoArg, Opcode, Updater, opcode};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// What is asked, and answered.
+/// The argument and the result of the ioctls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Record {
     /// One of [`kind`].
     pub kind: u32,
-    /// Number of the user or group.
+    /// The user or group ID.
     pub id: u32,
     /// Hard limit, in blocks; zero: none.
     pub limit_blocks: u64,
-    /// From here on the log warns, in blocks; zero: never.
+    /// The usage from which the daemon logs a warning, in blocks; zero: never.
     pub warn_blocks: u64,
-    /// In use, in blocks.
+    /// The usage, in blocks.
     pub used_blocks: u64,
-    /// Which of the three [`command::SET`] is to change: bits of [`set`].
+    /// Which of the three values [`command::SET`] changes: bits of [`set`].
     pub set: u32,
-    /// Answers: one of [`mode`].
+    /// In a reply: one of [`mode`].
     pub mode: u32,
 }
 
-/// Whose a record is.
+/// Values of `Record::kind`.
 pub mod kind {
-    /// A user's.
+    /// A user quota.
     pub const USER: u32 = 0;
-    /// A group's.
+    /// A group quota.
     pub const GROUP: u32 = 1;
 }
 
 /// Bits of `Record::set`.
 pub mod set {
-    /// The limit.
+    /// The hard limit.
     pub const LIMIT: u32 = 1;
-    /// Where warnings begin.
+    /// The warning level.
     pub const WARN: u32 = 2;
-    /// What is in use.
+    /// The usage.
     pub const USED: u32 = 4;
 }
 
-/// What the mount does about quotas.
+/// Values of `Record::mode`: the `quota=` option of the mount.
 pub mod mode {
-    /// Nothing.
+    /// No accounting and no enforcement.
     pub const OFF: u32 = 0;
-    /// Counts.
+    /// Usage is accounted, but limits are not enforced.
     pub const ACCOUNT: u32 = 1;
-    /// Counts, and keeps to limits.
+    /// Usage is accounted, and limits are enforced.
     pub const ON: u32 = 2;
-    /// The same, without lines in the log.
+    /// As `ON`, without log messages.
     pub const QUIET: u32 = 3;
 }
 
@@ -71,35 +72,36 @@ pub mod mode {
 pub mod command {
     use super::{Opcode, Record, opcode};
 
-    /// In a range of letter `L` that nothing in Linux uses (ioctl-number.rst).
+    /// The ioctl type. Linux does not use the numbers below with this letter (ioctl-number.rst).
     const LETTER: u8 = b'L';
 
-    /// The record of one user or group. Everybody may ask for his own.
+    /// Gets the record of one user or group. Unprivileged users may get their own and those of their groups.
     pub const GET: Opcode = opcode::read_write::<Record>(LETTER, 0x71);
-    /// The first one of the kind, from the number on, that is not empty; ENOENT behind the last one. For root.
+    /// Gets the first non-empty record of the kind from the ID on; ENOENT after the last one. Needs `CAP_SYS_ADMIN`.
     pub const NEXT: Opcode = opcode::read_write::<Record>(LETTER, 0x72);
-    /// Changes what `set` names; answers with the record as it is then. For root.
+    /// Changes the values that `set` selects, and returns the updated record. Needs `CAP_SYS_ADMIN`.
     pub const SET: Opcode = opcode::read_write::<Record>(LETTER, 0x73);
-    /// Brings the quota file up to date. For root.
+    /// Brings the quota file up to date. Needs `CAP_SYS_ADMIN`.
     pub const SYNC: Opcode = opcode::none(LETTER, 0x74);
 }
 
-/// A mounted volume.
+/// A handle for the quota ioctls of a mounted volume.
 #[derive(Debug)]
 pub struct Mounted(File);
 
 impl Mounted {
-    /// The volume that `path` is in, by a directory or file of it.
+    /// Opens `path`, which may be any file or directory of the volume.
     ///
     /// # Errors
-    /// Those of opening it.
+    /// `path` cannot be opened.
     pub fn open(path: &Path) -> io::Result<Self> {
         File::open(path).map(Self)
     }
 
-    /// Any of the first three commands.
+    /// Issues `GET`, `NEXT` or `SET`.
     fn call<const COMMAND: Opcode>(&self, mut record: Record) -> io::Result<Record> {
-        // SAFETY: these commands read and write one `Record`, as their numbers say, and all bytes of one are fine.
+        // SAFETY: these commands read and write one `Record`, as their opcodes encode, and every bit pattern is a valid
+        // `Record`.
         unsafe { rustix::ioctl::ioctl(&self.0, Updater::<COMMAND, Record>::new(&mut record))? };
         Ok(record)
     }
@@ -107,7 +109,7 @@ impl Mounted {
     /// See [`command::GET`].
     ///
     /// # Errors
-    /// Those of the ioctl; ENOTTY outside of our mounts.
+    /// Those of the ioctl; ENOTTY outside lunfs.
     pub fn get(&self, kind: u32, id: u32) -> io::Result<Record> {
         self.call::<{ command::GET }>(Record { kind, id, ..Record::default() })
     }
@@ -115,7 +117,7 @@ impl Mounted {
     /// See [`command::NEXT`].
     ///
     /// # Errors
-    /// As [`Self::get`]; EPERM for others than root.
+    /// As [`Self::get`]; EPERM without `CAP_SYS_ADMIN`.
     pub fn next(&self, kind: u32, id: u32) -> io::Result<Option<Record>> {
         match self.call::<{ command::NEXT }>(Record { kind, id, ..Record::default() }) {
             Err(error) if error.raw_os_error() == Some(Errno::NOENT.raw_os_error()) => Ok(None),

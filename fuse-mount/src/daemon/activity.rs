@@ -1,4 +1,4 @@
-//! Answers the monitoring commands. No reply waits for a glock or the disk.
+//! Serves the monitoring commands of the control socket. No reply waits for a glock or the disk.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::kernel::UnderWay;
 const LOCKS_MAX: usize = 20;
 /// A node that has waited for a smaller share of the time is not listed as a waiter.
 const WAIT_SHARE_MIN: f64 = 0.005;
-/// Room for the rest of the reply's line.
+/// The bytes of a reply's line that are reserved for the JSON around the result.
 const ENVELOPE_BYTES: u64 = 100;
 
 pub(super) fn activity(fs: &Fs, requests: &UnderWay) -> Activity {
@@ -47,8 +47,8 @@ pub(super) fn activity(fs: &Fs, requests: &UnderWay) -> Activity {
     }
 }
 
-/// Combines this node's table of contended glocks with the top entries of each peer. Paths are given below
-/// `mount_point`, or not at all without it.
+/// Combines this node's table of contended glocks with the top entries of each peer. Paths are prefixed with
+/// `mount_point`, and omitted if that is `None`.
 pub(super) async fn contention(
     fs: &Arc<Fs>,
     nodes: &Nodes,

@@ -1,4 +1,4 @@
-//! Connects a mounted volume to the kernel: by a new mount, or by taking over that of an earlier daemon.
+//! Connects a mounted volume to the kernel, by a new mount or by taking over the FUSE connection of an earlier daemon.
 
 use std::collections::HashSet;
 use std::io;
@@ -36,7 +36,7 @@ use crate::system::options::{Options, flags_of};
 use crate::system::syscall::{self, FsType};
 use crate::takeover::{Ledger, Peers, Tracker};
 
-/// How many lost files, and how many processes, the log names.
+/// The log lists at most this many lost files, and this many processes.
 const LOGGED_MAX: usize = 10;
 
 /// A volume that is attached to its mount point.
@@ -45,9 +45,9 @@ pub(super) struct Attached {
     pub(super) fs: FsId,
     pub(super) mount_id: u32,
     pub(super) kind: FsType,
-    /// If the node is a cluster member.
+    /// Present if the node is a cluster member.
     pub(super) ledger: Option<Arc<Ledger>>,
-    /// On a shared mount.
+    /// Present on a shared mount.
     pub(super) tracker: Option<Arc<Tracker>>,
     pub(super) inheritance: Option<Inheritance>,
 }
@@ -57,7 +57,7 @@ fn transport_options(options: &Options) -> TransportOptions {
     TransportOptions { transport, acl, shared, ..TransportOptions::default() }
 }
 
-/// Continues the connection of an earlier daemon.
+/// Takes over the FUSE connection of an earlier daemon.
 pub(super) fn take_over(
     plan: &Plan<'_>,
     runtime: &Runtime,
@@ -90,7 +90,7 @@ fn handlers(plan: &Plan<'_>, volume: &Volume, fs: FsId) -> Arc<Handlers> {
     Arc::new(handlers)
 }
 
-/// Applies `on_loss=` to what the previous daemon of `fs` has lost, and returns that. Blocks.
+/// Applies `on_loss=` to the changes and locks that the previous daemon of `fs` has lost, and returns the loss. Blocks.
 fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, plan: &Plan<'_>) -> Option<Loss> {
     if !tracker.has_new_loss() {
         return None;
@@ -113,11 +113,11 @@ pub(super) fn attach(
 ) -> Result<Attached, MountError> {
     let (places, target, filesystem) = (&plan.places, &plan.places.target, &volume.fs);
     let mut options = plan.options.clone();
-    // If it is not there, somebody has unmounted it.
+    // If the dead mount is gone, the operator has unmounted it.
     let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
     let dead = matches!(plan.role, Role::Remount).then(dead).transpose()?;
     if let Some(dead) = &dead {
-        // It may have been remounted since it was mounted first.
+        // `mount -o remount` may have changed the flags since the first mount.
         options.flags = flags_of(dead);
     }
     let kind = superblock::create(&fuse, claim, filesystem, places, &options)?;
@@ -129,7 +129,7 @@ pub(super) fn attach(
         let handlers = handlers(plan, volume, mount.fs);
         let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
         if !rustix::fs::stat(&places.device).is_ok_and(|device| device.st_rdev == number) {
-            // The superblock is on an anchor.
+            // The superblock is not on the volume's device (see `system::anchor`), so BMAP must be refused.
             handlers.hide_blocks();
         }
         let ledger = volume.sharing.as_ref().map(|_| Ledger::create().map(Arc::new)).transpose()?;
@@ -141,7 +141,7 @@ pub(super) fn attach(
             volume.host.record_in(&ledger);
             let service = handlers.successor(&ledger, volume.is_superseded(), Tick(0), HashSet::new());
             let tracker = Arc::new(Tracker::new(ledger, service, volume.host.machine.clone()));
-            // Programs that still use the dead mount can reach this one by name.
+            // Programs that still use the dead mount can reach the new one by path.
             if let Some(dead) = dead.as_ref().filter(|_| !options.fs.read_only) {
                 tracker.assume_loss();
                 apply_policy(&tracker, dead.fs, plan);
@@ -163,7 +163,7 @@ pub(super) fn attach(
 }
 
 /// Starts the tasks of a connection that has a ledger. On return, the background work cannot deallocate an inherited
-/// file, or one of a peer that is restarting. A successor adopts the open files, and then ends the grace period.
+/// file, or a file of a peer that is restarting. A successor adopts the open files, and then ends the grace period.
 pub(crate) async fn start_tracking(
     fs: &Arc<Fs>,
     tracker: &Arc<Tracker>,
@@ -195,7 +195,7 @@ pub(crate) async fn start_tracking(
     is_protected.await.ok();
 }
 
-/// The peers of a node, for its tracker.
+/// Gives the tracker access to the lock manager, which it needs after a peer's failure.
 struct LockManager<F> {
     intact_since: F,
     locks: Weak<FileLocks>,
@@ -218,7 +218,7 @@ impl<F: Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync> Peers for Lock
     }
 }
 
-/// Has the tracker revoke the mappings of `fs` whose stores a failed peer may have lost.
+/// Makes the tracker revoke the mappings of `fs` whose stores a failed peer may have lost.
 pub(crate) fn watch_peers(node: &Sharing, host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
     let locks = host.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
     let peers = LockManager { intact_since: node.intact_since(), locks, clock: Arc::clone(&tracker.host.clock) };

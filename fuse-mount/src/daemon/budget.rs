@@ -16,19 +16,19 @@ use crate::system::own_mount::Call;
 /// One round evicts this fraction of the inodes, regardless of their age. A loop over slightly too many files then
 /// still finds most of them cached.
 const FRACTION: usize = 16;
-/// The inodes in one notification.
+/// The number of inodes in one notification.
 const BATCH: usize = 512;
 /// An eviction is over when a count has not fallen for this long.
 const SETTLE: Duration = Duration::from_millis(100);
-/// Fewer inodes are not worth a pass over the heap.
+/// Evicting fewer inodes than this does not justify trimming the heaps.
 const TRIM_INODES_MIN: usize = 4096;
-/// Beyond twice the cache, a daemon at its inode budget needs less than this.
+/// A daemon at its inode budget needs less than this in addition to twice its block cache.
 const BASE_BYTES: u64 = 96 << 20;
-/// If it does need more, this growth causes the next pass over the heap.
+/// If the daemon does need more, it trims the heaps again after this much growth.
 const TRIM_GROWTH_BYTES: u64 = 32 << 20;
 const MEASURE_EVERY: Duration = Duration::from_millis(500);
 
-/// Runs until the volume is unmounted.
+/// Evicts inodes and trims the heaps as needed, until the volume is unmounted.
 pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) {
     let budget = fs.inode_budget();
     let work = async {
@@ -40,7 +40,7 @@ pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) 
             if count >= limit {
                 let left = evict(&fs, kernel.clone(), mount, round).await;
                 round = (round + 1) % FRACTION;
-                // Open, mapped and watched files stay, and must not cause one eviction after the other.
+                // Open, mapped and watched files cannot be evicted, and must not cause an endless series of evictions.
                 limit = budget.max(left.map_or(limit - limit / FRACTION, |left| left.saturating_add(budget / 2)));
             } else if count < low {
                 settled(|| fs.inode_count() + fs.backlog()).await;
@@ -57,7 +57,8 @@ pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) 
     }
 }
 
-/// Free memory in one heap does not serve the threads of the others, so the resident set grows under a steady load.
+/// Trims the heaps whenever the resident set exceeds `limit_bytes`. Free memory in one heap is not available to the
+/// threads of the other heaps, so the resident set grows under a steady load.
 async fn trim_beyond(limit_bytes: u64) {
     let mut needed_bytes = 0;
     loop {
@@ -88,7 +89,7 @@ async fn evict(fs: &Arc<Fs>, kernel: Option<Notifier>, mount: FsId, round: usize
     Some(settled(|| fs.inode_count()).await)
 }
 
-/// The lowest value of `count` before it stops falling.
+/// Waits until `count` stops falling, and returns its lowest value.
 async fn settled(count: impl Fn() -> usize) -> usize {
     let mut lowest = count();
     loop {

@@ -1,4 +1,4 @@
-//! The daemon's end of the control socket.
+//! Serves the control socket, through which `lunfs` commands reach the daemon.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -42,32 +42,33 @@ use crate::kernel::{NodeId, UnderWay, Wish};
 use crate::system::settings::Settings;
 use crate::takeover::Tracker;
 
-/// Connections of users without privileges that are served at a time.
+/// The limit on concurrent connections of unprivileged users.
 const CLIENTS_MAX: usize = 32;
-/// How long one of them may take to send a request, or to take the answer: others wait for the place.
+/// How long an unprivileged client may take to send a request or to read the reply. It occupies one of the limited
+/// connections meanwhile.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
-/// Requests that have waited for less long are not listed: there are always some.
+/// FUSE requests that have waited less than this are not listed, because a busy mount always has some.
 const WORTH_TELLING: Duration = Duration::from_secs(1);
-/// How long nobody is let in after a connection could not be taken: what is missing comes back with time only.
+/// The pause after accept(2) has failed. An immediate retry would meet the same lack of resources.
 const AFTER_A_FAILURE: Duration = Duration::from_millis(100);
 
 /// The share of a reply's line that one list of faults may take.
 const FAULTS_BYTES_MAX: usize = 30 << 10;
 
-/// So many process IDs fit into such a share.
+/// This many process IDs fit into `FAULTS_BYTES_MAX`.
 const PROCESSES_MAX: usize = FAULTS_BYTES_MAX / 8;
 
 /// How often `sync` checks whether page writeback has finished.
 const WRITEBACK_POLL: Duration = Duration::from_millis(5);
 
-/// A socket that can be connected to. It is taken away when this is dropped.
+/// The listening socket. Dropping it removes the socket file.
 #[derive(Debug)]
 pub(crate) struct Socket {
     listener: Option<UnixListener>,
     path: PathBuf,
 }
 
-/// What the daemon knows of its mount.
+/// Executes control commands, and holds the parts of the daemon that they need.
 pub(crate) struct Served {
     pub(crate) fs: Arc<Fs>,
     pub(crate) cache: Arc<crate::coherence::KernelCache>,
@@ -77,7 +78,7 @@ pub(crate) struct Served {
     pub(crate) services: Arc<Services>,
     pub(crate) device: PathBuf,
     pub(crate) mounted_on: PathBuf,
-    /// `None`: the volume has no place where nodes meet.
+    /// `None`: this mount is not a cluster member.
     pub(crate) nodes: Option<Neighbourhood>,
     pub(crate) tracker: Option<Arc<Tracker>>,
     pub(crate) directory_locks: Option<DirectoryLocks>,
@@ -86,14 +87,14 @@ pub(crate) struct Served {
     pub(crate) takeover: Option<Takeover>,
     pub(crate) faults: Keeper,
     pub(crate) scrubber: Arc<Scrubber>,
-    /// Present with `nodes`.
+    /// Present if `cluster` is.
     pub(crate) roster: Option<Arc<roster::Keeper>>,
 }
 
-/// Who has made a request, while that is carried out.
+/// The state of a client while one of its requests runs.
 #[derive(Debug, Default)]
 struct Client {
-    /// Nothing can follow: nobody waits for the answer.
+    /// The client has closed the connection, and does not wait for the reply.
     is_gone: AtomicBool,
     has_frozen: AtomicBool,
     /// 0 if it is unknown.
@@ -101,21 +102,21 @@ struct Client {
 }
 
 impl Socket {
-    /// Makes the socket. To be called within the runtime.
+    /// Creates the socket. Must be called within the runtime.
     ///
     /// # Errors
-    /// What the operating system reports.
+    /// The socket cannot be bound, or its permissions cannot be set.
     pub(crate) fn bind(path: &Path) -> io::Result<Self> {
-        // Its name is that of a live mount of ours: whoever was there before is gone.
+        // The socket is named after this daemon's mount, so an existing file is left over from an earlier daemon.
         std::fs::remove_file(path).ok();
         let listener = Some(UnixListener::bind(path)?);
         let socket = Self { listener, path: path.to_owned() };
-        // Who may do what is decided for each request.
+        // Any user may connect. Permissions are checked for each request.
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))?;
         Ok(socket)
     }
 
-    /// Serves as long as the future is polled.
+    /// Accepts and serves connections for as long as the future is polled.
     pub(crate) fn serve(&mut self, served: Served) -> impl Future<Output = ()> + Send + 'static {
         let listener = self.listener.take();
         async move {
@@ -125,7 +126,7 @@ impl Socket {
                 let stream = match listener.accept().await {
                     Ok((stream, _)) => stream,
                     Err(error) => {
-                        // No descriptor is left, for example. Whoever waits for a thaw must be able to come again.
+                        // For example EMFILE. The daemon must keep listening, or a frozen volume could never be thawed.
                         tracing::warn!(%error, "cannot accept a control connection; retrying");
                         tokio::time::sleep(AFTER_A_FAILURE).await;
                         continue;
@@ -135,7 +136,7 @@ impl Socket {
                 let place = match Arc::clone(&room).try_acquire_owned() {
                     _ if is_root => None,
                     Ok(place) => Some(place),
-                    // Closing says it: there is no room.
+                    // The connection limit is reached. The client sees its connection closed.
                     Err(_) => continue,
                 };
                 let served = Arc::clone(&served);
@@ -157,7 +158,7 @@ impl Drop for Socket {
 }
 
 impl Served {
-    /// Answers a client until it has no more requests.
+    /// Serves the requests of one client until it closes the connection.
     async fn converse(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
         let pid = stream.peer_cred()?.pid().map_or(0, i32::unsigned_abs);
         let (reader, mut writer) = stream.into_split();
@@ -177,7 +178,7 @@ impl Served {
             let is_whole = line.ends_with(b"\n");
             let client = Client { pid, ..Client::default() };
             let answer = pin!(self.answer(&line, is_root, &client));
-            // Nobody waits for the answer any more, if nothing can follow.
+            // End of file means that the client has given up. The request still runs to its end.
             let hung_up = pin!(async {
                 let is_over = reader.fill_buf().await.is_ok_and(<[u8]>::is_empty);
                 client.is_gone.store(is_over, Ordering::Relaxed);
@@ -192,12 +193,12 @@ impl Served {
             };
             let mut answer = serde_json::to_vec(&Response { version: VERSION, outcome })?;
             answer.push(b'\n');
-            // Who does not read keeps a place that others want.
+            // A client that does not read would occupy one of the limited connections indefinitely.
             let tell = writer.write_all(&answer);
             let told =
                 if is_root { tell.await } else { timeout(REQUEST_MAX, tell).await.map_err(io::Error::from).flatten() };
             if told.is_err() && client.has_frozen.load(Ordering::Relaxed) {
-                // Nobody knows that a thaw is due.
+                // The client has not learnt that its freeze succeeded, so it would never thaw the volume.
                 self.fs.thaw();
             }
             told?;
@@ -337,7 +338,7 @@ impl Served {
         result.map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) })
     }
 
-    /// What programs wait for.
+    /// The FUSE requests that have been waiting for at least `LISTED_WAIT_MIN`.
     fn waiting(&self) -> Vec<Waiting> {
         let waiting = |(wish, waited): (Wish, Duration)| Waiting {
             call: wish.call.to_owned(),
@@ -389,12 +390,12 @@ impl Served {
         Ok(())
     }
 
-    /// The other node that has frozen the volume.
+    /// The name of the peer that has frozen the volume, if any.
     async fn freezer(&self) -> Option<String> {
         self.nodes.as_ref()?.freezer(&self.fs).await
     }
 
-    /// What concerns the filesystem.
+    /// Executes a command that concerns the filesystem and not the cluster.
     async fn carry_out(&self, command: Command, client: &Client) -> Result<Value, FsError> {
         match command {
             Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
@@ -423,7 +424,8 @@ impl Served {
         Ok(Value::Null)
     }
 
-    /// Waits for the page writeback requests that have arrived. Unless it sends SYNCFS, syncfs(2) may not wait for them.
+    /// Waits for the page writeback requests that have arrived. A kernel that sends no SYNCFS may return from syncfs(2)
+    /// without waiting for them.
     async fn wait_for_writeback(&self, client: &Client) {
         // Before Linux 6.16, a page that was dirtied again during writeback is sent after the first copy is answered.
         for _ in 0..2 {
@@ -480,7 +482,7 @@ fn reply(answer: impl Serialize) -> Result<Value, Refusal> {
     serde_json::to_value(answer).map_err(|error| refusal(Errno::IO, error.to_string()))
 }
 
-/// Removes the agent's options, which may include a password, from the settings in a [`Volume`].
+/// Removes the fence agent's options, which may include a password, from the settings in a [`Volume`].
 fn without_secrets(mut reply: Value) -> Value {
     if let Some(Value::String(option)) = reply.pointer_mut("/settings/fence") {
         option.truncate(option.find(',').unwrap_or(option.len()));

@@ -19,6 +19,7 @@ use crate::control::faults::Corruption;
 /// The write waits for the lease, which must not delay a withdrawal or an unmount for long.
 const WRITE_MAX: Duration = Duration::from_secs(5);
 
+/// Sets the volume's `needs_check` flag on behalf of this mount.
 pub(super) struct Flag {
     /// `None` if this mount must not write.
     device: Option<Arc<dyn BlockDevice>>,
@@ -28,13 +29,13 @@ pub(super) struct Flag {
 }
 
 impl Flag {
-    /// Without replay, a consistent volume can look corrupt.
+    /// The mount writes the flag only if it replays journals. Without replay, a consistent volume can look corrupt.
     pub(super) fn new(device: Arc<dyn BlockDevice>, replay: Replay, nodes: Option<Neighbourhood>) -> Self {
         let may_write = replay == Replay::Always && !device.geometry().read_only;
         Self { device: may_write.then_some(device), nodes, fs: OnceLock::new(), written: OnceCell::new() }
     }
 
-    /// Warns if a node has set the flag since the last check. The event log may have lost the detection by now.
+    /// Warns if a node has set the flag since the last fsck. The event log may have lost the detection by now.
     pub(super) async fn warn_if_set(&self) {
         let Some(device) = &self.device else { return };
         if RepairState::read(&**device).await.is_ok_and(|state| state.needs_check) {
@@ -50,7 +51,8 @@ impl Flag {
         self.record(fs.withdrawn().as_ref()).await;
     }
 
-    /// As [`Flag::record`], except for a pointer beyond the device: that may be a partial copy, or not yet rescanned.
+    /// As [`CorruptionFlag::record`], but ignores a pointer beyond the end of the device: the device may be a partial
+    /// copy, or not yet rescanned after a grow.
     pub(super) async fn record_failed_mount(&self, cause: Option<&FsError>) {
         if !matches!(cause, Some(FsError::Corrupt { kind: CorruptKind::PointerRange { .. }, .. })) {
             self.record(cause).await;
@@ -73,7 +75,8 @@ impl Flag {
         self.written.get_or_init(write).await;
     }
 
-    /// Sets the flag and notes the blocks, unless this mount must not write. Returns false if the write has failed.
+    /// Sets the flag and records the corrupt blocks, unless this mount must not write. Returns false if the write has
+    /// failed.
     pub(super) async fn write(&self, found: Vec<Corruption>) -> bool {
         let Some(device) = &self.device else { return true };
         match tokio::time::timeout(WRITE_MAX, corruption::record(&**device, found)).await {

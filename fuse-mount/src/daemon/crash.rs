@@ -1,7 +1,7 @@
-//! Lets the guardian tell a crash of its daemon from a kill.
+//! Lets the guardian distinguish a crash of its daemon from a kill.
 //!
 //! The guardian is the daemon's child, and cannot get its exit status. So the daemon's handler of fatal signals writes
-//! its PID into the ledger.
+//! the daemon's PID into the ledger.
 
 #![allow(unsafe_code)] // sigaction(2), and the calls that are allowed in a signal handler.
 
@@ -17,7 +17,9 @@ static LEDGER: OnceLock<Arc<Ledger>> = OnceLock::new();
 /// Records a crash of this process in `ledger`.
 pub(super) fn record_in(ledger: &Arc<Ledger>) {
     extern "C" fn record(signal: libc::c_int) {
-        LEDGER.get().inspect(|ledger| ledger.set(Field::Crashed, std::process::id().into()));
+        if let Some(ledger) = LEDGER.get() {
+            ledger.set(Field::Crashed, std::process::id().into());
+        }
         // SAFETY: the call is async-signal-safe. The action has been reset, so `signal` ends the process.
         unsafe { libc::raise(signal) };
     }

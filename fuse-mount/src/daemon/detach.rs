@@ -1,10 +1,10 @@
-//! Leaving the terminal: the command starts itself once more, as the daemon, and waits for its report.
+//! Daemonizes: the mount command executes itself again as the daemon, and waits for the daemon's report.
 //!
 //! The daemon's standard output is a pipe to the command. It carries one report, an exit status and a line of text, and
-//! is closed with it. A new process instead of a fork, because nothing of the command's threads and locks can then be
-//! left over in the daemon.
+//! is then closed. The daemon is a new executable image and not a mere fork, so that it inherits no state from the
+//! command's threads and locks.
 
-// Closing descriptors that were inherited is only possible by their numbers.
+// Inherited descriptors can be closed only by their numbers.
 #![allow(unsafe_code)]
 
 use std::ffi::OsString;
@@ -36,7 +36,7 @@ pub fn arguments_with(flag: &str) -> Vec<OsString> {
 /// Starts this program again with `arguments` as the daemon, and waits until it reports.
 ///
 /// # Errors
-/// What the daemon reports, and what starting it fails with.
+/// The daemon reports an error, cannot be started, or exits without a report; or a signal interrupts the wait.
 pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
     let mut all = std::env::args_os();
     let name = all.next().unwrap_or_else(|| "lunfs".into());
@@ -66,7 +66,8 @@ pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
     }
 }
 
-/// Reads until the daemon closes its end. An interruption ends it: the daemon sees that nobody listens and gives up.
+/// Reads until the daemon closes its end. SIGINT or SIGTERM ends the wait; the daemon then finds the pipe without a
+/// reader and abandons the mount.
 async fn read_report(report: std::os::fd::OwnedFd) -> Result<String, MountError> {
     let failed = MountError::system;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed("listening for signals"))?;
@@ -86,44 +87,45 @@ fn parse_report(text: &str) -> Option<(u8, String)> {
     Some((status.parse().ok()?, message.trim_end().to_owned()))
 }
 
-/// The daemon's side of the pipe.
+/// The daemon's end of the pipe on which it reports the outcome of the mount.
 #[derive(Debug)]
 pub struct Reporter {
     pipe: Option<File>,
 }
 
 impl Reporter {
-    /// Nobody waits: the daemon runs in front.
+    /// A reporter without a pipe, for a daemon that runs in the foreground.
     #[must_use]
     pub fn nobody() -> Self {
         Self { pipe: None }
     }
 
-    /// Makes this process a daemon whose standard output leads to the command that started it. To be called first of
-    /// all, before anything is opened.
+    /// Turns this process into a daemon whose standard output leads to the command that started it. Must be called
+    /// before the process opens any descriptor.
     ///
     /// # Errors
-    /// What the operating system reports.
+    /// The standard descriptors cannot be redirected.
     pub fn of_daemon() -> io::Result<Self> {
         Self::of_daemon_keeping(&[])
     }
 
-    /// The same, leaving some inherited descriptors open.
+    /// As [`Self::of_daemon`], but leaves the inherited descriptors in `kept` open.
     pub(super) fn of_daemon_keeping(kept: &[i32]) -> io::Result<Self> {
         close_inherited(kept);
         leave_limits();
         let pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let null = File::options().read(true).write(true).open("/dev/null")?;
         rustix::stdio::dup2_stdout(&null)?;
-        // Until it reports it belongs to the terminal. Whoever interrupts the command that waits is noticed, and the other nodes are told.
+        // Until it reports, the daemon still receives the terminal's signals. It ignores them, notices an interrupted
+        // mount command through the pipe, and leaves the cluster cleanly.
         for signal in [libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP, libc::SIGHUP] {
-            // SAFETY: nothing is called when it comes.
+            // SAFETY: `SIG_IGN` installs no handler.
             unsafe { libc::signal(signal, libc::SIG_IGN) };
         }
         Ok(Self { pipe: Some(pipe) })
     }
 
-    /// Whether somebody still waits for the report, or nobody ever did.
+    /// Whether the mount command still waits for the report. Also true in the foreground and after the report.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         let Some(pipe) = &self.pipe else { return true };
@@ -139,11 +141,13 @@ impl Reporter {
         self.pipe.is_some()
     }
 
-    /// Reports once, and lets go of the terminal. Returns whether somebody was there to read it.
+    /// Sends the report and detaches from the terminal. Returns false if the mount command no longer reads the pipe.
+    /// Only the first call has an effect.
     pub fn report(&mut self, status: u8, message: &str) -> bool {
         let Some(mut pipe) = self.pipe.take() else { return true };
-        // Not earlier: an automount point lets only the group of processes through that systemd has mount it. It fails for who leads a group
-        // already, as a daemon started by hand; then there is no terminal to get rid of either.
+        // Not earlier, because an automount point admits only the process group that systemd started to mount it. The
+        // call fails for a process group leader, such as a daemon started by hand, which has no terminal to detach from
+        // either.
         rustix::process::setsid().ok();
         let heard = pipe.write_all(format!("{status} {message}\n").as_bytes()).is_ok();
         if let Ok(null) = File::options().read(true).write(true).open("/dev/null") {
@@ -153,26 +157,27 @@ impl Reporter {
     }
 }
 
-/// Leaves the limits of the shell that called mount: they are not meant for what serves everybody, and to exceed one of
-/// them would be the volume's end.
+/// Lifts the resource limits inherited from the shell that called mount(8). They are not meant for a daemon that serves
+/// all users, and exceeding one would end the mount.
 fn leave_limits() {
     use rustix::process::{Resource, Rlimit};
     for limit in [Resource::Fsize, Resource::As, Resource::Data, Resource::Cpu, Resource::Memlock] {
         let none = Rlimit { current: None, maximum: None };
         if rustix::process::setrlimit(limit, none).is_err() {
-            // Not allowed in a user namespace; then as far as it goes.
+            // A user namespace does not allow that, so raise the soft limit to the hard limit.
             let maximum = rustix::process::getrlimit(limit).maximum;
             rustix::process::setrlimit(limit, Rlimit { current: maximum, maximum }).ok();
         }
     }
-    // What is made in /run can be read by everybody, whatever the shell's mask.
+    // The daemon's files in /run must be world-readable, whatever the shell's umask.
     rustix::process::umask(rustix::fs::Mode::WGRP | rustix::fs::Mode::WOTH);
 }
 
-/// Closes what a shell or a lock file left open, so that the daemon does not keep it for ever.
+/// Closes the inherited descriptors above 2 that are not in `kept`. The daemon would otherwise keep the caller's pipes
+/// and lock files open for as long as it runs.
 pub(super) fn close_inherited(kept: &[i32]) {
     let open: Vec<i32> = proc::numbers("self", "fd").unwrap_or_default();
-    // The descriptor through which the folder was read is among them, and closed by now.
+    // The list includes the descriptor through which /proc/self/fd was read, which is closed by now.
     let is_open = |fd: &i32| std::fs::symlink_metadata(format!("/proc/self/fd/{fd}")).is_ok();
     for fd in open.into_iter().filter(|fd| *fd > 2 && !kept.contains(fd) && is_open(fd)) {
         // SAFETY: the descriptor is open, and this runs before anything else in the process, so no object owns it.

@@ -20,7 +20,8 @@ use crate::system::options::Options;
 use crate::system::{leftover, mountinfo, spec};
 
 impl Places {
-    /// Refuses what a living daemon serves, unless both share it. One that is on its way out is waited for; whether there was one.
+    /// Fails if a live daemon serves the device, unless both mounts are shared. Waits for a daemon that is exiting, and
+    /// returns whether there was one.
     pub(super) fn refuse_if_mounted(&self, options: &Options) -> Result<bool, MountError> {
         let mut waited = false;
         while let Some(mut daemon) = Registered::in_the_way(&self.device, !options.single) {
@@ -36,7 +37,8 @@ impl Places {
         Ok(waited)
     }
 
-    /// A write beyond the limit of a file's size does not only fail, it ends the process.
+    /// Fails if an image file is larger than `RLIMIT_FSIZE`. A write beyond that limit would kill the daemon with
+    /// SIGXFSZ.
     pub(super) fn check_limit(&self, size_bytes: u64) -> Result<(), MountError> {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Fsize).current;
         match limit.filter(|limit| *limit < size_bytes) {
@@ -47,12 +49,12 @@ impl Places {
         }
     }
 
-    /// Claims and opens the device. The claim comes first: opening some kinds of image writes to them, and what is
-    /// claimed has no living daemon.
+    /// Claims and opens the device. The claim comes first, because opening some kinds of image writes to them, and a
+    /// successful claim proves that no live daemon conflicts.
     pub(super) fn open(&self, options: &Options) -> Result<(Claim, Arc<dyn BlockDevice>), MountError> {
         let open = |read_only| block::open(&self.device, block::OpenOptions { read_only, io_uring: options.io_uring });
         if !options.single {
-            // Other nodes of this machine may have it as well.
+            // Other nodes on this host may have the device open as well.
             let (claim, device) = (claim_shared(&self.device)?, open(false)?);
             return if device.grows() {
                 Err(MountError::Grows { device: self.device.clone() })
@@ -64,7 +66,7 @@ impl Places {
             // A read-only mount of a VHDX file that has no live nodes.
             return Ok((claim_shared(&self.device)?, open(true)?));
         }
-        // What only looks does not get the means to write.
+        // A mount that never writes opens the device read-only.
         let never_writes =
             options.fs.replay == Replay::Never || options.fs.read_only && block::vhdx::is_vhdx(&self.device);
         let open_claimed = || match open(never_writes) {
@@ -80,7 +82,7 @@ impl Places {
                     Err(MountError::Claim(error))
                 }
             }
-            // It cannot be opened for writing. Opening it once more says best why not.
+            // The claim could not open the device for writing. Opening it again gives the more precise error.
             Err(MountError::Claim(error)) => match open(false) {
                 Err(error) if options.fs.read_only && error.is_read_only_medium() => {
                     let claim = claim_shared(&self.device)?;
@@ -94,14 +96,14 @@ impl Places {
         }
     }
 
-    /// Claims the device for writing, and clears away dead mounts of it.
+    /// Claims the device for writing, and detaches its dead mounts.
     fn claim(&self) -> Result<Claim, MountError> {
         let mut claim = Claim::against_ours(&self.device)?;
-        // The claim proves that they are dead. The kernel holds the device for them.
+        // The claim proves that the mounts of this device are dead. Their superblock would keep the device busy.
         leftover::clear_device(&self.device)?;
         match claim.exclude_others() {
             Err(ClaimError::InUse { .. }) if leftover::is_held(&self.device) => {
-                // It keeps everybody else from the device, too.
+                // The dead mount's superblock keeps other programs off the device as well.
                 tracing::warn!(device = %self.device.display(), "a dead mount still holds the device because its files are open; mounting anyway");
                 claim.keep_exclusive();
             }
@@ -121,7 +123,8 @@ pub(super) fn claim_shared(device: &Path) -> Result<Claim, ClaimError> {
     }
 }
 
-/// Says where it is mounted now: it may have been moved, or taken out of the tree.
+/// The error for a device that is already mounted. It names the current mount point, because the mount may have been
+/// moved or detached.
 fn mounted_already(record: Record) -> MountError {
     let mounts = mountinfo::read().unwrap_or_default();
     match mounts.iter().rev().find(|mount| mount.is_ours() && mount.source == record.device) {
@@ -132,14 +135,15 @@ fn mounted_already(record: Record) -> MountError {
     }
 }
 
-/// The device that holds the volume which `was` mounted, with all that is `durable`. It may have another name by now,
-/// and a snapshot or another volume its old one. Without such a device, the result is one that joining refuses.
+/// Finds the device for `spec`. If an earlier daemon has served `volume_uuid`, that is a device which holds this volume
+/// with all writes that are `durable`. The device may have another name by now, and its old name may belong to a
+/// snapshot or another volume. If no device qualifies, returns one on which the join will fail.
 ///
 /// # Errors
 /// No device has that name or that volume.
 pub(super) fn device_of(spec: &Path, was: Option<[u8; 16]>, durable: Option<Durable>) -> Result<PathBuf, MountError> {
     let given = spec::resolve(spec);
-    // An image file is what its path says.
+    // An image file is identified by its path alone.
     let Some(was) = was.filter(|_| !given.as_ref().is_ok_and(|device| device.is_file())) else { return given };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(MountError::system("starting threads"))?;

@@ -1,8 +1,9 @@
-//! A *directory lock* is an exclusive flock(2) lock that the daemon holds on a directory, for a bind mount of it.
+//! Implements *directory locks*: exclusive flock(2) locks that the daemon holds on a directory on behalf of a bind
+//! mount of it.
 //!
-//! It needs no process, and is [reclaimed](super::takeover::reclaim) like any file lock. If that fails, a peer may be
-//! using the directory. Before it serves, the new daemon therefore makes the inodes below it stale,
-//! which ends every mount, working directory and descriptor there. New lookups get other node IDs.
+//! A directory lock needs no process, and is [reclaimed](super::takeover::reclaim) like any file lock. If that fails, a
+//! peer may be using the directory. Before it serves, the new daemon therefore makes the inodes below the directory
+//! stale, which ends every mount, working directory and descriptor there. New lookups get other node IDs.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::file_locks::FileLocks;
 use crate::kernel::{Errno, Lock, LockKind, NodeId};
 use crate::takeover::{DIRECTORY_LOCK, Ledger, Tracker};
 
-/// A request can wait for a failed node, and should delay few other directories meanwhile.
+/// The number of mutexes that serialize the requests, by inode number. A request can wait for a failed node, and should
+/// delay few other directories meanwhile.
 const STRIPES: usize = 251;
 /// Programs wait while a new daemon examines the inodes. Further closed files become stale wherever they are, which
 /// only a bind mount or an inotify watch of such a file notices.
@@ -52,7 +54,9 @@ impl DirectoryLocks {
         self.tracker.ledger().directory_locks().filter(|it| it.0 == node).map(|(_, holder)| holder).collect()
     }
 
-    /// `is_awaited`: the client has not given up, after which it may have sent its unlock.
+    /// Locks the directory for `holder`. With `is_sole`, fails if another holder on this node has it. `is_awaited`
+    /// returns false once the client has given up; the lock is then not recorded, because the client may already have
+    /// sent its unlock.
     pub(super) async fn lock(
         &self,
         node: NodeId,
@@ -106,7 +110,8 @@ pub(super) struct Revocation {
 }
 
 impl Revocation {
-    /// Also releases the reclaimed locks of the inodes that become stale. `None`: no directory lock was lost.
+    /// Finds the directory locks that were not reclaimed, and the inodes that become stale. Also releases the reclaimed
+    /// locks of those inodes. `None`: no directory lock was lost.
     pub(super) async fn find(ledger: &Ledger, fs: &Fs, locks: &FileLocks, kept: &mut Reclaimed) -> Option<Self> {
         let mut directories: HashSet<NodeId> = ledger.directory_locks().map(|(node, _)| node).collect();
         kept.locks.iter().for_each(|granted| _ = directories.remove(&granted.node));

@@ -1,4 +1,5 @@
-//! Runs a daemon by its [plan](super::plan), and carries out the actions of its [life cycle](super::lifecycle).
+//! Runs a daemon according to its [plan](super::plan), and executes the actions of its [state
+//! machine](super::lifecycle).
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,7 +51,7 @@ pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporte
     let (places, fuse) = (&plan.places, syscall::open_fuse().map_err(MountError::NoFuse)?);
     let (mut claim, device) = places.open(&plan.options)?;
     places.check_limit(device.geometry().size_bytes)?;
-    // The daemon must not keep the folder busy that it was started in.
+    // The daemon must not keep its initial working directory busy.
     std::env::set_current_dir("/").map_err(MountError::system("changing to the root directory"))?;
 
     let runtime = node::admin::runtime()?;
@@ -72,18 +73,24 @@ pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporte
     let (mode, lifecycle) = (volume.mode, Lifecycle::default());
     let mut driver = Driver { plan, lifecycle, volume, events, mount: None, result: Ok(()), ending: Ending::Unmounted };
     let served = attached.and_then(|attached| driver.serve(&runtime, attached, &mut signals, reporter));
-    let reply = served.map_err(|error| driver.result = Err(error));
+    let reply = match served {
+        Ok(reply) => Some(reply),
+        Err(error) => {
+            driver.result = Err(error);
+            None
+        }
+    };
     // The kernel may release the device before the last write.
     claim.keep_exclusive();
     runtime.block_on(driver.handle(Event::SessionEnded { is_handed_over: driver.is_handed_over() }));
 
-    // The device is closed first, then the claim and the record go, and only then umount(2) returns.
+    // The order matters: close the device, drop the claim, remove the record, and only then let umount(2) return.
     let Driver { volume, events, mount, result, ending, .. } = driver;
     let registration = mount.and_then(|mount| mount.registration);
     drop((volume, events));
     runtime.shutdown_background();
     drop(claim);
-    // The next daemon reads the volume's UUID from the record.
+    // Unless the volume was unmounted, the record stays: the next daemon reads the volume's UUID from it.
     if let Some(registration) = registration.filter(|_| ending == Ending::Unmounted) {
         registration.take_away();
     }
@@ -145,7 +152,8 @@ impl Driver<'_> {
             tracing::warn!("mount command was interrupted; unmounting");
             runtime.spawn(unmount(fs, Arc::clone(&self.volume.host.cache), true));
         }
-        // Without a guardian that takes over, the daemon first has to invalidate the caches.
+        // If no guardian can take the connection, the eviction is acted on only once the node has invalidated the
+        // caches.
         let expelled = self.volume.sharing.as_ref().filter(|_| !can_hand_over).map(Sharing::expelled);
         let lost = self.volume.lost.clone().map(|lost| expelled.unwrap_or(lost));
         let mut evicted = pin!(async { Some(lost?.wait_for(|lost| *lost).await.is_ok()) }.fuse());
@@ -184,7 +192,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Returns the action's result, if it has one.
+    /// Executes an action, and returns the event that results from it, if any.
     async fn perform(&mut self, action: Action) -> Option<Event> {
         let mount = self.mount.as_mut();
         match action {
@@ -248,13 +256,16 @@ impl Driver<'_> {
                 Err(MountError::NotClean { problem, .. }) => State::Failed(problem.clone()),
                 Err(error) => State::Failed(one_line(error)),
             };
-            mount.registration.as_mut().map(|registration| registration.set_state(state));
+            if let Some(registration) = &mut mount.registration {
+                registration.set_state(state).ok();
+            }
         }
         self.volume.corruption.record(self.volume.fs.withdrawn().as_ref()).await;
     }
 }
 
-/// Precedes every step of an unmount that needs a peer, and the time limit of umount(2).
+/// Commits the journal of a shared mount, or returns when the lease lapses. This precedes every step of an unmount that
+/// needs a peer, and the start of the time limit of umount(2).
 async fn commit_while_leased(volume: &Volume) {
     let Some(sharing) = volume.sharing.as_ref().filter(|_| volume.mode.is_shared()) else { return };
     let (fs, lease) = (Arc::clone(&volume.fs), sharing.has_alone());
@@ -265,15 +276,16 @@ async fn commit_while_leased(volume: &Volume) {
     }
 }
 
-/// A node that has the volume to itself lets the kernel cache without timeouts. Invalidates those caches whenever its
-/// lease lapses; no request is served then, so they stay empty. Returns when the lease is lost for good.
+/// In single-node mode the kernel caches without timeouts, so this invalidates its caches whenever the lease lapses. No
+/// request is served without a lease, so they stay empty. Returns when the lease is lost permanently, or at once in
+/// other modes.
 fn invalidate_without_lease(volume: &Volume, kernel: Option<Notifier>) -> impl Future<Output = ()> + use<> {
     let (fs, alone) = (Arc::clone(&volume.fs), volume.alone.clone());
     async move {
         let Some((alone, kernel)) = alone.zip(kernel) else { return };
         loop {
             alone.lapsed().await;
-            // This fails before Linux 6.16, where the attributes of the directories have to do.
+            // This fails before Linux 6.16, where invalidating the attributes of the directories must suffice.
             kernel.expire_all_entries().ok();
             let known = fs.known_inodes().into_iter().map(|ino| NodeId(ino.get()));
             let pages = kernel.forget(known.chain([NodeId::ROOT]).collect());
@@ -290,12 +302,13 @@ fn invalidate_without_lease(volume: &Volume, kernel: Option<Notifier>) -> impl F
     }
 }
 
-/// Unmounts on behalf of a signal: also if somebody uses the volume. `answers`: it can be asked for something.
+/// Unmounts after a signal or an interrupted mount command, by force if the mount is busy. If `has_lease` is false, the
+/// daemon cannot serve the writeback of dirty pages.
 async fn unmount(fs: FsId, cache: Arc<KernelCache>, answers: bool) {
     let unmounted = tokio::task::spawn_blocking(move || {
         if let Err(error) = Call::Unmount.on(fs) {
             tracing::warn!(%error, "mount is busy; forcing the unmount, after which open files fail");
-            // Pages that were changed through mmap are only in the kernel yet.
+            // Pages dirtied through mmap exist only in the kernel so far.
             if !answers {
                 tracing::warn!("dirty mmap pages are lost because the node has no lease");
             } else if let Err(error) = Call::Sync.on(fs) {
@@ -314,7 +327,7 @@ async fn unmount(fs: FsId, cache: Arc<KernelCache>, answers: bool) {
     }
 }
 
-/// Takes the volume out of the tree and ends the connection, whoever uses it.
+/// Detaches the mount and aborts the FUSE connection, even if programs use it.
 fn detach_now(fs: FsId) {
     Call::Detach.on(fs).ok();
     if let Err(error) = connection::abort(fs) {

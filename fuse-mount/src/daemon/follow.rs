@@ -1,13 +1,15 @@
-//! Following what is done to the mount without asking the daemon: `mount -o remount` without the helper, and umount(2) while
-//! the volume is frozen.
+//! Watches the mount table for changes that bypass the daemon: `mount -o remount` without the helper, and umount(2)
+//! while the volume is frozen.
 //!
-//! The kernel tells through /proc/self/mountinfo that something has changed, for the daemon's own mount namespace.
+//! The kernel signals changes on /proc/self/mountinfo, for the daemon's own mount namespace only.
 //!
-//! Laws
-//! * The kernel's state is the truth: the volume is made like it after each event, whatever the event was about.
-//! * Who changes the volume by a command holds [`Following::turn`], so that nothing that was read before is done after it.
+//! Invariants
+//! * The kernel's state is authoritative. It is applied to the volume after each event, whichever mount the event
+//!   concerned.
+//! * A control command that changes the volume holds [`MountWatch::pause`], so that a state read before the command is
+//!   not applied after it.
 
-// A descriptor of one's own can be waited for only by a promise that it stays open.
+// Registering a descriptor with tokio requires the unsafe guarantee that it stays open.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -25,10 +27,10 @@ use tokio::sync::{Mutex, MutexGuard, Notify};
 use crate::system::mountinfo::{self, FsId, Mount};
 use crate::system::own_mount::Call;
 
-/// How long other changes of mounts are left to gather: a machine that starts containers has many.
+/// The pause that coalesces changes of the mount table. A host that starts containers has many.
 const GATHER: Duration = Duration::from_millis(100);
 
-/// What the follower shares with those who change the mount by a command.
+/// The state that the watching task shares with control commands.
 #[derive(Debug, Default)]
 pub(crate) struct Following {
     turn: Mutex<()>,
@@ -37,23 +39,23 @@ pub(crate) struct Following {
 }
 
 impl Following {
-    /// Nothing is followed while this is held.
+    /// No change of the mount table is applied while the result is held.
     pub(crate) async fn turn(&self) -> MutexGuard<'_, ()> {
         self.turn.lock().await
     }
 
-    /// What kept the volume from being made like its mount is over.
+    /// Makes the task apply the mount table again, after a thaw has made that possible.
     pub(crate) fn look_again(&self) {
         self.look.notify_one();
     }
 
-    /// Lets [`follow`] return.
+    /// Makes [`watch`] return.
     pub(super) fn end(&self) {
         self.end.notify_one();
     }
 }
 
-/// Makes the volume follow the mount `mount_id` of `fs`, which the daemon has made, until [`Following::end`].
+/// Applies the state of the daemon's own mount `mount_id` of `fs` to the volume, until [`MountWatch::end`].
 pub(super) async fn follow(volume: Arc<Fs>, fs: FsId, mount_id: u32, following: Arc<Following>) {
     let events = match events() {
         Ok(events) => events,
@@ -87,14 +89,15 @@ pub(super) async fn follow(volume: Arc<Fs>, fs: FsId, mount_id: u32, following: 
     }
 }
 
-/// To be made within the runtime.
+/// Opens the mount table for change notifications. Must be called within the runtime.
 fn events() -> io::Result<AsyncFd<File>> {
     let file = File::open(proc::path("self", "mountinfo"))?;
-    // SAFETY: a `File` keeps its descriptor open, and is the same one, until it is dropped.
+    // SAFETY: a `File` keeps the same descriptor open until it is dropped.
     Ok(unsafe { AsyncFd::register_with_interest(file, Interest::PRIORITY) }?)
 }
 
-/// Does what the mounts of the filesystem ask for. Whether there are any; `was_seen` is what it was before.
+/// Applies the flags of the filesystem's mounts to the volume. Returns whether it has any mount; `was_seen` is the
+/// previous result.
 async fn apply(volume: &Fs, fs: FsId, mount_id: u32, was_seen: bool) -> bool {
     let mounts = match mountinfo::read() {
         Ok(mounts) => mounts,
@@ -105,13 +108,13 @@ async fn apply(volume: &Fs, fs: FsId, mount_id: u32, was_seen: bool) -> bool {
     };
     let of_fs = || mounts.iter().filter(|mount| mount.fs == fs && mount.is_ours());
     let Some(any) = of_fs().next() else {
-        // What waits for a thaw would keep it from ending.
+        // Requests that wait for a thaw would keep the unmount from completing.
         if was_seen && volume.thaw() {
             tracing::warn!("volume was unmounted while frozen; thawed it to complete the unmount");
         }
         return false;
     };
-    // Flags of other mounts (bind mounts) are their own; who reads through which, the kernel does not tell.
+    // Bind mounts have their own atime flags, but a FUSE request does not identify its mount.
     if let Some(mount) = of_fs().find(|mount| mount.id == mount_id) {
         volume.set_access_times(mount.access_times());
     }
@@ -132,13 +135,13 @@ async fn follow_read_only(volume: &Fs, mount: &Mount) {
                 "cannot remount read-write: the volume was mounted read-only; unmount it and mount it with -o rw"
             );
             let (call, fs) = (Call::SetReadOnly(mount.id), mount.fs);
-            // The kernel asks the daemon to write what it has, and waits.
+            // This blocks while the kernel sends its dirty data to the daemon.
             let set = tokio::task::spawn_blocking(move || call.on(fs)).await;
             if !set.is_ok_and(|set| set.is_ok()) {
                 tracing::warn!("cannot restore the read-only flag; the mount is listed as rw, but writes fail");
             }
         }
-        // Nothing changes meanwhile, and a thaw looks again.
+        // A frozen volume does not change, and the thaw triggers another attempt.
         Err(FsError::Frozen) => {}
         Err(error) => tracing::warn!("cannot apply the remount to the volume: {}", one_line(&error)),
     }

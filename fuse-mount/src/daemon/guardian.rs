@@ -6,7 +6,8 @@ use crate::error::status;
 use crate::guardian::driver::Driver;
 pub use crate::guardian::link::GUARD;
 
-/// Guards the daemon that has started this process, until that is gone. `request` is the daemon's. Returns the exit status.
+/// Guards the daemon that has started this process, until the volume is unmounted or the daemon is replaced. `request`
+/// is the daemon's. Returns the exit status.
 #[must_use]
 pub fn run_as_guardian(request: &MountRequest) -> u8 {
     support::log::start(request.options.foreground);

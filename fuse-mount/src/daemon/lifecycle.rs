@@ -1,4 +1,4 @@
-//! The life cycle of a daemon that has mounted its volume, as a state machine without I/O.
+//! Decides how a daemon that has mounted its volume shuts down, as a state machine without I/O.
 //!
 //! ```text
 //!   Attaching ─▶ Serving ─▶ Invalidating ─▶ Stopping ─▶ Closing ─▶ Done      any of them may be skipped before Closing
@@ -6,7 +6,7 @@
 //!
 //! Invariants
 //! * The connection is aborted only after the kernel's caches are invalid: newer kernels accept no later notification.
-//! * The next daemon is told of a clean end only when everything is on the disk.
+//! * A clean end is recorded for the next daemon only when everything is on the disk.
 //! * The guardian is dismissed, and the cluster left, only after the last write.
 
 use self::Action::*;
@@ -16,17 +16,18 @@ use crate::guardian::machine::Ending;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// Requests are being served. `can_hand_over`: a guardian can hold the connection for a new daemon.
+    /// Requests are being served. `can_transfer`: a guardian can hold the FUSE connection for a new daemon.
     Attached { can_hand_over: bool },
     /// SIGTERM, SIGINT or SIGHUP.
     Signal,
-    /// Other nodes go on without this one.
+    /// The peers have evicted this node, or it has stopped for another reason that requires a new daemon.
     Evicted,
-    /// The kernel caches nothing without a timeout, and will not again.
+    /// From now on, everything in the kernel's caches has a timeout.
     CachesExpire,
-    /// No request is served any more, or none ever was. `is_handed_over`: a guardian has the connection.
+    /// The FUSE session has ended, or never began. `is_transferred`: a guardian has the connection.
     SessionEnded { is_handed_over: bool },
-    /// `is_restart`: a restart was committed. `is_evicted`: as [`Event::Evicted`], which may not have been delivered.
+    /// `is_restart`: a restart was committed. `is_evicted`: as [`DaemonEvent::Evicted`], which may not have been
+    /// delivered.
     VolumeClosed { is_clean: bool, is_restart: bool, is_evicted: bool },
 }
 
@@ -36,12 +37,12 @@ pub enum Action {
     Thaw,
     /// Drains the services and unmounts, by force if the mount is busy. Ends the session.
     Unmount,
-    /// Leaves the connection to the guardian. Ends the session.
+    /// Transfers the FUSE connection to the guardian. Ends the session.
     HandOver,
-    /// Ends the session. The mount stays, dead.
+    /// Aborts the FUSE connection, which ends the session and leaves a dead mount.
     Abort,
-    /// Stops the tasks and writes everything. If `is_handed_over`, keeps unlinked open files and leaves the kernel's
-    /// caches to the guardian. Result: `VolumeClosed`.
+    /// Stops the tasks and writes everything back. If `is_transferred`, keeps unlinked open files and leaves the
+    /// kernel's caches to the guardian. Result: `VolumeClosed`.
     CloseVolume {
         is_handed_over: bool,
     },
@@ -54,7 +55,7 @@ pub enum Action {
         has_unmounted: bool,
     },
     DismissGuardian(Ending),
-    /// Unless the journal `is_clean`, a peer recovers it.
+    /// Leaves the cluster. Unless the journal `is_clean`, a peer recovers it.
     Leave {
         is_clean: bool,
     },
@@ -67,7 +68,7 @@ enum Phase {
     #[default]
     Attaching,
     Serving,
-    /// Evicted, and waiting for [`Event::CachesExpire`].
+    /// Evicted, and waiting for [`DaemonEvent::CachesExpire`].
     Invalidating,
     /// Evicted, and waiting for the end of the session.
     Stopping,
@@ -80,7 +81,7 @@ pub struct Lifecycle {
     phase: Phase,
     can_hand_over: bool,
     caches_expire: bool,
-    /// An unmount waits for the invalidation, because it may abort the connection.
+    /// A signal has arrived during the invalidation. The unmount is deferred, because it may abort the connection.
     is_signalled: bool,
     is_handed_over: bool,
 }

@@ -1,37 +1,39 @@
-//! How the daemon's memory is kept.
+//! Protects the daemon from memory reclaim, and tunes its allocator.
 //!
-//! When memory is short the kernel writes back pages, also such that only this daemon can write. If it had to wait for memory then, or for its own
-//! program to be read from the disk, or were killed to make room, the machine would wait for ever.
+//! Under memory pressure the kernel writes back dirty pages, including those that only this daemon can write. The host
+//! would deadlock if the daemon then had to wait for memory or for its executable to be paged in, or if the OOM killer
+//! chose it.
 
-// The policy of the C library's allocator is only set through its own interface.
+// The C library's allocator can be configured only through its own interface.
 #![allow(unsafe_code)]
 
 use rustix::mm::{MapFlags, MlockAllFlags, ProtFlags, mmap_anonymous, munmap};
 use rustix::process::{Resource, getrlimit};
 use support::proc;
 
-/// Buffers up to this size stay with the process when they are freed, in bytes: more than one request carries.
+/// Freed buffers up to this size stay in the process. It exceeds the size of a FUSE request.
 #[cfg(target_env = "gnu")]
 const KEPT_BYTES: libc::c_int = 4 << 20;
-/// How much free memory stays with the process, in bytes. Only [`trim`] returns that of the other heaps.
+/// How much free memory stays in the main heap. Only [`trim`] returns the free memory of the other heaps.
 #[cfg(target_env = "gnu")]
 const FREE_KEPT_BYTES: libc::c_int = 16 << 20;
 
-/// So many heaps serve all threads: each keeps what it once needed, so their number bounds what an hour of work leaves behind.
+/// The number of heaps (malloc arenas) for all threads. Each keeps its peak size, so their number bounds the growth of
+/// a long-running daemon.
 #[cfg(target_env = "gnu")]
 const HEAPS_MAX: libc::c_int = 4;
 
-/// Marks a process that others need to write what frees memory: its own requests do not wait for that (prctl(2)).
+/// The prctl(2) option for a process on which writeback depends: its allocations do not wait for writeback.
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
-/// Keeps what the daemon uses in memory, and the daemon alive, when there is too little. To be called before threads are started. Where it is
-/// not allowed, as in a container, everything works as long as there is enough.
+/// Locks the daemon's memory, exempts it from the OOM killer and marks it as an I/O flusher. Must be called before
+/// threads are started. Where that is not permitted, as in a container, the daemon works as long as memory suffices.
 pub(super) fn stay() {
     stay_with(MlockAllFlags::CURRENT);
 }
 
-/// The same for a child of the daemon. The daemon keeps the executable in memory, so the child need not map all of it
-/// before it can start.
+/// As [`protect`], for a child of the daemon. The daemon keeps the executable in memory, so the child need not fault in
+/// all of it before it can start.
 pub(super) fn stay_beside_daemon() {
     stay_with(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
 }
@@ -43,34 +45,34 @@ fn stay_with(current: MlockAllFlags) {
     if let Err(error) = std::fs::write(proc::path("self", "oom_score_adj"), "-1000") {
         tracing::debug!(%error, "cannot set oom_score_adj; the OOM killer may choose the daemon");
     }
-    // SAFETY: sets a flag of this thread, which those that it starts inherit.
+    // SAFETY: only sets a flag of this thread, which new threads inherit.
     if unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) } != 0 {
         tracing::debug!("cannot set PR_SET_IO_FLUSHER; the daemon may block in memory reclaim");
     }
 }
 
 fn lock(current: MlockAllFlags) -> rustix::io::Result<()> {
-    // The program itself, wherever it has not been yet.
+    // Locks the current mappings, including the parts of the executable that have not run yet.
     rustix::mm::mlockall(current)?;
-    // Of what is to come only what is touched: stacks and heaps reserve far more than they use.
+    // Locks future pages only when they are touched, because stacks and heaps reserve far more than they use.
     let locked = rustix::mm::mlockall(MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).and_then(|()| go_beyond_limit());
-    // Else there would be no memory at all when the limit is reached.
+    // Otherwise every allocation would fail once `RLIMIT_MEMLOCK` is reached.
     locked.inspect_err(|_| _ = rustix::mm::munlockall())
 }
 
-/// Whether memory can be had beyond RLIMIT_MEMLOCK: it does not count for who has CAP_IPC_LOCK.
+/// Checks that the process can lock more than `RLIMIT_MEMLOCK`, as it can with `CAP_IPC_LOCK`.
 fn go_beyond_limit() -> rustix::io::Result<()> {
     let Some(limit) = getrlimit(Resource::Memlock).current else { return Ok(()) };
     let len = usize::try_from(limit).unwrap_or(usize::MAX / 2).saturating_add(rustix::param::page_size());
-    // SAFETY: a new mapping, which nobody uses, and which goes at once.
+    // SAFETY: the mapping is new, is never accessed, and is unmapped at once.
     unsafe {
         let mapped = mmap_anonymous(std::ptr::null_mut(), len, ProtFlags::empty(), MapFlags::PRIVATE)?;
         munmap(mapped, len)
     }
 }
 
-/// Keeps the memory of large requests for the next ones. By default glibc maps each buffer of 1 MiB anew, and the kernel fills
-/// it page by page: measured, reads took four times as much of a CPU.
+/// Makes the allocator reuse the buffers of large requests. By default glibc maps each 1 MiB buffer separately, and the
+/// kernel faults it in page by page: in a measurement, reads took four times as much CPU time.
 pub(super) fn keep_large_buffers() {
     #[cfg(target_env = "gnu")]
     for (option, value) in [
@@ -78,7 +80,7 @@ pub(super) fn keep_large_buffers() {
         (libc::M_TRIM_THRESHOLD, FREE_KEPT_BYTES),
         (libc::M_ARENA_MAX, HEAPS_MAX),
     ] {
-        // SAFETY: sets one number of the allocator, which it checks itself.
+        // SAFETY: sets one parameter of the allocator, which validates it.
         if unsafe { libc::mallopt(option, value) } == 0 {
             tracing::debug!(option, "mallopt rejected an option");
         }

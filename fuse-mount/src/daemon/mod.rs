@@ -1,7 +1,8 @@
-//! The process behind a mount: from the device to the last write.
+//! Implements the daemon, the process that serves one mount from opening the device to the last write.
 //!
-//! Order: claim the device, open it, replay and mount the volume, attach it to the directory, serve. The directory
-//! shows the volume only when it can be used, and nothing is attached if anything before has failed.
+//! A mount has these steps: claim the device, open it, replay the journal and mount the volume, attach it to the mount
+//! point, serve. The mount point shows the volume only when it can be used, and nothing is attached if an earlier step
+//! has failed.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -61,27 +62,27 @@ use detach::Reporter;
 use plan::{Places, Role};
 use takeover::Takeover;
 
-/// The status with which a daemon asks mount(8) to start another one. No user sees it.
+/// The status with which a daemon asks the mount helper to start another daemon. No user sees it.
 const TRY_AGAIN: u8 = u8::MAX;
 
-/// One mount that was asked for.
+/// The arguments of a mount command.
 #[derive(Debug, Clone)]
 pub struct MountRequest {
     /// Device, image file, `UUID=` or `LABEL=`.
     pub spec: PathBuf,
     /// Mount point.
     pub target: PathBuf,
-    /// What stands after `-o`.
+    /// The options after `-o`.
     pub options: Options,
-    /// Everything but the mount itself.
+    /// `mount -f`: checks the request, but does not mount.
     pub fake: bool,
 }
 
-/// Mounts in a daemon of its own: returns when the mount can be used. `daemon_arguments` make this program call
+/// Starts a daemon, and returns when its mount can be used. `daemon_arguments` must make this program call
 /// [`run_as_daemon`] with the same request.
 ///
 /// # Errors
-/// Whatever stops the mount.
+/// The mount has failed.
 pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), MountError> {
     let places = Places::find(request, Role::First)?;
     if let Some(warning) = vhdx::checkpoint_warning(&places.device, request.options.fs.read_only) {
@@ -91,7 +92,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
         return Ok(());
     }
     progress::use_terminal();
-    // What another daemon has is told at once.
+    // Reports a device that another daemon serves without starting a daemon first.
     places.refuse_if_mounted(&request.options)?;
     loop {
         match detach::start(daemon_arguments) {
@@ -104,7 +105,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
 /// Mounts and serves in this process, until the volume is unmounted.
 ///
 /// # Errors
-/// Whatever stops the mount, and what keeps it from ending clean.
+/// The mount has failed, or the unmount was not clean.
 pub fn run_in_front(request: &MountRequest) -> Result<(), MountError> {
     support::log::start(true);
     driver::run(request, Role::First, &mut Reporter::nobody())
@@ -119,8 +120,8 @@ pub fn detach_companion() {
     session::leave();
 }
 
-/// The same, as the daemon that [`start`] waits for. To be called before anything else in the process. Returns the exit
-/// status.
+/// Mounts and serves as the daemon that [`start`] waits for, or as the replacement of an earlier daemon. Must be called
+/// before anything else in the process. Returns the exit status.
 #[must_use]
 pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let backoff = successor::inherited_backoff();
@@ -139,7 +140,7 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     if reporter.is_reporting() && backoff.is_none() {
         reporter.report(error.status(), &line);
     } else {
-        // The command that started this daemon has gone long ago.
+        // No mount command waits for a report.
         tracing::error!("{line}");
     }
     error.status()
@@ -160,8 +161,8 @@ fn run_first(request: &MountRequest, reporter: &mut Reporter) -> Result<(), Moun
     ended
 }
 
-/// Replaces a daemon, on its `inherited` connection or with a new mount. If this one fails to start, another process
-/// tries again, because peers need to see the exit of this one.
+/// Replaces a daemon, on its `inherited` connection or with a new mount. If this process fails to start, the retry runs
+/// in a new process, because peers need to see the exit of this one.
 fn replace(
     request: &MountRequest,
     inherited: Option<[i32; 3]>,
@@ -205,10 +206,11 @@ fn replace(
     }
 }
 
-/// Recovers what dead nodes have left on a volume that nobody has mounted, and takes somebody's word for it that `nodes` are among them.
+/// Recovers the journals of failed nodes on a volume that no node has mounted. `nodes` are the names of those that the
+/// operator confirms to be dead.
 ///
 /// # Errors
-/// Somebody has it mounted, or may have; the journals cannot be replayed.
+/// A node has, or may have, the volume mounted; or the journals cannot be replayed.
 pub fn bury(device: &Path, nodes: &[String]) -> Result<(), MountError> {
     let _claim = device::claim_shared(device)?;
     let opened = block::open(device, block::OpenOptions::default())?;

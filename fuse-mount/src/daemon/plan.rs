@@ -1,4 +1,4 @@
-//! What a daemon decides once, before it opens the device: its role, its mode and its options.
+//! Determines a daemon's role, cache mode, paths and options, once and before it opens the device.
 
 use std::path::PathBuf;
 
@@ -20,16 +20,17 @@ use crate::system::{leftover, mountinfo, syscall, target};
 /// How a daemon gets its FUSE connection.
 #[derive(Clone, Copy)]
 pub(super) enum Role<'a> {
-    /// It makes a new mount.
+    /// The daemon makes a new mount.
     First,
-    /// It takes over the connection that a guardian holds.
+    /// The daemon takes over the connection that a guardian holds.
     Successor(&'a Takeover),
-    /// It makes a new mount in place of a dead one.
+    /// The daemon makes a new mount that replaces a dead one.
     Remount,
 }
 
 impl Role<'_> {
-    /// What the earlier daemons of the mount have made durable. Releases up to 0.2.0 do not record it.
+    /// The last heartbeat and commit that the earlier daemons of the mount have made durable. Releases up to 0.2.0 do
+    /// not record them.
     pub(super) fn durable(self) -> Option<Durable> {
         match self {
             Self::First => None,
@@ -42,14 +43,14 @@ impl Role<'_> {
 pub(super) struct Plan<'a> {
     pub(super) role: Role<'a>,
     pub(super) places: Places,
-    /// Where the relative paths of this program's arguments begin.
+    /// The directory against which relative paths in this program's arguments are resolved.
     pub(super) folder: PathBuf,
     pub(super) options: Options,
-    /// The mode if the node becomes a cluster member.
+    /// The cache mode if the node becomes a cluster member.
     pub(super) mode: Mode,
     /// A read-only mount of a VHDX file without live nodes does not join, because that would write heartbeats.
     pub(super) defers_joining: bool,
-    /// The values that all nodes are to use from now on.
+    /// The lease and `dead_after` that this mount sets for the whole cluster.
     pub(super) times: Option<(Lease, DeadAfter)>,
     pub(super) continues_on_loss: bool,
     pub(super) runs_services: bool,
@@ -98,12 +99,13 @@ pub(super) struct Places {
     pub(super) target: PathBuf,
     /// The request lets other nodes on this host mount the device.
     pub(super) is_shareable: bool,
-    /// The UUID of the volume that an earlier daemon has served.
+    /// The UUID of the volume that an earlier daemon of this mount has served.
     pub(super) volume: Option<[u8; 16]>,
 }
 
 impl Places {
-    /// Checks what can be checked without touching the device.
+    /// Resolves the device and the mount point, and makes the checks that need no claim on the device. A first mount
+    /// also detaches dead mounts from the mount point.
     pub(super) fn find(request: &MountRequest, role: Role<'_>) -> Result<Self, MountError> {
         if !rustix::process::geteuid().is_root() {
             return Err(MountError::NotRoot);
@@ -124,7 +126,7 @@ impl Places {
         block::refuse_vhd_set(&device)?;
         let is_shareable = !request.options.single;
         if !matches!(role, Role::First) {
-            // The dead mount goes when the new one can take its place.
+            // The dead mount stays until the new one can replace it.
             return Ok(Self { device, target, is_shareable, volume });
         }
         if !request.fake {
@@ -132,7 +134,8 @@ impl Places {
             leftover::clear_target(&target)?;
         }
         if let Err(error) = target::check(&target) {
-            // Killed a moment ago: the kernel knows, and the daemon's last files are just being closed.
+            // The daemon of a mount there may just have been killed: the mount fails already, but the process is still
+            // closing its files.
             if request.fake || !leftover::wait_for_dying(&target)? {
                 return Err(error);
             }
@@ -144,7 +147,7 @@ impl Places {
         Ok(places)
     }
 
-    /// Refuses to cover a mount with one more of the same volume: it would be another node, with another journal.
+    /// Refuses to mount the volume on top of a mount of itself. That would be a second node, with a second journal.
     fn refuse_if_mounted_there(&self) -> Result<(), MountError> {
         let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
         let there = mountinfo::at(&mounts, &self.target).filter(|there| there.source == self.device);
@@ -157,7 +160,7 @@ impl Places {
     }
 }
 
-/// Some things can be done by one node only, as yet.
+/// Refuses options that need `single`, and `services` together with `single`.
 fn check_shared(options: &Options) -> Result<(), MountError> {
     if options.single && options.runs_services() {
         let reason = "a mount with 'single' runs no services";

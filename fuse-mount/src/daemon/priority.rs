@@ -1,4 +1,4 @@
-//! The scheduling priority of a daemon that runs services.
+//! Raises the scheduling priority of a daemon that runs services.
 //!
 //! A daemon that cannot renew its lease in time loses its services, so their load must not starve it. Unlike a
 //! real-time policy, a nice value leaves other processes a share while the daemon is busy with filesystem requests.

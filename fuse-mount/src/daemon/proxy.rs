@@ -14,7 +14,8 @@ use crate::proxy::{self, Kind, worker};
 use crate::system::mountinfo::FsId;
 use crate::system::{connection, own_mount};
 
-/// To be called before the daemon serves the connection `kernel` of `fs`. `is_lazy`: few calls are expected.
+/// Starts the proxy for the connection `kernel` of `fs`. Must be called before the daemon serves it. `is_lazy`: few
+/// calls are expected, so only the first call starts the process.
 pub(super) fn start(kernel: &Notifier, fs: FsId, is_lazy: bool) {
     match kernel.descriptor().and_then(|served| Ok((served, kernel.clone_connection()?))) {
         Ok((served, clone)) => proxy::enable(served.as_fd(), clone, connection::number(fs), is_lazy),
@@ -42,8 +43,10 @@ pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
     let watched = arguments.first().and_then(|number| number.to_str()?.parse().ok());
     let abort = || {
         // The number of a connection that has ended may belong to another mount by now.
-        if io::stdout().as_fd().try_clone_to_owned().is_ok_and(|fuse| !Notifier::over(fuse).is_over()) {
-            watched.map(|number| connection::abort(connection::with_number(number)));
+        if io::stdout().as_fd().try_clone_to_owned().is_ok_and(|fuse| !Notifier::over(fuse).is_over())
+            && let Some(number) = watched
+        {
+            connection::abort(connection::with_number(number)).ok();
         }
     };
     worker::serve(execute, watched, abort).map_or(status::SYSTEM, |()| status::OK)

@@ -1,7 +1,7 @@
-//! `lunfs restart` in the old daemon: brings the connection to rest, so that no program sees an error.
+//! Implements the old daemon's part of `lunfs restart`: quiesces the FUSE connection, so that no program sees an error.
 //!
 //! Every step before [`Tracker::close`] is undone if the restart is refused. Afterwards the daemon unmounts the volume,
-//! leaves a [`Note`] and exits, and its guardian starts the new one.
+//! writes a [`RestartNote`] to the ledger and exits, and its guardian starts the new daemon.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,22 +22,24 @@ use crate::guardian::machine::Ending;
 use crate::kernel::Notifier;
 use crate::takeover::{Ledger, Tracker};
 
-/// A running request may depend on a deferred one, so a pause that does not come to rest ends, and is tried again.
+/// A running request may depend on a deferred one. So a pause in which the running requests do not finish is abandoned,
+/// and retried with twice the limit.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const TRY_FOR: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(1);
 
-/// What a daemon that has exited for a restart tells the guardian and the next daemon. Part of the ledger's version.
+/// The state that a daemon passes to the guardian and the next daemon when it exits for a restart. Its JSON belongs to
+/// the ledger's version.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Note {
     /// The executable of the next daemon.
     pub(super) program: PathBuf,
-    /// When requests began to wait, on the clock of leases.
+    /// When requests began to wait, in microseconds on the lease clock.
     pub(super) paused_at: u64,
     pub(super) protection: Option<Protection>,
     pub(super) locks: Vec<HeldLock>,
-    /// Deleted files may be open.
+    /// Unlinked files may be open.
     pub(super) has_orphans: bool,
 }
 
@@ -54,7 +56,7 @@ pub(crate) struct Restart {
     pub(super) kernel: Notifier,
     pub(super) cache: Arc<KernelCache>,
     pub(super) locks: Arc<FileLocks>,
-    /// A mount option that programs without [`Ledger::DENTRIES`] do not know.
+    /// A mount option in use that a lunfs executable without [`Ledger::DENTRIES`] does not know.
     pub(super) recent_option: Option<&'static str>,
     pub(super) services: Arc<Services>,
     pub(super) guardian: Arc<Guardian>,
@@ -64,10 +66,11 @@ pub(crate) struct Restart {
 }
 
 impl Restart {
-    /// Returns when the daemon has stopped serving. `program` supports ledgers of `ledger_versions`.
+    /// Stops serving so that the executable `program`, which supports `ledger_versions`, can take over. Returns when
+    /// the daemon has stopped serving.
     ///
     /// # Errors
-    /// Why the daemon goes on.
+    /// The reason why the restart is refused. The daemon continues to serve.
     pub(crate) async fn run(self: &Arc<Self>, program: PathBuf, ledger_versions: &[u64]) -> Result<(), String> {
         if !ledger_versions.contains(&LEDGER_VERSION) {
             return Err(
@@ -107,7 +110,7 @@ impl Restart {
     }
 
     async fn stop(self: &Arc<Self>, program: PathBuf, reads_dentries: bool) -> Result<(), String> {
-        // Programs go on during these waits.
+        // Requests are still served during these waits.
         tokio::time::sleep(self.cache.until_expiry(self.tracker.ledger())).await;
         if !reads_dentries && timeout(TRY_FOR, self.expire_dentries()).await.is_err() {
             return Err("a directory is busy; see 'lunfs locks' and try again later".into());
@@ -135,7 +138,7 @@ impl Restart {
         }
     }
 
-    /// Ends the long timeouts of dentries, which an older program would neither check nor wait for.
+    /// Ends the long timeouts of dentries, which an older release would neither check nor wait for.
     async fn expire_dentries(&self) {
         while let Some(dentries) = self.cache.stored_dentries() {
             let (kernel, cache) = (self.kernel.clone(), Arc::clone(&self.cache));
@@ -152,7 +155,8 @@ impl Restart {
         }
     }
 
-    /// Defers new requests, and returns when no request runs and the kernel has no page of an open file.
+    /// Defers new requests, and waits until no request runs and the kernel has no page of an open file. Returns the
+    /// time at which the pause began.
     async fn pause(&self, protection: &Result<Protection, Vec<String>>) -> Result<u64, String> {
         let (began, mut limit) = (Instant::now(), FIRST_PAUSE);
         loop {
@@ -176,7 +180,7 @@ impl Restart {
                     ));
                 }
                 self.cache.invalidate_all_attributes();
-                // No page may be cached again.
+                // Leaking the guards keeps the kernel from caching pages again.
                 std::mem::forget(recalls);
                 return Ok(paused_at);
             }
@@ -195,7 +199,7 @@ impl Restart {
         }
     }
 
-    /// Leaves the connection to the guardian. Blocks.
+    /// Transfers the FUSE connection to the guardian. Blocks.
     pub(super) fn hand_over(&self, ending: Ending) {
         self.tracker.close();
         self.guardian.dismiss(ending);
@@ -206,7 +210,7 @@ impl Restart {
         self.note.lock().is_some()
     }
 
-    /// The volume is closed, and no request runs.
+    /// Completes the restart note and stores it in the ledger. The volume must be closed, and no request may run.
     pub(super) fn leave_note(&self) {
         let Some(note) = self.note.lock().take() else { return };
         let note =

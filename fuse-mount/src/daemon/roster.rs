@@ -1,4 +1,5 @@
-//! Keeps the roster on the disk up to date, and answers the commands that list and forget offline nodes.
+//! Keeps the roster, the list of known nodes in the cluster area, up to date. Serves the commands that list and forget
+//! offline nodes.
 //!
 //! One request to the disk is in flight at a time. While the membership is unchanged, only clients cause I/O.
 
@@ -18,12 +19,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::control::{self, Refusal};
 
-/// How long a mount, an unmount and a status wait for the disk.
+/// How long a mount, an unmount and a status command wait for the disk.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const FORGET_MAX: Duration = Duration::from_secs(10);
-/// Members store a change in turn, so that usually only the first one writes.
+/// Each member delays its write by this time per rank in the epoch, so that usually only the first one writes.
 const TURN: Duration = Duration::from_millis(100);
-/// When a write is checked, and a failed one repeated.
+/// The delay after which a write is verified, or a failed one repeated.
 const VERIFY_AFTER: Duration = Duration::from_secs(2);
 
 pub(crate) struct Keeper {
@@ -31,7 +32,7 @@ pub(crate) struct Keeper {
     known: Mutex<Roster>,
     io: Arc<tokio::sync::Mutex<()>>,
     changed: Notify,
-    /// The latest failure of the disk, until a store succeeds.
+    /// The latest disk error, until a write succeeds.
     error: Mutex<Option<String>>,
 }
 
@@ -59,7 +60,7 @@ impl Keeper {
         self.exchange(WAIT_MAX, true).await;
     }
 
-    /// The membership may have changed.
+    /// Notes that the membership may have changed, and wakes [`Self::run`].
     pub(super) fn wake(&self) {
         self.observe(&Roster::default());
         self.changed.notify_one();
@@ -86,7 +87,8 @@ impl Keeper {
         known.clone()
     }
 
-    /// Reads the roster and, if `stores`, writes what it lacks. Returns whether it wrote, or `None` after a failure.
+    /// Reads the roster and, if `may_write`, writes the entries that it lacks. Returns whether it wrote, or `None`
+    /// after a failure.
     async fn exchange(self: &Arc<Self>, limit: Duration, stores: bool) -> Option<bool> {
         if !self.nodes.has_lease() {
             return None;
@@ -114,7 +116,8 @@ impl Keeper {
         timeout(limit, exchange).await.ok()?.ok()?.ok()
     }
 
-    /// The versions and the offline nodes. If the disk does not respond, they are the last known ones.
+    /// The lunfs versions of the members, and the offline nodes. If the disk does not respond, they are the last known
+    /// ones.
     pub(super) async fn report(self: &Arc<Self>) -> control::roster::Roster {
         self.exchange(WAIT_MAX, false).await;
         let (known, (_, present, _)) = (self.observe(&Roster::default()), self.nodes.present());

@@ -28,9 +28,9 @@ use crate::control::scrub::{Finding, PAGE, Report, Request, State};
 
 /// How often new findings are recorded.
 const RECORD_EVERY: Duration = Duration::from_secs(1);
-/// How long a cancellation waits for the steps in flight, which only a hung disk or peer delays that much.
-/// How often the findings are written after the end of a scrub, if the disk is slow to take them.
+/// How many times the findings are written after the end of a scrub, if the disk is slow to take them.
 const FINAL_ATTEMPTS_MAX: u32 = 6;
+/// How long a cancellation waits for the steps in flight. Only a hung disk or peer delays them that much.
 const CANCEL_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct Scrubber {
@@ -50,7 +50,7 @@ struct Slot {
 struct Run {
     scrub: Scrub,
     started: Instant,
-    /// The settings, and the outcome once the findings are on record.
+    /// The settings, and the outcome once the findings are recorded.
     report: watch::Sender<Report>,
     /// The reason of a cancellation.
     cancelled: watch::Sender<Option<&'static str>>,
@@ -165,7 +165,7 @@ impl Scrubber {
             if findings == recorded {
                 continue;
             }
-            // The filesystem has recorded the unreadable blocks themselves.
+            // The filesystem has already recorded the unreadable blocks; only their paths may be missing.
             self.faults.add_paths(&findings.iter().filter_map(|it| it.inode.zip(it.path.as_deref())).collect());
             let (node, _) = self.nodes.as_ref().map(Neighbourhood::identity).unwrap_or_default();
             let corrupt =

@@ -1,4 +1,4 @@
-//! The processes and tasks that accompany a mount while it serves.
+//! Starts and stops the processes and tasks that accompany a mount while it serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,9 +125,10 @@ impl Mount {
         }
     }
 
-    /// Stops everything that uses the volume. The mount stays listed if it `is_handed_over`.
+    /// Stops everything that uses the volume. The mount's utab entry stays if the connection `is_transferred` to the
+    /// guardian.
     pub(super) async fn stop(&mut self, places: &Places, is_handed_over: bool) {
-        // The socket's name must be free before that of the record.
+        // The socket file must be removed before the record is.
         self.socket = None;
         if let Some(registration) = &mut self.registration {
             registration.set_state(State::Stopping).ok();
@@ -145,7 +146,7 @@ impl Mount {
     }
 }
 
-/// Starts the guardian of a cluster member. Without one, everything works until the daemon dies.
+/// Starts the guardian of a cluster member. Without one, the mount works until the daemon dies.
 fn guard(plan: &Plan<'_>, runtime: &Runtime, volume: &Volume, attached: &Attached) -> Option<Arc<Guardian>> {
     let heartbeat = Box::new(volume.sharing.as_ref()?.well(|until, lease, dead_after| {
         let heartbeat = Message::Heartbeat(until.0, u64::from(lease.as_ms()) * 1000, dead_after.span().0);
@@ -157,7 +158,7 @@ fn guard(plan: &Plan<'_>, runtime: &Runtime, volume: &Volume, attached: &Attache
     attached.tracker.iter().filter(|_| !plan.options.foreground).for_each(|it| super::crash::record_in(it.ledger()));
     let (kernel, ledger) = (attached.session.notifier()?, attached.ledger.clone()?);
     if let Err(error) = connection::make_visible(attached.fs) {
-        // It would keep the connection of a dead daemon alive, and could not end it.
+        // A guardian would keep the connection of a dead daemon open, and could not abort it.
         tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; the mount will not outlive its daemon. Mount fusectl there and mount the volume again");
         return None;
     }
@@ -171,7 +172,8 @@ fn guard(plan: &Plan<'_>, runtime: &Runtime, volume: &Volume, attached: &Attache
         .ok()
 }
 
-/// Without registration everything works but that umount(8) waits.
+/// Registers the daemon in /run/lunfs. If that fails, the mount works, but commands do not find it and umount(8) does
+/// not wait for it.
 fn register(fs: FsId, places: &Places, volume: [u8; 16]) -> Option<Registration> {
     Registration::new(fs, &Record::of_this(&places.device, &places.target, places.is_shareable, volume))
         .inspect_err(
@@ -180,7 +182,7 @@ fn register(fs: FsId, places: &Places, volume: [u8; 16]) -> Option<Registration>
         .ok()
 }
 
-/// Without the socket everything works but the commands that need it.
+/// Opens the control socket. If that fails, the mount works, but commands cannot reach it.
 fn listen(registration: &Registration, served: Served) -> Option<Socket> {
     let listening = Socket::bind(&registration.socket());
     let mut socket = listening.inspect_err(|error| tracing::warn!(%error, "cannot create the control socket; lunfs commands will not reach this mount")).ok()?;

@@ -1,4 +1,5 @@
-//! The services of a mount, from the daemon's side: start, control commands, and the stop before an unmount.
+//! Manages the services of a mount from the daemon's side: their start, the control commands, and their stop before an
+//! unmount.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,9 +28,10 @@ pub const SUPERVISE: &str = "supervise";
 /// The hidden subcommand that calls [`service::supervisor::launch`].
 pub const LAUNCH: &str = "launch";
 
-/// The shortest limit of a drain. It covers a service that has been removed and is still stopping.
+/// The minimum timeout of a drain. It covers a service that has been removed and is still stopping.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
-/// A node that is still mounted this long after a drain resumes, because the umount helper must have been killed.
+/// A node that is still mounted this long after a drain accepts services again, because the umount helper must have
+/// been killed.
 const RESUME_AFTER: Duration = Duration::from_secs(30);
 
 /// Supervises one service for the daemon that started this process.
@@ -64,7 +66,8 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Call it within the runtime, once the volume is attached to `mount`.
+    /// Starts the administration of services and, with `-o services`, their manager. Call it within the runtime, once
+    /// the volume is attached to its mount point.
     pub(super) fn start(&self, sharing: &Sharing, volume: &Arc<Fs>, fs: FsId, plan: &super::plan::Plan) {
         let mount = &plan.places.target;
         let locked = plan.runs_services.then(supervisors::lock).and_then(|locked| {
@@ -135,7 +138,7 @@ impl Services {
         Ok(if dry_run { admin.plan(edit).await } else { admin.edit(edit).await })
     }
 
-    /// Carries out a control command.
+    /// Executes a control command.
     pub(crate) async fn handle(self: &Arc<Self>, request: ServiceRequest, is_root: bool) -> Result<Value, Refusal> {
         let started = self.started()?;
         match request {

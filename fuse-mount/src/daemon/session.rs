@@ -1,4 +1,5 @@
-//! Leaves the login session or the service that ran the mount command. systemd ends all their processes when they stop.
+//! Moves the daemon out of the login session or the service that ran the mount command. systemd kills all their
+//! processes when they stop.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -6,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use support::proc;
 
-/// Where systemd is at work.
+/// This directory exists if the host runs systemd.
 const SYSTEMD: &str = "/run/systemd/system";
-/// The control groups of sessions and of what users start are below this one.
+/// The control groups of login sessions and user services are below this one.
 const USERS: &str = "/user.slice/";
-/// How long systemd may take.
+/// How long systemd may take to move the process.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Has systemd move this process to the system's services, into a group of its own that nothing ends but the end of its processes. Where that
-/// fails everything works as long as the session lasts.
+/// Moves this process into a scope of its own in `system.slice`, if it would otherwise be stopped with its caller. The
+/// scope lasts until its processes have exited. If the move fails, the mount works only as long as the session lasts.
 pub(super) fn leave() {
     if must_leave() {
         enter_own_scope();

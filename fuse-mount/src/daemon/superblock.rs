@@ -70,7 +70,7 @@ pub(super) fn create(
     Ok(kind)
 }
 
-/// Whether sync(2) does not reach the daemon of a mount that has changes.
+/// Whether the mount is writable and sync(2) does not reach its daemon.
 pub(super) fn needs_idle_commit(kind: FsType, options: &Options) -> bool {
     !options.fs.read_only && (kind == FsType::Fuse || !features::supports_syncfs())
 }
@@ -97,7 +97,8 @@ pub(super) fn pin_namespace() {
     std::mem::forget(std::fs::File::open(NAMESPACE));
 }
 
-/// The same for a child that gets `/dev/fuse`, from before its first instruction. Keep the result until it is spawned.
+/// As [`pin_namespace`], for a child that inherits `/dev/fuse`, and effective from its first instruction. Keep the
+/// result until the child is spawned.
 pub(super) fn pin_namespace_for_child() -> Option<OwnedFd> {
     rustix::fs::open(NAMESPACE, rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty()).ok()
 }
@@ -105,13 +106,13 @@ pub(super) fn pin_namespace_for_child() -> Option<OwnedFd> {
 /// The reply to DESTROY, for which umount(2) waits on `fuseblk`. It is sent when this is dropped.
 pub(super) struct DestroyReply {
     _held: Option<Ended>,
-    /// The thread that sends it after a timeout, or when the channel is closed.
+    /// The thread that sends the reply after a timeout, or when the channel is closed.
     timer: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
 impl DestroyReply {
-    /// The reply of a shared mount has a timeout. Leaving can wait for the lease or for a thaw, and umount(2) cannot be
-    /// interrupted, even with `MNT_DETACH`, and blocks sync(2) for the whole host meanwhile.
+    /// The reply of a shared mount has a timeout. Leaving the cluster can wait for the lease or for a thaw. Meanwhile
+    /// umount(2) cannot be interrupted, even with `MNT_DETACH`, and blocks sync(2) for the whole host.
     pub(super) fn new(ended: Ended, is_shared: bool) -> Self {
         if !is_shared {
             return Self { _held: Some(ended), timer: None };

@@ -10,7 +10,7 @@ use node::runtime::Neighbourhood;
 use crate::bounded;
 use crate::kernel::UnderWay;
 
-/// After this time the last known free space has to do.
+/// If statfs takes longer than this, the last known free space is reported.
 const SPACE_MAX: Duration = Duration::from_millis(200);
 
 pub(super) async fn collect(fs: &Arc<Fs>, requests: &UnderWay, nodes: Option<&Neighbourhood>) -> Symptoms {

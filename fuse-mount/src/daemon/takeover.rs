@@ -1,4 +1,5 @@
-//! A daemon that continues the connection of an earlier one. [`crate::guardian::successor`] is the other side.
+//! Takes over the FUSE connection of an earlier daemon from its guardian. [`crate::guardian::successor`] is the
+//! guardian's side, and describes the exchange.
 
 #![allow(unsafe_code)] // Inherited descriptors are known only by their numbers.
 
@@ -30,7 +31,8 @@ use crate::system::mountinfo::FsId;
 use crate::takeover::{Field, Ledger, Tracker};
 use reclaim::{Reclaim, Reclaimed};
 
-/// What the first daemon of a mount records for all later ones. Part of the ledger's version.
+/// The identity of a mount, which its first daemon records in the ledger for all later ones. Its JSON belongs to the
+/// ledger's version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Description {
     pub(super) fs: (u32, u32),
@@ -53,7 +55,8 @@ pub(super) struct Takeover {
     pub(super) description: Description,
 }
 
-/// The numbers of the descriptors that a guardian has passed to this process, if one has.
+/// Reads from standard input the numbers of the descriptors that a guardian has passed to this process, if it has
+/// passed any.
 pub(super) fn descriptors() -> Option<[RawFd; 3]> {
     let stdin = rustix::fs::fstat(io::stdin()).ok()?;
     let mut line = String::new();
@@ -64,7 +67,8 @@ pub(super) fn descriptors() -> Option<[RawFd; 3]> {
 }
 
 impl Takeover {
-    /// To be called once, with the result of [`descriptors`].
+    /// Takes ownership of the descriptors and opens the ledger. Must be called only once, with the result of
+    /// [`descriptors`].
     ///
     /// # Errors
     /// The ledger is unusable.
@@ -78,13 +82,13 @@ impl Takeover {
         Ok(Self { guardian, fuse, description: serde_json::from_slice(&ledger.description()?)?, ledger })
     }
 
-    /// Tells the guardian to give up.
+    /// Tells the guardian to start no further daemon.
     pub(super) fn stop(&self) {
         (&self.guardian).write_all(&[STOPPED]).ok();
     }
 
-    /// Makes the guardian stop reading the connection, and loads its state. Until [`Takeover::commit`], the guardian
-    /// resumes if this process exits.
+    /// Makes the guardian stop reading the connection, and loads the connection's state from the ledger. Until
+    /// [`InheritedConnection::commit`], the guardian resumes if this process exits.
     ///
     /// # Errors
     /// The guardian has given up.
@@ -106,7 +110,8 @@ impl Takeover {
         if reply == [GO] { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 
-    /// This process has a guardian of its own, and the old one can exit.
+    /// Makes this process the ledger's owner, so that the old guardian can exit. Called once this process has a
+    /// guardian of its own.
     pub(super) fn commit(&self) {
         self.ledger.set(Field::Owner, std::process::id().into());
         self.guardian.shutdown(std::net::Shutdown::Both).ok();
@@ -131,7 +136,7 @@ pub(crate) async fn inherit(
     let Reclaimed { locks: kept, pinned, protection } = reclaimed;
     clock.sleep(host.cache.until_expiry(ledger)).await;
     if let Err(error) = go.await {
-        // Peers would otherwise keep their file locks waiting for the rest of the period.
+        // Peers would otherwise keep their file lock requests waiting for the rest of the grace period.
         locks.grace.end().await;
         return Err(error);
     }
@@ -155,8 +160,9 @@ pub(crate) async fn inherit(
     Ok((tracker, Inheritance { orphans_until, loss: None, report }))
 }
 
-/// What a takeover has found.
+/// The outcome of a takeover.
 pub(crate) struct Inheritance {
+    /// Until when a grace period keeps peers from deallocating unlinked open files; `Tick(0)` without one.
     pub(super) orphans_until: Tick,
     /// Present if this daemon has found a loss.
     pub(super) loss: Option<Loss>,

@@ -46,19 +46,19 @@ async fn locate(fs: &Fs, nodes: Vec<NodeId>) -> Vec<(NodeId, Tree)> {
     trees.buffer_unordered(INODES_AT_ONCE).collect().await
 }
 
-/// Those of `nodes` whose tree is in `relation` with that of one of `others`.
+/// The elements of `nodes` whose tree is in `relation` with the tree of an element of `others`.
 async fn select(fs: &Fs, nodes: Vec<NodeId>, others: Vec<NodeId>, relation: fn(Tree, Tree) -> bool) -> HashSet<NodeId> {
     let others: BTreeSet<Tree> = locate(fs, others).await.into_iter().map(|(_, tree)| tree).collect();
     let nodes = locate(fs, nodes).await.into_iter();
     nodes.filter(|(_, tree)| others.iter().any(|other| relation(*tree, *other))).map(|(node, _)| node).collect()
 }
 
-/// Those of `inodes` that may lie below one of `directories`.
+/// The elements of `inodes` that may lie below one of `directories`.
 pub(super) async fn below(fs: &Fs, inodes: Vec<NodeId>, directories: Vec<NodeId>) -> HashSet<NodeId> {
     select(fs, inodes, directories, |inode, directory| directory.may_contain(inode)).await
 }
 
-/// Those of `directories` that may contain one of `inodes`.
+/// The elements of `directories` that may contain one of `inodes`.
 pub(super) async fn above(fs: &Fs, directories: Vec<NodeId>, inodes: Vec<NodeId>) -> HashSet<NodeId> {
     select(fs, directories, inodes, Tree::may_contain).await
 }

@@ -1,4 +1,4 @@
-//! Joins the cluster and mounts the volume, before the kernel sees anything of it.
+//! Joins the cluster and mounts the volume within the daemon, before it is attached to the kernel.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,22 +26,22 @@ use crate::kernel_host::KernelHost;
 /// A volume that can serve requests.
 pub(super) struct Volume {
     pub(super) fs: Arc<Fs>,
-    /// Behind the lease gate.
+    /// Accessed through the lease gate.
     pub(super) device: Arc<dyn BlockDevice>,
     pub(super) host: Arc<KernelHost>,
     pub(super) note: Arc<CacheNote>,
     pub(super) mode: Mode,
     /// Present if the node is a cluster member.
     pub(super) sharing: Option<Sharing>,
-    /// The lease of a node that has the volume to itself, if others can come.
+    /// The lease of a node in single-node mode, or of a read-only node that watches for other nodes without joining.
     pub(super) alone: Option<Alone>,
-    /// Becomes true when other nodes go on without this one, and the daemon is to exit for that reason.
+    /// Becomes true when this daemon must exit and be replaced, as after an eviction.
     pub(super) lost: Option<watch::Receiver<bool>>,
     pub(super) corruption: Arc<Flag>,
 }
 
 impl Volume {
-    /// `stop` interrupts it; a node that has joined by then leaves cleanly.
+    /// Joins and mounts. `stop` interrupts that; a node that has joined by then leaves cleanly.
     pub(super) async fn mount(
         plan: &Plan<'_>,
         device: Arc<dyn BlockDevice>,
@@ -81,7 +81,7 @@ impl Volume {
         let (flag, disk) = (Arc::clone(&corruption), Listed::of(path));
         let remounts_after = async move |cause: FsError| {
             flag.record(Some(&cause)).await;
-            // Without its disk nothing that was said of it counts.
+            // If the disk is gone, the cause is unreliable, and a new daemon is tried in any case.
             disk.is_some_and(|disk| disk.is_gone()) || may_pass(&cause)
         };
         let reporting = linux::waiting::report_mount(sharing.as_ref());
@@ -122,7 +122,7 @@ fn may_pass(cause: &FsError) -> bool {
     matches!(&**error, DeviceError::Io { .. })
 }
 
-/// Joins the other nodes, or keeps them out. `how` to mount: see [`keep_out`].
+/// Joins the cluster, or with `single` keeps other nodes out. [`keep_out`] may change `fs_options`.
 async fn join(
     plan: &Plan<'_>,
     device: &Arc<dyn BlockDevice>,

@@ -1,4 +1,4 @@
-//! The daemon's side of its [guardian](crate::guardian): starts it, sends it heartbeats, and replaces it if it fails.
+//! Manages the daemon's [guardian](crate::guardian): starts it, sends it heartbeats, and replaces it if it fails.
 
 use std::io::{self, PipeWriter};
 use std::os::fd::AsRawFd;
@@ -19,26 +19,26 @@ use crate::system::connection;
 use crate::system::mountinfo::FsId;
 use crate::takeover::Ledger;
 
-/// Until a guardian is started again that could not be.
+/// The delay before another attempt to start a guardian.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// The guardian, as its daemon sees it.
+/// The daemon's handle of its guardian process.
 pub(super) struct Guardian {
     pub(super) link: Mutex<Link>,
     pub(super) note: Arc<CacheNote>,
     pub(super) ledger: Arc<Ledger>,
-    /// Returns the message, and the time until the next one.
+    /// Returns the heartbeat message, and the time until the next one.
     pub(super) heartbeat: Box<dyn Fn() -> (Message, Duration) + Send + Sync>,
     pub(super) kernel: Notifier,
     pub(super) fs: FsId,
-    /// Where the relative paths of this program's arguments begin.
+    /// The directory against which relative paths in this program's arguments are resolved.
     pub(super) folder: PathBuf,
     pub(super) is_in_front: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Link {
-    /// The guardian takes the daemon for dead when this is closed.
+    /// If this is closed without a last message, the guardian concludes that the daemon has died.
     pipe: Option<PipeWriter>,
     /// The daemon's last message, once it is exiting. A guardian that is being started gets it too.
     ending: Option<Ending>,
@@ -46,7 +46,11 @@ pub(super) struct Link {
 
 impl Link {
     fn end_if_dismissed(&mut self) {
-        self.ending.and_then(|ending| Some(Message::Ends(ending).send(&self.pipe.take()?)));
+        if let Some(ending) = self.ending
+            && let Some(pipe) = self.pipe.take()
+        {
+            Message::Ends(ending).send(&pipe);
+        }
     }
 }
 
@@ -57,7 +61,8 @@ impl Guardian {
         Ok(guardian)
     }
 
-    /// Only the first call has an effect. If a new daemon is to follow, the guardian reads the connection from now on.
+    /// Tells the guardian how the daemon ends. Only the first call has an effect. If a new daemon is to follow, the
+    /// guardian reads the connection from now on.
     pub(super) fn dismiss(&self, ending: Ending) {
         let mut link = self.link.lock();
         link.ending.get_or_insert(ending);
@@ -67,13 +72,13 @@ impl Guardian {
     fn spawn(&self) -> io::Result<Child> {
         let name = std::env::args_os().next().unwrap_or_else(|| "lunfs".into());
         let (messages, pipe) = io::pipe()?;
-        // A guardian that does not read is replaced, and not waited for.
+        // Non-blocking: the daemon replaces a guardian that does not read, and never waits for it.
         rustix::io::ioctl_fionbio(&pipe, true)?;
         Message::Mount(connection::number(self.fs), std::process::id()).send(&pipe);
         (self.heartbeat)().0.send(&pipe);
         let _inherited = super::superblock::pin_namespace_for_child();
         let (note, [ledger, spill]) = (rustix::io::dup(&self.note.0)?, self.ledger.for_child()?);
-        // The file of this program, even if it has been replaced since.
+        // This path runs the same executable, even if its file has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
             .args(super::detach::arguments_with(GUARD))
@@ -81,9 +86,9 @@ impl Guardian {
             .env(DESCRIPTORS, [&note, &ledger, &spill].map(|fd| fd.as_raw_fd().to_string()).join(" "))
             .stdin(messages)
             .stdout(self.kernel.descriptor()?)
-            // Who has called mount waits for the end of what is written there.
+            // The caller of mount(8) may read standard error until end of file, so the guardian must not keep it open.
             .stderr(if self.is_in_front { Stdio::inherit() } else { Stdio::null() })
-            // What ends the daemon from a terminal is not meant for it.
+            // Terminal signals that end the daemon must not reach the guardian.
             .process_group(0)
             .spawn()?;
         let mut link = self.link.lock();
@@ -92,12 +97,14 @@ impl Guardian {
         Ok(guardian)
     }
 
-    /// Sends heartbeats, and replaces a guardian that does not take them.
+    /// Sends heartbeats, and replaces a guardian that does not read them.
     async fn keep(self: Arc<Self>, guardian: Child) {
         let mut guardian = Some(guardian);
         while self.link.lock().ending.is_none() {
             // A stopped guardian would leave the mount without a reader.
-            guardian.as_ref().map(|it| kill_process(Pid::from_child(it), Signal::CONT));
+            if let Some(child) = &guardian {
+                kill_process(Pid::from_child(child), Signal::CONT).ok();
+            }
             let (heartbeat, interval) = (self.heartbeat)();
             // Without a pipe, the guardian has just been dismissed.
             if guardian.is_some() && self.link.lock().pipe.as_ref().is_none_or(|pipe| heartbeat.send(pipe)) {
@@ -106,7 +113,7 @@ impl Guardian {
             }
             let (next, old) = (Arc::clone(&self), guardian.take());
             let filled = tokio::task::spawn_blocking(move || {
-                // Not to be left alone with the old line: it would take this process for dead.
+                // Kill the old guardian before its pipe is closed, or it would conclude that this daemon has died.
                 old.into_iter().for_each(|mut old| _ = old.kill().and_then(|()| old.wait()));
                 next.spawn()
             });

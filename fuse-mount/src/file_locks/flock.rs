@@ -1,4 +1,5 @@
-//! flock(2): each open file description holds at most one lock, which the [node's lock](super::node_flock) covers.
+//! Implements flock(2). Each open file description holds at most one lock, which the [node's lock](super::node_flock)
+//! covers.
 //!
 //! The master serves requests in order, so readers cannot starve a writer. Linux lets a reader pass waiting writers,
 //! and programs that nest shared locks depend on it. A reader therefore overtakes them after a while, or at once if its
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use dlm::{Manner, Mode, ResourceName};
 use futures_util::future::join_all;
-use tokio::sync::Mutex as Turn;
+use tokio::sync::Mutex as AsyncMutex;
 
 use super::node_flock::Holder;
 use super::requests::Claim;
@@ -19,21 +20,21 @@ use crate::kernel::{Errno, Lock, LockKind, NodeId};
 const IN_ORDER: Manner = Manner { try_only: true, alternate: None };
 const OVERTAKING: Manner = Manner::overtaking(Mode::ProtectedRead, true);
 
-/// How often a non-blocking request is repeated while a holder does not reply.
+/// The interval at which a non-blocking request is repeated while a holder does not reply.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The flock(2) state of an open file description.
 #[derive(Default)]
 pub(super) struct Description {
-    /// The request that was acknowledged.
+    /// The lock that was acknowledged to the program.
     pub(super) held: Option<Lock>,
-    /// The request that has the turn.
+    /// The request in progress. `mutex` serializes the requests of a description.
     requested: Option<Lock>,
-    turn: Arc<Turn<()>>,
+    turn: Arc<AsyncMutex<()>>,
 }
 
 impl Description {
-    /// The lock and the request, each with whether it waits.
+    /// The held lock and the request in progress, each with whether it is waiting.
     pub(super) fn list(&self) -> impl Iterator<Item = (Lock, bool)> {
         self.held.map(|lock| (lock, false)).into_iter().chain(self.requested.map(|lock| (lock, true)))
     }
@@ -71,7 +72,7 @@ impl FileLocks {
             if patience.is_blocking() {
                 return Ok(turn.lock().await);
             }
-            // Another thread waits for a lock through this description.
+            // A timeout means that another thread waits for a lock through this description.
             self.clock.timeout(HEARD_MAX, turn.lock()).await.ok_or(Errno::AGAIN)
         };
         let _turn = patience.limit(take_turn).await?;
@@ -83,7 +84,7 @@ impl FileLocks {
         }
         let _listed = Listed(request);
         request.with_description(|description| description.requested = Some(lock));
-        // As on Linux, two readers that both upgrade do not deadlock.
+        // An upgrade releases the shared lock first, as on Linux, so two readers that both upgrade do not deadlock.
         self.end_flock(file, entry, handle);
         let yields = request.yields();
         let acquire = async {
@@ -127,7 +128,8 @@ impl FileLocks {
         Ok(self.install_flock(request, claim))
     }
 
-    /// The caller holds a pass of the grace period.
+    /// Requests the lock from the master and waits for it. A reader that has yielded long enough also tries to
+    /// overtake. The caller must hold a permit from `Grace::permit`.
     async fn wait_for_flock(&self, request: &Request<'_>, name: ResourceName) -> Result<Claim<'_>, Errno> {
         let is_shared = request.lock.kind == LockKind::Shared;
         let mut claim = match is_shared {
@@ -212,7 +214,7 @@ impl FileLocks {
         }
     }
 
-    /// Ends the lock of a description. Returns whether the node's lock was reduced.
+    /// Releases the lock of a description. Returns whether the node's lock was converted down or unlocked.
     pub(super) fn end_flock(&self, file: NodeId, entry: &Arc<File>, handle: u64) -> bool {
         let mut owners = entry.owners.lock();
         let Some(held) = owners.flocks.get_mut(&handle).and_then(|description| description.held.take()) else {
@@ -223,7 +225,8 @@ impl FileLocks {
         self.cache_or_reduce(file, entry)
     }
 
-    /// Waits until the master has seen this node's earlier unlocks. It replies in order.
+    /// Waits until the master has seen this node's earlier unlocks, by sending an NL request after them. The master
+    /// replies in order.
     pub(super) async fn flock_heard(&self, file: NodeId) {
         self.clock.timeout(HEARD_MAX, self.acquire(resource(FLOCK, file), Mode::Null, IN_ORDER)).await;
     }

@@ -1,14 +1,15 @@
-//! The *grace period*: while a node restarts its daemon, its peers take no file lock and deallocate no inode.
+//! Implements the *grace period*: while a node restarts its daemon, its peers take no file lock and deallocate no
+//! inode.
 //!
-//! The old daemon leaves the cluster with all its locks, and the new one requests them again. The messages of the
-//! protocol are blocking callbacks, so any master can carry them, including one of release 0.1.0.
+//! The old daemon leaves the cluster, which releases all its locks, and the new one requests them again. The messages
+//! of the protocol are blocking callbacks, so any master can carry them, including one of release 0.1.0.
 //!
 //! | Resource | Held by | A conflicting request means |
 //! | --- | --- | --- |
 //! | Subscription of a node | That node, EX | "Begin the grace period". The grant confirms it |
-//! | End | Every node, PR | "End the grace period" |
-//! | Turn | The restarting node, EX | |
-//! | Running | Each peer during a grace period, PR | A node that has just joined waits for the end |
+//! | `END` | Every node, PR | "End the grace period" |
+//! | `RESTARTING` | The restarting node, EX | Another node waits to restart |
+//! | `RUNNING` | Each peer during a grace period, PR | A node that has just joined waits for the end |
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,16 +29,16 @@ use tokio::sync::{RwLock, RwLockReadGuard, oneshot, watch};
 use super::node_locks::{Event, Held, NodeLocks, resource_of};
 
 const CLASS: Class = Class(11);
-/// No node has these numbers.
+/// The numbers of these three resources cannot collide with that of a node's subscription.
 const END: ResourceName = ResourceName { class: CLASS, number: u64::MAX, generation: 0 };
 const TURN: ResourceName = ResourceName { class: CLASS, number: u64::MAX - 1, generation: 0 };
 const RUNNING: ResourceName = ResourceName { class: CLASS, number: u64::MAX - 2, generation: 0 };
 
 /// Peers end the grace period after this time. The restarting node relies on nine tenths of it.
 const PERIOD: Duration = Duration::from_secs(60);
-/// How long peers may take to confirm its beginning or its end.
+/// How long peers may take to confirm the beginning or the end of a grace period.
 const CONFIRM_MAX: Duration = Duration::from_secs(5);
-/// How long a restart waits for those of other nodes.
+/// How long a restart waits for the restarts of other nodes.
 const TURN_MAX: Duration = Duration::from_secs(20);
 /// A node that has just joined, or ended a grace period, subscribes within this time.
 const SUBSCRIBE_MAX: Duration = Duration::from_secs(1);
@@ -53,19 +54,19 @@ pub(crate) struct Grace {
     member: Member,
     clock: Arc<dyn Clock>,
     locks: NodeLocks,
-    /// Write-locked during a peer's grace period.
+    /// File lock requests hold this for reading. It is write-locked during a peer's grace period.
     passes: RwLock<()>,
     is_suspended: watch::Sender<bool>,
     periods: AtomicU64,
 }
 
-/// What the next daemon needs to verify that a grace period has covered the whole restart.
+/// The data with which the next daemon verifies that a grace period has covered the whole restart.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Protection {
-    /// The number of incarnations that the cluster has admitted. An older release that joins later knows of no grace
-    /// period.
+    /// The number of incarnations that the cluster had admitted when the grace period began. A node of an older release
+    /// that joins later does not observe the grace period.
     admissions: u64,
-    /// On the clock of leases.
+    /// The time up to which the restarting node relies on the grace period, in microseconds on the lease clock.
     until: u64,
 }
 
@@ -95,7 +96,7 @@ impl Grace {
         Self { locks: NodeLocks::new(member.clone()), member, clock, passes, is_suspended, periods: AtomicU64::new(0) }
     }
 
-    /// Waits for the end of a grace period. A file lock may be requested while the result is held.
+    /// Waits until no grace period is in force. A file lock may be requested while the returned permit is held.
     pub(super) async fn pass(&self) -> RwLockReadGuard<'_, ()> {
         self.passes.read().await
     }
@@ -114,12 +115,12 @@ impl Grace {
         self.is_suspended() || self.periods() != periods
     }
 
-    /// Ready when the holder of a pass has to cancel its request.
+    /// Completes when a grace period begins. The holder of a permit must then cancel its request.
     pub(super) async fn revoked(&self) {
         self.is_suspended.subscribe().wait_for(|is_suspended| *is_suspended).await.ok();
     }
 
-    /// See [`NodeLocks::on_event`].
+    /// See [`SignallingLocks::on_event`].
     pub(super) fn on_event(&self, event: &Output) -> bool {
         self.locks.on_event(event)
     }
@@ -128,11 +129,12 @@ impl Grace {
         self.locks.close();
     }
 
-    /// Observes a grace period that began before this node joined. Drops `protected` once it takes no file lock and
-    /// deallocates nothing, or if there is none.
+    /// Observes a grace period that began before this node joined. Drops `protected` once this node takes no file lock
+    /// and deallocates nothing, or if no grace period is in force.
     pub(crate) async fn observe_running(&self, fs: &Fs, protected: oneshot::Sender<()>) {
         let is_over = |try_only| self.locks.acquire(RUNNING, Mode::ConcurrentWrite, try_only);
-        // While a node awaits recovery, a refusal can have another cause.
+        // A refused try-lock shows that peers hold `RUNNING`, unless a node awaits recovery: then it can have another
+        // cause.
         let is_running =
             self.census().is_some() && matches!(self.clock.timeout(SUBSCRIBE_MAX, is_over(true)).await, Some(None));
         if !is_running {
@@ -190,7 +192,7 @@ impl Grace {
         Some(())
     }
 
-    /// The other members with their names, and the number of admissions. `None`: a failed node is not recovered yet.
+    /// The peers with their names, and the number of admissions. `None`: a failed node is not recovered yet.
     fn census(&self) -> Option<(Vec<(dlm::NodeId, String)>, u64)> {
         self.member.look(|node| {
             let (membership, epoch) = (node.membership(), node.membership().epoch());
@@ -205,7 +207,7 @@ impl Grace {
     /// Begins a grace period on all peers. Unless this node then leaves, it must call [`Grace::end`].
     ///
     /// # Errors
-    /// Why this is not possible now.
+    /// The reason why no grace period can begin now.
     pub(crate) async fn begin(&self) -> Result<Announcement<'_>, &'static str> {
         let turn = async {
             let turn = self.locks.acquire(TURN, Mode::Exclusive, false).await?;
@@ -232,9 +234,10 @@ impl Grace {
         }
     }
 
-    /// `None`: the peer has no subscription.
+    /// Begins the grace period on one peer, and waits for its confirmation. `None`: the peer has no subscription.
     async fn suspend(&self, peer: dlm::NodeId) -> Option<Held<'_>> {
         let name = resource_of(CLASS, peer);
+        // A try-lock succeeds as long as the peer does not hold its subscription.
         let subscribed = async {
             while self.locks.acquire(name, Mode::ProtectedRead, true).await.is_some() {
                 self.clock.sleep(RETRY_AFTER).await;
@@ -244,7 +247,8 @@ impl Grace {
         self.locks.acquire(name, Mode::ProtectedRead, false).await
     }
 
-    /// Whether no other node can have taken a file lock since the previous daemon of this mount left.
+    /// Whether no other node can have taken a file lock since the previous daemon of this mount left: the grace period
+    /// has not expired, and this daemon is the only incarnation admitted since.
     pub(crate) fn covers(&self, protection: Protection) -> bool {
         let admissions = self.member.look(|node| admissions(node.membership().epoch()));
         admissions == protection.admissions + 1 && now() < protection.until()

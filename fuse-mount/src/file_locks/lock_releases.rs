@@ -1,10 +1,10 @@
-//! Locks of closed files that are not released yet.
+//! Keeps the locks of closed files, which are not released yet, from failing a non-blocking request.
 //!
 //! close(2) returns before the daemon receives RELEASE, which ends the flock(2) and OFD locks of an open file
 //! description. So before a node refuses a lock, it asks each conflicting node to finish the releases that its kernel
 //! has queued, and to release the flock(2) locks that it only caches. Then it tries again.
 //!
-//! The question is a glimpse of the holder's *beacon*: a resource that a node keeps exclusively from its first file
+//! That request is a glimpse of the holder's *beacon*: a resource that a node holds exclusively from its first file
 //! lock on. Nodes of release 0.1.0 have no beacon; for them, the requester waits a moment instead.
 
 use std::collections::HashMap;
@@ -20,7 +20,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
 use crate::coherence::kernel::Kernel;
 use crate::kernel::NodeId;
 
-/// The first class that the format does not use.
+/// The first resource class that is not a GFS2 lock type.
 const BEACON: Class = Class(10);
 /// The reply of a node that has finished its releases.
 const FINISHED: &[u8] = &[1];
@@ -34,7 +34,7 @@ pub(super) fn beacon(node: dlm::NodeId) -> ResourceName {
     ResourceName { class: BEACON, number: u64::from(node.slot) << 32 | u64::from(node.generation), generation: 0 }
 }
 
-/// The releases in progress on this node, and its questions to other nodes.
+/// The releases in progress on this node, and its pending queries to peers.
 pub(super) struct Releases {
     member: Member,
     clock: Arc<dyn Clock>,
@@ -49,7 +49,8 @@ impl Releases {
         Self { member, clock, kernel: OnceLock::new(), running: Mutex::default(), questions: Mutex::default() }
     }
 
-    /// A release runs until the result is dropped. To be called before the handler of RELEASE first waits.
+    /// Registers a release, which counts as running until the result is dropped. Must be called before the handler of
+    /// RELEASE first waits.
     pub(super) fn begin(&self) -> Option<OwnedMutexGuard<()>> {
         let release = Arc::new(AsyncMutex::new(()));
         let guard = Arc::clone(&release).try_lock_owned().ok();
@@ -63,8 +64,8 @@ impl Releases {
         guard
     }
 
-    /// Returns when the releases that the kernel had queued have reached their masters. `files` are those that may
-    /// still be open.
+    /// Returns when the releases that the kernel had queued have reached their masters. `files` are inodes that the
+    /// kernel may still have open; it must know one of them.
     pub(super) async fn finish(&self, files: Vec<NodeId>) {
         if let Some(kernel) = self.kernel.get() {
             kernel.await_queued(files).await;
@@ -79,13 +80,13 @@ impl Releases {
         }
     }
 
-    /// Answers another node's [`Releases::ask`].
+    /// Replies to a peer's [`Releases::finish_on_peer`].
     pub(super) fn reply(&self, asker: dlm::NodeId, glimpse: GlimpseId) {
-        // An error: this node is no longer a member, and has no locks.
+        // An error means that this node is no longer a member, and has no locks.
         self.member.lock(Input::Show { asker, glimpse, value: Some(FINISHED.to_vec()) }).ok();
     }
 
-    /// Makes another node finish its releases and release its cached locks. Returns whether it has confirmed that.
+    /// Makes a peer finish its releases and release its cached locks. Returns whether it has confirmed that.
     pub(super) async fn ask(&self, holder: dlm::NodeId) -> bool {
         let reply = self.question(|glimpse| Input::Glimpse { glimpse, name: beacon(holder) }).await;
         if matches!(reply, Some(Output::Glimpsed { value: None, .. })) {
@@ -94,7 +95,7 @@ impl Releases {
         matches!(reply, Some(Output::Glimpsed { value: Some(_), .. }))
     }
 
-    /// The other nodes that hold a lock on `name`.
+    /// The peers that hold a lock on `name`.
     pub(super) async fn holders(&self, name: ResourceName) -> Vec<dlm::NodeId> {
         match self.question(|glimpse| Input::WhoHolds { glimpse, name }).await {
             Some(Output::Holders { holders, .. }) => holders,
@@ -118,7 +119,7 @@ impl Releases {
         reply
     }
 
-    /// Handles a reply. False if the question was not one of these.
+    /// Handles the reply to a query. Returns false if the query was not sent from here.
     pub(super) fn hear(&self, news: &Output) -> bool {
         let (Output::Glimpsed { glimpse, .. } | Output::Holders { glimpse, .. }) = news else { return false };
         let waiting = self.questions.lock().remove(glimpse);

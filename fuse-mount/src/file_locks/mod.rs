@@ -1,7 +1,7 @@
-//! Locks of files that programs ask for, across nodes: flock(2), and ranges by fcntl(2).
+//! Implements the file locks of programs across nodes: flock(2) locks and fcntl(2) byte-range locks.
 //!
-//! A node has one lock per file for flock(2). Ranges are kept by the master of the file's resource; a node that has any holds a
-//! lock on that resource which excludes nobody.
+//! For flock(2), a node holds one cluster lock per file on behalf of all local holders. Byte ranges are kept by the
+//! master of the file's resource; a node that has any also holds an NL lock on that resource.
 //!
 //! A request has three steps: the lock manager grants it, the node *confirms* that it has a lease and that the kernel
 //! has the file's size, and the lock is recorded. A request that fails or is dropped before the last step leaves its
@@ -42,26 +42,28 @@ use patience::Patience;
 pub(crate) use transfer::HeldLock;
 pub(crate) use witness::{Census, Witness};
 
-/// Resources of flock(2) and of fcntl(2), after those of the filesystem; the numbers are those of the format's lock types.
+/// The resource classes of flock(2) and fcntl(2) locks. The numbers are those of GFS2's lock types.
 const FLOCK: Class = Class(6);
 const RANGES: Class = Class(7);
 
-/// How long somebody who gives up a range waits until the others can have it.
+/// How long an unlock waits for the master to process it, so that peers can take the lock when the call returns. Also
+/// limits a non-blocking flock(2) that waits for another thread's request on the same description.
 const HEARD_MAX: Duration = Duration::from_secs(1);
 
-/// All locks of files that programs of this node hold or wait for.
+/// All file locks that programs of this node hold or wait for.
 pub(crate) struct FileLocks {
     this: Weak<Self>,
     member: Member,
     gate: Arc<Gate>,
-    /// The last wish for a range. Held until the wish is made: they have to be made in order.
+    /// The sequence number of the last range request. It stays locked until the request is sent, because the numbers
+    /// must reach the lock manager in order.
     last_wish: Mutex<u64>,
     clock: Arc<dyn Clock>,
     table: Mutex<Table>,
-    /// Any call to the lock manager may lock this, also while [`File::owners`] is locked.
+    /// Any call to the lock manager may lock this, also while [`LockedFile::owners`] is locked.
     replies: Mutex<requests::Replies>,
     releases: Releases,
-    /// The lock through which other nodes reach [`Releases`], for each incarnation.
+    /// For each incarnation of this node, the lock through which peers reach [`Releases`].
     beacons: Mutex<BTreeMap<dlm::NodeId, Arc<OnceCell<LockId>>>>,
     pub(crate) grace: Grace,
     pub(crate) witness: Arc<Witness>,
@@ -70,16 +72,17 @@ pub(crate) struct FileLocks {
 #[derive(Default)]
 struct Table {
     files: HashMap<u64, Arc<File>>,
-    /// The files whose flock(2) lock may be stronger than its holders need, as the master sees it.
+    /// The files whose cluster lock for flock(2) may be stronger at the master than the local holders need.
     cached: BTreeMap<NodeId, Arc<File>>,
 }
 
-/// A file of which somebody here has, or wants, locks.
+/// A file on which a local program holds or requests locks.
 #[derive(Default)]
 struct File {
-    /// The lock that lets this node ask for ranges.
+    /// The NL lock that this node must hold to request ranges.
     anchor: OnceCell<LockId>,
-    /// The same for flock(2): as long as this node has a lock there, its messages go to the master straight, and none overtakes another.
+    /// The NL lock on the flock(2) resource. While this node has a lock there, its messages go directly to the master,
+    /// so none overtakes another.
     flock_anchor: OnceCell<LockId>,
     owners: Mutex<Owners>,
     queues: queues::Queues,
@@ -88,7 +91,8 @@ struct File {
 }
 
 impl File {
-    /// A file whose mutex is taken counts too: its holder may be waiting for the table, which the caller holds.
+    /// Whether a program holds or requests a lock. Also true if the file's mutex is taken: waiting for it could
+    /// deadlock, because its holder may be waiting for the table, which the caller holds.
     fn has_owners(&self) -> bool {
         self.owners.try_lock().is_none_or(|owners| !owners.flocks.is_empty() || !owners.ranges.is_empty())
     }
@@ -100,14 +104,15 @@ impl File {
 
 #[derive(Default)]
 struct Owners {
-    /// By handle. The kernel's lock owner is derived from an address that it reuses before RELEASE arrives.
+    /// The flock(2) state by file handle. The kernel's lock owner is no usable key: it is derived from an address that
+    /// the kernel reuses before RELEASE arrives.
     flocks: BTreeMap<u64, flock::Description>,
     node_flock: node_flock::NodeFlock,
-    /// Who has ranges, each with the open file descriptions by which it has asked.
+    /// The lock owners that have ranges, each with the handles through which it has requested them.
     ranges: HashMap<u64, BTreeSet<u64>>,
-    /// The same as pairs of a description and an owner.
+    /// The reverse index of `ranges`: pairs of a handle and an owner.
     by_handle: BTreeSet<(u64, u64)>,
-    /// The locks and requests of each of them.
+    /// The ranges and requests of each lock owner.
     records: HashMap<u64, ranges::Record>,
 }
 
@@ -155,7 +160,7 @@ impl FileLocks {
         self.releases.kernel.set(kernel).ok();
     }
 
-    /// Handles an event of the lock manager. True if it concerns file locks only.
+    /// Handles an event of the lock manager. Returns true if no other part of the node needs to see it.
     pub(crate) fn hear(self: &Arc<Self>, news: &Output) -> bool {
         match *news {
             Output::Show { asker, glimpse, lock } if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) => {
@@ -181,7 +186,7 @@ impl FileLocks {
         }
     }
 
-    /// Files with locks, which the kernel knows unless their release is complete.
+    /// The files with locks. The kernel knows each of them unless its release is complete.
     fn open_files(&self) -> Vec<NodeId> {
         self.table.lock().files.iter().filter(|(_, entry)| entry.has_owners()).map(|(file, _)| NodeId(*file)).collect()
     }
@@ -191,7 +196,7 @@ impl FileLocks {
         if self.is_here(holder) { self.releases.finish(vec![file]).await } else { _ = self.releases.ask(holder).await }
     }
 
-    /// This node has lost all locks: who waits for one gets an error.
+    /// Drops all state after this node has lost its locks. Waiting requests fail.
     pub(crate) fn end(&self) {
         self.grace.close();
         let files = std::mem::take(&mut *self.table.lock());
@@ -205,7 +210,7 @@ impl FileLocks {
         table.files.get(&file.0).is_some_and(|entry| !table.cached.contains_key(&file) || entry.has_owners())
     }
 
-    /// What programs of this node hold or wait for, and what others hold of files that are looked after here.
+    /// The locks that local programs hold or wait for, and the ranges of peers on the files that this node masters.
     pub(crate) fn list(&self) -> Vec<FileLock> {
         let files: Vec<_> = self.table.lock().files.iter().map(|(number, file)| (*number, Arc::clone(file))).collect();
         let mut found = Vec::new();
@@ -226,7 +231,7 @@ impl FileLocks {
                         call: LockCall::Fcntl,
                         exclusive: range.exclusive,
                         first: range.range.first(),
-                        // Behind the last byte that a file can have.
+                        // A range that reaches the largest possible offset extends to the end of the file.
                         last: (last < i64::MAX.unsigned_abs()).then_some(last),
                         process: if range.owner.node == locks.me() { range.process } else { 0 },
                         waits,
@@ -238,8 +243,8 @@ impl FileLocks {
         found
     }
 
-    /// Takes a lock again that a process already holds. It has no time limit, yields to no waiting request and does
-    /// not involve the kernel. The future may be dropped.
+    /// Sets a lock on the daemon's own initiative, as when it reclaims one that a process already holds. The request
+    /// has no time limit, yields to no waiting request and does not involve the kernel. The future may be dropped.
     pub(crate) async fn set(
         &self,
         file: NodeId,
@@ -250,7 +255,8 @@ impl FileLocks {
         self.apply(file, handle, lock, &Patience::of_daemon(&self.clock, wait), || async { Ok(()) }).await
     }
 
-    /// SETLK and SETLKW. `handle`: the open file description. `refresh` gives the kernel the file's size.
+    /// Serves SETLK and SETLKW. `handle` is the open file description, `wait` is present for SETLKW, and `refresh`
+    /// gives the kernel the file's size.
     pub(crate) async fn set_for_process<F: Future<Output = Result<(), Errno>>>(
         &self,
         file: NodeId,
@@ -302,12 +308,13 @@ impl FileLocks {
         beacon.get_or_try_init(take).await.map(|_| ())
     }
 
-    /// A reply of the lock manager counts only while this node has a lease. Otherwise peers may have its locks.
+    /// Waits for a valid lease. A reply of the lock manager counts only then; otherwise peers may have this node's
+    /// locks.
     async fn in_force(&self) -> Result<(), Errno> {
         self.gate.in_force().await.map_err(|_| Errno::IO)
     }
 
-    /// GETLK: what is in the way.
+    /// Serves GETLK: returns a conflicting lock, if there is one.
     pub(crate) async fn get(&self, file: NodeId, lock: Lock) -> Result<Option<Lock>, Errno> {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
         let patience = Patience::of_process(&self.clock, file, None);
@@ -319,7 +326,7 @@ impl FileLocks {
                 start: found.range.first(),
                 end: found.range.last(),
                 kind: if found.exclusive { LockKind::Exclusive } else { LockKind::Shared },
-                // Processes of other nodes have no number here.
+                // A process of another node has no PID here.
                 pid: if self.is_here(found.owner.node) { found.process } else { 0 },
                 flock: false,
             })),
@@ -332,18 +339,18 @@ impl FileLocks {
         self.member.look(|me| me.locks().is_some_and(|locks| locks.me() == node))
     }
 
-    /// A process has closed a descriptor of the file: all its ranges there are gone.
+    /// Releases all ranges of `owner` on the file, because the process has closed a descriptor of it.
     pub(crate) async fn closed(&self, file: NodeId, owner: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         if self.close_ranges(file, &entry, owner) {
             self.ranges_heard(file, owner).await;
-            // Who has closed it for the last time may have gone by.
+            // The last RELEASE may have run during the wait, and could not remove the entry while this call held it.
             drop(entry);
             self.forget_unused(file);
         }
     }
 
-    /// The volume is unmounted: nobody has a lock any more. The kernel does not wait until the last descriptors are closed here as well.
+    /// Releases all locks at an unmount. The kernel does not wait for the daemon to process the last RELEASE requests.
     pub(crate) fn give_all_back(&self) {
         self.grace.close();
         let beacons = std::mem::take(&mut *self.beacons.lock());
@@ -355,7 +362,7 @@ impl FileLocks {
         }
     }
 
-    /// The last descriptor of an open file description is closed: its locks are gone. This does not depend on
+    /// Releases the locks of an open file description whose last descriptor is closed. This does not depend on
     /// `FUSE_RELEASE_FLOCK_UNLOCK`, which newer kernels set only after a successful flock(2).
     pub(crate) async fn released(&self, file: NodeId, handle: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
@@ -373,7 +380,7 @@ impl FileLocks {
         self.forget_unused(file);
     }
 
-    /// A file without owners, and of which nobody asks anything, is forgotten.
+    /// Removes the file's entry and its NL locks, if it has no owner and no request is using it.
     fn forget_unused(&self, file: NodeId) {
         let unused = {
             let mut table = self.table.lock();

@@ -1,8 +1,9 @@
-//! The one cluster lock that covers all flock(2) holders of a file on this node.
+//! Manages the one cluster lock that covers all flock(2) holders of a file on this node.
 //!
-//! The node keeps it when its last holder has gone, so the next flock(2) sends no message. A waiting request ends that
-//! through a blocking callback. A non-blocking one causes no callback, and asks through
-//! [`lock_releases`](super::lock_releases) instead. That question names no file, so it ends all cached locks.
+//! The node keeps, or *caches*, that lock when its last holder has gone, so the next flock(2) sends no message. A
+//! peer's waiting request ends the caching through a blocking callback. A non-blocking request causes no callback, and
+//! asks through [`lock_releases`](super::lock_releases) instead. That query names no file, so it releases all cached
+//! locks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,13 +64,13 @@ impl Drop for Holder<'_> {
 }
 
 impl FileLocks {
-    /// Whether a request waits for this flock(2) lock, or has waited since it was granted.
+    /// Whether a blocking callback has arrived for this lock since it was granted. Also true for an unknown lock.
     fn is_wanted(&self, lock: LockId) -> bool {
         self.replies.lock().flocks.get(&lock).is_none_or(|(_, is_wanted)| *is_wanted)
     }
 
-    /// Serves a request from the node's lock. If that is not possible, the node releases what it only caches, and the
-    /// request needs the master. `overtakes` tells whether a reader may pass waiting writers.
+    /// Serves a request from the node's lock. If that is not possible, the node releases the part that it only caches,
+    /// and the request needs the master. `overtakes` decides whether a reader may pass waiting writers.
     pub(super) fn share_flock<'a>(
         &'a self,
         request: &'a Request<'a>,
@@ -100,7 +101,8 @@ impl FileLocks {
         Holder(self, request)
     }
 
-    /// Reduces the node's lock to what its holders need. Returns whether it was stronger.
+    /// Converts the node's lock down, or unlocks it, to the mode that its holders need. Returns whether it was
+    /// stronger.
     fn reduce(&self, node: &mut NodeFlock) -> bool {
         match node.grant {
             Some((lock, _)) if node.holders.is_empty() => {
@@ -123,16 +125,18 @@ impl FileLocks {
         self.reduce(&mut entry.owners.lock().node_flock)
     }
 
-    /// Whether every peer asks for cached locks, as those of release 0.2.0 and later do, and can reach this node.
+    /// Whether this node may cache locks: every peer asks for cached locks, as those of release 0.2.0 and later do, and
+    /// this node holds its beacon.
     pub(super) fn may_cache(&self) -> bool {
         let me =
             self.member.look(|node| node.locks().filter(|locks| locks.all_take_payloads()).map(|locks| locks.me()));
         me.is_some_and(|me| self.beacons.lock().get(&me).is_some_and(|beacon| beacon.initialized()))
     }
 
-    /// A holder has released or downgraded its lock. Returns whether the node's lock was reduced too.
+    /// Caches or reduces the node's lock after a holder has released or downgraded its own. Returns whether the node's
+    /// lock was reduced.
     pub(super) fn cache_or_reduce(&self, file: NodeId, entry: &Arc<File>) -> bool {
-        // Before the checks, so that the start of a new epoch cannot miss the file.
+        // The file is listed before the checks, so that the release of all cached locks at a new epoch cannot miss it.
         let mut table = self.table.lock();
         let is_full = table.cached.insert(file, Arc::clone(entry)).is_none() && table.cached.len() == CACHED_MAX + 1;
         drop(table);
@@ -151,11 +155,13 @@ impl FileLocks {
         let (this, file) = (Arc::clone(self), *file);
         self.clock.spawn(async move {
             let entry = this.table.lock().cached.get(&file).cloned();
-            entry.map(|entry| this.reduce_flock(&entry));
+            if let Some(entry) = entry {
+                this.reduce_flock(&entry);
+            }
         });
     }
 
-    /// Returns when the masters know that this node caches no lock.
+    /// Releases all cached locks, and returns when their masters have seen that.
     pub(super) async fn release_cached(&self) {
         let _releasing = self.releases.begin();
         let cached = std::mem::take(&mut self.table.lock().cached);

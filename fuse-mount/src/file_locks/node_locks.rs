@@ -1,4 +1,5 @@
-//! Locks and glimpses through which daemons talk to each other. Any master can carry them, whatever its release.
+//! Lets daemons signal each other through locks, blocking callbacks and glimpses. Any master can carry these, whatever
+//! its release. The grace period and the witness protocol are built on them.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ pub(super) fn resource_of(class: Class, node: dlm::NodeId) -> ResourceName {
     ResourceName { class, number: u64::from(node.slot) << 32 | u64::from(node.generation), generation: 0 }
 }
 
-/// The locks of one protocol.
+/// The locks and glimpses of one signalling protocol.
 pub(super) struct NodeLocks {
     member: Member,
     /// `None`: the node has left.
@@ -36,7 +37,7 @@ pub(super) enum Event {
     Glimpsed(Glimpse),
 }
 
-/// A peer's glimpse, for [`NodeLocks::show`].
+/// A peer's glimpse, to which [`SignallingLocks::reply_to_glimpse`] replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Glimpse {
     pub(super) asker: dlm::NodeId,
@@ -57,7 +58,7 @@ impl Held<'_> {
         Some(())
     }
 
-    /// `None`: the node has left.
+    /// Waits for a peer's glimpse of this lock. `None`: the node has left.
     pub(super) async fn next_glimpse(&mut self) -> Option<Glimpse> {
         loop {
             if let Event::Glimpsed(glimpse) = self.events.recv().await? {
@@ -85,12 +86,12 @@ impl NodeLocks {
         Self { member, locks: Mutex::new(Some(HashMap::default())), glimpses: Mutex::default() }
     }
 
-    /// This incarnation.
+    /// The lock manager's ID of this incarnation.
     pub(super) fn me(&self) -> Option<dlm::NodeId> {
         self.member.look(|node| node.locks().map(|locks| locks.me()))
     }
 
-    /// Ready when this node is no longer `me`: a node that resumes after an eviction is a new incarnation.
+    /// Completes when this node is no longer `incarnation`. A node that resumes after an eviction is a new incarnation.
     pub(super) async fn renamed(&self, me: dlm::NodeId, clock: &dyn Clock) {
         while self.me() == Some(me) {
             clock.sleep(RENAME_POLL).await;
@@ -105,8 +106,9 @@ impl NodeLocks {
     pub(super) fn on_event(&self, event: &Output) -> bool {
         let lock = match event {
             Output::Glimpsed { glimpse, value } => {
-                let asker = self.glimpses.lock().remove(glimpse);
-                return asker.map(|asker| asker.send(value.as_deref().map(Vec::from))).is_some();
+                let Some(sender) = self.glimpses.lock().remove(glimpse) else { return false };
+                sender.send(value.as_deref().map(Vec::from)).ok();
+                return true;
             }
             Output::Granted { lock, .. }
             | Output::Refused { lock, .. }
@@ -155,7 +157,7 @@ impl NodeLocks {
         held.until(Event::Granted).await.map(|()| held)
     }
 
-    /// What the exclusive holder of `name` shows. `None`: there is none.
+    /// Fetches a value from the exclusive holder of `name`. `None`: there is no such holder, or it has no value.
     pub(super) async fn glimpse(&self, name: ResourceName) -> Option<Vec<u8>> {
         let (sender, value) = oneshot::channel();
         let ask = |glimpse| {

@@ -1,4 +1,4 @@
-//! How long a file lock request waits, and which error ends the wait.
+//! Decides how long a file lock request waits, and which error ends the wait.
 
 use std::future::pending;
 use std::pin::{Pin, pin};
@@ -13,13 +13,14 @@ use tokio::sync::watch;
 
 use crate::kernel::{Errno, Interruption, NodeId};
 
-/// A non-blocking request fails after this time. It outlasts an automatic takeover with the default timeouts.
+/// A non-blocking request fails after this time. It outlasts the automatic recovery of a failed node with the default
+/// timeouts.
 const NON_BLOCKING_MAX: Duration = Duration::from_secs(15);
 /// After a signal, a step that waits for no lock holder may still take this long. Otherwise a process with a fast
 /// interval timer could never take a free lock.
 const SIGNAL_DELAY: Duration = Duration::from_millis(250);
-/// How long a blocking request for a shared lock yields to a waiting writer. It cannot yield for good: the writer may
-/// wait for a holder that waits for this reader, which is no deadlock on a local filesystem.
+/// How long a blocking request for a shared lock yields to a waiting writer. It cannot yield indefinitely: the writer
+/// may wait for a holder that waits for this reader, which is no deadlock on a local filesystem.
 const BLOCKING_YIELD: Duration = Duration::from_secs(2);
 /// The same for a non-blocking request.
 const NON_BLOCKING_YIELD: Duration = Duration::from_millis(200);
@@ -30,9 +31,9 @@ static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// The limits of one request.
 pub(super) struct Patience {
-    /// `None`: the request is non-blocking.
+    /// The signal that interrupts a blocking request. `None`: the request is non-blocking.
     wait: Option<Interruption>,
-    /// The file and the arrival of a process's request. `None`: the daemon restores a lock.
+    /// The file and the arrival time of a process's request. `None`: the request is the daemon's own.
     process: Option<(NodeId, Tick)>,
     signalled: OnceLock<Tick>,
     clock: Arc<dyn Clock>,
@@ -60,7 +61,7 @@ impl Patience {
         if self.is_blocking() { BLOCKING_YIELD } else { NON_BLOCKING_YIELD }
     }
 
-    /// The part of [`Patience::yield_time`] that the request has not waited yet.
+    /// The part of [`WaitLimits::yield_time`] that the request has not waited yet.
     pub(super) fn yield_time_left(&self) -> Duration {
         let waited = self.process.map_or(0, |(_, arrival)| self.clock.now().since(arrival).0);
         self.yield_time().saturating_sub(Duration::from_micros(waited))
@@ -70,7 +71,7 @@ impl Patience {
         self.wait.as_ref().is_some_and(Interruption::has_come)
     }
 
-    /// Ready when a signal interrupts a blocking request.
+    /// Completes when a signal interrupts a blocking request.
     pub(super) async fn signal(&self) {
         match &self.wait {
             Some(interruption) => interruption.wait().await,
@@ -78,7 +79,7 @@ impl Patience {
         }
     }
 
-    /// Ready when the request has to fail.
+    /// Completes with the errno when the request has to fail.
     async fn exhausted(&self) -> Errno {
         let after = |start, limit: Duration| {
             self.clock.sleep(limit.saturating_sub(Duration::from_micros(self.clock.now().since(start).0)))

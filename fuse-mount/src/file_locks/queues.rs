@@ -1,4 +1,4 @@
-//! Blocking requests for the same thing wait on their node, and only the first of them waits at the master.
+//! Queues identical blocking requests on their node, so that only the first of them waits at the master.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ const BATCH: usize = 4;
 /// The pause between two batches of readers, all of which can run at once.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Whether the lock is exclusive, and for fcntl(2) its owner and range.
+/// Identifies a queue: whether the lock is exclusive, and for fcntl(2) its owner and range.
 type Key = (bool, Option<[u64; 3]>);
-/// The number of requests, and the mutex that the first one holds.
+/// The number of requests in a queue, and the mutex that the first one holds.
 type Queue = (usize, Arc<tokio::sync::Mutex<()>>);
 
 #[derive(Default)]
 pub(super) struct Queues(Mutex<BTreeMap<Key, Queue>>);
 
-/// A request in its queue.
+/// A request's membership of its queue.
 pub(super) struct Queued<'a> {
     queues: &'a Queues,
     key: Key,
@@ -54,8 +54,9 @@ impl Request<'_> {
 }
 
 impl FileLocks {
-    /// Thousands of processes that wake at once would fill the kernel's request queue and starve the daemon's threads. So
-    /// each batch waits for the requests that the previous ones have made.
+    /// Delays the replies for a file with very many waiters. Thousands of processes that wake at once would fill the
+    /// kernel's request queue and starve the daemon's threads. So each batch waits for the FUSE requests that the
+    /// previous batches have made.
     pub(super) async fn pace(&self, file: NodeId, entry: &Arc<File>, kind: LockKind) -> Result<(), Errno> {
         if Arc::strong_count(entry) > CROWD {
             let mut count = entry.paced.lock().await;

@@ -1,4 +1,4 @@
-//! The byte ranges that one owner holds in one file.
+//! Stores the byte ranges that one lock owner holds in one file.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ impl RangeSet {
         parts
     }
 
-    /// Replaces what is held in `start..=end`.
+    /// Sets the kind of lock on `start..=end`, and splits or merges the adjacent ranges.
     pub(super) fn set(&mut self, start: u64, end: u64, kind: LockKind) {
         let touching: Vec<Part> = self.overlapping(start.saturating_sub(1), end.saturating_add(1)).collect();
         let (mut merged_start, mut merged_end) = (start, end);

@@ -1,8 +1,8 @@
-//! fcntl(2) locks, both of processes and of open file descriptions.
+//! Implements fcntl(2) byte-range locks, both of processes and of open file descriptions.
 //!
-//! An owner's [`Record`] has the locks that were acknowledged to it. The lock manager holds at least those, and more
-//! only while a request is in flight. A failed request is undone by reducing its range to the record, which needs no
-//! reply. A downgrade could not be undone, so it comes last: a shared request first acquires only the bytes that its
+//! An owner's [`OwnerRecord`] has the locks that were acknowledged to it. The lock manager holds at least those, and
+//! more only while a request is in flight. A failed request is undone by reducing its range to the record, which needs
+//! no reply. A downgrade could not be undone, so it comes last: a shared request first acquires only the bytes that its
 //! owner lacks.
 
 use std::collections::BTreeMap;
@@ -21,14 +21,15 @@ const HOLDERS_MAX: usize = 16;
 #[derive(Default)]
 pub(super) struct Record {
     acknowledged: RangeSet,
-    /// Threads of one process share the owner.
+    /// There can be several, because the threads of a process are one owner.
     in_flight: BTreeMap<u64, InFlight>,
 }
 
 struct InFlight {
     handle: u64,
     lock: Lock,
-    /// Another thread has reduced the owner's locks in this range, possibly after the grant.
+    /// Another thread has reduced the owner's locks in this range, possibly after the grant. The request must then
+    /// acquire the range again.
     is_undercut: bool,
 }
 
@@ -44,7 +45,7 @@ impl Record {
     }
 }
 
-/// A request in its owner's record. Dropping it undoes what was granted and not committed.
+/// A request that is listed in its owner's record. Dropping it undoes the grants that were not committed.
 struct Attempt<'a> {
     locks: &'a FileLocks,
     request: &'a Request<'a>,
@@ -151,7 +152,8 @@ impl<'a> Attempt<'a> {
             record.in_flight.extend(own.map(|own| (self.number, own)));
             for (start, end, kind) in record.acknowledged.parts(lock.start, lock.end) {
                 let part = Lock { start, end, kind, ..lock };
-                // An error: the node has left, or has so many ranges that the surplus stays until the file is closed.
+                // An error means that the node has left, or has too many ranges. The surplus then stays until the file
+                // is closed.
                 match kind {
                     LockKind::Unlock => _ = self.locks.give_range(file, part),
                     LockKind::Shared => _ = self.locks.downgrade(file, part),
@@ -196,8 +198,8 @@ impl FileLocks {
         }
     }
 
-    /// A new open file description can get the lock owner of a closed one whose RELEASE is still queued. It must not
-    /// inherit that one's locks.
+    /// Finishes the queued releases if the owner is known only through other handles. A new open file description can
+    /// get the lock owner of a closed one whose RELEASE is still queued, and must not inherit that one's locks.
     async fn prepare(&self, request: &Request<'_>) -> Result<(), Errno> {
         let is_known_by_other_handle = {
             let owners = request.entry.owners.lock();
@@ -209,7 +211,7 @@ impl FileLocks {
         Ok(())
     }
 
-    /// An error leaves the lock manager's ranges unchanged.
+    /// Acquires one range from the lock manager. An error leaves the lock manager's ranges unchanged.
     async fn acquire_range(&self, request: &Request<'_>, lock: Lock, waits: bool) -> Result<(), Errno> {
         let &Request { file, entry, patience, .. } = request;
         let mut yields = lock.kind == LockKind::Shared && patience.is_of_process();
@@ -222,7 +224,7 @@ impl FileLocks {
             };
             match answer {
                 RangeAnswer::Granted => return Ok(()),
-                // A writer waits.
+                // No holder conflicts, but a writer is waiting.
                 RangeAnswer::InTheWay(_) if yields => {
                     self.clock.sleep(patience.yield_time()).await;
                     yields = false;
@@ -240,7 +242,8 @@ impl FileLocks {
         }
     }
 
-    /// The caller holds a pass of the grace period. `Cancelled`: the request has yielded long enough.
+    /// Sends a blocking request and waits for its reply. `Cancelled`: the request has yielded long enough. The caller
+    /// must hold a permit from `Grace::permit`.
     async fn wait_for_range(&self, request: &Request<'_>, lock: Lock, yields: bool) -> Result<RangeAnswer, Errno> {
         let mut sent = self.request_range(request.file, lock, RangeManner::Wait, yields)?;
         let yielded =
@@ -259,7 +262,7 @@ impl FileLocks {
         }
     }
 
-    /// A test or a try-lock.
+    /// Sends a test or a try-lock, and waits for its reply.
     async fn ask_at_once(
         &self,
         file: NodeId,
@@ -293,7 +296,7 @@ impl FileLocks {
         }
     }
 
-    /// Makes a range shared that its owner holds completely. The lock manager does that within the call.
+    /// Downgrades a range that its owner holds completely to shared. The lock manager does that within the call.
     fn downgrade(&self, file: NodeId, shared: Lock) -> Result<(), Errno> {
         self.request_range(file, shared, RangeManner::Try, false).map(drop)
     }
@@ -316,7 +319,7 @@ impl FileLocks {
         Ok(())
     }
 
-    /// Releases all ranges of `owner`, and returns whether it had asked for any. As on Linux, its other threads
+    /// Releases all ranges of `owner`, and returns whether it had requested any. As on Linux, its other threads
     /// continue to wait.
     pub(super) fn close_ranges(&self, file: NodeId, entry: &File, owner: u64) -> bool {
         let owners = &mut *entry.owners.lock();
@@ -340,7 +343,8 @@ impl FileLocks {
         true
     }
 
-    /// Releases the ranges of the owners that have asked only through `handle`, and returns one of them.
+    /// Releases the ranges of the owners that have made requests only through `handle`, and returns one of those
+    /// owners.
     pub(super) fn release_ranges(&self, file: NodeId, entry: &File, handle: u64) -> Option<u64> {
         let owners = &mut *entry.owners.lock();
         let mut ended: Vec<u64> =
@@ -357,7 +361,8 @@ impl FileLocks {
         ended.last().copied()
     }
 
-    /// Waits until the master has seen this node's earlier unlocks. It replies in order.
+    /// Waits until the master has seen this node's earlier unlocks, by sending a test after them. The master replies in
+    /// order.
     pub(super) async fn ranges_heard(&self, file: NodeId, owner: u64) {
         let last = Lock { owner, start: u64::MAX, end: u64::MAX, kind: LockKind::Shared, pid: 0, flock: false };
         if let Ok(mut test) = self.request_range(file, last, RangeManner::Test, false) {

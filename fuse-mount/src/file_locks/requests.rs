@@ -1,4 +1,4 @@
-//! Requests to the lock manager and their replies. Every future here may be dropped at any point.
+//! Sends requests to the lock manager, and matches their replies. Every future here may be dropped at any point.
 
 use std::collections::HashMap;
 
@@ -32,7 +32,7 @@ pub(super) struct Claim<'a> {
 enum State {
     Requested,
     Granted,
-    /// Refused, or passed on by [`Claim::keep`].
+    /// Refused, or passed to the caller by [`ClusterLockGuard::keep`].
     Over,
 }
 
@@ -44,7 +44,7 @@ impl Claim<'_> {
         reply
     }
 
-    /// The reply still comes, and may be a grant.
+    /// Cancels the request. The reply still comes, and may be a grant.
     pub(super) fn cancel(&self) {
         self.locks.member.lock(Input::Cancel { lock: self.lock }).ok();
     }
@@ -90,7 +90,7 @@ impl RangeRequest<'_> {
         answer
     }
 
-    /// The reply comes at once, and may be a grant.
+    /// Cancels the request. The reply comes at once, and may be a grant.
     pub(super) fn cancel(&self) {
         self.locks.member.lock(Input::Range(RangeInput::Cancel { wish: self.wish })).ok();
     }
@@ -152,12 +152,13 @@ impl FileLocks {
 
     pub(super) fn unlock(&self, lock: LockId) {
         self.replies.lock().flocks.remove(&lock);
-        // An error: this node is no longer a member, and has no locks.
+        // An error means that this node is no longer a member, and has no locks.
         self.member.lock(Input::Unlock { lock, value: None }).ok();
     }
 
-    /// Takes the NL lock by which this node keeps a resource. Masters of earlier releases queue it behind waiting
-    /// requests, so concurrent callers each make their own request instead of waiting for the first.
+    /// Takes the NL lock by which this node keeps a resource, unless `null_lock` has it already. Masters of earlier
+    /// releases queue it behind waiting requests, so concurrent callers each make their own request instead of waiting
+    /// for the first.
     pub(super) async fn anchor(
         &self,
         anchor: &OnceCell<LockId>,
@@ -171,7 +172,7 @@ impl FileLocks {
         Ok(())
     }
 
-    /// Sends a request for the range of `lock`. This node must hold the file's anchor.
+    /// Sends a request for the range of `lock`. This node must hold the NL lock on the file's range resource.
     pub(super) fn request_range(
         &self,
         file: NodeId,

@@ -1,4 +1,5 @@
-//! The file locks in a restart note, through which daemons of version 0.1.0 pass them on.
+//! Lists this node's file locks for the restart note. Daemons of version 0.1.0 pass locks only through that note; later
+//! ones also record them in the ledger.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use super::{FileLocks, RANGES};
 use crate::kernel::{Lock, LockKind, NodeId};
 use crate::takeover::Granted;
 
-/// A lock, with one of the descriptions through which its owner has locked the file.
+/// A lock, with one of the handles through which its owner has locked the file. `node` is the FUSE node ID. The JSON
+/// belongs to the ledger's version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct HeldLock {
     node: u64,

@@ -1,4 +1,5 @@
-//! Carries out the actions of the [guardian](super::machine), and turns what happens into its events.
+//! Executes the actions of the guardian's [state machine](super::machine), and feeds it with events from the daemon,
+//! the kernel and the clock.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -31,7 +32,8 @@ use crate::system::options::Options;
 use crate::system::registry::StandbySign;
 use crate::takeover::{Field, Ledger, Standby, listed};
 
-/// How often the connection is checked once the daemon has ended, and the daemon while it is silent.
+/// How often the connection is checked once the daemon has ended. `DAEMON_POLL` is the interval at which a daemon that
+/// sends no message is checked.
 const POLL: Duration = Duration::from_millis(20);
 const DAEMON_POLL: Duration = Duration::from_secs(1);
 /// A killed thread leaves read(2) or write(2) at once, unless it does not get to run.
@@ -42,7 +44,7 @@ enum Awaited {
     Nothing,
     Pages(Receiver<()>),
     OldDaemon,
-    /// Without its socket it has failed, and its exit can wait for the disk.
+    /// A new daemon and its socket. Without the socket the daemon has failed, but its exit can still wait for the disk.
     Successor(Child, Option<UnixStream>),
 }
 
@@ -58,11 +60,12 @@ pub(crate) struct Driver<'a> {
     note: CacheNote,
     ledger: Arc<Ledger>,
     pid: u32,
-    /// `None`: it had exited at the start.
+    /// `None`: the daemon had already exited when the guardian started.
     daemon: Option<Process>,
-    /// Until the daemon has ended.
+    /// The daemon's messages, until it has ended.
     messages: Option<Receiver<Message>>,
-    /// Peers on this host wait while these are locked.
+    /// The daemon's notes. While the guardian keeps them locked, peers on this host do not treat the daemon's exit as
+    /// its fencing.
     notes: Option<Notes>,
     /// The inodes whose attributes the kernel has not invalidated.
     pending: Vec<NodeId>,
@@ -73,7 +76,7 @@ pub(crate) struct Driver<'a> {
 }
 
 impl<'a> Driver<'a> {
-    /// Takes what the daemon has passed to this process: see [`super::link`].
+    /// Takes the descriptors and variables that the daemon has passed to this process: see [`super::link`].
     pub(crate) fn inherit(device: &'a Path, mount_point: &'a Path, options: &Options) -> io::Result<Self> {
         let kernel = Notifier::over(io::stdout().as_fd().try_clone_to_owned()?);
         rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
@@ -141,7 +144,7 @@ impl<'a> Driver<'a> {
                 Ok(Message::Heartbeat(until, lease, dead)) => Event::Heartbeat(Tick(until), Span(lease), Span(dead)),
                 Ok(Message::Ends(ending)) => self.ended(ending),
                 Err(RecvTimeoutError::Disconnected) => self.ended(Ending::Died),
-                // One of its threads waits for the disk, and keeps the pipe open.
+                // The daemon is a zombie, but one of its threads waits for the disk and keeps the pipe open.
                 _ if Stat::of(self.pid).is_ok_and(|stat| stat.state == 'Z') => self.ended(Ending::Died),
                 _ if matches!(&self.awaited, Awaited::Pages(pages) if has_ended(pages)) => Event::PagesInvalidated,
                 _ => Event::Timer,
@@ -177,6 +180,7 @@ impl<'a> Driver<'a> {
 
     fn ended(&mut self, ending: Ending) -> Event {
         self.messages = None;
+        // A daemon that has not completed its takeover is still the responsibility of the previous guardian.
         if self.ledger.get(Field::Owner) != u64::from(self.pid) {
             return Event::Ended(Ending::Unmounted);
         }
@@ -189,7 +193,7 @@ impl<'a> Driver<'a> {
         Event::Ended(ending)
     }
 
-    /// Returns the action's immediate result. Fails if the connection cannot be held.
+    /// Executes an action, and returns its immediate result. Fails if the connection cannot be held.
     fn perform(&mut self, action: Action) -> io::Result<Option<Event>> {
         let (fs, pid, mount_point) = (self.fs, self.pid, self.mount_point.display());
         match action {
@@ -231,13 +235,13 @@ impl<'a> Driver<'a> {
                 if self.messages.is_some() {
                     tracing::error!(%fs, pid, "daemon is not responding and dirty mmap pages cannot be written back; aborting the mount. Unmount the volume and mount it again");
                 }
-                // The number of a mount that is gone may be another one's by now.
+                // The number of a connection that has ended may belong to another mount by now.
                 if let Some(Err(error)) = (!self.kernel.is_over()).then(|| connection::abort(fs)) {
                     tracing::debug!(%error, "no FUSE connection to abort");
                 }
             }
             Action::Hold(ending) => return self.hold(ending).map(|()| Some(Event::Held)),
-            // If the note stays set, peers wait without need.
+            // An error is harmless: if the note stays set, peers only wait longer than needed.
             Action::Confirm => _ = self.note.set(false),
             Action::LeaveUnconfirmed => {
                 tracing::warn!(%mount_point, inodes = self.pending.len(), "cannot confirm that the kernel has dropped its caches; peers on this host wait for the cache timeouts. With -o single, programs may see stale data until the volume is unmounted");
@@ -318,19 +322,24 @@ impl<'a> Driver<'a> {
     }
 
     fn start(&self, backoff: Backoff) -> io::Result<(Child, UnixStream)> {
-        // If the installed program fails, this one still works.
+        // Only the first attempt runs the executable that `lunfs restart` has named. Later ones fall back to the
+        // guardian's own.
         let note = self.ledger.note().filter(|_| backoff.failed == 0);
         let note: Option<serde_json::Value> = note.and_then(|note| serde_json::from_slice(&note).ok());
         let program = note.as_ref().and_then(|note| note.get("program")?.as_str()).map(Path::new);
         successor::start(program, &self.folder, backoff, &self.kernel.descriptor()?, &self.ledger)
     }
 
-    /// Returns whether the successor has become the ledger's owner.
+    /// Passes the connection to the successor, and returns whether that has become the ledger's owner. If not, the
+    /// guardian reads the connection again.
     fn hand_over(&mut self) -> io::Result<bool> {
         let Awaited::Successor(child, socket) = &mut self.awaited else { return Ok(false) };
         let (ledger, is_restart) = (Arc::clone(&self.ledger), self.ledger.note().is_some());
         self.standby = None;
-        socket.take().map(|mut socket| socket.write_all(&[GO]).and_then(|()| socket.read(&mut [0])));
+        if let Some(mut socket) = socket.take() {
+            // The read returns when the successor closes the socket, after it has committed or failed.
+            socket.write_all(&[GO]).and_then(|()| socket.read(&mut [0])).ok();
+        }
         let is_owner = ledger.get(Field::Owner) == u64::from(child.id());
         if !is_owner {
             self.standby = Some(Standby::start(self.kernel.descriptor()?, ledger, is_restart, false)?);

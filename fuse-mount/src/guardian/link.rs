@@ -1,5 +1,6 @@
-//! What a daemon passes to its guardian: the FUSE connection as standard output, two variables, and a line of standard
-//! input for each message. Both processes run the same executable, so none of this is an interface between releases.
+//! Defines the interface from a daemon to its guardian: the FUSE connection as standard output, two environment
+//! variables, and a line of standard input for each message. Both processes run the same executable, so none of this is
+//! an interface between releases.
 
 use std::fs::File;
 use std::io::{self, PipeWriter, Write};
@@ -11,20 +12,22 @@ use serde::{Deserialize, Serialize};
 
 use super::machine::Ending;
 
-/// What makes this program a guardian, added to the arguments of its daemon.
+/// The flag that makes this program run as a guardian. It is added to the daemon's arguments.
 pub const GUARD: &str = "--guard";
-/// The variable with the directory at which the relative paths of these arguments begin.
+/// The environment variable with the directory against which relative paths in those arguments are resolved.
 pub(crate) const FOLDER: &str = "LUNFS_MOUNT_FOLDER";
-/// The variable with the numbers of its descriptors: the [`CacheNote`], and the two of the ledger.
+/// The environment variable with the numbers of the inherited descriptors: the [`CacheNote`], and the two of the
+/// ledger.
 pub(crate) const DESCRIPTORS: &str = "LUNFS_GUARD_DESCRIPTORS";
 
-/// One of the daemon's notes ([`under_way`]). While its byte is set, a peer on the same host that sees the daemon exit
-/// waits until every cache timeout has expired. Peers of all releases find it by name, so the ledger cannot hold it.
+/// One of the daemon's *notes*: one-byte memfds that peers on the same host keep open, so that they can read them after
+/// its exit. While this byte is set, a peer that sees the daemon exit waits until every cache timeout has expired.
+/// Peers of all releases find it by name, so the ledger cannot hold it.
 #[derive(Debug)]
 pub(crate) struct CacheNote(pub(crate) File);
 
 impl CacheNote {
-    /// Peers look for it when the node joins.
+    /// Creates the note. It must exist before the node joins, because peers search for it then.
     pub(crate) fn create() -> io::Result<Self> {
         let note = Self(memfd_create(under_way::name(std::process::id()), MemfdFlags::CLOEXEC)?.into());
         note.set(false).map(|()| note)
@@ -45,7 +48,8 @@ pub(crate) enum Message {
 }
 
 impl Message {
-    /// Returns whether the pipe had room. So short a line is written whole, or not at all.
+    /// Writes the message, and returns false if the pipe is full or closed. So short a line is written whole, or not at
+    /// all.
     pub(crate) fn send(self, mut pipe: &PipeWriter) -> bool {
         serde_json::to_string(&self).is_ok_and(|line| pipe.write_all((line + "\n").as_bytes()).is_ok())
     }

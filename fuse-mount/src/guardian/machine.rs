@@ -1,8 +1,8 @@
-//! The guardian, as a state machine without I/O.
+//! Decides what the guardian does when its daemon hangs or ends, as a state machine without I/O.
 //!
 //! ```text
-//!  hang:     Watching ─▶ Attributes ─▶ Silent ─▶ kill, or abort; a heartbeat leads back to Watching
-//!  replace:  Holding ─▶ Attributes ─▶ Discarding ─▶ Exiting ─▶ BackOff ─▶ Starting ─▶ HandingOver ─▶ Done
+//!  hang:     Watching ─▶ Attributes ─▶ Unresponsive ─▶ kill, or abort; a heartbeat leads back to Watching
+//!  replace:  Holding ─▶ Attributes ─▶ Discarding ─▶ Exiting ─▶ BackOff ─▶ Starting ─▶ Transferring ─▶ Done
 //!  abort:    Attributes ─▶ Closing ─▶ Aborted ─▶ Done, or Exiting ─▶ BackOff ─▶ remount
 //! ```
 //!
@@ -16,7 +16,8 @@ use self::Action::*;
 use self::Event::*;
 use self::Phase::*;
 
-/// How long peers on this host are held back for an inode that the kernel does not know yet.
+/// How long peers on this host are held back for an inode that the kernel does not know yet, because it may still have
+/// to apply the daemon's last reply.
 const LAST_REPLY: Span = Span::ms(200);
 /// A page invalidation without progress for this long is waiting for a reply.
 const STUCK_AFTER: Span = Span::ms(500);
@@ -26,16 +27,17 @@ const REMIND_EVERY: Span = Span::ms(30_000);
 /// A daemon that ends sooner than this delays the next one, which may end for the same reason.
 const SHORT_LIFE: Span = Span::ms(60_000);
 
-/// How a daemon has ended.
+/// How a daemon has ended. The names are part of the messages in `link`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Ending {
     Died,
-    /// The guardian has killed it.
+    /// The guardian has killed the daemon.
     Hung,
-    /// Also: it has not completed its takeover, so the previous guardian acts.
+    /// The volume was unmounted. Also used if the daemon has not completed its takeover, so that the previous guardian
+    /// acts.
     Unmounted,
     Evicted,
-    /// It has left nothing in the kernel's caches.
+    /// The daemon has exited for `lunfs restart`, and has left nothing in the kernel's caches.
     Restart,
 }
 
@@ -48,9 +50,9 @@ impl Ending {
 /// The recent failures of a mount's daemons.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backoff {
-    /// Consecutive daemons with a short life.
+    /// The number of consecutive daemons that ended within `EARLY_EXIT_WINDOW`.
     pub short_lives: u32,
-    /// Failed attempts to replace the last one.
+    /// The number of failed attempts to replace the last daemon.
     pub failed: u32,
 }
 
@@ -81,10 +83,12 @@ pub enum Event {
     Disconnected,
     /// The kernel may cache more than the ledger lists.
     InDoubt,
+    /// The guardian has begun to read the connection.
     Held,
     /// The connection cannot be held for a new daemon.
     Failed,
-    /// The number of listed inodes that the kernel did not know: it has evicted them, or has yet to apply their reply.
+    /// The number of listed inodes that the kernel did not know: it has evicted them, or has yet to apply the reply
+    /// that names them.
     AttributesPending(usize),
     PageProgress,
     PagesInvalidated,
@@ -100,28 +104,32 @@ pub enum Event {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Of all listed inodes. Result: `AttributesPending`.
+    /// Invalidates the attributes of all inodes in the ledger. Result: `AttributesPending`.
     InvalidateAttributes,
-    /// The same for the pending ones.
+    /// Repeats that for the inodes that the kernel did not know.
     RetryAttributes,
-    /// Waits for writeback and for READs. Results: `PageProgress`, then `PagesInvalidated`.
+    /// Invalidates the pages, which waits for writeback and for READs. Results: `PageProgress`, then
+    /// `PagesInvalidated`.
     InvalidatePages,
-    /// On a held connection, where writeback fails. Result: `PagesInvalidated` or `Failed`.
+    /// Invalidates the pages on a held connection, where writeback fails. Result: `PagesInvalidated` or `Failed`.
     DiscardPages,
-    /// Result: `Ended(Hung)`.
+    /// Kills the daemon. Result: `Ended(Hung)`.
     Kill,
+    /// Aborts the FUSE connection.
     Abort,
     /// Begins to read and defer requests. Result: `Held` or `Failed`.
     Hold(Ending),
     /// Tells peers on this host that they need not wait for the cache timeouts.
     Confirm,
+    /// Only logs that the caches may not be empty. Peers on this host wait for the cache timeouts.
     LeaveUnconfirmed,
+    /// Unlocks the daemon's notes, so that peers on this host can treat its exit as its fencing.
     ReleasePeers,
-    /// Result: `Exited`, of the old daemon.
+    /// Waits for the exit of the old daemon. Result: `Exited`.
     AwaitExit,
     /// Starts a successor. Result: `Ready`, `Cancelled` or `Exited`.
     Start(Backoff),
-    /// Result: `HandedOver` or `Failed`.
+    /// Passes the connection to the successor. Result: `Transferred` or `Failed`.
     HandOver,
     StopSuccessor,
     /// Logs for how long programs have waited.
@@ -136,16 +144,21 @@ pub enum Action {
 enum Phase {
     #[default]
     Watching,
-    /// The daemon is silent and has no lease, and the kernel still has pages.
+    /// The daemon sends no heartbeat and has no lease, and the kernel still has pages.
     Silent,
     SilentWithoutPages,
-    /// Nothing more is done about its silence.
+    /// The guardian has killed the unresponsive daemon, or aborted its connection.
     Abandoned,
+    /// Taking over the reading of the connection.
     Holding,
+    /// Invalidating attributes.
     Attributes,
+    /// Invalidating pages on a held connection.
     Discarding,
+    /// Invalidating pages before the connection is aborted.
     Closing,
     Aborted,
+    /// Waiting for the old daemon to exit.
     Exiting,
     BackOff,
     Starting,
@@ -155,7 +168,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 pub struct Guardian {
-    /// False with `-o single`, and with `-o foreground`, where the daemon may be under a debugger.
+    /// Whether the guardian kills and replaces its daemon. False with `-o single`, and with `-o foreground`, where the
+    /// daemon may be under a debugger.
     replaces: bool,
     started: Tick,
     backoff: Backoff,
@@ -165,11 +179,13 @@ pub struct Guardian {
     phase: Phase,
     timeout: Option<Tick>,
     ending: Option<Ending>,
-    /// Since when the connection is held, and the next reminder or the limit of that; `None` once requests fail.
+    /// When the guardian began to hold the connection.
     held: Option<Tick>,
+    /// When the next reminder is logged or requests begin to fail; `None` once they fail.
     reminder: Option<Tick>,
-    /// When the latest invalidation of attributes began, and when its pending inodes are retried.
+    /// When the latest invalidation of attributes began.
     invalidated: Tick,
+    /// When the inodes that the kernel did not know are retried.
     retry: Option<Tick>,
     is_disconnected: bool,
     is_in_doubt: bool,
@@ -177,7 +193,7 @@ pub struct Guardian {
 }
 
 impl Guardian {
-    /// `backoff` is that with which the daemon was started.
+    /// `backoff` is the value with which the daemon was started.
     pub fn new(replaces: bool, backoff: Backoff, now: Tick) -> Self {
         Self { replaces, started: now, backoff, ..Self::default() }
     }
@@ -186,12 +202,12 @@ impl Guardian {
         self.phase == Done
     }
 
-    /// When [`Event::Timer`] is due.
+    /// When [`GuardianEvent::Timer`] is due.
     pub fn deadline(&self) -> Option<Tick> {
         [self.timeout, self.retry, self.reminder].into_iter().flatten().min()
     }
 
-    /// The driver carries out the actions in order, before it delivers the next `Timer`.
+    /// Returns the actions for an event. The driver executes them in order, before it delivers the next `Timer`.
     pub fn handle(&mut self, event: Event, now: Tick) -> Vec<Action> {
         match (event, self.phase) {
             (_, Done) => {}
@@ -228,7 +244,7 @@ impl Guardian {
             (Ready, Starting) => self.enter(HandingOver, None, [HandOver]),
             (Cancelled, Starting) => self.enter(Done, None, [StopSuccessor]),
             (HandedOver(true), HandingOver) => self.enter(Done, None, []),
-            // The new hold defers requests until it is told otherwise.
+            // The new hold defers requests again, so a reminder is due at once if they had been failing.
             (HandedOver(false), HandingOver) => (self.phase, self.reminder) = (Starting, self.reminder.or(Some(now))),
             _ => {}
         }
@@ -327,7 +343,8 @@ impl Guardian {
         self.enter(Aborted, None, [Abort]);
     }
 
-    /// A daemon that ends its connection by itself has invalidated the caches, or waited for their timeouts.
+    /// Records whether the kernel may still cache something. A daemon that ends its connection in an orderly way has
+    /// invalidated the caches, or waited for their timeouts.
     fn judge(&mut self) {
         self.is_in_doubt |=
             if self.is_disconnected { self.ending.is_none_or(Ending::is_abrupt) } else { self.retry.is_some() };

@@ -12,7 +12,7 @@ struct Run {
 }
 
 impl Run {
-    /// At time 0, with a lease until 2 s and the default times.
+    /// A guardian at time 0, with a lease until 2 s and the default times.
     fn new(replaces: bool) -> Self {
         let mut run = Self { machine: Guardian::new(replaces, Backoff::default(), Tick(0)), now: Tick(0) };
         run.heartbeat();
@@ -222,7 +222,7 @@ proptest! {
                     InvalidateAttributes => is_invalid = false,
                     Confirm => prop_assert!(is_invalid || is_aborted),
                     ReleasePeers => is_released = true,
-                    // The verdict is that from before the abort.
+                    // A confirmation after the abort is based on the state before it.
                     Abort => is_aborted = is_invalid,
                     Start(_) | Remount(_) => {
                         prop_assert!(replaces && is_released && !is_running);

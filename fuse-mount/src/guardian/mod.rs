@@ -1,4 +1,5 @@
-//! The guardian: a second process beside each cluster member's mount, which acts when the daemon has died or hangs.
+//! Implements the *guardian*: a second process for each cluster member's mount, which acts when the daemon has died or
+//! hangs.
 //!
 //! The kernel keeps serving its caches without a daemon. The guardian therefore holds the FUSE connection and the
 //! ledger, but not the disk. It invalidates the caches before another node may change the files, and holds the

@@ -1,4 +1,4 @@
-//! Starts a daemon in place of one that has ended. Normally it takes over the connection:
+//! Starts a *successor*: a daemon that replaces one that has ended. Normally it takes over the connection:
 //!
 //! ```text
 //! guardian ── descriptor numbers ──▶ daemon      joins the cluster and mounts the volume
@@ -7,7 +7,7 @@
 //!          ◀──────── close ─────────             after the daemon has made itself the ledger's owner, or has failed
 //! ```
 //!
-//! This exchange and [`AGAIN`] belong to the ledger's version, because the daemon may be of a later release.
+//! This exchange and [`BACKOFF_VARIABLE`] belong to the ledger's version, because the daemon may be of a later release.
 
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -25,11 +25,12 @@ use crate::takeover::Ledger;
 
 pub(crate) const READY: u8 = b'r';
 pub(crate) const GO: u8 = b'g';
-/// Instead of [`READY`]: a signal has told the daemon to end.
+/// Sent instead of [`READY`] if a signal has told the daemon to end.
 pub(crate) const STOPPED: u8 = b's';
-/// The variable that tells a daemon that it replaces another one. It holds the [`Backoff`].
+/// The environment variable that tells a daemon that it replaces another one. It holds the [`Backoff`].
 pub(crate) const AGAIN: &str = "LUNFS_MOUNT_AGAIN";
-/// The variable that tells a daemon without a ledger what the dead mount has made durable.
+/// The environment variable that passes the dead mount's last durable heartbeat and commit to a daemon without a
+/// ledger.
 const DURABLE: &str = "LUNFS_MOUNT_DURABLE";
 
 pub(crate) fn inherited_durable() -> Option<Durable> {
@@ -43,8 +44,8 @@ pub(crate) fn inherited_backoff() -> Option<Backoff> {
     Some(Backoff { short_lives: short_lives.parse().unwrap_or(0), failed: failed.parse().unwrap_or(0) })
 }
 
-/// Runs `program`, or else this executable even if its file has been replaced, with this mount's arguments, whose
-/// relative paths begin at `folder`.
+/// The command that runs `program` with this mount's arguments in `working_dir`. Without `program` it runs this
+/// executable, even if its file has been replaced.
 fn command(program: Option<&Path>, folder: &Path, backoff: Backoff) -> Command {
     let (mut daemon, mut arguments) =
         (Command::new(program.unwrap_or(Path::new("/proc/self/exe"))), std::env::args_os());

@@ -14,11 +14,11 @@ use crate::system::mountinfo::{self, FsId};
 
 const BLOCKED_AFTER: Duration = Duration::from_secs(2);
 
-/// Counts the beginnings and ends of notifications, so it is odd during one.
+/// Watches for a blocked notification. The counter is incremented before and after each one, so it is odd during one.
 pub(super) struct UnmountWatch(Arc<AtomicU64>);
 
 impl UnmountWatch {
-    /// Its thread ends with the connection.
+    /// Starts the watching thread, which ends with the connection.
     pub(super) fn start(kernel: Notifier, fs: FsId) -> io::Result<Self> {
         let steps = Arc::new(AtomicU64::new(0));
         let watch = Self(Arc::clone(&steps));

@@ -20,7 +20,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 pub(super) fn drain(daemon: &Record, point: &Path, is_urgent: bool) -> bool {
     let has_services = daemon.mounted_on == point && supervisors::may_exist(daemon.pid);
     if has_services {
-        // A service that has not stopped makes the unmount fail or the daemon wait, and both say so.
+        // The result is ignored: a service that has not stopped makes the unmount fail or the daemon wait, and either
+        // is reported.
         let (reply, mut has_notified) = (call(point, ServiceRequest::Drain), false);
         while reply.recv_timeout(URGENT_TIMEOUT) == Err(RecvTimeoutError::Timeout) && !is_urgent && is_alive(point) {
             if !std::mem::replace(&mut has_notified, true) {
@@ -41,7 +42,7 @@ fn is_alive(point: &Path) -> bool {
     Daemon::at(point).is_some_and(|daemon| !matches!(ask(daemon), Err(ControlError::Unreachable { .. })))
 }
 
-/// The channel closes when the daemon has replied or cannot be reached.
+/// Sends the request in a thread. The channel closes when the daemon has replied or cannot be reached.
 fn call(point: &Path, request: ServiceRequest) -> mpsc::Receiver<()> {
     let (sender, reply) = mpsc::channel();
     if let Ok(daemon) = Daemon::of(point) {

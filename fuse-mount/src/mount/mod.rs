@@ -1,4 +1,4 @@
-//! What mount(8) and umount(8) call.
+//! Implements the helpers that mount(8) and umount(8) call.
 
 mod drain;
 pub mod remount;

@@ -1,4 +1,4 @@
-//! `mount -o remount`: read-only, writable again, times of last access, and the flags that are the kernel's.
+//! Implements `mount -o remount`, which can change the read-only state, the atime policy and the kernel's mount flags.
 
 use mounts::client::{ControlError, Daemon};
 use rustix::fs::StatVfsMountFlags;
@@ -11,11 +11,11 @@ use crate::error::MountError;
 use crate::system::settings::{self, Settings};
 use crate::system::{syscall, target};
 
-/// Changes a mounted volume to what `request` asks for. When it has become read-only, everything is on disk and the
+/// Applies the options of `request` to a mounted volume. When it has become read-only, everything is on disk and the
 /// journal is clean.
 ///
 /// # Errors
-/// `NotMounted`, `InUse` by files that are open for writing; what the daemon or the kernel refuses.
+/// No lunfs volume is mounted there, files are open for writing, or the daemon or the kernel refuses the change.
 pub fn remount(request: &MountRequest) -> Result<(), MountError> {
     if !rustix::process::geteuid().is_root() {
         return Err(MountError::NotRoot);
@@ -23,7 +23,7 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
     let mount = target::find_mount(&request.target)?;
     let daemon = Daemon::of(&mount.point).map_err(|error| refused(request, error))?;
     let volume = daemon.volume().map_err(|error| refused(request, error))?;
-    // The kernel would write out what it holds back, and wait for a thaw.
+    // The kernel would write back its dirty data, and block until the thaw.
     if volume.frozen {
         return Err(MountError::Frozen { path: mount.point, by: volume.frozen_by });
     }
@@ -43,7 +43,7 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
         syscall::remount(&mount.point, flags)
             .map_err(|source| MountError::Remount { target: request.target.clone(), source })
     };
-    // The kernel refuses changes before the daemon does, so that none is on its way to fail.
+    // The kernel must refuse changes before the daemon does, so that no request in flight fails.
     if read_only {
         kernel(flags)?;
         if let Err(error) = change(true) {
@@ -55,13 +55,14 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
     } else {
         change(false)?;
         kernel(flags)?;
-        // The daemon follows the kernel by itself, and may have seen it read-only between the two.
+        // The daemon also watches the mount table, and may have seen the read-only flag between the two calls.
         change(false)?;
     }
     Ok(())
 }
 
-/// What was settled when the volume was mounted can be named again, as mount(8) does with what stands in fstab.
+/// Fails if the request changes a setting that is fixed at mount time. It may repeat one, as mount(8) does with the
+/// options from fstab.
 fn refuse_changes(request: &MountRequest, settled: &Settings) -> Result<(), MountError> {
     if settled.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What umount(8) calls for mounts of ours: it returns when everything is on disk.
+//! Implements the umount helper, which returns only when everything is on disk.
 
 use std::path::Path;
 
@@ -15,27 +15,27 @@ use crate::system::{connection, syscall, target};
 /// How to unmount.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UmountOptions {
-    /// Take it out of the tree now; it ends when nobody uses it any more.
+    /// `umount -l`: detaches the mount now. The daemon exits when the volume is no longer in use.
     pub lazy: bool,
-    /// End all requests in flight first.
+    /// `umount -f`: first aborts all requests in flight.
     pub force: bool,
 }
 
-/// What became of the volume.
+/// The outcome of an unmount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unmounted {
-    /// Everything is on disk, and the daemon has ended.
+    /// Everything is on disk, and the daemon has exited.
     Ended,
-    /// It is out of the tree; the daemon ends when nobody uses the volume any more.
+    /// The mount is detached. The daemon exits when the volume is no longer in use.
     Detached,
-    /// It is mounted a second time, there or in another mount namespace; the daemon goes on.
+    /// The filesystem has another mount, in this or another mount namespace, so the daemon keeps running.
     Elsewhere,
 }
 
 /// Unmounts a mount point, or the last mount of a device, and waits until its daemon has written everything.
 ///
 /// # Errors
-/// When nothing of ours is mounted there, when it is in use, and when the daemon could not write everything.
+/// No lunfs volume is mounted there, the mount is busy, or the daemon could not write everything.
 pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountError> {
     if !rustix::process::geteuid().is_root() {
         return Err(MountError::NotRoot);
@@ -49,11 +49,11 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         .flatten()
         .filter(|volume| volume.frozen)
         .map(|volume| volume.frozen_by);
-    // Unmounting would end a freeze of this node. That of another node goes on without this one.
+    // Unmounting would end a freeze that this node holds. A peer's freeze continues without this node.
     if frozen == Some(None) {
         return Err(MountError::Frozen { path: mount.point, by: None });
     }
-    // Before the unmount: afterwards the daemon may be gone, and its file with it.
+    // Read before the unmount, after which the daemon and its record may be gone.
     let (daemon, has_lost) = (Registered::of(mount.fs), StandbySign::shows_loss(mount.fs));
     let is_urgent = options.lazy || options.force;
     let is_drained = daemon.as_ref().is_some_and(|daemon| drain::drain(&daemon.record, &mount.point, is_urgent));
@@ -88,8 +88,8 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     Ok(Unmounted::Ended)
 }
 
-/// Whether the filesystem has another mount. It can be in another mount namespace, where it is not seen from here; the
-/// kernel's list of connections knows, and where that is not mounted, the processes that live there.
+/// Whether the filesystem has another mount, possibly in another mount namespace. The kernel's list of FUSE connections
+/// shows that; if fusectl is not mounted, the mount tables of all processes do.
 fn is_mounted(fs: FsId) -> bool {
     connection::is_alive(fs).unwrap_or_else(|| mountinfo::is_in_any_namespace(fs))
 }

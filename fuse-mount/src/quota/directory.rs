@@ -1,4 +1,4 @@
-//! Directory quotas of a mounted volume, through an ioctl on a directory.
+//! Defines the ioctl for the directory quotas of a mounted volume, and its client. The ioctl is made on a directory.
 
 use std::ffi::OsStr;
 use std::io;
@@ -13,7 +13,7 @@ pub(crate) const COMMAND: Opcode = opcode::read_write::<Message>(b'L', 0x75);
 pub(crate) const GET: u32 = 1;
 pub(crate) const NEXT: u32 = 2;
 pub(crate) const SET: u32 = 3;
-/// In place of a size that stays as it is.
+/// The value of a size that `SET` leaves unchanged.
 pub(crate) const UNCHANGED: u64 = u64::MAX;
 
 /// The request and its reply.
@@ -26,7 +26,7 @@ pub(crate) struct Message {
     pub(crate) limit_bytes: u64,
     pub(crate) warn_bytes: u64,
     pub(crate) used_bytes: u64,
-    /// The ioctl's own result could not carry an explanation.
+    /// The error is passed here, because a failed ioctl could not return `text`.
     pub(crate) errno: i32,
     pub(crate) is_top: u16,
     pub(crate) is_counted: u16,
@@ -49,13 +49,13 @@ impl Message {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DirectoryQuota {
-    /// Its number in the log and in fsck's messages.
+    /// The quota's ID, as it appears in the log and in fsck's messages.
     pub id: u32,
     /// The hard limit.
     pub limit_bytes: u64,
     /// The usage at which the daemon logs a warning; zero: never.
     pub warn_bytes: u64,
-    /// As du(1) counts it.
+    /// The usage, as du(1) counts it.
     pub used_bytes: u64,
     /// False while the tree is being counted, or needs a recount.
     pub is_counted: bool,

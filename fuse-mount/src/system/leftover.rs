@@ -1,4 +1,5 @@
-//! Mounts whose daemon was killed: every access to them fails, and they hide the directory below.
+//! Finds and detaches *dead mounts*, whose daemon was killed. Every access to them fails, and they hide the directory
+//! below.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -11,26 +12,26 @@ use super::{connection, syscall, target};
 use crate::error::MountError;
 use crate::system::registry::{Registered, State};
 
-/// Clears away a dead mount of ours that covers the mount point.
+/// Detaches the dead lunfs mounts on the mount point.
 ///
 /// # Errors
-/// When it cannot be unmounted.
+/// One of them cannot be unmounted.
 pub fn clear_target(point: &Path) -> Result<(), MountError> {
-    // They can lie on top of each other; mountinfo is read anew because a lazy unmount may take several along.
+    // Dead mounts can be stacked. mountinfo is read again each time, because a lazy unmount may remove several.
     while let Some(dead) = read()?.iter().rev().find(|mount| mount.point == point && is_dead(mount)) {
         clear(dead)?;
     }
     Ok(())
 }
 
-/// The dead mount of ours that covers the mount point.
+/// The dead lunfs mount that is visible at the mount point, if any.
 #[must_use]
 pub fn dead_at(point: &Path) -> Option<Mount> {
     let mounts = mountinfo::read().ok()?;
     mountinfo::at(&mounts, point).filter(|mount| is_dead(mount)).cloned()
 }
 
-/// The visible mounts of ours that fail every access, because their daemon is gone or is exiting.
+/// The visible lunfs mounts that fail every access, because their daemon is gone or is exiting.
 #[must_use]
 pub fn failing() -> Vec<Mount> {
     let mounts = mountinfo::read().unwrap_or_default();
@@ -40,11 +41,11 @@ pub fn failing() -> Vec<Mount> {
     visible.filter(|mount| !is_served(mount) && is_without_daemon(&mount.point)).cloned().collect()
 }
 
-/// Waits for the end of a daemon whose mount covers the mount point and fails already, if that is what is there. Returns
-/// whether it was.
+/// If the lunfs mount at the mount point already fails every access, waits for its daemon to exit. Returns whether
+/// there was such a mount.
 ///
 /// # Errors
-/// When mountinfo or the daemon's file cannot be read.
+/// mountinfo or the daemon's record cannot be read.
 pub fn wait_for_dying(point: &Path) -> Result<bool, MountError> {
     let mounts = read()?;
     let Some(mount) = mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()) else { return Ok(false) };
@@ -71,11 +72,11 @@ pub(crate) fn wait_for_killed(point: &Path) -> Result<(), MountError> {
     Ok(())
 }
 
-/// Clears away every dead mount of a device. The caller holds the claim on the device, so that no daemon lives for it:
-/// what is mounted of it is dead.
+/// Detaches every lunfs mount of a device. The caller must hold the claim on the device, which proves that they are all
+/// dead.
 ///
 /// # Errors
-/// When one cannot be unmounted.
+/// One of them cannot be unmounted.
 pub fn clear_device(device: &Path) -> Result<(), MountError> {
     for mount in read()?.iter().rev().filter(|mount| mount.is_ours() && is_same(&mount.source, device)) {
         clear(mount)?;
@@ -83,14 +84,14 @@ pub fn clear_device(device: &Path) -> Result<(), MountError> {
     Ok(())
 }
 
-/// Whether the kernel still has a FUSE filesystem on a block device, though nothing of it is mounted here any more:
-/// somebody has a file of it open, or it is mounted in another mount namespace.
+/// Whether the kernel has a FUSE superblock on a block device. It can have one without a visible mount, if a process
+/// has a file of it open, or if it is mounted in another mount namespace.
 #[must_use]
 pub fn is_held(device: &Path) -> bool {
     let Ok(metadata) = std::fs::metadata(device) else { return false };
     let number = metadata.rdev();
     let fs = FsId { major: rustix::fs::major(number), minor: rustix::fs::minor(number) };
-    // Without the control filesystem, only mounting it can tell.
+    // If fusectl is not mounted, it has to be mounted to find out.
     metadata.file_type().is_block_device()
         && connection::is_alive(fs).unwrap_or_else(|| connection::make_visible(fs).is_ok())
 }
@@ -99,31 +100,31 @@ fn read() -> Result<Vec<Mount>, MountError> {
     mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))
 }
 
-/// Whether it is ours and its daemon is gone. A daemon that lives and does not answer is not dead: it is registered, and
-/// is not asked here, because the question could hang.
+/// Whether this is a lunfs mount whose daemon is gone. A hung daemon is still registered, so its mount is not dead, and
+/// is not probed, because the probe could hang.
 fn is_dead(mount: &Mount) -> bool {
     mount.is_ours() && Registered::of(mount.fs).is_none() && is_without_daemon(&mount.point)
 }
 
-/// Attributes the kernel may still have from before; this it always asks for.
+/// Probes with statfs(2), which always reaches the daemon. The kernel could serve stat(2) from its cache.
 fn is_without_daemon(point: &Path) -> bool {
     rustix::fs::statfs(point).is_err_and(|errno| target::is_dead(&errno.into()))
 }
 
 fn clear(dead: &Mount) -> Result<(), MountError> {
     tracing::warn!(mount_point = %dead.point.display(), "detaching a stale mount whose daemon has died");
-    // The connection of a dead daemon has ended, unless somebody else still has it open.
+    // The connection of a dead daemon has ended, unless another process still has it open.
     if let Err(error) = connection::abort(dead.fs) {
         tracing::debug!(%error, "no FUSE connection to abort");
     }
     match syscall::unmount(&dead.point, UnmountFlags::DETACH) {
-        // Gone already: a mount above it took it along.
+        // Already gone, together with a parent mount.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
         result => result.map_err(|source| MountError::Unmount { path: dead.point.clone(), source }),
     }
 }
 
-/// Whether two names mean one device, or one image file.
+/// Whether two paths refer to the same device or image file.
 fn is_same(one: &Path, other: &Path) -> bool {
     if one == other {
         return true;

@@ -1,4 +1,4 @@
-//! The options after `-o`.
+//! Parses the mount options after `-o`.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,36 +19,38 @@ use crate::kernel::Transport;
 use crate::system::mountinfo::Mount;
 use crate::system::settings;
 
-/// What the options say.
+/// The parsed mount options.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// For the filesystem.
+    /// The options of the filesystem.
     pub fs: MountOptions,
-    /// For mount(2).
+    /// The flags for mount(2).
     pub flags: MountFlags,
-    /// Handed on to the kernel: the contexts of security modules.
+    /// The context options of security modules, which are passed to the kernel.
     pub security: Vec<String>,
-    /// The daemon stays in front.
+    /// The daemon runs in the foreground.
     pub foreground: bool,
-    /// No other node will mount the volume meanwhile.
+    /// Single-node mode: no other node may mount the volume meanwhile.
     pub single: bool,
-    /// How other nodes know this one.
+    /// This node's name, addresses, lease and fencing method.
     pub identity: Identity,
-    /// The options for leases, fencing, coherence, file locks, losses and metrics, in their usual spelling.
+    /// The options for leases, fencing, coherence, file locks, losses and metrics, as `name=value` in their canonical
+    /// spelling.
     pub terms: Vec<String>,
     /// Reads may go through io_uring.
     pub io_uring: bool,
-    /// Who speaks with the kernel.
+    /// The implementation of the FUSE protocol.
     pub transport: Transport,
-    /// What is mounted already is changed.
+    /// The request changes an existing mount.
     pub remount: bool,
-    /// Names of the settings (see [`super::settings`]) that were mentioned.
+    /// The names of the settings (see [`super::settings`]) that the options mention.
     pub mentioned: BTreeSet<&'static str>,
-    /// Accepted, without a meaning here.
+    /// The options that were accepted but have no effect on lunfs.
     pub ignored: Vec<String>,
 }
 
-/// A small machine gets an eighth of its memory, in steps of the smallest cache.
+/// The default cache size. A small machine gets an eighth of its memory, rounded up to a multiple of the smallest
+/// cache.
 fn default_cache_bytes() -> u64 {
     let system = rustix::system::sysinfo();
     let eighth = u64::try_from(u128::from(system.totalram) * u128::from(system.mem_unit) / 8).unwrap_or(u64::MAX);
@@ -95,7 +97,7 @@ const FOR_OTHERS: &[&str] = &[
     "sloppy",
 ];
 
-/// Options of mount.gfs2 that mean nothing here, so that an old line in fstab goes on working.
+/// Options of mount.gfs2 that are accepted and ignored, so that an existing fstab line keeps working.
 const MEANINGLESS: &[&str] = &[
     "barrier",
     "nobarrier",
@@ -129,26 +131,26 @@ const MEANINGLESS_WITH_VALUE: &[&str] = &[
     "uhelper",
 ];
 
-/// Options that are understood and cannot be honoured yet.
+/// Options that are recognised but not supported, each with the reason.
 const NOT_YET: &[(&str, &str)] =
     &[("meta", "the metadata filesystem cannot be mounted"), ("iface", "addr=IP selects the address instead")];
 
 /// Contexts of security modules, which the kernel reads itself.
 const SECURITY: &[&str] = &["context", "fscontext", "defcontext", "rootcontext"];
 
-/// What says when times of last access change. The kernel keeps what a mount has, if a remount says none of them.
+/// The flags that select the atime policy. If a remount passes none of them, the kernel keeps the current one.
 const ATIME_FLAGS: MountFlags = MountFlags::NOATIME.union(MountFlags::RELATIME).union(MountFlags::STRICTATIME);
 
-/// Largest block cache that can be asked for, in bytes: enough for anybody, and far from an overflow.
+/// The largest value of `cache=`: beyond any real need, and far from an overflow.
 const CACHE_MAX_BYTES: u64 = 1 << 50;
-/// Smallest one, in bytes: the largest operation needs some of it.
+/// The smallest value of `cache=`. The largest operation needs part of the cache.
 const CACHE_MIN_BYTES: u64 = 16 << 20;
 
 impl Options {
-    /// Reads the values of all `-o`, in order; of contradicting options the last one counts.
+    /// Parses the values of all `-o` flags in order. Of contradicting options, the last one counts.
     ///
     /// # Errors
-    /// An option that is unknown (unless `sloppy`), wrong, or not in this version.
+    /// An option is unknown (unless `sloppy`), has an invalid value, or is not supported by this version.
     pub fn parse<S: AsRef<str>>(lists: &[S], sloppy: bool) -> Result<Self, MountError> {
         let mut options = Self::default();
         for list in lists {
@@ -160,7 +162,8 @@ impl Options {
             }
         }
         options.fs.nodiratime = options.flags.contains(MountFlags::NODIRATIME);
-        // As GFS2 has it; mount(8) says rw whether somebody has written it or not.
+        // As in GFS2, `norecovery` implies `ro` and overrides `rw`, which mount(8) passes even if the user has not
+        // given it.
         options.fs.read_only |= options.fs.replay == Replay::Never;
         options.flags.set(MountFlags::RDONLY, options.fs.read_only);
         options.fs.synchronous = if options.flags.contains(MountFlags::SYNCHRONOUS) {
@@ -182,7 +185,7 @@ impl Options {
         Ok(options)
     }
 
-    /// The `dead_after` that all nodes are to use from now on.
+    /// The `dead_after` that this mount sets for the whole cluster.
     #[must_use]
     pub fn dead_after(&self) -> Option<DeadAfter> {
         milliseconds(self.term("dead_after")?).and_then(DeadAfter::from_ms)
@@ -219,7 +222,7 @@ impl Options {
             ("relatime", None) => self.set_atime(AtimePolicy::Relatime, MountFlags::RELATIME),
             ("noatime", None) => self.set_atime(AtimePolicy::Noatime, MountFlags::NOATIME),
             ("strictatime", None) => self.set_atime(AtimePolicy::Strictatime, MountFlags::STRICTATIME),
-            // Each takes back one of them, and leaves what is usual.
+            // Each of these cancels one atime policy, and restores the default.
             ("atime", None) => self.no_longer(MountFlags::NOATIME),
             ("norelatime", None) => self.no_longer(MountFlags::RELATIME),
             ("nostrictatime", None) => self.no_longer(MountFlags::STRICTATIME),
@@ -236,7 +239,7 @@ impl Options {
             ("noquota", None) => self.fs.quota = quota::Mode::Off,
             ("quota", Some(value)) => self.fs.quota = quota_mode(option, value)?,
             ("quota_quantum", Some(value)) => self.fs.quota_quantum = seconds(option, value)?,
-            // What GFS2 calls a volume of one machine.
+            // `lock_nolock` is GFS2's name for single-node mode.
             ("single", None) | ("lockproto", Some("lock_nolock")) => self.single = true,
             ("node", Some(value)) => self.identity.name = Some(node_name(option, value)?),
             ("addr", Some(value)) => self.identity.addresses.push(parsed(option, value, "expected an IP address")?),
@@ -359,7 +362,7 @@ pub fn flags_of(mount: &Mount) -> MountFlags {
     if flags.intersects(ATIME_FLAGS) { flags } else { flags | MountFlags::STRICTATIME }
 }
 
-/// Options that are flags of mount(2), and whether they set or clear it.
+/// The mount(2) flag of an option, and whether the option sets or clears it.
 fn kernel_flag(option: &str) -> Option<(MountFlags, bool)> {
     Some(match option {
         "nosuid" => (MountFlags::NOSUID, true),
@@ -373,7 +376,7 @@ fn kernel_flag(option: &str) -> Option<(MountFlags, bool)> {
         "dirsync" => (MountFlags::DIRSYNC, true),
         "nodiratime" => (MountFlags::NODIRATIME, true),
         "diratime" => (MountFlags::NODIRATIME, false),
-        // Allows to write times late, which nobody does here: the kernel shows it, and that is all.
+        // Permits lazy timestamp updates, which lunfs does not implement. The kernel only displays the flag.
         "lazytime" => (MountFlags::LAZYTIME, true),
         "nolazytime" => (MountFlags::LAZYTIME, false),
         "nosymfollow" => (MountFlags::NOSYMFOLLOW, true),
@@ -408,7 +411,7 @@ fn milliseconds(text: &str) -> Option<u32> {
     u32::try_from(duration::parse_ms(text).ok()?).ok()
 }
 
-/// The usual spelling of a value that has several, so that a remount can compare it.
+/// The canonical spelling of a value that has several, so that a remount can compare it.
 fn respelled(name: &str, value: &str) -> Option<String> {
     match name {
         "lease" | "dead_after" if value.parse::<f64>().is_err() => {

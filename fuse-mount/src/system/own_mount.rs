@@ -1,4 +1,5 @@
-//! The daemon's system calls on its mount as a whole. They can wait for its replies, so its proxy makes them.
+//! Makes the daemon's system calls on its own mount. They can wait for the daemon's replies, so its proxy process
+//! executes them.
 
 use std::io;
 
@@ -9,27 +10,28 @@ use super::mountinfo::{self, FsId};
 use super::syscall;
 use crate::proxy::{self, Kind};
 
-/// A function of [`syscall`].
+/// A call to a function of [`syscall`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Call {
     Unmount,
     /// Unmounts although the mount is in use.
     Detach,
     Sync,
+    /// Evicts the unused dentries and inodes.
     ForgetUnused,
-    /// Through the mount with this ID.
+    /// Makes the superblock read-only, through the mount with this ID.
     SetReadOnly(u32),
 }
 
 impl Call {
-    /// Blocks.
+    /// Executes the call on `fs` in the proxy, or in this process if there is no proxy. Blocks.
     pub(crate) fn on(self, fs: FsId) -> io::Result<()> {
         let request = serde_json::to_vec(&(self, fs.major, fs.minor))?;
         proxy::call(Kind::Mount, &[&request]).unwrap_or_else(|| execute(&request)).map(drop)
     }
 }
 
-/// The proxy's side of [`Call::on`].
+/// The proxy's side of [`MountCall::run_on`].
 pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
     let (call, major, minor) = serde_json::from_slice(request)?;
     let fs = FsId { major, minor };

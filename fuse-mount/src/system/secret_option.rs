@@ -12,7 +12,7 @@ use crate::error::MountError;
 
 /// The environment variable that holds the option. Programs that the daemon starts for users must not inherit it.
 pub const VARIABLE: &str = "LUNFS_MOUNT_FENCE";
-/// Takes the option's place in the arguments.
+/// Replaces the option in the arguments.
 const PLACEHOLDER: &str = "fence=agent:(hidden)";
 
 /// Restores the option in a list of mount options.

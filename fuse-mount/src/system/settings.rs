@@ -1,4 +1,5 @@
-//! What is settled when a volume is mounted, and stays so until it is unmounted: a remount may name it and not change it.
+//! Lists the *settings* of a mount: the options that are fixed until the unmount. A remount may repeat them, but not
+//! change them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use rustix::mount::MountFlags;
 use super::options::Options;
 use crate::kernel::Transport;
 
-/// Each setting as the option that asks for it, under the name of the setting.
+/// Maps the name of each setting to the option that selects its value.
 pub type Settings = BTreeMap<String, String>;
 
 /// Settings, and the names of the options that mention them.
@@ -49,13 +50,13 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("watchdog", &["watchdog"]),
 ];
 
-/// The setting that an option of this name is about.
+/// The setting that the option `name` belongs to.
 #[must_use]
 pub fn of_option(name: &str) -> Option<&'static str> {
     OPTIONS.iter().find(|(_, names)| names.contains(&name)).map(|(setting, _)| *setting)
 }
 
-/// All settings of a mount with these options. What is not among them is as it is without an option.
+/// All settings of a mount with these options. A setting that is absent has its default value.
 #[must_use]
 pub fn of(options: &Options) -> Settings {
     let fs = &options.fs;
@@ -108,7 +109,8 @@ pub fn of(options: &Options) -> Settings {
     settings
 }
 
-/// The first option in `asked` that would change what is settled: what was asked for, and what there is instead.
+/// The first option in `requested` that would change a setting: the requested option, and the current one if there is
+/// any.
 #[must_use]
 pub fn first_change(asked: &Options, settled: &Settings) -> Option<(String, Option<String>)> {
     let wanted = of(asked);

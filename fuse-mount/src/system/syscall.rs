@@ -1,4 +1,4 @@
-//! mount(2), umount(2) and /dev/fuse.
+//! Wraps mount(2), umount(2) and the related system calls for FUSE mounts.
 
 use std::ffi::CString;
 use std::io;
@@ -20,24 +20,24 @@ use crate::kernel::READ_MAX_BYTES;
 const BUSY_RETRIES: usize = 25;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What is mounted.
+/// The source of a mount.
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
-    /// How.
+    /// The filesystem type: `fuse` or `fuseblk`.
     pub kind: FsType,
-    /// What the list of mounts shows; for `FuseBlk`, the device.
+    /// The source that the mount table shows; for `FuseBlk`, the block device.
     pub device: &'a Path,
-    /// Size of the volume's blocks, in bytes: where the kernel asks for blocks of a file, it counts in these. Only for `FuseBlk`.
+    /// The volume's block size, which is the unit of the kernel's BMAP requests. Only for `FuseBlk`.
     pub block_bytes: u32,
 }
 
-/// Mounts the filesystem that will answer at `fuse` on the directory `target`.
+/// Mounts the FUSE connection `fuse` on the directory `target`.
 ///
-/// `FuseBlk`: the device must be known to have no filesystem of FUSE on it that is mounted already, or was and is still
-/// open somewhere. The kernel would attach `target` to that one, without an error.
+/// With `FuseBlk`, the caller must know that the device has no FUSE superblock, whether mounted or only kept by open
+/// files. The kernel would silently attach `target` to that superblock.
 ///
 /// # Errors
-/// What the operating system says.
+/// Those of mount(2).
 pub fn mount(fuse: &OwnedFd, source: Source<'_>, target: &Path, options: &Options) -> io::Result<()> {
     let mut data = format!(
         "fd={},rootmode=40000,user_id={},group_id={},default_permissions,allow_other,max_read={READ_MAX_BYTES}",
@@ -56,18 +56,18 @@ pub fn mount(fuse: &OwnedFd, source: Source<'_>, target: &Path, options: &Option
     Ok(rustix::mount::mount(source.device, target, source.kind.name(), options.flags, Some(data.as_c_str()))?)
 }
 
-/// Changes the flags of what is visible at `point`, and of its filesystem.
+/// Changes the flags of the mount that is visible at `point`, and of its superblock.
 ///
 /// # Errors
-/// What the operating system says, `EBUSY` among it when it shall be read-only and files are open for writing.
+/// Those of mount(2), including `EBUSY` if it is to become read-only while files are open for writing.
 pub fn remount(point: &Path, flags: MountFlags) -> io::Result<()> {
     retry_if_busy(|| rustix::mount::mount_remount(point, flags, c""))
 }
 
-/// Makes the kernel refuse changes of a filesystem, by whatever mount. The flags of its mounts stay.
+/// Makes the superblock read-only, which affects all its mounts. The per-mount flags stay.
 ///
 /// # Errors
-/// What the operating system says, `EBUSY` among it when files are open for writing, or something else covers the mount.
+/// Those of the system calls, including `EBUSY` if files are open for writing or another mount covers this one.
 pub fn set_fs_read_only(mount: &mountinfo::Mount) -> io::Result<()> {
     let picked = pick(mount)?;
     rustix::mount::fsconfig_set_flag(picked.as_fd(), "ro")?;
@@ -82,11 +82,11 @@ fn pick(mount: &mountinfo::Mount) -> io::Result<OwnedFd> {
     Ok(rustix::mount::fspick(CWD, &mount.point, flags)?)
 }
 
-/// Makes the kernel forget the names and inodes of a filesystem that nobody uses, as it does with every change of settings: this one changes
-/// none.
+/// Makes the kernel evict the unused dentries and inodes of a filesystem. Every reconfiguration does that, so this
+/// makes one that changes nothing.
 ///
 /// # Errors
-/// What the operating system says, and when nothing of it can be seen here.
+/// Those of the system calls; `NotFound` if no mount of the filesystem is visible to this process.
 pub fn forget_unused(fs: FsId) -> io::Result<()> {
     let mounts = mountinfo::read()?;
     let mut ours = mounts.iter().rev().filter(|mount| mount.fs == fs && mount.is_ours());
@@ -94,15 +94,16 @@ pub fn forget_unused(fs: FsId) -> io::Result<()> {
     Ok(rustix::mount::fsconfig_reconfigure(picked.as_fd())?)
 }
 
-/// Unmounts what is visible at `point`.
+/// Unmounts the mount that is visible at `point`.
 ///
 /// # Errors
-/// What the operating system says, `EBUSY` among it.
+/// Those of umount(2), including `EBUSY`.
 pub fn unmount(point: &Path, flags: UnmountFlags) -> io::Result<()> {
     retry_if_busy(|| rustix::mount::unmount(point, flags | UnmountFlags::NOFOLLOW))
 }
 
-/// The daemon's probes use the mount for a moment, also without a local program, when a peer requests a glock.
+/// Retries `call` on `EBUSY`. When a peer requests a glock, the daemon's probes use the mount for a moment, even if no
+/// local program does.
 fn retry_if_busy(mut call: impl FnMut() -> Result<(), Errno>) -> io::Result<()> {
     for _ in 0..BUSY_RETRIES {
         match call() {
@@ -113,11 +114,12 @@ fn retry_if_busy(mut call: impl FnMut() -> Result<(), Errno>) -> io::Result<()> 
     Ok(call()?)
 }
 
-/// Puts what was mounted last at `point` in the place of the dead mount below it. Nobody sees the directory under both, to write there what is
-/// lost from sight a moment later; before Linux 6.5 only nearly so.
+/// Replaces the dead mount at `point` with the new mount that is stacked on it. The directory below both is never
+/// exposed, so no program can write files there that are hidden a moment later. Before Linux 6.5, it is exposed for an
+/// instant.
 ///
 /// # Errors
-/// What the operating system says. What was mounted last is gone then.
+/// Those of the system calls. The new mount is gone then.
 pub fn take_place(point: &Path) -> io::Result<()> {
     let new = rustix::mount::open_tree(CWD, point, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC);
     unmount(point, UnmountFlags::DETACH)?;
@@ -133,7 +135,7 @@ pub fn take_place(point: &Path) -> io::Result<()> {
 /// Unmounts every mount of one filesystem that this process sees, the covering ones first.
 ///
 /// # Errors
-/// The first error; the others have been tried all the same.
+/// The first error. The remaining mounts are still tried.
 pub fn unmount_all(fs: FsId, flags: UnmountFlags) -> io::Result<()> {
     let mut result = Ok(());
     for mount in mountinfo::read()?.iter().rev().filter(|mount| mount.fs == fs && mount.is_ours()) {
@@ -144,20 +146,20 @@ pub fn unmount_all(fs: FsId, flags: UnmountFlags) -> io::Result<()> {
     result
 }
 
-/// Makes the kernel send what it holds back for one filesystem.
+/// Makes the kernel write back the dirty data of one filesystem, with syncfs(2).
 ///
 /// # Errors
-/// What the operating system says, and when nothing of it is mounted here.
+/// Those of the system calls; `NotFound` if the filesystem has no mount in this namespace.
 pub fn sync(fs: FsId) -> io::Result<()> {
     let mounts = mountinfo::read()?;
     let mount = mounts.iter().rev().find(|mount| mount.fs == fs).ok_or(io::ErrorKind::NotFound)?;
     Ok(rustix::fs::syncfs(std::fs::File::open(&mount.point)?)?)
 }
 
-/// Lets the kernel read ahead further than FUSE's default of 128 KiB: one request can carry 1 MiB. Not being allowed to
-/// costs nothing but speed.
+/// Raises the kernel's readahead above FUSE's default of 128 KiB, since one request can carry 1 MiB. A failure only
+/// costs speed.
 pub fn set_readahead(fs: FsId, bytes: u32) {
-    // On a device, the device's own settings have the plain name.
+    // For `fuseblk`, the name without the suffix belongs to the block device itself.
     let suffix = if fs.major == 0 { "" } else { "-fuseblk" };
     let path = format!("/sys/class/bdi/{fs}{suffix}/read_ahead_kb");
     if let Err(error) = std::fs::write(&path, (bytes >> 10).to_string()) {
@@ -165,10 +167,10 @@ pub fn set_readahead(fs: FsId, bytes: u32) {
     }
 }
 
-/// The mount of ours that is visible at `point`.
+/// The lunfs mount that is visible at `point`.
 ///
 /// # Errors
-/// When mountinfo cannot be read, or nothing of ours is there.
+/// mountinfo cannot be read, or no lunfs volume is mounted there.
 pub fn mounted_at(point: &Path) -> io::Result<mountinfo::Mount> {
     let mounts = mountinfo::read()?;
     mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).cloned().ok_or_else(|| {

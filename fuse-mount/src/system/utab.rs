@@ -1,9 +1,8 @@
-//! Making umount(8) call our helper.
+//! Makes umount(8) call the lunfs helper, through an entry in libmount's table of user options (utab).
 //!
-//! umount(8) first asks the kernel for the type of the filesystem, gets `fuse` without the subtype, and then looks for no
-//! helper of ours. It looks closer where libmount's table of user options has a line for the mount point, which is what
-//! that table is for: `uhelper=` names the program that unmounts. mount(8) writes such a line, for mounts that exist
-//! already, when it is told to fake one.
+//! umount(8) first asks the kernel for the filesystem type, gets `fuse` without the subtype, and so does not search for
+//! the lunfs helper. It examines the mount further if utab has a line for the mount point, in which `uhelper=` names
+//! the program that unmounts. `mount --fake` writes such a line for an existing mount.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -16,9 +15,9 @@ const TABLE: &str = "/run/mount/utab";
 /// The option of a mount that needs the network.
 pub const NETDEV: &str = "_netdev";
 
-/// Enters the mount, with those of its `options` that the table is for: mount(8) leaves that to its helpers, and shows
-/// them from there (`_netdev` for `umount -a -O`, and what begins with `x-`). Without the entry everything works but that
-/// and that umount(8) waits for the end, so nothing is made of errors.
+/// Adds the mount to utab, with those of its `options` that belong there: `_netdev`, for `umount -a -O`, and those that
+/// begin with `x-`. mount(8) leaves that to its helpers, and displays these options from utab. Errors are ignored:
+/// without the entry, only these options are missing and umount(8) does not wait for the daemon.
 pub fn enter(kind: FsType, device: &Path, target: &Path, options: &[String]) {
     if lines_of(target).is_empty() {
         let mut entry = "uhelper=lunfs".to_owned();
@@ -26,16 +25,16 @@ pub fn enter(kind: FsType, device: &Path, target: &Path, options: &[String]) {
             entry.push(',');
             entry.push_str(option);
         }
-        // Not by another name of the device: the entry counts only with the one that the kernel shows.
+        // `-c` keeps the device's name as given. The entry counts only with the name that the kernel shows.
         let arguments = ["-i", "-f", "-c", "-t", kind.name(), "-o", &entry].map(OsStr::new);
         run("mount", arguments.into_iter().chain([device.as_os_str(), target.as_os_str()]));
     }
 }
 
-/// Takes the entry away, unless umount(8) has done so, or will: then it finds nothing to do.
+/// Removes the entry if it still exists. If umount(8) tries that later, it finds nothing to do.
 pub fn leave(device: &Path, target: &Path) {
     let lines = lines_of(target);
-    // Somebody else may have mounted something there meanwhile.
+    // Another filesystem may have been mounted there meanwhile.
     if !lines.is_empty() && lines.iter().all(|line| has(line, "SRC=", device)) {
         run("umount", ["-i", "--fake"].map(OsStr::new).into_iter().chain([target.as_os_str()]));
     }
@@ -56,7 +55,8 @@ fn lines_of(target: &Path) -> Vec<String> {
     table.lines().filter(|line| has(line, "TARGET=", target)).map(str::to_owned).collect()
 }
 
-/// Whether a field is this path. Names that the table escapes are not recognised; their lines stay until the next boot.
+/// Whether `field` of a line has the value `path`. Paths that the table escapes are not recognised; their lines stay
+/// until the next boot.
 fn has(line: &str, field: &str, path: &Path) -> bool {
     line.split(' ').any(|found| found.strip_prefix(field).is_some_and(|found| Path::new(found) == path))
 }

@@ -1,5 +1,5 @@
-//! The daemon's end of the pipe to the process that runs the event program. The pipe is the queue: one line of JSON for
-//! each event, with the variables of its environment.
+//! Sends events to the *runner*, the process that runs the event program. The pipe to the runner is the queue: it has
+//! one line of JSON for each event, with the program's environment variables.
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeWriter, Write};
@@ -18,12 +18,12 @@ const VALUE_BYTES_MAX: usize = 512;
 const QUEUE_BYTES: usize = 64 << 10;
 
 pub(super) struct Feed {
-    /// The facts of every event.
+    /// The variables that are the same for every event.
     facts: Vec<(&'static str, String)>,
     /// Orders the runners of successive daemons.
     lock_file: PathBuf,
     pipe: Option<PipeWriter>,
-    /// The events that were dropped since the last one that was queued.
+    /// The number of events dropped since the last one that was queued.
     dropped: u64,
 }
 
@@ -32,7 +32,7 @@ impl Feed {
         Self { facts, lock_file, pipe: None, dropped: 0 }
     }
 
-    /// Queues the events if the host has an event program. It never waits for the program.
+    /// Queues the events if the host has an event program. Never waits for the program.
     pub(super) fn deliver(&mut self, notices: Vec<Notice>) {
         if notices.is_empty() || std::fs::symlink_metadata(program::path()).is_err() {
             return;
@@ -56,7 +56,7 @@ impl Feed {
         }
     }
 
-    /// The runner exits when it has passed on the queued events.
+    /// Closes the pipe. The runner exits when it has processed the queued events.
     pub(super) fn close(&mut self) {
         self.pipe = None;
     }

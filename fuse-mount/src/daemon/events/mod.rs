@@ -1,5 +1,5 @@
-//! Passes this node's events to the roster and to the host's event program, and keeps those that a daemon cannot log
-//! for the next one.
+//! Passes this node's events to the roster and to the host's event program. Saves the events that an exiting daemon
+//! cannot write to the event log, for the next daemon.
 
 mod feed;
 pub mod program;
@@ -18,7 +18,7 @@ use self::feed::Feed;
 use super::roster;
 
 const RUN_DIRECTORY: &str = "/run/lunfs";
-/// More than a node keeps waiting.
+/// Limits the read of the saved events. A node never has this many bytes of unwritten events.
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 10;
 
 /// The tasks that follow the events of a mount.
@@ -51,7 +51,8 @@ impl Events {
         Self { nodes, roster, feed, unwritten, tasks }
     }
 
-    /// Logs the last events. Call it when the services have stopped.
+    /// Writes the last events to the event log, or saves them for the next daemon. Call it when the services have
+    /// stopped.
     pub(super) async fn flush(&self) {
         let Some(lines) = self.nodes.close_events().await else { return };
         let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.unwritten);
@@ -79,7 +80,7 @@ async fn follow(nodes: Neighbourhood, roster: Arc<roster::Keeper>, feed: Arc<Mut
         roster.wake();
         let (source, feed) = (nodes.clone(), Arc::clone(&feed));
         let deliver = move || {
-            // Taken under the lock, which keeps the order.
+            // The events are taken while the feed is locked, which keeps them in order.
             let mut feed = feed.lock();
             feed.deliver(source.take_notices());
         };

@@ -1,7 +1,7 @@
-//! Runs the host's event program once for each event, in order. This is a process of its own, so the program delays no
-//! unmount, and gets the last events of a daemon that has exited.
+//! Runs the host's event program once for each event, in order. The runner is a separate process, so the program delays
+//! no unmount, and gets the last events of a daemon that has exited.
 //!
-//! Nothing on a volume names the program, and only root may be able to change it.
+//! No data on a volume selects the program, and it is run only if no user but root can change it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,9 +20,9 @@ use support::proc;
 use crate::system::mountinfo;
 
 const PATH: &str = "/etc/lunfs/notify";
-/// Replaces [`PATH`].
+/// The environment variable that overrides [`PATH`].
 const PATH_VARIABLE: &str = "LUNFS_NOTIFY";
-/// Replaces [`TIME_LIMIT`], in seconds.
+/// The environment variable that overrides [`TIME_LIMIT`], in seconds.
 const TIME_LIMIT_VARIABLE: &str = "LUNFS_NOTIFY_TIMEOUT";
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -73,7 +73,7 @@ fn has_daemon_exited() -> bool {
     poll(&mut watched, Some(&Timespec::default())).is_ok_and(|count| count > 0)
 }
 
-/// The program without symbolic links, if no other user and no other node can change it.
+/// Returns the program's canonical path, if no user but root and no other node can change the program.
 fn vetted(path: &Path) -> io::Result<PathBuf> {
     let program = path.canonicalize()?;
     if mountinfo::read()?.iter().any(|mount| mount.is_ours() && program.starts_with(&mount.point)) {

@@ -1,7 +1,9 @@
-//! Publishes the faults of this mount, and answers the commands that read and clear those of all nodes.
+//! Publishes the faults of this mount (lost changes, unreadable blocks) in a table in the cluster area, and serves the
+//! commands that read and clear the faults of all nodes.
 //!
-//! One task does all I/O, so a hung disk holds one request however many clients ask. Clients wait for it with a timeout
-//! and then get the last reading. A mount without faults reads the disk only at its start and for a client.
+//! One task does all I/O, so at most one request waits for a hung disk, however many clients there are. Clients wait
+//! for the task with a timeout and then get the result of the last read. A mount without faults reads the disk only at
+//! its start and for a client.
 
 mod own;
 
@@ -38,16 +40,16 @@ const READ_MAX: Duration = Duration::from_secs(3);
 const CLEAR_MAX: Duration = Duration::from_secs(20);
 const REQUESTS_MAX: usize = 64;
 
-/// Where the faults of a mount come from.
+/// The parts of a daemon from which its faults are collected.
 pub(super) struct Sources {
     pub(super) fs: Arc<Fs>,
-    /// Behind the lease gate.
+    /// Accessed through the lease gate.
     pub(super) device: Arc<dyn BlockDevice>,
     pub(super) nodes: Option<Neighbourhood>,
     pub(super) tracker: Option<Arc<Tracker>>,
 }
 
-/// The handle of the task.
+/// The handle of the task that publishes the faults.
 #[derive(Clone)]
 pub(crate) struct Keeper {
     shared: Arc<Shared>,
@@ -59,7 +61,7 @@ struct Shared {
     sources: Sources,
     mounted_on: String,
     own: Mutex<Own>,
-    /// The last reading of the disk, without this mount's record.
+    /// The faults that were last read from the disk, without this mount's record.
     others: Mutex<Faults>,
 }
 
@@ -97,12 +99,12 @@ impl Keeper {
         own.set_unreadable(blocks, |inode| Some(paths.get(&inode)?.as_bytes().to_vec()));
     }
 
-    /// `None` if the disk does not respond.
+    /// Clears the faults in the table and those of this mount. `None`: the disk does not respond.
     pub(super) async fn clear(&self) -> Option<Cleared> {
         self.ask(CLEAR_MAX, Request::Clear).await
     }
 
-    /// Publishes the latest faults, if the node can still write.
+    /// Publishes the latest faults if the node can still write, and ends the task.
     pub(super) async fn end(&self) {
         if !self.shared.gather().is_empty() && self.shared.sources.fs.withdrawn().is_none() {
             self.ask(READ_MAX, Request::End).await;
@@ -157,7 +159,7 @@ impl Shared {
         OptionFuture::from(self.sources.nodes.as_ref().map(Neighbourhood::flush_events)).await;
     }
 
-    /// Forgets the faults of this mount, which ends a refusal.
+    /// Forgets the faults of this mount. That also ends the refusal of changes after a loss.
     async fn reset(&self) {
         if let Some(tracker) = self.sources.tracker.clone() {
             tokio::task::spawn_blocking(move || tracker.clear_loss()).await.ok();
@@ -178,7 +180,7 @@ struct Task {
     shared: Arc<Shared>,
     area: Option<Area>,
     published: Option<Published>,
-    /// The report that the event log has been told of.
+    /// The latest report whose changes have been written to the event log.
     logged: Report,
 }
 
@@ -194,7 +196,7 @@ impl Task {
                 }
                 Ok(Some(Request::Clear(reply))) => {
                     self.synchronize().await;
-                    // The operator has been told that the command failed.
+                    // A closed channel means that the command has timed out, and the operator has seen it fail.
                     if !reply.is_closed() {
                         reply.send(self.clear().await).ok();
                     }
@@ -217,7 +219,7 @@ impl Task {
         }
     }
 
-    /// Updates the reading of the disk.
+    /// Reads the faults and the corruption records from the disk into `Shared::others`.
     async fn read(&mut self) {
         self.synchronize().await;
         let found = corruption::read(&*self.shared.sources.device).await;
@@ -232,7 +234,8 @@ impl Task {
         }
     }
 
-    /// Members do not need the header of the cluster area again, but no node can join without one of its copies.
+    /// Reports a cluster area without a valid header. Members do not need the header again, but no node can join
+    /// without one of its copies.
     async fn destroyed_area(&self) -> Option<Corruption> {
         let area = self.area.as_ref()?;
         let Err(AreaError::Header(_)) = area.keys().await else { return None };
@@ -265,12 +268,14 @@ impl Task {
         written
     }
 
-    /// Notices that this mount's record was cleared or overwritten, or finds that of an earlier daemon.
+    /// Detects that this mount's record was cleared or overwritten. Without a record, takes over that of an earlier
+    /// daemon on this mount point.
     async fn follow(&mut self, table: &Table, live: &[String]) {
         match self.published.take() {
             Some(published) if table.serial(published.index) != published.serial => {}
             Some(published) if table.is_free(published.index) => {
-                // The operator has not seen a report that has changed since.
+                // A peer has cleared the record. If the report has changed since, the operator has not seen it, so it
+                // stays.
                 if self.shared.gather() == published.report && !published.report.is_refusing() {
                     self.shared.reset().await;
                 }

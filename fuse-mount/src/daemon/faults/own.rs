@@ -1,4 +1,5 @@
-//! The faults of this mount: those of its daemon, and those that earlier daemons on its mount point have left on record.
+//! Collects the faults of this mount: those of its daemon, and those that earlier daemons on its mount point have
+//! recorded.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ const LISTED_MAX: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Own {
-    /// As the tracker last reported it.
+    /// The loss that the tracker last reported.
     loss: Option<Loss>,
     unreadable: BTreeMap<u64, UnreadableBlock>,
     unreadable_time_s: u64,
@@ -46,7 +47,7 @@ impl Own {
         }
     }
 
-    /// Continues the report of an earlier daemon.
+    /// Takes over the report of an earlier daemon.
     pub(super) fn inherit(&mut self, mut earlier: Report) {
         earlier.mark_unmounted();
         self.earlier = earlier;
@@ -79,8 +80,8 @@ impl Own {
     }
 }
 
-/// The events that lead from one report to the next, as predicates of the node. Every client may read events, so they
-/// have no paths and no process names.
+/// The event log entries for the change from `old` to `new`, each a phrase that follows "node NAME". Any user may read
+/// events, so they contain no paths and no process names.
 pub(super) fn events(old: &Report, new: &Report) -> Vec<String> {
     let mut events = Vec::new();
     if let Some(loss) = &new.loss {
@@ -92,7 +93,7 @@ pub(super) fn events(old: &Report, new: &Report) -> Vec<String> {
             events.push("accepts changes again".to_owned());
         }
     }
-    // A failing disk must not flood the log.
+    // Logs only at powers of two, so that a failing disk does not flood the log.
     let count = |report: &Report| report.unreadable.as_ref().map_or(0, |it| it.block_count);
     if count(new).checked_ilog2() > count(old).checked_ilog2() {
         events.push(format!("has found {} unreadable block(s)", count(new)));

@@ -1,4 +1,8 @@
-//! Takes the file locks of the previous daemon again, where no other node can have used a conflicting one in between.
+//! Reclaims the file locks of the previous daemon, and keeps those for which no peer can have used a conflicting lock
+//! in between.
+//!
+//! The new daemon first requests all locks again. If a grace period has covered the gap, that suffices. Otherwise it
+//! asks the peers which locks they have used (`file_locks::witness`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -19,29 +23,31 @@ use crate::file_locks::{Census, FileLocks, Protection, Witness};
 use crate::kernel::NodeId;
 use crate::takeover::{Field, Granted, Ledger, Tracker};
 
-/// The time without progress. Programs wait meanwhile. Only a peer that fails at the same time makes it take this long.
+/// How long a reclaim may go without progress. Programs wait meanwhile. Only a peer that fails at the same time makes
+/// it take this long.
 const RECLAIM_MAX: Span = Span::ms(8000);
 const FILES_AT_ONCE: usize = 64;
 const LOCKS_AT_ONCE: usize = 128;
-/// An outdated census can only make a reclaim fail.
+/// How often the membership snapshot is refreshed. An outdated one can only make a reclaim fail.
 const CENSUS_EVERY: Duration = Duration::from_millis(100);
 
 /// The locks that this node holds again.
 #[derive(Debug)]
 pub(crate) struct Reclaimed {
     pub(crate) locks: Vec<Granted>,
-    /// Their files, each with a reference that keeps it from being deallocated before its adoption.
+    /// The files of those locks, each with a reference that keeps it from being deallocated before its adoption.
     pub(crate) pinned: HashSet<InodeNo>,
     /// Present if all nodes have observed the grace period of a restart.
     pub(super) protection: Option<Protection>,
 }
 
-/// Keeps the ledger's census up to date, until the daemon leaves the connection. The first one is recorded at once.
+/// Keeps the membership snapshot in the ledger up to date, until the daemon leaves the connection. The first one is
+/// recorded at once.
 pub(in super::super) fn follow_epochs(tracker: Arc<Tracker>, witness: Arc<Witness>) -> impl Future<Output = ()> {
     let clock = Arc::clone(&tracker.host.clock);
     let record = move || {
         let (ledger, census) = (tracker.ledger(), witness.census());
-        // The lease ends during an outage of the disk, and the daemon may be killed before it returns.
+        // The lease ends during an outage of the disk, and the daemon may be killed before the disk returns.
         tracker.doubt_disk(census.is_none());
         if let Some((census, _)) = census.filter(|(census, _)| Some(*census) != recorded_census(ledger))
             && !tracker.is_closed()
@@ -61,7 +67,8 @@ pub(in super::super) fn follow_epochs(tracker: Arc<Tracker>, witness: Arc<Witnes
     }
 }
 
-/// The daemon is about to leave cleanly without a grace period, so peers can get its locks in the recorded epoch.
+/// Lowers the recorded epoch by one. The daemon is about to leave cleanly without a grace period, so peers can get its
+/// locks within the recorded epoch, and its successor must ask about that epoch too.
 pub(crate) fn release_early(ledger: &Ledger) {
     ledger.set(Field::Epoch, ledger.get(Field::Epoch).saturating_sub(1));
 }
@@ -79,7 +86,7 @@ pub(super) struct Reclaim<'a> {
 }
 
 impl Reclaim<'_> {
-    /// A file keeps all its locks or none. `note` is present after a restart.
+    /// Reclaims the locks in `ledger`. A file keeps all its locks or none. `note` is present after a restart.
     pub(super) async fn run(&self, ledger: &Ledger, note: Option<&Note>) -> Reclaimed {
         let all = match note {
             Some(note) if !ledger.is_extended() => note.locks.iter().map(|held| held.granted()).collect(),
@@ -96,7 +103,7 @@ impl Reclaim<'_> {
                 .ok_or(())
         };
         let retake = |mut locks: Vec<Granted>| async move {
-            // One request finds the master for all.
+            // The first request goes alone, and finds the master for all others.
             let one = locks.pop()?;
             set(one).await.ok()?;
             futures_util::stream::iter(locks).map(Ok).try_for_each_concurrent(LOCKS_AT_ONCE, set).await.ok()?;
@@ -138,7 +145,7 @@ impl Reclaim<'_> {
     async fn pin(&self, file: Granted, orphan: Orphan, deadline: &Mutex<Tick>) -> Option<InodeNo> {
         let (fs, ino, generation) = (Arc::clone(self.fs), InodeNo::new(file.node.0)?, file.generation?);
         let (sender, pinned) = oneshot::channel();
-        // An operation of the filesystem must run to its end.
+        // A task, because a filesystem operation must not be dropped at the deadline.
         self.clock.spawn(async move {
             if fs.reopen(ino, generation, orphan).await.is_ok() && sender.send(ino).is_err() {
                 fs.forget(ino, 1);
@@ -147,7 +154,7 @@ impl Reclaim<'_> {
         self.before(deadline, pinned).await?.ok()
     }
 
-    /// Runs `work` until the deadline, which each work that ends in time extends.
+    /// Runs `work` until the deadline. Each `work` that ends in time extends the deadline for all others.
     async fn before<T>(&self, deadline: &Mutex<Tick>, work: impl Future<Output = T>) -> Option<T> {
         let (mut work, left) =
             (std::pin::pin!(work), || Duration::from_micros(deadline.lock().since(self.clock.now()).0));
@@ -164,7 +171,7 @@ impl Reclaim<'_> {
     }
 }
 
-/// The census after whose epoch peers can have been granted the locks.
+/// The snapshot of the last epoch in which no peer can have been granted the locks.
 fn since(ledger: &Ledger, protection: Option<Protection>) -> Option<Census> {
     // A restarting daemon releases its locks before its last epoch ends, and relies on the grace period meanwhile.
     let is_expired = protection.is_some_and(|protection| now() >= protection.until());

@@ -1,4 +1,14 @@
-//! The file locks that this node's programs have used, by epoch, and the questions that peers ask about them.
+//! Remembers which file locks this node's programs have used in each epoch, and answers the queries of peers about
+//! them.
+//!
+//! A peer that reclaims locks after a crash sends a *query*: the last epoch in which it held them, and a few of the
+//! locks. The *verdict* in the reply says which of them conflict with a lock that was used here in a later epoch. The
+//! history is approximate, but only ever reports too many conflicts.
+//!
+//! ```text
+//! query:  epoch (8 bytes, little-endian), 0 to 3 `LockUse`s (25 bytes each)
+//! reply:  the query, verdict (1 byte: bit N is set if `LockUse` N conflicts; or `NO_LATER_USE`)
+//! ```
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,16 +17,19 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::kernel::{Lock, LockKind, NodeId};
 
-/// Beyond this many uses, the oldest epoch is forgotten.
+/// The limit on the entries of all epochs together. Beyond it, the oldest epoch is forgotten.
 const USES_MAX: usize = 65_536;
 
-/// Locks of one kind on one file, with a range that contains them all. It is also their form on the wire.
+/// One or more locks of the same kind on one file, with a byte range that contains them all. This is also the wire
+/// format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C)]
 pub(super) struct Claim {
     inode: U64,
     start: U64,
+    /// The last byte.
     end: U64,
+    /// The kind of lock: a combination of `EXCLUSIVE` and `FLOCK`.
     flags: u8,
 }
 
@@ -25,7 +38,13 @@ const FLOCK: u8 = 2;
 
 impl Claim {
     pub(super) fn of(node: NodeId, lock: Lock) -> Self {
-        let flags = u8::from(lock.kind == LockKind::Exclusive) * EXCLUSIVE + u8::from(lock.flock) * FLOCK;
+        let mut flags = 0;
+        if lock.kind == LockKind::Exclusive {
+            flags |= EXCLUSIVE;
+        }
+        if lock.flock {
+            flags |= FLOCK;
+        }
         let (start, end) = if lock.flock { (0, u64::MAX) } else { (lock.start, lock.end) };
         Self { inode: node.0.into(), start: start.into(), end: end.into(), flags }
     }
@@ -35,21 +54,23 @@ impl Claim {
     }
 
     fn conflicts(self, other: Self) -> bool {
-        (self.inode, self.flags & FLOCK) == (other.inode, other.flags & FLOCK)
-            && (self.flags | other.flags) & EXCLUSIVE != 0
-            && self.start <= other.end
-            && other.start <= self.end
+        // flock(2) and fcntl(2) locks never conflict with each other.
+        let is_same_call = (self.flags & FLOCK) == (other.flags & FLOCK);
+        let is_either_exclusive = (self.flags | other.flags) & EXCLUSIVE != 0;
+        let overlaps = self.start <= other.end && other.start <= self.end;
+        self.inode == other.inode && is_same_call && is_either_exclusive && overlaps
     }
 }
 
-/// At most one claim for each file and kind of lock.
+/// A set of lock uses, keyed by inode and flags. Uses with the same key are merged into one.
 #[derive(Debug, Default)]
 pub(super) struct Claims(HashMap<(u64, u8), Claim>);
 
 impl Claims {
     pub(super) fn add(&mut self, claim: Claim) {
         let hull = self.0.entry((claim.inode.get(), claim.flags)).or_insert(claim);
-        (hull.start, hull.end) = (hull.start.min(claim.start), hull.end.max(claim.end));
+        hull.start = hull.start.min(claim.start);
+        hull.end = hull.end.max(claim.end);
     }
 
     pub(super) fn into_vec(self) -> Vec<Claim> {
@@ -57,27 +78,37 @@ impl Claims {
     }
 
     fn conflicts(&self, claim: Claim) -> bool {
-        let kinds = [claim.flags & FLOCK, claim.flags & FLOCK | EXCLUSIVE];
-        kinds.iter().filter_map(|flags| self.0.get(&(claim.inode.get(), *flags))).any(|used| used.conflicts(claim))
+        // Only the shared and the exclusive entry for the same file and system call can conflict.
+        let shared = claim.flags & FLOCK;
+        let exclusive = shared | EXCLUSIVE;
+        for flags in [shared, exclusive] {
+            if let Some(used) = self.0.get(&(claim.inode.get(), flags))
+                && used.conflicts(claim)
+            {
+                return true;
+            }
+        }
+        false
     }
 }
 
-/// A question is an epoch and at most this many claims. The answer repeats it, and adds a byte with one bit for each
-/// claim that conflicts with a later use. Both fit into a glimpse.
+/// The number of lock uses in one query. With more, the reply would not fit into a glimpse.
 pub(super) const CLAIMS_MAX: usize = 3;
-/// In that byte: no lock at all was used after the epoch.
+/// The verdict of a node that has used no lock at all after the epoch. It needs no further query.
 pub(super) const UNUSED: u8 = 0x80;
 
 pub(super) fn question(epoch: u64, claims: &[Claim]) -> Vec<u8> {
     [&epoch.to_le_bytes(), claims.as_bytes()].concat()
 }
 
+/// The locks that this node's programs have used, by the epoch of their use.
 #[derive(Debug, Default)]
 pub(super) struct History {
     epochs: BTreeMap<u64, Claims>,
-    /// Uses up to this epoch are forgotten.
+    /// The uses of this epoch and all earlier ones are forgotten.
     forgotten: u64,
-    /// Tests in flight. Their result may be older than a question, and reach the program after the answer.
+    /// The F_GETLK calls in flight, which count as uses. Their result may be older than a query, and reach the program
+    /// after the reply.
     pub(super) tests: Vec<Claim>,
 }
 
@@ -87,26 +118,43 @@ impl History {
             return;
         }
         self.epochs.entry(epoch).or_default().add(claim);
-        if self.epochs.values().map(|claims| claims.0.len()).sum::<usize>() > USES_MAX {
-            self.forgotten = self.epochs.pop_first().map_or(epoch, |(oldest, _)| oldest);
+        let entries: usize = self.epochs.values().map(|claims| claims.0.len()).sum();
+        if entries > USES_MAX
+            && let Some((oldest, _)) = self.epochs.pop_first()
+        {
+            self.forgotten = oldest;
         }
     }
 
-    /// `None`: the question is malformed.
+    /// Returns the reply to a query, or `None` if the query is malformed.
     pub(super) fn answer(&self, question: &[u8]) -> Option<Vec<u8>> {
         let (epoch, claims) = U64::read_from_prefix(question).ok()?;
-        let claims = <[Claim]>::ref_from_bytes(claims).ok().filter(|claims| claims.len() <= CLAIMS_MAX)?;
-        let later = || self.epochs.range(epoch.get().saturating_add(1)..).map(|(_, claims)| claims);
-        let is_forgotten = self.forgotten > epoch.get();
-        let conflicts = |claim: Claim| {
-            is_forgotten || later().any(|used| used.conflicts(claim)) || self.tests.iter().any(|it| it.conflicts(claim))
-        };
-        let verdict = if is_forgotten || later().next().is_some() || !self.tests.is_empty() {
-            claims.iter().rev().fold(0, |bits, claim| bits << 1 | u8::from(conflicts(*claim)))
-        } else {
-            UNUSED
-        };
-        Some([question, &[verdict]].concat())
+        let claims = <[Claim]>::ref_from_bytes(claims).ok()?;
+        if claims.len() > CLAIMS_MAX {
+            return None;
+        }
+        let mut reply = question.to_vec();
+        reply.push(self.verdict(epoch.get(), claims));
+        Some(reply)
+    }
+
+    /// Sets bit N if the Nth of the given locks conflicts with a use after `epoch`.
+    fn verdict(&self, epoch: u64, claims: &[Claim]) -> u8 {
+        let later_epochs: Vec<&Claims> = self.epochs.range(epoch.saturating_add(1)..).map(|(_, used)| used).collect();
+        // If a later epoch is forgotten, any lock may have been used in it.
+        let has_forgotten = self.forgotten > epoch;
+        if !has_forgotten && later_epochs.is_empty() && self.tests.is_empty() {
+            return UNUSED;
+        }
+        let mut bits = 0;
+        for (index, &claim) in claims.iter().enumerate() {
+            let was_used = later_epochs.iter().any(|used| used.conflicts(claim));
+            let is_being_tested = self.tests.iter().any(|test| test.conflicts(claim));
+            if has_forgotten || was_used || is_being_tested {
+                bits |= 1 << index;
+            }
+        }
+        bits
     }
 }
 

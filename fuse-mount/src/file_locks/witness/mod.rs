@@ -1,11 +1,15 @@
-//! Every node is a *witness* of the file locks that its programs use. After a crash, the new daemon asks all peers
-//! whether they have used a conflicting lock since its predecessor was last a member. If none has, and none has left
-//! since, the locks were never lost. No peer waits for that, so the locks of a dead machine are released at once.
+//! Lets a new daemon verify that no peer has used its predecessor's file locks since a crash.
+//!
+//! Every node is a *witness*: it records the file locks that its programs use. The new daemon asks all peers whether
+//! they have used a conflicting lock since its predecessor was last a member. If none has, and none has left since, the
+//! locks were never lost. No peer waits for that, so the locks of a dead machine are released at once.
+//!
+//! A glimpse carries data only in its reply, so the witness fetches the query with a glimpse of its own:
 //!
 //! | Resource | Held by | A glimpse means |
 //! | --- | --- | --- |
-//! | Witness of a node | That node, EX | "Fetch my question and answer it" |
-//! | Question of a node | That node, EX, while it asks | "What is your question?" |
+//! | `WITNESS` of a node | That node, EX | "Fetch my query and reply to it" |
+//! | `QUERY` of a node | That node, EX, while it asks | "Send me your query" |
 
 mod history;
 
@@ -27,12 +31,12 @@ use history::{CLAIMS_MAX, Claim, Claims, History, UNUSED};
 const WITNESS: Class = Class(20);
 const QUESTION: Class = Class(21);
 
-/// A node that has just joined is a witness within this time, unless it is of an older release.
+/// A node that has just joined holds its `WITNESS` lock within this time, unless it is of an older release.
 const APPEAR_MAX: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 const FETCH_MAX: Duration = Duration::from_secs(5);
 
-/// An epoch in which this node held its file locks.
+/// The membership in an epoch in which this node held its file locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Census {
     pub(crate) epoch: u64,
@@ -56,7 +60,9 @@ struct Test<'a>(&'a Witness, Claim);
 impl Drop for Test<'_> {
     fn drop(&mut self) {
         let tests = &mut self.0.history.lock().tests;
-        tests.iter().position(|test| *test == self.1).map(|index| tests.swap_remove(index));
+        if let Some(index) = tests.iter().position(|test| *test == self.1) {
+            tests.swap_remove(index);
+        }
     }
 }
 
@@ -65,7 +71,7 @@ impl Witness {
         Self { locks: NodeLocks::new(member.clone()), member, gate, clock, history: Mutex::default() }
     }
 
-    /// See [`NodeLocks::on_event`].
+    /// See [`SignallingLocks::on_event`].
     pub(crate) fn on_event(&self, event: &Output) -> bool {
         self.locks.on_event(event)
     }
@@ -74,7 +80,7 @@ impl Witness {
         self.locks.close();
     }
 
-    /// A program is about to learn that it has a lock.
+    /// Records the use of a lock. Called before the program learns that it has the lock.
     pub(crate) fn granted(&self, node: NodeId, lock: Lock) {
         if lock.kind == LockKind::Unlock {
             return;
@@ -98,7 +104,7 @@ impl Witness {
         Ok(found)
     }
 
-    /// Answers the questions of peers, until the node leaves.
+    /// Replies to the queries of peers, until the node leaves.
     pub(crate) async fn testify(self: Arc<Self>) -> Option<()> {
         loop {
             let me = self.locks.me()?;
@@ -120,7 +126,7 @@ impl Witness {
         self.locks.show(glimpse, answer);
     }
 
-    /// The current epoch and the other members. `None`: this node is not sure to be one.
+    /// The current membership and the peers. `None`: this node is not a member, or has no valid lease.
     pub(crate) fn census(&self) -> Option<(Census, Vec<dlm::NodeId>)> {
         let found = self.member.look(|node| {
             let (epoch, me) = (node.membership().epoch(), node.membership().member()?);
@@ -132,10 +138,11 @@ impl Witness {
         found.filter(|_| !self.gate.rest().is_zero())
     }
 
-    /// The files on which a peer may have used a conflicting lock after `before`. This node must hold `locks` again.
+    /// The files on which a peer may have used a lock that conflicts with `locks` after the epoch of `before`. This
+    /// node must hold `locks` again.
     ///
     /// # Errors
-    /// Why that cannot be known.
+    /// The reason why that cannot be known.
     pub(crate) async fn contested(
         &self,
         before: Census,
@@ -144,7 +151,8 @@ impl Witness {
         const LEFT: &str = "this node is no longer a member";
         self.gate.in_force().await.map_err(|_| LEFT)?;
         let ((now, peers), me) = self.census().zip(self.locks.me()).ok_or(LEFT)?;
-        // Each admission but this daemon's has added a peer.
+        // Each admission since, except this daemon's own, must have added a peer. Otherwise a node has left, and its
+        // history is gone.
         if now.admissions.checked_sub(before.admissions + 1) != Some(now.peers.wrapping_sub(before.peers)) {
             return Err("a node that may have used them has failed or left");
         }
@@ -160,14 +168,18 @@ impl Witness {
         };
         let ask = async {
             let (mut peers, mut contested) = (peers, HashSet::new());
-            // Each peer answers at least once, which proves that it observes grace periods from its join on.
+            // Each peer is asked at least once. Its reply proves that it has observed grace periods since it joined.
             for claims in claims.chunks(CLAIMS_MAX).chain(claims.is_empty().then_some(&[][..])) {
                 let asked = history::question(before.epoch, claims);
                 question.lock().clone_from(&asked);
                 let verdicts = try_join_all(peers.iter().map(|peer| self.ask(*peer, &asked))).await?;
-                let conflicts = verdicts.iter().fold(0, |all, verdict| all | verdict);
-                contested
-                    .extend((0..).zip(claims).filter(|(bit, _)| conflicts >> bit & 1 == 1).map(|(_, it)| it.node()));
+                let conflicts: u8 = verdicts.iter().fold(0, |all, verdict| all | verdict);
+                for (bit, lock_use) in claims.iter().enumerate() {
+                    if conflicts & (1 << bit) != 0 {
+                        contested.insert(lock_use.node());
+                    }
+                }
+                // A peer that has used no lock at all needs no further query.
                 peers = peers.into_iter().zip(verdicts).filter(|(_, it)| *it != UNUSED).map(|(peer, _)| peer).collect();
             }
             Ok(contested)
