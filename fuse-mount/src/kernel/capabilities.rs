@@ -1,17 +1,17 @@
-//! Capabilities of the process behind a request, which FUSE does not send.
+//! Reads the capabilities of a requesting process from `/proc`, because FUSE does not send them.
 
 use fs_core::attr::{Capabilities, Ownership};
 use support::proc::{self, Status};
 
-/// Numbers of capabilities (capabilities(7)).
+/// Capability numbers, from capabilities(7).
 const CHOWN: u32 = 0;
 const FOWNER: u32 = 3;
 const FSETID: u32 = 4;
 const LINUX_IMMUTABLE: u32 = 9;
 const SYS_ADMIN: u32 = 21;
 
-/// What process `pid` of user `uid` may do. Where it cannot be looked at (it is in another process namespace, or gone),
-/// root may do everything, and others nothing. What it may do in a user namespace of its own does not count.
+/// The effective capabilities of process `pid`, which runs as `uid`. If the process is in another PID namespace or has
+/// exited, root gets all and other users none. Capabilities in another user namespace do not count.
 pub(super) fn of(pid: u32, uid: u32) -> Capabilities {
     let unknown = if uid == 0 { Capabilities::ALL } else { Capabilities::default() };
     if pid == 0 {
@@ -24,8 +24,8 @@ pub(super) fn of(pid: u32, uid: u32) -> Capabilities {
     parse(&status).unwrap_or(unknown)
 }
 
-/// Whether process `pid` counts as the owner of what belongs to others: in a user namespace of its own only if both have a number there
-/// (`user_namespaces(7)`).
+/// Whether process `pid` has `CAP_CHOWN`, `CAP_FOWNER` or `CAP_FSETID` over an inode of `owner`. That requires its user
+/// namespace to map both the UID and the GID (`user_namespaces(7)`).
 pub(super) fn counts_as(pid: u32, owner: Ownership) -> bool {
     let is_known = |map: &str, id| has_number(&proc::text(pid, map).unwrap_or_default(), id);
     let effective = Status::of(pid).and_then(|status| status.mask("CapEff")).unwrap_or(0);
@@ -33,7 +33,8 @@ pub(super) fn counts_as(pid: u32, owner: Ownership) -> bool {
     pid != 0 && has_any && is_known("uid_map", owner.uid) && is_known("gid_map", owner.gid)
 }
 
-/// Lines of three numbers: the first one in the namespace, the first one outside, and how many.
+/// Whether a `uid_map` or `gid_map` maps the outside ID `id`. Each line has the first ID inside the namespace, the
+/// first ID outside, and a count.
 fn has_number(map: &str, id: u32) -> bool {
     map.lines().any(|line| {
         let mut numbers = line.split_ascii_whitespace().skip(1).map(|number| number.parse::<u64>().unwrap_or(0));

@@ -1,4 +1,4 @@
-//! Running operations: once in place, and if that does not finish them, elsewhere.
+//! Runs the future of each request: first on the calling thread, and on another thread only if it has to wait.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -12,13 +12,13 @@ use node::runtime::platform::Clock;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
-/// How often it is said that the end waits for operations.
+/// The interval between warnings that an unmount is waiting for operations.
 const REMINDER: Duration = Duration::from_secs(10);
 
 thread_local! {
-    /// If the running operation is woken before its poll ends, it is left in [`AGAIN`].
-    static POLLS_AGAIN: Cell<bool> = const { Cell::new(false) };
-    static AGAIN: Cell<Option<Runnable>> = const { Cell::new(None) };
+    /// If set, an operation that is woken during its own poll is stored in `REPOLL` instead of being scheduled.
+    static MAY_REPOLL: Cell<bool> = const { Cell::new(false) };
+    static REPOLL: Cell<Option<Runnable>> = const { Cell::new(None) };
 }
 
 /// Polls an operation first on the thread that received the request, so that a cached one needs no other thread. One
@@ -35,14 +35,14 @@ enum Executor {
     Simulation(Arc<dyn Clock>),
 }
 
-/// How many operations have been started and have not ended.
+/// The number of operations in flight.
 #[derive(Debug, Default)]
 struct Underway {
     count: Mutex<usize>,
     none_left: Condvar,
 }
 
-/// One operation under way: over when this is dropped, whichever way that comes.
+/// Counts one operation as in flight until it is dropped, also by a panic.
 struct Turn(Arc<Underway>);
 
 impl Turn {
@@ -75,8 +75,8 @@ impl Driver {
         *self.underway.count.lock() == 0
     }
 
-    /// Waits until every operation that was started has ended, and says so when that takes long. To be called when no
-    /// more can start: what leaves the volume afterwards finds nobody there.
+    /// Waits until all operations have ended, and warns if that takes long. Call it when no more can start, so that
+    /// none is running when the volume is unmounted.
     pub(super) fn wait_until_idle(&self) {
         let mut count = self.underway.count.lock();
         while *count > 0 {
@@ -86,12 +86,12 @@ impl Driver {
         }
     }
 
-    /// Starts `operation`, which sends its answer itself.
+    /// Starts `operation`, which sends its own reply.
     pub(super) fn drive(&self, operation: impl Future<Output = ()> + Send + 'static) {
         self.start(operation.boxed());
     }
 
-    /// The same without a box. The compiler generates a whole task for each type of `operation`.
+    /// Like `drive`, without a box. The compiler generates a whole task for each type of `operation`.
     pub(super) fn start(&self, operation: impl Future<Output = ()> + Send + 'static) {
         let turn = Turn::take(&self.underway);
         let operation = operation.map(move |()| drop(turn));
@@ -104,8 +104,8 @@ impl Driver {
         };
         let runtime = first.clone();
         let schedule = move |task, info: ScheduleInfo| {
-            if info.woken_while_running && POLLS_AGAIN.get() {
-                return AGAIN.set(Some(task));
+            if info.woken_while_running && MAY_REPOLL.get() {
+                return REPOLL.set(Some(task));
             }
             let deferred = block::completion::defer((task, runtime.clone()), |(task, runtime)| poll(task, &runtime));
             if let Err((task, handle)) = deferred {
@@ -121,14 +121,14 @@ impl Driver {
 fn poll(task: Runnable, runtime: &Handle) {
     let _entered = runtime.enter();
     // Some combinators wake their task as soon as they have started their I/O. One more poll lets it go to sleep.
-    POLLS_AGAIN.set(true);
+    MAY_REPOLL.set(true);
     run(task);
-    POLLS_AGAIN.set(false);
-    AGAIN.take().into_iter().for_each(run);
+    MAY_REPOLL.set(false);
+    REPOLL.take().into_iter().for_each(run);
 }
 
 fn run(task: Runnable) {
-    // The panic hook has reported it. Dropping the operation has replied with an error, and the thread lives on.
+    // The panic hook has reported the panic. Dropping the operation has replied with EIO, and the thread continues.
     if catch_unwind(AssertUnwindSafe(|| task.run())).is_err() {
         tracing::error!("internal error: an operation panicked and failed with EIO; please report this");
     }

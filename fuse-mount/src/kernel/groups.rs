@@ -1,17 +1,17 @@
-//! Groups of the process behind a request, which FUSE does not send.
+//! Reads the supplementary groups of a requesting process from `/proc`, because FUSE does not send them.
 
 use fs_core::attr::Setgid;
 use support::proc::Status;
 
-/// The attribute for which it matters who sets it.
+/// The only extended attribute whose effect depends on the caller's groups.
 const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
 
-/// What becomes of the setgid bit when process `pid` sets this attribute, where the kernel does not say so.
+/// Decides about the setgid bit when process `pid` sets the attribute `name` and the request carries no decision.
 pub(super) fn setgid(name: &[u8], pid: u32) -> Setgid {
     if name == ACCESS_LIST { Setgid::KeepIfMember(of_process(pid)) } else { Setgid::Keep }
 }
 
-/// The supplementary groups of process `pid`; none if it cannot be found, for example in another process namespace.
+/// The supplementary groups of process `pid`; none if it cannot be found, for example in another PID namespace.
 pub(super) fn of_process(pid: u32) -> Vec<u32> {
     Status::of(pid).map(|status| status.numbers("Groups").collect()).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Requests under way: how long each has waited, and whether its process has given up.
+//! Tracks the requests in flight: how long each has waited, and whether the kernel has sent an INTERRUPT for it.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,7 +13,7 @@ use super::NodeId;
 use super::latency::Latency;
 use super::patience::is_dying;
 
-/// Requests under way, and whether their process has been interrupted. Shared by all threads of a session.
+/// The requests in flight of a session, with their interruptions, counts and latencies. All its threads share this.
 #[derive(Debug, Default)]
 pub struct UnderWay {
     requests: Mutex<HashMap<u64, State>>,
@@ -21,14 +21,14 @@ pub struct UnderWay {
     latencies: Mutex<HashMap<&'static str, Latency>>,
 }
 
-/// A request, as people know it.
+/// A summary of a request, for status reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wish {
-    /// What the protocol calls it.
+    /// The name of the FUSE opcode.
     pub call: &'static str,
-    /// The inode, or the directory of a name.
+    /// The inode, or the parent directory if the request names an entry.
     pub node: NodeId,
-    /// The thread that waits; 0: the kernel itself, or it is not to be seen from here.
+    /// The requesting thread; 0 for the kernel itself, or for a thread in another PID namespace.
     pub pid: u32,
 }
 
@@ -37,14 +37,14 @@ struct State {
     wish: Wish,
     since: Instant,
     interrupted: bool,
-    /// Nobody gets the answer, whatever becomes of the process.
+    /// The session has ended, so no process gets the reply.
     abandoned: bool,
     /// An operation may wait for several things at once.
     waiting: Vec<Waker>,
 }
 
 impl UnderWay {
-    /// A request has arrived.
+    /// Registers a request that has arrived.
     pub(super) fn begin(&self, unique: u64, wish: Wish) {
         let state = State { wish, since: Instant::now(), interrupted: false, abandoned: false, waiting: Vec::new() };
         self.requests.lock().insert(unique, state);
@@ -56,7 +56,7 @@ impl UnderWay {
         self.counts.lock().clone().into_iter().collect()
     }
 
-    /// What has waited for longer than `least`, longest first.
+    /// The requests that have been in flight for at least `least`, longest first.
     #[must_use]
     pub fn waiting(&self, least: Duration) -> Vec<(Wish, Duration)> {
         let requests = self.requests.lock();
@@ -67,19 +67,19 @@ impl UnderWay {
         waiting
     }
 
-    /// It is being answered.
+    /// Removes a request just before its reply, and records its latency.
     pub(super) fn end(&self, unique: u64) {
         let Some(state) = self.requests.lock().remove(&unique) else { return };
         let latency = state.since.elapsed();
         self.latencies.lock().entry(state.wish.call).or_default().record(latency);
     }
 
-    /// The latencies of the answered requests, by opcode name.
+    /// The latencies of the completed requests, by opcode name.
     pub(crate) fn latencies(&self) -> BTreeMap<&'static str, Latency> {
         self.latencies.lock().clone().into_iter().collect()
     }
 
-    /// The process that waits for the request has been interrupted. False if no such request is known.
+    /// Marks a request as interrupted, and wakes its operation. Returns false if the request is not in flight.
     pub(super) fn interrupt(&self, unique: u64) -> bool {
         let waiting = match self.requests.lock().get_mut(&unique) {
             Some(state) => {
@@ -92,7 +92,8 @@ impl UnderWay {
         true
     }
 
-    /// The mount is gone, and nobody gets an answer any more. What the kernel writes by itself, out of mappings, is still worth writing.
+    /// Interrupts all requests for good, because the session has ended. The writeback of mappings is exempt, since its
+    /// data should still reach the disk.
     pub(super) fn abandon(&self) {
         let mut waiting = Vec::new();
         for state in self.requests.lock().values_mut().filter(|state| state.wish.pid != 0 || state.wish.call != "WRITE")
@@ -104,13 +105,13 @@ impl UnderWay {
     }
 }
 
-/// Tells an operation whether the process that waits for it has been interrupted. The operation decides what that means:
-/// it is never dropped on the way, because what it has begun must be finished.
+/// Lets an operation see whether a signal has interrupted its process. The operation decides how to react. Its future
+/// is never dropped early, because it must finish a change that it has begun.
 #[derive(Debug, Clone)]
 pub struct Interruption {
     requests: Arc<UnderWay>,
     unique: u64,
-    /// The thread that waits; 0: it is not to be seen from here.
+    /// The requesting thread; 0 if it is not visible from the daemon's PID namespace.
     pub(super) pid: u32,
 }
 
@@ -119,13 +120,14 @@ impl Interruption {
         Self { requests: Arc::clone(requests), unique, pid }
     }
 
-    /// The interruption of a request that cannot be interrupted.
+    /// An `Interruption` that never occurs, for a request that cannot be interrupted.
     #[must_use]
     pub fn never() -> Self {
         Self { requests: Arc::default(), unique: 0, pid: 0 }
     }
 
-    /// Whether nobody waits for the request any more: its process is about to end. Any other signal is handled after the answer.
+    /// Whether the reply is no longer needed: a signal is killing the process, or the session has ended. A process
+    /// handles any other signal after the reply.
     #[must_use]
     pub fn is_final(&self) -> bool {
         let requests = self.requests.requests.lock();
@@ -135,7 +137,7 @@ impl Interruption {
         is_abandoned || (has_come && is_dying(self.pid))
     }
 
-    /// Whether it has been interrupted.
+    /// Whether the request has been interrupted, by any signal or by the end of the session.
     #[must_use]
     pub fn has_come(&self) -> bool {
         self.requests.requests.lock().get(&self.unique).is_some_and(|state| state.interrupted)
@@ -151,7 +153,7 @@ impl Interruption {
                 }
                 Poll::Pending
             }
-            // Answered already: nobody is left to be interrupted.
+            // The request has its reply, so it cannot be interrupted.
             None => Poll::Pending,
         })
     }

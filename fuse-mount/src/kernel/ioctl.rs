@@ -1,5 +1,4 @@
-//! The ioctls that are served: from their numbers and bytes to requests that mean something, and back (ioctl_iflags(2),
-//! linux/fs.h). The same for both transports.
+//! Decodes the supported ioctls and encodes their results, for both transports. See ioctl_iflags(2) and linux/fs.h.
 
 use fs_core::attr::{Capabilities, InodeFlags};
 
@@ -8,7 +7,7 @@ use crate::quota;
 
 const GETFLAGS: u32 = 0x8008_6601;
 const SETFLAGS: u32 = 0x4008_6602;
-/// The same for programs of 32 bits.
+/// The same for 32-bit programs.
 const GETFLAGS_32: u32 = 0x8004_6601;
 const SETFLAGS_32: u32 = 0x4004_6602;
 const FSGETXATTR: u32 = 0x801c_581f;
@@ -20,10 +19,10 @@ const SHUTDOWN: u32 = 0x8004_587d;
 
 /// Size of `struct fsxattr`, in bytes.
 const FSXATTR_BYTES: usize = 28;
-/// Size of a label with its zero, in bytes.
+/// Size of a label, including its terminating NUL, in bytes.
 const LABEL_BYTES: usize = 256;
 
-/// Flags as GETFLAGS has them, and as FSGETXATTR does (0: not at all).
+/// Each inode flag with its bit in GETFLAGS and its bit in FSGETXATTR, or 0 if it has none there.
 const FLAGS: [(InodeFlags, u32, u32); 7] = [
     (InodeFlags::SYNC, 0x8, 0x20),
     (InodeFlags::IMMUTABLE, 0x10, 0x8),
@@ -34,18 +33,18 @@ const FLAGS: [(InodeFlags, u32, u32); 7] = [
     (InodeFlags::TOP_DIR, 0x2_0000, 0),
 ];
 
-/// An ioctl.
+/// A decoded ioctl.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ioctl {
     /// FS_IOC_GETFLAGS.
     Flags,
     /// FS_IOC_FSGETXATTR.
     ExtendedFlags,
-    /// FS_IOC_SETFLAGS and FS_IOC_FSSETXATTR: those of `within` become what `wanted` says.
+    /// FS_IOC_SETFLAGS and FS_IOC_FSSETXATTR: sets the flags in `wanted`, and clears the other flags in `within`.
     SetFlags {
-        /// Flags to be set.
+        /// The flags to set.
         wanted: InodeFlags,
-        /// Flags that the ioctl speaks of.
+        /// The mask of the flags that this ioctl can express.
         within: InodeFlags,
     },
     /// FS_IOC_SHUTDOWN. Its flags do not reach FUSE.
@@ -56,53 +55,53 @@ pub enum Ioctl {
     SetLabel(Vec<u8>),
     /// FITRIM.
     Trim(Trim),
-    /// One of [`quota::command`], with what came with it.
+    /// One of [`quota::command`], with its input.
     Quota {
-        /// Which one.
+        /// The ioctl number.
         command: u32,
-        /// A [`quota::Record`], if it is what it should be.
+        /// The input, which should be a [`quota::Record`] and has not been validated.
         record: Vec<u8>,
     },
 }
 
-/// What FITRIM asks for.
+/// The arguments of FITRIM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trim {
-    /// Where to begin, in bytes from the start of the device.
+    /// The start of the range, in bytes from the start of the device.
     pub start_bytes: u64,
-    /// How far, in bytes.
+    /// The length of the range, in bytes.
     pub len_bytes: u64,
-    /// Free ranges shorter than this are left alone, in bytes.
+    /// Free extents shorter than this are not discarded, in bytes.
     pub min_bytes: u64,
 }
 
-/// What an ioctl answers.
+/// The result of an ioctl.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IoctlAnswer {
-    /// It is done.
+    /// Success without output.
     Done,
-    /// To [`Ioctl::Flags`].
+    /// The result of [`Ioctl::Flags`].
     Flags(InodeFlags),
-    /// To [`Ioctl::ExtendedFlags`].
+    /// The result of [`Ioctl::ExtendedFlags`].
     ExtendedFlags(InodeFlags),
-    /// To [`Ioctl::Label`].
+    /// The result of [`Ioctl::Label`].
     Label(String),
-    /// To [`Ioctl::Trim`]: what was asked for, with the length that was trimmed.
+    /// The result of [`Ioctl::Trim`]: its arguments, with the number of discarded bytes as the length.
     Trimmed(Trim),
-    /// To [`Ioctl::Quota`]: a [`quota::Record`], or nothing.
+    /// The result of [`Ioctl::Quota`]: a [`quota::Record`], or empty.
     Quota(Vec<u8>),
 }
 
-/// Who asks for an ioctl.
+/// The caller of an ioctl.
 #[derive(Debug, Clone, Copy)]
 pub struct Asker {
-    /// The process, and whose it is.
+    /// The process and its credentials.
     pub process: Process,
-    /// What it may do beyond that.
+    /// Its capabilities. They are read only for a privileged ioctl.
     pub capabilities: Capabilities,
 }
 
-/// Whether an ioctl changes the volume. Its direction does not tell, because queries have an input too.
+/// Whether an ioctl changes the volume. Its direction bits do not show that, because queries have an input too.
 pub(crate) fn is_change(command: u32, data: &[u8]) -> bool {
     match command {
         quota::directory::COMMAND => number(data, 0) == Ok(quota::directory::SET),
@@ -111,10 +110,10 @@ pub(crate) fn is_change(command: u32, data: &[u8]) -> bool {
 }
 
 impl Ioctl {
-    /// The ioctl `command` with the bytes that came with it.
+    /// Decodes the ioctl `command` with its input `data`.
     ///
     /// # Errors
-    /// NOTTY for one that is not served, INVAL for what makes no sense, OPNOTSUPP for flags that there are not.
+    /// ENOTTY for an unsupported ioctl, EINVAL for malformed input, EOPNOTSUPP for unsupported flags.
     pub(super) fn parse(command: u32, data: &[u8]) -> Result<Self, Errno> {
         Ok(match command {
             GETFLAGS | GETFLAGS_32 => Self::Flags,
@@ -141,14 +140,14 @@ impl Ioctl {
         })
     }
 
-    /// Whether it matters what its process may do.
+    /// Whether the result depends on the caller's capabilities.
     pub(super) const fn is_privileged(&self) -> bool {
         matches!(self, Self::SetFlags { .. } | Self::SetLabel(_) | Self::Trim(_) | Self::Quota { .. } | Self::ShutDown)
     }
 }
 
 impl IoctlAnswer {
-    /// As the process gets it, in a buffer of at most `len_max`.
+    /// Encodes the result for the caller's buffer of `len_max` bytes.
     pub(super) fn bytes(&self, len_max: usize) -> Vec<u8> {
         let mut bytes = match self {
             Self::Done => Vec::new(),
@@ -187,7 +186,7 @@ fn bits(flags: InodeFlags, of: impl Fn(&(InodeFlags, u32, u32)) -> u32) -> u32 {
     FLAGS.iter().filter(|entry| flags.contains(entry.0)).fold(0, |bits, entry| bits | of(entry))
 }
 
-/// The flags that `bits` stand for, and all that could stand there; `None` if there is another bit.
+/// The flags that `bits` sets, and all flags that this encoding can express. `None` if `bits` has an unknown bit.
 fn flags(bits: u32, of: impl Fn(&(InodeFlags, u32, u32)) -> u32) -> Option<(InodeFlags, InodeFlags)> {
     let (mut wanted, mut within, mut left) = (InodeFlags::default(), InodeFlags::default(), bits);
     for entry in FLAGS.iter().filter(|entry| of(entry) != 0) {
@@ -205,7 +204,8 @@ fn set_flags(bits: u32) -> Result<Ioctl, Errno> {
     Ok(Ioctl::SetFlags { wanted, within })
 }
 
-/// Sizes of extents, projects and the like are not for this filesystem; that attributes exist is only ever told.
+/// Decodes `struct fsxattr`. Extent size hints and project IDs are not supported. `FS_XFLAG_HASATTR` is read-only, and
+/// is ignored.
 fn set_extended(data: &[u8]) -> Result<Ioctl, Errno> {
     const HAS_ATTRIBUTES: u32 = 1 << 31;
     let (extended, extent_bytes, project, copy_extent_bytes) =

@@ -1,10 +1,10 @@
-//! Numbers of Linux that both transports pass on as they are.
+//! Decodes the system call flags and device numbers that FUSE passes through unchanged, for both transports.
 
 use fs_core::attr::{Allocation, OpenFlags, RenameMode, SeekTarget, WriteFlags, XattrMode};
 
 use super::Errno;
 
-/// Open flags, the same on every architecture that FUSE numbers are used on here.
+/// Open flags. They have the same values on all supported architectures.
 const ACCESS_MODE: u32 = 0o3;
 const O_EXCL: u32 = 0o200;
 const O_TRUNC: u32 = 0o1000;
@@ -36,13 +36,13 @@ pub(super) fn is_exclusive(flags: u32) -> bool {
     flags & O_EXCL != 0
 }
 
-/// `of_file` are the flags with which the file is open.
+/// `open_flags` are the flags of the open file description.
 pub(super) fn write_flags(of_file: u32, from_cache: bool, drop_privileges: bool) -> WriteFlags {
     WriteFlags {
         append: of_file & O_APPEND != 0,
         from_cache,
         sync: of_file & O_DSYNC != 0,
-        // Its number depends on the machine.
+        // The value of `O_DIRECT` depends on the architecture.
         direct: of_file & libc::O_DIRECT.cast_unsigned() != 0 && !from_cache,
         drop_privileges,
     }
@@ -72,7 +72,8 @@ pub(super) fn xattr_mode(flags: u32) -> Result<XattrMode, Errno> {
     }
 }
 
-/// What is not known, or makes no sense together, is refused. A hole never changes the size, and has to say so.
+/// Decodes the mode of fallocate(2). Unknown flags and invalid combinations are refused; `PUNCH_HOLE` requires
+/// `KEEP_SIZE`.
 pub(super) fn allocation(mode: u32) -> Result<Allocation, Errno> {
     let keep_size = mode & FALLOC_KEEP_SIZE != 0;
     match mode & !FALLOC_KEEP_SIZE {
@@ -83,7 +84,7 @@ pub(super) fn allocation(mode: u32) -> Result<Allocation, Errno> {
     }
 }
 
-/// The kernel does every other kind of seeking itself.
+/// The kernel handles all other values of `whence` itself.
 pub(super) fn seek_target(whence: u32) -> Result<SeekTarget, Errno> {
     match whence {
         SEEK_DATA => Ok(SeekTarget::Data),
@@ -92,12 +93,12 @@ pub(super) fn seek_target(whence: u32) -> Result<SeekTarget, Errno> {
     }
 }
 
-/// The 32 bits in which the protocol packs the numbers of a device node: 12 of the major number, 20 of the minor one.
+/// Packs a device number into the protocol's 32 bits: 12 for the major number, 20 for the minor one.
 pub(super) fn device_number((major, minor): (u32, u32)) -> u32 {
     (minor & 0xff) | ((major & 0xfff) << 8) | ((minor & 0xf_ff00) << 12)
 }
 
-/// Major and minor number out of those 32 bits.
+/// Unpacks the major and minor number from those 32 bits.
 pub(super) fn device_parts(number: u32) -> (u32, u32) {
     ((number >> 8) & 0xfff, (number & 0xff) | ((number >> 12) & 0xf_ff00))
 }

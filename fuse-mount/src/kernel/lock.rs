@@ -1,29 +1,29 @@
-//! Locks of files, as flock(2) and fcntl(2) ask for them.
+//! Describes the file lock in a request from flock(2) or fcntl(2).
 
-/// A lock of a file, or a range of it.
+/// An advisory lock on a file, or on a byte range of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lock {
-    /// Whose: locks of one owner do not exclude each other.
+    /// The kernel's lock owner ID. Locks of the same owner do not conflict.
     pub owner: u64,
     /// First byte.
     pub start: u64,
     /// Last byte.
     pub end: u64,
-    /// What it excludes.
+    /// The lock's type.
     pub kind: LockKind,
-    /// Process that asked.
+    /// The requesting process.
     pub pid: u32,
-    /// Of flock(2); else of fcntl(2). The two do not see each other.
+    /// True for flock(2), false for fcntl(2). The two kinds do not conflict with each other.
     pub flock: bool,
 }
 
-/// What a lock excludes.
+/// The type of a file lock, as in `l_type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockKind {
-    /// Writers.
+    /// `F_RDLCK`: conflicts with exclusive locks.
     Shared,
-    /// Everybody.
+    /// `F_WRLCK`: conflicts with all locks.
     Exclusive,
-    /// Nobody: the lock is given back.
+    /// `F_UNLCK`: releases a lock.
     Unlock,
 }

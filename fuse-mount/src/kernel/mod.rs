@@ -1,7 +1,8 @@
-//! The seam between the kernel's FUSE protocol and the handlers.
+//! Connects the kernel's FUSE protocol to the handlers.
 //!
-//! Everything outside of this folder speaks in the types of this file and of `fs-core`. A transport turns the protocol
-//! into calls of a [`Service`], and the results into answers. There are two, and no handler knows which one is in use.
+//! The handlers use only the types of this file and of `fs-core`. A *transport* turns FUSE requests into calls of a
+//! [`Service`], and the results into replies. There are two, `native` and `fuser`, and no handler knows which one is in
+//! use.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ pub(crate) use patience::is_killed;
 pub use service::Service;
 pub use session::{Ended, Session};
 
-/// How the kernel names an inode: [`NodeId::ROOT`] for the root of the mount, else the inode's number.
+/// The FUSE node ID of an inode: [`NodeId::ROOT`] for the root of the mount, otherwise the inode number. It has nothing
+/// to do with cluster nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -44,42 +46,42 @@ impl NodeId {
     pub const ROOT: Self = Self(1);
 }
 
-/// An error number of the system interface, greater than 0.
+/// An `errno` value, greater than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Errno(pub i32);
 
 impl Errno {
-    /// Only root may do that, or those whom it concerns.
+    /// EPERM: the caller lacks the required ownership or privilege.
     pub const PERM: Self = Self(1);
-    /// There is nothing of that name or number.
+    /// ENOENT: no such entry.
     pub const NOENT: Self = Self(2);
-    /// Given back for an inode that does not exist any more.
+    /// ESTALE: the inode no longer exists.
     pub const STALE: Self = Self(116);
-    /// The arguments make no sense.
+    /// EINVAL: invalid argument.
     pub const INVAL: Self = Self(22);
-    /// There is nothing at the given place.
+    /// ENXIO: no data or hole at or after the offset.
     pub const NXIO: Self = Self(6);
-    /// The kernel shall do without, and not ask again.
+    /// ENOSYS: not implemented. For most opcodes the kernel then sends no further request.
     pub const NOSYS: Self = Self(38);
-    /// No such ioctl.
+    /// ENOTTY: unsupported ioctl.
     pub const NOTTY: Self = Self(25);
-    /// What was asked for does not fit.
+    /// ERANGE: the result does not fit into the caller's buffer.
     pub const RANGE: Self = Self(34);
-    /// The filesystem does not have this.
+    /// EOPNOTSUPP: the filesystem does not support the operation.
     pub const OPNOTSUPP: Self = Self(95);
-    /// The request failed for a reason that its sender cannot mend.
+    /// EIO: a failure that the caller cannot correct.
     pub const IO: Self = Self(5);
-    /// The process that asked has been interrupted.
+    /// EINTR: a signal has interrupted the requesting process.
     pub const INTR: Self = Self(4);
-    /// Not now.
+    /// EAGAIN: try again later.
     pub const AGAIN: Self = Self(11);
-    /// The other side speaks another protocol.
+    /// EPROTO: there is no common protocol version.
     pub const PROTO: Self = Self(71);
     /// EDEADLK
     pub const DEADLK: Self = Self(35);
     /// ENOLCK
     pub const NOLCK: Self = Self(37);
-    /// The mount has no daemon.
+    /// ENOTCONN: the mount has no daemon.
     pub(crate) const NOTCONN: Self = Self(107);
 }
 
@@ -90,29 +92,30 @@ impl From<FsError> for Errno {
     }
 }
 
-/// A process that asks for something.
+/// The process that has made a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// Whose it is.
+    /// Its credentials.
     pub caller: Caller,
-    /// Its number; 0 where the kernel itself asks.
+    /// Its PID; 0 for a request of the kernel itself.
     pub pid: u32,
 }
 
 impl Process {
-    /// The same with its credentials, if the kernel omitted them and they can be found.
+    /// This process with its credentials from `/proc`. `None` unless the kernel omitted them and `/proc` has them.
     pub(crate) fn identified(self) -> Option<Self> {
         let caller = requester::identify(self.caller, self.pid);
         (caller != self.caller).then_some(Self { caller, ..self })
     }
 
-    /// It belongs to the group, as far as that can be found out.
+    /// Whether `gid` is the process's primary group, or a supplementary one that `/proc` shows.
     #[must_use]
     pub fn is_member(&self, gid: u32) -> bool {
         self.caller.gid == gid || groups::of_process(self.pid).contains(&gid)
     }
 
-    /// It counts as the owner of what belongs to these, and as one of the group.
+    /// Whether the process has the rights of `owner`: it is that user and a member of that group, or it has a
+    /// capability that overrides ownership.
     #[must_use]
     pub fn counts_as(&self, owner: Ownership) -> bool {
         (self.caller.uid == owner.uid && self.is_member(owner.gid)) || capabilities::counts_as(self.pid, owner)
@@ -131,22 +134,22 @@ pub struct Protocol {
     pub orders_writeback: bool,
 }
 
-/// The kernel's clock ticks at least so often, and it believes until the tick after the time that it was given.
+/// The longest jiffy. The kernel rounds a cache timeout up to its next tick.
 pub(crate) const TICK_MAX: Duration = Duration::from_millis(10);
 
-/// One byte longer than any name: no directory has it.
+/// A name that no directory can contain, because it is one byte too long.
 pub(crate) const NO_NAME: [u8; 256] = [b'-'; 256];
 
-/// A name that leads to an inode. The kernel then holds one reference on the inode.
+/// A reply that resolves a name to an inode. It gives the kernel one reference to the inode.
 #[derive(Debug, Clone, Copy)]
 pub struct Entry {
-    /// The inode's name towards the kernel.
+    /// The inode's FUSE node ID.
     pub node: NodeId,
-    /// What `stat` says.
+    /// The attributes that stat(2) returns.
     pub attr: Attr,
-    /// How long the kernel may believe the name.
+    /// The timeout of the dentry.
     pub valid: Duration,
-    /// How long it may believe the attributes.
+    /// The timeout of the attributes.
     pub attr_valid: Duration,
 }
 
@@ -157,102 +160,103 @@ impl Entry {
     }
 }
 
-/// What a name leads to.
+/// The result of a LOOKUP.
 #[derive(Debug, Clone, Copy)]
 pub enum Found {
-    /// An inode.
+    /// The name exists.
     Entry(Entry),
-    /// Nothing.
+    /// The name does not exist.
     Nothing {
-        /// How long the kernel may believe that.
+        /// The timeout of the negative dentry.
         valid: Duration,
     },
 }
 
-/// Attributes of an inode that the kernel knows.
+/// The reply to GETATTR or SETATTR.
 #[derive(Debug, Clone, Copy)]
 pub struct Attributes {
-    /// What `stat` says.
+    /// The attributes that stat(2) returns.
     pub attr: Attr,
-    /// How long the kernel may believe it.
+    /// Their timeout in the kernel's attribute cache.
     pub valid: Duration,
 }
 
-/// Who gets what is read.
+/// The destination of a READ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reader {
-    /// A process, once.
+    /// The buffer of a process. The kernel does not cache the data.
     Process,
-    /// The kernel's page cache, which keeps it.
+    /// The page cache.
     PageCache,
 }
 
-/// How an opened file may be cached.
+/// The reply to an open: its handle, and how it uses the page cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Opened {
-    /// Pages from earlier opens stay valid.
+    /// `FOPEN_KEEP_CACHE`: pages from earlier opens stay valid.
     pub keep_cache: bool,
-    /// Every read and write is asked for: no page is kept.
+    /// `FOPEN_DIRECT_IO`: reads and writes bypass the page cache.
     pub direct: bool,
-    /// By which the kernel names this open file description later.
+    /// The handle by which later requests identify this open file description.
     pub handle: u64,
 }
 
-/// What STATFS answers, in blocks of the filesystem.
+/// The reply to STATFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatfsAnswer {
     /// Block size, in bytes.
     pub block_size_bytes: u32,
-    /// Blocks that can hold files.
+    /// The capacity, in blocks.
     pub blocks_total: u64,
     /// Blocks that are free.
     pub blocks_free: u64,
-    /// Blocks that ordinary users can have.
+    /// Blocks that are available to unprivileged users.
     pub blocks_available: u64,
-    /// Inodes in use and inodes that could be made.
+    /// The sum of used and free inodes.
     pub inodes_total: u64,
-    /// Inodes that could be made: every free block can become one.
+    /// Inodes that could still be created: every free block can become one.
     pub inodes_free: u64,
     /// Longest name, in bytes.
     pub name_max_bytes: u32,
 }
 
-/// Who speaks with the kernel.
+/// The implementation of the FUSE protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Transport {
-    /// This program itself.
+    /// The daemon's own implementation.
     #[default]
     Native,
-    /// The library fuser.
+    /// The fuser library.
     Fuser,
 }
 
 /// The mount's `max_read`. Without it, a read could fill all the pages that a request may have.
 pub(crate) const READ_MAX_BYTES: u32 = 1 << 20;
 
-/// What a transport is started with.
+/// The options of a transport.
 #[derive(Debug, Clone, Copy)]
 pub struct TransportOptions {
-    /// Which one.
+    /// The implementation to use.
     pub transport: Transport,
-    /// Threads that take requests from the kernel.
+    /// The number of threads that read requests.
     pub threads: usize,
     /// Largest write that arrives in one request, in bytes.
     pub write_max_bytes: u32,
-    /// Requests without a waiter (readahead, releases) that may be under way at once. The kernel's own default of 12
-    /// lets a few that wait for something stop all others. Nor may one that changes a page wait behind others: `native/late_writes.rs`.
+    /// FUSE's `max_background`: the limit on background requests (readahead, releases, writeback) in flight. With the
+    /// kernel's default of 12, a few blocked ones would stop all others. `native/late_writes.rs` also requires that the
+    /// kernel never holds back a writeback.
     pub background_max: u16,
-    /// The kernel honours access control lists, and leaves the umask to the handlers, which know the default lists.
+    /// The kernel enforces ACLs, and leaves the umask to the handlers, which know the default ACLs.
     pub acl: bool,
-    /// Other nodes may change what the kernel knows.
+    /// The mount is shared, so peers may change what the kernel has cached.
     pub shared: bool,
 }
 
 impl Default for TransportOptions {
     fn default() -> Self {
         let processors = std::thread::available_parallelism().map_or(2, usize::from);
-        // Two at least, so that an operation that computes for long does not stop the others; more than eight only
-        // fight over the kernel's queue.
+        // At least two, so that a long computation does not stop other operations. More than eight only contend for the
+        // kernel's queue.
         Self {
             transport: Transport::default(),
             threads: processors.clamp(2, 8),

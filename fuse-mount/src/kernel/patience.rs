@@ -1,7 +1,8 @@
-//! Whether a process that waits for an answer is about to end.
+//! Determines whether a signal is killing the process that waits for a reply.
 //!
-//! The kernel says once that some signal has come, and from then on waits for the answer whatever comes. It does not say which signal: most
-//! are handled by the process once it has its answer, and a program need not expect EINTR from stat(2).
+//! The kernel sends one INTERRUPT for the first signal, and then waits for the reply even after SIGKILL. It does not
+//! name the signal. A process handles most signals after the reply, and need not expect EINTR from stat(2). So the
+//! daemon polls `/proc`, and abandons an operation only for a fatal signal.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,13 +13,14 @@ use support::proc::Status;
 
 use super::interruption::Interruption;
 
-/// How often a process that has been interrupted is looked at.
+/// How often an interrupted process is checked for a fatal signal.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// Signals, by number, that end no process unless it says so: SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH.
+/// The signals whose default action does not terminate a process: SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU,
+/// SIGURG, SIGWINCH.
 const HARMLESS: [u32; 8] = [17, 18, 19, 20, 21, 22, 23, 28];
 
-/// The process behind a request.
+/// An `Interrupt` that fires when a signal is killing the requesting process, or the session has ended.
 pub(super) struct Waiting(pub(super) Interruption);
 
 impl Interrupt for Waiting {
@@ -32,24 +34,23 @@ impl Interrupt for Waiting {
     }
 }
 
-/// Whether a signal waits for the thread that will end it. One that cannot be seen is believed to have got such a signal.
+/// Whether a fatal signal is pending for the thread. That is assumed if `/proc` does not show the thread.
 pub(super) fn is_dying(pid: u32) -> bool {
     Status::of(pid).is_none_or(|status| ends(&status))
 }
 
-/// Whether the process is visible from here, and a signal is ending it.
+/// Whether `/proc` shows the thread, and a fatal signal is pending for it.
 pub(crate) fn is_killed(pid: u32) -> bool {
     Status::of(pid).is_some_and(|status| ends(&status))
 }
 
-/// Whether the thread is being killed, has released its memory in exit(2), or cannot be seen. `/proc/PID/stat` would
-/// tell more, but blocks while the process closes files in exec(2).
+/// Whether the thread is being killed, has released its memory in exit(2), or is not visible. `/proc/PID/stat` has more
+/// detail, but blocks while the process closes files in exec(2).
 pub(crate) fn is_exiting(pid: u32) -> bool {
     Status::of(pid).is_none_or(|status| ends(&status) || status.field("VmSize").is_none())
 }
 
-/// Whether a fatal signal is pending, from the text of `/proc/PID/status`: masks of signals, the first one in the
-/// lowest bit.
+/// Whether a fatal signal is pending, according to the masks in `/proc/PID/status`. Signal 1 is their lowest bit.
 fn ends(status: &Status) -> bool {
     let mask = |name| status.mask(name).unwrap_or(0);
     let harmless = HARMLESS.iter().fold(0, |mask, number| mask | 1_u64 << (number - 1));

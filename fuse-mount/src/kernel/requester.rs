@@ -1,4 +1,5 @@
-//! The thread behind the request that is being served, what it intends, and its credentials where the kernel omits them.
+//! Gives handlers the context of the running request: its thread, its intent, and its credentials if the kernel has
+//! omitted them.
 
 use std::cell::Cell;
 
@@ -10,7 +11,7 @@ use super::Process;
 /// The user and group of a request that creates no inode, once the mount allows idmapped mounts.
 pub(super) const UNKNOWN_ID: u32 = u32::MAX;
 
-/// How a file is opened.
+/// The access mode of an open.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
@@ -21,7 +22,7 @@ pub(crate) enum Access {
     ReadAppend,
 }
 
-/// What an open or a write means for the page cache.
+/// The details of a request that cache coherence needs and that `Service` does not pass.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Intent {
     pub(crate) access: Access,
@@ -35,7 +36,7 @@ pub(crate) struct Intent {
     pub(crate) is_data_sync: bool,
     /// A GETATTR through an open file, for a read or a seek. No process sees its times.
     pub(crate) is_for_size: bool,
-    /// Grows in the order in which the kernel has queued its requests.
+    /// The request ID, which increases in the order in which the kernel has queued its requests.
     pub(crate) sequence: u64,
 }
 
@@ -85,7 +86,7 @@ pub(crate) fn thread() -> u32 {
     REQUESTER.try_with(|(thread, ..)| *thread).unwrap_or(0)
 }
 
-/// That thread with the credentials that /proc shows.
+/// The thread of the running request, with the credentials that /proc shows.
 pub(crate) fn process() -> Process {
     Process { caller: identify(Caller { uid: UNKNOWN_ID, gid: UNKNOWN_ID, umask: 0 }, thread()), pid: thread() }
 }

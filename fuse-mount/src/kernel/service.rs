@@ -1,4 +1,4 @@
-//! What a transport serves: one method for each request that a filesystem can answer.
+//! Defines `Service`, the filesystem interface that a transport calls, with one method for each kind of request.
 
 use std::future::Future;
 use std::ops::Deref;
@@ -11,20 +11,21 @@ use super::lock::Lock;
 use super::native::Notifier;
 use super::{Attributes, Entry, Errno, Found, NodeId, Opened, Process, Reader, StatfsAnswer};
 
-/// A filesystem as the kernel asks for it. Every method answers one request; what it returns is the answer.
+/// A filesystem as FUSE sees it. Each request method returns the content of its reply.
 ///
-/// A method is polled on a thread that takes requests from the kernel, and may wait. Its future is never dropped before
-/// it has ended, also if nobody waits for it any more. Those with a body here need not be there.
-#[allow(clippy::missing_errors_doc)] // All return what the process that asked gets to see.
+/// A method is first polled on a thread that reads requests, and may wait. Its future is never dropped before its end,
+/// even if the requesting process is killed. Methods with a default body are optional.
+#[allow(clippy::missing_errors_doc)] // Each error is the errno for the requesting process.
 pub trait Service: Send + Sync + 'static {
-    /// What READ returns.
+    /// The data of a READ.
     type Data: Deref<Target = [u8]> + Send;
 
-    /// How the kernel can be told something without being asked. Called once, before the first request. What waits for
-    /// requests in flight must not be told by a method that answers one ([`Notifier`]).
+    /// Provides the [`Notifier`]. Called once, before the first request. A method that serves a request must not send a
+    /// notification that waits for requests in flight.
     fn tell_by(&self, _notifier: Notifier) {}
 
-    /// The mount is gone. What is under way is waited for after this call, so it must not wait for a user any more.
+    /// Called when the session has ended. The transport then waits for the operations in flight, so they must stop
+    /// waiting for a user's action, such as a thaw.
     fn ending(&self) {}
 
     /// Whether idmapped mounts are allowed. The kernel then sends credentials only with requests that create an inode.
@@ -44,14 +45,15 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
-    /// OPENDIR. With a handle, which [`Service::released`] returns, the kernel caches the listing.
+    /// OPENDIR. If this returns a handle, the kernel caches the readdir results, and [`Service::released`] gets the
+    /// handle later.
     fn opendir(&self, _node: NodeId) -> impl Future<Output = Option<u64>> + Send {
         async { None }
     }
 
     /// LOOKUP.
     fn lookup(&self, parent: NodeId, name: &[u8]) -> impl Future<Output = Result<Found, Errno>> + Send;
-    /// FORGET: `count` references are given back.
+    /// FORGET: the kernel drops `count` references.
     fn forget(&self, node: NodeId, count: u64);
     /// GETATTR.
     fn getattr(&self, node: NodeId) -> impl Future<Output = Result<Attributes, Errno>> + Send;
@@ -129,7 +131,7 @@ pub trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Errno>> + Send {
         async { Err(Errno::INVAL) }
     }
-    /// TMPFILE: makes a file without a name, and opens it. [`Errno::NOSYS`]: the kernel does not ask again.
+    /// TMPFILE: creates an unlinked file, and opens it. After [`Errno::NOSYS`] the kernel does not ask again.
     fn tmpfile(
         &self,
         _parent: NodeId,
@@ -154,7 +156,7 @@ pub trait Service: Send + Sync + 'static {
         len_bytes: u32,
         reader: Reader,
     ) -> impl Future<Output = Result<Self::Data, Errno>> + Send;
-    /// WRITE: how many bytes were written.
+    /// WRITE: returns the number of bytes written.
     fn write(
         &self,
         node: NodeId,
@@ -176,9 +178,9 @@ pub trait Service: Send + Sync + 'static {
     fn fdatasync(&self, node: NodeId) -> impl Future<Output = Result<(), Errno>> + Send {
         self.fsync(node)
     }
-    /// SYNCFS: everything that was written is on disk.
+    /// SYNCFS: makes all completed writes durable.
     fn syncfs(&self) -> impl Future<Output = Result<(), Errno>> + Send;
-    /// READDIR: gives names to `add` until it returns false.
+    /// READDIR: passes the entries after the cookie `after` to `add`, until it returns false.
     fn readdir(
         &self,
         node: NodeId,
@@ -193,7 +195,7 @@ pub trait Service: Send + Sync + 'static {
         count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> impl Future<Output = Result<(), Errno>> + Send;
-    /// BMAP: where the byte at `offset_bytes` lies on the device, in bytes; `None`: nowhere.
+    /// BMAP: the device offset of the byte at `offset_bytes`, in bytes; `None` if it is not mapped.
     fn bmap(&self, _node: NodeId, _offset_bytes: u64) -> impl Future<Output = Result<Option<u64>, Errno>> + Send {
         std::future::ready(Err(Errno::NOSYS))
     }
@@ -217,11 +219,11 @@ pub trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
-    /// GETXATTR: the whole value, however much of it was asked for.
+    /// GETXATTR: returns the whole value, whatever the size of the caller's buffer.
     fn getxattr(&self, _node: NodeId, _name: &[u8]) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
-    /// LISTXATTR: the names, each ended by a zero byte.
+    /// LISTXATTR: returns the names, each terminated by NUL.
     fn listxattr(&self, _node: NodeId, _caller: Caller) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
@@ -235,8 +237,8 @@ pub trait Service: Send + Sync + 'static {
         async { Err(Errno::NOSYS) }
     }
 
-    /// FALLOCATE. An interruption ends it with [`Errno::INTR`]; what has been done stays. [`Errno::NOSYS`]: the kernel does
-    /// not ask again.
+    /// FALLOCATE. An interruption ends it with [`Errno::INTR`], without undoing the completed part. After
+    /// [`Errno::NOSYS`] the kernel does not ask again.
     fn fallocate(
         &self,
         _node: NodeId,
@@ -249,8 +251,8 @@ pub trait Service: Send + Sync + 'static {
         async { Err(Errno::NOSYS) }
     }
 
-    /// COPY_FILE_RANGE: from node and offset to node and offset; how many bytes were copied. An interruption ends it early.
-    /// [`Errno::NOSYS`]: the kernel copies by itself, and does not ask again.
+    /// COPY_FILE_RANGE: `source` and `target` are inode and offset. Returns the number of bytes copied; an interruption
+    /// ends the copy early. After [`Errno::NOSYS`] the kernel copies the data itself, and does not ask again.
     fn copy_file_range(
         &self,
         _source: (NodeId, u64),
@@ -273,19 +275,19 @@ pub trait Service: Send + Sync + 'static {
         async { Err(Errno::NOTTY) }
     }
 
-    /// Whether an operation may wait for other nodes, or until this one may use the volume: then its process can be killed.
+    /// Whether an operation may wait for peers, or for this node's lease. If so, a fatal signal interrupts such waits.
     fn may_wait(&self) -> bool {
         self.has_locks()
     }
-    /// Whether locks are asked for here. Else the kernel keeps them itself, which is right on one node.
+    /// Whether the service manages file locks. Otherwise the kernel does, which is correct on a single node.
     fn has_locks(&self) -> bool {
         false
     }
-    /// GETLK: a lock that stands in the way of this one.
+    /// GETLK: returns a lock that conflicts with this one, if any.
     fn getlk(&self, _node: NodeId, _lock: Lock) -> impl Future<Output = Result<Option<Lock>, Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
-    /// SETLK, and SETLKW with an interruption: it ends the waiting, which then fails with [`Errno::INTR`].
+    /// SETLK, or SETLKW if `wait` is present. An interruption ends the wait with [`Errno::INTR`].
     fn setlk(
         &self,
         _node: NodeId,
@@ -295,11 +297,12 @@ pub trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
-    /// FLUSH, where locks are kept here: a descriptor was closed, so this owner has no locks of fcntl(2) on the file any more.
+    /// FLUSH, if the service manages file locks: a descriptor was closed, which releases the owner's fcntl(2) locks on
+    /// the file.
     fn closed(&self, _node: NodeId, _owner: u64) -> impl Future<Output = ()> + Send {
         async {}
     }
-    /// RELEASE: the last descriptor of an open file description was closed. `flock`: the owner of its lock of flock(2).
+    /// RELEASE: the last descriptor of an open file description was closed. `flock` is the owner of its flock(2) lock.
     fn released(&self, _node: NodeId, _handle: u64, _flock: Option<u64>) -> impl Future<Output = ()> + Send {
         async {}
     }

@@ -1,4 +1,4 @@
-//! A connection to the kernel, from the first message to the last.
+//! Runs a FUSE connection from INIT to the unmount, with either transport.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,7 +14,7 @@ use super::native::{NativeSession, Notifier, Waiting};
 use super::service::Service;
 use super::{Transport, TransportOptions};
 
-/// A connection whose opening messages have been exchanged: the mount can be used as soon as [`Session::run`] runs.
+/// A connection that has completed the INIT handshake. The mount is usable as soon as [`Session::run`] runs.
 pub struct Session<S: Service> {
     inner: Inner<S>,
     driver: Driver,
@@ -26,7 +26,7 @@ enum Inner<S: Service> {
     Fuser(FuserSession<S>),
 }
 
-/// The end of a session. On `fuseblk`, umount(2) returns when this is dropped.
+/// The result of a finished session. On `fuseblk`, umount(2) returns when this is dropped.
 #[derive(Debug)]
 #[must_use = "umount(2) returns when it is dropped, so that everything has to be on disk before"]
 pub struct Ended {
@@ -34,11 +34,10 @@ pub struct Ended {
 }
 
 impl<S: Service> Session<S> {
-    /// Takes over `fuse`, a descriptor of /dev/fuse that a mount is attached to, and agrees with the kernel on what both
-    /// can do.
+    /// Performs the INIT handshake on `fuse`, the `/dev/fuse` descriptor of a mount.
     ///
     /// # Errors
-    /// What reading from or writing to the kernel reports.
+    /// Those of reading from or writing to `/dev/fuse`.
     pub fn open(fuse: OwnedFd, service: Arc<S>, runtime: Handle, options: TransportOptions) -> io::Result<Self> {
         Self::open_tracked(fuse, service, runtime, options, None)
     }
@@ -65,7 +64,7 @@ impl<S: Service> Session<S> {
         Ok(session)
     }
 
-    /// For telling the kernel something without being asked. `None` if the system has no descriptor left.
+    /// A sender of notifications on this connection. `None` if no file descriptor is available.
     #[must_use]
     pub fn notifier(&self) -> Option<Notifier> {
         match &self.inner {
@@ -74,7 +73,7 @@ impl<S: Service> Session<S> {
         }
     }
 
-    /// What the kernel waits for. The library does not tell.
+    /// The requests in flight. With fuser, which does not expose them, this is always empty.
     #[must_use]
     pub fn under_way(&self) -> Arc<UnderWay> {
         match &self.inner {
@@ -83,10 +82,10 @@ impl<S: Service> Session<S> {
         }
     }
 
-    /// Serves requests until the mount is gone, and the last of them has ended.
+    /// Serves requests until the session ends, and waits for the operations in flight.
     ///
     /// # Errors
-    /// What reading from the kernel reports, other than the end of the mount.
+    /// Those of reading from `/dev/fuse`, except the ones that signal an unmount.
     pub fn run(self) -> io::Result<Ended> {
         let under_way = self.under_way();
         let served = match self.inner {

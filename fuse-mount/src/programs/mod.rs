@@ -1,9 +1,11 @@
-//! The programs of this host, and the rule for those that have lost something:
+//! Groups the processes of this host into programs, and defines the rule for a program that has lost changes or file
+//! locks in a daemon failure:
 //!
 //! 1. A *program* is a control group. Without one of its own, it is a tree of processes below init, with its sessions.
-//! 2. A program that has lost a change or a file lock gets EIO for every change and for the lost files.
-//! 3. That lasts until all its processes and their descendants have exited.
-//! 4. A lost file lock refuses every program of the node until its holder has closed the file.
+//! 2. A program that has lost a change or a file lock is *refused*: it gets EIO for every change and for the lost
+//!    files.
+//! 3. The refusal lasts until all its processes and their descendants have exited.
+//! 4. After the loss of a file lock, every program of the node is refused until the lock's holder has closed the file.
 //! 5. `lunfs clear` ends the refusal.
 
 pub(crate) mod processes;
@@ -16,14 +18,15 @@ use parking_lot::Mutex;
 
 use processes::{Family, Processes};
 
-/// It adopts orphans and starts all services, so it answers for none of its children.
+/// Init adopts orphans and starts all services, so it belongs to none of its children's programs.
 const INIT: u32 = 1;
-/// Limits the walk through a process's ancestors, which can change meanwhile.
+/// Bounds the walk through a process's ancestors, which can change during the walk.
 const ANCESTORS_MAX: usize = 256;
-/// Thread IDs are not reused within this time.
+/// How long facts about a thread are cached. Thread IDs are assumed not to be reused within this time.
 const THREADS_VALID: Duration = Duration::from_secs(1);
 
-/// Identifies a program. A tree has one for each of its processes and sessions, so it outlives any of them.
+/// Identifies a program. A process tree has one ID for each of its processes and sessions, so the program outlives any
+/// one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum ProgramId {
     /// A process, or the session with that ID.
@@ -32,11 +35,11 @@ pub(crate) enum ProgramId {
 }
 
 impl ProgramId {
-    /// Stands in for the kernel's threads. No PID is that high.
+    /// The placeholder for all kernel threads. No real PID is that high.
     pub(crate) const KERNEL: Self = Self::Process((1 << 22) + 1);
-    /// Stands in for the processes that `/proc` does not show.
+    /// The placeholder for the processes that `/proc` does not show.
     pub(crate) const UNSEEN: Self = Self::Process((1 << 22) + 2);
-    /// Stands in for every program of the node.
+    /// The placeholder for every program of the node.
     pub(crate) const ALL: Self = Self::Process((1 << 22) + 3);
 
     pub(crate) const fn is_stand_in(self) -> bool {
@@ -44,12 +47,12 @@ impl ProgramId {
     }
 }
 
-/// The process that has made a change. The default is none.
+/// The process that has made a change, and its program. The default value means no process.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Author {
     pub(crate) pid: u32,
     pub(crate) program: Arc<[ProgramId]>,
-    /// The daemon has started it, and it ends with the daemon.
+    /// The daemon has started the process, which ends with the daemon.
     pub(crate) is_service: bool,
 }
 
@@ -59,7 +62,7 @@ impl Author {
     }
 }
 
-/// A process and its ancestors below init and below this daemon.
+/// A process and its ancestors, up to but excluding init or this daemon.
 pub(crate) struct Lineage {
     pub(crate) processes: Vec<Family>,
     /// The process is this daemon or descends from it.
@@ -68,7 +71,7 @@ pub(crate) struct Lineage {
 
 impl Lineage {
     pub(crate) fn of(thread: u32, family: impl Fn(u32) -> Option<Family>) -> Self {
-        // These groups are never empty.
+        // The control groups of init and of this daemon never become empty, so they identify no program.
         let shared_groups = [INIT, std::process::id()].map(|pid| family(pid).and_then(|it| it.group));
         let mut processes = Vec::new();
         let mut next = family(thread).and_then(|it| if it.process == thread { Some(it) } else { family(it.process) });
@@ -95,7 +98,8 @@ impl Lineage {
         ids
     }
 
-    /// Whether the process or one of its ancestors has such an ID.
+    /// Whether the process or one of its ancestors has an ID that satisfies `predicate`. Always false for the daemon's
+    /// own descendants.
     pub(crate) fn has(&self, is_meant: impl Fn(&ProgramId) -> bool) -> bool {
         !self.is_service && self.processes.iter().flat_map(ids_of).any(|id| is_meant(&id))
     }
@@ -111,7 +115,7 @@ fn ids_of(process: &Family) -> [ProgramId; 2] {
     }
 }
 
-/// Facts about threads, each kept for at most [`THREADS_VALID`].
+/// A cache of facts about threads, each kept for at most [`THREADS_VALID`].
 #[derive(Debug, Default)]
 pub(crate) struct Recent<T>(Mutex<(Duration, HashMap<u32, T>)>);
 

@@ -1,4 +1,4 @@
-//! The processes of this host, as `/proc` shows them. All calls may block, and none sends a request to a FUSE mount.
+//! Reads the processes of this host from `/proc`. All calls may block, and none sends a request to a FUSE mount.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc::{self, Status};
 
-/// Where cgroup v2 is mounted: alone, or beside v1.
+/// The mount points of cgroup v2, in the unified and in the hybrid layout.
 const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// The parent of all kernel threads.
@@ -21,11 +21,12 @@ pub type Device = (u32, u32);
 pub struct Mapped {
     pub inode: u64,
     pub is_shared: bool,
-    /// It is shared and writable.
+    /// The mapping is shared and writable.
     pub can_store: bool,
 }
 
-/// The process of a thread, and its relations. An ID is 0 if it lies outside the daemon's PID namespace.
+/// The process of a thread, with its parent, session and control group. An ID is 0 if it lies outside the daemon's PID
+/// namespace.
 #[derive(Debug, Clone, Default)]
 #[doc(hidden)]
 pub struct Family {
@@ -39,19 +40,19 @@ pub struct Family {
     pub has_exited: bool,
 }
 
-/// `Proc`, or the programs of a simulation.
+/// The processes of a host: `Proc`, or a simulation's model.
 #[doc(hidden)]
 pub trait Processes: std::fmt::Debug + Send + Sync {
     fn all(&self) -> Vec<u32>;
     fn family(&self, thread: u32) -> Option<Family>;
-    /// The inodes of `device` that a process has as open files, working directory, root or executable, and whether
-    /// each is open for reading and writing.
+    /// The inodes of `device` that a process has as open files, working directory, root or executable. Each comes with
+    /// whether it is open `O_RDWR`.
     fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)>;
-    /// May block while the process waits for a page.
+    /// The process's mappings of files on `device`. May block while the process waits for a page.
     fn mappings(&self, pid: u32, device: Device) -> Vec<Mapped>;
-    /// Whether a thread belongs to this daemon or works for it.
+    /// Whether a thread belongs to this daemon, or is a proxy worker that executes one of its calls.
     fn is_own(&self, thread: u32) -> bool;
-    /// Starts `work` where it may block.
+    /// Starts `work` on a thread that may block.
     fn spawn(&self, work: Box<dyn FnOnce() + Send>);
 }
 
@@ -64,7 +65,7 @@ impl Processes for Proc {
     }
 
     fn family(&self, thread: u32) -> Option<Family> {
-        // First, so that a process which ends meanwhile does not seem to have no group.
+        // Read the group first, so that a process that exits meanwhile does not appear to have none.
         let group = control_group(thread);
         let status = Status::of(thread)?;
         let parent = status.number("PPid")?;

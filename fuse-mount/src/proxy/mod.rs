@@ -1,14 +1,14 @@
-//! The *proxy*: a child process that makes the daemon's calls on its own mount.
+//! Sends the daemon's calls on its own mount to a child process, the *proxy*.
 //!
 //! A system call on the mount, or a notification that takes a page or inode lock, can wait uninterruptibly for a FUSE
 //! reply. A daemon thread in such a call would keep a killed daemon from exiting, and no other daemon can reply before
 //! that exit. So no daemon thread makes one: it sends the call to a *worker* thread of the proxy and waits on a socket.
 //!
 //! Invariants:
-//! * The proxy has neither the disk, nor its claim, nor the guardian's pipe.
+//! * The proxy holds no descriptor of the disk, of the daemon's claim on it, or of the guardian's pipe.
 //! * Every call can be repeated, and can complete under a later daemon: it does nothing to the kernel's caches that
 //!   memory pressure or another program could not do.
-//! * The proxy does not keep a connection that nothing serves alive ([`worker::serve`]).
+//! * The proxy does not keep a connection alive that no daemon or guardian holds ([`worker::serve`]).
 
 mod socket;
 pub(crate) mod worker;
@@ -28,20 +28,20 @@ use support::proc;
 
 use socket::{MESSAGE_MAX_BYTES, Socket};
 
-/// The first argument of a proxy. The second is the number of its connection, unless it is not to watch that.
+/// The first command-line argument of a proxy. An optional second one is the number of the connection to watch.
 pub const ARGUMENT: &str = "--proxy";
 
-/// Workers that are kept for reuse.
+/// The maximum number of idle workers that are kept for reuse.
 const IDLE_MAX: usize = 16;
 /// How often a call is sent, if proxies keep dying.
 const ATTEMPTS_MAX: usize = 3;
 /// After a failure to start a proxy, calls do without one for this long.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// A call that takes this long may be waiting for a proxy that has been stopped.
+/// After this time without a reply, the caller sends SIGCONT, in case the proxy has been stopped.
 const CONTINUE_AFTER: Duration = Duration::from_millis(500);
 
 static PROXY: Mutex<Option<Arc<Proxy>>> = Mutex::new(None);
-/// The IDs of the workers that are executing a call of this process.
+/// The thread IDs of the workers that are executing a call of this process.
 static WORKING: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// Selects the module that decodes a call.
@@ -55,7 +55,7 @@ pub(crate) enum Kind {
 
 #[derive(Debug)]
 struct Proxy {
-    /// Another open file description than the one from which requests are read.
+    /// An open file description of the connection, other than the one from which requests are read.
     fuse: OwnedFd,
     watched: Option<u32>,
     idle: Mutex<Vec<Worker>>,
@@ -81,7 +81,8 @@ struct Worker {
     thread: u32,
 }
 
-/// The byte of /dev/fuse that is locked for as long as a daemon or guardian holds the connection `number`.
+/// The byte of /dev/fuse that is locked for as long as a daemon or guardian holds the connection `number`. By it the
+/// proxy detects that both have exited.
 fn sign(number: u32) -> Range {
     Range { start: number.into(), len: 1 }
 }
@@ -105,12 +106,13 @@ pub(crate) fn is_own(thread: u32) -> bool {
     WORKING.lock().contains(&thread) || proc::path("self", &format!("task/{thread}")).exists()
 }
 
-/// Has a worker execute `request`, and returns its result. `None`: this process has no proxy. Blocks, killably.
+/// Has a worker execute `request`, and returns its result. `None`: no proxy is enabled, or none works. Blocks, but a
+/// fatal signal ends the wait.
 pub(crate) fn call(kind: Kind, request: &[&[u8]]) -> Option<io::Result<Vec<u8>>> {
     call_observed(kind, request, |_, _| {})
 }
 
-/// The same. `observe` gets the worker's thread ID, with true before each attempt and with false after it.
+/// Like `call`. `observe` gets the worker's thread ID, with true before each attempt and with false after it.
 pub(crate) fn call_observed(
     kind: Kind,
     request: &[&[u8]],
@@ -214,7 +216,7 @@ impl Process {
         Ok(Worker { socket, process, thread: u32::from_ne_bytes(thread) })
     }
 
-    /// The process exits when its workers have finished.
+    /// Closes the control socket, and reaps the process in the background. It exits when its workers have finished.
     fn retire(self) {
         let Self { mut child, .. } = self;
         std::thread::Builder::new().spawn(move || child.wait()).ok();

@@ -1,4 +1,4 @@
-//! Messages between daemon and proxy, each with at most one descriptor.
+//! Carries messages between daemon and proxy over a Unix socket, each with at most one descriptor.
 
 #![allow(unsafe_code)] // The standard library has neither `SOCK_SEQPACKET` nor a stable `SCM_RIGHTS`.
 
@@ -17,7 +17,7 @@ struct Rights {
     fd: RawFd,
 }
 
-/// One end of a connection.
+/// One end of a `SOCK_SEQPACKET` socket pair.
 #[derive(Debug)]
 pub(super) struct Socket(UnixStream);
 
@@ -34,12 +34,12 @@ impl Socket {
         Ok(fds.map(|fd| Self::from(unsafe { OwnedFd::from_raw_fd(fd) })).into())
     }
 
-    /// Makes [`Socket::receive`] fail with `WouldBlock` after `timeout`.
+    /// Makes [`MessageSocket::receive`] fail with `WouldBlock` after `timeout`.
     pub(super) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.0.set_read_timeout(Some(timeout))
     }
 
-    /// `message` must not be empty.
+    /// Sends `message`, which must not be empty, with a copy of `fd`.
     pub(super) fn send(&self, message: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
         let mut data = libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() };
         let mut rights = Rights::new(fd.map_or(-1, |fd| fd.as_raw_fd()));
@@ -48,7 +48,7 @@ impl Socket {
         retry(|| unsafe { libc::sendmsg(self.0.as_raw_fd(), &raw const header, libc::MSG_NOSIGNAL) }).map(drop)
     }
 
-    /// `UnexpectedEof` when the other end is closed.
+    /// Receives one message. Fails with `UnexpectedEof` when the other end is closed.
     pub(super) fn receive(&self) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
         let (mut message, mut rights) = ([0; MESSAGE_MAX_BYTES], Rights::new(-1));
         let mut data = libc::iovec { iov_base: message.as_mut_ptr().cast(), iov_len: message.len() };

@@ -1,4 +1,4 @@
-//! The proxy process and its workers.
+//! Implements the proxy process, whose worker threads execute the daemon's calls.
 
 #![allow(unsafe_code)] // unshare(2), and closing descriptors by number.
 
@@ -94,10 +94,10 @@ fn work(socket: &Socket, execute: Execute) -> io::Result<()> {
     }
 }
 
-/// Stands for the number of an error that has only a text.
+/// The error number that marks an error which has only a text.
 const TEXT: i32 = -1;
 
-/// An error number or 0, followed by the result or the error's text.
+/// Encodes an error number or 0, followed by the result or the error's text.
 fn encode_reply(result: io::Result<Vec<u8>>) -> Vec<u8> {
     let (errno, rest) = match result {
         Ok(bytes) => (0, bytes),

@@ -6,8 +6,12 @@
 //! | [`tracker`] | In the daemon: keeps the ledger current, and refuses programs that have lost a change or a lock |
 //! | [`standby`] | In the guardian: holds the connection while it has no daemon |
 //!
+//! The *guardian* is the process that watches a daemon and starts its replacement. A *handle* is the FUSE file handle
+//! of an open file description. To *revoke* a handle here means to make every later use of it fail; that is unrelated
+//! to journal revokes.
+//!
 //! The transport calls this layer only as a [`crate::kernel::native::intercept::Interceptor`], and this layer calls the
-//! filesystem only as a [`Successor`].
+//! filesystem only as a [`TrackedService`].
 
 mod ledger;
 mod standby;

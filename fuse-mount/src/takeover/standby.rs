@@ -1,6 +1,6 @@
-//! Holds a connection while it has no daemon.
+//! Holds a FUSE connection in the guardian while the mount has no daemon.
 //!
-//! Requests are deferred to the next daemon, and their processes wait. A standby replies only where waiting would keep
+//! The *standby* defers requests to the next daemon, and their processes wait. It replies only where waiting would keep
 //! a process from being killed, the kernel from dropping its caches, or an operator from unmounting.
 
 use std::collections::{HashMap, HashSet};
@@ -34,10 +34,10 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 const FLUSH_OWNER: usize = 2;
 const INVALIDATORS: usize = 8;
 const END: u64 = i64::MAX.unsigned_abs();
-/// During a restart, mount(8) and umount(8) wait for this long like other programs.
+/// During a restart, mount(8) and umount(8) wait like other programs, but at most this long.
 const RESTART_MAX: Duration = Duration::from_secs(5);
 
-/// The holder of a connection.
+/// A running standby, with the threads that read requests and watch for signals.
 #[derive(Debug)]
 pub(crate) struct Standby {
     pub(crate) shared: Arc<Shared>,
@@ -52,27 +52,28 @@ pub struct Shared {
     pub(super) ledger: Arc<Ledger>,
     /// The requests that the kernel waits for.
     waiting: Mutex<Vec<Slot>>,
-    /// The previous daemon writes all its changes.
+    /// The previous daemon is exiting for a restart, and writes all its changes.
     is_restart: bool,
-    /// The inodes that may have file locks, of whose close(2) calls the next daemon has to learn. For each, the lock
-    /// owners whose FLUSH is kept and has not been followed by a lock request.
+    /// The inodes that may have file locks, so that the next daemon needs their FLUSH requests. Each has the lock
+    /// owners for which a FLUSH is deferred and no lock request has followed.
     locked: Mutex<HashMap<NodeId, HashSet<u64>>>,
     /// The kernel may still have pages of the previous daemon.
     has_old_pages: AtomicBool,
-    /// The files on which a write through the page cache has failed. The kernel reads its pages again even if they
-    /// are dirty, and an invalidation that went around that READ would not find the stores that it overwrites.
+    /// The files on which a write through the page cache has failed. The kernel then reads those pages again even if
+    /// they are dirty. An invalidation that skipped the pages of that READ would miss the stores that the READ
+    /// overwrites.
     rereading: Mutex<HashSet<NodeId>>,
     is_over: AtomicBool,
     /// Requests fail instead of waiting.
     is_failing: AtomicBool,
-    /// Requests of mount(8) and umount(8), and when they stop waiting.
+    /// The requests of mount(8) and umount(8), and the time at which they fail.
     administrative: Mutex<Vec<Slot>>,
     patient_until: Instant,
 }
 
 impl Standby {
     /// Takes over a connection that no other process reads. `is_restart`: the daemon writes all its changes, and its
-    /// file locks will be restored. `has_old_pages`: [`Standby::invalidate_pages`] follows.
+    /// file locks will be restored. `has_old_pages`: [`ConnectionStandby::invalidate_pages`] follows.
     ///
     /// # Errors
     /// Those of mapping the ledger and of starting threads.
@@ -119,7 +120,7 @@ impl Standby {
             }
             drop(done);
             let mut invalidated = HashSet::new();
-            // A thread that meets the page of a new READ stays blocked. The next round goes around that page.
+            // A thread that reaches the locked page of a new READ stays blocked. The next round skips that page.
             let is_blocked = loop {
                 match finished.recv_timeout(POLL) {
                     Ok(node) => (_, progressed) = (invalidated.insert(node), Instant::now()),
@@ -140,7 +141,7 @@ impl Standby {
     }
 }
 
-/// Releases the lock before the caller uses the value.
+/// Pops a node ID, and releases the lock before the caller uses it.
 fn pop(queue: &Mutex<Vec<NodeId>>) -> Option<NodeId> {
     queue.lock().pop()
 }
@@ -178,7 +179,7 @@ impl Shared {
                 Opcode::INTERRUPT => shared.hold(slot),
                 // Repeating a FORGET could drop a reference that the kernel still has.
                 opcode if opcode.is_unanswered() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
-                // The daemon was killed during its reply.
+                // The daemon was killed between sending the reply and freeing the slot.
                 opcode if !opcode.is_unanswered() && !shared.is_pending(slot) => shared.ledger.finish(slot),
                 _ if slot.is_repeatable() => shared.hold(slot),
                 _ => shared.fail(slot, slot.error()),
@@ -197,8 +198,8 @@ impl Shared {
         self.has_old_pages.store(false, Ordering::SeqCst);
     }
 
-    /// Fails each request that has ended daemons. To be called once for each daemon that did not end for a restart.
-    /// `has_failed`: it has crashed, hung, withdrawn or been evicted.
+    /// Fails each request that has repeatedly ended a daemon (`suspects.rs`). Call this once for each daemon that did
+    /// not exit for a restart. `has_failed`: it has crashed, hung, withdrawn or been evicted.
     pub fn fail_fatal_requests(&self, has_failed: bool) {
         let is_fatal = |slot: &mut Slot| !slot.has(state::DEFERRED) && suspects::convicts(*slot, has_failed);
         let fatal: Vec<Slot> = self.waiting.lock().extract_if(.., is_fatal).collect();
@@ -209,9 +210,12 @@ impl Shared {
         }
     }
 
-    /// The kernel applies an entry of a READDIRPLUS, and starts the timeouts of all further ones, only when a LOOKUP of
-    /// that name has ended. So the lookups in open directories fail with ESTALE; their repetitions then wait for the
-    /// directory's invalidated attributes instead. Until `expiry`, the kernel may use those entries.
+    /// Fails the deferred LOOKUPs in open directories with ESTALE, so that the kernel can finish applying READDIRPLUS
+    /// replies.
+    ///
+    /// The kernel applies an entry of such a reply, and starts the timeouts of all further ones, only when a LOOKUP of
+    /// that name has ended. The repeated lookups wait for the directory's invalidated attributes instead. Until
+    /// `expiry`, the kernel may use those entries.
     pub fn unblock_listings(&self, expiry: Duration) {
         let open = listed(&self.ledger).1;
         let blocks = |slot: &mut Slot| slot.opcode() == Opcode::LOOKUP && open.binary_search(&slot.node()).is_ok();
@@ -222,8 +226,9 @@ impl Shared {
         }
     }
 
-    /// The invalidation of `files` has been blocked for `time`. Fails the deferred requests that it may wait for: first
-    /// those that hold pages, since the kernel repeats a failed readahead. A truncation holds back writeback.
+    /// Fails the deferred requests that may be blocking the invalidation of `files`, which has made no progress for
+    /// `time`. Those that hold pages fail first, since the kernel repeats a failed readahead. Other requests fail
+    /// later, because a truncation holds back writeback.
     pub fn fail_blockers(&self, files: &[NodeId], time: Duration) {
         let blocks = |slot: &mut Slot| {
             let patience = if slot.locks_pages() { STUCK_AFTER } else { STUCK_AFTER * 2 };
@@ -267,16 +272,16 @@ impl Shared {
                 self.answer_early(slot);
             }
             Opcode::RELEASE | Opcode::RELEASEDIR => self.answer_early(slot),
-            // Every exec(2) or exit(2) with a descriptor of the mount would wait.
+            // Otherwise every exec(2) or exit(2) with a descriptor of the mount would wait.
             Opcode::FLUSH if !self.is_restart && self.may_release_locks(slot) => self.answer_early(slot),
             Opcode::FLUSH if !self.is_restart => self.answer(slot, 0),
-            // There is nothing left to write, and sync(2) would wait on the whole host.
+            // There is nothing left to write, and sync(2) would otherwise block on the whole host.
             Opcode::SYNCFS if !self.is_restart => {
                 self.answer(slot, if self.has_lost_changes() { Errno::IO.0 } else { 0 })
             }
             // The page was cached under a glock that is lost.
             Opcode::WRITE if slot.is_writeback() => self.fail(slot, Errno::IO),
-            // Its last page may or may not be locked, so an invalidation can neither skip nor await it.
+            // The write's last page may or may not be locked, so an invalidation can neither skip nor await it.
             Opcode::WRITE if slot.locks_pages() && self.has_old_pages.load(Ordering::SeqCst) => {
                 self.fail(slot, slot.error());
             }
@@ -291,17 +296,18 @@ impl Shared {
         self.has_old_pages.load(Ordering::SeqCst) && self.rereading.lock().contains(&node)
     }
 
-    /// Whether the next daemon needs a FLUSH. It needs only one of a series by the same lock owner.
+    /// Whether the next daemon needs this FLUSH. It needs only the first of a series by the same lock owner.
     fn may_release_locks(&self, flush: Slot) -> bool {
         self.locked.lock().get_mut(&flush.node()).is_some_and(|owners| owners.insert(flush.argument(FLUSH_OWNER)))
     }
 
     fn send(&self, slot: Slot, errno: i32) {
-        // An error: the previous daemon has replied already.
+        // An error means that the previous daemon has replied already.
         self.channel.send(slot.unique(), -errno, &[]).ok();
     }
 
-    /// Whether the kernel waits for a reply. It ignores a successful reply to an interrupt, if it knows the request.
+    /// Whether the kernel still waits for the request. The test is a successful reply to an INTERRUPT for it, which the
+    /// kernel ignores if it knows the request, and otherwise rejects with ENOENT.
     fn is_pending(&self, slot: Slot) -> bool {
         let sent = self.channel.send(slot.unique() | UNIQUE_INTERRUPT, 0, &[]);
         !sent.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
@@ -332,7 +338,8 @@ impl Shared {
         if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
             mark_unwritten(&self.ledger, slot.node());
         }
-        // After a failed direct write the kernel truncates the file, which revoking the description prevents.
+        // After a failed direct write the kernel truncates the file. The slot stays, so that the next daemon revokes
+        // the handle and prevents that.
         let is_direct = slot.io().flags.cast_signed() & libc::O_DIRECT != 0;
         if slot.opcode() == Opcode::WRITE && (is_direct || slot.is_writeback()) {
             slot.mark(state::FAILED, true)
@@ -341,7 +348,8 @@ impl Shared {
         }
     }
 
-    /// Once a request has been read, the kernel waits for its reply even if the process is killed.
+    /// Replies to the requests of killed or exiting processes, because the kernel waits for a request that has been
+    /// read even after SIGKILL. Also fails the requests that may not wait any longer.
     pub(super) fn release_killed(&self) {
         let is_released = |slot: &mut Slot| match slot.opcode() {
             Opcode::FLUSH => is_exiting(slot.pid()),
@@ -364,7 +372,8 @@ impl Shared {
         }
     }
 
-    /// The pages of a deferred READ are locked and empty, and an invalidation would wait for them.
+    /// The byte ranges of a file that can be invalidated now. The pages of a deferred READ are left out: they are
+    /// locked and empty, and an invalidation would wait for them.
     pub fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
         let range = |slot: &Slot| slot.io().offset..slot.io().offset.saturating_add(slot.io().size.into());
         gaps(self.waiting.lock().iter().filter(|slot| slot.node() == node && slot.locks_pages()).map(range).collect())
@@ -373,7 +382,7 @@ impl Shared {
     fn invalidate_unlocked_pages(&self, node: NodeId) {
         let kernel = Notifier::new(Arc::clone(&self.channel), Arc::default());
         for gap in self.unlocked_pages(node) {
-            // An error: the kernel has evicted the inode.
+            // An error means that the kernel has evicted the inode.
             kernel.invalidate_pages(node, gap.start, gap.end - gap.start).ok();
         }
     }
@@ -396,7 +405,7 @@ fn is_mount_command(thread: u32) -> bool {
     proc::bytes(thread, "comm").is_ok_and(|name| matches!(&name[..], b"mount\n" | b"umount\n"))
 }
 
-/// The same for this program, which includes the next daemon.
+/// Whether the thread runs lunfs itself, as the next daemon does.
 fn is_lunfs(thread: u32) -> bool {
     let program = |process: &str| {
         let path = proc::link(process, "exe").ok()?;

@@ -1,4 +1,4 @@
-//! The tracker and the standby without threads or `/dev/fuse`. A simulation passes each request to them.
+//! Runs the tracker and the standby without threads or `/dev/fuse`, for a simulation that passes in each request.
 
 use std::collections::HashSet;
 use std::io;
@@ -47,7 +47,7 @@ impl State {
     }
 }
 
-/// Stands in for read(2).
+/// Copies a request into a slot and a buffer, as read(2) on `/dev/fuse` would.
 fn read(ledger: &Ledger, request: &[u8]) -> (Slot, Buffer) {
     let slot = ledger.slot();
     for (word, bytes) in slot.memory().iter().zip(request.chunks(8)) {
@@ -94,7 +94,8 @@ impl<S: Service> Session<S> {
         self.tracker.close();
     }
 
-    /// A killed process runs no destructors. Those of a simulation must neither reply nor change the ledger.
+    /// Simulates SIGKILL. A killed process runs no destructors, so those that run in a simulation must neither reply
+    /// nor change the ledger.
     pub fn kill(&self) {
         let doubt = self.tracker.ledger.get(Field::IsDiskInDoubt);
         self.tracker.close();

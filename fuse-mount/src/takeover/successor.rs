@@ -1,4 +1,5 @@
-//! What a service provides so that its connection can outlive the daemon.
+//! Defines what the tracker needs from the filesystem, the lock manager and the host, so that a connection can outlive
+//! its daemon.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use node::runtime::platform::Clock;
 use crate::kernel::{Errno, Lock, NodeId};
 use crate::programs::processes::Processes;
 
-/// The machine of a mount.
+/// The clock and the processes of the host, real or simulated.
 #[derive(Debug, Clone)]
 pub(crate) struct Host {
     pub(crate) clock: Arc<dyn Clock>,
@@ -26,7 +27,7 @@ pub(crate) struct Granted {
     pub(crate) generation: Option<u64>,
 }
 
-/// The handle of all [directory locks](crate::daemon::directory_locks). No description has it.
+/// The handle of all [directory locks](crate::daemon::directory_locks). No open file has it.
 pub(crate) const DIRECTORY_LOCK: u64 = u64::MAX;
 
 /// An inode that an earlier daemon gave to the kernel.
@@ -34,9 +35,9 @@ pub(crate) const DIRECTORY_LOCK: u64 = u64::MAX;
 pub(crate) struct Inherited {
     pub(crate) node: NodeId,
     pub(crate) generation: u64,
-    /// The descriptions that earlier daemons have opened.
+    /// The handles that earlier daemons have opened.
     pub(crate) handles: Vec<u64>,
-    /// It has those, or one that a CREATE of this daemon has opened, or the mount omits OPEN.
+    /// The inode has such a handle, or one from a CREATE of this daemon, or the mount omits OPEN.
     pub(crate) is_open: bool,
     /// It was created by TMPFILE, and has never had a name.
     pub(crate) is_linkable: bool,
@@ -44,7 +45,7 @@ pub(crate) struct Inherited {
     pub(crate) has_failed_write: bool,
 }
 
-/// The changes of an inode that a crash would lose.
+/// The changes of an inode that a crash would lose, and the progress of the journal.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Unsynced {
     /// The last transaction with such a change; 0 if there is none.
@@ -70,14 +71,14 @@ pub(crate) trait Peers: Send + Sync {
 
 /// The filesystem behind a connection that has a ledger.
 pub(crate) trait Successor: Send + Sync {
-    /// Verifies an inherited inode, takes one reference to it and registers its descriptions. Called before the first
-    /// request that uses the inode. Fails with ESTALE if the file is gone.
+    /// *Adopts* an inherited inode: verifies it, takes one reference to it and registers its handles. Called before the
+    /// first request that uses the inode. Fails with ESTALE if the file is gone.
     fn adopt(&self, inode: Inherited) -> BoxFuture<'_, Result<(), Errno>>;
 
-    /// Drops the reference that [`Successor::adopt`] has taken.
+    /// Drops the reference that [`TrackedService::adopt`] has taken.
     fn release(&self, node: NodeId);
 
-    /// A write through the page cache fails without reaching the service.
+    /// Reports that a write through the page cache fails without reaching the service.
     fn write_refused(&self, node: NodeId, range: Range<u64>);
 
     fn unsynced(&self, node: NodeId) -> Unsynced;
@@ -85,13 +86,13 @@ pub(crate) trait Successor: Send + Sync {
     /// The path from the root by which this node has reached an inode; empty if it is unknown.
     fn path(&self, node: NodeId) -> Vec<u8>;
 
-    /// Whether no other node can have an unwritten change of an inode.
+    /// Whether this node holds the inode's glock, so that no peer can have an unwritten change of it.
     fn holds_glock(&self, node: NodeId) -> bool;
 
     /// Ready when changes have reached the disk since the previous call.
     fn progress(&self) -> BoxFuture<'_, ()>;
 
-    /// The connection belongs to the next process.
+    /// Reports that the connection belongs to the next process.
     fn handed_over(&self);
 
     /// Whether this daemon fails all operations from now on, and another one will replace it.

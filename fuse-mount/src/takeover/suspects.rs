@@ -1,6 +1,6 @@
-//! Finds a request that ends each daemon which executes it, and spares the requests that are in flight beside it.
+//! Finds a request that crashes or hangs every daemon that executes it, without failing the other requests in flight.
 //!
-//! When a daemon fails, each request that was running becomes a *suspect*. The next daemon starts suspects one at a
+//! When a daemon fails, each request that was running becomes a *suspect*. The next daemon starts the suspects one at a
 //! time. If it fails too, the suspect that it started last gets EIO, unless that has its reply already. A daemon that
 //! is killed from outside makes no suspects.
 
@@ -10,13 +10,14 @@ use super::ledger::Slot;
 use super::tracker::Tracker;
 use crate::kernel::native::Opcode;
 
-/// Flags of a slot, above those of the ledger: the request is a suspect,
+/// Slot flag, above those of the ledger: the request is a suspect.
 const SUSPECT: u64 = 1 << 32;
-/// which the daemon has started,
+/// Slot flag: the daemon has started this suspect.
 const STARTED: u64 = 1 << 33;
-/// after all others that it has started.
+/// Slot flag: the daemon has started no suspect after this one.
 const LAST: u64 = 1 << 34;
-/// The suspect has been running at a failure without being the last. It may be slow to cause one.
+/// Slot flag: the suspect was running at a failure, but not as the last one. It may cause a failure with a delay, so it
+/// gets EIO the next time.
 const PASSED_OVER: u64 = 1 << 35;
 /// A suspect may depend on a later one, so the next one starts after this time in any case.
 const TRIAL_MAX: Duration = Duration::from_millis(500);
@@ -26,7 +27,8 @@ pub(super) fn is_suspect(slot: Slot) -> bool {
     slot.has(SUSPECT)
 }
 
-/// Records that a request had no reply when its daemon ended. Returns whether it must not be executed again.
+/// Records that a request had no reply when its daemon ended. Returns whether it is considered the cause, and must not
+/// be executed again.
 pub(super) fn convicts(slot: Slot, has_failed: bool) -> bool {
     let (was_started, was_last) = (slot.has(STARTED), slot.has(LAST));
     slot.mark(STARTED | LAST, false);
@@ -39,9 +41,9 @@ pub(super) fn convicts(slot: Slot, has_failed: bool) -> bool {
     is_convicted
 }
 
-/// Calls `start` for each suspect when the previous one has its reply.
+/// Calls `start` for each suspect when the previous one has its reply, or after `TRIAL_MAX`.
 pub(super) async fn try_each(tracker: &Tracker, mut suspects: Vec<(Slot, Vec<u8>)>, start: impl Fn(Slot, &[u8])) {
-    // Other requests may wait for the invalidation of those pages.
+    // Requests that lock pages go first, because other requests may wait for the invalidation of those pages.
     suspects.sort_by_key(|(slot, _)| !slot.locks_pages());
     let mut previous: Option<(Slot, u64)> = None;
     for (slot, bytes) in suspects {

@@ -1,4 +1,4 @@
-//! Results of handlers, as answers of fuser.
+//! Sends the results of handlers through fuser's reply objects.
 
 use fuser::{FopenFlags, Generation, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr};
 
@@ -28,7 +28,7 @@ pub(super) fn send_nothing(reply: ReplyEmpty, result: Result<(), Errno>) {
     }
 }
 
-/// A value for a buffer of `size` bytes; only its length for none (getxattr(2)).
+/// Replies with a value for a buffer of `size` bytes, or with only its length if `size` is 0, as getxattr(2) does.
 pub(super) fn send_sized(reply: ReplyXattr, size: u32, result: Result<Vec<u8>, Errno>) {
     let len = result.as_ref().map_or(0, |value| u32::try_from(value.len()).unwrap_or(u32::MAX));
     match result {

@@ -1,4 +1,4 @@
-//! Between the types of the filesystem and those of fuser.
+//! Converts between the types of the filesystem and those of fuser.
 
 use fs_core::attr::{Attr, Caller, Capabilities, FileKind, NewTime, SetXattr};
 use fuser::{FileAttr, FileType, INodeNo, Request, TimeOrNow};
@@ -27,20 +27,21 @@ pub(super) fn process(request: &Request) -> Process {
     Process { caller: caller(request), pid: request.pid() }
 }
 
-/// Who makes a new inode. Without access control lists the kernel has applied the umask, and it does not hurt twice.
+/// The caller of a request that creates an inode. Without ACLs the kernel has applied the umask already, and applying
+/// it twice is harmless.
 pub(super) fn maker(request: &Request, umask: u32) -> Caller {
     Caller { umask, ..caller(request) }
 }
 
-/// Who asks for an ioctl.
+/// The caller of an ioctl. Its capabilities are read only for a privileged ioctl.
 pub(super) fn asker(request: &Request, wanted: &Ioctl) -> Asker {
     let capabilities =
         if wanted.is_privileged() { capabilities::of(request.pid(), request.uid()) } else { Capabilities::default() };
     Asker { process: process(request), capabilities }
 }
 
-/// How an attribute is to be set. The kernel's own verdict on the setgid bit would come with an extension of the request
-/// that fuser misreads.
+/// The options of a SETXATTR. The kernel reports whether to clear the setgid bit only in the extended request, which
+/// fuser misreads.
 pub(super) fn set_xattr(request: &Request, name: &[u8], flags: i32) -> Result<SetXattr, Errno> {
     Ok(SetXattr {
         mode: linux::xattr_mode(flags.cast_unsigned())?,
@@ -49,7 +50,7 @@ pub(super) fn set_xattr(request: &Request, name: &[u8], flags: i32) -> Result<Se
     })
 }
 
-/// `ino` is what `stat` shows, and where fuser has one number for both, the kernel's name for the inode as well.
+/// `ino` is the inode number that stat(2) shows. In an entry, fuser uses the same field as the FUSE node ID.
 pub(super) fn file_attr(attr: &Attr, ino: u64) -> FileAttr {
     FileAttr {
         ino: INodeNo(ino),
@@ -70,7 +71,7 @@ pub(super) fn file_attr(attr: &Attr, ino: u64) -> FileAttr {
     }
 }
 
-/// The attributes of nothing.
+/// Placeholder attributes for a negative entry.
 pub(super) fn no_attr() -> FileAttr {
     let never = std::time::SystemTime::UNIX_EPOCH;
     FileAttr {

@@ -1,5 +1,5 @@
-//! The transport that speaks through fuser 0.18: a second reader of the same protocol, against which the native one is
-//! checked. What it cannot do is listed in docs/internals/testing.md.
+//! The transport that uses the fuser 0.18 library: an independent implementation of the protocol, against which tests
+//! check the native transport. docs/internals/testing.md lists its limits.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -17,42 +17,42 @@ mod transport;
 
 use transport::FuserTransport;
 
-/// A connection whose opening messages have been exchanged.
+/// A connection that has completed the INIT handshake.
 pub(super) struct FuserSession<S: Service> {
     inner: fuser::Session<FuserTransport<S>>,
     notifications: OwnedFd,
 }
 
 impl<S: Service> FuserSession<S> {
-    /// Agrees with the kernel on what both can do.
+    /// Performs the INIT handshake.
     ///
     /// # Errors
-    /// What reading from or writing to the kernel reports.
+    /// Those of reading from or writing to `/dev/fuse`.
     pub(super) fn open(fuse: OwnedFd, service: Arc<S>, driver: Driver, options: TransportOptions) -> io::Result<Self> {
-        // fuser sends only some notifications, and hides what the kernel says to them.
+        // fuser supports only some notifications, and hides their errors.
         let notifications = fuse.try_clone()?;
         let transport = FuserTransport::new(service, driver, options);
         let mut config = fuser::Config::default();
         config.n_threads = Some(options.threads.max(1));
         config.clone_fd = true;
-        // Who may do what is checked by the kernel (default_permissions), not by fuser.
+        // The kernel checks permissions (`default_permissions`), so fuser admits all users.
         let inner = fuser::Session::from_fd(transport, fuse, fuser::SessionACL::All, config)?;
         Ok(Self { inner, notifications })
     }
 
-    /// For telling the kernel something without being asked.
+    /// A sender of notifications on this connection.
     pub(super) fn notifier(&self) -> Option<Notifier> {
         let channel = Channel::new(self.notifications.try_clone().ok()?);
         Some(Notifier::new(Arc::new(channel), Arc::<Retrievals>::default()))
     }
 
-    /// Serves requests until the filesystem is not mounted any more.
+    /// Serves requests until the filesystem is unmounted.
     ///
     /// # Errors
-    /// What reading from the kernel reports, other than the end of the mount.
+    /// Those of reading from `/dev/fuse`, except the ones that signal an unmount.
     pub(super) fn run(self) -> io::Result<()> {
         match self.inner.run() {
-            // The end too: the connection was aborted in the moment in which a request was taken from it.
+            // Also a normal end: the connection was aborted during the read of a request.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
             ended => ended,
         }

@@ -1,13 +1,13 @@
-//! Times on their way through fuser, which misreads those before 1970.
+//! Converts timestamps to and from fuser, which misreads those before 1970.
 
 use std::time::{Duration, SystemTime};
 
 use fs_core::attr::Timestamp;
 
-/// What the kernel sent, from what fuser 0.18 made of it.
+/// Recovers the timestamp that the kernel sent from the time that fuser 0.18 computed.
 ///
-/// The kernel sends −1.5 s as (−2 s, +0.5 s). fuser subtracts both parts from 1970 and arrives at −2.5 s. The two parts
-/// are still there, so this takes them apart the same way.
+/// The kernel sends −1.5 s as (−2 s, +0.5 s). fuser subtracts both parts from 1970 and arrives at −2.5 s. No
+/// information is lost, so this function splits the result the same way.
 pub(super) fn received(time: SystemTime) -> Timestamp {
     match time.duration_since(SystemTime::UNIX_EPOCH) {
         Ok(after) => Timestamp { sec: i64::try_from(after.as_secs()).unwrap_or(i64::MAX), nsec: after.subsec_nanos() },
@@ -20,7 +20,7 @@ pub(super) fn received(time: SystemTime) -> Timestamp {
     }
 }
 
-/// The time that fuser turns into exactly this timestamp. Towards the kernel its formula is right.
+/// The time that fuser encodes as exactly this timestamp. Its formula for replies is correct.
 pub(super) fn to_send(time: Timestamp) -> SystemTime {
     let seconds = Duration::from_secs(time.sec.unsigned_abs());
     let whole = if time.sec < 0 {
@@ -28,7 +28,7 @@ pub(super) fn to_send(time: Timestamp) -> SystemTime {
     } else {
         SystemTime::UNIX_EPOCH.checked_add(seconds)
     };
-    // A disk can contain more than 10⁹ nanoseconds; the result is then a later time, or none.
+    // A dinode can contain more than 10⁹ nanoseconds. The result is then a later time, or 1970 on overflow.
     whole
         .and_then(|time_whole| time_whole.checked_add(Duration::from_nanos(time.nsec.into())))
         .unwrap_or(SystemTime::UNIX_EPOCH)
@@ -38,7 +38,7 @@ pub(super) fn to_send(time: Timestamp) -> SystemTime {
 mod tests {
     use super::*;
 
-    /// What fuser 0.18 does with the two parts that the kernel sends.
+    /// The time that fuser 0.18 computes from the kernel's two fields.
     fn misread(sec: i64, nsec: u32) -> SystemTime {
         if sec >= 0 {
             SystemTime::UNIX_EPOCH + Duration::new(sec.cast_unsigned(), nsec)
@@ -47,7 +47,7 @@ mod tests {
         }
     }
 
-    /// What fuser 0.18 sends for a time.
+    /// The two fields that fuser 0.18 sends for a time.
     fn sent(time: SystemTime) -> (i64, u32) {
         match time.duration_since(SystemTime::UNIX_EPOCH) {
             Ok(after) => (i64::try_from(after.as_secs()).unwrap(), after.subsec_nanos()),

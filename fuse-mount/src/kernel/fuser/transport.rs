@@ -1,6 +1,6 @@
-//! The transport that speaks through fuser 0.18: callbacks in, reply objects out.
+//! Implements fuser's `Filesystem` callbacks on top of a `Service`.
 //!
-//! Every callback copies what the request borrows, starts one handler, and sends its result.
+//! Each callback copies the borrowed arguments of its request, starts one handler, and replies with the result.
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -26,17 +26,18 @@ use super::super::{Errno, Found, Reader, TransportOptions, linux};
 use super::answer::{open_flags, send_attributes, send_entry, send_nothing, send_sized};
 use super::convert;
 
-/// Handles of files mean nothing here: an inode's number says all.
+/// This transport uses no file handles; the node ID identifies the file.
 const NO_HANDLE: FileHandle = FileHandle(0);
-/// Names with attributes that are looked up for one answer: how many it has room for is not told.
+/// The number of entries to look up for one READDIRPLUS reply. fuser does not reveal the size of its buffer.
 const LISTED_MAX: usize = 128;
 
-/// What is asked of the kernel, where it offers it. Left out on purpose:
-/// the writeback cache (the kernel would own sizes and times), opens without a request (O_TRUNC and the last close get
-/// lost), locks (on one node the kernel's own are right and can be interrupted), and extended setxattr requests (fuser
-/// accepts the flag and then misreads every one of them). Nor that the daemon takes setuid away (the kernel would
-/// go on believing the mode that it knows), nor that O_TRUNC comes with the open (the kernel would send it before it has
-/// found out that the file is being executed).
+/// The capabilities that are requested if the kernel offers them. These are omitted on purpose:
+/// * `WRITEBACK_CACHE`: the kernel would own sizes and times.
+/// * `NO_OPEN_SUPPORT`: the daemon would miss `O_TRUNC` and the last close.
+/// * File locks: on one node the kernel's own are correct and interruptible.
+/// * `SETXATTR_EXT`: fuser accepts the flag and then misreads every SETXATTR.
+/// * `HANDLE_KILLPRIV`: after the daemon has cleared setuid, the kernel would keep its cached mode.
+/// * `ATOMIC_O_TRUNC`: the kernel would send the truncation before it notices that the file is being executed.
 const WANTED: InitFlags = InitFlags::FUSE_ASYNC_READ
     .union(InitFlags::FUSE_EXPORT_SUPPORT)
     .union(InitFlags::FUSE_BIG_WRITES)
@@ -48,8 +49,8 @@ const WANTED: InitFlags = InitFlags::FUSE_ASYNC_READ
     .union(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
     .union(InitFlags::FUSE_EXPLICIT_INVAL_DATA);
 
-/// The same for access control lists. One does not go without the other: with the umask applied by the kernel, what a
-/// directory hands down would come out wrong.
+/// The additional capabilities for ACLs. Both are needed: if the kernel applied the umask, a directory's default ACL
+/// would be inherited incorrectly.
 const WANTED_FOR_ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MASK);
 
 pub(super) struct FuserTransport<S> {
@@ -63,7 +64,7 @@ impl<S: Service> FuserTransport<S> {
         Self { service, driver, options }
     }
 
-    /// Starts what `start` makes of the service.
+    /// Starts the operation that `start` builds from the service.
     fn drive<F: Future<Output = ()> + Send + 'static>(&self, start: impl FnOnce(Arc<S>) -> F) {
         self.driver.drive(start(Arc::clone(&self.service)));
     }
@@ -91,7 +92,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         self.drive(|service| async move {
             match service.lookup(parent.into(), &name).await {
                 Ok(Found::Entry(entry)) => send_entry(reply, Ok(entry)),
-                // Inode 0 says that the name does not exist, and for how long the kernel may believe it.
+                // Inode 0 makes a negative dentry with the timeout `valid`.
                 Ok(Found::Nothing { valid }) => reply.entry(&valid, &convert::no_attr(), Generation(0)),
                 Err(errno) => reply.error(errno.into()),
             }
@@ -132,7 +133,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             size_bytes: size,
             atime: atime.map(convert::new_time),
             mtime: mtime.map(convert::new_time),
-            // The kernel does that by a request of its own.
+            // The kernel clears setuid and setgid by a separate SETATTR.
             drop_privileges: false,
             counts_as: None,
         };
@@ -300,9 +301,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         });
     }
 
-    // OPENDIR, RELEASE and RELEASEDIR: fuser's answers are right, there is nothing to give back.
+    // fuser's default replies to OPENDIR, RELEASE and RELEASEDIR are correct, because there is no handle to free.
 
-    /// Nothing is kept back until a file is closed, so the kernel need not announce it.
+    /// No work is deferred to close(2). After ENOSYS the kernel sends no further FLUSH.
     fn flush(&self, _request: &Request, _ino: INodeNo, _handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
         reply.error(Errno::NOSYS.into());
     }
@@ -473,8 +474,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         });
     }
 
-    // What follows is left to the kernel, which does it by itself after the first refusal. ACCESS, locks and BMAP are not
-    // sent to a mount like ours; fuser refuses them as well.
+    // After the first ENOSYS the kernel handles POLL itself. It sends no ACCESS, lock or BMAP request to such a mount,
+    // and fuser's defaults refuse those too.
 
     fn poll(
         &self,
@@ -506,7 +507,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             return reply.error(Errno::INVAL.into());
         }
         let caller = convert::caller(request);
-        // The answer has 32 bits; the form with more is not known to fuser, and the kernel then uses this one.
+        // The reply has a 32-bit count. fuser does not know `COPY_FILE_RANGE_64`, so the kernel falls back to this
+        // request.
         let length = length.min(u64::from(u32::MAX));
         self.drive(|service| async move {
             let (source, target) = ((source.into(), source_offset), (target.into(), target_offset));

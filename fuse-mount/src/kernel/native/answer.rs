@@ -1,4 +1,4 @@
-//! Answers: from what a handler returns to the bytes that the kernel gets.
+//! Encodes the results of handlers as FUSE replies, and sends them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::intercept::{OnChange, Pending};
 
 const NSEC_MAX: u32 = 999_999_999;
 
-/// The answer that a request waits for. Dropped without one, it says that the request failed.
+/// The reply that the kernel awaits for one request. If it is dropped unsent, the request fails with EIO.
 #[derive(Debug)]
 pub(crate) struct Reply {
     channel: Arc<Channel>,
@@ -37,13 +37,13 @@ impl Reply {
         Self { channel: Arc::clone(channel), requests: Arc::clone(requests), unique, answered: false, tracked: None }
     }
 
-    /// The same for an intercepted request.
+    /// Attaches the interceptor's state of the request, if the session has an interceptor.
     pub(super) fn tracking(mut self, tracked: Option<Box<dyn Pending>>) -> Self {
         self.tracked = tracked;
         self
     }
 
-    /// Returns when the request may be executed. `None`: it has failed.
+    /// Waits until the interceptor admits the request. `None`: it has refused it, and the error has been sent.
     pub(super) async fn admitted(mut self) -> Option<Self> {
         if let Some(tracked) = &mut self.tracked
             && let Err(errno) = tracked.admit().await
@@ -70,7 +70,7 @@ impl Reply {
         self.tracked.is_some()
     }
 
-    /// Passes a reference to the kernel.
+    /// Lets the interceptor record the inode reference that this reply gives to the kernel. Returns the entry to send.
     pub(super) fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
         self.tracked.as_ref().map_or(*entry, |tracked| tracked.bind(entry, listed))
     }
@@ -95,7 +95,7 @@ impl Reply {
         self.send(0, &[value.as_bytes()]);
     }
 
-    /// What `give` makes of a result that is good.
+    /// Replies with the error, or passes the value to `send`.
     pub(super) fn result<T>(self, result: Result<T, Errno>, give: impl FnOnce(Self, T)) {
         match result {
             Ok(value) => give(self, value),
@@ -112,7 +112,7 @@ impl Reply {
         self.value(&entry_out(&entry));
     }
 
-    /// There is no such name, and the kernel may believe it for a while.
+    /// Replies with a negative entry that has the timeout `valid`.
     pub(super) fn no_entry(self, valid: Duration) {
         let valid = self.tracked.as_ref().map_or(valid, |tracked| tracked.limit(valid));
         let (entry_valid, entry_valid_nsec) = (valid.as_secs(), valid.subsec_nanos());
@@ -135,7 +135,7 @@ impl Reply {
         self.value(&reply);
     }
 
-    /// With a handle, the kernel caches the directory's listing.
+    /// Replies to OPENDIR. With a handle, the kernel caches the directory's readdir results.
     pub(super) fn opened_directory(self, handle: Option<u64>) {
         let open_flags = handle.map_or(0, |_| open::CACHE_DIR | open::KEEP_CACHE);
         let fh = self.open(None, handle.unwrap_or(0));
@@ -156,13 +156,13 @@ impl Reply {
         self.value(&CopyFileRangeOut { bytes_copied });
     }
 
-    /// An ioctl that has succeeded, with what it returns.
+    /// Replies to a successful ioctl with its output.
     pub(super) fn ioctl(mut self, data: &[u8]) {
         let header = IoctlOut { result: 0, flags: 0, in_iovs: 0, out_iovs: 0 };
         self.send(0, &[header.as_bytes(), data]);
     }
 
-    /// Of a file; 0: there is none.
+    /// Replies to BMAP with a device block; 0 if the offset is not mapped.
     pub(super) fn block(self, block: u64) {
         self.value(&BmapOut { block });
     }
@@ -186,7 +186,8 @@ impl Reply {
         });
     }
 
-    /// A value or a list of names: its length if no room is offered, else all of it or nothing.
+    /// Replies to GETXATTR or LISTXATTR: with the length if `buffer_bytes` is 0, otherwise with the whole value or
+    /// ERANGE.
     pub(super) fn xattr(self, value: &[u8], room_bytes: u32) {
         match u32::try_from(value.len()) {
             Ok(size) if room_bytes == 0 => self.value(&GetxattrOut { size, padding: 0 }),
@@ -195,7 +196,7 @@ impl Reply {
         }
     }
 
-    /// The lock that stands in the way, or that none does.
+    /// Replies to GETLK with the conflicting lock, or with `F_UNLCK` if there is none.
     pub(super) fn lock(self, found: Option<Lock>, asked: Lock) {
         let lock = found.unwrap_or(Lock { kind: LockKind::Unlock, ..asked });
         let kind = match lock.kind {
@@ -208,7 +209,7 @@ impl Reply {
 
     fn send(&mut self, error: i32, parts: &[&[u8]]) {
         self.answered = true;
-        // Before the answer: the number may be used again as soon as the kernel has it.
+        // This precedes the reply, because the kernel may reuse the request ID as soon as it has that.
         self.requests.end(self.unique);
         match self.tracked.take() {
             Some(tracked) => tracked.reply(-error, &|errno| self.write(-errno, if errno == 0 { parts } else { &[] })),
@@ -219,9 +220,9 @@ impl Reply {
     fn write(&self, error: i32, parts: &[&[u8]]) {
         let Err(failed) = self.channel.send(self.unique, error, parts) else { return };
         match failed.raw_os_error().map(rustix::io::Errno::from_raw_os_error) {
-            // Nobody waits any more, or the filesystem is not mounted any more.
+            // The kernel no longer waits for the request, or the filesystem has been unmounted.
             Some(rustix::io::Errno::NOENT | rustix::io::Errno::NODEV) => {}
-            // Whoever waits must not wait for ever.
+            // Without a valid reply the requesting process would hang.
             _ => {
                 tracing::error!(error = %failed, "the kernel rejected a FUSE reply; the request fails with EIO");
                 self.channel.send(self.unique, -Errno::IO.0, &[]).ok();
@@ -239,7 +240,7 @@ impl Drop for Reply {
 }
 
 fn nsec(time: Timestamp) -> u32 {
-    // A disk can say more.
+    // A dinode can hold a larger value.
     time.nsec.min(NSEC_MAX)
 }
 
@@ -285,7 +286,7 @@ fn open_out(opened: Opened) -> OpenOut {
     OpenOut { fh: opened.handle, open_flags, backing_id: 0 }
 }
 
-/// The answer to READDIR and READDIRPLUS while it grows.
+/// The buffer in which a READDIR or READDIRPLUS reply is built.
 #[derive(Debug)]
 pub(super) struct Listing {
     bytes: Vec<u8>,
@@ -293,29 +294,29 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// An answer of at most `len_max` bytes.
+    /// An empty reply that can grow to `len_max` bytes.
     pub(super) fn new(len_max: usize) -> Self {
         Self { bytes: Vec::with_capacity(len_max), len_max }
     }
 
-    /// Adds a name. False if it has no room.
+    /// Adds an entry. Returns false if it does not fit.
     pub(super) fn add(&mut self, entry: &DirEntry) -> bool {
         self.add_record(dirent(entry).as_bytes(), &entry.name)
     }
 
-    /// Adds a name and what it leads to. False if it has no room.
+    /// Adds an entry with its inode's attributes. Returns false if it does not fit.
     pub(super) fn add_with_attributes(&mut self, name: &DirEntry, entry: &Entry) -> bool {
         let record = Direntplus { entry: entry_out(entry), dirent: dirent(name) };
         self.add_record(record.as_bytes(), &name.name)
     }
 
-    /// Whether [`Listing::add_with_attributes`] would succeed.
+    /// Whether [`DirentBuffer::add_with_attributes`] would succeed.
     pub(super) const fn has_room_for(&self, name: &DirEntry) -> bool {
         (self.bytes.len() + size_of::<Direntplus>() + name.name.len()).next_multiple_of(RECORD_ALIGN_BYTES)
             <= self.len_max
     }
 
-    /// How many names with attributes fit at most.
+    /// An upper bound on the number of entries with attributes that fit.
     pub(super) const fn count_max(&self) -> usize {
         self.len_max / size_of::<Direntplus>()
     }
@@ -331,7 +332,7 @@ impl Listing {
         true
     }
 
-    /// What was added.
+    /// The encoded entries.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }

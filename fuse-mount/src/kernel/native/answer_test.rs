@@ -6,7 +6,7 @@ use fs_core::attr::FileKind;
 use super::super::super::NodeId;
 use super::*;
 
-/// A reply whose bytes end in a pipe.
+/// A reply that is written to a pipe.
 fn reply() -> (Reply, std::io::PipeReader) {
     let (reader, writer) = std::io::pipe().unwrap();
     let channel = Arc::new(Channel::new(writer.into()));
@@ -14,7 +14,7 @@ fn reply() -> (Reply, std::io::PipeReader) {
     (Reply::new(&channel, &Arc::default(), 0x22, wish), reader)
 }
 
-/// What an answer consists of: its error, and what follows the header.
+/// Lets `send` reply, and returns the error field and the bytes after the header.
 fn answered(give: impl FnOnce(Reply)) -> (i32, Vec<u8>) {
     let (reply, mut reader) = reply();
     give(reply);

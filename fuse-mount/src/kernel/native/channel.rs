@@ -1,6 +1,6 @@
-//! A descriptor of /dev/fuse: requests in, answers out.
+//! Reads requests from a descriptor of `/dev/fuse`, and writes replies to it.
 
-// Reading into memory that has no content yet, and the ioctl of /dev/fuse, cannot be said in safe Rust.
+// Safe Rust can express neither a read into uninitialized memory nor the ioctl of /dev/fuse.
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
@@ -19,16 +19,17 @@ use super::abi::requests::{InHeader, WriteIn};
 /// Attaches a new descriptor to the connection of another one.
 const CLONE: Opcode = opcode::read::<u32>(229, 0);
 
-/// What stands before the data of a WRITE, in bytes.
+/// The length of the headers that precede the data of a WRITE, in bytes.
 const HEAD_BYTES: usize = size_of::<InHeader>() + size_of::<WriteIn>();
 
-/// Data from this size on is handed over in the buffer that it arrived in. Below, copying it is cheaper than a new buffer.
+/// WRITE data of at least this size keeps the buffer in which it arrived. For less, a copy is cheaper than a new
+/// buffer.
 const HAND_OVER_FROM_BYTES: usize = 128 << 10;
 
-/// Most parts of one answer: its header, and two of its own.
+/// The maximum number of parts of a reply: the header and two others.
 const PARTS_MAX: usize = 3;
 
-/// A descriptor. An answer goes out through the one that its request came in by.
+/// A descriptor of `/dev/fuse`. A reply must be written to the descriptor from which its request was read.
 #[derive(Debug)]
 pub(crate) struct Channel {
     fuse: OwnedFd,
@@ -36,7 +37,7 @@ pub(crate) struct Channel {
     model: Option<Box<dyn Replies>>,
 }
 
-/// A model of the kernel.
+/// Receives the replies in a simulation, as a model of the kernel.
 pub trait Replies: std::fmt::Debug + Send + Sync {
     /// Returns whether the kernel waits for the request.
     fn reply(&self, unique: u64, errno: i32, body: Vec<u8>) -> bool;
@@ -48,7 +49,7 @@ pub(crate) enum Received {
     /// A request of this many bytes.
     Request(usize),
     Nothing,
-    /// The filesystem is not mounted any more.
+    /// The filesystem has been unmounted, or the connection aborted.
     End,
 }
 
@@ -70,10 +71,10 @@ impl Channel {
         Ok(Self { fuse, model: None })
     }
 
-    /// Waits for the next request: how many bytes it has. `None` when the filesystem is not mounted any more.
+    /// Waits for the next request, and returns its length. `None`: the filesystem has been unmounted.
     ///
     /// # Errors
-    /// What the operating system reports; EPERM if nothing was ever mounted through this descriptor.
+    /// Those of readv(2); EPERM if this descriptor has never been used for a mount.
     pub(super) fn receive(&self, buffer: &mut Buffer) -> io::Result<Option<usize>> {
         loop {
             match self.receive_into(buffer, &[])? {
@@ -87,22 +88,22 @@ impl Channel {
     /// Reads once. Unless `slot` is empty, the kernel writes the start of the request there, and `buffer` gets a copy.
     ///
     /// # Errors
-    /// As [`Channel::receive`].
+    /// As [`FuseChannel::receive`].
     pub(crate) fn receive_into(&self, buffer: &mut Buffer, slot: &[AtomicU64]) -> io::Result<Received> {
         match buffer.read_from(&self.fuse, slot) {
             Ok(len) => Ok(Received::Request(len)),
-            // The other one if the connection is aborted in the moment in which a request is taken from it.
+            // ECONNABORTED: the connection was aborted during the read of a request.
             Err(Errno::NODEV | Errno::CONNABORTED) => Ok(Received::End),
-            // The last two: somebody else took it, or its process gave up, in the same moment.
+            // EAGAIN and ENOENT: another thread took the request, or its process was interrupted, during the read.
             Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => Ok(Received::Nothing),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Sends an answer or a notification.
+    /// Sends a reply or a notification.
     ///
     /// # Errors
-    /// What the operating system reports: for an answer, ENOENT if nobody waits for it any more.
+    /// Those of writev(2). For a reply, ENOENT means that the kernel no longer waits for it.
     pub(crate) fn send(&self, unique: u64, error: i32, parts: &[&[u8]]) -> io::Result<()> {
         if let Some(model) = &self.model {
             return if model.reply(unique, -error, parts.concat()) { Ok(()) } else { Err(Errno::NOENT.into()) };
@@ -116,7 +117,7 @@ impl Channel {
         }
         debug_assert!(parts.len() < PARTS_MAX, "an answer of more parts than there is room for");
         let used = slices.get(..=parts.len()).unwrap_or(&slices);
-        // One call is one message: the kernel takes all of it, or refuses it.
+        // One call is one message: the kernel accepts all of it or none.
         rustix::io::writev(&self.fuse, used)?;
         Ok(())
     }
@@ -128,8 +129,8 @@ impl AsFd for Channel {
     }
 }
 
-/// Where a request arrives: what precedes the data of a WRITE in one place, the data in another, so that the data can be
-/// handed on as it is.
+/// The buffer for one request. The headers of a WRITE go to `head` and its data to `rest`, so that a handler can take
+/// the data without a copy.
 #[derive(Debug)]
 pub(crate) struct Buffer {
     head: [u8; HEAD_BYTES],
@@ -142,7 +143,8 @@ pub(crate) struct Buffer {
 impl Buffer {
     /// For requests with up to `write_max_bytes` of data.
     pub(crate) fn new(write_max_bytes: u32) -> Self {
-        // Other requests are longer than data by their arguments: two names, or an extended attribute.
+        // Other requests can be longer than a small `write_max_bytes`: they may have two names, or an extended
+        // attribute.
         let data = usize::try_from(write_max_bytes).unwrap_or(READ_BUFFER_MIN_BYTES);
         let rest_bytes = data.max(READ_BUFFER_MIN_BYTES);
         Self { head: [0; HEAD_BYTES], head_len: 0, rest: Vec::new(), rest_bytes, joined: Vec::new() }
@@ -172,8 +174,8 @@ impl Buffer {
         let copied = start.iov_len.checked_sub(HEAD_BYTES).filter(|len| *len <= self.rest_bytes).ok_or(Errno::INVAL)?;
         let after = self.rest.as_mut_ptr().wrapping_add(copied);
         let parts = [start, libc::iovec { iov_base: after.cast(), iov_len: self.rest_bytes - copied }];
-        // SAFETY: both parts are atomics or memory of this buffer that nobody else refers to, as long as they say:
-        // `rest` has room for `rest_bytes`. The kernel only writes to them.
+        // SAFETY: each part is either atomics or unaliased memory of this buffer, and is valid for its length: `rest`
+        // has capacity for `rest_bytes`. The kernel only writes to them.
         let read = unsafe { libc::readv(fuse.as_raw_fd(), parts.as_ptr(), 2) };
         let len = usize::try_from(read)
             .map_err(|_| Errno::from_raw_os_error(io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)))?;
@@ -194,17 +196,17 @@ impl Buffer {
         self.head.get(..self.head_len).unwrap_or_default()
     }
 
-    /// How many bytes follow what precedes the data of a WRITE.
+    /// The length of a WRITE's data.
     pub(super) fn data_len(&self) -> usize {
         self.rest.len()
     }
 
-    /// What follows the header, up to the data of a WRITE.
+    /// The arguments of a WRITE, between its header and its data.
     pub(super) fn body_of_write(&self) -> &[u8] {
         self.head().get(size_of::<InHeader>()..).unwrap_or_default()
     }
 
-    /// What follows the header, all of it.
+    /// All bytes after the header.
     pub(super) fn body(&mut self) -> &[u8] {
         if self.rest.is_empty() {
             return self.body_of_write();
@@ -310,7 +312,7 @@ mod tests {
         let channel = Channel::new(fuse);
         let mut buffer = Buffer::new(4096);
 
-        // Without this flag the kernel gives this answer too, but only if it is aborted in the right moment.
+        // Without `ABORT_ERROR` the kernel returns ECONNABORTED only if the abort races with a read.
         let len = channel.receive(&mut buffer).unwrap().unwrap();
         let unique = decode::header(buffer.head(), len).unwrap().unique;
         let flags = u32::try_from(init::ABORT_ERROR).unwrap();

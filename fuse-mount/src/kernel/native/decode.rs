@@ -1,8 +1,8 @@
-//! From bytes to requests.
+//! Decodes the bytes of FUSE requests.
 //!
-//! Laws
-//! * Total: whatever arrives becomes a request or an error. Nothing panics, and no more is allocated than arrived.
-//! * A request is refused by itself; only a header that cannot be read makes the connection unusable.
+//! Invariants:
+//! * Any input yields a request or an error. Nothing panics, and no allocation is larger than the input.
+//! * A malformed request fails alone. Only an invalid header makes the connection unusable.
 
 use fs_core::attr::{NewTime, SetAttr, Timestamp};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
@@ -18,16 +18,16 @@ use super::abi::requests::{
 };
 use super::request::{CopyFileRange, Header, Readdir, Request, Setattr, Write};
 
-/// What was agreed on in INIT, as far as it changes what requests look like or mean.
+/// The results of INIT that affect the layout or the meaning of requests.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Forms {
-    /// SETXATTR comes in its longer form.
+    /// SETXATTR has the extended layout.
     pub(super) setxattr_ext: bool,
     pub(super) protocol: Protocol,
 }
 
 impl Forms {
-    /// The representation that is passed to the next process.
+    /// The encoding in which the ledger passes this to the next daemon.
     pub(crate) fn to_word(self) -> u64 {
         let Protocol { minor, maps_direct_opens, orders_writeback } = self.protocol;
         let flags = [self.setxattr_ext, maps_direct_opens, orders_writeback];
@@ -41,7 +41,7 @@ impl Forms {
     }
 }
 
-/// The header cannot be right, so nothing more that arrives can be understood.
+/// A request's header is invalid, so no later request can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("FUSE request length mismatch: read {arrived} bytes, but the header says {said}")]
 pub(super) struct Unusable {
@@ -49,30 +49,30 @@ pub(super) struct Unusable {
     said: usize,
 }
 
-/// A request that cannot be served.
+/// The reason why a request cannot be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// Too short, or its parts do not fit together.
+    /// It is too short, or its fields are inconsistent.
     Malformed,
-    /// A kind that is not known, or that only others than us can serve.
+    /// Its opcode is unknown, or does not apply to this filesystem.
     Unknown,
 }
 
-/// The header of a request, of which `len_bytes` have arrived in all. `head` is its beginning.
+/// Decodes the header of a request of `len_bytes` that starts with `head`.
 ///
 /// # Errors
-/// [`Unusable`]
+/// [`InvalidHeader`]
 pub(super) fn header(head: &[u8], len_bytes: usize) -> Result<Header, Unusable> {
     let (raw, _) = InHeader::read_from_prefix(head).map_err(|_| Unusable { arrived: len_bytes, said: 0 })?;
     let said = usize::try_from(raw.len).unwrap_or(usize::MAX);
     if said == len_bytes { Ok(raw.into()) } else { Err(Unusable { arrived: len_bytes, said }) }
 }
 
-/// The request behind a header. For WRITE, `body` ends where the data begins, of which `data_len_bytes` have arrived;
-/// all others have everything in `body`.
+/// Decodes the arguments of a request. For WRITE, `body` ends before the data, which has `data_len_bytes`. For all
+/// other requests it is everything after the header.
 ///
 /// # Errors
-/// [`Refused`]
+/// [`DecodeError`]
 pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms: Forms) -> Result<Request, Refused> {
     let take = &mut Arguments { rest: body };
     Ok(match header.opcode {
@@ -154,7 +154,7 @@ pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms
         }
         Opcode::TMPFILE => {
             let CreateIn { flags, mode, umask, .. } = take.take()?;
-            // The name says nothing.
+            // The name is a placeholder.
             take.name()?;
             Request::Tmpfile { mode, umask, flags }
         }
@@ -196,12 +196,13 @@ pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms
         }
         Opcode::SYNCFS => Request::Syncfs,
         Opcode::STATX => Request::Statx,
-        // INIT comes once, and is read elsewhere. Mappings need a device that shares memory, CUSE is not a filesystem.
+        // `init.rs` reads the only INIT. SETUPMAPPING and REMOVEMAPPING need a DAX device, and CUSE is not a
+        // filesystem.
         _ => return Err(Refused::Unknown),
     })
 }
 
-/// What follows a header. No feature that adds an extension is negotiated.
+/// A cursor over the bytes after a header. No feature that adds an extension is negotiated.
 struct Arguments<'a> {
     rest: &'a [u8],
 }
@@ -220,7 +221,7 @@ impl<'a> Arguments<'a> {
         Ok(bytes)
     }
 
-    /// A string that a zero byte ends.
+    /// Takes a NUL-terminated string.
     fn name(&mut self) -> Result<Vec<u8>, Refused> {
         let end = self.rest.iter().position(|byte| *byte == 0).ok_or(Refused::Malformed)?;
         let (name, rest) = self.rest.split_at_checked(end).ok_or(Refused::Malformed)?;
@@ -228,7 +229,7 @@ impl<'a> Arguments<'a> {
         Ok(name.to_vec())
     }
 
-    /// As many pairs as were announced. They are counted by what has arrived, not by what was announced.
+    /// Takes the pairs of a BATCH_FORGET. The count is checked against the input before anything is allocated.
     fn batch(&mut self) -> Result<Vec<(NodeId, u64)>, Refused> {
         let count = self.take::<BatchForgetIn>()?.count;
         let len = count.checked_mul(16).ok_or(Refused::Malformed)?;
@@ -279,7 +280,7 @@ impl<'a> Arguments<'a> {
     }
 
     fn lock(&mut self) -> Result<(u64, Lock), Refused> {
-        /// Kinds of locks in Linux.
+        /// `F_RDLCK`, `F_WRLCK` and `F_UNLCK`.
         const SHARED: u32 = 0;
         const EXCLUSIVE: u32 = 1;
         const UNLOCK: u32 = 2;
@@ -294,7 +295,7 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// A value that counts only if a flag says so.
+/// `value`, if `flags` marks it as valid.
 fn given(flags: u32, flag: u32, value: u64) -> Option<u64> {
     (flags & flag != 0).then_some(value)
 }

@@ -3,7 +3,7 @@ use super::*;
 
 use test_kit::Rng;
 
-/// Bytes of a message, written down field by field.
+/// Builds the bytes of a message field by field.
 #[derive(Default, Clone)]
 struct Bytes(Vec<u8>);
 
@@ -41,7 +41,7 @@ fn message(opcode: Opcode, body: &Bytes, extensions_len: u16) -> Vec<u8> {
     header.raw(&body.0).0
 }
 
-/// Decodes as a thread does that has read these bytes.
+/// Decodes `message` as a reading thread would.
 fn decode(message: &[u8], forms: Forms) -> Option<Result<Request, Refused>> {
     let header = header(&message[..message.len().min(80)], message.len()).ok()?;
     let body = message.get(40..).unwrap_or_default();
@@ -118,7 +118,7 @@ fn samples() -> Vec<(Opcode, Bytes)> {
     ]
 }
 
-/// What is never served: it comes first and only once, needs shared memory, or is not of a filesystem.
+/// The opcodes that the decoder rejects: INIT comes only once, mappings need DAX, and CUSE is not a filesystem.
 const UNSERVED: [Opcode; 6] = [
     Opcode::INIT,
     Opcode::SETUPMAPPING,

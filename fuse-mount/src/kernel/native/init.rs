@@ -1,4 +1,4 @@
-//! The first exchange: which revision of the protocol is spoken, and what both sides can do.
+//! Performs the INIT handshake, which negotiates the protocol version and the capabilities.
 
 use std::io;
 
@@ -14,7 +14,7 @@ use super::abi::{MAJOR, MINOR, MINOR_OLDEST};
 use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms};
 
-/// What is asked of the kernel, where it offers it. Reasons: docs/internals/filesystem.md.
+/// The capabilities that are requested if the kernel offers them. docs/internals/filesystem.md gives the reasons.
 const WANTED: u64 = init::ASYNC_READ
     | init::REQUEST_TIMEOUT
     | init::ASYNC_DIO
@@ -30,16 +30,16 @@ const WANTED: u64 = init::ASYNC_READ
     | init::HANDLE_KILLPRIV_V2
     | init::EXT;
 
-/// Asked for as well for access control lists. The first two do not go one without the other: with the umask applied by the
-/// kernel, what a directory hands down would come out wrong. The last brings the kernel's verdict on the setgid bit.
+/// The additional capabilities for ACLs. The first two belong together: if the kernel applied the umask, a directory's
+/// default ACL would be inherited incorrectly. With the third, the kernel reports whether to clear the setgid bit.
 const ACLS: u64 = init::POSIX_ACL | init::DONT_MASK | init::SETXATTR_EXT;
 
 /// Only for single-node mode. The kernel would keep symlinks without a timeout. After a peer's append it would also keep
 /// the zeroes with which it has filled the last page.
 const ALONE: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
 
-/// From this version on (Linux 6.16), a mapped page that is being written back counts as such until that has arrived. Before, the kernel forgot it
-/// at once when another node wanted it, and what it had sent of it came later: see [`super::late_writes`].
+/// From this version on (Linux 6.16), a mapped page stays under writeback until its WRITE has a reply. Older kernels
+/// send a copy, so an invalidation can return before the WRITE arrives: see [`super::late_writes`].
 const MINOR_WAITS_FOR_PAGES: u32 = 44;
 /// The oldest version (Linux 6.12) with which mappings of direct opens have been tested.
 const MINOR_MAPS_DIRECT: u32 = 41;
@@ -47,17 +47,17 @@ const MINOR_MAPS_DIRECT: u32 = 41;
 /// For [`Service::caches_shared`].
 const CACHES: u64 = init::AUTO_INVAL_DATA | init::CACHE_SYMLINKS;
 
-/// Asked for as well where locks are kept here.
+/// The additional capabilities for [`Service::has_locks`].
 const LOCKS: u64 = init::POSIX_LOCKS | init::FLOCK_LOCKS;
 
 const PAGE_MIN_BYTES: u32 = 4096;
 /// `IOV_MAX`.
 const SEGMENTS_MAX: u32 = 1024;
 
-/// How many INIT a kernel may send before it has understood which version is spoken.
+/// The limit on INIT requests. A kernel with a newer major version repeats INIT with the daemon's version.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// What the kernel says in INIT.
+/// The arguments of the kernel's INIT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Offer {
     major: u32,
@@ -66,12 +66,12 @@ struct Offer {
     flags: u64,
 }
 
-/// How INIT is answered.
+/// The daemon's decision about an INIT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Response {
-    /// From now on it is spoken like this.
+    /// The version and the capabilities are settled.
     Agreed { answer: InitOut, flags: u64 },
-    /// The kernel knows a newer version, and shall ask again in ours.
+    /// The kernel has a newer major version, and is to repeat INIT with the daemon's.
     AskAgain(InitOut),
     /// There is no common version.
     TooOld,
@@ -85,10 +85,10 @@ pub(super) fn optional(service: &impl Service) -> u64 {
         | flags(service.caches_shared(), CACHES)
 }
 
-/// Agrees with the kernel on what both can do.
+/// Performs the INIT handshake.
 ///
 /// # Errors
-/// What reading and writing report; `Unsupported` for a kernel that is too old; `InvalidData` if it sends something else.
+/// Those of reading and writing; `Unsupported` if the kernel is too old; `InvalidData` if it sends no valid INIT.
 pub(super) fn agree(
     channel: &Channel,
     buffer: &mut Buffer,
@@ -157,7 +157,7 @@ fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
     always | if options.acl { ACLS } else { 0 } | optional
 }
 
-/// Reads the arguments of INIT; those that came with later versions may be missing.
+/// Decodes the arguments of INIT. An older kernel omits the extended ones.
 fn offer(body: &[u8]) -> Option<Offer> {
     let (raw, rest) = InitIn::read_from_prefix(body).ok()?;
     let mut flags = u64::from(raw.flags);
@@ -197,7 +197,7 @@ fn answer(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> 
         max_readahead: offer.max_readahead,
         flags: u32::try_from(flags & u64::from(u32::MAX)).unwrap_or(0),
         max_background: options.background_max,
-        // Where the kernel begins to hold back readahead: at three quarters, as it does by itself.
+        // The kernel throttles readahead from here on. Three quarters is also its default.
         congestion_threshold: options.background_max / 4 * 3,
         max_write: options.write_max_bytes,
         // Times are kept to the nanosecond.

@@ -1,4 +1,4 @@
-//! The interface through which a higher layer records, defers and refuses the requests of a session.
+//! Defines the interface through which the `takeover` layer records, defers and refuses the requests of a session.
 
 use std::fmt::Debug;
 use std::io;
@@ -20,7 +20,7 @@ pub(crate) type Receipt = &'static [AtomicU64];
 
 /// Sees each request before the service does.
 pub(crate) trait Interceptor: Debug + Send + Sync {
-    /// The result of INIT. Calls `negotiate` unless an earlier process has done that.
+    /// The result of INIT. Calls `negotiate` unless an earlier daemon has done so.
     fn forms(&self, negotiate: &mut dyn FnMut() -> io::Result<Forms>) -> io::Result<Forms>;
     /// The threads that read requests.
     fn readers(&self) -> &Stoppable;
@@ -28,18 +28,19 @@ pub(crate) trait Interceptor: Debug + Send + Sync {
     fn replay(self: Arc<Self>, session: Arc<dyn Executor>) -> Next;
     /// Blocks until the requests that a pause has deferred have been started.
     fn await_replay(&self);
-    /// A record for the next request, and the memory into which the kernel writes the start of that request.
+    /// Allocates a record for the next request. Also returns the memory into which the kernel writes the start of that
+    /// request.
     fn reserve(&self) -> (Receipt, &'static [AtomicU64]);
     /// Whether the interceptor defers the request that has just been read.
     fn defers(&self, receipt: Receipt, buffer: &Buffer) -> bool;
     /// Checks a request that needs a reply, and translates its node IDs for the service.
     fn begin(self: Arc<Self>, receipt: Receipt, header: &mut Header, request: Option<&mut Request>)
     -> Box<dyn Pending>;
-    /// Ends any other request.
+    /// Frees the record of a request that is not passed to `begin`.
     fn end(&self, receipt: Receipt);
-    /// FORGET. Returns what to pass on to the service.
+    /// Handles a FORGET. Returns the node ID and the count to pass on to the service, if any.
     fn forget(&self, id: NodeId, count: u64) -> Option<(NodeId, u64)>;
-    /// INTERRUPT. Returns whether the request is deferred.
+    /// Records an INTERRUPT. Returns whether the interrupted request is deferred.
     fn interrupt(&self, unique: u64) -> bool;
     /// The kernel's node ID of the file that the service knows as `node`. `None`: the kernel does not know it.
     fn id_of(&self, node: NodeId) -> Option<NodeId>;
@@ -47,18 +48,20 @@ pub(crate) trait Interceptor: Debug + Send + Sync {
 
 /// An intercepted request, from its admission to its reply.
 pub(crate) trait Pending: Debug + Send + Sync {
-    /// Returns when the service may execute the request, or with the error of its reply.
+    /// Waits until the service may execute the request. On an error, the request fails with that error.
     fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>>;
-    /// Marks the request as having changed nothing. The result must be called when it begins to change the volume.
+    /// Marks the request as having changed nothing so far. The returned function must be called when the request begins
+    /// to change the volume.
     fn watch_change(&self) -> Option<OnChange>;
     /// Records a reference that the reply passes to the kernel, and returns the entry as the kernel is to see it.
     /// `listed` is its name in a READDIRPLUS.
     fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry;
-    /// The timeout that the reply may give to attributes, or to a missing entry.
+    /// Limits the timeout that the reply gives to attributes or to a negative entry.
     fn limit(&self, timeout: Duration) -> Duration;
-    /// Records a description of `created`, or else of the request's inode. Returns its handle, which is never 0.
+    /// Records an open file description of `created`, or else of the request's inode. Returns its handle, which is
+    /// never 0.
     fn open(&self, created: Option<NodeId>, handle: u64) -> u64;
-    /// Whether the data that a READ has found may reach the kernel.
+    /// Whether the data of a READ may be sent to the kernel.
     fn may_deliver(&self) -> BoxFuture<'_, bool>;
     /// Calls `send` with the error number of the reply, unless the request is left to the next process.
     fn reply(self: Box<Self>, errno: i32, send: &dyn Fn(i32));
@@ -66,7 +69,7 @@ pub(crate) trait Pending: Debug + Send + Sync {
 
 pub(crate) type OnChange = Box<dyn Fn() + Send + Sync>;
 
-/// The session, as an interceptor uses it.
+/// The part of a session that an interceptor uses to execute deferred requests.
 pub(crate) trait Executor: Send + Sync {
     /// Executes a deferred request.
     fn repeat(&self, receipt: Receipt, unique: u64, bytes: &[u8], is_interrupted: bool) -> Next;

@@ -1,11 +1,14 @@
-//! What kernels before Linux 6.16 still send of pages that they have forgotten. They write back copies of the pages that programs change in mappings, and
-//! do not wait for those when they are told to forget: a copy would land on what another node has written meanwhile. So whoever has made such a
-//! kernel forget pages waits here until no copy is on its way.
+//! Waits for *late writes*: writeback that reaches the daemon after the invalidation of its pages has returned.
 //!
-//! Requests arrive in the order in which the kernel sends them, as long as it need not hold back those that no process waits for
-//! ([`TransportOptions::background_max`](super::super::TransportOptions)). So it is asked for something behind them all; when that has come, and each thread
-//! has told what it had read, all copies are known here, and their ends can be waited for. With the answer to one the kernel may send the next copy
-//! of the same page: then all of this begins anew.
+//! Before Linux 6.16, the kernel writes back copies of dirty mapped pages, and an invalidation does not wait for those
+//! WRITEs. After a demotion, one could overwrite a peer's data. So a thread that has invalidated pages on such a kernel
+//! waits here until none is in flight.
+//!
+//! Requests arrive in the order in which the kernel queues them, as long as it holds back no background request
+//! ([`TransportOptions::background_max`](super::super::TransportOptions)). The waiting thread therefore has the kernel
+//! queue a marker. Once that has arrived, and each reading thread has dispatched the request that it holds, all earlier
+//! WRITEs are registered here and can be awaited. The reply to one may make the kernel send the next copy of the same
+//! page, so the procedure repeats until no further WRITE arrives.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -15,7 +18,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::super::NodeId;
 
-/// Copies under way.
+/// The writeback requests in flight, by file.
 #[derive(Debug, Default)]
 pub(super) struct LateWrites {
     files: Mutex<HashMap<NodeId, File>>,
@@ -26,7 +29,7 @@ pub(super) struct LateWrites {
 struct File {
     under_way: Vec<Range<u64>>,
     waiting: usize,
-    /// What has come while somebody waits.
+    /// The ranges of the requests that have arrived while a thread waits.
     come: Vec<Range<u64>>,
 }
 
@@ -34,7 +37,7 @@ fn overlap(copies: &[Range<u64>], range: &Range<u64>) -> bool {
     copies.iter().any(|copy| copy.start < range.end && range.start < copy.end)
 }
 
-/// A copy that has arrived. Over when this is dropped, which is to be after the answer.
+/// One writeback request in flight. Drop it after its reply.
 #[derive(Debug)]
 pub(super) struct LateWrite {
     all: Arc<LateWrites>,
@@ -43,7 +46,7 @@ pub(super) struct LateWrite {
 }
 
 impl LateWrites {
-    /// One has arrived.
+    /// Registers a writeback request that has arrived.
     pub(super) fn begin(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> LateWrite {
         let mut files = self.files.lock();
         let file = files.entry(node).or_default();
@@ -55,8 +58,8 @@ impl LateWrites {
         LateWrite { all: Arc::clone(self), node, range }
     }
 
-    /// Returns when nothing of a range of the file is on its way. `pass` returns when all has arrived that the kernel had sent before; false: nothing
-    /// arrives any more.
+    /// Blocks until no writeback to `range` of the file is queued or in flight. `drain` must return when all requests
+    /// that the kernel had queued have arrived, or return false if no more can arrive.
     pub(super) fn wait(&self, node: NodeId, range: &Range<u64>, pass: impl Fn() -> bool) {
         let mut files = self.files.lock();
         files.entry(node).or_default().waiting += 1;

@@ -1,18 +1,17 @@
-//! The native transport: the protocol of the kernel, without a library.
+//! The native transport, which implements the FUSE protocol without a library.
 //!
 //! ```text
-//! /dev/fuse ─▶ channel ─▶ decode ─▶ serve ─▶ Service ─▶ answer ─▶ channel
-//!                                     └▶ interruptions, forgotten references
+//! /dev/fuse ─▶ channel ─▶ decode ─▶ serve ─▶ Service ─▶ reply ─▶ channel
+//!                                     └▶ INTERRUPT, FORGET
 //! ```
 //!
-//! Laws
-//! * One thread reads at a time ([turns]).
-//! * Each thread reads through a descriptor of its own, and an answer leaves through the one that its request came in by.
-//!   A connection with an [interceptor](intercept) has only one: closing a descriptor for the last time
-//!   would fail its requests.
-//! * Every request is answered once. What is dropped without an answer has failed with EIO.
-//! * An operation is never dropped before its end, whatever becomes of the process that waits for it.
-//! * DESTROY is answered by whoever owns the session, when everything is on disk: umount(2) waits for it on `fuseblk`.
+//! Invariants:
+//! * One thread reads at a time ([`read_token`]).
+//! * Each thread reads from its own descriptor, and a reply is written to the descriptor of its request. A connection
+//!   with an [interceptor](intercept) has only one, because the last close of a descriptor would fail its requests.
+//! * Every request gets one reply. If its operation ends without one, the request fails with EIO.
+//! * An operation is never dropped before its end, even if the requesting process is killed.
+//! * The owner of the session replies to DESTROY when everything is on disk. On `fuseblk`, umount(2) waits for that.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -68,35 +67,35 @@ use turns::Turns;
 /// The start of the name of each thread that reads requests.
 pub(crate) const READER_NAME: &str = "lunfs-fuse-";
 
-/// A thread that expects to spend longer on a request than it takes to wake another one does that first.
+/// A request of this size takes longer than waking a thread, so its thread first wakes another one to read.
 const LARGE_BYTES: usize = 64 << 10;
 /// So many consecutive requests that were already queued show that one thread does not keep up.
 const BACKLOG_MIN: u32 = 4;
 
-/// A connection whose opening messages have been exchanged.
+/// A connection that has completed the INIT handshake.
 #[derive(Debug)]
 pub(super) struct NativeSession<S> {
     shared: Shared<S>,
     options: TransportOptions,
 }
 
-/// How the threads of a session share the reading of requests.
+/// The state with which the threads of a session share the reading of requests.
 struct Intake {
     turns: Turns<Sources>,
     /// The number of threads that a backlog does not wake.
     spare: usize,
 }
 
-/// How a thread that reads requests ended.
+/// The reason why a reading thread has ended.
 #[derive(Debug)]
 enum End {
-    /// The filesystem is not mounted any more, or the connection belongs to the next process.
+    /// The filesystem has been unmounted, or the connection belongs to the next process.
     Unmounted,
-    /// It is about to be, and the kernel waits for this answer.
+    /// An unmount is in progress, and the kernel waits for this reply to DESTROY.
     Destroy(Box<Reply>),
 }
 
-/// The kernel waits for the end of the filesystem: it lets go when this is dropped.
+/// The reply to DESTROY, if the kernel has sent that. Dropping this sends the reply, which completes the unmount.
 #[derive(Debug)]
 pub(super) struct Waiting(Option<Box<Reply>>);
 
@@ -109,11 +108,11 @@ impl Drop for Waiting {
 }
 
 impl<S: Service> NativeSession<S> {
-    /// Agrees with the kernel on what both can do, unless the interceptor has the result of an earlier daemon.
+    /// Performs the INIT handshake, unless the interceptor has its result from an earlier daemon.
     ///
     /// # Errors
-    /// What reading from or writing to the kernel reports, EPERM if nothing is mounted through `fuse`; `Unsupported` if
-    /// the kernel is too old.
+    /// Those of reading from or writing to `/dev/fuse`; EPERM if no mount uses `fuse`; `Unsupported` if the kernel is
+    /// too old.
     pub(super) fn open(
         fuse: OwnedFd,
         service: Arc<S>,
@@ -142,12 +141,12 @@ impl<S: Service> NativeSession<S> {
         Ok(Self { shared, options })
     }
 
-    /// What the kernel waits for.
+    /// The requests in flight.
     pub(super) fn under_way(&self) -> Arc<UnderWay> {
         Arc::clone(&self.shared.requests)
     }
 
-    /// For telling the kernel something without being asked.
+    /// A sender of notifications on this connection.
     pub(super) fn notifier(&self) -> Option<Notifier> {
         let first = self.shared.channels.first()?;
         let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
@@ -155,10 +154,10 @@ impl<S: Service> NativeSession<S> {
         Some(notifier.with_order(self.shared.forms.protocol, self.shared.readers.clone(), self.shared.late.clone()))
     }
 
-    /// Serves requests until the filesystem is not mounted any more, or the kernel waits for its end.
+    /// Serves requests until the filesystem is unmounted, or DESTROY arrives.
     ///
     /// # Errors
-    /// What reading from the kernel reports; `InvalidData` if what it sends cannot be a request.
+    /// Those of reading from `/dev/fuse`; `InvalidData` for an invalid request header.
     pub(super) fn run(self) -> io::Result<Waiting> {
         let Self { mut shared, options } = self;
         shared.open_channels(options.threads);
@@ -176,7 +175,7 @@ impl<S: Service> NativeSession<S> {
         for number in 0..count {
             let (shared, intake, ended) = (Arc::clone(&shared), Arc::clone(&intake), ended.clone());
             threads.spawn(format!("{READER_NAME}{number}"), move |is_stopping| {
-                // Nobody listens any more if another thread ended the session.
+                // The receiver is gone if another thread has ended the session.
                 ended.send(read_requests(&shared, &intake, number, is_stopping)).ok();
             })?;
         }
@@ -192,8 +191,9 @@ impl<S: Service> Shared<S> {
         self.interceptor.clone().map_or(Next::Continue, |it| it.replay(Arc::<Self>::clone(self)))
     }
 
-    /// A channel for each thread. Not before the session runs: when a daemon is killed, the kernel closes its youngest files
-    /// first, and the mount fails from the first of these on. Whoever sees that shall find the daemon's file still locked.
+    /// Opens a channel for each thread. This must not happen before the session runs. When a daemon is killed, the
+    /// kernel closes its newest files first, and requests fail as soon as one channel is closed. A process that sees
+    /// such a failure must find the daemon's file still locked.
     fn open_channels(&mut self, count: usize) {
         let Some(first) = self.channels.first().cloned().filter(|_| self.interceptor.is_none()) else { return };
         for _ in 1..count {
@@ -208,7 +208,7 @@ impl<S: Service> Shared<S> {
     }
 }
 
-/// DESTROY or an error of one thread ends the session; the end of the mount is seen by each of them.
+/// Waits for the end of the session. DESTROY or an error in one thread ends it; an unmount ends every thread.
 fn first_end(ends: &Receiver<io::Result<End>>) -> io::Result<Waiting> {
     for end in ends {
         match end? {
@@ -246,7 +246,8 @@ fn read_requests<S: Service>(
         };
         let Some(received) = sources.next(channel, read) else {
             unused = slot;
-            // A task that continues here may wait for a request that is still unread.
+            // A task that resumes on this thread may wait for a request that is still unread, so release the token
+            // first.
             turn.expect_return();
             drop(turn);
             aio::run();

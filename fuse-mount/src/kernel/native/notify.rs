@@ -1,7 +1,7 @@
-//! Notifications: what the filesystem tells the kernel without being asked.
+//! Sends FUSE notifications, with which the daemon invalidates or accesses the kernel's caches.
 //!
-//! Most of them wait for locks that requests in flight may hold. Hence they are for threads of their own: never for one that
-//! answers requests, and never under a lock that a handler may need. A daemon sends those through its
+//! Most of them wait for kernel locks that requests in flight may hold. So they need dedicated threads: never send one
+//! on a thread that serves requests, or under a lock that a handler may need. A daemon sends those through its
 //! [proxy](crate::proxy).
 
 use std::collections::HashMap;
@@ -27,46 +27,47 @@ use super::late_writes::LateWrites;
 use super::readers::Readers;
 use crate::proxy::{self, Kind};
 
-/// Notifications have no number of their own.
+/// The request ID in the header of a notification.
 const NO_REQUEST: u64 = 0;
 
-/// Inodes that are forgotten at once.
+/// The maximum number of inodes that are invalidated concurrently.
 const FORGOTTEN_AT_ONCE: usize = 256;
 
-/// Pages that the kernel was asked for.
+/// Data that was retrieved from the page cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pages {
-    /// Where they begin, in bytes.
+    /// The file offset of the data, in bytes.
     pub offset_bytes: u64,
-    /// What the kernel had from there on without a gap; may be nothing.
+    /// The contiguous cached data from that offset on; may be empty.
     pub data: Vec<u8>,
 }
 
-/// Questions for pages that the kernel has not answered yet.
+/// The RETRIEVE notifications that await the kernel's NOTIFY_REPLY.
 #[derive(Debug, Default)]
 pub(crate) struct Retrievals {
     last: AtomicU64,
-    /// Notifications of any kind that are being sent.
+    /// The number of notifications of any kind that are being sent.
     sending: AtomicU64,
     waiting: Mutex<HashMap<u64, Sender<Pages>>>,
 }
 
 impl Retrievals {
-    /// The kernel has answered.
+    /// Delivers a NOTIFY_REPLY to the thread that waits for it.
     pub(super) fn arrived(&self, unique: u64, pages: Pages) {
         if let Some(sender) = self.waiting.lock().remove(&unique) {
-            // Who asked may have given up.
+            // The receiver may have stopped waiting.
             sender.send(pages).ok();
         }
     }
 
-    /// Nothing more will arrive.
+    /// Fails all pending retrievals, because the session has ended.
     pub(super) fn end(&self) {
         self.waiting.lock().clear();
     }
 }
 
-/// Tells the kernel what to forget. For blocking threads only: see the module.
+/// Sends notifications to the kernel. Most methods can block on a request in flight, so do not call them from a handler
+/// or under a lock that a handler may need.
 #[derive(Debug, Clone)]
 pub struct Notifier {
     channel: Arc<Channel>,
@@ -77,13 +78,13 @@ pub struct Notifier {
     aliases: Option<Weak<dyn Interceptor>>,
 }
 
-#[allow(clippy::missing_errors_doc)] // All pass on what the kernel says; where that has a meaning, it is told.
+#[allow(clippy::missing_errors_doc)] // All return the kernel's error. Their comments explain the meaningful ones.
 impl Notifier {
     pub(crate) fn new(channel: Arc<Channel>, retrievals: Arc<Retrievals>) -> Self {
         Self { channel, retrievals, readers: None, late: None, protocol: Protocol::default(), aliases: None }
     }
 
-    /// The same, translating the service's node IDs into the kernel's.
+    /// Makes the notifier translate the service's node IDs into the kernel's.
     pub(super) fn with_aliases(self, interceptor: Option<&Arc<dyn Interceptor>>) -> Self {
         Self { aliases: interceptor.map(Arc::downgrade), ..self }
     }
@@ -99,7 +100,7 @@ impl Notifier {
         self.retrievals.sending.load(Ordering::SeqCst) > 0
     }
 
-    /// The same, able to wait for queued requests, and for the `late` writes of a kernel that has those.
+    /// Lets the notifier wait for queued requests, and for the `late` writes of a kernel that has those.
     pub(super) fn with_order(
         self,
         protocol: Protocol,
@@ -109,24 +110,25 @@ impl Notifier {
         Self { readers, late, protocol, ..self }
     }
 
-    /// What the native transport has negotiated.
+    /// The features that the native transport has negotiated.
     pub(crate) const fn protocol(&self) -> Protocol {
         self.protocol
     }
 
-    /// Speaks through a descriptor of /dev/fuse that another process serves.
+    /// A notifier for a connection that another process serves.
     pub(crate) fn over(fuse: OwnedFd) -> Self {
         Self::new(Arc::new(Channel::new(fuse)), Arc::default())
     }
 
-    /// The connection has ended: nobody answers requests any more, and none waits.
+    /// Whether the connection has been unmounted or aborted. No request is pending then.
     pub(crate) fn is_over(&self) -> bool {
         let mut fds = [PollFd::new(&*self.channel, PollFlags::empty())];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         rustix::event::poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::ERR)
     }
 
-    /// Another descriptor of the same connection, for [`Notifier::over`]. The connection lasts as long as one is open.
+    /// Another descriptor of the same connection, for [`Notifier::from_fd`]. The connection lasts as long as one is
+    /// open.
     pub(crate) fn descriptor(&self) -> io::Result<OwnedFd> {
         self.channel.as_fd().try_clone_to_owned()
     }
@@ -162,10 +164,10 @@ impl Notifier {
         sent
     }
 
-    /// Forgets attributes, and pages of a range; a length of 0 reaches to the end. Pages that were changed through mmap are
-    /// written first. Waits for every request in flight that holds such a page.
+    /// Invalidates the attributes, and the pages of a range; a length of 0 extends to EOF. The kernel first writes back
+    /// dirty mapped pages. Waits for every request in flight that has locked one of the pages.
     ///
-    /// ENOENT: the kernel does not know the inode, or not yet: the answer to a LOOKUP may be on its way.
+    /// ENOENT: the kernel does not have the inode, perhaps because the reply to its LOOKUP is still in flight.
     pub fn invalidate_pages(&self, node: NodeId, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         let number = |value| i64::try_from(value).map_err(|_| io::ErrorKind::InvalidInput);
         let (off, len) = (number(offset_bytes)?, number(len_bytes)?);
@@ -177,7 +179,7 @@ impl Notifier {
         self.late.is_some()
     }
 
-    /// Returns when nothing is on its way any more of a range of a file that the kernel has forgotten.
+    /// Blocks until no writeback of an invalidated range is queued or in flight.
     pub(crate) fn wait_for_late_writes(&self, node: NodeId, range: &Range<u64>) {
         let Some(late) = &self.late else { return };
         late.wait(node, range, || self.wait_for_queued(node));
@@ -191,8 +193,9 @@ impl Notifier {
         has_passed
     }
 
-    /// Begins to forget attributes and all pages of many inodes. The result says so for each, and ends after the last one. Those that wait for a
-    /// request in flight keep the others waiting only if there are [`FORGOTTEN_AT_ONCE`] of them.
+    /// Starts to invalidate the attributes and all pages of `nodes`. The receiver gets one message for each inode, and
+    /// is closed after the last. Inodes that wait for a request in flight delay the others only if there are
+    /// [`INVALIDATION_THREADS_MAX`] of them.
     pub(crate) fn forget(&self, nodes: Vec<NodeId>) -> Receiver<()> {
         let (forgotten, all) = channel();
         let threads = nodes.len().min(FORGOTTEN_AT_ONCE);
@@ -200,14 +203,14 @@ impl Notifier {
         let forget = move || {
             loop {
                 let Some(node) = nodes.lock().pop() else { return };
-                // An error: the kernel does not know it any more.
+                // An error means that the kernel has evicted the inode.
                 kernel.invalidate_pages(node, 0, 0).ok();
                 forgotten.send(()).ok();
             }
         };
         for _ in 0..threads {
             if std::thread::Builder::new().spawn(forget.clone()).is_err() {
-                // There are too many.
+                // No further thread can be started, so this one does the work.
                 forget();
                 break;
             }
@@ -215,19 +218,19 @@ impl Notifier {
         all
     }
 
-    /// Forgets attributes only. Waits for nothing but an unmount. ENOENT as above.
+    /// Invalidates only the attributes. Waits for nothing but an unmount. ENOENT: the kernel does not have the inode.
     pub fn invalidate_attributes(&self, node: NodeId) -> io::Result<()> {
         self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off: -1, len: 0 }.as_bytes()])
     }
 
-    /// Drops a name, and detaches what is mounted below. Waits for requests in flight in that directory.
+    /// Drops a dentry, and detaches the mounts below it. Waits for requests in flight in that directory.
     ///
-    /// ENOENT: the kernel does not know directory or name.
+    /// ENOENT: the kernel has not cached the directory or the dentry.
     pub fn invalidate_entry(&self, parent: NodeId, name: &[u8]) -> io::Result<()> {
         self.entry(parent, name, 0)
     }
 
-    /// Makes the kernel look a name up again at its next use; what is open or mounted below stays.
+    /// Makes the kernel revalidate a dentry at its next use. Open files and mounts below it are not affected.
     pub fn expire_entry(&self, parent: NodeId, name: &[u8]) -> io::Result<()> {
         self.entry(parent, name, inval_entry::EXPIRE_ONLY)
     }
@@ -237,22 +240,23 @@ impl Notifier {
         self.send_locking(notify::INVAL_ENTRY, &[&joined(message.as_bytes(), name)])
     }
 
-    /// Says that a name has been removed, so that who watches the directory is told. ENOENT as above; EBUSY if something is
-    /// mounted there, ENOTEMPTY if the kernel knows names below.
+    /// Reports that an entry has been removed, which also notifies the watchers of the directory. ENOENT: the kernel
+    /// has not cached the dentry. EBUSY: it is a mount point. ENOTEMPTY: the kernel has dentries below it.
     pub fn delete(&self, parent: NodeId, child: NodeId, name: &[u8]) -> io::Result<()> {
         let message =
             NotifyDeleteOut { parent: self.id_of(parent)?, child: self.id_of(child)?, namelen: len(name)?, padding: 0 };
         self.send_locking(notify::DELETE, &[&joined(message.as_bytes(), name)])
     }
 
-    /// Puts data into the page cache. Data past the end is seen once the file is that long: the kernel asks for its size.
+    /// Stores data in the page cache. Data beyond EOF becomes visible once the file is that long, because the kernel
+    /// asks for the size.
     pub fn store(&self, node: NodeId, offset_bytes: u64, data: &[u8]) -> io::Result<()> {
         let message = NotifyStoreOut { nodeid: self.id_of(node)?, offset: offset_bytes, size: len(data)?, padding: 0 };
         self.send_locking(notify::STORE, &[message.as_bytes(), data])
     }
 
-    /// Asks for what is in the page cache. The pages arrive later, or the session ends. Only the native transport can
-    /// receive them.
+    /// Requests data from the page cache. The receiver gets it later, or is closed when the session ends. Only the
+    /// native transport can receive it.
     pub fn retrieve(&self, node: NodeId, offset_bytes: u64, len_bytes: u32) -> io::Result<Receiver<Pages>> {
         let nodeid = self.id_of(node)?;
         let unique = self.retrievals.last.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
@@ -267,22 +271,22 @@ impl Notifier {
         sent.map(|()| receiver)
     }
 
-    /// Makes the kernel send again every request that it waits for. For a server that takes over a connection: one that
-    /// still has the requests would serve them twice.
+    /// Makes the kernel resend every request that has no reply. This is for a server that takes over a connection; one
+    /// that still has the requests would serve them twice.
     pub fn resend(&self) -> io::Result<()> {
         self.send(notify::RESEND, &[])
     }
 
-    /// Makes the kernel look up every name of the mount again at its next use. Waits for nothing.
+    /// Makes the kernel revalidate every dentry of the mount at its next use. Does not block.
     ///
-    /// EINVAL: a kernel before 7.44.
+    /// EINVAL: the kernel's FUSE version is older than 7.44.
     pub fn expire_all_entries(&self) -> io::Result<()> {
         self.send(notify::INC_EPOCH, &[])
     }
 
-    /// Makes the kernel forget inodes that nobody uses: FORGET requests follow.
+    /// Makes the kernel evict those of `nodes` that are unused. FORGET requests follow.
     ///
-    /// EINVAL: a kernel before 7.45.
+    /// EINVAL: the kernel's FUSE version is older than 7.45.
     pub fn prune(&self, nodes: &[NodeId]) -> io::Result<()> {
         let count = u32::try_from(nodes.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
         let message = NotifyPruneOut { count, padding: 0, spare: 0 };
@@ -295,7 +299,7 @@ fn len(bytes: &[u8]) -> io::Result<u32> {
     u32::try_from(bytes.len()).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-/// A message and a name that a zero byte ends.
+/// `message`, followed by the NUL-terminated `name`.
 fn joined(message: &[u8], name: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(message.len() + name.len() + 1);
     bytes.extend_from_slice(message);
@@ -308,14 +312,14 @@ fn joined(message: &[u8], name: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// A notifier whose messages end in a pipe.
+    /// A notifier that writes to a pipe.
     fn notifier() -> (Notifier, io::PipeReader) {
         let (reader, writer) = io::pipe().unwrap();
         let channel = Arc::new(Channel::new(writer.into()));
         (Notifier::new(channel, Arc::default()), reader)
     }
 
-    /// One message: its kind, and what follows the header.
+    /// Reads one notification: its kind, and the bytes after the header.
     fn next(reader: &mut io::PipeReader) -> (i32, Vec<u8>) {
         use std::io::Read;
         let mut header = [0; 16];

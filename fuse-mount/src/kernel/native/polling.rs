@@ -1,7 +1,7 @@
-//! Busy-polling for the next request.
+//! Busy-polls for the next request while requests follow each other closely.
 //!
-//! A process that makes one system call after another waits twice per request for an idle CPU to wake: the daemon's, then
-//! its own. While requests follow each other closely, the reading thread polls instead of sleeping, which saves the first.
+//! A process that makes one system call after another waits twice per request for an idle CPU to wake: first the
+//! daemon's, then its own. If the reading thread polls instead of sleeping, it saves the first wakeup.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ const PREEMPTED: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Decides when polling pays.
+/// Decides when polling is worthwhile.
 #[derive(Debug)]
 pub(super) struct Polling {
     is_enabled: bool,
@@ -27,7 +27,7 @@ pub(super) struct Polling {
 }
 
 impl Polling {
-    /// On a single CPU there is no idle one to wake.
+    /// Polling is disabled on a single CPU, because there is no idle one to wake.
     pub(super) const fn new(processors: usize) -> Self {
         Self { is_enabled: processors > 1, points: 0, paused_until: None, backlog: 0 }
     }
@@ -36,7 +36,7 @@ impl Polling {
         self.backlog
     }
 
-    /// Calls `read`, which blocks until there is a request, after polling `is_ready` if that is likely to pay.
+    /// Calls `read`, which blocks until there is a request. First polls `is_ready` if a request is likely to come soon.
     pub(super) fn read<T>(&mut self, is_ready: impl Fn() -> bool, read: impl FnOnce() -> T) -> T {
         if is_ready() {
             self.backlog = self.backlog.saturating_add(1);

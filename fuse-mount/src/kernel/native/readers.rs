@@ -1,6 +1,8 @@
-//! The threads that read requests. The kernel queues requests in order, but a thread may still hold an earlier request
-//! when another thread has started a later one. Only one thread reads at a time, so a thread that is still reading holds
-//! nothing earlier than a request that has arrived.
+//! Lets a thread wait until the reading threads have dispatched the requests that they hold.
+//!
+//! The kernel queues requests in order, but one thread may still hold an earlier request when another has started a
+//! later one. Only one thread reads at a time, so a thread that is still reading holds nothing earlier than a request
+//! that has arrived.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,43 +20,43 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    /// The calling thread reads requests until the result is dropped.
+    /// Registers the calling thread as a reader until the guard is dropped.
     pub(super) fn reader(&self) -> Reading<'_> {
         let reader = Arc::new(Reader { rounds: AtomicU64::new(0), is_paused: AtomicBool::new(true) });
         self.readers.lock().push(Arc::clone(&reader));
         Reading { all: self, reader }
     }
 
-    /// Returns when each request is known that precedes one that has arrived.
+    /// Blocks until each request that precedes one that has arrived has been dispatched.
     pub(super) fn until_all_have_told(&self) {
         let readers = self.readers.lock().clone();
         readers.iter().for_each(|reader| reader.until_told());
     }
 }
 
-/// A thread that reads requests.
+/// The progress of one reading thread.
 #[derive(Debug)]
 struct Reader {
     /// The number of requests that it has read.
     rounds: AtomicU64,
-    /// It holds no request, except perhaps the latest.
+    /// The thread holds no undispatched request, except perhaps the latest.
     is_paused: AtomicBool,
 }
 
-/// Such a thread, as it sees itself.
+/// The guard through which a reading thread reports its progress.
 pub(super) struct Reading<'a> {
     all: &'a Readers,
     reader: Arc<Reader>,
 }
 
 impl Reading<'_> {
-    /// It has read a request, and still has the turn to read.
+    /// Records that the thread has read a request. It must still hold the read token.
     pub(super) fn has_read(&self) {
         self.reader.rounds.fetch_add(1, Ordering::SeqCst);
         self.reader.is_paused.store(false, Ordering::SeqCst);
     }
 
-    /// Everything that it has read is known.
+    /// Records that the thread has dispatched every request that it has read.
     pub(super) fn pause(&self) {
         self.reader.is_paused.store(true, Ordering::SeqCst);
     }

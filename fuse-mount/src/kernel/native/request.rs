@@ -1,5 +1,5 @@
-//! Requests as they are after decoding: everything that the kernel said, in types that mean something.
-#![allow(dead_code)] // A request is decoded whole, also what no handler asks for yet.
+//! Defines the decoded form of each FUSE request.
+#![allow(dead_code)] // Requests are decoded in full, including fields that no handler uses.
 
 use fs_core::attr::{Caller, SetAttr};
 
@@ -8,21 +8,22 @@ use super::super::{NodeId, Process};
 use super::abi::opcode::Opcode;
 use super::abi::requests::InHeader;
 
-/// What every request says.
+/// The fields that every request has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) opcode: Opcode,
-    /// For the answer.
+    /// The ID of the request, which its reply repeats.
     pub(crate) unique: u64,
-    /// Which inode, or in which directory.
+    /// The inode, or the parent directory if the request names an entry.
     pub(crate) node: NodeId,
     pub(crate) caller: Caller,
-    /// The caller's process; 0 where the kernel itself asks.
+    /// The requesting thread; 0 for a request of the kernel itself.
     pub(crate) pid: u32,
 }
 
 impl Header {
-    /// Who makes a new inode. Without access control lists the kernel has applied the umask, and it does not hurt twice.
+    /// The caller of a request that creates an inode. Without ACLs the kernel has applied the umask already, and
+    /// applying it twice is harmless.
     pub(crate) fn maker(&self, umask: u32) -> Caller {
         Caller { umask, ..self.caller }
     }
@@ -44,13 +45,13 @@ impl From<InHeader> for Header {
     }
 }
 
-/// A request, in the order of opcodes.
+/// The arguments of a request. The variants are in the order of their opcodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
     Lookup {
         name: Vec<u8>,
     },
-    /// FORGET and BATCH_FORGET: nodes, and how many references on each are given back.
+    /// FORGET and BATCH_FORGET: inodes, each with the number of references that the kernel drops.
     Forget(Vec<(NodeId, u64)>),
     Getattr {
         handle: Option<u64>,
@@ -100,7 +101,7 @@ pub(crate) enum Request {
         owner: Option<u64>,
         flags: u32,
     },
-    /// The data travels beside it.
+    /// The data stays in the request's buffer.
     Write(Write),
     Statfs,
     /// RELEASE and RELEASEDIR.
@@ -115,7 +116,7 @@ pub(crate) enum Request {
         handle: u64,
         data_only: bool,
     },
-    /// What becomes of the setgid bit is said only in the longer form.
+    /// Only the extended layout has `kill_sgid`.
     Setxattr {
         name: Vec<u8>,
         value: Vec<u8>,
@@ -191,7 +192,7 @@ pub(crate) enum Request {
         offset_bytes: i64,
         whence: u32,
     },
-    /// COPY_FILE_RANGE and COPY_FILE_RANGE_64, which differ in the answer.
+    /// COPY_FILE_RANGE and COPY_FILE_RANGE_64, which differ only in their replies.
     CopyFileRange(CopyFileRange),
     Syncfs,
     Tmpfile {
@@ -219,7 +220,7 @@ pub(crate) struct Write {
     /// Bits of `abi::flags::write`.
     pub(crate) write_flags: u32,
     pub(crate) owner: Option<u64>,
-    /// With which the file is open.
+    /// The flags of the open file description.
     pub(crate) flags: u32,
 }
 
@@ -227,9 +228,9 @@ pub(crate) struct Write {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Readdir {
     pub(crate) handle: u64,
-    /// Cookie of the entry to go on after.
+    /// The cookie of the entry after which to continue.
     pub(crate) after: u64,
-    /// Of the answer at most, in bytes.
+    /// The maximum length of the reply, in bytes.
     pub(crate) len_bytes: u32,
 }
 

@@ -1,4 +1,4 @@
-//! One request: from decoding to its handler, and from the handler's result to the answer.
+//! Serves one request: decodes it, calls the service, and replies with the result.
 
 use std::sync::Arc;
 
@@ -29,16 +29,16 @@ use super::sources::Sources;
 use super::turns::Turn;
 use super::writes::{Part, Position, Running, Writes};
 
-/// What all threads of a session share.
+/// The state that all threads of a session share.
 #[derive(Debug)]
 pub(super) struct Shared<S> {
     pub(super) service: Arc<S>,
     pub(super) driver: Driver,
     pub(super) requests: Arc<UnderWay>,
     pub(super) retrievals: Arc<Retrievals>,
-    /// Where the kernel forgets pages of which it is still sending copies.
+    /// Present on a shared mount if an invalidation can return before its writeback has arrived.
     pub(super) late: Option<Arc<LateWrites>>,
-    /// On a shared mount.
+    /// Present on a shared mount.
     pub(super) readers: Option<Arc<Readers>>,
     pub(super) writes: Arc<Writes>,
     /// The service chooses the offset of an append.
@@ -46,15 +46,15 @@ pub(super) struct Shared<S> {
     pub(super) interceptor: Option<Arc<dyn Interceptor>>,
     pub(super) channels: Vec<Arc<Channel>>,
     pub(super) forms: Forms,
-    /// Longest answer with data, in bytes: the kernel does not ask for more than it was told it can get.
+    /// The negotiated limit on the data of a reply, in bytes. It bounds READDIR and, with `READ_MAX_BYTES`, READ.
     pub(super) data_max_bytes: u32,
 }
 
-/// What becomes of the session after a request.
+/// Whether the session continues after a request.
 #[derive(Debug)]
 pub(crate) enum Next {
     Continue,
-    /// The kernel waits for this answer before it lets go of the filesystem.
+    /// The session ends. The kernel waits for this reply before it completes the unmount.
     Destroy(Box<Reply>),
 }
 
@@ -78,10 +78,10 @@ impl<S: Service> Executor for Shared<S> {
 }
 
 impl<S: Service> Shared<S> {
-    /// Serves what has arrived in `buffer`. `turn` ends as soon as the order of requests no longer matters.
+    /// Serves the request in `buffer`. Releases the read `token` as soon as the order of requests no longer matters.
     ///
     /// # Errors
-    /// [`Unusable`]
+    /// [`InvalidHeader`]
     pub(super) fn serve(
         &self,
         channel: &Arc<Channel>,
@@ -160,7 +160,7 @@ impl<S: Service> Shared<S> {
         if is_needed { requester::identify(caller, header.pid) } else { caller }
     }
 
-    /// What is not answered.
+    /// Handles a message that gets no regular reply: FORGET, INTERRUPT or NOTIFY_REPLY.
     fn note(&self, header: &Header, decoded: Result<Request, Refused>) {
         match decoded {
             Ok(Request::Forget(forgotten)) => {
@@ -177,9 +177,9 @@ impl<S: Service> Shared<S> {
         }
     }
 
-    /// The kernel gives an interruption to any thread, also before another thread has read the request that it is about.
-    /// Then it wants to hear EAGAIN, on the channel that has the request, and sends it again. Which channel that is,
-    /// nobody knows; on all others, and if the request has been answered, it hears nothing from it.
+    /// Handles an INTERRUPT. It can arrive before another thread has registered its request. A reply of EAGAIN, on the
+    /// channel that has the request, then makes the kernel send it again. That channel is unknown, so the reply goes to
+    /// all. The kernel ignores it on the others, and if the request is complete.
     fn interrupt(&self, of: u64) {
         let is_deferred = self.interceptor.as_ref().is_some_and(|it| it.interrupt(of));
         if !self.requests.interrupt(of) && !is_deferred {
@@ -261,7 +261,7 @@ impl<S: Service> Shared<S> {
         self.drive(&header, intent, on_change, operation);
     }
 
-    /// Starts an operation. If it waits for long, its process can be killed.
+    /// Starts an operation. If the service may wait for long, a fatal signal to the process interrupts those waits.
     fn drive(&self, header: &Header, intent: Intent, on_change: Option<OnChange>, operation: BoxFuture<'static, ()>) {
         let operation = if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
@@ -273,7 +273,7 @@ impl<S: Service> Shared<S> {
     }
 }
 
-/// Reports when a request begins to change the volume.
+/// The `Interrupt` of a request. It also reports to the interceptor when the request begins to change the volume.
 struct Progress {
     waiting: Waiting,
     on_change: Option<OnChange>,
@@ -289,7 +289,7 @@ impl Interrupt for Progress {
     }
 }
 
-/// Listings: the answer grows while the directory is read.
+/// Serves READDIR and READDIRPLUS. The service adds entries to the reply until it is full.
 async fn list<S: Service>(service: &S, header: &Header, request: &Request, len_max: u32, reply: Reply) {
     let listing = |request: &Readdir| Listing::new(usize::try_from(request.len_bytes.min(len_max)).unwrap_or(0));
     match request {
@@ -357,7 +357,7 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
         }
         Request::Opendir { .. } => reply.opened_directory(service.opendir(node).await),
         Request::Read { offset_bytes, len_bytes, owner, .. } => {
-            // Only who reads for a process says whose locks he has.
+            // Only a direct read names a lock owner; a read for the page cache has none.
             let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };
             match service.read(node, offset_bytes, len_bytes, reader).await {
                 Ok(data) => reply.data(&data).await,
@@ -426,11 +426,10 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
                 _ => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
             });
         }
-        // The kernel does these by itself after the first refusal, or tells the process that there is no such thing. A birth
-        // time is all that STATX could add to GETATTR, and there is none. FLUSH: nothing is kept back until a file is
-        // closed.
+        // After the first ENOSYS, the kernel handles these itself or reports them as unsupported. STATX could add only
+        // a birth time to GETATTR, and the format has none. Without file locks, FLUSH has no work.
         Request::Flush { .. } | Request::Access | Request::Poll | Request::Statx => reply.error(Errno::NOSYS),
-        // Served elsewhere.
+        // The callers of this function have handled these.
         Request::Forget(_)
         | Request::Write(_)
         | Request::Readdir(_)
@@ -458,12 +457,12 @@ async fn copy<S: Service>(
     }
     let source = (header.node, request.source_offset_bytes);
     let target = (request.target, request.target_offset_bytes);
-    // The older of the two answers has 32 bits.
+    // The reply to the older opcode has a 32-bit count.
     let len = if header.opcode == Opcode::COPY_FILE_RANGE_64 { u64::MAX } else { u64::from(u32::MAX) };
     service.copy_file_range(source, target, request.len_bytes.min(len), header.caller, interruption).await
 }
 
-/// How an attribute is to be set. `kill_sgid` is the kernel's verdict on the setgid bit, if it gives one.
+/// The options of a SETXATTR. `kill_sgid` is the kernel's decision about the setgid bit, if the request has one.
 fn set_xattr(header: &Header, name: &[u8], flags: u32, kill_sgid: Option<bool>) -> Result<SetXattr, Errno> {
     let setgid = match kill_sgid {
         Some(true) => Setgid::Clear,
@@ -473,7 +472,7 @@ fn set_xattr(header: &Header, name: &[u8], flags: u32, kill_sgid: Option<bool>) 
     Ok(SetXattr { mode: linux::xattr_mode(flags)?, setgid, counts_as: None })
 }
 
-/// Requests that end in a new name.
+/// Serves SYMLINK, MKNOD, MKDIR and LINK, which create a directory entry.
 async fn make<S: Service>(service: &S, header: &Header, request: Request) -> Result<Entry, Errno> {
     let &Header { node: parent, caller, .. } = header;
     match request {

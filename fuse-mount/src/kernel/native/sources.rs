@@ -1,4 +1,4 @@
-//! What the reading thread does next: read a request, or attend to the device's [queue](block::aio).
+//! Chooses the reading thread's next task: to read a FUSE request, or to run the device's [AIO queue](block::aio).
 
 use std::cell::Cell;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -10,7 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::channel::Channel;
 use super::polling::Polling;
 
-/// The most requests that are read before the device's queue has its turn. Their transfers form one batch.
+/// The maximum number of requests that are read before the AIO queue runs. Their transfers form one batch.
 const BATCH_MAX: u32 = 16;
 const AT_ONCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 

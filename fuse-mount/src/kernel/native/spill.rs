@@ -1,4 +1,5 @@
-//! An unnamed temporary file for the data of blocked WRITEs. The daemon's own memory is locked and cannot be reclaimed.
+//! Stores the data of blocked WRITEs in an unnamed temporary file, because the daemon's own memory is locked and cannot
+//! be reclaimed.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +12,7 @@ use mounts::mountinfo;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 
 const DIRECTORY: &str = "/var/tmp";
-/// Filesystems that cannot wait for this daemon.
+/// Filesystem types whose I/O never depends on this daemon.
 const LOCAL_TYPES: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "tmpfs"];
 
 /// The file is created at the first use, and disappears with the last [`Data`] in it.

@@ -1,4 +1,4 @@
-//! The transport without threads or `/dev/fuse`. A simulation passes each request to it.
+//! Runs the native transport without threads or `/dev/fuse`, for a simulation that passes in each request.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Its default action is to do nothing.
+/// The signal that interrupts a read(2). It is ignored by default.
 const SIGNAL: libc::c_int = libc::SIGURG;
 /// A signal that arrives just before the read(2) has no effect, so it is repeated.
 const REPEAT_AFTER: Duration = Duration::from_micros(200);
 
-/// A group of threads.
+/// A group of threads that are stopped together.
 #[derive(Debug, Default)]
 pub(crate) struct Stoppable {
     is_stopping: Arc<AtomicBool>,
@@ -26,7 +26,7 @@ pub(crate) struct Stoppable {
 }
 
 impl Stoppable {
-    /// Starts a thread. It must check its argument before each read, and after EINTR.
+    /// Starts a thread. `work` must check its stop flag before each read, and after EINTR.
     pub(crate) fn spawn(&self, name: String, work: impl FnOnce(&AtomicBool) + Send + 'static) -> io::Result<()> {
         let is_stopping = Arc::clone(&self.is_stopping);
         let mut threads = self.threads.lock();
@@ -34,7 +34,7 @@ impl Stoppable {
         Ok(())
     }
 
-    /// Returns when all threads have ended.
+    /// Stops all threads, and returns when they have ended.
     pub(crate) fn stop(&self) {
         install_handler();
         self.is_stopping.store(true, Ordering::SeqCst);

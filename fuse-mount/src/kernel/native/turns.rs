@@ -1,11 +1,12 @@
-//! Which thread reads the next request.
+//! Decides which thread reads the next request, in a variant of the leader/followers pattern.
 //!
-//! One thread at a time has the *turn* to read, so requests are seen in the kernel's order. Waking a thread costs more
-//! than serving a cached request. The thread that has served one therefore takes the next turn too, and the others sleep.
-//! One of them, the *watcher*, takes a turn that has been free for too long, so a slow request cannot stall the mount.
+//! Only the holder of the *read token* reads, so requests are seen in the kernel's order. Waking a thread costs more
+//! than serving a cached request. The thread that has served one therefore takes the token again, and the other threads
+//! sleep. One of them, the *watcher*, takes a token that has been free for too long, so a slow request cannot stall the
+//! mount.
 //!
 //! Invariants:
-//! * While the turn is free and a thread sleeps, there is a watcher or a thread has been woken.
+//! * While the token is free and a thread sleeps, there is a watcher or a thread has been woken.
 //! * No timer runs while the mount is idle.
 
 use std::time::Duration;
@@ -16,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 /// machine, each wakeup of the watcher preempts the reader or its caller.
 const WATCH: Duration = Duration::from_millis(2);
 
-/// The turn of a group of threads. Its holder has exclusive use of a `T`.
+/// The read token of a group of threads. Its holder has exclusive use of a `T`.
 #[derive(Debug)]
 pub(super) struct Turns<T> {
     state: Mutex<State<T>>,
@@ -25,17 +26,17 @@ pub(super) struct Turns<T> {
 
 #[derive(Debug)]
 struct State<T> {
-    /// Present while the turn is free.
+    /// Present while the token is free.
     free: Option<T>,
-    /// The number of turns that have been taken.
+    /// How often the token has been taken.
     taken: u64,
     has_watcher: bool,
-    /// The next thread that wakes takes the turn if it is free.
+    /// The next thread that wakes takes the token if it is free.
     is_offered: bool,
     sleeping: usize,
 }
 
-/// The right to read. Dropping it wakes another thread to take over.
+/// Holds the token. Dropping it wakes another thread to take over, unless `expect_return` was called.
 #[derive(Debug)]
 pub(super) struct Turn<'a, T> {
     turns: &'a Turns<T>,
@@ -49,7 +50,7 @@ impl<T> Turns<T> {
         Self { state: Mutex::new(state), woken: Condvar::new() }
     }
 
-    /// Waits for the turn.
+    /// Waits for the token.
     pub(super) fn take(&self) -> Turn<'_, T> {
         let mut state = self.state.lock();
         let (mut may_take, mut is_idle) = (true, false);
@@ -71,7 +72,7 @@ impl<T> Turns<T> {
         self.grant(&mut state)
     }
 
-    /// Takes the turn if it is free.
+    /// Takes the token if it is free.
     pub(super) fn try_take(&self) -> Option<Turn<'_, T>> {
         let mut state = self.state.lock();
         state.free.is_some().then(|| self.grant(&mut state))
@@ -85,17 +86,17 @@ impl<T> Turns<T> {
 }
 
 impl<T> Turn<'_, T> {
-    /// The value that goes with the turn.
+    /// The value that the token protects.
     pub(super) const fn value(&mut self) -> Option<&mut T> {
         self.value.as_mut()
     }
 
-    /// The number of threads that wait for the turn.
+    /// The number of threads that wait for the token.
     pub(super) fn sleeping(&self) -> usize {
         self.turns.state.lock().sleeping
     }
 
-    /// This thread expects to be back soon, so dropping the turn wakes no successor.
+    /// Declares that this thread will take the token again soon, so that dropping the guard wakes no successor.
     pub(super) const fn expect_return(&mut self) {
         self.wakes_successor = false;
     }
@@ -118,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    /// Each thread takes one turn and never returns for another, although it says that it will.
+    /// Each thread takes the token once and never returns for it, although it calls `expect_return`.
     #[test]
     fn a_turn_that_its_thread_does_not_resume_goes_to_another() {
         let (turns, (had_turn, order)) = (Turns::new(0), mpsc::channel());
@@ -133,7 +134,7 @@ mod tests {
                     turn.expect_return();
                 });
             }
-            // While a turn lasts, the watcher stops its timer.
+            // While the token stays held, the watcher stops its timer.
             let is_idle = |state: &State<_>| state.sleeping == 4 && !state.has_watcher;
             while !is_idle(&turns.state.lock()) {
                 std::thread::sleep(WATCH);

@@ -1,4 +1,5 @@
-//! What the kernel does not do for asynchronous direct writes: order the parts of an append, and limit their memory.
+//! Orders the parts of an asynchronous direct append, and limits the memory of running WRITEs. The kernel sends all
+//! parts of an asynchronous call at once, and does neither.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,12 +14,14 @@ use super::spill::{Data, Spill};
 
 /// While running WRITEs hold more memory than this, the daemon reads no request.
 const MEMORY_MAX_BYTES: usize = 32 << 20;
-/// They may be waiting for a request that is still unread. If none ends for this long, they have *stalled* and no
-/// longer count. Further direct writes to their files are *parked* outside the daemon's memory until they have ended.
+/// The running WRITEs may be waiting for a request that is still unread. If none ends for this long, they have
+/// *stalled* and no longer count. Further direct writes to their files are *parked* outside the daemon's memory until
+/// the stalled ones have ended.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
-/// The memory of the parked writes that have resumed.
+/// The limit on the memory of parked writes that have resumed.
 const RESUMED_MAX_BYTES: u32 = 32 << 20;
-/// The next part follows at once, so this only has to exceed the number of appends that fail together.
+/// The number of failed appends that are remembered. The next part follows at once, so this only has to exceed the
+/// number of appends that fail together.
 const FAILED_APPENDS_MAX: usize = 256;
 
 /// The running WRITEs of a connection.
@@ -44,23 +47,23 @@ struct State {
     /// The number of stalls so far. A write that began before the last one has stalled.
     stalls: u64,
     stalled: HashMap<NodeId, (usize, Arc<Stall>)>,
-    /// The last append of each file, and its outcome.
+    /// The request ID and the outcome of each file's last append.
     appends: HashMap<NodeId, (u64, oneshot::Receiver<Outcome>)>,
-    /// The parts that would continue a failed direct append.
+    /// For each failed direct append, the position at which its next part would start, and the error for that part.
     failed_appends: VecDeque<(Position, Errno)>,
 }
 
 /// The stalled writes of one file.
 #[derive(Debug)]
 struct Stall {
-    /// Has no permits, and is closed when they have ended.
+    /// Has no permits, and is closed when the stalled writes have ended.
     end: Semaphore,
     spill: Spill,
 }
 
 type Outcome = Result<(), Errno>;
 
-/// Where a thread writes, by the kernel's offset.
+/// The thread, file and offset of a write. The offset is the kernel's, even for an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) node: NodeId,
@@ -68,7 +71,7 @@ pub(super) struct Position {
     pub(super) offset_bytes: u64,
 }
 
-/// A WRITE request.
+/// One WRITE request, which may be a part of a larger system call.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Part {
     pub(super) start: Position,
@@ -80,7 +83,7 @@ pub(super) struct Part {
     pub(super) is_append: bool,
 }
 
-/// A running WRITE. To be dropped before its reply.
+/// A running WRITE. Drop it before its reply.
 #[derive(Debug)]
 pub(super) struct Running {
     writes: Arc<Writes>,
@@ -100,14 +103,14 @@ enum Memory {
 #[derive(Debug)]
 struct Append {
     previous: Option<oneshot::Receiver<Outcome>>,
-    /// Of a previous part that had ended when this one arrived.
+    /// The outcome of the previous part, if that had ended when this one arrived.
     inherited: Outcome,
     ended: oneshot::Sender<Outcome>,
 }
 
 impl Writes {
-    /// Registers a WRITE. The kernel locks the inode for an append, so concurrent ones are parts of one call. They must
-    /// be registered in its order.
+    /// Registers a WRITE. The kernel locks the inode for an append, so concurrent appends are parts of one call. They
+    /// must be registered in the kernel's order.
     pub(super) fn begin(self: &Arc<Self>, part: Part) -> Running {
         let (mut state, node) = (self.state.lock(), part.start.node);
         let memory = if let Some((_, stall)) = state.stalled.get(&node).filter(|_| part.is_direct) {
@@ -128,7 +131,8 @@ impl Writes {
         Running { writes: Arc::clone(self), part, memory, append, outcome: Err(Errno::IO) }
     }
 
-    /// A SETATTR has arrived. It needs the inode lock, and the kernel ends a failed asynchronous append with one.
+    /// Forgets the file's failed append when a SETATTR arrives. That needs the inode lock, so the call is over; the
+    /// kernel ends a failed asynchronous append with one.
     pub(super) fn end_call(&self, node: NodeId) {
         self.state.lock().failed_appends.retain(|(next, _)| next.node != node);
     }
@@ -172,7 +176,7 @@ impl State {
 }
 
 impl Running {
-    /// Takes the write's data until [`Running::admit`].
+    /// Stores the write's data until [`RunningWrite::admit`].
     pub(super) fn hold(&self, data: Vec<u8>) -> Data {
         match &self.memory {
             Memory::Parked(stall) => stall.spill.store(data),

@@ -1,4 +1,4 @@
-//! The dentries whose timeout is too long for the next daemon to wait for.
+//! Records in the ledger the dentries whose timeout is too long for the next daemon to wait for.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(crate) struct DentryStore {
     is_closed: RwLock<bool>,
 }
 
-/// Dropping it frees its record.
+/// A dentry in the ledger. Dropping it frees its record, unless the store is closed.
 #[derive(Debug)]
 pub(crate) struct StoredDentry {
     store: Arc<DentryStore>,
@@ -29,7 +29,7 @@ pub(crate) struct StoredDentry {
 }
 
 impl DentryStore {
-    /// Also returns the dentries of earlier daemons.
+    /// Opens the store, and returns it with the dentries of earlier daemons.
     pub(crate) fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
         let store = Arc::new(Self { ledger: Arc::clone(ledger), is_closed: RwLock::new(false) });
         let mut dentries = Vec::new();
@@ -49,7 +49,8 @@ impl DentryStore {
         Arc::strong_count(self) - 1
     }
 
-    /// `target` has the inode and its generation. `None`: the store is closed.
+    /// Records a dentry. `target` is its inode and generation, or `None` for a negative one. Returns `None` if the
+    /// store is closed.
     pub(crate) fn insert(
         self: &Arc<Self>,
         (parent, name): (NodeId, &[u8]),
@@ -79,17 +80,17 @@ impl StoredDentry {
         self.record.bytes(NAME)
     }
 
-    /// The inode and its generation.
+    /// The inode and its generation; `None` for a negative dentry.
     pub(crate) fn target(&self) -> Option<(NodeId, u64)> {
         Some((NodeId(self.record.get(TARGET)), self.record.get(GENERATION))).filter(|(node, _)| node.0 != 0)
     }
 
-    /// Gives it a target that no directory entry has.
+    /// Sets a target that no directory entry has, so that a later comparison finds the dentry stale.
     pub(crate) fn doubt(&self) {
         self.record.set(TARGET, u64::MAX);
     }
 
-    /// A second record with the same target.
+    /// Records another dentry with the same target.
     pub(crate) fn copy_to(&self, name: (NodeId, &[u8])) -> Option<Arc<Self>> {
         self.store.insert(name, self.target())
     }

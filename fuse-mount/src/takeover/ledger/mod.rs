@@ -1,7 +1,7 @@
-//! The *ledger*: the state of a FUSE connection, in shared memory that outlives the daemon.
+//! Implements the *ledger*: the state of a FUSE connection, in shared memory that outlives the daemon.
 //!
-//! It lists the inodes and open files that the kernel holds, and the requests that it waits for. With these, another
-//! process can continue the connection. That of a `single` mount lists only the inodes.
+//! It lists the inodes and open files that the kernel holds, and the requests that the kernel waits for. With these,
+//! another process can continue the connection. The ledger of a `single` mount lists only the inodes.
 //!
 //! Invariants:
 //! * One process at a time changes the ledger, and may be killed at any instruction. So a record's key is written last
@@ -10,7 +10,8 @@
 //! * The layout is an interface between releases, because `lunfs restart` passes the ledger to a newer daemon. A change
 //!   needs a new [`VERSION`], unless older daemons can ignore it, as they do the [`Ledger::EXTENSION`].
 //!
-//! The file is a sequence of chunks. The first is the header; each of the others holds records of one [`Table`].
+//! The file is a sequence of chunks of 64-bit words. The first chunk is the header; each other one holds records of one
+//! [`LedgerTable`].
 
 #![allow(unsafe_code)] // mmap(2)
 
@@ -34,11 +35,11 @@ pub(super) use requests::{Slot, state};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNK_WORDS: usize = CHUNK_BYTES / 8;
-/// Where the header has the description of the mount, and the limit of its length.
+/// The offset of the mount's description in the header, and its maximum length.
 const DESCRIPTION_AT: u64 = 4096;
 const DESCRIPTION_MAX_BYTES: usize = 64 << 10;
 
-/// The words of the header.
+/// The words of the header. Their order is part of the layout.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Field {
     Version,
@@ -52,7 +53,7 @@ pub(crate) enum Field {
     CacheExpiry,
     /// Nonzero: changes were lost, and no SYNCFS has reported that yet.
     OwesSyncError,
-    /// What INIT has negotiated.
+    /// The results of INIT; 0 before the handshake.
     Forms,
     /// The position and length of the restart note in the spill file; 0 unless the daemon has exited for a restart.
     NoteAt,
@@ -64,11 +65,11 @@ pub(crate) enum Field {
     ExtendedUntil,
     /// When the latest loss was found, in seconds since 1970; 0 if none is on record.
     LostAt,
-    /// The incarnation that has found it.
+    /// The incarnation that has found the latest loss.
     LostBefore,
     /// The number of lost files that are no longer listed.
     LostUnlisted,
-    /// Nonzero while the node refuses changes.
+    /// Nonzero while programs are refused after a loss; `tracker/losses.rs` defines the values.
     Refusal,
     /// Release 0.2.0 exempts the control groups above this ID from a refusal, unless it is 0.
     NewestGroup,
@@ -81,9 +82,9 @@ pub(crate) enum Field {
     Peers,
     /// The PID of the last daemon that has ended by a fatal signal of its own.
     Crashed,
-    /// Nonzero: the kernel opens files without a request, so each one that it knows may be open.
+    /// Nonzero: the kernel sends no OPEN, so each file that it has cached may be open.
     OmitsOpens,
-    /// The first of the five words of [`Ledger::durable`]. An older daemon leaves them unchanged, and they stay true.
+    /// The first of the five words of [`Ledger::durable`]. An older daemon leaves them unchanged, and they stay valid.
     Durable,
 }
 
@@ -138,7 +139,7 @@ impl Table {
     }
 }
 
-/// Words in shared memory. Mappings last as long as the process.
+/// A range of words in shared memory. The mappings last as long as the process.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Record(&'static [AtomicU64]);
 
@@ -153,7 +154,7 @@ impl Record {
         }
     }
 
-    /// Returns the previous value.
+    /// Adds to a word, and returns its previous value.
     fn add(self, word: usize, value: u64) -> u64 {
         self.0.get(word).map_or(0, |word| word.fetch_add(value, Ordering::AcqRel))
     }
@@ -167,7 +168,8 @@ impl Record {
         };
     }
 
-    /// Stores a length in `word`, and `bytes` in the rest of the record. `...` replaces a start that does not fit.
+    /// Stores a length in `word`, and `bytes` in the rest of the record. If they do not fit, `...` replaces their
+    /// start.
     pub(super) fn set_bytes(self, word: usize, bytes: &[u8]) {
         let room = self.0.len().saturating_sub(word + 1) * 8;
         if bytes.len() > room {
@@ -186,7 +188,7 @@ impl Record {
         bytes.take(usize::try_from(self.get(word)).unwrap_or(0)).collect()
     }
 
-    /// The records of a chunk. The place of the first one holds the tag.
+    /// Splits a chunk into records. The first record's space holds the table's tag instead.
     fn split(self, table: Table) -> impl DoubleEndedIterator<Item = Self> {
         self.0.chunks_exact(table.words()).skip(1).map(Self)
     }
@@ -204,16 +206,16 @@ pub(crate) struct Ledger {
 
 #[derive(Debug, Default)]
 struct Pools {
-    /// All but the header.
+    /// All chunks except the header.
     chunks: Vec<Record>,
     free: [Vec<Record>; Table::ALL.len()],
 }
 
 impl Ledger {
-    /// The fields from [`Field::ExtendedUntil`] on and the tables of locks, subjects and processes. A program that
-    /// maintains them lists this number among its versions.
+    /// The version number of the fields from [`HeaderField::ExtendedUntil`] on and of the tables of locks, subjects and
+    /// processes. A release that maintains them lists this number among its ledger versions.
     pub(crate) const EXTENSION: u64 = control::LEDGER_VERSIONS[1];
-    /// The same for the tables of dentries. They must be empty before a program without this number takes over.
+    /// The same for the tables of dentries. They must be empty before a release without this number takes over.
     pub(crate) const DENTRIES: u64 = control::LEDGER_VERSIONS[2];
 
     /// An empty ledger, owned by this process.
@@ -245,7 +247,7 @@ impl Ledger {
         }
     }
 
-    /// Makes all records readable.
+    /// Maps the chunks that another process has appended, so that all records are readable.
     ///
     /// # Errors
     /// Those of mmap(2).
@@ -258,7 +260,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Takes over from the previous process. No thread may hold a record whose key is not written yet.
+    /// Takes over from the previous process, and rebuilds the free lists. No thread may hold a record whose key is not
+    /// written yet.
     ///
     /// # Errors
     /// Those of mmap(2).
@@ -287,7 +290,7 @@ impl Ledger {
         self.get(Field::ExtendedUntil) > self.get(Field::Incarnation)
     }
 
-    /// Makes this process the next daemon. Discards an extension that an older release has let go out of date.
+    /// Makes this process the next daemon. Discards the extension if an older release has not maintained it.
     pub(crate) fn begin_incarnation(&self) {
         if !self.is_extended() {
             for table in [Table::Locks, Table::Subjects, Table::Processes] {
@@ -323,14 +326,15 @@ impl Ledger {
         self.get(Field::IsIncomplete) == 0
     }
 
-    /// What the mount has made durable.
+    /// The mount's record of its durable state, by which the next daemon checks the continuity of the disk.
     pub(crate) fn durable(&self) -> Option<Durable> {
         Durable::from_words(std::array::from_fn(|word| self.header.get(Field::Durable as usize + word)))
     }
 
     pub(crate) fn set_durable(&self, durable: Durable) {
         let (words, first) = (durable.to_words(), Field::Durable as usize);
-        // Words 0 and 3 are keys, and the first covers both groups.
+        // Words 0 and 3 are the keys of two groups, and word 0 covers both. A key is cleared while its group changes,
+        // and written last.
         for (key, fixed) in [(0, 0..2), (3, 3..5)] {
             if fixed.into_iter().any(|word| self.header.get(first + word) != words[word]) {
                 self.header.set(first + key, 0);
@@ -346,7 +350,7 @@ impl Ledger {
         }
     }
 
-    /// Stores what every later daemon needs to know about the mount.
+    /// Stores the description of the mount, which every later daemon needs.
     ///
     /// # Errors
     /// Those of write(2); `InvalidInput` for more than 64 KiB.
@@ -365,7 +369,7 @@ impl Ledger {
         read(&self.file, DESCRIPTION_AT, self.get(Field::DescriptionBytes))
     }
 
-    /// Leaves a note for the next daemon. It also states that every change is on the disk.
+    /// Leaves the restart note for the next daemon. Its presence also states that every change is on the disk.
     ///
     /// # Errors
     /// Those of write(2).
@@ -395,7 +399,8 @@ impl Ledger {
         }
     }
 
-    /// A record whose key is 0. If memory is short, the record is private and the ledger incomplete.
+    /// Returns an unused record, whose key is 0. If no shared memory is available, the record is in private memory and
+    /// the ledger becomes incomplete.
     pub(super) fn allocate(&self, table: Table) -> Record {
         let mut pools = self.pools.lock();
         loop {
@@ -413,7 +418,7 @@ impl Ledger {
         }
     }
 
-    /// A new record of a table whose key is the first of `words`.
+    /// Adds a record to a table whose key is the first of `words`.
     pub(super) fn insert(&self, table: Table, words: &[u64]) -> Record {
         let record = self.allocate(table);
         words.iter().enumerate().rev().for_each(|(word, value)| record.set(word, *value));
@@ -478,7 +483,7 @@ fn map_chunk(file: &File, index: usize) -> io::Result<Record> {
 
 #[cfg(test)]
 impl Ledger {
-    /// The view of the next process.
+    /// Opens the ledger again, as the next process would.
     pub(super) fn inherited(&self) -> Self {
         let next = Self::open(self.for_child().unwrap().map(File::from)).unwrap();
         next.reload().unwrap();

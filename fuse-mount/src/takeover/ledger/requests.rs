@@ -1,7 +1,7 @@
-//! The requests that the kernel waits for.
+//! Records in the ledger the requests that the kernel waits for, each in a *slot*.
 //!
 //! The kernel writes the start of each request directly into a slot, so none is lost if its reader is killed.
-//! `NOTIFY_RESEND` would need Linux 6.9, and would not tell which requests have been executed.
+//! `NOTIFY_RESEND` would need Linux 6.9, and would not show which requests have been executed.
 
 use std::io;
 use std::sync::atomic::AtomicU64;
@@ -28,13 +28,13 @@ pub(in super::super) mod state {
     pub(in super::super::super) const DEFERRED: u64 = 1;
     /// The kernel has its reply. The next daemon still has to execute the request.
     pub(in super::super::super) const ANSWERED: u64 = 2;
-    /// The kernel got an error for a writeback or a direct write. The next daemon has to revoke descriptions.
+    /// The kernel got an error for a writeback or a direct write. The next daemon has to revoke the affected handles.
     pub(in super::super::super) const FAILED: u64 = 4;
     /// The requester has received a signal.
     pub(in super::super::super) const INTERRUPTED: u64 = 8;
     /// The request is running, and has changed nothing so far.
     pub(in super::super::super) const UNAPPLIED: u64 = 16;
-    /// Its daemon has ended in order, so the request has not crashed it.
+    /// The request's daemon has closed the connection in an orderly way, so the request has not crashed it.
     pub(in super::super::super) const ABANDONED: u64 = 32;
 }
 
@@ -91,7 +91,7 @@ impl Slot {
         self.len_bytes() <= size_of_val(self.memory()) || self.0.get(SPILLED) != 0
     }
 
-    /// A deferred request is about to be executed, and leaves the spill file.
+    /// Marks a deferred request as running, and drops its reference to the spill file.
     pub(in super::super) fn start(self) {
         self.mark(state::DEFERRED | state::UNAPPLIED | state::ABANDONED, false);
         self.0.set(SPILLED, 0);
@@ -107,7 +107,7 @@ impl Slot {
 }
 
 impl Ledger {
-    /// A slot for the next request.
+    /// Allocates a slot for the next request.
     pub(in super::super) fn slot(&self) -> Slot {
         let record = self.allocate(Table::Requests);
         record.set(STATE, 0);
@@ -115,12 +115,12 @@ impl Ledger {
         Slot(record)
     }
 
-    /// The request needs nothing more.
+    /// Frees the slot of a request that is complete.
     pub(in super::super) fn finish(&self, slot: Slot) {
         self.free(Table::Requests, slot.0);
     }
 
-    /// Keeps a request for later. `whole` returns all its bytes.
+    /// Marks a request as deferred. If it does not fit into its slot, the bytes from `whole` go to the spill file.
     ///
     /// # Errors
     /// Those of write(2).
@@ -132,7 +132,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// The bytes of a [complete](Slot::is_complete) request.
+    /// The bytes of a [complete](RequestSlot::is_complete) request.
     ///
     /// # Errors
     /// Those of read(2).
@@ -146,7 +146,7 @@ impl Ledger {
         }
     }
 
-    /// The node IDs in a deferred request, each with the number of references that the kernel returns.
+    /// The node IDs in a deferred FORGET or BATCH_FORGET, each with the number of references that the kernel drops.
     pub(in super::super) fn forgets(&self, slot: Slot) -> Vec<[u64; 2]> {
         match slot.opcode() {
             Opcode::FORGET => vec![[slot.node().0, slot.argument(0)]],
@@ -166,7 +166,7 @@ impl Ledger {
         slots
     }
 
-    /// The number of the latest request, or 0.
+    /// The ID of the latest request, or 0.
     pub(crate) fn last_request(&self) -> u64 {
         self.requests().last().map_or(0, |slot| slot.unique())
     }

@@ -1,4 +1,4 @@
-//! The ledger's records of programs. Each record gives one [`ProgramId`] a role.
+//! Stores programs in the ledger. Each record gives one [`ProgramId`] a role, such as author of a change or refused.
 
 use std::collections::HashSet;
 
@@ -6,24 +6,24 @@ use crate::kernel::NodeId;
 use crate::programs::{Author, ProgramId};
 use crate::takeover::ledger::{Ledger, Record, Table};
 
-/// The words of a record. The subject is a node ID, or the handle of a mapper.
+/// The words of a record. `SUBJECT` is a node ID, or a handle for the role `MAPPER`.
 const PID: usize = 0;
 const ROLE: usize = 1;
 const DETAIL: usize = 2;
 const SUBJECT: usize = 3;
 
-/// The program has a change that is not on the disk.
+/// Role: the program has a change that is not on the disk.
 pub(super) const AUTHOR: u64 = 1;
 pub(super) const REFUSED: u64 = 2;
-/// It has lost a change, and has not been looked for yet.
+/// Role: the program has lost a change, and the search for its processes is still to come.
 pub(super) const LOST: u64 = 4;
-/// It can store to the file of a handle through a mapping.
+/// Role: the program can store to the file of a handle through a mapping.
 pub(super) const MAPPER: u64 = 8;
 const IS_SERVICE: u64 = 1 << 8;
 
-/// The PID of a control group, whose ID is the detail.
+/// The `PID` word of a control group's record. `DETAIL` is then the group's ID.
 const GROUP: u32 = (1 << 22) + 4;
-/// The detail of a process. Release 0.3.0 takes it for a time at which the process was running.
+/// The `DETAIL` word of a process's record. Release 0.3.0 reads it as a time at which the process was running.
 pub(super) const ANY_TIME: u64 = (1 << 40) - 1;
 pub(super) const PID_BITS: u32 = 24;
 /// The words and bits at which release 0.3.0 records an author's ancestors.
@@ -42,7 +42,8 @@ pub(super) fn record(ledger: &Ledger, id: ProgramId, is_service: bool, role: u64
 }
 
 pub(super) fn record_all(ledger: &Ledger, author: &Author, role: u64, subject: u64) -> Vec<Record> {
-    // A description can outlive the PID of its opener by months.
+    // A mapper is recorded by its control group alone if it has one: an open file can outlive its opener's PID by
+    // months.
     let group = author.program.iter().find(|id| role == MAPPER && matches!(id, ProgramId::Group(_)));
     let ids = group.map_or(&*author.program, std::slice::from_ref);
     ids.iter().map(|id| record(ledger, *id, author.is_service, role, subject)).collect()
@@ -58,13 +59,14 @@ pub(super) fn read(record: Record) -> Author {
     Author { pid, program, is_service: record.get(ROLE) & IS_SERVICE != 0 }
 }
 
-/// Each with its subject.
+/// The records with `role`, each with its `SUBJECT` word.
 pub(super) fn with_role(ledger: &Ledger, role: u64) -> impl Iterator<Item = (u64, Record)> {
     let records = ledger.records(Table::Processes).into_iter();
     records.filter(move |it| it.get(ROLE) % IS_SERVICE == role).map(|it| (it.get(SUBJECT), it))
 }
 
-/// Ends the authorship of the previous daemon's changes, of which those of the `lost` inodes are not on the disk.
+/// Resolves the authors of the previous daemon's changes. Those of the `lost` inodes get the role `LOST`, and the other
+/// records are freed.
 pub(super) fn settle(ledger: &Ledger, lost: &HashSet<NodeId>) {
     for (id, record) in with_role(ledger, AUTHOR) {
         if lost.contains(&NodeId(id)) {

@@ -1,4 +1,5 @@
-//! The changes that have been acknowledged to programs and are not on the disk, with their paths and authors.
+//! Records the *pending* changes, which have been acknowledged to programs but are not on the disk, with their paths
+//! and authors.
 
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use crate::programs::{Author, ProgramId};
 use crate::takeover::Unsynced;
 use crate::takeover::ledger::{Ledger, Record, Table};
 
-/// What is recorded of one inode.
+/// The ledger's records for one inode.
 #[derive(Debug, Default)]
 struct Recorded {
     /// Present while the inode has a pending change, or could lose a lock or a mapped store.
@@ -32,7 +33,7 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Loads what the previous daemon has left. [`Changes::pending`] is then what it has lost.
+    /// Loads the records of the previous daemon. [`Changes::pending`] then returns the changes that it has lost.
     pub(super) fn load(ledger: Arc<Ledger>) -> Self {
         let mut of = HashMap::<_, Recorded>::default();
         for subject in Subject::all(&ledger).filter(|subject| !subject.has(LOST_CHANGES | LOST_LOCKS | UNREPORTED)) {
@@ -51,7 +52,7 @@ impl Changes {
         subjects.filter(|subject| subject.has(PENDING)).collect()
     }
 
-    /// Ends the pending changes of the previous daemon.
+    /// Removes the pending changes of the previous daemon.
     pub(super) fn settle(&mut self, is_open: impl Fn(NodeId) -> bool) {
         for id in self.of.keys().copied().collect::<Vec<_>>() {
             self.review(id, Unsynced::default(), is_open(id));
@@ -75,7 +76,7 @@ impl Changes {
         }
     }
 
-    /// A change of an inode is complete with its dirty data and `transaction`.
+    /// Records a pending change of an inode. It is durable once the inode's dirty data and `transaction` are.
     pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, path: impl FnOnce() -> Vec<u8>) {
         let recorded = self.of.entry(id).or_default();
         recorded.transaction = recorded.transaction.max(transaction);
@@ -83,14 +84,18 @@ impl Changes {
             Some(file) if file.has(PENDING) => {}
             Some(file) => {
                 // The file may have been renamed. A daemon does not know the path of an inherited one.
-                Some(path()).filter(|path| path.starts_with(b"/")).inspect(|path| file.set_path(path));
+                let current = path();
+                if current.starts_with(b"/") {
+                    file.set_path(&current);
+                }
                 file.mark(PENDING, true);
             }
             None => recorded.file = Some(Subject::new(&self.ledger, id, PENDING, 0, &path())),
         }
     }
 
-    /// `transaction` creates, removes or replaces an entry. An empty `name` stands for the listing only.
+    /// Records that `transaction` creates, removes or replaces an entry. An empty `name` stands for a change of the
+    /// directory's own attributes.
     pub(super) fn acknowledge_entry(
         &mut self,
         dir: NodeId,
@@ -113,15 +118,18 @@ impl Changes {
         }
     }
 
-    /// Ends the changes of an inode that have reached the disk.
+    /// Removes the changes of an inode that have reached the disk, according to `state`.
     pub(super) fn review(&mut self, id: NodeId, found: Unsynced, is_open: bool) {
         let Some(recorded) = self.of.get_mut(&id) else { return };
         // A demotion can write a change in place without a commit.
         let is_durable = |transaction| found.transaction == 0 || found.durable >= transaction;
         let durable = recorded.entries.extract_if(|_, (_, transaction)| is_durable(*transaction));
         durable.for_each(|(_, (entry, _))| entry.free(&self.ledger));
-        if !found.has_data && is_durable(recorded.transaction) {
-            recorded.file.inspect(|file| file.mark(PENDING, false));
+        if !found.has_data
+            && is_durable(recorded.transaction)
+            && let Some(file) = recorded.file
+        {
+            file.mark(PENDING, false);
         }
         // A busy file is never clean, but a sync writes the changes that precede it.
         let is_written =
@@ -133,10 +141,12 @@ impl Changes {
         }
     }
 
-    /// The inode has no open file any more.
+    /// Removes the path of an inode that is no longer open, unless it has a pending change or an author.
     pub(super) fn closed(&mut self, id: NodeId) {
-        if self.of.get(&id).is_some_and(|recorded| !recorded.is_pending() && recorded.authors.is_empty()) {
-            self.of.remove(&id).and_then(|recorded| recorded.file).inspect(|file| file.free(&self.ledger));
+        if self.of.get(&id).is_some_and(|recorded| !recorded.is_pending() && recorded.authors.is_empty())
+            && let Some(file) = self.of.remove(&id).and_then(|recorded| recorded.file)
+        {
+            file.free(&self.ledger);
         }
     }
 }

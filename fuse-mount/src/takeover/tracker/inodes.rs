@@ -1,4 +1,4 @@
-//! The inodes and open files that the kernel holds. A state machine whose only output is the ledger.
+//! Tracks the inodes and open files that the kernel holds. This is a state machine whose only output is the ledger.
 //!
 //! An inode that an earlier daemon gave to the kernel is *inherited*. Its file may be gone, and its block may hold
 //! another file by now. That file then gets an *alias*, a node ID with a tag above the inode number, so that a request
@@ -28,7 +28,8 @@ mod sync_errors;
 /// The bits of a node ID that hold the inode number. No disk has more blocks.
 const NUMBER_BITS: u32 = 55;
 
-/// The words of records.
+/// The words of inode records (`ID`, `FLAGS`, `GENERATION`, `LOOKUPS`) and of handle records (`ID`, `FLAGS`, `NODE`,
+/// `MAPPER`).
 const ID: usize = 0;
 const FLAGS: usize = 1;
 const GENERATION: usize = 2;
@@ -37,42 +38,43 @@ const NODE: usize = 2;
 /// The process that has opened the file for reading and writing. Release 0.3.0 has no other record of its program.
 const MAPPER: usize = 3;
 
-/// Flags of an inode: it may have changes that are not on the disk,
+/// Inode flag: it may have changes that are not on the disk.
 const UNSYNCED: u64 = 1;
-/// among them its creation. A crash would let another file get the same number and generation.
+/// Inode flag: its creation is not on the disk. A crash would let another file get the same number and generation.
 const NEW: u64 = 2;
-/// It was created by TMPFILE, and has never had a name.
+/// Inode flag: it was created by TMPFILE, and has never had a name.
 const LINKABLE: u64 = 4;
-/// Its file is gone.
+/// Inode flag: its file is gone.
 const STALE: u64 = 8;
-/// Flag of an inode or a handle: changes were lost, and the next fsync reports that.
+/// Inode or handle flag: changes were lost, and the next fsync reports that.
 const OWES_ERROR: u64 = 16;
-/// Flag of an inode: it is a directory.
+/// Inode flag: it is a directory.
 const IS_DIRECTORY: u64 = 32;
-/// Flag of an inode: a guardian has failed a write whose data is in the page cache.
+/// Inode flag: a guardian has failed a write whose data is in the page cache.
 const UNWRITTEN: u64 = 64;
-/// Flag of an inode that owes an error: a program that made the changes was running at their loss.
+/// Inode flag, with `ERROR_PENDING`: a program that made the lost changes was running at the loss, and so learns of it
+/// without an fsync.
 const AUTHOR_KNOWS: u64 = 128;
-/// Flags of a handle: it is open for writing,
+/// Handle flag: it is open for writing.
 const WRITABLE: u64 = 1;
-/// may hold a file lock,
+/// Handle flag: it may hold a file lock.
 const LOCKED: u64 = 2;
-/// or may have lost writes or a lock, so that every use fails.
+/// Handle flag: it may have lost writes or a lock, so every use fails.
 const REVOKED: u64 = 4;
-/// The reply that names it may not have been sent, and then the kernel never releases it.
+/// Handle flag: the reply that names it may not have been sent, in which case the kernel never releases it.
 const UNCONFIRMED: u64 = 8;
-/// Its last direct write was refused.
+/// Handle flag: its last direct write was refused.
 const REFUSED: u64 = 32;
-/// During a refusal: it was open when its file lost changes or locks,
+/// Handle flag during a refusal: it was open when its file lost changes or locks.
 const AT_LOSS: u64 = 64;
-/// or no refused program has its file open for writing. Release 0.2.0 never sets this.
+/// Handle flag during a refusal: no refused program has its file open for writing. Release 0.2.0 never sets this.
 const CLEARED: u64 = 128;
-/// It has lost a file lock, so the whole node is refused.
+/// Handle flag: it has lost a file lock, so every program of the node is refused.
 const LOST_LOCK: u64 = 256;
-/// It has tested a file lock, or has requested an exclusive one.
+/// Handle flag: it has tested a file lock, or has requested an exclusive one.
 const TESTED: u64 = 512;
 
-/// The node ID by which the service knows the inode.
+/// Removes the tag of an alias. The result is the node ID by which the service knows the inode.
 pub(super) const fn untagged(id: NodeId) -> NodeId {
     NodeId(id.0 & ((1 << NUMBER_BITS) - 1))
 }
@@ -87,7 +89,7 @@ struct Inode {
     inherited: u64,
     is_adopted: bool,
     adoption: Option<Adoption>,
-    /// Changes in progress.
+    /// The number of running requests that change it.
     changing: u32,
     /// The transaction that creates it.
     created_in: u64,
@@ -113,7 +115,7 @@ struct Handle {
     mapper: Vec<Record>,
 }
 
-/// A handle whose reply is about to be sent.
+/// A handle whose OPEN or CREATE reply is about to be sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Opening(Record);
 
@@ -141,7 +143,8 @@ fn may_be_open_unseen(ledger: &Ledger, inode: Record) -> bool {
         && inode.get(ID) != NodeId::ROOT.0
 }
 
-/// The node IDs in a ledger: those of all inodes, and in ascending order those with an open file.
+/// The node IDs in a ledger: those of all inodes that the kernel references, and in ascending order those with an open
+/// file.
 pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
     let mut open: BTreeSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
     let inodes = ledger.records(Table::Inodes);
@@ -190,7 +193,7 @@ pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
         || ledger.records(Table::Inodes).iter().any(|it| it.get(FLAGS) & UNSYNCED != 0)
 }
 
-/// Has the next daemon drop the pages of a file.
+/// Makes the next daemon drop the cached pages of a file.
 pub(in super::super) fn mark_unwritten(ledger: &Ledger, id: NodeId) {
     ledger.records(Table::Inodes).iter().filter(|it| it.get(ID) == id.0).for_each(|it| it.mark(FLAGS, UNWRITTEN, true));
 }
@@ -235,7 +238,7 @@ impl Inodes {
         self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles).filter_map(|handle| self.handles.get(handle))
     }
 
-    /// The programs that may have stored to a mapping of the file. A writeback does not name them.
+    /// The programs that may have stored to a mapping of the file. A writeback request does not identify them.
     pub(super) fn mappers(&self, id: NodeId) -> Vec<Author> {
         self.handles_of(id).flat_map(|handle| &handle.mapper).copied().map(authors::read).collect()
     }
@@ -272,7 +275,7 @@ impl Inodes {
         }
         self.remove_if_forgotten(known);
         let tagged = (0..=u64::MAX >> NUMBER_BITS).map(|tag| NodeId(node.0 | tag << NUMBER_BITS));
-        // If all are taken, the kernel notices the new generation and fails the old inode.
+        // If all tags are taken, the kernel notices the new generation and fails the old inode.
         let id = wanted.into_iter().chain(tagged).find(|id| !self.inodes.contains_key(id)).unwrap_or(node);
         let record = self.ledger.allocate(Table::Inodes);
         [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)]
@@ -302,7 +305,7 @@ impl Inodes {
         self.inodes.get(&id).is_some_and(|inode| inode.has(STALE))
     }
 
-    /// FORGET. Returns the number of references that belong to the service.
+    /// Handles a FORGET. Returns how many of the dropped references belong to the service.
     pub(super) fn forget(&mut self, id: NodeId, count: u64) -> u64 {
         let Some(inode) = self.inodes.get_mut(&id).filter(|_| id != NodeId::ROOT) else { return 0 };
         let (inherited, lookups) = (inode.inherited.min(count), inode.record.get(LOOKUPS).saturating_sub(count));
@@ -317,7 +320,7 @@ impl Inodes {
 
     fn remove_if_forgotten(&mut self, id: NodeId) {
         let is_forgotten = self.inodes.get(&id).is_some_and(|inode| inode.record.get(LOOKUPS) == 0);
-        if let Some(inode) = is_forgotten.then(|| self.inodes.remove(&id)).flatten() {
+        if is_forgotten && let Some(inode) = self.inodes.remove(&id) {
             self.ledger.free(Table::Inodes, inode.record);
             shrink(&mut self.inodes);
             self.unsynced.remove(&id);
@@ -335,7 +338,7 @@ impl Inodes {
         }
     }
 
-    /// What the service needs to adopt the inode. `None`: it has.
+    /// The facts that the service needs to adopt the inode. `None`: it has been adopted, or is unknown.
     pub(super) fn inherited(&self, id: NodeId, is_inherited: impl Fn(u64) -> bool) -> Option<Inherited> {
         let inode = self.inodes.get(&id).filter(|inode| !inode.is_adopted)?;
         let (generation, is_linkable) = (inode.record.get(GENERATION), inode.has(LINKABLE));
@@ -350,7 +353,8 @@ impl Inodes {
         })
     }
 
-    /// The service has taken one reference, or found that the file is gone. Returns whether that reference is surplus.
+    /// Records an adoption, in which the service has taken one reference or found that the file is gone. Returns
+    /// whether the service must drop that reference, because the kernel has forgotten the inherited ones meanwhile.
     pub(super) fn adopted(&mut self, id: NodeId, exists: bool) -> bool {
         if !exists {
             self.mark_stale(id);
@@ -363,7 +367,8 @@ impl Inodes {
         is_surplus
     }
 
-    /// Whether the kernel must ask before each cached read of the inode, so that a revoked handle or a lost file fails.
+    /// Whether the inode's attributes must get no timeout. Each cached read then causes a request, which fails for a
+    /// revoked handle or a lost file.
     pub(super) fn is_uncached(&self, id: NodeId) -> bool {
         self.inodes.get(&id).is_some_and(|inode| inode.revoked > 0) || self.is_lost(id)
     }
@@ -381,8 +386,11 @@ impl Inodes {
 
     /// Records whether the last direct write of a handle was refused. Returns the previous state.
     pub(super) fn set_refused(&self, handle: u64, is_refused: bool) -> bool {
-        let changed = self.handles.get(&handle).filter(|handle| handle.has(REFUSED) != is_refused);
-        changed.inspect(|handle| handle.record.mark(FLAGS, REFUSED, is_refused)).is_some() != is_refused
+        let Some(changed) = self.handles.get(&handle).filter(|handle| handle.has(REFUSED) != is_refused) else {
+            return is_refused;
+        };
+        changed.record.mark(FLAGS, REFUSED, is_refused);
+        !is_refused
     }
 
     pub(super) fn set_directory(&self, id: NodeId) {
@@ -397,7 +405,7 @@ impl Inodes {
         self.handles.get(&handle).is_some_and(|handle| handle.has(REVOKED))
     }
 
-    /// A request begins to change the inode. Returns whether all inodes were synced until now.
+    /// Records that a request begins to change the inode. Returns whether it is the first unsynced inode.
     pub(super) fn begin_change(&mut self, id: NodeId) -> bool {
         let Some(inode) = self.inodes.get_mut(&id) else { return false };
         inode.changing += 1;
@@ -412,7 +420,7 @@ impl Inodes {
         self.inodes.entry(id).and_modify(|inode| inode.changing = inode.changing.saturating_sub(1));
     }
 
-    /// The inode is created by `transaction`; 0 if that is durable already.
+    /// Records that `transaction` creates the inode; 0 if the creation is durable already.
     pub(super) fn created(&mut self, id: NodeId, transaction: u64, is_linkable: bool) {
         self.mark(id, LINKABLE, is_linkable);
         if let Some(inode) = self.inodes.get_mut(&id).filter(|_| transaction != 0) {
@@ -435,7 +443,8 @@ impl Inodes {
         self.unsynced.len()
     }
 
-    /// Records what `ask` says about an inode's changes.
+    /// Gets the state of an unsynced inode from `query`, and removes the records of the changes that have reached the
+    /// disk.
     pub(super) fn review(&mut self, id: NodeId, ask: impl FnOnce(NodeId) -> Unsynced) {
         let Some(inode) = self.inodes.get(&id).filter(|inode| inode.has(UNSYNCED)) else { return };
         let found = ask(untagged(id));
@@ -475,7 +484,7 @@ impl Inodes {
         self.handles.insert(number, handle);
     }
 
-    /// RELEASE. Returns whether the handle was open.
+    /// Handles a RELEASE. Returns whether the handle was open.
     pub(super) fn release(&mut self, number: u64) -> bool {
         let Some(handle) = self.handles.remove(&number) else { return false };
         self.locks.remove(number);
@@ -501,7 +510,7 @@ impl Inodes {
         self.locks.set(id, number, lock).into_iter().chain([number]).for_each(|number| self.mark_locked(number));
     }
 
-    /// A lock is about to be requested. flock(2) releases a shared lock before it waits for an exclusive one.
+    /// Prepares for a lock request. flock(2) releases a shared lock before it waits for an exclusive one.
     pub(super) fn begin_lock(&mut self, number: u64, lock: Lock) {
         let is_converted = |held: Lock| held.flock && held.kind == LockKind::Shared;
         if lock.flock && lock.kind == LockKind::Exclusive && self.locks.through(number).any(is_converted) {
@@ -509,7 +518,7 @@ impl Inodes {
         }
     }
 
-    /// FLUSH ends the owner's range locks.
+    /// Handles a FLUSH, which releases the owner's byte-range locks.
     pub(super) fn flush(&mut self, number: u64, owner: u64) {
         self.lock(number, Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false });
     }
@@ -522,7 +531,7 @@ impl Inodes {
         self.locks.handles(id).next().is_some()
     }
 
-    /// The description is about to learn whether another process has a lock.
+    /// Records that a request through the handle is about to reveal whether another process has a lock.
     pub(super) fn note_test(&self, number: u64) {
         if let Some(handle) = self.handles.get(&number) {
             handle.record.mark(FLAGS, TESTED, true);
@@ -534,7 +543,7 @@ impl Inodes {
     }
 
     /// Revokes the handles that hold a lock of the file, and returns them. It also revokes the writable ones, because a
-    /// process may write through another description than the one that it has locked.
+    /// process may write through another handle than the one that it has locked.
     fn revoke_holders(&mut self, id: NodeId) -> HashSet<u64> {
         let holders: HashSet<u64> = self.locks.handles(id).collect();
         holders.iter().for_each(|number| self.revoke_handle(*number));
@@ -542,10 +551,11 @@ impl Inodes {
         holders
     }
 
-    /// Revokes the file's holders. Removes their shared locks, and returns those with their handles.
+    /// Revokes the handles that hold a lock of the file. Removes their shared locks, and returns those with their
+    /// handles.
     pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<(u64, Lock)> {
         let holders = self.revoke_holders(id);
-        // One lock marks an idle user. Further ones protect work in progress.
+        // A handle with one lock belongs to an idle process. Further locks protect work in progress.
         self.revoke_dependants(&holders.iter().copied().filter(|it| self.locks.through(*it).count() > 1).collect());
         let locks = holders.iter().flat_map(|number| self.locks.through(*number).map(|lock| (*number, lock)));
         let mut shared: Vec<_> = locks.filter(|(_, lock)| lock.kind == LockKind::Shared).collect();
@@ -557,8 +567,9 @@ impl Inodes {
         shared
     }
 
-    /// `handles` are about to lose their locks, which may protect the other files that their processes have locked. An
-    /// SQLite query in progress would go on reading a database that a checkpoint is changing.
+    /// Revokes every handle with a byte-range lock of a process that is about to lose its locks on `handles`. The lost
+    /// locks may protect those other files: a running SQLite query would go on reading a database that a checkpoint is
+    /// changing.
     fn revoke_dependants(&mut self, handles: &HashSet<u64>) {
         self.locks.handles_of_owners(handles).into_iter().for_each(|number| self.revoke_handle(number));
     }

@@ -1,4 +1,4 @@
-//! The tracker's side of the transport.
+//! Implements the transport's `Interceptor` for the tracker, which thereby records, defers and replays requests.
 
 use std::io;
 use std::sync::Arc;

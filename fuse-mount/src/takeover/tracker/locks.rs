@@ -1,4 +1,4 @@
-//! The file locks that the kernel has been granted, with the rules of fcntl(2) and flock(2).
+//! Records the granted file locks in the ledger, merging and splitting ranges as fcntl(2) and flock(2) do.
 //!
 //! A lock is recorded before its reply and removed before its release is executed. A crash in between leaves the
 //! request to the next daemon, which repeats it.
@@ -38,7 +38,7 @@ pub(super) fn recorded(ledger: &Ledger) -> impl Iterator<Item = (NodeId, u64, Lo
     ledger.records(Table::Locks).into_iter().map(|it| (NodeId(it.get(NODE)), it.get(HANDLE), lock_of(it)))
 }
 
-/// The records of directory locks, each with its inode and holder. [`Locks`] does not load them.
+/// The records of directory locks, each with its inode and holder. [`RecordedLocks`] does not load them.
 pub(super) fn of_directories(ledger: &Ledger) -> impl Iterator<Item = (Record, NodeId, u64)> {
     let records = ledger.records(Table::Locks).into_iter().filter(|it| it.get(HANDLE) == DIRECTORY_LOCK);
     records.map(|it| (it, NodeId(it.get(NODE)), it.get(OWNER)))
@@ -70,7 +70,7 @@ impl Locks {
         let mut found = ledger.records(Table::Locks);
         found.retain(|record| record.get(HANDLE) != DIRECTORY_LOCK);
         let mut locks = Self { ledger, records: BTreeMap::new(), by_handle: BTreeSet::new() };
-        // A crash during a change leaves records that overlap. The stronger one counts until the request is repeated.
+        // A crash during a change leaves records that overlap. The exclusive one counts until the request is repeated.
         found.sort_by_key(|record| record.get(FLAGS) & EXCLUSIVE);
         for record in found {
             locks.set(NodeId(record.get(NODE)), record.get(HANDLE), lock_of(record));
@@ -135,7 +135,7 @@ impl Locks {
         if lock.kind != LockKind::Unlock {
             self.add(id, handle, lock);
         }
-        // Last, so that no crash loses the rest of a range.
+        // Free the old records last, so that a crash cannot lose the rest of a range.
         replaced.into_iter().for_each(|record| self.ledger.free(Table::Locks, record));
         handles
     }

@@ -1,4 +1,4 @@
-//! The files and directory entries that have lost changes or locks with an earlier daemon.
+//! Records the files and directory entries that have lost changes or locks in the failure of an earlier daemon.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, Subject, hash};
 use crate::kernel::NodeId;
 use crate::takeover::ledger::{Field, Ledger};
 
-/// Values of [`Field::Refusal`]: the refused programs have yet to be found,
+/// Value of [`HeaderField::Refusal`]: the refused programs have yet to be found.
 pub(super) const SEARCHING: u64 = 1;
-/// or are in the ledger.
+/// Value of [`HeaderField::Refusal`]: the refused programs are in the ledger.
 pub(super) const FOUND: u64 = 2;
 
 #[derive(Debug)]
@@ -20,13 +20,13 @@ pub(super) struct Losses {
     ledger: Arc<Ledger>,
     /// By inode number, detail, and whether the subject is an entry.
     subjects: HashMap<(NodeId, u64, bool), Subject>,
-    /// The directories of enforced entries.
+    /// The directories that contain a lost entry of the current refusal.
     listings: HashSet<NodeId>,
     /// An earlier daemon has left a loss on record.
     is_inherited: bool,
-    /// The record ends with the refusal.
+    /// The record of the loss is removed when the refusal ends.
     is_transient: bool,
-    /// The first files and the number of all, until the next change.
+    /// The cached result of `list`.
     listed: Option<(Vec<LostFile>, usize)>,
 }
 
@@ -52,7 +52,7 @@ impl Losses {
         }
     }
 
-    /// Records a loss of the current refusal. `node` has no tag, and `flags` are those of a [`Subject`].
+    /// Records a loss of the current refusal. `node` has no tag, and `flags` are those of a [`LossSubject`].
     pub(super) fn add(&mut self, node: NodeId, detail: u64, flags: u64, path: &[u8]) {
         let is_entry = flags & ENTRY != 0;
         let new = || Subject::new(&self.ledger, node, flags, detail, path);
@@ -83,7 +83,7 @@ impl Losses {
         self.listings.contains(&dir)
     }
 
-    /// Those of the current refusal come first.
+    /// The first lost files, and the number of all. Those of the current refusal come first.
     fn list(&self) -> (Vec<LostFile>, usize) {
         let mut files = BTreeMap::<String, (bool, LostFile)>::new();
         self.subjects.values().for_each(|subject| {
@@ -97,7 +97,7 @@ impl Losses {
         (files.into_iter().take(Loss::LISTED_MAX).map(|(path, (_, file))| LostFile { path, ..file }).collect(), count)
     }
 
-    /// Without the processes.
+    /// The loss on record, without the refused processes.
     pub(super) fn report(&mut self) -> Option<Loss> {
         let time_s = Some(self.ledger.get(Field::LostAt)).filter(|time| *time != 0)?;
         let (files, count) = self.listed.take().unwrap_or_else(|| self.list());
@@ -106,13 +106,14 @@ impl Losses {
         Some(Loss { time_s, is_refusing: self.is_refusing(), files, file_count, ..Loss::default() })
     }
 
-    /// Only services have changed `nodes`. They recover as after a power cut, so their losses need no operator.
+    /// Makes the loss transient if it is new and concerns only `nodes`, which only services have changed. Services
+    /// recover as after a power cut, so their losses need no operator.
     pub(super) fn excuse(&mut self, nodes: &HashSet<NodeId>) {
         self.is_transient =
             !self.is_inherited && !nodes.is_empty() && self.subjects.values().all(|it| nodes.contains(&it.node()));
     }
 
-    /// Keeps only what the report shows.
+    /// Ends the refusal, and keeps only the records that the report lists.
     pub(super) fn end_refusal(&mut self) {
         if self.is_transient {
             return self.clear();

@@ -1,15 +1,15 @@
-//! Mappings that serve as shared memory between nodes, after a peer has failed.
+//! Revokes mapped files that serve as shared memory between nodes, if a failed peer may have lost stores to them.
 //!
 //! SQLite keeps the index of its log in such memory, and rebuilds it only if no process has a lock on that file. The
 //! peer's last stores may be lost although its synced writes are not, and a survivor would overwrite committed frames.
 //!
-//! So if a file is locked and mapped here, and the peer may have held its glock exclusively, its descriptions are
-//! revoked and its shared locks released. An exclusive lock stays, because its holder may write other files. If the
-//! peer did not hold the glock, it has synced everything that the memory describes.
+//! So if a file is locked and mapped here, and the peer may have held its glock exclusively, its handles are revoked
+//! and its shared locks released. An exclusive lock stays, because its holder may write other files. If the peer did
+//! not hold the glock, it has synced everything that the memory describes.
 //!
 //! A process that is just starting can still find one of the old locks, and trust the memory. Therefore, during the
-//! recovery window, a file is also in doubt if a process tests its locks and then takes a shared one. A revoked file
-//! then gets no shared lock until a process has had an exclusive one.
+//! *recovery window*, from the failure until shortly after the recovery, a file is also examined if a process tests its
+//! locks and then takes a shared one. A revoked file then gets no shared lock until a process has had an exclusive one.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::kernel::{Lock, LockKind, NodeId};
 
 /// How long a decision waits for `/proc`, which may in turn wait for a READ of the file.
 const DECIDE_MAX: Duration = Duration::from_secs(3);
-/// How long the master of a glock may take to tell whether a failed node held it.
+/// How long the master of a glock may take to report whether a failed node held it.
 const MASTER_MAX: Duration = Duration::from_secs(1);
 /// The window outlasts the recovery by this time, in which the other survivors release their shared locks.
 const WINDOW_AFTER_RECOVERY: Duration = Duration::from_secs(2);
@@ -44,19 +44,19 @@ pub(super) struct Doubts {
     epoch: u64,
     /// The end of the recovery window; [`Duration::MAX`] until the recovery is complete.
     until: Duration,
-    /// A decision that began before the latest of these cannot end a doubt.
+    /// The number of peer failures. An examination that began before the latest one cannot clear a file.
     failures: u64,
 }
 
 impl Doubts {
-    /// The doubts of a daemon whose predecessor has failed after `epoch`, and has just been recovered.
+    /// The state of a daemon whose predecessor has failed after `epoch`, and has just been recovered.
     pub(super) fn of_successor(epoch: u64, now: Duration) -> Self {
         Self { epoch, until: now + WINDOW_AFTER_RECOVERY, ..Self::default() }
     }
 }
 
 impl Tracker {
-    /// A peer has failed after `epoch`, and none of its glocks has been granted yet.
+    /// Handles the failure of a peer after `epoch`, before any of its glocks is granted to another node.
     pub(crate) fn on_peer_failed(self: &Arc<Self>, epoch: u64) {
         let locked = self.inodes.lock().locked_files();
         let mut doubts = self.doubts.lock();
@@ -83,13 +83,13 @@ impl Tracker {
         }
     }
 
-    /// No failed node awaits its recovery.
+    /// Starts the last part of the recovery window, once all failed nodes have been recovered.
     pub(crate) fn on_peers_recovered(&self) {
         let mut doubts = self.doubts.lock();
         doubts.until = doubts.until.min(self.now() + WINDOW_AFTER_RECOVERY);
     }
 
-    /// Revokes the mapped `files`, unless they are intact since their epoch.
+    /// Revokes those of `files` that are mapped, unless their glock has been intact since the given epoch.
     async fn examine(self: &Arc<Self>, files: Vec<(NodeId, u64)>) {
         let Some((peers, _)) = self.peers.get() else { return };
         let failures = self.doubts.lock().failures;
@@ -142,20 +142,20 @@ impl Tracker {
         );
     }
 
-    /// Whether the lock would keep revoked memory in use.
+    /// Whether a shared lock must be denied, because it would keep the revoked memory in use.
     pub(super) fn denies_lock(&self, id: NodeId, lock: Lock) -> bool {
         let doubts = self.doubts.lock();
         lock.kind == LockKind::Shared && doubts.files.get(&id) == Some(&Doubt::Revoked) && self.now() < doubts.until
     }
 
-    /// `inodes` must not be locked.
+    /// Releases a file lock. `inodes` must not be locked.
     fn unlock(&self, id: NodeId, handle: u64, lock: Lock) {
         if let Some((peers, _)) = self.peers.get() {
             peers.unlock(untagged(id), handle, lock);
         }
     }
 
-    /// Records a lock that the service has granted. Returns false if it is released again.
+    /// Records a lock that the service has granted. Returns false if the lock is denied, and has been released again.
     pub(super) fn accept_lock(&self, id: NodeId, handle: u64, lock: Lock) -> bool {
         let mut inodes = self.inodes.lock();
         if self.denies_lock(id, lock) {

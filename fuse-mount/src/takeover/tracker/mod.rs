@@ -1,4 +1,5 @@
-//! Keeps the [ledger](super::ledger) up to date with each request, and continues from an inherited one.
+//! Implements the *tracker*, which updates the [ledger](super::ledger) with each request, and lets a new daemon
+//! continue from an inherited one.
 
 mod authors;
 mod changes;
@@ -37,21 +38,21 @@ pub(crate) use inodes::{inventory::Inventory, listed};
 use mappings::Doubts;
 use refused::Refused;
 
-/// The handles of one daemon differ from those of all others in the bits from this one on.
+/// A handle has the incarnation of its daemon in the bits from this one on, so handles of different daemons differ.
 const INCARNATION_SHIFT: u32 = 43;
 /// Marks the handles that the tracker assigns to directories. The service uses their three low bits.
 const DIRECTORY: u64 = 1 << 63;
-/// Inodes whose changes have ended are reviewed at least this often.
+/// The longest interval between two *reviews*, which remove the records of changes that have reached the disk.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
 const REVIEWED_AT_ONCE: usize = 256;
 const ADOPTED_AT_ONCE: usize = 64;
 
-/// The daemon that has opened a handle.
+/// The incarnation of the daemon that has opened a handle.
 const fn incarnation_of(handle: u64) -> u64 {
     (handle & !DIRECTORY) >> INCARNATION_SHIFT
 }
 
-/// What happens to new requests.
+/// How the tracker treats new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Intake {
     Serving,
@@ -61,7 +62,7 @@ enum Intake {
     Closed,
 }
 
-/// The daemon's side of a ledger.
+/// Maintains the ledger in the daemon.
 pub(crate) struct Tracker {
     pub(super) ledger: Arc<Ledger>,
     service: Arc<dyn Successor>,
@@ -69,7 +70,7 @@ pub(crate) struct Tracker {
     inodes: Mutex<Inodes>,
     /// Read-locked while a request changes the ledger or replies.
     intake: RwLock<Intake>,
-    /// The running requests that a pause waits for.
+    /// The number of running requests that a pause waits for.
     running: AtomicUsize,
     directories: AtomicU64,
     /// Signalled when an inode becomes unsynced.
@@ -83,15 +84,15 @@ pub(crate) struct Tracker {
     has_aliases: AtomicBool,
     /// No acknowledged change depends on the cache of the disk.
     is_synchronous: AtomicBool,
-    /// Locked after `inodes`.
+    /// The files that a failed peer may have left inconsistent. Locked after `inodes`.
     doubts: Mutex<Doubts>,
     /// Set if the node has peers, with the device of the mount.
     pub(crate) peers: OnceLock<(Box<dyn Peers>, Device)>,
     authors: Authors,
     refused: Refused,
-    /// The inodes with a lost change that this daemon has found, and for which no refused process answers.
+    /// The inodes with a lost change that this daemon has found, and whose authors are not among the refused processes.
     unanswered: OnceLock<BTreeSet<NodeId>>,
-    /// The threads that were not refused at some [`Refused::version`].
+    /// The threads that were not refused at some [`RefusedPrograms::version`].
     permitted: Recent<u64>,
     refusal_ended: watch::Sender<()>,
 }
@@ -179,7 +180,7 @@ impl Tracker {
         &self.ledger
     }
 
-    /// To be called after a sync. Whether changes were lost since the previous call.
+    /// Returns whether changes were lost since the previous call. Call it after a sync.
     pub(crate) fn take_sync_error(&self) -> bool {
         self.review_all();
         let is_owed = self.ledger.get(Field::OwesSyncError) != 0;
@@ -248,20 +249,21 @@ impl Tracker {
         }
     }
 
-    /// Returns whether an inode was unsynced.
+    /// Reviews all unsynced inodes. Returns whether there were any.
     fn review_all(&self) -> bool {
         let unsynced = self.inodes.lock().unsynced();
         unsynced.chunks(REVIEWED_AT_ONCE).for_each(|ids| self.review(ids));
         !unsynced.is_empty()
     }
 
-    /// After an fsync of `id`. Its commit has also covered other inodes, whose review is quick if they are few.
+    /// Reviews after an fsync of `id`. Its commit has also covered other inodes, which are reviewed too if they are
+    /// few.
     fn review_synced(&self, id: NodeId) {
         if self.inodes.lock().count_unsynced() <= REVIEWED_AT_ONCE { _ = self.review_all() } else { self.review(&[id]) }
     }
 
     fn review(&self, ids: &[NodeId]) {
-        // A failed change leaves no trace in the journal.
+        // The failed changes of a superseded daemon leave no trace in the journal, and would appear to be on the disk.
         if self.service.is_superseded() {
             return;
         }
@@ -281,7 +283,7 @@ impl Tracker {
         }
     }
 
-    /// The request needs nothing more.
+    /// Frees the slot of a request that is complete.
     fn finish(&self, slot: Slot) {
         let is_awaited = Self::is_awaited(slot);
         self.ledger.finish(slot);
@@ -290,7 +292,7 @@ impl Tracker {
         }
     }
 
-    /// Takes the deferred requests out of the ledger's custody, with their bytes.
+    /// Marks the deferred requests as running, and returns them with their bytes.
     fn take_deferred(&self) -> Vec<(Slot, Vec<u8>)> {
         let deferred = self.ledger.requests().into_iter().filter(|slot| slot.has(state::DEFERRED));
         let take = |slot: Slot| {
@@ -325,7 +327,9 @@ impl Tracker {
         if *intake == Intake::Paused {
             *intake = Intake::Serving;
             drop(intake);
-            self.session.get().and_then(Weak::upgrade).map(|session| Arc::clone(self).replay(session));
+            if let Some(session) = self.session.get().and_then(Weak::upgrade) {
+                Arc::clone(self).replay(session);
+            }
         }
     }
 
@@ -335,7 +339,7 @@ impl Tracker {
         self.update(|_| self.ledger.set(Field::IsDiskInDoubt, is_in_doubt.into()));
     }
 
-    /// See [`node::runtime::Host::on_synchronous`].
+    /// Records whether each change is durable when it completes, as the node reports by `on_synchronous`.
     pub(crate) fn set_synchronous(&self, is_synchronous: bool) {
         self.review_all();
         self.is_synchronous.store(is_synchronous, Ordering::SeqCst);
@@ -344,12 +348,14 @@ impl Tracker {
     /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.
     pub(crate) fn close(&self) {
         let mut intake = self.intake.write();
-        // A withdrawal or an eviction can have the disk as its cause. A restart flushes everything.
+        // The disk may be the cause of a withdrawal or an eviction, and may have lost its cache. A restart flushes
+        // everything, so the next daemon then ignores this field.
         if std::mem::replace(&mut *intake, Intake::Closed) != Intake::Closed {
             self.ledger.set(Field::IsDiskInDoubt, (!self.is_synchronous.load(Ordering::SeqCst)).into());
             self.ledger.requests().into_iter().for_each(|slot| slot.mark(state::ABANDONED, true));
         }
-        // Before a request can end without its reply, and take that for sent.
+        // Notify the service under the lock. Otherwise a request could end without its reply, and the service would
+        // assume that the reply was sent.
         self.service.handed_over();
         drop(intake);
         self.readers.stop();

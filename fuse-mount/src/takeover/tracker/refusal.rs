@@ -1,4 +1,4 @@
-//! The *refusal* enforces the [rule for programs](crate::programs) that have lost something.
+//! Implements the *refusal*, which enforces the [rule for programs](crate::programs) that have lost changes or locks.
 //!
 //! Revoking descriptors is not enough, because a program can open the rolled-back files again by name.
 
@@ -27,7 +27,7 @@ const RELEASE_MAX: Duration = Duration::from_millis(250);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
 
 impl Tracker {
-    /// Starts `work`, which reads `/proc`.
+    /// Starts `work` on a thread that may block on `/proc`.
     pub(crate) fn inspect<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -37,7 +37,7 @@ impl Tracker {
         result
     }
 
-    /// The previous daemon has left no record of what it has lost.
+    /// Begins a refusal although the previous daemon has left no record of what it has lost.
     pub(crate) fn assume_loss(&self) {
         self.inodes.lock().losses.begin_refusal();
     }
@@ -47,7 +47,8 @@ impl Tracker {
         self.ledger.get(Field::Refusal) == SEARCHING
     }
 
-    /// Finds the programs that have lost something on `device`. Blocks.
+    /// Finds the programs that have lost changes or locks on `device`, and refuses them. Blocks for at most
+    /// `SEARCH_MAX`, after which the search continues in the background.
     pub(crate) fn enforce(self: &Arc<Self>, device: Device) {
         self.ledger.set(Field::NewestGroup, 0);
         let (tracker, (done, is_done)) = (Arc::clone(self), mpsc::channel());
@@ -67,7 +68,7 @@ impl Tracker {
         for (_, author) in &lost {
             self.refused.add(&author.program);
         }
-        // A new mount knows nothing of what the dead one has lost, so any user of that may have held a lock.
+        // A new mount has no record of the dead mount's losses, so any user of that mount may have held a lock.
         let is_unknown = self.ledger.get(Field::Incarnation) == 0;
         let open = self.inodes.lock().open_since_loss();
         let is_of_node = self.inodes.lock().refuses_all([None; 2]);
@@ -98,7 +99,7 @@ impl Tracker {
         });
     }
 
-    /// Lets programs go on over what was lost. The loss stays on record.
+    /// Ends the refusal, so that programs continue despite the loss. The loss stays on record.
     pub(crate) fn end_refusal(&self) {
         self.update(|inodes| self.lift(inodes));
     }
@@ -113,7 +114,7 @@ impl Tracker {
         self.ledger.get(Field::Refusal) != 0
     }
 
-    /// What this mount has lost.
+    /// The loss on record for this mount, with the refused processes.
     pub(crate) fn loss(&self) -> Option<Loss> {
         let loss = self.inodes.lock().losses.report()?;
         let mut processes = self.refused.members();
@@ -122,7 +123,7 @@ impl Tracker {
         Some(Loss { processes, process_count, ..loss })
     }
 
-    /// The refused processes, and the inodes with a lost change for which none of them answers.
+    /// The refused processes, and the inodes with a lost change whose authors are not among them.
     pub(crate) fn affected(&self) -> Option<(Vec<u32>, BTreeSet<NodeId>)> {
         Some((self.refused.members().iter().map(|it| it.pid).collect(), self.unanswered.get()?.clone()))
     }
@@ -140,7 +141,7 @@ impl Tracker {
         Some(loss)
     }
 
-    /// Returns when the refusal has ended.
+    /// Periodically refreshes the set of refused processes. Returns when the refusal has ended.
     pub(crate) async fn follow_refusal(self: Arc<Self>) {
         let mut ended = self.refusal_ended.subscribe();
         while self.is_refusing() && !self.is_closed() {
@@ -161,7 +162,7 @@ impl Tracker {
         }
         let intake = self.intake.read_recursive();
         let mut inodes = self.inodes.lock();
-        // Only their descriptions tell of the kernel's own users, and of processes that /proc does not show.
+        // Kernel threads, and processes that /proc does not show, are visible only by their open handles.
         let is_used = !inodes.open_since_loss().is_empty()
             || self.refused.contains(&ProgramId::UNSEEN) && inodes.has_old_handles();
         if *intake != Intake::Closed && self.is_refusing() && !is_used {

@@ -1,4 +1,4 @@
-//! The programs that have lost something. Their *members* are their processes and the descendants of those.
+//! Maintains the set of refused programs. Their *members* are their processes and the descendants of those.
 //!
 //! No lock is held while `/proc` is read, because that can wait for a request of this mount.
 
@@ -14,15 +14,15 @@ use crate::programs::processes::{Device, Family, Processes};
 use crate::programs::{Lineage, ProgramId};
 use crate::takeover::ledger::{Field, Ledger, Record, Table};
 
-/// How often one snapshot lists the processes.
+/// The maximum number of scans of `/proc` for one snapshot.
 const LISTINGS_MAX: usize = 32;
 
 /// The inodes that the refused processes use.
 #[derive(Debug, Default)]
 pub(super) struct Files {
-    /// Open for reading and writing, so they can still be mapped.
+    /// Those that are open for reading and writing, and so can still be mapped.
     pub(super) writable: HashSet<u64>,
-    /// Shared and writable.
+    /// Those that are mapped shared and writable.
     pub(super) mapped: HashSet<u64>,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Refused {
     ids: Mutex<BTreeMap<ProgramId, Record>>,
     /// The number of IDs that have been added.
     version: AtomicU64,
-    /// As of the last refresh, in ascending order.
+    /// The members as of the last refresh, in the order of their PIDs.
     members: Mutex<Vec<Process>>,
 }
 
@@ -44,7 +44,7 @@ impl Refused {
         Self { ledger, processes, ids: Mutex::new(ids), version: AtomicU64::new(0), members: Mutex::default() }
     }
 
-    /// Does nothing if the refusal has ended.
+    /// Refuses the IDs of a program. Does nothing if the refusal has ended.
     pub(super) fn add(&self, program: &[ProgramId]) {
         let mut ids = self.ids.lock();
         for id in program.iter().filter(|_| self.ledger.get(Field::Refusal) != 0) {
@@ -73,7 +73,7 @@ impl Refused {
         self.members.lock().clone()
     }
 
-    /// Whether a thread is refused. One that the daemon cannot see is. Blocks.
+    /// Whether a thread is refused, which includes any thread that the daemon cannot see. Blocks.
     pub(super) fn covers(&self, thread: u32) -> bool {
         let lineage = Lineage::of(thread, |pid| self.processes.family(pid));
         lineage.processes.is_empty() || self.contains(&ProgramId::ALL) || lineage.has(|id| self.contains(id))
@@ -112,7 +112,7 @@ impl Refused {
         let mut others: Vec<_> =
             running.map(|it| (it, Lineage::of(it.process, |pid| families.get(&pid).cloned()))).collect();
         let mut members = Vec::new();
-        // The IDs of a member may be those of further processes, as in the session of an orphan.
+        // Repeat, because a member's IDs may belong to further processes, as the session of an orphan does.
         while let found = Vec::from_iter(others.extract_if(.., |(_, lineage)| lineage.has(|id| self.contains(id))))
             && !found.is_empty()
         {
@@ -134,7 +134,7 @@ impl Refused {
     }
 
     /// All processes, and whether none can be missing. Calls `visit` for each except this daemon. A process can fork
-    /// and exit after a listing, so that is repeated until it shows no new process.
+    /// and exit after a scan, so the scan is repeated until it shows no new process.
     fn snapshot(&self, mut visit: impl FnMut(u32)) -> (BTreeMap<u32, Family>, bool) {
         let mut seen = HashSet::new();
         let mut families = BTreeMap::new();

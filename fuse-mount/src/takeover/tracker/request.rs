@@ -1,4 +1,5 @@
-//! The ledger's view of one request, from its admission to its reply.
+//! Tracks one request from its admission to its reply: checks it against revoked handles and the refusal, and records
+//! its effects in the ledger.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -32,7 +33,7 @@ enum Effect {
         handle: u64,
         lock: Lock,
     },
-    /// Also a FLUSH.
+    /// An unlock or a FLUSH.
     Unlocks {
         handle: u64,
     },
@@ -43,13 +44,13 @@ enum Effect {
     Empties,
 }
 
-/// Whose request runs.
+/// The programs for which a request may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Clearance {
     Anyone,
-    /// During a refusal, only that of a program which has lost nothing.
+    /// During a refusal, only programs that have lost nothing.
     Exempt,
-    /// None: the writeback of a file that a refused program may have mapped.
+    /// No program: this is the writeback of a file that a refused program may have mapped.
     Nobody,
 }
 
@@ -121,7 +122,7 @@ impl Tracked {
         self.usage.nodes[0].unwrap_or(NodeId::ROOT)
     }
 
-    /// The error of a lock that [`Tracker::denies_lock`]. SQLite starts again after EAGAIN.
+    /// The error for a lock that [`Tracker::denies_lock`]. SQLite retries after EAGAIN.
     fn denial(&self) -> Errno {
         if self.opcode == Opcode::SETLKW { Errno::IO } else { Errno::AGAIN }
     }
@@ -139,7 +140,7 @@ impl Tracked {
                 let mode = flags.cast_signed() & libc::O_ACCMODE;
                 self.effect = Effect::Opens { is_writable: mode != libc::O_RDONLY, can_map: mode == libc::O_RDWR };
             }
-            // A revoked description can still release the locks that it has kept.
+            // A revoked handle can still release the locks that it has kept.
             Request::Setlk { handle, lock: lock @ Lock { kind: LockKind::Unlock, .. }, .. } => {
                 inodes.lock(handle, lock);
                 self.effect = Effect::Unlocks { handle };
@@ -156,7 +157,7 @@ impl Tracked {
                 self.effect = Effect::Locks { handle, lock };
             }
             Request::Getlk { handle, .. } => inodes.note_test(handle),
-            // The kernel truncates the file to its own idea of the size after a failed direct write.
+            // After a failed direct write the kernel truncates the file to its cached size, which may be stale.
             Request::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
                 return Err(Errno::IO);
             }
@@ -205,10 +206,10 @@ impl Tracked {
         Ok(adoptions)
     }
 
-    /// What the refusal demands of a request.
+    /// The programs for which the request may run during a refusal.
     fn clearance(&self, inodes: &Inodes, request: &Request) -> Clearance {
         let (id, dir) = (self.id(), untagged(self.id()));
-        // Only an exempt process can have opened a file for writing, or a lost file, since the loss.
+        // Since the loss, only a process that is not refused can have opened a lost file, or any file for writing.
         let is_opened_by_exempt = self.usage.handles[0].is_some_and(|handle| !inodes.is_old(handle));
         let is_covered = match request {
             Request::Release { .. } | Request::Statfs | Request::Destroy => {
@@ -219,7 +220,7 @@ impl Tracked {
                 return if inodes.has_barred_writer(id) { Clearance::Nobody } else { Clearance::Anyone };
             }
             Request::Read { .. } if is_opened_by_exempt => return Clearance::Anyone,
-            // The kernel's threads write for a loop device that an exempt process has attached.
+            // Kernel threads write for a loop device that an unrefused process has attached.
             Request::Write(_) | Request::Fallocate { .. } if is_opened_by_exempt && self.author.is_stand_in() => {
                 return Clearance::Anyone;
             }
@@ -245,7 +246,7 @@ impl Tracked {
             Clearance::Exempt => !tracker.refuses(thread, self.usage.nodes).await,
             Clearance::Nobody => false,
         };
-        // The changes of other programs are synced before the error.
+        // A refused SYNCFS still runs, so that the changes of other programs are synced before it fails.
         if is_cleared || self.opcode == Opcode::SYNCFS {
             self.is_refused = !is_cleared;
             return Ok(());
@@ -256,10 +257,10 @@ impl Tracked {
         Err(Errno::IO)
     }
 
-    /// Returns when the service may execute the request.
+    /// Waits until the service may execute the request.
     ///
     /// # Errors
-    /// ESTALE if a file is gone, EIO for a revoked description or a refused request, or what the adoption has met.
+    /// ESTALE if a file is gone, EIO for a revoked handle or a refused request, or the error of an adoption.
     async fn await_admission(&mut self) -> Result<(), Errno> {
         let admission = std::mem::replace(&mut self.admission, Ok(Vec::new()));
         let admitted = async {
@@ -304,7 +305,7 @@ impl Tracked {
             let (found, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
             let is_listing =
                 (matches!(self.effect, Effect::Touches) || self.opcode == Opcode::IOCTL) && inodes.is_directory(id);
-            // A write in place loses at most its timestamps, as after fdatasync(2).
+            // An overwrite in place loses at most its timestamps, as after fdatasync(2).
             let transaction = if self.opcode == Opcode::WRITE { found.content } else { found.transaction };
             // A completed write is still lost if the disk loses its cache, so it has an author too.
             let mappers = if self.slot.is_writeback() { inodes.mappers(id) } else { Vec::new() };
@@ -388,7 +389,8 @@ impl Pending for Tracked {
     fn reply(self: Box<Self>, mut errno: i32, send: &dyn Fn(i32)) {
         let tracker = &*self.tracker;
         let intake = tracker.intake.read_recursive();
-        // The guardian fails a write through the page cache itself, because it has to know of the pages.
+        // A superseded daemon leaves a failed request to the next process if it can. The guardian fails a write through
+        // the page cache itself, because it has to know of the pages.
         let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages() || self.slot.has(state::UNAPPLIED);
         let is_left = || errno == Errno::IO.0 && may_leave() && tracker.service.is_superseded();
         if *intake == Intake::Closed || is_left() {
@@ -406,7 +408,7 @@ impl Pending for Tracked {
             Effect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
             Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
                 errno = if tracker.take_sync_error() || self.is_refused { Errno::IO.0 } else { 0 };
-                // sync(2) discards the error, which the next syncfs(2) is still to get.
+                // sync(2) discards the error, so keep it for the next syncfs(2).
                 if errno != 0 && is_in_sync(self.slot.pid()) {
                     tracker.ledger.set(Field::OwesSyncError, 1);
                 }
@@ -422,7 +424,9 @@ impl Pending for Tracked {
             self.usage.changes.into_iter().flatten().for_each(|id| inodes.end_change(id));
         }
         send(errno);
-        self.opening.get().inspect(|opening| opening.confirm());
+        if let Some(opening) = self.opening.get() {
+            opening.confirm();
+        }
         tracker.finish(self.slot);
     }
 }

@@ -1,4 +1,5 @@
-//! The ledger's record of a file or directory entry whose changes or locks could be lost, or have been.
+//! Defines the ledger's record of a *subject*: a file or directory entry whose changes or locks could be lost, or have
+//! been.
 
 use crate::kernel::NodeId;
 use crate::takeover::ledger::{Ledger, Record, Table};
@@ -16,7 +17,7 @@ pub(super) const PENDING: u64 = 2;
 /// Flags of a loss. Its node ID has no tag, and the detail of a file is its generation.
 pub(super) const LOST_CHANGES: u64 = 4;
 pub(super) const LOST_LOCKS: u64 = 8;
-/// The subject of the loss fails with EIO.
+/// The refusal covers the subject, so refused programs get EIO for it.
 pub(super) const ENFORCED: u64 = 16;
 /// A change of the entry was lost, and an fsync of its file is to report that. Older daemons discard such a subject.
 pub(super) const UNREPORTED: u64 = 32;
@@ -63,7 +64,7 @@ impl Subject {
         self.0.mark(FLAGS, flags, is_set);
     }
 
-    /// The end of the path; empty if it is unknown.
+    /// The path, or its end if it is long; empty if it is unknown.
     pub(super) fn path(self) -> Vec<u8> {
         self.0.bytes(PATH)
     }

@@ -1,4 +1,4 @@
-//! What a request uses and changes.
+//! Determines which inodes, handles and entries a request uses and changes, and whether the next daemon may repeat it.
 
 use super::inodes::untagged;
 use crate::kernel::ioctl::is_change as is_change_ioctl;
@@ -8,7 +8,7 @@ use crate::kernel::native::{Header, Opcode, Request};
 use crate::kernel::{Errno, NodeId};
 use crate::takeover::ledger::{Slot, state};
 
-/// The inodes and descriptions of a request.
+/// The inodes that a request uses, those that it changes, and its handles.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     pub(super) nodes: [Option<NodeId>; 2],
@@ -19,7 +19,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Also replaces the request's node IDs with those of the service.
+    /// Determines the footprint of a request, and replaces its node IDs with those of the service.
     pub(super) fn extract(header: &mut Header, request: &mut Request) -> Self {
         let (other, handles) = match request {
             Request::Link { source: other, .. } | Request::Rename { new_parent: other, .. } => (Some(other), [None; 2]),
@@ -28,7 +28,7 @@ impl Usage {
             }
             Request::Getattr { handle } => (None, [*handle, None]),
             Request::Setattr(setattr) => (None, [setattr.handle, None]),
-            // Writeback names any writable description, whichever has dirtied the page.
+            // A writeback names an arbitrary writable handle, not necessarily the one that has dirtied the page.
             Request::Write(request) => {
                 (None, [(request.write_flags & write::CACHE == 0).then_some(request.handle), None])
             }
@@ -107,7 +107,7 @@ impl Slot {
         if is_harmless && self.is_staged() && self.opcode() == Opcode::WRITE { Errno::INTR } else { Errno::IO }
     }
 
-    /// The flags of a WRITE or READ, whose arguments have the same layout.
+    /// The arguments of a WRITE or READ, which have the same layout.
     pub(in super::super) fn io(self) -> WriteIn {
         zerocopy::transmute!([0, 1, 2, 3, 4].map(|index| self.argument(index)))
     }

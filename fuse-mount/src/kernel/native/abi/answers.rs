@@ -1,11 +1,11 @@
-//! Structures that are sent: answers and notifications.
+//! The structures of replies and notifications, which the daemon writes to `/dev/fuse`.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::requests::FileLock;
 use super::sizes;
 
-/// Declares structures that consist of integers without gaps.
+/// Declares structures of integers without implicit padding.
 macro_rules! sent {
     ($($(#[$about:meta])* $name:ident { $($(#[$field_about:meta])* $field:ident: $kind:ty,)* })*) => {
         $(
@@ -20,13 +20,13 @@ macro_rules! sent {
 }
 
 sent! {
-    /// In front of every answer and notification.
+    /// The header of every reply and notification.
     OutHeader {
-        /// Of the whole answer, in bytes.
+        /// The length of the whole message, in bytes.
         len: u32,
         /// 0, a negative error number, or the kind of a notification.
         error: i32,
-        /// The request's number; 0 for a notification.
+        /// The ID of the request; 0 for a notification.
         unique: u64,
     }
     InitOut {
@@ -55,7 +55,7 @@ sent! {
         ino: u64,
         size: u64,
         blocks: u64,
-        /// Seconds of times are signed: the header says otherwise, and the kernel means it this way.
+        /// The seconds are signed. fuse.h declares them as unsigned, but the kernel treats them as signed.
         atime: i64,
         mtime: i64,
         ctime: i64,
@@ -71,7 +71,7 @@ sent! {
         flags: u32,
     }
     EntryOut {
-        /// 0: there is no such name.
+        /// 0 for a negative entry.
         nodeid: u64,
         generation: u64,
         entry_valid: u64,
@@ -123,24 +123,24 @@ sent! {
     LseekOut {
         offset: i64,
     }
-    /// In front of a name in READDIR; the record is filled up to a multiple of 8 bytes.
+    /// Precedes each name in a READDIR reply. The record is padded to a multiple of 8 bytes.
     Dirent {
         ino: u64,
-        /// Where to go on after this entry.
+        /// The cookie with which READDIR continues after this entry.
         off: u64,
         namelen: u32,
         kind: u32,
     }
-    /// In front of a name in READDIRPLUS.
+    /// Precedes each name in a READDIRPLUS reply.
     Direntplus {
         entry: EntryOut,
         dirent: Dirent,
     }
     NotifyInvalInodeOut {
         ino: u64,
-        /// Negative: attributes only.
+        /// If negative, only the attributes are invalidated.
         off: i64,
-        /// Not positive: to the end.
+        /// If not positive, the range extends to EOF.
         len: i64,
     }
     /// The name and a zero byte follow.
@@ -170,7 +170,7 @@ sent! {
         size: u32,
         padding: u32,
     }
-    /// `count` numbers of nodes follow, 64 bits each.
+    /// `count` node IDs of 64 bits follow.
     NotifyPruneOut {
         count: u32,
         padding: u32,

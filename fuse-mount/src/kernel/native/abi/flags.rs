@@ -1,6 +1,6 @@
-//! Bits of the protocol, one module for each field that they stand in.
+//! The flag bits of the FUSE protocol, with one module for each field.
 
-/// What kernel and filesystem agree on in INIT. Bits from 32 on travel in a second field, which [`init::EXT`] announces.
+/// The capabilities that INIT negotiates. Bits 32 and above are in the field `flags2`, which [`init::EXT`] announces.
 pub(crate) mod init {
     macro_rules! capabilities {
         ($($name:ident = $bit:literal,)*) => {
@@ -78,7 +78,7 @@ pub(crate) mod setattr {
 
 /// `getattr_flags` of GETATTR and STATX.
 pub(crate) mod getattr {
-    /// A handle is given.
+    /// The request has a file handle.
     pub(crate) const FH: u32 = 1 << 0;
 }
 
@@ -87,7 +87,7 @@ pub(crate) mod open_request {
     pub(crate) const KILL_SUIDGID: u32 = 1 << 0;
 }
 
-/// `open_flags` of the answers to OPEN and CREATE.
+/// `open_flags` of the replies to OPEN and CREATE.
 pub(crate) mod open {
     pub(crate) const DIRECT_IO: u32 = 1 << 0;
     pub(crate) const KEEP_CACHE: u32 = 1 << 1;
@@ -106,7 +106,7 @@ pub(crate) mod read {
 
 /// `write_flags` of WRITE.
 pub(crate) mod write {
-    /// Written out of the page cache, later than the process wrote.
+    /// The write is a writeback from the page cache.
     pub(crate) const CACHE: u32 = 1 << 0;
     pub(crate) const LOCKOWNER: u32 = 1 << 1;
     pub(crate) const KILL_SUIDGID: u32 = 1 << 2;
@@ -125,7 +125,7 @@ pub(crate) mod fsync {
 
 /// `lk_flags` of GETLK, SETLK and SETLKW.
 pub(crate) mod lock {
-    /// Of flock(2), not of fcntl(2).
+    /// The lock comes from flock(2), not from fcntl(2).
     pub(crate) const FLOCK: u32 = 1 << 0;
 }
 
@@ -142,7 +142,7 @@ pub(crate) mod ioctl {
     pub(crate) const IS_32BIT: u32 = 1 << 3;
     pub(crate) const DIR: u32 = 1 << 4;
     pub(crate) const COMPAT_X32: u32 = 1 << 5;
-    /// Most buffers of one ioctl, in and out together.
+    /// The maximum number of buffers of one ioctl, input and output together.
     pub(crate) const BUFFERS_MAX: u32 = 256;
 }
 
@@ -163,9 +163,9 @@ pub(crate) mod mapping {
     pub(crate) const READ: u64 = 1 << 1;
 }
 
-/// `flags` of a notification about a name.
+/// `flags` of the notification `INVAL_ENTRY`.
 pub(crate) mod inval_entry {
-    /// The name is looked up again instead of being dropped.
+    /// The kernel revalidates the dentry at its next use instead of dropping it.
     pub(crate) const EXPIRE_ONLY: u32 = 1 << 0;
 }
 

@@ -1,7 +1,7 @@
-//! The numbers of FUSE 7.45, and the structures that the transport uses.
+//! The constants of FUSE 7.45, and the structures that the transport uses.
 //!
-//! Source: include/uapi/linux/fuse.h. All opcodes are declared, so that any request can be named. Numbers are in the
-//! host's byte order. No structure has implicit padding, and each size is checked here.
+//! Source: include/uapi/linux/fuse.h. All opcodes are declared, so that any request can be named. Integers are in the
+//! host's byte order. No structure has implicit padding, and each size is checked at compile time.
 #![allow(dead_code)] // Flags and fields are declared even if nothing reads them.
 
 pub(crate) mod answers;
@@ -9,22 +9,22 @@ pub(crate) mod flags;
 pub(crate) mod opcode;
 pub(crate) mod requests;
 
-/// Version of the protocol.
+/// The major version of the protocol.
 pub(crate) const MAJOR: u32 = 7;
-/// Its newest revision that is known here.
+/// The newest supported minor version.
 pub(crate) const MINOR: u32 = 45;
-/// The oldest one that is spoken here: of Linux 5.4. Up to it structures of other sizes would have to be known.
+/// The oldest supported minor version, that of Linux 5.4. Older ones have structures of other sizes.
 pub(crate) const MINOR_OLDEST: u32 = mounts::features::FUSE_MINOR_OLDEST;
 
-/// Bit of a request's number that says: an interruption of the request with the number without it.
+/// The bit of a request ID that marks an INTERRUPT. The other bits are the ID of the interrupted request.
 pub(crate) const UNIQUE_INTERRUPT: u64 = 1;
-/// Bit of a request's number that says: delivered before, to a server that may have died of it. Part of the number.
+/// The bit of a request ID that marks a resent request, which may have crashed an earlier server. It is part of the ID.
 pub(crate) const UNIQUE_RESEND: u64 = 1 << 63;
 
 /// Smallest buffer that may be used for reading requests, in bytes.
 pub(crate) const READ_BUFFER_MIN_BYTES: usize = 8192;
 
-/// Records in answers and extensions start at multiples of this, in bytes.
+/// The alignment of records in replies and extensions, in bytes.
 pub(crate) const RECORD_ALIGN_BYTES: usize = 8;
 
 /// Checks the sizes of structures.

@@ -1,6 +1,6 @@
-//! What a request asks for.
+//! The opcodes of FUSE requests.
 
-/// Kinds of requests. A wrapper and not an `enum`: a newer kernel may send others.
+/// The kind of a request. It is not an `enum`, because a newer kernel may send other values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Opcode(pub(crate) u32);
 
@@ -8,10 +8,10 @@ macro_rules! opcodes {
     ($($name:ident = $number:literal,)*) => {
         impl Opcode {
             $( pub(crate) const $name: Self = Self($number); )*
-            /// All that are declared.
+            /// All declared opcodes.
             pub(crate) const ALL: &[Self] = &[$( Self::$name ),*];
 
-            /// What the protocol calls it.
+            /// The opcode's name in fuse.h, without the prefix.
             pub(crate) const fn name(self) -> &'static str {
                 match self { $( Self::$name => stringify!($name), )* _ => "unknown" }
             }
@@ -78,7 +78,7 @@ opcodes! {
 }
 
 impl Opcode {
-    /// Whether the kernel waits for no answer, and refuses one.
+    /// Whether the kernel expects no reply, and would reject one.
     pub(crate) const fn is_unanswered(self) -> bool {
         matches!(self, Self::FORGET | Self::BATCH_FORGET | Self::NOTIFY_REPLY)
     }

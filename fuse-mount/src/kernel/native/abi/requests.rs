@@ -1,10 +1,10 @@
-//! Structures that arrive.
+//! The structures of requests, which the daemon reads from `/dev/fuse`.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::sizes;
 
-/// Declares structures that consist of integers without gaps.
+/// Declares structures of integers without implicit padding.
 macro_rules! arriving {
     ($($(#[$about:meta])* $name:ident { $($(#[$field_about:meta])* $field:ident: $kind:ty,)* })*) => {
         $(
@@ -19,18 +19,18 @@ macro_rules! arriving {
 }
 
 arriving! {
-    /// In front of every request.
+    /// The header of every request.
     InHeader {
-        /// Of the whole request, in bytes.
+        /// The length of the whole request, in bytes.
         len: u32,
         opcode: u32,
-        /// The request's number, for its answer.
+        /// The ID of the request, which its reply repeats.
         unique: u64,
         nodeid: u64,
         uid: u32,
         gid: u32,
         pid: u32,
-        /// Of the extensions at the end of the request, in units of 8 bytes.
+        /// The length of the extensions at the end of the request, in units of 8 bytes.
         extensions_len: u16,
         padding: u16,
     }
@@ -40,7 +40,7 @@ arriving! {
         max_readahead: u32,
         flags: u32,
     }
-    /// Follows [`InitIn`] where its flags have `EXT`.
+    /// Follows [`InitIn`] if its flags have `EXT`.
     InitExtIn {
         flags2: u32,
         unused: [u32; 11],
@@ -67,7 +67,7 @@ arriving! {
         fh: u64,
         size: u64,
         lock_owner: u64,
-        /// Seconds of times are signed: the header says otherwise, and the kernel means it this way.
+        /// The seconds are signed. fuse.h declares them as unsigned, but the kernel treats them as signed.
         atime: i64,
         mtime: i64,
         ctime: i64,
@@ -150,7 +150,7 @@ arriving! {
         size: u32,
         flags: u32,
     }
-    /// The form of SETXATTR after `SETXATTR_EXT` was agreed on.
+    /// The layout of SETXATTR if `SETXATTR_EXT` was negotiated.
     SetxattrExtIn {
         size: u32,
         flags: u32,
@@ -199,7 +199,7 @@ arriving! {
     }
     LseekIn {
         fh: u64,
-        /// Signed for the process that asked.
+        /// Signed, as in lseek(2), although fuse.h declares it as unsigned.
         offset: i64,
         whence: u32,
         padding: u32,
@@ -213,7 +213,7 @@ arriving! {
         len: u64,
         flags: u64,
     }
-    /// The answer to a notification that asks for pages; data follows.
+    /// The kernel's reply to the notification RETRIEVE. Data follows.
     NotifyRetrieveIn {
         dummy1: u64,
         offset: u64,

@@ -1,4 +1,4 @@
-//! The descriptions that a refusal concerns.
+//! Determines which handles a refusal affects.
 
 use std::collections::HashSet;
 
@@ -22,12 +22,12 @@ impl Inodes {
         self.old_handles().next().is_some()
     }
 
-    /// The numbers of the files that have been open since their loss.
+    /// The inode numbers of the files that have been open since their loss.
     pub(in super::super) fn open_since_loss(&self) -> HashSet<u64> {
         self.old_handles().filter(|handle| handle.has(AT_LOSS)).map(|handle| untagged(handle.node()).0).collect()
     }
 
-    /// Whether a refused program may have the description.
+    /// Whether a refused program may hold the handle.
     fn is_barred(&self, handle: &Handle) -> bool {
         let is_cleared =
             handle.has(CLEARED) && !handle.has(AT_LOSS | REVOKED) && self.ledger.get(Field::Refusal) != SEARCHING;
@@ -46,8 +46,8 @@ impl Inodes {
             || files.into_iter().flatten().any(|id| self.is_lost(id) && self.has_barred_writer(id))
     }
 
-    /// Records the files of the refused programs. A store to a `mapped` one cannot be refused, but the page fault
-    /// before it can, so its writable descriptions are revoked.
+    /// Records which files the refused programs have open for writing or mapped. A store to a `mapped` file cannot be
+    /// refused, but the page fault before it can, so its writable handles are revoked.
     pub(in super::super) fn bar(&mut self, is_writable: impl Fn(u64) -> bool, mapped: &HashSet<u64>) {
         let number = |handle: &Handle| untagged(handle.node()).0;
         self.old_handles().for_each(|it| it.record.mark(FLAGS, CLEARED, !is_writable(number(it))));

@@ -1,4 +1,4 @@
-//! The ledger's side of [directory locks](crate::daemon::directory_locks).
+//! Records [directory locks](crate::daemon::directory_locks) in the ledger.
 
 use std::collections::HashSet;
 
@@ -13,12 +13,12 @@ fn node_of(inode: Record) -> NodeId {
 }
 
 impl Ledger {
-    /// Each locked directory with a holder.
+    /// Each locked directory, with the holder of the lock.
     pub(crate) fn directory_locks(&self) -> impl Iterator<Item = (NodeId, u64)> {
         locks::of_directories(self).map(|(_, id, holder)| (untagged(id), holder))
     }
 
-    /// The kernel's inodes except the root: the directories and open files, and the others.
+    /// The kernel's inodes except the root, in two lists: directories and open files, and closed files.
     pub(crate) fn used_and_closed(&self) -> [Vec<NodeId>; 2] {
         let (open, inodes) = (listed(self).1, self.records(Table::Inodes).into_iter());
         let is_used =
@@ -27,7 +27,8 @@ impl Ledger {
         [used, closed].map(|records| records.into_iter().map(node_of).collect())
     }
 
-    /// Marks inodes as stale, and then removes the directory locks that are `lost`. Precedes [`Tracker::inherit`].
+    /// Marks the inodes `stale`, and then removes the directory locks that are `lost`. Call it before
+    /// [`Tracker::inherit`].
     pub(crate) fn revoke_directories(&self, lost: &HashSet<NodeId>, stale: &HashSet<NodeId>) {
         let inodes = self.records(Table::Inodes).into_iter();
         inodes.filter(|it| stale.contains(&node_of(*it))).for_each(|it| it.mark(FLAGS, STALE, true));

@@ -92,14 +92,14 @@ impl Inodes {
         self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
     }
 
-    /// Acknowledged changes of a file may have been lost.
+    /// Records that acknowledged changes of a file may have been lost, and begins a refusal.
     pub(in super::super) fn lose_changes(&mut self, id: NodeId) {
         self.losses.begin_refusal();
         self.owe_errors(id);
         self.lose_stores(id);
     }
 
-    /// The same within the current refusal, for the stores in a writeback that it fails.
+    /// Records, within the current refusal, that the stores in a failed writeback of the file are lost.
     pub(in super::super) fn lose_stores(&mut self, id: NodeId) {
         self.record_loss(id, LOST_CHANGES);
         self.revoke(id, WRITABLE);
@@ -109,7 +109,7 @@ impl Inodes {
         self.handles_of(id).filter(|_| id != NodeId::ROOT).for_each(|handle| handle.record.mark(FLAGS, AT_LOSS, true));
         let path = self.changes.path(id);
         match self.inodes.get(&id).filter(|inode| !inode.has(STALE)) {
-            // Every path leads through the root, including that of `lunfs clear`.
+            // Every path leads through the root, including that of `lunfs clear`, so it cannot be a lost file.
             _ if id == NodeId::ROOT => self.losses.add(id, hash(b""), ENTRY | what | ENFORCED, b"/"),
             Some(inode) => self.losses.add(untagged(id), inode.record.get(GENERATION), what | ENFORCED, &path),
             // A stale inode fails anyway, and another file may get its number and generation.
@@ -145,7 +145,7 @@ impl Inodes {
         lost.len()
     }
 
-    /// The description has given up its locks, so it cannot lose one.
+    /// Removes the locks of a handle whose RELEASE is deferred. Its process has closed it, so it cannot lose a lock.
     pub(in super::super) fn unlock_released(&mut self, number: u64) {
         self.locks.remove(number);
         self.mark_locked(number);

@@ -1,5 +1,5 @@
-//! The ledger of a `single` mount. No daemon continues that connection, so it lists only the kernel's inodes, which the
-//! guardian must invalidate if the daemon cannot. This needs no tracker, and works with both transports.
+//! Maintains the ledger of a `single` mount. No daemon continues that connection, so it lists only the kernel's inodes,
+//! which the guardian must invalidate if the daemon cannot. This needs no tracker, and works with both transports.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ impl Inventory {
         inventory
     }
 
-    /// A reply is about to give the kernel a reference to `node`.
+    /// Records that a reply is about to give the kernel a reference to `node`.
     pub(crate) fn count_lookup(&self, node: NodeId) {
         let mut records = self.records.lock();
         let record = records.entry(node).or_insert_with(|| self.ledger.insert(Table::Inodes, &[node.0, 0, 0, 0]));

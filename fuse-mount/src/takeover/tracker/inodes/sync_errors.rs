@@ -1,12 +1,13 @@
-//! Which fsync(2) reports lost changes.
+//! Decides which fsync(2) reports lost changes.
 //!
-//! As with `errseq_t`, each description that was open at the loss does so once, and a later one if none has. That
-//! includes the file which a name still leads to, if its replacement was lost. If that is a directory or a symlink, any
-//! path may lead to an old file, so the next check of any file reports the loss.
+//! As with `errseq_t`, each handle that was open at the loss reports it once. If none has, a later handle does. If the
+//! replacement of a directory entry was lost, the file that the name still leads to reports that. If this is a
+//! directory or a symlink, any path may lead to an old file, so the next *check* of any file reports the loss. A check
+//! is an fsync as by sync(1): on a file that is open read-only, or on a directory by a process that has changed
+//! nothing.
 //!
 //! The exception is a program that was running at the loss of its changes, and so was refused and restarted. It syncs
-//! what it has recovered, and many databases stop at an error there. A mere check, as by sync(1), is not exempt: it has
-//! opened the file read-only, or has changed nothing before it syncs a directory.
+//! what it has recovered, and many databases stop at an error there. A check is never exempt.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -17,7 +18,7 @@ use super::{AUTHOR_KNOWS, FLAGS, Inodes, OWES_ERROR, WRITABLE, untagged};
 use crate::kernel::NodeId;
 use crate::takeover::ledger::{Field, Ledger};
 
-/// Beyond this many, the set starts again. A program writes shortly before it syncs.
+/// The set of writers is emptied when it reaches this size. A program writes shortly before it syncs.
 const WRITERS_MAX: usize = 1024;
 /// The key of the entry that stands for all paths. No name has this hash in practice.
 const ANY_PATH: (NodeId, u64) = (NodeId::ROOT, 0);
@@ -59,7 +60,8 @@ impl Inodes {
         !self.sync_errors.entries.is_empty()
     }
 
-    /// The entry leads to `found`. `None`: it is being changed again.
+    /// Moves the unreported loss of a directory entry to the inode `found` that the entry leads to. With `None` the
+    /// entry is being changed again, and the loss is dropped.
     pub(in super::super) fn resolve_entry(&mut self, dir: NodeId, name: &[u8], found: Option<(NodeId, FileKind)>) {
         if self.has_unreported_entries()
             && let Some(subject) = self.sync_errors.entries.remove(&(untagged(dir), hash(name)))
@@ -69,12 +71,14 @@ impl Inodes {
                 self.add_unreported(ANY_PATH);
             }
             let found = found.and_then(|(id, _)| self.inodes.get(&id)).filter(|inode| !inode.has(OWES_ERROR));
-            found.inspect(|inode| inode.record.mark(FLAGS, OWES_ERROR | is_known, true));
+            if let Some(inode) = found {
+                inode.record.mark(FLAGS, OWES_ERROR | is_known, true);
+            }
             subject.free(&self.ledger);
         }
     }
 
-    /// The file was truncated to 0, which would have discarded the lost changes.
+    /// Drops the pending error of a file that was truncated to 0, which would have discarded the lost changes anyway.
     pub(in super::super) fn note_emptied(&self, id: NodeId) {
         self.mark(id, OWES_ERROR, false);
     }
@@ -86,18 +90,22 @@ impl Inodes {
         self.sync_errors.writers.insert(process);
     }
 
-    /// The programs that have changed these inodes learn of the loss in another way. `None`: all programs.
+    /// Records that the programs that changed these inodes learn of the loss without an fsync. `None`: all inodes.
     pub(in super::super) fn note_informed(&self, ids: Option<BTreeSet<NodeId>>) {
         let ids = ids.unwrap_or_else(|| self.inodes.keys().copied().collect());
         ids.into_iter().for_each(|id| self.mark(id, AUTHOR_KNOWS, true));
     }
 
-    /// Whether an fsync by `process` has to report lost changes.
+    /// Whether an fsync by `process` has to report lost changes. Clears the error that it reports.
     pub(in super::super) fn take_error(&mut self, id: NodeId, handle: u64, process: u32) -> bool {
         let is_writer = self.is_directory(id) && self.sync_errors.writers.contains(&process)
             || self.handles.get(&handle).is_some_and(|it| it.has(WRITABLE));
         let of_path = if is_writer { None } else { self.sync_errors.entries.remove(&ANY_PATH) };
-        self.take_own_error(id, handle, process) | of_path.map(|subject| subject.free(&self.ledger)).is_some()
+        let has_own_error = self.take_own_error(id, handle, process);
+        if let Some(subject) = of_path {
+            subject.free(&self.ledger);
+        }
+        has_own_error || of_path.is_some()
     }
 
     fn take_own_error(&self, id: NodeId, handle: u64, process: u32) -> bool {

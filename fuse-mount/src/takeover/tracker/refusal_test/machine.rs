@@ -1,4 +1,5 @@
-//! A host whose processes fork, exit and change their sessions and control groups at random, and its clock and journal.
+//! Models a host, with its clock and journal, whose processes fork, exit and change their sessions and control groups
+//! at random.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

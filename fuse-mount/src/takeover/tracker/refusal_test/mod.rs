@@ -1,6 +1,7 @@
-//! Simulates the loss rule with random process trees. `LUNFS_LOSS_SEED` and `LUNFS_LOSS_SEEDS` select the runs.
+//! Simulates the refusal after a loss with random process trees. `LUNFS_LOSS_SEED` and `LUNFS_LOSS_SEEDS` select the
+//! runs.
 //!
-//! The oracle knows all processes at all times. It demands:
+//! The oracle knows all processes at all times. It checks these invariants:
 //! * No change succeeds for a program that has lost something, nor for any program while a lost lock is still open.
 //! * No other program is refused.
 //! * The refusal ends when all processes have exited, and leaves no record in the ledger.
@@ -69,11 +70,11 @@ struct Run {
     opened: BTreeMap<u64, Opened>,
     /// The programs with unwritten changes, and their origins.
     unwritten: (Dependants, BTreeSet<u32>),
-    /// They must be refused.
+    /// The processes that must be refused.
     damaged: Dependants,
     /// Only processes of these origins may be refused.
     suspected: BTreeSet<u32>,
-    /// The changes that had to fail.
+    /// The number of changes that had to fail.
     refusals: usize,
 }
 
@@ -129,7 +130,7 @@ impl Run {
         let Some(handle) = self.mount.open(pid, description.file, flags) else { return };
         let mut state = self.machine.lock();
         let mut opener = Dependants::of(&state, pid);
-        // The group that the process has now answers for the description.
+        // The description is attributed to the process's current control group, if it has one.
         opener.ids.retain(|_| opener.groups.is_empty());
         let process = state.processes.get_mut(&pid).unwrap();
         process.files.insert(handle, description);

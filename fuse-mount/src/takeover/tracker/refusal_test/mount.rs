@@ -125,7 +125,7 @@ impl Mount {
         }
     }
 
-    /// The journal has made progress.
+    /// Reports progress of the journal to the tracker.
     pub(super) fn review(&self) {
         self.tracker.review_all();
     }
