@@ -1,31 +1,31 @@
-//! What came first: the grant of a lock, or the reading of a block.
+//! Grant sequence numbers, which order the reading of a block relative to the grant of its glock.
 //!
-//! Another node may change what a lock covers while this node does not have it. So a block in memory counts only if it was read, or
-//! made, after the lock was granted last.
+//! A peer may change a block while this node does not hold its glock. A cached block is therefore valid only if it was
+//! read or created after the latest grant of that glock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A moment in the life of a mount.
+/// A grant sequence number: the number of glocks that this mount had acquired at some moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Age(u64);
 
 impl Age {
-    /// Before everything: what a lock covers that nobody else can have counts always.
+    /// The lowest number. Every cached block is valid for it, which suits data that no peer can change.
     pub const START: Self = Self(0);
 }
 
-/// Counts grants.
+/// Counts the grants of a mount.
 #[derive(Debug, Default)]
 pub struct Ages(AtomicU64);
 
 impl Ages {
-    /// Now. Whoever asks before it begins to read knows that what is read is at least as new.
+    /// The current number. A reader takes it before the read begins, so the data is at least that recent.
     #[must_use]
     pub fn now(&self) -> Age {
         Age(self.0.load(Ordering::SeqCst))
     }
 
-    /// A lock was granted just now: a moment after all that [`Ages::now`] has returned.
+    /// Returns the number for a new grant, which is greater than any that [`GrantCounter::now`] has returned.
     #[must_use]
     pub fn next(&self) -> Age {
         Age(self.0.fetch_add(1, Ordering::SeqCst) + 1)

@@ -1,4 +1,4 @@
-//! A volume that stays as it is for a while, on all nodes.
+//! Freezes and thaws the volume: stops all changes on this node, and makes the peers stop theirs.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use crate::mount::{clean, survey};
 use crate::ops::journals;
 use crate::volume::Volume;
 
-/// How long another node may take to write what it has.
+/// How long a node may take to stop its changes and write them back.
 const STOP_MAX: Duration = Duration::from_secs(60);
-/// Nodes that are asked at once.
+/// The most peers whose node glocks are requested concurrently.
 const ASKED_AT_ONCE: usize = 16;
 
-/// No change is under way on this node, and none begins as long as this exists.
+/// While this exists, no change is in progress on this node and none begins.
 pub(crate) struct Stopped<'v> {
     closing: Closing<'v>,
     outside: Outside<'v>,
 }
 
 impl Stopped<'_> {
-    /// None begins until [`go_on`].
+    /// Keeps changes stopped until [`resume_changes`].
     ///
     /// # Errors
     /// `Unmounting`.
@@ -36,15 +36,15 @@ impl Stopped<'_> {
     }
 }
 
-/// Waits for changes under way, stops others, and writes everything.
+/// Waits for the changes in progress on this node, blocks further ones, and makes the journal clean.
 ///
 /// # Errors
-/// `Frozen`, `Unmounting`; device errors, `Corrupt`, `Withdrawn`: they go on then.
+/// `Frozen`, `Unmounting`; device errors, `Corrupt`, `Withdrawn`. Changes then resume.
 pub(crate) async fn stop_changes(volume: &Volume) -> Result<Stopped<'_>, FsError> {
     if volume.gate.is_closed() {
         return Err(FsError::Frozen);
     }
-    // It changes the volume without passing the gate, once.
+    // Complete a pending orphan scan first. It changes the volume without a permit from the barrier.
     survey::survey(volume).await?;
     let outside = unless_interrupted(volume.glocks.freeze()).await?;
     let stopped = Stopped { closing: volume.gate.close().await?, outside };
@@ -55,36 +55,39 @@ pub(crate) async fn stop_changes(volume: &Volume) -> Result<Stopped<'_>, FsError
     Ok(stopped)
 }
 
-/// The same for a freeze: one of the changes may wait for a node that is dead, and all others wait for the freeze.
+/// As [`stop_changes`], with a timeout. A change in progress may be waiting for a failed node, while all further
+/// changes wait for the freeze.
 ///
 /// # Errors
-/// `Unanswered` then; else as [`stop_changes`].
+/// `Unanswered` on the timeout; otherwise as [`stop_changes`].
 pub(crate) async fn stop_in_time(volume: &Volume) -> Result<Stopped<'_>, FsError> {
     patiently(&volume.env, STOP_MAX, stop_changes(volume)).await?.ok_or(FsError::Unanswered)
 }
 
-/// Changes go on, if they were stopped. Whether they were.
+/// Allows changes again. Returns whether they were stopped.
 pub(crate) fn go_on(volume: &Volume) -> bool {
     let were_stopped = volume.gate.open();
     if were_stopped {
         volume.glocks.thaw();
-        // What has been put off.
+        // Wake the task that frees orphans, whose work the freeze has postponed.
         volume.refs.wake.notify_one();
     }
     were_stopped
 }
 
-/// Stops the changes of all nodes.
+/// Stops the changes of all nodes. It takes each peer's node glock exclusively, which the peer demotes only after it
+/// has stopped its changes (`peers/node_glock.rs`).
 ///
 /// # Errors
-/// `Frozen`, `Unmounting`; `Unanswered` if another node has not stopped its changes; device errors, `Corrupt`, `Withdrawn`.
+/// `Frozen`, `Unmounting`; `Unanswered` if a peer has not stopped its changes in time; device errors, `Corrupt`,
+/// `Withdrawn`.
 pub(crate) async fn freeze(volume: &Volume) -> Result<(), FsError> {
     if volume.is_frozen() {
         return Err(FsError::Frozen);
     }
     let mut journals = 0;
     let stopped = async {
-        // Nobody mounts meanwhile, and nobody else freezes.
+        // The mount glock keeps other nodes from mounting or freezing meanwhile.
         let lock = async |name| {
             let lock = volume.glocks.lock(name, Mode::Exclusive);
             patiently(&volume.env, STOP_MAX, lock).await?.ok_or(FsError::Unanswered)
@@ -96,7 +99,8 @@ pub(crate) async fn freeze(volume: &Volume) -> Result<(), FsError> {
         journals = if volume.glocks.is_shared() { journals::count(volume).await? } else { 0 };
         let ask = |jid| lock(Name::node(jid));
         let asked = futures_util::stream::iter(others(volume, journals)).map(ask).buffer_unordered(ASKED_AT_ONCE);
-        // All are heard, whatever one of them says. Until this node has stopped as well nobody gets his lock back.
+        // Await all requests, even if one fails. The guards keep the peers from regaining their glocks before this node
+        // has stopped too.
         let answers: Vec<_> = asked.collect().await;
         let _locks = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
         let _turn = volume.settling.lock().await;
@@ -111,7 +115,7 @@ pub(crate) async fn freeze(volume: &Volume) -> Result<(), FsError> {
     stopped
 }
 
-/// Takes back what [`freeze`] has done. Whether this node had frozen the volume.
+/// Undoes [`freeze`]. Returns whether this node had frozen the volume.
 pub(crate) fn thaw(volume: &Volume) -> bool {
     let was_frozen = !*volume.frozen_elsewhere.borrow() && go_on(volume);
     if was_frozen {
@@ -120,7 +124,7 @@ pub(crate) fn thaw(volume: &Volume) -> bool {
     was_frozen
 }
 
-/// The journals of other nodes, whether or not there are any.
+/// The numbers of all journals except this node's, whether or not a peer uses them.
 fn others(volume: &Volume, journals: u32) -> impl Iterator<Item = u32> + use<> {
     let own = volume.journal.jid();
     (0..journals).filter(move |jid| *jid != own)

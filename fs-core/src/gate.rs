@@ -1,9 +1,10 @@
-//! The gate that every change of the volume passes: it can be closed while the volume is frozen.
+//! The freeze barrier, which every change of the volume passes. Closing it waits for the changes in progress and blocks
+//! new ones.
 //!
-//! Laws
-//! * An operation, or each step of a long one, passes before its first lock and holds its passage to its end: who waits
-//!   at the gate keeps nobody else from reading.
-//! * Whoever holds a passage does not ask for another one: between the two somebody may want to close.
+//! Invariants
+//! * An operation, or each step of a long one, takes its permit before its first lock and holds it to its end. An
+//!   operation that waits at the barrier therefore blocks no reader.
+//! * The holder of a permit never requests a second one. That would deadlock with a `close` between the two.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use tokio::sync::{OwnedRwLockWriteGuard, RwLock, RwLockReadGuard};
 use crate::error::FsError;
 use crate::interrupt;
 
-/// See the module.
+/// Blocks changes while the volume is frozen or is being remounted read-only.
 #[derive(Debug, Default)]
 pub struct Gate {
     passages: Arc<RwLock<()>>,
@@ -24,21 +25,21 @@ pub struct Gate {
 enum State {
     #[default]
     Open,
-    /// Somebody is closing it.
+    /// A [`Closing`] exists.
     Closing,
-    Closed(#[allow(dead_code)] OwnedRwLockWriteGuard<()>), // Opens the gate when it is dropped.
-    /// It is never opened again.
+    Closed(#[allow(dead_code)] OwnedRwLockWriteGuard<()>), // Dropping the guard opens the barrier.
+    /// Closed permanently, for an unmount during a peer's freeze.
     Sealed(#[allow(dead_code)] OwnedRwLockWriteGuard<()>), // Held, not read.
-    /// It is not closed any more.
+    /// Open permanently, for an unmount.
     OpenForGood,
 }
 
-/// The right to change the volume, until it is dropped.
+/// Allows changing the volume until it is dropped.
 #[derive(Debug)]
 pub struct Passage<'a>(#[allow(dead_code)] RwLockReadGuard<'a, ()>); // Held, not read.
 
-/// The gate while it is being closed: what changes are under way have ended, and no other begins. Opens it again unless
-/// it is [`Closing::keep`]t.
+/// Holds the barrier closed: earlier changes have ended, and no other begins. Dropping it without [`Closing::keep`]
+/// opens the barrier again.
 #[derive(Debug)]
 pub struct Closing<'a> {
     gate: &'a Gate,
@@ -46,7 +47,7 @@ pub struct Closing<'a> {
 }
 
 impl Gate {
-    /// Waits until the gate is open.
+    /// Waits until the barrier is open, and returns a permit.
     ///
     /// # Errors
     /// `Interrupted`.
@@ -54,15 +55,15 @@ impl Gate {
         interrupt::unless_interrupted(self.passages.read()).await.map(Passage)
     }
 
-    /// Passes if that needs no waiting.
+    /// Returns a permit if that needs no waiting.
     pub fn try_pass(&self) -> Option<Passage<'_>> {
         self.passages.try_read().ok().map(Passage)
     }
 
-    /// Lets nobody pass any more, and waits for those who are on their way.
+    /// Blocks new changes, and waits for those in progress.
     ///
     /// # Errors
-    /// `Frozen` if it is closed or being closed, `Unmounting` after [`Gate::open_for_good`], `Interrupted`.
+    /// `Frozen` if it is closed or being closed, `Unmounting` after [`FreezeBarrier::open_for_good`], `Interrupted`.
     pub async fn close(&self) -> Result<Closing<'_>, FsError> {
         {
             let mut state = self.state.lock();
@@ -77,12 +78,12 @@ impl Gate {
         Ok(closing)
     }
 
-    /// Returns when all who have passed before the call have come to their end.
+    /// Waits until all permits issued before the call have been dropped.
     pub async fn all_have_ended(&self) {
         drop(self.passages.write().await);
     }
 
-    /// Opens it. Whether it was closed.
+    /// Opens the barrier after [`Closing::keep`]. Returns whether it did.
     pub fn open(&self) -> bool {
         let mut state = self.state.lock();
         if !matches!(*state, State::Closed(_)) {
@@ -92,7 +93,7 @@ impl Gate {
         true
     }
 
-    /// Opens it, and lets nobody close it any more.
+    /// Opens the barrier and makes every later `close` fail, unless it is sealed.
     pub fn open_for_good(&self) {
         let mut state = self.state.lock();
         if !matches!(*state, State::Sealed(_)) {
@@ -100,7 +101,7 @@ impl Gate {
         }
     }
 
-    /// Keeps it closed for good, if it is closed. Returns whether it is.
+    /// If the barrier is closed, keeps it closed permanently. Returns whether it is sealed.
     pub(crate) fn seal(&self) -> bool {
         let mut state = self.state.lock();
         *state = match std::mem::take(&mut *state) {
@@ -120,7 +121,7 @@ impl Gate {
         matches!(*self.state.lock(), State::Sealed(_))
     }
 
-    /// Whether it is closed.
+    /// Whether the barrier is closed or sealed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         matches!(*self.state.lock(), State::Closed(_) | State::Sealed(_))
@@ -128,10 +129,10 @@ impl Gate {
 }
 
 impl Closing<'_> {
-    /// Leaves the gate closed, unless it was to be open for good meanwhile.
+    /// Leaves the barrier closed.
     ///
     /// # Errors
-    /// `Unmounting` then.
+    /// `Unmounting` if [`FreezeBarrier::open_for_good`] was called meanwhile.
     pub fn keep(mut self) -> Result<(), FsError> {
         let mut state = self.gate.state.lock();
         match (&*state, self.guard.take()) {

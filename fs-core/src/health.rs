@@ -1,7 +1,7 @@
-//! Whether this node still takes part in the volume.
+//! Records whether this node has withdrawn from the volume, and why.
 //!
-//! The first failed write or flush, or corruption, makes the node withdraw: nothing more is written and every operation
-//! fails. Its journal stays as it is, for the next mount to replay.
+//! The first failed write or flush, or corruption, makes the node withdraw: it writes nothing more, and every operation
+//! fails. Its journal stays as it is, for a peer or the next mount to replay.
 
 use std::sync::OnceLock;
 
@@ -13,7 +13,7 @@ use crate::error::{FsError, one_line, remedy};
 #[derive(Debug)]
 pub struct Health {
     cause: OnceLock<FsError>,
-    /// Closed when there is one. It has no permits.
+    /// Has no permits. Closing it on withdrawal wakes the waiters.
     well: Semaphore,
 }
 
@@ -55,7 +55,7 @@ impl Health {
     }
 }
 
-/// What is logged once: the cause down to what the operating system said, and what to do.
+/// The message that is logged on withdrawal: the chain of causes down to the operating system's error, and the remedy.
 fn farewell(error: &FsError) -> String {
     let (cause, remedy) = (one_line(error), remedy(error));
     format!("withdrawn from the volume: {cause}. This node has stopped writing; unmount the volume. Remedy: {remedy}")

@@ -1,12 +1,14 @@
-//! The filesystem of one node: bytes on disk, locks held, transactions, operations.
+//! The filesystem of one node: on-disk format, glocks, transactions and operations.
 //!
-//! Laws
-//! * No sockets, no FUSE, no clock of its own, no threads but those of the checker: a host supplies devices, locks and time.
-//! * Nothing that a disk contains may panic, loop or allocate without bound; every broken rule has a name
-//!   ([`error::CorruptKind`]).
-//! * An operation stages all that it changes, then reserves journal space for exactly that, then applies it in one
-//!   step that cannot fail. An error on the way leaves nothing behind.
-//! * A block is changed only under the glock that covers it, and its in-place write follows its commit to the journal.
+//! Invariants
+//! * The crate uses no sockets, no FUSE, no clock, and no threads except in the checker. The caller supplies devices,
+//!   locks and time.
+//! * No content of a disk may cause a panic, an endless loop or an unbounded allocation. Each kind of corruption has a
+//!   name ([`error::CorruptKind`]).
+//! * An operation stages all its changes, reserves journal space for exactly those, and then applies them in one step
+//!   that cannot fail. An earlier error has no effect on the volume.
+//! * A block is changed only under the glock that protects it, and is written in place only after its commit to the
+//!   journal.
 
 #[macro_use(invariant, mutant)]
 extern crate mutant;

@@ -1,7 +1,8 @@
-//! Mounting and unmounting: from a device to a [`Volume`], and back to a clean disk.
+//! Mounts a device as a [`Volume`]. The submodules have the single steps, the unmount, and the cleanup after failed
+//! nodes.
 //!
-//! Order: superblock, system files as far as they are needed to find the journals, replay of every dirty journal, and
-//! only then everything else, read anew.
+//! A mount reads the superblock and as much of the system files as it needs to find the journals. It then replays every
+//! dirty journal that no peer owns, and only afterwards reads everything else, with an empty cache.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -55,18 +56,19 @@ pub use clean::{settle, unmount};
 pub use system::read_superblock;
 use system::{REPAIR, SystemFiles};
 
-/// The released path of an option of growing.
+/// Keeps the public path of an option for growing a volume.
 pub mod peers {
     pub use crate::ops::device_size::Unreported;
 }
 
-/// So far generations may jump each time that a node gets a resource group: file handles have 32 bits of them.
+/// The most by which inode generations jump each time that a node acquires a resource group. File handles hold only 32
+/// bits of a generation.
 const GENERATIONS_AHEAD_MAX: u64 = 1 << 12;
 /// A shared mount keeps the glock and the dinode header of one inode for each of these in `cache_bytes`. Together they
 /// take less than this, so that they at most double the memory that the option allows.
 const CACHE_BYTES_PER_INODE: u64 = 1024;
-/// How long a mount waits for others that mount, or keep others from it, until it says so, and until it gives up: replaying the journals of a
-/// large volume, and counting it, takes some minutes.
+/// How long a mount waits for the mount glock before it warns, and before it fails. Another node may need minutes to
+/// replay the journals of a large volume and recount its blocks.
 const MOUNTING_SAY_AFTER: Duration = Duration::from_secs(10);
 const MOUNTING_MAX: Duration = Duration::from_secs(600);
 /// How long a mount waits for a volume that is frozen.
@@ -82,7 +84,7 @@ pub async fn mount(
     env: Arc<dyn Env>,
     locks: Arc<dyn LockService>,
 ) -> Result<Volume, FsError> {
-    // Quota files may not fit together either, and nobody can take anything.
+    // Without replay the quota files may be inconsistent too, and a read-only mount allocates nothing.
     let options = match options.replay {
         Replay::Always => options,
         Replay::Never => MountOptions { read_only: true, quota: quota::Mode::Off, ..options },
@@ -123,14 +125,14 @@ pub async fn mount(
     disk.meter.attach(&env);
     disk.unreadable.attach(refs.paths(root));
     glocks.contention().attach(&env, refs.paths(root));
-    // Nobody else mounts the volume meanwhile, so what no living node has is nobody's.
+    // No other node mounts meanwhile, so a journal that no peer holds is free.
     let mounting = if glocks.is_shared() { Some(lock_mounting(&env, &glocks).await?) } else { None };
     let neighbours = glocks.neighbours();
     let me = neighbours.as_ref().map_or(Writer::ALONE, |neighbours| neighbours.me);
     let others = neighbours.map(|neighbours| neighbours.others).unwrap_or_default();
     let is_first = others.is_empty();
 
-    // What is read now may be older than what the journals hold, and a block of it may be torn.
+    // Blocks read before the replay may be stale or torn, so they bypass the mount's `Disk` and cache.
     let early = Disk::new(device, superblock.block_size);
     let (journals, recovered, own) = journals::take(&early, &superblock, &glocks, (&*env, &options, &others)).await?;
     disk.set_checksums(recovered.checksums);
@@ -155,10 +157,10 @@ pub async fn mount(
         }
     }
 
-    // Where others may change it, it is read under its lock, later.
+    // If peers may change the statfs file, it is read later, under its glock.
     let master = if is_first { counts::read(&*cache, files.statfs).await? } else { StatfsDelta::default() };
     let (mut local, mut is_leftover) = (StatfsDelta::default(), false);
-    // The files of others are theirs.
+    // Only the first node takes over the `statfs_change` files of other journals.
     for (_, ino) in files.statfs_changes.iter().enumerate().filter(|(jid, _)| is_first || *jid == own) {
         let change = counts::read(&*cache, *ino).await?;
         is_leftover |= change != StatfsDelta::default();
@@ -173,7 +175,7 @@ pub async fn mount(
             head::orphan_groups(&**disk.device(), &own_map, own_head.position, own_head.sequence).await?,
         );
     }
-    // The log rewrites this block at each flush.
+    // Pin it, because log flushes rewrite this block.
     cache.meta_pinned(files.statfs_change.addr(), BlockKind::DINODE).await?;
     let start = Start { head: own_head.position, sequence: own_head.sequence, local, writer: me };
     let journal = Journal::new(
@@ -225,9 +227,9 @@ pub async fn mount(
         volume.frozen_elsewhere.send_replace(true);
         volume.asked.notify_one();
     }
-    // fsck.gfs2 sets the master right and leaves what stands in the change files of the nodes.
+    // fsck.gfs2 corrects the statfs file, but leaves the nodes' `statfs_change` files as they are.
     let is_foreign = recovered.foreign && is_leftover;
-    // What several nodes have left may add up to nothing, and has to be taken away all the same.
+    // The changes of several nodes may sum to zero, and their files must still be cleared.
     let is_hidden = is_leftover && local == StatfsDelta::default();
     let recount = is_first.then_some(recovered.recount || is_foreign || is_hidden);
     let (done, ended) = tokio::sync::oneshot::channel::<()>();
@@ -242,14 +244,14 @@ pub async fn mount(
             // This node will scan. While the flag names the journal's last writer, each join makes its peers scan too.
             completed = volume.journal.tell_of_orphans().await;
         }
-        // From here on it can be.
+        // From here on a peer can freeze this node.
         drop(not_frozen);
-        // Who mounts next may wait for it already, and what others want is given back before this ends.
+        // The next node may already be waiting for the mount glock. Release it before the demotion task below stops.
         drop(mounting);
         drop(done);
         completed
     };
-    // Others may want what is locked here, and have what is wanted here.
+    // Serve demote requests meanwhile: a peer may need a glock that this node holds, and hold one that this node needs.
     let others_served = async {
         if glocks.is_shared() {
             demote::serve(&volume, ended.map(drop)).await;
@@ -263,7 +265,8 @@ pub async fn mount(
     Ok(volume)
 }
 
-/// Keeps others from mounting, and from changing what a mount reads past all locks.
+/// Takes the mount glock. It keeps peers from mounting, and from changing the system files that a mount reads without
+/// their glocks.
 async fn lock_mounting<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks) -> Result<GlockGuard<'a>, FsError> {
     let lock = || glocks.lock(Name::MOUNT, Mode::Exclusive);
     if let Some(lock) = patiently(env, MOUNTING_SAY_AFTER, lock()).await? {
@@ -302,8 +305,8 @@ async fn lock_own_node<'a>(
     Err(FsError::NotMountable("timed out waiting for a failed node; see 'lunfs status' on a mounted node".into()))
 }
 
-/// Brings the system files up to date, with the journal that this node has taken. `recount`: nobody else has the volume mounted, and
-/// whether the counters have to be counted anew.
+/// Brings the system files up to date, using the journal that this node has taken. `recount` is `Some` if no peer has
+/// the volume mounted, and then says whether the statfs counters must be recomputed from the resource groups.
 async fn complete(
     volume: &Volume,
     files: &SystemFiles,
@@ -324,10 +327,11 @@ async fn complete(
     }
     Box::pin(quotas::prepare(volume, files, recount.is_some(), follows_kernel)).await?;
     if volume.glocks.is_shared() && recount.is_some() && !volume.options.read_only {
-        // Who mounts next reads from the disk what others have left, and must not find it again.
+        // The next node to mount reads the `statfs_change` files from the disk, and must not find the merged changes
+        // again.
         volume.journal.empty().await?;
     }
-    // The root directory has to be there, or nothing that follows makes sense.
+    // Fail now if the root directory is missing, since every operation needs it.
     let (_, root) = volume.lock_inode(volume.superblock.root, Mode::Shared).await?;
     if root.kind != FileKind::Directory {
         return Err(CorruptKind::SystemFileShape { name: "root directory" }.at(root.ino.addr()));

@@ -1,93 +1,93 @@
-//! The mutants of this crate, for its tests. Not a stable interface.
+//! Declares the mutants of this crate: deliberate faults that its tests must detect. Not a stable interface.
 
 use std::cell::Cell;
 
 mutant::declare! {
-    /// Faults that a power cut on one node shows.
+    /// Faults that a power cut on one node reveals.
     POWER_CUTS {
         /// The log's blocks and ordered data are not flushed before the header that commits them.
         NoFlushBeforeHeader,
-        /// The header is only in the disk's cache when its transaction is called durable.
+        /// The header is only in the disk's cache when its transaction is reported as durable.
         HeaderNotDurable,
-        /// Blocks go to their places before the header that commits them.
+        /// Blocks are written in place before the header that commits them.
         InPlaceBeforeCommit,
-        /// Bitmaps go to their places before the header that commits them.
+        /// Bitmaps are written in place before the header that commits them.
         BitmapsEarly,
-        /// Data that the transaction refers to is not written before it.
+        /// Ordered data is not written before its transaction.
         OrderedDataSkipped,
-        /// Data behind the old end of a file is not ordered when it needs no new block.
+        /// Data beyond the old EOF is not ordered if it needs no new block.
         LongerFileNotOrdered,
         /// Freed metadata is not revoked.
         RevokesForgotten,
-        /// A freed block is handed out again before its transaction is durable.
+        /// A freed block is allocated again before its transaction is durable.
         FreedBlockReused,
-        /// A freed block still goes to its place with the next checkpoint.
+        /// The next checkpoint still writes a freed block in place.
         FreedBlockCheckpointed,
-        /// A freed block is handed out while a checkpoint may still be writing it.
+        /// A freed block is allocated again while a checkpoint may still be writing it.
         FreedBlockUnderWay,
-        /// The tail moves past blocks that are not in their places.
+        /// The tail moves past blocks that are not checkpointed.
         TailTooFar,
         /// Log space is used again before the header that moves the tail is durable.
         TailMovedEarly,
-        /// Room in the log is counted without regard to the tail.
+        /// Free log space is computed without regard to the tail.
         LogOverwritten,
-        /// A checkpoint forgets a block.
+        /// A checkpoint omits a block.
         CheckpointForgetsBlock,
-        /// The journal is called clean while blocks wait to go to their places.
+        /// The journal is marked clean while blocks await their checkpoint.
         CleanTooEarly,
-        /// The counters do not go into the log with the transaction that changes them.
+        /// The statfs counters are not logged with the transaction that changes them.
         StatfsNotLogged,
-        /// What a node has counted is added to the statfs file and stays in its own as well.
+        /// A node's statfs changes are added to the statfs file, and also stay in its `statfs_change` file.
         StatfsAddedTwice,
-        /// fsync answers without a commit.
+        /// fsync returns without a commit.
         FsyncBeforeCommit,
-        /// fsync takes a transaction that is just being written for a durable one.
+        /// fsync treats a transaction that is being written as durable.
         FsyncOfFlushUnderWay,
         /// fsync and syncfs do not flush file data out of the disk's cache.
         DataNotFlushed,
-        /// Two writers of file data can be at work on one block.
+        /// Two writes of one block of file data can be in flight together.
         DataWritersOverlap,
-        /// Rename takes the old name away in a transaction of its own.
+        /// Rename removes the old directory entry in a separate transaction.
         RenameInTwo,
-        /// Replay calls the log clean before what it has written is durable.
+        /// Replay marks the log clean before its own writes are durable.
         ReplayWithoutFlush,
-        /// Replay calls the log clean before it has written anything.
+        /// Replay marks the log clean before it has written anything.
         ReplayClosesFirst,
         /// Replay ignores revokes.
         ReplayIgnoresRevokes,
-        /// Replay forgets the last block.
+        /// Replay omits the last block.
         ReplayForgetsBlock,
-        /// Replay applies a transaction that has no end.
+        /// Replay applies a transaction that no header commits.
         ReplayWithoutEnd,
-        /// Log headers are believed without their checksums.
+        /// Log headers are accepted without verifying their checksums.
         HeaderHashIgnored,
-        /// Inodes without names are not searched for after a crash.
+        /// No scan for orphans follows a crash.
         OrphansSkipped,
-        /// It is noted that they have been searched for before they are freed.
+        /// The scan for orphans is recorded as complete before they are freed.
         OrphansSettledEarly,
-        /// What is copied is not ordered.
+        /// The data that `copy_file_range` writes is not ordered.
         CopyNotOrdered,
         /// The zeroes in allocated blocks are not ordered.
         ZeroesNotOrdered,
-        /// Zeroes behind the end of a file count that are only in memory.
+        /// Blocks beyond EOF count as zeroed although the zeroes are only in memory.
         ZeroesInMemory,
         /// Punched metadata and journaled data is not revoked.
         PunchNotRevoked,
-        /// Freed blocks are discarded before the header that says that they are free.
+        /// Freed blocks are discarded before the header that commits their deallocation.
         DiscardedEarly,
-        /// Freed blocks can be had again while they are being discarded.
+        /// Freed blocks can be allocated while they are being discarded.
         DiscardedLate,
-        /// What a trim discards can be had by others meanwhile.
+        /// The blocks that a trim discards can be allocated meanwhile.
         TrimWithinReach,
         /// Quotas change in a transaction of their own.
         QuotaInTwo,
-        /// Journaled data goes to its place before the header that commits it.
+        /// Journaled data is written in place before the header that commits it.
         JournaledDataEarly,
-        /// A file becomes journaled while data of it waits to be written in place.
+        /// A file becomes journaled while it has dirty data that is to be written in place.
         JournaledTooEarly,
-        /// A file is journaled no more while the log still has data of it.
+        /// A file stops being journaled while the log still has data of it.
         UnjournaledTooEarly,
-        /// Files with the flag for synchronous changes have none.
+        /// The inode flag for synchronous changes is ignored.
         SynchronousFlagIgnored,
     }
 
@@ -99,13 +99,13 @@ mutant::declare! {
         DemoteKeepsLog,
         /// A demotion checkpoints the log and leaves the tail, so a replay can overwrite a peer's changes.
         DemoteKeepsTail,
-        /// A demotion does not invalidate the host's cache.
+        /// A demotion does not invalidate the kernel's caches.
         DemoteWithoutInvalidation,
-        /// A demotion does not check whether the host has cached pages again.
+        /// A demotion does not check whether the kernel has cached pages again.
         InvalidationNotRechecked,
-        /// The glock of an open inode is released without taking its iopen glock.
+        /// The glock of an open inode is demoted to unlocked without taking its iopen glock.
         DemoteWithoutIopen,
-        /// The iopen glock of an open inode is released on request.
+        /// The iopen glock of an open inode is demoted on request.
         IopenReleasedInUse,
         /// A resource group is demoted while its bitmaps are only in the log.
         RgrpDemotedDirty,
@@ -136,7 +136,7 @@ pub fn journal_blocks() -> Option<u32> {
     if cfg!(debug_assertions) { JOURNAL_BLOCKS.get() } else { None }
 }
 
-/// The blocks that one transaction allocates or frees at most, instead of `usual`.
+/// The most blocks that one transaction allocates or frees: `usual`, or fewer after [`shorten_journals`].
 pub(crate) fn step_blocks<T: Ord + From<u8>>(usual: T) -> T {
     if journal_blocks().is_some() { usual.min(12.into()) } else { usual }
 }

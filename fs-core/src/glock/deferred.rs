@@ -8,32 +8,34 @@ use super::service::{Mode, Name};
 use crate::error::FsError;
 use crate::types::{InodeNo, Timestamp};
 
-/// Part of the history of a contended inode glock.
+/// The part of a contended inode glock's history that concerns direct I/O.
 #[derive(Debug, Default)]
 pub(super) struct DirectUse {
-    /// The last demotion from any mode, unless that was for a cached reader.
+    /// When the glock was last demoted to unlocked for a peer. A request to demote it to shared clears this.
     lost: Option<Duration>,
-    /// The last direct request.
+    /// When the last direct read or write arrived.
     direct: Option<Duration>,
     /// When direct I/O last found that it cannot use deferred mode.
     unsuited: Option<Duration>,
 }
 
+/// The time of a write in deferred mode that is not yet in the dinode.
 #[derive(Clone, Copy)]
 pub(crate) struct Stamp {
-    /// The time of the last write, and the ctime that it has found.
+    /// The time of the last write, and the dinode's ctime as that write saw it.
     pub(crate) written: Timestamp,
     pub(crate) before: Timestamp,
 }
 
 impl Glocks {
-    /// Whether direct I/O should use deferred mode: the node holds that, or a peer has just taken the glock entirely.
+    /// Whether direct I/O should use deferred mode: the node holds the glock in that mode, or has just demoted it to
+    /// unlocked for a peer.
     pub(crate) async fn prefers_deferred(&self, ino: InodeNo) -> Result<bool, FsError> {
         let (name, deferred) = (Name::inode(ino), Name::deferred(ino));
         if !self.service.has_deferred_mode() {
             return Ok(false);
         }
-        // A busy writer's next request arrives during the demotion, so these wait for its end.
+        // A busy writer's next request arrives during the demotion, so both `lock_if_granted` calls wait for its end.
         if self.lock_if_granted(deferred, Mode::Shared).await?.is_some() {
             return Ok(true);
         }
@@ -44,12 +46,12 @@ impl Glocks {
         Ok(self.is_suited_since(name, |it| it.lost, CONTENDED_FOR))
     }
 
-    /// Whether the node would go on in deferred mode if it lost `name`, and so needs no minimum hold time.
+    /// Whether the node would continue in deferred mode if it lost `name`, and so needs no minimum hold time.
     pub(crate) fn is_busy_with_direct_io(&self, name: Name) -> bool {
         self.is_suited_since(name, |it| it.direct, TURN_MIN)
     }
 
-    /// Whether `event` has happened `within` this time, and nothing has ruled out deferred mode lately.
+    /// Whether `event` has happened `within` this time, and nothing has recently ruled out deferred mode.
     fn is_suited_since(&self, name: Name, event: fn(&DirectUse) -> Option<Duration>, within: Duration) -> bool {
         let is_recent =
             |at: Option<Duration>, within| at.is_some_and(|at| self.contention().now().saturating_sub(at) < within);
@@ -57,12 +59,12 @@ impl Glocks {
             == Some(true)
     }
 
-    /// The node demotes `name` for a request that would let it `keep` this much.
+    /// Records that the node serves a request to demote `name` to `keep`.
     pub(crate) fn note_loss(&self, name: Name, keep: Mode) {
         self.holds.direct(name.resource(), |it| it.lost = (keep == Mode::Unlocked).then(|| self.contention().now()));
     }
 
-    /// Direct I/O to `ino` has needed more than deferred mode, and so does without it for a while.
+    /// Records that direct I/O to `ino` has needed the ordinary inode glock. It then avoids deferred mode for a while.
     pub(crate) fn avoid_deferred(&self, ino: InodeNo) {
         let now = self.contention().now();
         self.holds.direct(Name::inode(ino), |history| history.unsuited = Some(now));

@@ -1,3 +1,3 @@
-//! The released path of demotion, which is above the operations.
+//! Keeps the public path of the demotion task. Its code is in `peers::demote`, because it calls filesystem operations.
 
 pub use crate::peers::demote::serve;

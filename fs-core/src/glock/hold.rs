@@ -1,14 +1,15 @@
-//! The hold policy of contended glocks. Nodes that use one file or directory concurrently would pay a demotion for each
-//! operation, so they take turns. The rule: **a node keeps a glock until its turn is over or its work pauses, if it has
-//! the credit to wait for that pause.**
+//! Decides the minimum hold time of contended glocks. Nodes that use one file or directory concurrently would pay a
+//! demotion for each operation, so they take turns. A *turn* lasts from a grant to its demotion. The rule: **a node
+//! keeps a glock until its turn is over or its work pauses, if it has the credit to wait for that pause.**
 //!
 //! * *Work* is an operation that needs the glock exclusively, or a read of data that the turn has not read yet. A
 //!   program that polls for a peer's change does none.
-//! * A deferral costs *credit*, and work during it restores all credit. A demotion that collides with a local operation
-//!   earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never wait.
+//! * Deferring a demotion costs *credit*, and work during the deferral restores all credit. A demotion that collides
+//!   with a local operation earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never
+//!   wait.
 //!
-//! A turn begins with a request for the mode that the previous turns ended up needing. If that is exclusive for a
-//! read, the expected change has one pause to begin.
+//! A turn begins with a request for the mode that the previous turns ended up needing. If a read thus gets the glock
+//! exclusively (an *early upgrade*), the expected change has one pause in which to begin.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
@@ -21,9 +22,9 @@ use super::deferred::DirectUse;
 use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
 
-/// The glocks with a history. Beyond this, all histories are dropped; contended glocks soon have one again.
+/// The most glocks with a history. Beyond this, all histories are dropped; contended glocks soon have one again.
 const HISTORIES_MAX: usize = 1024;
-/// The offsets that a turn remembers. Reads of further ones all count as work.
+/// The most read offsets that a turn records. Reads at further offsets all count as work.
 const OFFSETS_MAX: usize = 64;
 /// A turn lasts as long as this many demotions, within the bounds below. A pause is this fraction of a turn.
 const TURN_FACTOR: u32 = 16;
@@ -32,7 +33,7 @@ const TURN_MAX: Duration = Duration::from_millis(250);
 /// The price of a deferral, in collisions.
 const DEFERRAL: u32 = 64;
 const CREDIT_MAX: u32 = 3 * DEFERRAL;
-/// A glock is contended while it changes hands within this time.
+/// A glock counts as contended for this long after it has moved between nodes.
 pub(super) const CONTENDED_FOR: Duration = Duration::from_secs(1);
 /// After this many turns have read and then made a change, the next read requests the glock exclusively.
 const UPGRADES_MIN: u32 = 2;
@@ -56,11 +57,11 @@ struct History {
     turn: Option<Turn>,
     /// An operation was using the glock when the pending demote request arrived.
     was_in_use: bool,
-    /// A read has asked for the glock, or glimpsed it, since the last demotion from exclusive mode.
+    /// A read has requested or glimpsed the glock since the last demotion from exclusive mode.
     has_read: bool,
     /// The turns that have read and then made a change, since an exclusive grant last went unused.
     upgrades: u32,
-    /// The last demotion from exclusive mode.
+    /// When the glock was last demoted from exclusive mode.
     demoted_at: Duration,
     /// When a peer first glimpsed the latest change.
     glimpsed_at: Duration,
@@ -116,7 +117,7 @@ impl Holds {
         self.update(name, |history| history.turn = Some(Turn { began: now, waited, offsets: HashSet::new() })).is_some()
     }
 
-    /// Whether the node has only just got `name` back from a peer.
+    /// Whether the node has recently reacquired `name` after a peer's request.
     pub(super) fn is_contended(&self, name: Name, now: Duration) -> bool {
         let began = self.update(name, |history| history.turn.as_ref().map(|turn| turn.began)).flatten();
         began.is_some_and(|began| now.saturating_sub(began) < CONTENDED_FOR)
@@ -131,7 +132,8 @@ impl Holds {
         self.update(name, |history| history.glimpsed_at = now);
     }
 
-    /// Whether the work has not paused yet, although nothing has changed since the last glimpse.
+    /// Whether another change is expected: less than one pause has passed since a peer first glimpsed the latest one,
+    /// and the node has credit.
     pub(super) fn expects_change(&self, name: Name, now: Duration) -> bool {
         let is_busy = |history: &mut History| {
             history.has_credit() && now.saturating_sub(history.glimpsed_at) < history.turn_length() / TURN_FACTOR
@@ -146,7 +148,7 @@ impl Holds {
             by_name.clear();
         }
         let history = by_name.entry(name).or_default();
-        // The rename glock covers no data, but directories change hands with it.
+        // The rename glock protects no data, but directory glocks move between nodes with it.
         if name == Name::RENAME {
             history.cost = *latest_cost;
         }
@@ -156,7 +158,7 @@ impl Holds {
 }
 
 impl GlockGuard<'_> {
-    /// This holder is about to read file data at `offset`.
+    /// Records that this holder is about to read file data at `offset`, which is work if the turn has not read it yet.
     pub(crate) fn note_read(&mut self, offset: u64) {
         if self.is_working || !self.glock.state.lock().has_turn {
             return;
@@ -171,7 +173,7 @@ impl GlockGuard<'_> {
         }
     }
 
-    /// This holder's operation does not count as work, so it defers no demotion.
+    /// Stops counting this holder's operation as work, so that it defers no demotion.
     pub(crate) fn yield_to_peers(&mut self) {
         if std::mem::take(&mut self.is_working) {
             let mut state = self.glock.state.lock();
@@ -206,7 +208,7 @@ impl GlockGuard<'_> {
     }
 }
 
-/// The use of a glock at one moment.
+/// A snapshot of the local use of a glock.
 #[derive(Clone, Copy, Default)]
 struct Usage {
     works_begun: u32,
@@ -223,7 +225,7 @@ impl Glocks {
         })
     }
 
-    /// Returns when it is time to serve a peer's request for `name`. `sleep` waits for the given time.
+    /// Waits out the minimum hold time of `name`, which a peer has requested. `sleep` waits for the given time.
     pub(crate) async fn defer_demotion<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
         let first = self.usage(name);
         if !self.holds.requested(name, first.has_holders) {
@@ -238,19 +240,20 @@ impl Glocks {
                 break;
             }
         }
-        // One read and one change are what a program does that waits for its peer afterwards.
+        // Two operations are not enough: a program may do one read and one change, and then wait for its peer.
         let has_paid = last.works_begun.wrapping_sub(first.works_begun) > 2;
         if !slept.is_zero() {
             let settle = |credit: u32| if has_paid { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
             self.holds.update(name, |history| history.credit = history.credit.map(settle));
         }
-        // The changes go on. A lookup before the next one would wait for one turn of the peer, and that for another.
+        // The turn is over while changes continue, so the next read upgrades early. Otherwise a lookup would wait for
+        // one turn of the peer, and the change after it for another.
         if has_paid && self.has_for_changes(name) && self.next_pause(name, slept, true).is_none() {
             self.holds.update(name, |history| history.upgrades = history.upgrades.max(UPGRADES_MIN));
         }
     }
 
-    /// Lets the change begin for which a read has requested the glock exclusively.
+    /// After an early upgrade, waits up to one pause for the expected change to begin.
     async fn await_expected_change<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
         let Some(glock) = self.table.lock().glocks.get(&name).cloned() else { return };
         let (needed, now) = (glock.needed.notified(), self.contention().now());
@@ -267,21 +270,16 @@ impl Glocks {
     fn next_pause(&self, name: Name, slept: Duration, has_holders: bool) -> Option<Duration> {
         let now = self.contention().now();
         self.holds.update(name, |history| {
-            // The request can overtake the operation that has just been granted the glock.
+            // The demote request can overtake the operation that has just been granted the glock.
             let began = history.turn.as_ref().map(|turn| turn.began).or(has_holders.then_some(now))?;
-            // A host need not have a monotonic clock.
+            // The `Env` need not have a monotonic clock, so the time slept counts too.
             let (held, length) = (now.saturating_sub(began).max(slept), history.turn_length());
             (held < length).then_some(length / TURN_FACTOR)
         })?
     }
 
-    /// Another node wants a lock: returns when it is time to give it back. That is at once, unless this node has come back for it before and
-    /// goes on using it: then after a pause, or when it has done enough with it. `pause` is how long a pause is.
-    pub async fn linger<P: Future<Output = ()>>(&self, name: Name, pause: impl Fn() -> P) {
-        self.defer_demotion(name, |_| pause()).await;
-    }
-
-    /// Whether the node holds `name` exclusively because an operation has needed that.
+    /// Whether the node holds `name` exclusively because an operation has needed that, and not from an unused early
+    /// upgrade.
     pub(crate) fn has_for_changes(&self, name: Name) -> bool {
         self.table.lock().glocks.get(&name).is_some_and(|glock| {
             let state = glock.state.lock();
@@ -326,7 +324,7 @@ mod tests {
         Glocks::new(Arc::new(Granting), Arc::default())
     }
 
-    /// Gives the glock to a peer. If it `collides`, a read waits meanwhile and gives up.
+    /// Demotes the glock for a peer. If it `collides`, a read is queued during the demotion and then cancelled.
     async fn demote(glocks: &Glocks, name: Name, cost: Duration, collides: bool) {
         glocks.holds.requested(name, false);
         let guard = glocks.reserve(name).await.unwrap();
@@ -346,7 +344,8 @@ mod tests {
         glocks
     }
 
-    /// The time for which a demotion is deferred. `step` runs before the request and in each sleep, with its number.
+    /// Returns the time for which a demotion is deferred. `step` runs before the request and in each sleep, with its
+    /// number.
     async fn deferral(glocks: &Glocks, name: Name, step: impl AsyncFn(u64)) -> Duration {
         let (sleeps, slept, step) = (&Cell::new(0), &Cell::new(Duration::ZERO), &step);
         step(0).await;

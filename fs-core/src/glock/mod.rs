@@ -1,29 +1,31 @@
-//! Glocks: the cluster's locks as this node sees them.
+//! Glocks: this node's view of the cluster-wide locks.
 //!
-//! Two layers in one object. The node's grant (`granted`) says what the cluster allows this node; it stays until
-//! another node asks. The holders say which operations of this node use the lock right now; they queue in order of
-//! arrival, so none starves.
+//! A glock has two layers. The *grant* (`granted`) is the mode in which the node holds the lock in the cluster; the
+//! node keeps it until a peer requests a conflicting mode. The *holders* are the local operations that use the glock
+//! now. They queue in order of arrival, so none starves.
 //!
-//! Order of acquisition: freeze < rename < directories (ancestor first, else by number) < files (by number) <
-//! quota < resource groups (rising address) < journal space. "Else by number" alone leads to circles (a < b, b above c, c < a): so who
-//! locks two directories of which neither is above the other has the rename lock.
+//! Lock order: freeze < rename < directories (ancestor first, otherwise by number) < files (by number) < quota <
+//! resource groups (by ascending address) < journal space. The order of directories is not transitive (a < b by number,
+//! b is an ancestor of c, c < a by number). An operation that locks two directories of which neither is an ancestor of
+//! the other therefore holds the rename glock.
 //!
-//! What is an ancestor, or a directory, the disk says, and it may lie. So, for every operation:
-//! * who only looks has one inode locked at a time; a reference keeps the next one alive meanwhile;
-//! * who needs a directory and what it names waits for the second only once it has seen, with no other inode locked,
-//!   that the second is no directory, or that `..` leads from it to the first and on to the root
+//! Ancestry and file types come from the disk, which may be corrupt. To rule out deadlocks even then:
+//! * A read-only operation holds one inode glock at a time, or waits for a second one only with a timeout. A reference
+//!   keeps the next inode allocated in between.
+//! * An operation that needs a directory and one of its children blocks on the child only after it has verified, with
+//!   no other inode locked, that the child is no directory, or that `..` leads from it to the parent and on to the root
 //!   ([`crate::ops::child`]).
 //!
-//! Another node that wants a lock waits in the same queue: who gives a lock back holds it exclusively first, so that no
-//! operation of this node uses it ([`Glocks::reserve`]). Operations that came before are served first, those that come later wait until
-//! the lock is there again.
+//! A demotion waits in the same queue, as an exclusive holder, so that no local operation uses the glock meanwhile
+//! ([`Glocks::lock_locally`]). Earlier operations finish first. Later ones wait, and then request the lock again.
 //!
-//! An unused glock waits in the idle queue. When it drops out of that, it is released, unless the host still references
-//! its inode: then it is *retained* until it is used again, the last reference goes, or another one needs its place.
+//! An unused glock enters the idle queue. When that overflows, the oldest glock is demoted, unless its inode is still
+//! referenced. It is then *retained* until it is used again, the last reference is dropped, or another retained glock
+//! displaces it.
 //!
 //! Invariants
-//! * What is cached under a glock is valid exactly while `granted` covers it.
-//! * Exclusive holders are alone; shared holders share.
+//! * Data cached under a glock is valid exactly while `granted` covers it.
+//! * An exclusive holder excludes all other holders.
 //! * A retained glock has no users and is not in the idle queue.
 
 mod deferred;
@@ -56,23 +58,23 @@ pub use others::Outside;
 use queue::State;
 use service::{Demands, Grant, Kind, LockService, Mode, Name};
 
-/// Glocks without holders that are kept, so that their grants need not be asked for again.
+/// The most glocks in the idle queue. Keeping their grants saves a lock request on the next use.
 const IDLE_MAX: usize = 16384;
-/// So many are passed over at once if somebody outside has something of what they cover.
+/// The most idle glocks that one call of `shorten_idle_queue` spares because the kernel has cached pages under them.
 const SPARED_MAX: usize = 16;
 
 /// All glocks of a node.
 pub struct Glocks {
     service: Arc<dyn LockService>,
-    /// Other nodes have the volume mounted, or may have.
+    /// Whether peers may have the volume mounted.
     is_shared: bool,
     ages: Arc<Ages>,
     demands: Arc<Demands>,
     holds: Holds,
-    /// The files that this node has written in deferred mode, and whose dinodes lack the timestamps for that.
+    /// The files that this node has written in deferred mode, with the timestamps that their dinodes still lack.
     pub(crate) unstamped: Mutex<BTreeMap<InodeNo, Stamp>>,
     inbox: Option<payload::Inbox>,
-    /// See [`Glocks::retaining`].
+    /// See [`Glocks::with_retention`].
     is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
     table: Mutex<Table>,
 }
@@ -87,14 +89,15 @@ struct Table {
 struct Glock {
     name: Name,
     state: Mutex<State>,
-    /// Held by who asks the cluster for it.
+    /// Held during a request to the lock service, so that a glock has at most one in flight.
     asking: tokio::sync::Mutex<()>,
     /// Signalled when an operation needs the exclusive grant of an early upgrade.
     needed: tokio::sync::Notify,
 }
 
 impl Glocks {
-    /// The glocks of a node whose cluster locks come from `service`. `ages`: of the cache of what they cover.
+    /// Creates the glock table of a node that gets its cluster locks from `service`. `grant_counter` must be the one
+    /// that the block cache uses.
     #[must_use]
     pub fn new(service: Arc<dyn LockService>, ages: Arc<Ages>) -> Self {
         let (is_shared, demands) = (service.neighbours().is_some(), Arc::<Demands>::default());
@@ -113,8 +116,9 @@ impl Glocks {
         }
     }
 
-    /// Retains the glocks of up to `count_max` inodes. Once `is_referenced` has returned true, the end of the last
-    /// reference must lead to [`Glocks::end_retention`] or to another use of the glock. It runs with the table locked.
+    /// Retains the glocks of up to `count_max` inodes. Once `is_referenced` has returned true, dropping the last
+    /// reference must lead to [`Glocks::end_retention`] or to another use of the glock. `is_referenced` runs with the
+    /// table locked.
     pub(crate) fn retaining(
         mut self,
         count_max: usize,
@@ -140,13 +144,14 @@ impl Glocks {
         }
     }
 
-    /// Other nodes have the volume mounted, or may have.
+    /// Whether peers may have the volume mounted.
     #[must_use]
     pub const fn is_shared(&self) -> bool {
         self.is_shared
     }
 
-    /// Since when no other node can have changed what the lock covers, which the caller holds.
+    /// The sequence number of the current grant of `name`, which the caller holds. No peer can have changed the
+    /// protected data since that grant.
     #[must_use]
     pub fn since(&self, name: Name) -> Age {
         if !self.is_shared {
@@ -156,52 +161,53 @@ impl Glocks {
         since.unwrap_or_else(|| self.ages.next())
     }
 
-    /// No other node can have changed what the lock covers after [`Glocks::since`] has said `since`.
+    /// Whether the node has held `name` without interruption since [`Glocks::grant_seq`] returned `grant_seq`, so that
+    /// no peer can have changed the protected data.
     #[must_use]
     pub fn has_kept(&self, name: Name, since: Age) -> bool {
         let is_kept = |state: &State| state.granted.covers(Mode::Shared) && state.since == since;
         !self.is_shared || self.table.lock().glocks.get(&name).is_some_and(|glock| is_kept(&glock.state.lock()))
     }
 
-    /// The node has the lock, whether or not an operation uses it.
+    /// Whether the node's grant of `name` covers `mode`, with or without a local holder.
     #[must_use]
     pub fn has(&self, name: Name, mode: Mode) -> bool {
         self.table.lock().glocks.get(&name).is_some_and(|glock| glock.state.lock().granted.covers(mode))
     }
 
-    /// Holds the glock `name` in `mode`. The lock is given back when the guard is dropped.
+    /// Holds the glock `name` in `mode` until the guard is dropped. The node keeps the grant afterwards.
     ///
     /// # Errors
-    /// What the lock service says; `Interrupted`, if nobody waits for the operation any more and it has changed nothing.
+    /// Those of the lock service; `Interrupted` if the operation is interrupted before it has changed anything.
     pub async fn lock(&self, name: Name, mode: Mode) -> Result<GlockGuard<'_>, FsError> {
         self.lock_as(name, mode, mode).await
     }
 
-    /// The same, but `None` instead of waiting for other operations of this node.
+    /// As [`Glocks::lock`], but returns `None` instead of waiting for local operations. It does wait for peers.
     ///
     /// # Errors
-    /// What the lock service says.
+    /// Those of the lock service.
     pub async fn try_lock(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
         self.try_lock_as(name, mode, mode, true).await
     }
 
-    /// The same, but `None` instead of waiting for anybody.
+    /// As [`Glocks::lock`], but returns `None` instead of waiting for local operations or for peers.
     ///
     /// # Errors
-    /// What the lock service says.
+    /// Those of the lock service.
     pub async fn lock_at_once(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
         self.try_lock_as(name, mode, mode, false).await
     }
 
-    /// As [`Glocks::lock_for_node`], but `None` instead of waiting for anybody.
+    /// As [`Glocks::lock_for_node`], but returns `None` instead of waiting for local operations or for peers.
     ///
     /// # Errors
-    /// What the lock service says.
+    /// Those of the lock service.
     pub async fn lock_for_node_at_once(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
         self.try_lock_as(name, Mode::Shared, Mode::Exclusive, false).await
     }
 
-    /// `mode` among the operations of this node, `grant` among nodes; it may wait for nodes only.
+    /// As `lock_as`, but it does not queue behind local holders, and waits for peers only if `waits`.
     async fn try_lock_as(
         &self,
         name: Name,
@@ -225,26 +231,28 @@ impl Glocks {
         self.granted(GlockGuard { glocks: self, glock, mode, is_working: false }, grant, waits).await
     }
 
-    /// The node holds the glock exclusively; its own operations share it, and exclude each other by finer means.
+    /// Takes an exclusive grant for the node, but holds the glock shared among local operations. Those exclude each
+    /// other with finer locks.
     ///
     /// # Errors
-    /// What the lock service says.
+    /// Those of the lock service.
     pub async fn lock_for_node(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
         self.lock_as(name, Mode::Shared, Mode::Exclusive).await
     }
 
-    /// The node holds the glock at least shared, and no other local operation uses it. Peers keep their caches.
+    /// Excludes all other local operations, but needs only a shared grant, so peers keep their caches.
     pub(crate) async fn lock_undisturbed(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
         self.lock_as(name, Mode::Exclusive, Mode::Shared).await
     }
 
-    /// An inode that this node has made, and that no other one can know.
+    /// Whether `name` is the glock of an inode that this node has created, and that no peer has locked or glimpsed
+    /// since.
     #[must_use]
     pub fn is_new(&self, name: Name) -> bool {
         self.table.lock().glocks.get(&name).is_some_and(|glock| glock.state.lock().is_new)
     }
 
-    /// Holds the glock `name` if the node has it in `mode` without asking anybody.
+    /// Holds the glock `name` in `mode` if the node's grant already covers that. It sends no lock request.
     ///
     /// # Errors
     /// `Interrupted`.
@@ -261,11 +269,12 @@ impl Glocks {
         self.service.require_directory_quotas(is_required).await
     }
 
-    /// Returns when who was refused `name`, and did not wait, may have it: an inode is tried for one operation alone, a resource group for
-    /// the node, the quota file to read it. Whoever waits for less than that tries again for ever, and lets nobody else run.
+    /// Waits until a failed try-lock of `name` could succeed, by taking the glock in the mode that operations try: an
+    /// inode exclusively, a resource group exclusively for the node, the quota file shared. With a weaker mode it could
+    /// return at once, and the caller would retry in a busy loop that starves other tasks.
     ///
     /// # Errors
-    /// What the lock service says.
+    /// Those of the lock service.
     pub async fn until_free(&self, name: Name) -> Result<(), FsError> {
         match name.kind {
             Kind::Inode => self.lock(name, Mode::Exclusive).await.map(drop),
@@ -274,25 +283,26 @@ impl Glocks {
         }
     }
 
-    /// `mode` among the operations of this node, `grant` among nodes.
+    /// Holds the glock in `mode` among local operations, with a cluster grant that covers `grant`.
     async fn lock_as(&self, name: Name, mode: Mode, grant: Mode) -> Result<GlockGuard<'_>, FsError> {
         loop {
             let guard = self.admitted(name, mode).await?;
             if let Some(guard) = self.granted(guard, grant, true).await? {
                 return Ok(guard);
             }
+            // The conversion was refused, because it would deadlock with a peer's. Unlock, and then request again.
             interrupt::unless_interrupted(self.demands.let_go(name)).await??;
         }
     }
 
-    /// Its turn among the operations of this node.
+    /// Becomes a local holder in `mode`, whatever the node's grant is.
     async fn admitted(&self, name: Name, mode: Mode) -> Result<GlockGuard<'_>, FsError> {
         let glock = self.take(name);
         let wait = glock.state.lock().enter(mode);
         self.turn(glock, mode, wait).await
     }
 
-    /// `wait` is what [`State::enter`] has said.
+    /// Waits until the local queue admits this holder. `wait` is the result of [`GlockState::enter`].
     async fn turn(
         &self,
         glock: Arc<Glock>,
@@ -307,7 +317,8 @@ impl Glocks {
         }
     }
 
-    /// The holder of `guard` gets the cluster's grant, unless the node has it already.
+    /// Requests `grant` from the lock service for the holder of `guard`, unless the node's grant covers it already.
+    /// Returns `None`, and releases the holder, if the request is refused.
     async fn granted<'a>(
         &self,
         mut guard: GlockGuard<'a>,
@@ -332,7 +343,7 @@ impl Glocks {
         let _turn = if waits {
             interrupt::unless_interrupted(glock.asking.lock()).await?
         } else {
-            // Who asks may wait for a node that waits for what this operation has in hand.
+            // The request in flight may wait for a peer that in turn waits for a glock that this operation holds.
             let Ok(turn) = glock.asking.try_lock() else { return Ok(None) };
             turn
         };
@@ -375,7 +386,7 @@ impl Glocks {
         Ok(Some(guard))
     }
 
-    /// Gives everything back. No operation runs any more, and what was changed is in its place.
+    /// Demotes all glocks to unlocked. The caller has ended all operations and written back all changes.
     pub fn give_all_back(&self) {
         let mut glocks: Vec<_> = self.table.lock().glocks.drain().map(|(_, glock)| glock).collect();
         glocks.sort_unstable_by_key(|glock| glock.name);
@@ -391,6 +402,7 @@ impl Glocks {
         }
     }
 
+    /// Finds or creates the glock and adds one user, which `put_glock` must drop.
     fn take(&self, name: Name) -> Arc<Glock> {
         let mut table = self.table.lock();
         table.retained.remove(name);
@@ -406,12 +418,14 @@ impl Glocks {
         Arc::clone(glock)
     }
 
-    /// Ready when locks can be given back that nobody has asked for: a great many at once would keep others waiting, who have.
+    /// Waits until the backlog of messages to peers is short. Many unrequested demotions at once would delay those that
+    /// peers are waiting for.
     pub async fn room(&self) {
         self.service.room().await;
     }
 
-    /// One user less. A glock without users queues up as idle; the oldest beyond the limit are retained or released.
+    /// Drops one user. A glock without users enters the idle queue, whose oldest entries beyond the limit are retained
+    /// or demoted.
     fn put(&self, glock: &Glock) {
         let mut table = self.table.lock();
         {
@@ -457,37 +471,37 @@ impl Glocks {
             let is_referenced = name.kind == Kind::Inode && InodeNo::new(name.number).is_some_and(&self.is_referenced);
             let evicted = if is_referenced { table.retained.insert(name, ()) } else { Some(name) };
             let Some(glock) = evicted.and_then(|name| table.glocks.get(&name)) else { continue };
-            // Programs that run from such a file would read it anew, and need the lock again.
+            // A program that runs from such a file would fault its pages in again, and need the glock again.
             if spared < SPARED_MAX && self.service.is_lent(glock.name) {
                 glock.state.lock().idle = true;
                 table.idle.push_back(glock.name);
                 spared += 1;
             } else {
-                // What it covers has to be in its place first.
+                // The demotion task must write back its blocks first.
                 self.demands.add_idle(glock.name);
             }
         }
     }
 }
 
-/// Locks that say for themselves how long they are needed.
+/// Whether the glock stays out of the idle queue, because the code that uses it decides when to demote it.
 fn is_kept(name: Name) -> bool {
     matches!(name.kind, Kind::Iopen | Kind::Journal) || name.as_node().is_some()
 }
 
-/// An operation in the queue of a glock.
+/// An operation that waits in the queue of a glock.
 struct Waiter<'a> {
     glocks: &'a Glocks,
     glock: Arc<Glock>,
     mode: Mode,
-    /// Admitted: the guard answers for the lock now.
+    /// The holder has been admitted, and its guard is responsible for releasing it.
     done: bool,
     wait: oneshot::Receiver<()>,
 }
 
 impl<'a> Waiter<'a> {
     async fn admitted(mut self) -> GlockGuard<'a> {
-        // The sender lives in the queue until it has admitted us, so this cannot fail.
+        // The sender stays in the queue until it admits this holder, so this cannot fail.
         let _ = (&mut self.wait).await;
         let glock = Arc::clone(&self.glock);
         self.done = true;
@@ -496,7 +510,7 @@ impl<'a> Waiter<'a> {
 }
 
 impl Drop for Waiter<'_> {
-    /// An operation that gives up: it may have been admitted without knowing it yet.
+    /// Cancels the wait. The holder may have been admitted without having been polled since.
     fn drop(&mut self) {
         if self.done {
             return;
@@ -514,55 +528,58 @@ impl Drop for Waiter<'_> {
     }
 }
 
-/// Holds a glock.
+/// A local holder of a glock. Dropping it releases the holder, and leaves the node's grant as it is.
 #[must_use]
 pub struct GlockGuard<'a> {
     glocks: &'a Glocks,
     glock: Arc<Glock>,
     mode: Mode,
-    /// It is counted in [`State::working`].
+    /// Whether this holder is counted in [`GlockState::working`].
     is_working: bool,
 }
 
 impl GlockGuard<'_> {
-    /// Which lock.
+    /// The glock's name.
     #[must_use]
     pub fn name(&self) -> Name {
         self.glock.name
     }
 
-    /// What the cluster has granted to the node.
+    /// The mode that the cluster has granted to the node.
     #[must_use]
     pub fn granted(&self) -> Mode {
         self.glock.state.lock().granted
     }
 
-    /// This holder has changed what the glock covers, although it shares the glock with other local holders.
+    /// Records that this holder has changed the protected data although it holds the glock shared locally. The node
+    /// then serves the next glimpse again.
     pub(crate) fn count_change(&self) {
         self.glock.state.lock().is_told = false;
     }
 
-    /// What it covers is an inode that has just been made.
+    /// Records that the glock protects an inode that this node has just created. See [`Glocks::is_new`].
     pub fn is_of_new_inode(&self) {
         self.glock.state.lock().is_new = true;
     }
 
-    /// [`GlockGuard::give_back`] at the end of a demotion that has taken `cost`.
+    /// Reports `cost`, the time that the demotion has taken, to the hold policy, and calls [`GlockGuard::demote`].
     pub(crate) fn demote(self, keep: Mode, cost: Duration) {
         self.end_turn(cost);
         self.give_back(keep);
     }
 
-    /// The node keeps only `keep` of the lock, which nobody else here uses. What it covers is in its place.
+    /// Demotes the node's grant to `keep`. This must be the only local holder, and the protected blocks must have been
+    /// written back.
     pub fn give_back(self, keep: Mode) {
         self.give_back_with(keep, None);
     }
 
+    /// As [`GlockGuard::demote`], with a payload for the next holder.
     pub(crate) fn give_back_with(self, keep: Mode, payload: Option<&[u8]>) {
         let before = {
             let mut state = self.glock.state.lock();
             let name = self.glock.name;
-            // An unmount releases all glocks, including one whose demotion is in progress.
+            // An unmount unlocks all glocks, including one whose demotion is in progress.
             if state.granted == Mode::Unlocked && keep != Mode::Unlocked {
                 return;
             }

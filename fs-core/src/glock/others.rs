@@ -1,4 +1,5 @@
-//! What a node does with its glocks because of others: it tells of what they cover, takes back what is outside.
+//! The methods of `Glocks` that coordinate with peers and the kernel: glimpses, the lease, cache invalidation and
+//! freezing. Most forward to the lock service.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,23 +10,27 @@ use crate::error::FsError;
 use crate::interrupt;
 
 impl Glocks {
-    /// The others, now.
+    /// This node and its current peers. `None` in single-node mode.
     #[must_use]
     pub fn neighbours(&self) -> Option<Neighbours> {
         self.service.neighbours()
     }
 
-    /// What others want, or this node has no use for.
+    /// The queue of demote requests, idle glocks, glimpses and prefetches.
     #[must_use]
     pub fn demands(&self) -> &Demands {
         &self.demands
     }
 
-    /// Keeps what the node may change as it is, to tell another node of it. `None`: the node may not change it, or has told of it and not
-    /// changed it since, nor is about to; or operations queue up for it, and may wait for what that other node has.
+    /// Holds the glock shared, so that the inode stays unchanged while this node replies to a peer's glimpse. `None`
+    /// declines the glimpse:
+    /// * The node does not hold the glock exclusively.
+    /// * The inode has not changed since the last glimpse, and no change is expected. A cacheable grant then serves the
+    ///   peer better.
+    /// * An exclusive holder is queued, which may be waiting for a glock that the peer holds.
     ///
     /// # Errors
-    /// None that a lock service could give.
+    /// `Interrupted`.
     pub async fn lock_to_tell(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
         let (glock, now) = (self.take(name), self.contention().now());
         let is_busy = self.holds.expects_change(name, now);
@@ -43,7 +48,7 @@ impl Glocks {
         }
         let was_told = {
             let mut state = guard.glock.state.lock();
-            // Somebody there has it in his hands.
+            // The peer now references the inode.
             state.is_new = false;
             std::mem::replace(&mut state.is_told, true)
         };
@@ -64,7 +69,7 @@ impl Glocks {
         self.glimpse_anyway(name).await
     }
 
-    /// As [`Glocks::glimpse`], also if a change is likely to follow.
+    /// As [`Glocks::glimpse`], even if this node is likely to change the inode next.
     pub(crate) async fn glimpse_anyway(&self, name: Name) -> Result<Option<Arc<[u8]>>, FsError> {
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
@@ -83,24 +88,26 @@ impl Glocks {
         self.service.is_cut_off()
     }
 
-    /// See [`LockService::is_in_force`].
+    /// See [`LockService::is_lease_valid`].
     #[must_use]
     pub fn is_in_force(&self) -> bool {
         self.service.is_in_force()
     }
 
-    /// Returns when no operation of this node uses the lock, and keeps it so. Nobody is asked for it.
+    /// Becomes the exclusive local holder, whatever the node's grant is, and sends no lock request. A demotion excludes
+    /// local operations this way.
     ///
     /// # Errors
-    /// None that a lock service could give.
+    /// `Interrupted`.
     pub async fn reserve(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
         self.lock_as(name, Mode::Exclusive, Mode::Unlocked).await
     }
 
-    /// Returns if what was found under locks until now was true: no lock can have been another node's.
+    /// Waits until the lease is valid. No peer can then have held this node's locks, so results obtained under them are
+    /// correct.
     ///
     /// # Errors
-    /// `Withdrawn`: this node is no member any more.
+    /// `Withdrawn` if this node is no longer a member; `Interrupted`.
     pub async fn in_force(&self) -> Result<(), FsError> {
         if self.is_in_force() {
             return Ok(());
@@ -108,36 +115,36 @@ impl Glocks {
         interrupt::unless_interrupted(self.service.in_force()).await?
     }
 
-    /// See [`LockService::lend`].
+    /// See [`LockService::cache_pages`].
     pub fn lend(&self, name: Name, range_bytes: Range<u64>) {
         invariant!(self.has(name, Mode::Shared), "the kernel gets pages without glock {name}");
         self.service.lend(name, range_bytes);
     }
 
-    /// See [`LockService::recall`].
+    /// See [`LockService::begin_invalidation`].
     #[must_use]
     pub fn recall(&self, name: Name, keep: Mode) -> Box<dyn Recall + '_> {
         self.service.recall(name, keep)
     }
 
-    /// Nobody outside changes anything by himself as long as the result lives. See [`LockService::freeze`].
+    /// Blocks stores to mappings until the guard is dropped. See [`LockService::freeze`].
     pub async fn freeze(&self) -> Outside<'_> {
         let outside = Outside(&*self.service);
         self.service.freeze().await;
         outside
     }
 
-    /// See [`Outside::keep`].
+    /// Ends a freeze that [`PageFreezeGuard::keep`] has prolonged.
     pub fn thaw(&self) {
         self.service.thaw();
     }
 }
 
-/// Who changes something from outside waits as long as this exists.
+/// Stores to mappings block while this exists.
 pub struct Outside<'a>(&'a dyn LockService);
 
 impl Outside<'_> {
-    /// He waits until [`Glocks::thaw`].
+    /// Keeps them blocked until [`Glocks::thaw`].
     pub fn keep(self) {
         std::mem::forget(self);
     }
@@ -186,7 +193,7 @@ mod tests {
         assert!(told.unwrap().is_some());
     }
 
-    /// Who asks may hold what an operation here waits for: so nobody queues up behind one to tell him.
+    /// The requester may hold a glock that a local operation waits for, so a glimpse never queues behind a waiter.
     #[tokio::test]
     async fn what_changes_is_told_once_between_two_changes() {
         let glocks = Glocks::new(Arc::new(LocalLocks), Arc::default());

@@ -1,8 +1,10 @@
-//! Blocks that travel with the grant of an inode glock, so that the new holder need not read them. They are durable in
-//! place already; a payload that is lost or malformed only costs those reads.
+//! Payloads: blocks that travel with the grant of an inode glock, so that the new holder need not read them. They are
+//! already durable in place; a payload that is lost or malformed only costs those reads.
 //!
 //! A payload is a sequence of blocks, the dinode first. Each is its address (u64) and a length (u16), both
 //! little-endian, and its content without trailing zeroes.
+//!
+//! A dinode may travel without its checksum, which a later holder then restores (`peers/inode.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,15 +19,17 @@ use crate::cache::Cache;
 use crate::format::meta;
 use crate::types::{BlockAddr, InodeNo};
 
-/// The blocks of file data in a payload. A small write touches no more.
+/// The most blocks of file data in a payload. A small write touches no more.
 pub(crate) const DATA_BLOCKS_MAX: usize = 2;
-/// Further dinodes get their checksum only with their next change.
+/// The most dinodes whose missing checksum the node tracks. Further ones get their checksum only with their next
+/// change.
 const UNSEALED_MAX: usize = 4096;
 
-/// Where payloads go.
+/// Receives payloads into the block cache.
 pub(super) struct Inbox {
     cache: Arc<Cache>,
-    /// The dinodes that travelled without a checksum, and the data blocks with them. Only of glocks that the node holds.
+    /// The dinodes that travelled without a checksum, each with the addresses of the data blocks in its payload. Only
+    /// for glocks that the node holds.
     unsealed: Mutex<BTreeMap<InodeNo, (BlockImage, Vec<BlockAddr>)>>,
 }
 
@@ -55,7 +59,7 @@ fn decode(mut payload: &[u8], block_bytes: usize) -> Option<Vec<(BlockAddr, Bloc
 }
 
 impl Inbox {
-    /// Caches the blocks of a grant from `since`, before any operation can use that grant.
+    /// Caches the blocks that came with the grant `grant_seq`, before any operation can use that grant.
     pub(super) fn receive(&self, name: Name, since: Age, payload: &[u8]) {
         let Some(ino) = InodeNo::new(name.number).filter(|_| name.kind == Kind::Inode) else { return };
         let blocks = decode(payload, self.cache.block_size().bytes()).unwrap_or_default();
@@ -76,7 +80,7 @@ impl Inbox {
 }
 
 impl Glocks {
-    /// The blocks that come with grants go into `cache`.
+    /// Makes the glocks put the blocks of payloads into `cache`.
     pub(crate) fn receiving_into(self, cache: Arc<Cache>) -> Self {
         Self { inbox: Some(Inbox { cache, unsealed: Mutex::default() }), ..self }
     }
@@ -100,18 +104,18 @@ impl Glocks {
 }
 
 impl GlockGuard<'_> {
-    /// Whether the node has got the glock directly from a peer that had changed the inode.
+    /// Whether the node got the glock directly from a peer that had changed the inode.
     pub(crate) fn follows_writer(&self) -> bool {
         self.glock.state.lock().follows_writer
     }
 
-    /// The node has sent `blocks`, and keeps the glock shared.
+    /// Records that the node has sent `blocks` as a payload and keeps the glock shared.
     pub(crate) fn note_sent(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) {
         self.glocks.inbox.iter().for_each(|inbox| inbox.note_if_unsealed(ino, blocks));
     }
 
-    /// If the dinode has travelled without a checksum and is unchanged, and the node may write it: the data blocks of
-    /// that payload. The caller then restores the checksum or passes that duty on.
+    /// Returns the addresses of the payload's data blocks if the dinode travelled without a checksum, is unchanged, and
+    /// the node holds the glock exclusively. The caller then restores the checksum or leaves that to the next holder.
     pub(crate) fn take_unsealed(&self, ino: InodeNo) -> Option<Vec<BlockAddr>> {
         let (dinode, data) = self.glocks.inbox.as_ref()?.unsealed.lock().remove(&ino)?;
         (self.granted() == Mode::Exclusive && self.glocks.is_current(ino, &dinode)).then_some(data)

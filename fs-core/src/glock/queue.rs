@@ -1,4 +1,4 @@
-//! The queue of one glock: which operations of this node use it, and which wait for it.
+//! The state of one glock: the node's grant, the local holders, and the queue of operations that wait.
 
 use std::collections::VecDeque;
 
@@ -8,19 +8,20 @@ use super::service::{Mode, Name};
 use crate::age::Age;
 
 pub(super) struct State {
-    /// What the cluster has granted to this node.
+    /// The mode that the cluster has granted to this node.
     pub(super) granted: Mode,
-    /// Since when no other node can have changed what it covers.
+    /// The sequence number of the grant. No peer can have changed the protected data since then. A conversion keeps it.
     pub(super) since: Age,
-    /// Another node has been told what it covers, and nothing of that has changed since.
+    /// A peer has glimpsed the protected object, and it has not changed since.
     pub(super) is_told: bool,
-    /// It covers an inode that this node has made, and no other node has had the lock since.
+    /// This node has created the inode, and no peer has locked or glimpsed it since.
     pub(super) is_new: bool,
     /// The exclusive grant, held or requested, is for a read, and no operation has needed it yet.
     pub(super) is_upgraded_early: bool,
     pub(super) shared: usize,
     pub(super) exclusive: bool,
-    /// The grant came with a payload, and the node has changed nothing under an earlier conversion of it.
+    /// The grant came with a payload. A demotion clears this, unless it converts an unused early upgrade down to
+    /// shared.
     pub(super) follows_writer: bool,
     /// The hold policy has a record of the current grant.
     pub(super) has_turn: bool,
@@ -28,14 +29,14 @@ pub(super) struct State {
     pub(super) working: u32,
     pub(super) works_begun: u32,
     pub(super) waiting: VecDeque<(Mode, oneshot::Sender<()>)>,
-    /// Operations that have this object in their hands, holders and waiters; an unused one may leave the table.
+    /// The number of references to this glock, including those of holders and waiters. At zero it may leave the table.
     pub(super) users: usize,
-    /// Stands in the table's queue of idle glocks.
+    /// Whether the glock is in the table's idle queue.
     pub(super) idle: bool,
 }
 
 impl State {
-    /// Of a glock that the node does not have.
+    /// The state of a glock that the node does not hold.
     pub(super) fn unlocked() -> Self {
         Self {
             granted: Mode::Unlocked,
@@ -84,7 +85,7 @@ impl State {
         }
     }
 
-    /// Comes in, or queues up: then the result tells when its turn has come.
+    /// Admits a holder at once and returns `None`, or queues it and returns a receiver that signals its admission.
     pub(super) fn enter(&mut self, mode: Mode) -> Option<oneshot::Receiver<()>> {
         if self.waiting.is_empty() && self.admits(mode) {
             self.admit(mode);
@@ -95,14 +96,15 @@ impl State {
         Some(wait)
     }
 
-    /// Whoever comes in now, to look, finds what the node has for itself, and waits only for an operation that has it already.
+    /// Whether the node holds the glock exclusively, and a new shared holder would wait for no exclusive holder but the
+    /// current one.
     pub(super) fn can_tell(&self) -> bool {
         // A glimpse can overtake the operation that has just been granted the glock.
         (self.granted == Mode::Exclusive || self.exclusive)
             && self.waiting.iter().all(|(mode, _)| *mode != Mode::Exclusive)
     }
 
-    /// Checks the queue between two of its changes.
+    /// Checks the invariants. Called between two changes of the state.
     pub(super) fn check(&self, name: Name) {
         let holders = self.shared + usize::from(self.exclusive);
         invariant!(!self.exclusive || self.shared == 0, "glock {name} has an exclusive holder beside shared ones");
@@ -117,12 +119,12 @@ impl State {
         invariant!(!self.is_new || self.granted == Mode::Exclusive, "glock {name} is not exclusive, but counts as new");
     }
 
-    /// Those who have given up keep nobody waiting.
+    /// Removes the waiters that have been cancelled, so that they block no others.
     pub(super) fn forget_who_is_gone(&mut self) {
         self.waiting.retain(|(_, wake)| !wake.is_closed());
     }
 
-    /// Admits from the front of the queue who may come in now.
+    /// Admits waiters from the front of the queue, as long as they are compatible with the holders.
     pub(super) fn admit_waiting(&mut self) {
         while let Some((mode, _)) = self.waiting.front() {
             let mode = *mode;
@@ -132,7 +134,7 @@ impl State {
             let Some((_, wake)) = self.waiting.pop_front() else { return };
             self.admit(mode);
             if wake.send(()).is_err() {
-                // The waiter gave up.
+                // The waiter has been cancelled.
                 self.leave(mode);
             }
         }

@@ -1,4 +1,5 @@
-//! What a node needs from a lock manager. Alone on a volume, everything is granted.
+//! The interface between glocks and a lock manager: `LockService` for this node's requests, and `DemoteQueue` for those
+//! of its peers. In single-node mode, `LocalLocks` grants every request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -17,24 +18,24 @@ use crate::types::InodeNo;
 pub use crate::types::lock::{Kind, Name};
 
 impl Name {
-    /// The content of the quota file: all users and groups at once. It is not that inode's lock, so that a directory on a
-    /// damaged volume which names the quota file makes nobody wait for himself.
+    /// Protects the content of the quota file, for all users and groups. It is separate from that file's inode glock,
+    /// so that a corrupt directory entry that leads to the quota file cannot make an operation deadlock with itself.
     pub const QUOTAS: Self = Self { kind: Kind::Quota, number: Owner::QUOTAS.number().0 };
 }
 
-/// Modes of a glock. Each allows what those before it allow.
+/// The modes of a glock, from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Mode {
     /// Not held.
     Unlocked,
-    /// To read.
+    /// Allows reading.
     Shared,
-    /// To change.
+    /// Allows reading and changing.
     Exclusive,
 }
 
 impl Mode {
-    /// Holding this mode allows what `other` allows.
+    /// Whether this mode is at least as strong as `other`.
     #[must_use]
     pub const fn covers(self, other: Self) -> bool {
         self as u8 >= other as u8
@@ -51,48 +52,53 @@ impl std::fmt::Display for Mode {
     }
 }
 
-/// What comes of a wish for a lock.
+/// The outcome of a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Grant {
-    /// The node has it. Others may have had it until just now.
+    /// Newly acquired. Peers may have changed the protected data, so all blocks cached under an earlier grant are
+    /// stale.
     Anew,
-    /// The node has it in another mode, and nobody else has had it exclusively meanwhile.
+    /// Converted from another mode. No peer has held the lock exclusively in between, so cached blocks stay valid.
     Still,
-    /// What the node held, it holds. Others have it as well, and the wish was not to wait; or another one that has it wants the same as
-    /// this node: then one of the two has to let go of it first.
+    /// Not granted; the node keeps its previous mode. Either a try-lock conflicts with a peer, or a peer is converting
+    /// the same lock upward (conversion deadlock), and one of the two nodes must unlock first.
     Refused,
 }
 
-/// Answers a wish for a lock.
+/// Resolves to the outcome of a lock request.
 pub type Answer<'a> = Pin<Box<dyn Future<Output = Result<Grant, FsError>> + Send + 'a>>;
 
-/// Ready when something is done.
+/// Resolves when an action has completed.
 pub type Done<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// What somebody tells of a thing; `None`: ask for its lock.
+/// Resolves to the holder's reply to a glimpse. `None` means that the caller must request the glock instead.
 pub type Told<'a> = Pin<Box<dyn Future<Output = Option<Arc<[u8]>>> + Send + 'a>>;
 
-/// This node among those that share the volume.
+/// The nodes that may own a journal of the volume, identified as in log headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Neighbours {
     /// This node.
     pub me: Writer,
-    /// The others that live, and those that are dead and not yet recovered: their journals are not free.
+    /// The peers, including failed ones that are not yet recovered. Their journals are not free.
     pub others: BTreeSet<Writer>,
 }
 
-/// A lock manager.
+/// The lock manager as the filesystem uses it. It also reports the lease, and manages the kernel caches that glocks
+/// cover.
 pub trait LockService: Send + Sync + 'static {
-    /// `None`: the node has the volume for itself, and is never asked for a lock.
+    /// This node and its peers. `None` in single-node mode, in which no demote request ever arrives.
     fn neighbours(&self) -> Option<Neighbours>;
 
-    /// `demands` is where it says what others want. Called once, before any lock is asked for.
+    /// Sets the queue to which the service adds the demote requests and glimpses of peers. Called once, before the
+    /// first lock request.
     fn ask_by(&self, demands: Arc<Demands>);
 
-    /// Answers when this node holds `name` in `mode`, converting what it held before; if it `waits` not, at once.
+    /// Requests `name` in `mode`, as a conversion if the node already holds it. Without `waits` it is a try-lock, which
+    /// a conflict refuses.
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> Answer<'_>;
 
-    /// Asks the node that may change what `name` covers for a few bytes about it ([`Demands::ask`]), and leaves the lock there.
+    /// Asks the exclusive holder of `name` for a few bytes about the protected object, without taking the lock from it.
+    /// The request arrives there through [`DemoteQueue::add_glimpse`].
     fn glimpse(&self, _name: Name) -> Told<'_> {
         Box::pin(std::future::ready(None))
     }
@@ -119,48 +125,49 @@ pub trait LockService: Send + Sync + 'static {
         false
     }
 
-    /// What this node has locked it has: nobody else can have been given it meanwhile.
+    /// Whether the lease is valid, so that none of this node's locks can have been granted to a peer.
     fn is_in_force(&self) -> bool {
         true
     }
 
-    /// Ready when that is so again.
+    /// Waits until the lease is valid.
     ///
     /// # Errors
-    /// `Withdrawn`: never again.
+    /// `Withdrawn` if it will never be renewed.
     fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Somebody outside of the filesystem, as the kernel, gets a part of a file to keep. Its inode `name` is locked, for the node
-    /// exclusively if it may be changed outside.
+    /// Records that the kernel is about to cache a range of a file. The caller holds the inode glock `name`, and the
+    /// node holds it exclusively if the pages can be dirtied.
     fn lend(&self, _name: Name, _range_bytes: Range<u64>) {}
 
-    /// Whether somebody outside has something of what `name` covers. It would have to be taken back before the lock can go.
+    /// Whether the kernel may have cached pages under `name`, which a demotion would have to invalidate.
     fn is_lent(&self, _name: Name) -> bool {
         false
     }
 
-    /// Begins to take back what somebody outside of the filesystem, as the kernel, has of what the lock covers and `keep` does not.
+    /// Begins to invalidate the kernel caches under `name` that the mode `keep` does not allow.
     fn recall(&self, _name: Name, _keep: Mode) -> Box<dyn Recall + '_> {
         Box::new(NothingOutside)
     }
 
-    /// Ready when nobody outside of the filesystem can change anything by himself any more, until [`LockService::thaw`].
+    /// Writes back the kernel's dirty pages, and blocks stores to mappings until [`LockService::thaw`].
     fn freeze(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
 
-    /// He can again.
+    /// Allows stores to mappings again.
     fn thaw(&self) {}
 
-    /// The node keeps only `keep` of the lock. What it covers is in its place.
+    /// Converts the lock down to `keep`, or unlocks it. The caller has already written back the blocks that it
+    /// protects.
     fn release(&self, name: Name, keep: Mode);
 
-    /// Keeps releases without directory quotas from using the volume, or admits them again.
+    /// Keeps versions of lunfs without directory quotas from using the volume, or admits them again.
     ///
     /// # Errors
-    /// `NotMountable` names the members that run such a release.
+    /// `NotMountable` names the members that run such a version.
     #[doc(hidden)]
     fn require_directory_quotas(
         &self,
@@ -193,22 +200,25 @@ pub trait LockService: Send + Sync + 'static {
         None
     }
 
-    /// Ready when what was released has left, but for a little. Who releases many locks that nobody has asked for waits for that.
+    /// Waits until the backlog of messages to peers is short. A caller that demotes many glocks that no peer has
+    /// requested paces itself with this.
     fn room(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Somebody takes back what is outside of the filesystem. Until this is dropped nothing more is given away that would have to be taken back.
+/// An invalidation of the kernel caches under one glock. Until it is dropped, the kernel may cache nothing new that the
+/// demotion would have to invalidate.
 pub trait Recall: Send {
-    /// Ready when nothing is outside. Operations of this node may have to end first.
+    /// Performs the invalidation, and resolves when the kernel has written back and dropped the cached data. It may
+    /// have to wait for operations of this node.
     fn taken_back(&mut self) -> Done<'_>;
 
-    /// Nothing has got outside since, by an operation that had begun before.
+    /// Whether the caches are still invalid. An operation that was already running may have filled them again.
     fn is_complete(&self) -> bool;
 }
 
-/// Where nobody outside keeps anything.
+/// The invalidation for a glock under which the kernel caches nothing.
 #[derive(Debug, Clone, Copy)]
 pub struct NothingOutside;
 
@@ -222,22 +232,22 @@ impl Recall for NothingOutside {
     }
 }
 
-/// The releases that run at once without a request from a peer. One journal commit serves them all.
+/// The most concurrent demotions that no peer has requested. One journal commit serves them all.
 pub(crate) const RELEASES_MAX: usize = 256;
 
-/// Questions that wait for an answer at most. Whoever asks more gets none, and asks for the lock.
+/// The most glimpses that wait for a reply. Further ones are declined, and their requesters ask for the glock.
 const QUESTIONS_MAX: usize = 4096;
 
-/// Locks that this node has to let go of, or tell of.
+/// The work for the demotion task: demote requests, idle glocks, glimpses from peers, and glock prefetches for creates.
 #[derive(Debug, Default)]
 pub struct Demands {
     state: Mutex<Demanded>,
     rung: tokio::sync::Notify,
     questions: Mutex<VecDeque<Question>>,
     asked: tokio::sync::Notify,
-    /// The newest inode whose lock the node had to ask for. An older one is of no use any more.
+    /// The block after which the next prefetch for creates begins. A newer request replaces one that has not started.
     newest: Mutex<Option<InodeNo>>,
-    /// The block behind which glocks were last prefetched for new inodes.
+    /// The block after which the latest prefetch for creates begins.
     prefetched_from: Mutex<Option<InodeNo>>,
     made: tokio::sync::Notify,
     pub(super) contention: Contention,
@@ -246,10 +256,10 @@ pub struct Demands {
 #[derive(Debug, Default)]
 struct Demanded {
     wanted: BTreeMap<Name, Wish>,
-    /// The glocks that this node has no use for, and how many more of them are being released.
+    /// The idle glocks that wait for demotion, and the number whose demotion is in progress.
     idle: BTreeSet<Name>,
     releasing: usize,
-    /// With those who wait for it.
+    /// The demotions in progress, each with the operations that wait for its end.
     under_way: BTreeMap<Name, Vec<oneshot::Sender<()>>>,
 }
 
@@ -260,52 +270,55 @@ struct Wish {
 }
 
 impl Demands {
-    /// Somebody waits for `name`. The node may keep `keep`.
+    /// Queues a request to demote `name` to `keep`.
     pub fn add(&self, name: Name, keep: Mode) {
         self.contention.demote_requested(name.subject());
         self.wish(name, keep, None);
     }
 
-    /// This node has no use for `name` any more.
+    /// Queues the demotion of `name`, which this node no longer needs.
     pub(crate) fn add_idle(&self, name: Name) {
         self.state.lock().idle.insert(name);
         self.rung.notify_one();
     }
 
-    /// The unused glocks that wait for their release.
+    /// The number of idle glocks that wait for demotion.
     pub(crate) fn backlog(&self) -> usize {
         self.state.lock().idle.len()
     }
 
-    /// Returns when the node has let go of `name`, or has been granted it exclusively.
+    /// Queues a request to demote `name` to unlocked. Returns when that is done, or when the node has been granted
+    /// `name` exclusively.
     ///
     /// # Errors
-    /// `Withdrawn`: it has withdrawn, and keeps what it has.
+    /// `Withdrawn`: a withdrawn node keeps its glocks.
     pub async fn let_go(&self, name: Name) -> Result<(), FsError> {
         let (sender, done) = oneshot::channel();
         self.wish(name, Mode::Unlocked, Some(sender));
         done.await.map_err(|_| FsError::Withdrawn)
     }
 
-    /// Ends the waits in [`Demands::let_go`]. The demotion of an exclusive grant can wait for those operations.
+    /// Ends the waits in [`DemoteQueue::demote_and_wait`]. They could otherwise deadlock, because the demotion of an
+    /// exclusive grant can wait for those operations.
     pub(super) fn granted_exclusively(&self, name: Name) {
         let Demanded { wanted, under_way, .. } = &mut *self.state.lock();
         let lists = wanted.get_mut(&name).map(|wish| &mut wish.waiting).into_iter().chain(under_way.get_mut(&name));
         lists.flat_map(std::mem::take).for_each(|waiting| _ = waiting.send(()));
     }
 
-    /// This node has made `ino`, and goes on making inodes, perhaps: those that follow will need locks.
+    /// Requests a prefetch of the glocks of the free blocks after `ino`, a new inode. Further creates will probably use
+    /// those blocks.
     pub fn foresee(&self, ino: InodeNo) {
         *self.newest.lock() = Some(ino);
         *self.prefetched_from.lock() = Some(ino);
         self.made.notify_one();
     }
 
-    /// The blocks that one [`Demands::foresee`] covers.
+    /// The number of blocks that one [`DemoteQueue::request_create_prefetch`] covers.
     pub(crate) const PREFETCH_BLOCKS: u32 = 64;
 
-    /// The new inode `ino` has its glock already. If it is well into the last prefetched blocks, the next ones are
-    /// prefetched, so that no create waits for them.
+    /// Called for a new inode whose glock the node already holds. If `ino` is at least a quarter into the last
+    /// prefetched range, this requests the next range, so that no create waits for a glock.
     pub(crate) fn continue_prefetch(&self, ino: InodeNo) {
         let (Some(from), blocks) = (*self.prefetched_from.lock(), u64::from(Self::PREFETCH_BLOCKS)) else { return };
         if (blocks / 4..=blocks).contains(&ino.get().wrapping_sub(from.get()))
@@ -315,7 +328,7 @@ impl Demands {
         }
     }
 
-    /// Waits for the next inode behind which locks may be needed.
+    /// Waits for the next [`DemoteQueue::request_create_prefetch`], and returns its inode number.
     pub async fn next_foreseen(&self) -> InodeNo {
         loop {
             let newest = self.newest.lock().take();
@@ -326,7 +339,7 @@ impl Demands {
         }
     }
 
-    /// Another node wants to know something of what `name` covers, of which this node has the lock. Every question is answered.
+    /// Queues a peer's glimpse of a glock that this node holds. If the queue is full, the glimpse is declined.
     pub fn ask(&self, question: Question) {
         let refused = {
             let mut questions = self.questions.lock();
@@ -341,7 +354,7 @@ impl Demands {
         self.asked.notify_one();
     }
 
-    /// Waits for the next question.
+    /// Waits for the next glimpse.
     pub async fn next_question(&self) -> Question {
         loop {
             let next = self.questions.lock().pop_front();
@@ -352,18 +365,20 @@ impl Demands {
         }
     }
 
-    fn wish(&self, name: Name, keep: Mode, waiting: Option<oneshot::Sender<()>>) {
+    /// Adds a demote request. Two requests for the same glock merge into one, for the weaker mode.
+    fn wish(&self, name: Name, keep: Mode, waiter: Option<oneshot::Sender<()>>) {
         let mut state = self.state.lock();
-        let wish = state.wanted.entry(name).or_insert(Wish { keep, waiting: Vec::new() });
-        if wish.keep != keep {
-            wish.keep = Mode::Unlocked;
+        let queued = state.wanted.entry(name).or_insert(Wish { keep, waiting: Vec::new() });
+        if queued.keep != keep {
+            queued.keep = Mode::Unlocked;
         }
-        wish.waiting.extend(waiting);
+        queued.waiting.extend(waiter);
         drop(state);
         self.rung.notify_one();
     }
 
-    /// Waits for the next one. The same lock does not come again before [`Demand`] is dropped.
+    /// Waits for the next demote request; idle glocks come last. It returns no further request for the same glock until
+    /// the [`DemoteRequest`] is dropped.
     pub async fn next(&self) -> Demand<'_> {
         loop {
             if let Some(next) = self.take() {
@@ -386,22 +401,22 @@ impl Demands {
     }
 }
 
-/// A lock to let go of.
+/// A request to demote one glock.
 #[derive(Debug)]
 #[must_use]
 pub struct Demand<'a> {
     demands: &'a Demands,
-    /// Which one.
+    /// The glock.
     pub name: Name,
-    /// What the node may keep of it.
+    /// The strongest mode that the node may keep.
     pub keep: Mode,
-    /// No peer has asked for it.
+    /// The glock is idle; no peer has requested it.
     pub(crate) is_idle: bool,
     is_done: bool,
 }
 
 impl Demand<'_> {
-    /// The node has let go of it.
+    /// Marks the request as served. If it is dropped without this call, its waiters fail with `Withdrawn`.
     pub fn done(mut self) {
         self.is_done = true;
     }
@@ -414,20 +429,20 @@ impl Drop for Demand<'_> {
         let waiting = state.under_way.remove(&self.name);
         drop(state);
         if self.is_done {
-            for waiting in waiting.into_iter().flatten() {
-                // Who waited may have gone.
-                waiting.send(()).ok();
+            for waiter in waiting.into_iter().flatten() {
+                // The waiter may have been interrupted.
+                waiter.send(()).ok();
             }
         }
-        // It may be wanted again already.
+        // Another request for the same glock may be queued already.
         self.demands.rung.notify_one();
     }
 }
 
-/// Another node wants to know something of what a lock covers.
+/// A peer's request for information about the object that a glock protects.
 #[must_use]
 pub struct Question {
-    /// Which lock.
+    /// The glock.
     pub name: Name,
     tell: Option<Tell>,
 }
@@ -435,12 +450,12 @@ pub struct Question {
 type Tell = Box<dyn FnOnce(Option<Vec<u8>>) + Send>;
 
 impl Question {
-    /// `tell` gets the answer.
+    /// `send_reply` is called exactly once, with the reply.
     pub fn new(name: Name, tell: impl FnOnce(Option<Vec<u8>>) + Send + 'static) -> Self {
         Self { name, tell: Some(Box::new(tell)) }
     }
 
-    /// `None`: who asks shall ask for the lock. So it is, too, if a question is dropped.
+    /// Sends the reply. `None` declines, and the peer then requests the glock. Dropping the request declines too.
     pub fn answer(mut self, value: Option<Vec<u8>>) {
         if let Some(tell) = self.tell.take() {
             tell(value);
@@ -462,7 +477,7 @@ impl std::fmt::Debug for Question {
     }
 }
 
-/// The lock manager of a node that is alone on its volume.
+/// The lock service of single-node mode, which grants every request.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LocalLocks;
 

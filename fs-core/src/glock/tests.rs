@@ -11,7 +11,7 @@ fn local() -> Glocks {
     Glocks::new(Arc::new(LocalLocks), Arc::default())
 }
 
-/// The locks of a cluster whose other nodes never answer.
+/// A cluster whose peers never demote: requests wait indefinitely, and try-locks are refused.
 struct Silent;
 
 impl LockService for Silent {
@@ -38,7 +38,7 @@ async fn an_operation_with_a_refused_conversion_uses_the_grant_of_another() {
     assert!(futures_util::poll!(&mut refused).is_ready());
 }
 
-/// It may have what the other node needs first.
+/// The try-locking operation may hold a glock that the peer needs before it can demote.
 #[tokio::test]
 async fn who_does_not_wait_for_others_does_not_wait_for_who_waits_for_them() {
     let glocks = Glocks::new(Arc::new(Silent), Arc::default());
@@ -55,7 +55,7 @@ async fn shared_holders_share_and_an_exclusive_one_waits_for_all_of_them() {
     let second = glocks.lock(name(1), Mode::Shared).await.unwrap();
     let mut exclusive = Box::pin(glocks.lock(name(1), Mode::Exclusive));
     assert!(futures_util::poll!(&mut exclusive).is_pending());
-    // Who comes after an exclusive waiter waits behind it.
+    // A later shared request queues behind the exclusive waiter.
     let mut third = Box::pin(glocks.lock(name(1), Mode::Shared));
     assert!(futures_util::poll!(&mut third).is_pending());
     drop(first);
@@ -67,7 +67,7 @@ async fn shared_holders_share_and_an_exclusive_one_waits_for_all_of_them() {
     let _third = third.await.unwrap();
 }
 
-/// Making a file tries the lock of the new inode. Who waited for less than that tried again for ever.
+/// A create try-locks the new inode's glock exclusively. Waiting for a weaker mode would make it retry endlessly.
 #[tokio::test]
 async fn who_was_refused_by_an_operation_of_this_node_waits_for_its_end() {
     let glocks = local();

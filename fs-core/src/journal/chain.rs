@@ -1,7 +1,8 @@
-//! Follows a log from its tail to its head, block by block, and says what is in it. Pure: somebody else reads.
+//! Parses a log from its tail to its head, block by block, into records for replay. It does no I/O; the caller reads
+//! the blocks.
 //!
-//! Every block has to be accounted for: a descriptor, what a descriptor announced, or a header with the next sequence
-//! number; and the last one has to end at the head. Anything else means that the log is damaged, and the walk ends.
+//! Every block must be a descriptor, a block that a descriptor has announced, or a header with the next sequence
+//! number, and the last one must end at the head. Anything else is corruption, and ends the walk.
 
 use super::extents::JournalMap;
 use super::head::Head;
@@ -13,28 +14,29 @@ use crate::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind, LogHeader};
 use crate::format::meta::{self, BlockKind};
 use crate::types::BlockAddr;
 
-/// Where images may go, besides not into the journal itself.
+/// The blocks to which replay may write. The journal's own blocks are excluded too.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// First block that one may go to: behind the superblock, and behind the gap of a volume that is known to have one.
+    /// The first such block: after the superblock, and after the gap for the cluster area if the volume is known to
+    /// have one.
     pub first: BlockAddr,
-    /// First block behind them: the device's end, since a log may hold blocks of a part that the volume has just grown
-    /// into.
+    /// The end of the range. It is the end of the device, since a log may hold blocks of an area that the volume has
+    /// just grown into.
     pub end: BlockAddr,
 }
 
-/// What the next block has to be.
+/// The kind of block that must come next.
 #[derive(Debug)]
 enum Expected {
     /// A descriptor or a header.
     Start,
-    /// The image of the last of these, which are in reverse order.
+    /// The image for the last of `entries`, which are in reverse order.
     Images { metadata: bool, entries: Vec<Entry> },
-    /// A continuation with so many revokes left.
+    /// A continuation block of a revoke descriptor, of which `left` revokes remain.
     Revokes { left: usize },
 }
 
-/// What a descriptor says about one image.
+/// A descriptor's entry for one image.
 #[derive(Debug)]
 struct Entry {
     home: BlockAddr,
@@ -42,16 +44,16 @@ struct Entry {
     owner: Owner,
 }
 
-/// The walk, as far as it came. It is given the blocks from the tail on, up to and without the head.
+/// The state of a walk through the log. The caller pushes the blocks from the tail up to, but excluding, the head.
 #[derive(Debug)]
 pub struct Chain<'a> {
     map: &'a JournalMap,
     head: Head,
     bounds: Bounds,
     checksums_hold: bool,
-    /// Blocks from the tail to the head.
+    /// The number of blocks from the tail to the head.
     length: u32,
-    /// Blocks taken so far.
+    /// The number of blocks pushed so far.
     taken: u32,
     /// Sequence number of the last header.
     sequence: Option<u64>,
@@ -59,10 +61,11 @@ pub struct Chain<'a> {
 }
 
 impl<'a> Chain<'a> {
-    /// A walk that ends at `head`. With `checksums_hold`, metadata has to have correct checksums where it has any.
+    /// Begins a walk that ends at `head`. With `verify_checksums`, each metadata image that has a checksum must match
+    /// it.
     ///
     /// # Errors
-    /// `JournalChain` when the head's tail is outside the journal.
+    /// `JournalChain` if the head's tail is outside the journal.
     pub fn new(map: &'a JournalMap, head: Head, bounds: Bounds, checksums_hold: bool) -> Result<Self, FsError> {
         let LogHeader { tail, blkno, .. } = head.header;
         if tail >= map.blocks() || blkno >= map.blocks() {
@@ -72,13 +75,13 @@ impl<'a> Chain<'a> {
         Ok(Self { map, head, bounds, checksums_hold, length, taken: 0, sequence: None, expected: Expected::Start })
     }
 
-    /// Blocks that the walk takes.
+    /// The number of blocks that the caller must push.
     #[must_use]
     pub const fn length(&self) -> u32 {
         self.length
     }
 
-    /// Takes the next block, and appends what it says to `records`.
+    /// Parses the next block, and appends its records to `records`.
     ///
     /// # Errors
     /// `JournalChain`, `JournalTarget`.
@@ -109,10 +112,10 @@ impl<'a> Chain<'a> {
         Ok(())
     }
 
-    /// Ends the walk: the head commits what came since the header before it.
+    /// Ends the walk. The head commits the records since the previous header.
     ///
     /// # Errors
-    /// `JournalChain` when the walk is not at the head, or the head's sequence number does not follow.
+    /// `JournalChain` if the walk has not reached the head, or the head's sequence number is not the next one.
     pub fn finish(self, records: &mut Vec<Record>) -> Result<(), FsError> {
         let follows = self.sequence.is_none_or(|before| before.checked_add(1) == Some(self.head.header.sequence));
         if self.taken != self.length || !matches!(self.expected, Expected::Start) || !follows {
@@ -126,7 +129,8 @@ impl<'a> Chain<'a> {
         let Some((kind, length, count)) = log::parse_descriptor(block) else {
             return self.pass_header(block, records);
         };
-        // The log ends at the head, so a descriptor that reaches beyond is not one of this turn.
+        // The log ends at the head, so a descriptor that reaches beyond it is left from an earlier pass over the
+        // journal.
         if length == 0 || length > self.length - self.taken {
             return Err(self.broken());
         }
@@ -158,7 +162,7 @@ impl<'a> Chain<'a> {
                 self.take_revokes(Some(payload), count, records);
                 Ok(())
             }
-            // Also kinds that are not known: what they ask for would be left undone.
+            // An unknown kind is an error too, because skipping it would leave its changes undone.
             _ => Err(self.broken()),
         }
     }
@@ -166,7 +170,7 @@ impl<'a> Chain<'a> {
     fn pass_header(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
         let head = Head::parse(block, self.position()).ok_or_else(|| self.broken())?;
         let sequence = head.header.sequence;
-        // One of an earlier turn stands where a write of this one was lost.
+        // Where a write was lost, a header from an earlier pass over the journal remains.
         let follows = self.sequence.is_none_or(|before| before.checked_add(1) == Some(sequence));
         if !follows || sequence >= self.head.header.sequence {
             return Err(self.broken());
@@ -196,7 +200,7 @@ impl<'a> Chain<'a> {
         let sound = if metadata {
             meta::header(block).is_some() && (!self.checksums_hold || meta::verify(entry.home, block).is_ok())
         } else {
-            // The writer took the magic number out, so one that is there is not what was announced.
+            // Escaping has zeroed the first four bytes, so a block without those zeroes is not the announced image.
             !entry.escaped || block.starts_with(&[0; 4])
         };
         if sound { Ok(()) } else { Err(self.broken()) }
@@ -225,7 +229,7 @@ impl<'a> Chain<'a> {
     }
 }
 
-/// Log blocks of a descriptor with `count` revokes.
+/// The number of log blocks that a descriptor with `count` revokes takes.
 fn revoke_blocks(size: BlockSize, count: usize) -> usize {
     1 + count.saturating_sub(size.descriptor_pointers()).div_ceil(size.indirect_pointers())
 }
@@ -234,8 +238,8 @@ fn numbers(bytes: &[u8]) -> impl Iterator<Item = u64> {
     bytes.as_chunks::<8>().0.iter().map(|number| u64::from_be_bytes(*number))
 }
 
-/// The owners behind `count` entries of `entry_bytes`; unknown ones where a descriptor is so full that there is no room
-/// for them, as only other implementations fill it.
+/// The owners that follow `count` entries of `entry_bytes` each. They are unknown if the descriptor has no space left
+/// for them, which happens only with other implementations.
 fn owners(payload: &[u8], entry_bytes: usize, count: usize) -> impl Iterator<Item = Owner> {
     let list = payload.get(entry_bytes * count..).filter(|list| list.len() >= 8 * count).unwrap_or_default();
     numbers(list).take(count).map(Owner::from_bits).chain(std::iter::repeat(Owner::UNKNOWN))

@@ -1,4 +1,4 @@
-//! What a transaction changes, and what the running transaction has gathered.
+//! Defines the changes of one operation (`Change`), and the running transaction that collects them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,57 +13,57 @@ use crate::format::system_files::RawQuotaChange;
 use crate::quota::{Kind, QuotaId};
 use crate::types::{BlockAddr, InodeNo};
 
-/// Where the content of a logged block belongs in the log.
+/// The kind of log descriptor under which a block is logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogClass {
-    /// Has a metadata header.
+    /// A block with a metadata header.
     Metadata,
-    /// Is file data without a header.
+    /// Journaled file data, which has no header.
     Jdata,
 }
 
-/// One block as a transaction leaves it.
+/// The new state of a block that a transaction logs.
 #[derive(Debug, Clone)]
 pub struct ChangedBlock {
     /// Its content.
     pub image: BlockImage,
-    /// The lock that covers it.
+    /// The glock that protects it.
     pub owner: Owner,
     /// How it is logged.
     pub class: LogClass,
 }
 
-/// File data that goes straight to its place, not through the log.
+/// A block of file data that is written in place without passing through the log.
 #[derive(Debug, Clone)]
 pub struct DataBlock {
-    /// Whose.
+    /// The file.
     pub ino: InodeNo,
-    /// Where.
+    /// The block's address.
     pub addr: BlockAddr,
     /// Its content.
     pub image: BlockImage,
-    /// This very transaction makes the block, or some of its bytes, part of the file: until the data is on disk, the
-    /// transaction must not be, or a crash would show what stood there before.
+    /// This transaction makes the block, or some of its bytes, part of the file. The data must reach the disk before
+    /// the transaction does, or a crash would expose the block's previous content.
     pub ordered: bool,
 }
 
-/// An addition to a slot of a quota change file. The slot is nobody else's.
+/// An addition to a slot of a quota change file. No other quota ID uses that slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotChange {
     /// The file.
     pub file: InodeNo,
     /// The block, which is pinned in the cache.
     pub addr: BlockAddr,
-    /// Where the slot starts in it, in bytes.
+    /// The slot's offset in the block, in bytes.
     pub offset: usize,
-    /// Whose slot.
+    /// The quota that the slot belongs to.
     pub id: QuotaId,
-    /// Blocks gained or lost.
+    /// The change of usage, in blocks.
     pub change: i64,
 }
 
 impl SlotChange {
-    /// Adds it to the slot. One that comes to nothing is free again.
+    /// Adds the change to the slot. A slot whose sum is zero becomes free.
     pub(super) fn apply_to(&self, block: &mut [u8]) {
         let slot = block.get_mut(self.offset..).and_then(|rest| RawQuotaChange::mut_from_prefix(rest).ok());
         let Some((raw, _)) = slot else { return };
@@ -77,12 +77,12 @@ impl SlotChange {
     }
 }
 
-/// All that one operation changes. Applied as a whole.
+/// All changes of one operation, which are applied atomically.
 #[derive(Debug, Default)]
 pub struct Change {
     /// Logged blocks.
     pub blocks: BTreeMap<BlockAddr, ChangedBlock>,
-    /// Bits of the resource groups.
+    /// Changes of resource group bitmaps.
     pub bits: Vec<BitRun>,
     /// Freed blocks whose older images in the log must not be replayed any more.
     pub revokes: Vec<BlockAddr>,
@@ -92,15 +92,15 @@ pub struct Change {
     pub data: Vec<DataBlock>,
     /// Numbers of resource groups that have just been trimmed.
     pub trimmed: Vec<usize>,
-    /// Change of the volume's counters.
+    /// The change of the statfs counters.
     pub delta: StatfsDelta,
     /// Changes of quotas.
     pub quota: Vec<SlotChange>,
-    /// Inodes whose fsync has to wait for this.
+    /// The inodes whose fsync must commit this change.
     pub inodes: Vec<InodeNo>,
 }
 
-/// The transaction that operations join, until a flush seals it.
+/// The transaction that operations join, until a log flush seals it.
 #[derive(Debug, Default)]
 pub(super) struct Running {
     /// Rises by one with each transaction.
@@ -109,14 +109,14 @@ pub(super) struct Running {
     pub(super) blocks: BTreeMap<BlockAddr, (Owner, LogClass)>,
     pub(super) jdata_count: usize,
     pub(super) revokes: BTreeSet<BlockAddr>,
-    /// Blocks that become available when this transaction is durable.
+    /// The freed blocks, which can be allocated again once this transaction is durable.
     pub(super) freed: Vec<BitRun>,
     /// Dirty data that has to be on disk before this transaction is.
     pub(super) ordered: BTreeMap<BlockAddr, InodeNo>,
-    /// Logged blocks that this transaction has allocated. Until it commits, their place on the disk is unused.
+    /// Logged blocks that this transaction has allocated. Until it commits, their location on the disk is unused.
     pub(super) allocated: BTreeSet<BlockAddr>,
     pub(super) pending: Pending,
-    /// The counters have changed: the node's statfs_change file goes with it.
+    /// The statfs counters have changed, so the node's `statfs_change` file is logged with this transaction.
     pub(super) counted: bool,
 }
 

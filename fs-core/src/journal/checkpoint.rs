@@ -1,7 +1,7 @@
-//! Writing committed blocks in place, so that the log behind them can be used again.
+//! Checkpoints: writes committed blocks in place, so that their log space can be reused.
 //!
-//! These writes need no flush of their own: the tail moves, and a revoke counts, only with a header, and a flush
-//! precedes every header.
+//! These writes need no device flush of their own: the tail moves, and a revoke takes effect, only with a header, and a
+//! device flush precedes every header.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::owner::Owner;
 use crate::error::FsError;
 use crate::types::BlockAddr;
 
-/// The due blocks of the oldest flushes, as many as one turn allows.
+/// Selects the blocks of the oldest transactions that await their checkpoint, about `CHECKPOINT_BLOCKS_MAX` of them.
 fn oldest(state: &State) -> Vec<BlockAddr> {
     let (mut upto, mut count) = (0, 0);
     for flushed in &state.flushed {
@@ -25,8 +25,7 @@ fn oldest(state: &State) -> Vec<BlockAddr> {
 }
 
 impl Journal {
-    /// Writes committed images in place, oldest flushes first, as many as one turn allows. Returns whether there are
-    /// more.
+    /// Writes one batch of committed images in place, oldest transactions first. Returns whether more remain.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -38,7 +37,7 @@ impl Journal {
         Ok(written >= CHECKPOINT_BLOCKS_MAX && !self.state.lock().due.is_empty())
     }
 
-    /// Writes all blocks in place that are committed now.
+    /// Writes in place all blocks that are committed at the time of the call.
     pub(super) async fn checkpoint_all(&self) -> Result<(), FsError> {
         let Some(last) = self.state.lock().flushed.back().map(|flushed| flushed.number) else { return Ok(()) };
         let is_left = || self.state.lock().flushed.front().is_some_and(|flushed| flushed.number <= last);
@@ -57,7 +56,8 @@ impl Journal {
         self.write_back(select).await.map(drop)
     }
 
-    /// Writes those of the selected blocks that are due, and returns their number. The selection is sorted.
+    /// Writes those of the selected blocks that await their checkpoint, and returns their number. `select` returns
+    /// sorted addresses.
     async fn write_back(&self, select: impl FnOnce(&State) -> Vec<BlockAddr>) -> Result<usize, FsError> {
         let _turn = self.checkpointing.write().await;
         let (mut blocks, flushes): (Vec<_>, Vec<_>) = {
@@ -82,7 +82,7 @@ impl Journal {
             }
         }
         if state.sealed.is_none() {
-            // While a flush is under way its header has its tail already; the next one moves it on.
+            // The header of a log flush in flight has its tail already, so the tail then moves only with the next one.
             let head = self.map.advance(state.next, self.map.blocks() - 1);
             self.move_tail(state, head);
         }

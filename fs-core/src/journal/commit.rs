@@ -1,4 +1,4 @@
-//! Joining the running transaction: room in the log first, then all changes in one step.
+//! Adds an operation's changes to the running transaction: it waits for log space, and then applies them in one step.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,12 @@ use crate::format::rgrp::BlockState;
 use crate::types::BlockAddr;
 
 impl Journal {
-    /// Applies `change`, all of it or nothing. On return everybody sees it; it is durable after [`Journal::flush`] up
-    /// to the number that is returned.
+    /// Applies `change` atomically, and returns the number of its transaction. It is visible on return, and durable
+    /// after [`Journal::flush`] of that number.
     ///
     /// # Errors
-    /// `Withdrawn`, device errors while room is made; `Corrupt` if the bitmaps contradict the change, which withdraws
-    /// the node.
+    /// `Withdrawn`; device errors while freeing log space; `Corrupt` if the bitmaps contradict the change, which
+    /// withdraws the node.
     pub async fn commit(&self, mut change: Change) -> Result<u64, FsError> {
         if self.is_loaded() {
             Box::pin(self.relieve()).await?;
@@ -29,7 +29,8 @@ impl Journal {
         }
         let _place = Queued::at_the_end_of(self);
         let _turn = self.room.lock().await;
-        // As it is, after emptying the running transaction, and after emptying the log, which nobody fills meanwhile.
+        // Try as is, then after flushing the running transaction, then after emptying the log. The queue keeps other
+        // operations from filling it meanwhile.
         for attempt in 0..3 {
             if attempt > 0 {
                 Box::pin(self.make_room(attempt > 1)).await?;
@@ -41,7 +42,7 @@ impl Journal {
         Err(FsError::Unsupported("a transaction larger than the journal"))
     }
 
-    /// Applies `change`, which is empty then, if there is room, and nobody in the queue whom that would overtake.
+    /// Applies `change` and leaves it empty, if the log has space and this overtakes no operation that waits for space.
     fn try_apply(&self, change: &mut Change, first_in_queue: bool) -> Result<Option<u64>, FsError> {
         self.disk.health.check()?;
         let mut state = self.state.lock();
@@ -57,13 +58,14 @@ impl Journal {
         Ok(Some(number))
     }
 
-    /// More than half of the cache waits to be written.
+    /// Whether more than half of the cache waits to be written.
     fn is_loaded(&self) -> bool {
         let state = self.state.lock();
         state.dirty_count + state.due.len() + state.running.blocks.len() > self.cache.limit_blocks() / 2
     }
 
-    /// The running transaction and `change` together fit into the log, and into a sensible flush.
+    /// Whether the running transaction with `change` fits into the free log space. Unless `change` is its first, it
+    /// must also stay within two fifths of the journal.
     fn has_room(&self, state: &State, change: &Change) -> bool {
         let (size, free) = (self.map.blocks() as usize, self.free_blocks(state));
         let fits = |needed| needed + SLACK_BLOCKS <= free && (state.running.is_empty() || needed <= size / 5 * 2);
@@ -80,7 +82,7 @@ impl Journal {
         encode::blocks_needed(self.block_size(), metadata, jdata, revokes)
     }
 
-    /// The running transaction fits into the log behind a record of `blocks`.
+    /// Whether the running transaction fits into the log after a record of `blocks`.
     pub(super) fn has_room_behind(&self, state: &State, blocks: usize) -> bool {
         blocks + self.blocks_needed(state, &Change::default()) + SLACK_BLOCKS <= self.free_blocks(state)
     }
@@ -90,7 +92,7 @@ impl Journal {
         (self.map.blocks() - used) as usize
     }
 
-    /// The log blocks of the running transaction with `change` in it.
+    /// The number of log blocks that the running transaction takes with `change` in it.
     fn blocks_needed(&self, state: &State, change: &Change) -> usize {
         let rgrp_blocks = self.rgrps.blocks_of(&change.bits);
         let fresh = |addr: &&BlockAddr| !state.running.blocks.contains_key(addr);
@@ -117,7 +119,7 @@ impl Journal {
                 self.cache.pin(addr);
             }
         };
-        // Before they are changed: after that the group may be unloaded.
+        // Pin the bitmap blocks before changing them, because the resource group may be unloaded afterwards.
         change.bits.iter().flat_map(|run| self.rgrps.blocks_of_run(run)).for_each(&mut add);
         self.rgrps.apply(&change.bits)?;
         let trimmed: Vec<BlockAddr> =
@@ -189,6 +191,7 @@ impl Journal {
         Ok(state.running.number)
     }
 
+    /// Makes the running transaction durable. With `also_checkpoint`, this also empties the log and moves its tail.
     pub(super) async fn make_room(&self, thorough: bool) -> Result<(), FsError> {
         let number = self.state.lock().running.number;
         self.flush(number).await?;
@@ -213,7 +216,7 @@ impl Journal {
         self.write_log(Header::Writer, 0).await
     }
 
-    /// On return, nothing that was in the log before the call would be replayed after a crash: it is in its place.
+    /// Commits and checkpoints everything, so that a replay would write nothing that was applied before the call.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -221,7 +224,7 @@ impl Journal {
         self.make_room(true).await
     }
 
-    /// Writes everything that waits to be written.
+    /// Writes back all dirty data, and commits and checkpoints all metadata.
     async fn relieve(&self) -> Result<(), FsError> {
         self.write_data(None).await?;
         self.make_room(false).await?;
@@ -229,7 +232,7 @@ impl Journal {
     }
 }
 
-/// A place in the queue for room.
+/// Counts an operation in the queue for log space.
 struct Queued<'a>(&'a Journal);
 
 impl<'a> Queued<'a> {

@@ -1,4 +1,4 @@
-//! Freed blocks are told to the device before they can be had again, if that is asked for.
+//! Online discard: with `-o discard`, freed blocks are discarded before they can be allocated again.
 
 use std::sync::atomic::Ordering;
 
@@ -6,16 +6,17 @@ use super::log::{Journal, State};
 use crate::alloc::rgrps::BitRun;
 use crate::error::{FsError, one_line};
 
-/// Runs that wait to be discarded at most; what is freed beyond that can be had again without.
+/// The most runs that wait for their discard. Further freed blocks become available without one.
 const WAITING_MAX: usize = 65_536;
 
 impl Journal {
-    /// Whether blocks that are freed from now on are discarded.
+    /// Sets whether blocks that are freed from now on are discarded.
     pub fn set_discards(&self, on: bool) {
         self.discards.store(on, Ordering::Relaxed);
     }
 
-    /// The transaction that freed these blocks is durable. They can be had again, if need be once they are discarded.
+    /// Called when the transaction that freed `runs` is durable. Returns them to the allocator, or queues them for
+    /// discard.
     pub(super) fn freed(&self, state: &mut State, runs: &[BitRun]) {
         if self.discards.load(Ordering::Relaxed) && state.to_discard.len() < WAITING_MAX {
             state.to_discard.extend_from_slice(runs);
@@ -30,8 +31,8 @@ impl Journal {
         }
     }
 
-    /// Discards what was freed and is durable, and lets it go. On return, all that waited before the call can be had
-    /// again. A device that fails to discard is not asked again: nothing is lost by that.
+    /// Discards the queued blocks and returns them to the allocator. On return, all blocks queued before the call are
+    /// available. A failed discard turns online discard off, which loses no data.
     ///
     /// # Errors
     /// `Withdrawn`.
@@ -43,7 +44,7 @@ impl Journal {
         let mut result = Ok(());
         let mut rest = sorted.as_slice();
         while let Some((first, _)) = rest.split_first() {
-            // Neighbours are one request.
+            // Adjacent runs form one request.
             let mut end = first.index;
             let count = rest.iter().take_while(|run| {
                 let next = run.group == first.group && run.index == end;

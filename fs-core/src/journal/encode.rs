@@ -1,9 +1,9 @@
-//! Turns what one flush commits into blocks of the log. Pure: where they go, and the header that commits them, are the
-//! caller's.
+//! Encodes the content of one log flush as log blocks. It does no I/O; the caller chooses their position and writes the
+//! header that commits them.
 //!
-//! Order of a flush, as the kernel has it: journaled data, metadata, revokes. Each descriptor names the blocks behind
-//! it. lunfs adds to each entry the lock that it belongs to (its [`Owner`]), behind the entries, where other
-//! implementations leave zeroes; so a descriptor of lunfs takes fewer entries than the format allows.
+//! The order is that of kernel GFS2: journaled data, metadata, revokes. Each descriptor lists the blocks that follow
+//! it. After the entries, where other implementations leave zeroes, lunfs adds the glock of each (its [`Owner`]). A
+//! descriptor of lunfs therefore holds fewer entries than the format allows.
 
 use std::ops::Range;
 
@@ -16,14 +16,14 @@ use crate::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind};
 use crate::format::meta::{self, BlockKind};
 use crate::types::BlockAddr;
 
-/// A block as a flush commits it.
+/// A block as a log flush commits it.
 #[derive(Debug, Clone)]
 pub struct LogImage {
-    /// Where the block stands in place.
+    /// The block's address in the filesystem.
     pub addr: BlockAddr,
-    /// Its content: one block, sealed.
+    /// Its content: one block, with its checksum already set.
     pub image: BlockImage,
-    /// The lock that covers it.
+    /// The glock that protects it.
     pub owner: Owner,
 }
 
@@ -32,13 +32,13 @@ const METADATA_ENTRY_BYTES: usize = 16;
 /// Bytes that one entry of a journaled data descriptor takes: block number, escape and owner.
 const JDATA_ENTRY_BYTES: usize = 24;
 
-/// Metadata blocks that one descriptor of lunfs names.
+/// The most metadata blocks that one descriptor of lunfs lists.
 #[must_use]
 pub const fn metadata_per_descriptor(block_size: BlockSize) -> usize {
     (block_size.bytes() - DESCRIPTOR_BYTES) / METADATA_ENTRY_BYTES
 }
 
-/// Journaled data blocks that one descriptor of lunfs names.
+/// The most journaled data blocks that one descriptor of lunfs lists.
 #[must_use]
 pub const fn jdata_per_descriptor(block_size: BlockSize) -> usize {
     (block_size.bytes() - DESCRIPTOR_BYTES) / JDATA_ENTRY_BYTES
@@ -75,7 +75,7 @@ enum LogBlock {
     RevokeContinuation(Range<usize>),
 }
 
-/// The blocks of one flush, which can be had in pieces.
+/// Produces the blocks of one log flush, in pieces of any size.
 #[derive(Debug)]
 pub struct Encoder<'a> {
     jid: u32,
@@ -145,7 +145,7 @@ impl<'a> Encoder<'a> {
         match block {
             LogBlock::Metadata(_) => {}
             LogBlock::Jdata(_) => {
-                // Whoever looks for log blocks must not take a file's content for one.
+                // Escape it, so that a search for log headers cannot mistake file content for one.
                 if needs_escape(target) {
                     target[..4].fill(0);
                 }
@@ -185,7 +185,7 @@ impl<'a> Encoder<'a> {
     }
 }
 
-/// The content starts like a metadata block, so the log must not hold it as it is.
+/// Whether the content starts with the metadata magic number, and so must be escaped in the log.
 fn needs_escape(image: &[u8]) -> bool {
     image.first_chunk::<4>().is_some_and(|start| u32::from_be_bytes(*start) == meta::MAGIC)
 }

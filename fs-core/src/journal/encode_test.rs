@@ -1,3 +1,5 @@
+//! Tests the size and layout of encoded log flushes.
+
 use super::*;
 use crate::journal::owner::OwnerKind;
 

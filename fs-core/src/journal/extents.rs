@@ -1,4 +1,4 @@
-//! Where a journal's blocks are on the device.
+//! Maps positions in a journal to block addresses on the device.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::types::{BlockAddr, InodeNo};
 pub const SIZE_BYTES_MIN: u64 = 8 << 20;
 /// Largest journal of a volume, in bytes.
 pub const SIZE_BYTES_MAX: u64 = 1 << 30;
-/// Fewest blocks that a flush and its headers can be written into: only tests make such journals.
+/// The fewest blocks that hold a log flush and its headers. Only tests make such small journals.
 const BLOCKS_MIN: u32 = 8;
 
 /// A part of the journal's file that is contiguous on the device.
@@ -20,9 +20,9 @@ const BLOCKS_MIN: u32 = 8;
 pub struct Extent {
     /// First block, counted in the file.
     pub position: u64,
-    /// The same on the device.
+    /// The address of that block on the device.
     pub addr: BlockAddr,
-    /// Blocks.
+    /// The length in blocks.
     pub count: u64,
 }
 
@@ -31,22 +31,22 @@ pub struct Extent {
 pub struct Run {
     /// First block, counted in the journal.
     pub position: u32,
-    /// The same on the device.
+    /// The address of that block on the device.
     pub addr: BlockAddr,
-    /// Blocks.
+    /// The length in blocks.
     pub count: u32,
 }
 
-/// The place of every block of a journal. The journal is circular: behind the last block comes the first.
+/// The address of every block of a journal. The journal is circular: the first block follows the last.
 #[derive(Debug, Clone)]
 pub struct JournalMap {
     jid: u32,
     inode: InodeNo,
     block_size: BlockSize,
     blocks: u32,
-    /// By position, without a gap.
+    /// Sorted by position, without a gap.
     runs: Arc<[Run]>,
-    /// First and last block of each run on the device, by address.
+    /// The first and last address of each run, sorted by address.
     occupied: Arc<[(BlockAddr, BlockAddr)]>,
 }
 
@@ -115,7 +115,7 @@ impl JournalMap {
         self.blocks
     }
 
-    /// `position` and `count` blocks on.
+    /// The position `count` blocks after `position`, wrapping at the end of the journal.
     #[must_use]
     pub const fn advance(&self, position: u32, count: u32) -> u32 {
         let sum = position as u64 + count as u64;
@@ -125,13 +125,13 @@ impl JournalMap {
         position
     }
 
-    /// Blocks from `from` forward to `to`; both are positions.
+    /// The number of blocks from position `from` forward to position `to`.
     #[must_use]
     pub const fn distance(&self, from: u32, to: u32) -> u32 {
         if to >= from { to - from } else { self.blocks - from + to }
     }
 
-    /// Where block `position` is on the device; `None` past the end of the journal.
+    /// The address of the block at `position`; `None` past the end of the journal.
     #[must_use]
     pub fn addr(&self, position: u32) -> Option<BlockAddr> {
         let run = self.runs[..self.runs.partition_point(|run| run.position <= position)].last()?;
@@ -139,14 +139,14 @@ impl JournalMap {
         (within < run.count).then(|| BlockAddr(run.addr.0 + u64::from(within)))
     }
 
-    /// The block `addr` of the device belongs to the journal.
+    /// Whether the block at `addr` belongs to the journal.
     #[must_use]
     pub fn contains(&self, addr: BlockAddr) -> bool {
         let before = self.occupied.partition_point(|(first, _)| *first <= addr);
         self.occupied[..before].last().is_some_and(|(_, last)| addr <= *last)
     }
 
-    /// Some block of the device belongs to both journals.
+    /// Whether a block belongs to both journals.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.occupied.iter().any(|(first, last)| {
@@ -155,8 +155,8 @@ impl JournalMap {
         })
     }
 
-    /// The `count` blocks from `position` on, around the end of the journal if need be, in parts that are contiguous
-    /// on the device. At most one turn; nothing for a position past the end.
+    /// Splits the `count` blocks from `position` into runs that are contiguous on the device, wrapping at the end of
+    /// the journal. It covers the journal at most once, and yields nothing for a position past the end.
     pub fn runs(&self, position: u32, count: u32) -> impl Iterator<Item = Run> + '_ {
         let mut position = position;
         let mut left = if position < self.blocks { count.min(self.blocks) } else { 0 };
@@ -176,7 +176,7 @@ impl JournalMap {
         })
     }
 
-    /// Reads `count` blocks from `position` on, around the end of the journal if need be.
+    /// Reads `count` blocks from `position`, wrapping at the end of the journal.
     ///
     /// # Errors
     /// `Device`.
@@ -195,7 +195,7 @@ impl JournalMap {
         Ok(whole.unwrap_or_else(|| IoBuf::zeroed(0)))
     }
 
-    /// The error for a broken rule at block `position` of the log.
+    /// The error for corruption at block `position` of the log.
     pub(crate) fn chain_error(&self, position: u32) -> FsError {
         let addr = self.addr(position).unwrap_or_else(|| self.inode.addr());
         CorruptKind::JournalChain { jid: self.jid, position }.at(addr)
@@ -206,7 +206,7 @@ fn shape(jid: u32, inode: InodeNo) -> FsError {
     CorruptKind::JournalShape { jid }.at(inode.addr())
 }
 
-/// `extent` as the run that starts at block `position`; `None` when it does not, or is impossible.
+/// Converts `extent` to a run. `None` if it does not start at `position`, or is out of range.
 fn next_run(position: u32, extent: &Extent) -> Option<Run> {
     let count = u32::try_from(extent.count).ok().filter(|count| *count > 0)?;
     // Byte offsets on the device stay below 2⁶⁴.

@@ -1,5 +1,5 @@
-//! Making transactions durable: the running one is sealed, the data that it orders written, then its blocks and the
-//! header that commits them.
+//! The log flush, which makes transactions durable. It seals the running transaction, writes its ordered data and its
+//! log blocks, flushes the device, and writes the header that commits them.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -28,13 +28,14 @@ pub(super) enum Header {
     IfNeeded,
     /// Moves the tail, also without a transaction.
     Tail,
-    /// Says that the journal is clean.
+    /// Marks the journal clean.
     Clean,
     /// Names a new writer, unless the journal is clean.
     Writer,
 }
 
-/// A transaction on its way to the disk, or a record of revokes with the number of the transaction before it.
+/// A log record that is being written: a sealed transaction, or revokes alone with the number of the preceding
+/// transaction.
 #[derive(Default)]
 struct Sealed {
     number: u64,
@@ -47,15 +48,15 @@ struct Sealed {
     header_position: u32,
     sequence: u64,
     tail: u32,
-    /// The last transaction that is behind that tail.
+    /// The last transaction that this tail has passed.
     retires: u64,
     local: StatfsDelta,
     orphans: OrphanGroups,
     clean: bool,
 }
 
-/// A turn at the log: from the seal until all is written, the transaction is nowhere else. If that ends half-way, by a
-/// panic or because nobody drives it on, the node withdraws: what follows would build on what the log does not have.
+/// Withdraws the node if a log flush ends midway, by a panic or because its future is dropped. The sealed transaction
+/// exists nowhere else, and later ones would build on changes that the log lacks.
 struct Unfinished<'a> {
     health: &'a Health,
     done: bool,
@@ -87,7 +88,7 @@ impl Journal {
         self.write_log(Header::IfNeeded, number).await
     }
 
-    /// One turn at the log: seals the running transaction, writes the data that it orders, its blocks, and the header.
+    /// Performs one log flush: seals the running transaction, and writes its ordered data, its blocks and the header.
     pub(super) async fn write_log(&self, header: Header, number: u64) -> Result<(), FsError> {
         let _turn = self.flushing.lock().await;
         if header == Header::IfNeeded && self.durable.load(Ordering::Acquire) >= number {
@@ -115,8 +116,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes the committed blocks of `owners` in place and logs their revokes, and leaves the running transaction alone.
-    /// Returns false if the log has no room for them.
+    /// Writes the committed blocks of `owners` in place and logs their revokes, without touching the running
+    /// transaction. Returns false if the log has no space for the revokes.
     pub(super) async fn write_revokes(&self, owners: &BTreeSet<Owner>) -> Result<bool, FsError> {
         let _turn = self.flushing.lock().await;
         self.disk.health.check()?;
@@ -127,7 +128,7 @@ impl Journal {
             if revokes.is_empty() {
                 return Ok(true);
             }
-            // The running transaction must still fit behind this record and its header.
+            // The running transaction must still fit after this record and its header.
             let needed = encode::blocks_needed(self.block_size(), 0, 0, revokes.len()) + 1;
             if !self.has_room_behind(&state, needed) {
                 return Ok(false);
@@ -137,7 +138,8 @@ impl Journal {
             self.place(&mut state, Header::Tail, Sealed { number, revokes, ..Sealed::default() })
         };
         let unfinished = Unfinished { health: &self.disk.health, done: false };
-        // The revokes count only with the header, which follows both and a flush.
+        // The two can run concurrently: the revokes take effect only with the header, which follows both and a device
+        // flush.
         let (in_place, logged) = join(self.write_back_glocks(owners), self.write_blocks(&sealed)).await;
         self.finish(sealed, in_place.and(logged)).await?;
         unfinished.done();
@@ -148,7 +150,7 @@ impl Journal {
     async fn finish(&self, sealed: Sealed, written: Result<(), FsError>) -> Result<(), FsError> {
         let committed = async {
             written?;
-            // Blocks, and the data that they order, before the header.
+            // The log blocks and the ordered data must be durable before the header.
             let written = self.data_written.load(Ordering::Acquire);
             if !mutant!(NoFlushBeforeHeader) {
                 self.disk.flush().await?;
@@ -163,8 +165,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Takes the running transaction out, with images of all its blocks, and finds it a place in the log. `None`: there
-    /// is nothing to write.
+    /// Replaces the running transaction by an empty one, takes images of all its blocks, and assigns it a position in
+    /// the log. Returns `None` if there is nothing to write.
     fn seal(&self, header: Header) -> Option<Sealed> {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -176,7 +178,7 @@ impl Journal {
             Header::Clean | Header::Writer => nothing && state.clean,
         };
         if needless {
-            // What was asked for is durable: the running transaction is empty.
+            // The running transaction is empty, so everything that the caller needs is durable.
             return None;
         }
         if state.running.counted && !mutant!(StatfsNotLogged) {
@@ -212,7 +214,7 @@ impl Journal {
         Some(self.place(state, header, sealed))
     }
 
-    /// Gives the content of `sealed` the next place in the log, and fills in the values of its header.
+    /// Assigns `sealed` the next position in the log, and fills in the values of its header.
     fn place(&self, state: &mut State, header: Header, sealed: Sealed) -> Sealed {
         let Sealed { number, metadata, jdata, revokes, .. } = &sealed;
         let blocks = encode::blocks_needed(self.block_size(), metadata.len(), jdata.len(), revokes.len());
@@ -231,7 +233,7 @@ impl Journal {
                 number - 1
             }
         };
-        // Whatever came in meanwhile keeps the journal dirty.
+        // Any change that has arrived meanwhile keeps the journal dirty.
         state.clean = header == Header::Clean && blocks == 0 && (state.flushed.is_empty() || mutant!(CleanTooEarly));
         state.check_record(&self.map, start, blocks);
         let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_sealed, state.clean);
@@ -284,7 +286,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Mutants: what belongs behind the header is done before it.
+    /// For mutants: performs writes and discards before the header that they should follow.
     #[cfg(debug_assertions)]
     async fn write_early(&self, sealed: &Sealed) -> Result<(), FsError> {
         let is_rgrp = |image: &LogImage| {
@@ -346,9 +348,9 @@ impl Journal {
         Ok(())
     }
 
-    /// The header is durable: the images may go to their places, the freed blocks to others.
+    /// Called when the header is durable. Queues the images for their checkpoint, and makes the freed blocks available.
     async fn complete(&self, sealed: Sealed) {
-        // A checkpoint under way may be writing a block that was freed: its write must end before the block is reused.
+        // A running checkpoint may be writing a block that was freed. That write must end before the block is reused.
         let checkpoint = if sealed.freed.is_empty() || mutant!(FreedBlockUnderWay) {
             None
         } else {
@@ -389,7 +391,8 @@ impl Journal {
         drop(checkpoint);
     }
 
-    /// Forgets flushes that have nothing left to be written in place. `head` is the last header.
+    /// Drops the oldest transactions that are fully checkpointed, and sets the tail for the next header. `head` is the
+    /// position of the last header.
     pub(super) fn move_tail(&self, state: &mut State, head: u32) {
         while state.flushed.front().is_some_and(|flushed| flushed.remaining == 0) {
             state.flushed.pop_front();

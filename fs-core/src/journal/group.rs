@@ -1,5 +1,6 @@
-//! Group commit. Threads that sync in a loop otherwise fall into two groups, each of which waits for the other's commit
-//! before its own. Directly after a commit, the next one therefore waits briefly for the syncs that it has completed.
+//! Group commit: lets concurrent syncs share one commit. Threads that sync in a loop would otherwise fall into two
+//! groups, each of which waits for the other's commit before its own. Directly after a commit, the next one therefore
+//! waits briefly for the threads just served to sync again.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -15,10 +16,10 @@ const WAIT_MAX: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Group {
-    /// The syncs of the running transaction, and those of the sealed one.
+    /// The number of syncs that wait for the running transaction, and for the sealed one.
     running: usize,
     sealed: usize,
-    /// Their sum at the end of the last commit, and the end of the wait for as many.
+    /// Their sum at the end of the last commit, and the time until which the next commit waits for that many.
     expected: usize,
     deadline: Duration,
 }

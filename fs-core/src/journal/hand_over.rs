@@ -1,8 +1,8 @@
-//! The journal's part of a demotion: the blocks of the glock are durable in place, and no recovery of this journal would
-//! write an older image over them.
+//! The journal's part of a demotion. Afterwards the glock's blocks are durable in place, and no replay of this journal
+//! would write an older image over them.
 //!
-//! The general path commits the running transaction, writes the glock's blocks in place and revokes them: four flushes.
-//! Committed blocks of other glocks stay in the log. The transaction is committed as a whole, because a node's
+//! The general path commits the running transaction, writes the glock's blocks in place and revokes them: four device
+//! flushes. Committed blocks of other glocks stay in the log. The transaction is committed as a whole, because a node's
 //! directory changes become durable in order.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -20,23 +20,24 @@ use crate::types::{BlockAddr, InodeNo};
 const DEMOTION_COST_BLOCKS: usize = 512;
 /// A glock that is among this many last demoted ones counts as contended.
 const RECENT_MAX: usize = 64;
-/// The contended glocks that a demotion also takes out of the log, and the blocks of each.
+/// The most contended glocks whose blocks a demotion also revokes, and the most blocks that each may have.
 const COMPANIONS_MAX: usize = 3;
 const COMPANION_BLOCKS_MAX: usize = 16;
 
-/// The demotions that have needed I/O.
+/// The state of the demotions that need I/O.
 #[derive(Debug, Default)]
 pub(super) struct Demotions {
     /// The glocks that wait for their revokes. One log record serves all of them.
     waiting: BTreeSet<Owner>,
     recent: VecDeque<Owner>,
-    /// The cost of demoting different glocks one by one.
+    /// The accumulated cost of demoting different glocks one by one.
     spent_blocks: usize,
 }
 
 impl Demotions {
-    /// Whether to empty the whole log instead. A peer that reads many files written here needs one glock after the
-    /// other; the log is emptied once they have cost as much as that does. A contended glock never empties it.
+    /// Whether to empty the whole log instead of revoking one glock's blocks. A peer that reads many files written here
+    /// requests one glock after the other; the log is emptied once those demotions have cost as much as that does. A
+    /// contended glock never empties it.
     fn should_empty(&mut self, owner: Owner, backlog_blocks: usize) -> bool {
         if self.recent.contains(&owner) {
             return false;
@@ -54,8 +55,8 @@ impl State {
         self.uncommitted(owner, |_| true) != 0 || self.replayable.of(owner).next().is_some()
     }
 
-    /// The glocks that leave the log together with `owner`: those that wait for that, and contended ones with few blocks.
-    /// A peer that renames needs two directories, one after the other.
+    /// The glocks whose blocks are revoked together with those of `owner`: those whose demotion waits for that, and
+    /// contended ones with few blocks. A peer that renames needs two directories, one after the other.
     fn revoked_with(&self, owner: Owner) -> BTreeSet<Owner> {
         let is_small = |it: &&Owner| {
             (1..=COMPANION_BLOCKS_MAX).contains(&self.replayable.of(**it).take(COMPANION_BLOCKS_MAX + 1).count())
@@ -64,14 +65,15 @@ impl State {
         self.demotions.waiting.iter().chain(companions).copied().chain([owner]).collect()
     }
 
-    /// The blocks that emptying the log would write.
+    /// The number of blocks that emptying the log would write.
     fn backlog_blocks(&self) -> usize {
         2 * self.running.blocks.len() + self.due.len() + self.dirty_count
     }
 }
 
 impl Journal {
-    /// Everything that the lock of `ino` covers is in its place, durably. Nobody uses it.
+    /// As [`Journal::prepare_demotion`] for the glock of `ino`, including its file data. No local operation may be
+    /// using the inode.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -119,7 +121,8 @@ impl Journal {
         (blocks.len() <= count_max).then_some(blocks)
     }
 
-    /// Nothing that `owner` covers would be copied if this node's journal were recovered.
+    /// Makes the blocks of the glock `owner` durable in place, and ensures that a replay of this journal would write
+    /// none of them.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -131,7 +134,7 @@ impl Journal {
         self.disk.flush_staged_writes().await
     }
 
-    /// `write_unlogged` writes the blocks that need no commit.
+    /// Commits, writes back and revokes the blocks of `owner`. `write_unlogged` first writes those that need no commit.
     async fn release(
         &self,
         owner: Owner,
@@ -153,7 +156,7 @@ impl Journal {
             self.flush(number).await?;
             self.remove_from_log(owner).await?;
         }
-        // What was freed can be had again only now, and by others.
+        // A peer may allocate the freed blocks after the demotion, so their discard must be complete.
         self.discard_freed().await
     }
 
@@ -168,7 +171,7 @@ impl Journal {
         let _turn = self.handing_over.lock().await;
         while is_in_log() {
             let owners = self.state.lock().revoked_with(owner);
-            // `write_revokes` would do this too, but holds up commits meanwhile.
+            // `write_revokes` would do this too, but would block commits meanwhile.
             let count: usize = owners.iter().map(|owner| self.state.lock().replayable.of(*owner).count()).sum();
             if count > CONCURRENT_BLOCKS_MAX || self.checkpointing.try_write().is_err() || mutant!(DemoteKeepsTail) {
                 self.write_back_glocks(&owners).await?;

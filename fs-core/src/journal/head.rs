@@ -1,17 +1,18 @@
 //! Finds the head of a log: the last header that was written.
 //!
-//! Sequence numbers rise from block 0 of the journal to the head; behind it is what the previous turn left, with
-//! smaller numbers. Blocks that are no valid header do not count, torn ones included: what they would have committed
-//! was never promised to anybody.
+//! Sequence numbers rise from block 0 of the journal to the head. After it come the headers of the previous *pass* over
+//! the circular journal, with smaller numbers. Blocks that are not valid headers are ignored, including torn ones:
+//! their transaction was never reported as durable.
 //!
-//! So one can search as in a sorted list: the first header at or after some position is either of this turn, with a
-//! number at or above that of the journal's first header, and the head is there or behind; or it is of the turn before.
-//! What comes close to the head that way is then read block by block, as the rule says.
+//! That allows a binary search. The first header at or after a position either belongs to this pass, with a number at
+//! or above that of the journal's first header, and then the head is there or later; or it belongs to the previous
+//! pass. The last part before the head is then read block by block.
 //!
-//! The rule itself is to read from the first block on. The shortcut has to give the same, and never an older head. It
-//! is trusted only where all that it saw fits together: each header takes a block and the next number, so numbers
-//! never differ by more than places do; and headers of the turn before have to follow, since what looks like one long
-//! turn may be the end of the turn before with a new one hidden in front of it. In doubt, all is read.
+//! The head is defined by a linear scan from block 0. The binary search must give the same result, and never an older
+//! head. It is therefore trusted only if all headers that it saw are consistent. Each header takes a block and the next
+//! number, so numbers never differ by more than positions do. Headers of the previous pass must also follow the head,
+//! since what looks like one long pass may be the end of the previous one, with the start of a new one unseen before
+//! it. Otherwise the linear scan decides.
 
 use block::device::BlockDevice;
 
@@ -21,7 +22,7 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::log::{self, LogHeader, STAMP_OWNERS_INCOMPLETE};
 use crate::format::orphan_groups::OrphanGroups;
 
-/// No log ever gets here: there must be numbers left for the headers to come.
+/// No valid log reaches this sequence number. The limit leaves numbers for further headers.
 const SEQUENCE_MAX: u64 = u64::MAX / 2;
 
 /// The last header of a log.
@@ -29,12 +30,12 @@ const SEQUENCE_MAX: u64 = u64::MAX / 2;
 pub struct Head {
     /// The header; `header.blkno` is its position.
     pub header: LogHeader,
-    /// The descriptors of the flush that it commits name the owners of all their blocks.
+    /// Whether the descriptors of the log flush that it commits name the glocks of all their blocks.
     pub owners_named: bool,
 }
 
 impl Head {
-    /// The head in `block`, which is block `position` of the journal; `None` when it is no valid header.
+    /// Parses `block`, which is at `position` in the journal. `None` if it is not a valid header.
     #[must_use]
     pub fn parse(block: &[u8], position: u32) -> Option<Self> {
         let header = log::parse_header(block, position)?;
@@ -43,7 +44,7 @@ impl Head {
     }
 }
 
-/// The search, as far as it came. It is given the blocks of a journal from the first on.
+/// The state of a linear scan for the head. The caller pushes the blocks of a journal in order from the first.
 #[derive(Debug, Default)]
 pub struct Search {
     position: u32,
@@ -54,7 +55,7 @@ pub struct Search {
 }
 
 impl Search {
-    /// Takes the next block. True when the search is over, and no more blocks are needed.
+    /// Examines the next block. Returns true when the search is over and needs no more blocks.
     pub fn push(&mut self, block: &[u8]) -> bool {
         if self.end.is_none()
             && let Some(head) = Head::parse(block, self.position)
@@ -75,7 +76,7 @@ impl Search {
         self.best
     }
 
-    /// Takes the blocks of a journal up to position `to`.
+    /// Reads and pushes the journal's blocks up to position `to`.
     async fn read_to(&mut self, device: &dyn BlockDevice, map: &JournalMap, to: u32) -> Result<(), FsError> {
         let mut log = ReadAhead::new(device, map, self.position, to.saturating_sub(self.position));
         while let Some(chunk) = log.next().await {
@@ -104,7 +105,8 @@ pub async fn find(device: &dyn BlockDevice, map: &JournalMap) -> Result<Head, Fs
     Ok(head)
 }
 
-/// The groups that header `sequence` at `position` lists; all, if it has no list or was overwritten.
+/// The resource groups with orphans that header `sequence` at `position` lists; all, if it has no list or was
+/// overwritten.
 pub(crate) async fn orphan_groups(
     device: &dyn BlockDevice,
     map: &JournalMap,
@@ -116,21 +118,21 @@ pub(crate) async fn orphan_groups(
     Ok(header.and_then(|_| OrphanGroups::parse(&block)).unwrap_or_else(OrphanGroups::all))
 }
 
-/// Reads the journal from its first block on.
+/// Finds the head by a linear scan from block 0.
 async fn scan(device: &dyn BlockDevice, map: &JournalMap) -> Result<Option<Head>, FsError> {
     let mut search = Search::default();
     search.read_to(device, map, map.blocks()).await?;
     Ok(search.finish())
 }
 
-/// How much the shortcut reads, in blocks.
+/// How much the binary search reads, in blocks.
 #[derive(Debug, Clone, Copy)]
 struct Reach {
-    /// Parts up to this size are read as a whole: the journal's start, and the surroundings of the head.
+    /// Ranges up to this size are scanned linearly: the journal's start, and the surroundings of the head.
     whole: u32,
-    /// The first piece that is looked at for a header behind some position. If there is none, larger ones follow.
+    /// The size of the first read that looks for a header after a position. If it finds none, larger reads follow.
     probe: u32,
-    /// The largest one.
+    /// The size of the largest such read.
     probe_max: u32,
 }
 
@@ -141,7 +143,7 @@ impl Reach {
     }
 }
 
-/// The head, if it can be told without reading everything.
+/// Finds the head by binary search. `None` if the result cannot be trusted.
 async fn shortcut(device: &dyn BlockDevice, map: &JournalMap, reach: Reach) -> Result<Option<Head>, FsError> {
     let mut start = Search::default();
     start.read_to(device, map, reach.whole.min(map.blocks())).await?;
@@ -149,7 +151,7 @@ async fn shortcut(device: &dyn BlockDevice, map: &JournalMap, reach: Reach) -> R
     if start.end.is_some() {
         return Ok(Some(good));
     }
-    // The head is at `good` or behind it, and before `end`.
+    // The head is at or after `good`, and before `end`.
     let mut end = map.blocks();
     let mut before: Option<Head> = None;
     while end - good.header.blkno > reach.whole {
@@ -177,14 +179,14 @@ async fn shortcut(device: &dyn BlockDevice, map: &JournalMap, reach: Reach) -> R
     else {
         return Ok(None);
     };
-    // What ends this turn is of the turn before, and its numbers lead to the start of this one.
+    // The header after the head must belong to the previous pass, and its number must lead to the start of this pass.
     let sound = near.end.or(before).is_some_and(|before| {
         before.header.sequence < first.header.sequence && follows(map, before, first) && follows(map, before, head)
     });
     Ok(sound.then_some(head))
 }
 
-/// The first header from position `from` on and before `to`.
+/// The first header in the positions `from..to`.
 async fn first_header(
     device: &dyn BlockDevice,
     map: &JournalMap,
@@ -205,7 +207,8 @@ async fn first_header(
     Ok(None)
 }
 
-/// `later` can have been written after `earlier`, less than a turn behind it: there was a block for each number between.
+/// Whether `later` can have been written less than one pass after `earlier`: there is a block for each sequence number
+/// between them.
 fn follows(map: &JournalMap, earlier: Head, later: Head) -> bool {
     let numbers = later.header.sequence.checked_sub(earlier.header.sequence);
     let places = u64::from(map.distance(earlier.header.blkno, later.header.blkno));
@@ -285,11 +288,11 @@ mod tests {
         (device, JournalMap::with_any_size(0, InodeNo::FIRST, size, &extents).unwrap())
     }
 
-    /// A log as a writer makes it: the content of its blocks, where zero is no header.
+    /// Models a log as a writer leaves it: the sequence number in each block, or zero for a block that is no header.
     fn written(blocks: usize, formatted: bool, start: usize, flushes: &[usize]) -> Vec<u64> {
         let mut log = vec![0; blocks];
         if formatted {
-            // As mkfs leaves it: numbers rise from some place on, around the end.
+            // As mkfs leaves it: numbers rise from some position, and wrap at the end.
             for (step, at) in (0..blocks).enumerate() {
                 log[(start + at) % blocks] = 1 + step as u64;
             }
@@ -344,7 +347,7 @@ mod tests {
             prop_assert_eq!(found, scan);
         }
 
-        /// What stood there before, where a write was lost although the device had confirmed it.
+        /// Some blocks keep their previous content, because the device has lost writes that it had confirmed.
         #[test]
         fn the_shortcut_is_never_behind_on_a_device_that_lost_writes(
             blocks in 8_usize..300,
@@ -356,7 +359,7 @@ mod tests {
         ) {
             let start = start % blocks;
             let mut log = written(blocks, formatted, start, &flushes);
-            // What was there before the last flushes.
+            // The log before the last flushes.
             let old = written(blocks, formatted, start, &flushes[..flushes.len().saturating_sub(later)]);
             let (from, count) = (stale.0 % blocks, stale.1);
             let to = (from + count).min(blocks);

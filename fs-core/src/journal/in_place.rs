@@ -36,7 +36,8 @@ pub(crate) enum Checksum {
     Omit,
 }
 
-/// The header on the disk and the scope of the changes, if the log has no part in the inode's state.
+/// If the inode qualifies for a write in place, returns its dinode header on the disk and the scope of its changes. It
+/// must have no blocks in the log.
 fn candidate(state: &State, ino: InodeNo) -> Option<(RawDinode, Scope)> {
     let owner = owner_of(ino);
     let entry = state.running.pending.get(owner)?;
@@ -92,7 +93,7 @@ impl Journal {
         if self.dirty_blocks(ino, CONCURRENT_BLOCKS_MAX).is_none() {
             self.write_demoted_data(ino).await?;
         }
-        // A commit may take the dinode meanwhile. Its checkpoint must not overlap with these writes.
+        // A commit may log the dinode meanwhile. Its checkpoint must not overlap with these writes.
         let _turn = self.checkpointing.read().await;
         let Some((before, scope, image)) = self.seal_dinode(ino, checksum) else {
             return self.write_demoted_data(ino).await;
@@ -114,7 +115,8 @@ impl Journal {
             self.disk.write_expendable(ino.addr(), IoBuf::copied_from(&image)).await?;
         }
 
-        // Only now: a concurrent fsync has had to commit it.
+        // The dinode leaves the transaction only now that it is durable. Until here, a concurrent fsync had to commit
+        // it.
         let mut state = self.state.lock();
         if state.running.blocks.remove(&ino.addr()).is_some() {
             state.running.pending.remove(owner_of(ino));

@@ -7,7 +7,7 @@ use super::pending::owner_of;
 use crate::types::InodeNo;
 
 impl State {
-    /// A record of `blocks` and its header have just got their place at `start`.
+    /// Checks a record of `blocks` and its header, which have just been assigned the position `start`.
     pub(super) fn check_record(&self, map: &JournalMap, start: u32, blocks: usize) {
         let used = map.distance(self.tail, start) as usize;
         invariant!(used + blocks + 1 < map.blocks() as usize, "a log record overwrites the tail of the log");
@@ -19,7 +19,7 @@ impl State {
         invariant!(!self.clean || self.due.is_empty(), "a clean log header precedes the checkpoint");
     }
 
-    /// A commit has completed. The tail follows the counts of the transactions.
+    /// Checks, after a commit, the per-transaction counts from which the tail is computed.
     pub(super) fn check_counts(&self) {
         invariant!(
             self.flushed.iter().map(|flushed| flushed.remaining).sum::<usize>() == self.due.len(),
@@ -27,7 +27,7 @@ impl State {
         );
     }
 
-    /// A peer is about to get the glock `owner`, and must find its blocks in place.
+    /// Checks that the glock `owner` can be demoted: a peer must find all its blocks in place.
     pub(super) fn check_released(&self, owner: Owner) {
         invariant!(self.uncommitted(owner, |_| true) == 0, "glock {owner} is demoted with uncommitted changes");
         invariant!(self.replayable.of(owner).next().is_none(), "glock {owner} is demoted with blocks in the log");

@@ -1,20 +1,21 @@
-//! The running log of this node: operations join a transaction, a flush makes it durable, a checkpoint writes its
-//! blocks in place and moves the tail.
+//! The state of this node's journal. Operations join the running transaction, a log flush makes it durable, and a
+//! checkpoint writes its blocks in place and moves the tail.
 //!
-//! Laws
-//! * A block is written in place only after the header that commits its image is durable; and only that image, never
-//!   what a later transaction has made of it meanwhile. The one exception is a dinode with only new timestamps or a
+//! Invariants
+//! * A block is written in place only after the header that commits its image is durable. Only that image is written,
+//!   never a later transaction's version of the block. The one exception is a dinode with only new timestamps or a
 //!   larger size, which a demotion writes in steps that tolerate a torn sector.
-//! * Log space is used again only after a durable header has moved the tail past it.
-//! * A freed block is handed out again only when the transaction that freed it is durable, and no older write to it is
-//!   still under way.
-//! * Data is on disk before the transaction that makes it part of a file, be it by a pointer or by a size. With
-//!   `data=writeback` only what was in the file before, and moves: fsync has promised it.
-//! * One flush at a time, one checkpoint at a time, one writer of file data at a time: so no two writes of one block
-//!   are ever in flight together.
+//! * Log space is reused only after a durable header has moved the tail past it.
+//! * A freed block is allocated again only when the transaction that freed it is durable, and no older write to it is
+//!   in flight.
+//! * Data reaches the disk before the transaction that makes it part of a file, through a pointer or through the size.
+//!   With `data=writeback` this holds only for existing file content that moves, because fsync may have made it
+//!   durable.
+//! * One log flush, one checkpoint and one writer of a file's data run at a time, so two writes of one block are never
+//!   in flight together.
 //!
-//! Nobody has to call anything in the background for correctness: whoever needs room or durability makes it. Who needs
-//! room queues up, and who comes later does not overtake: so the first in the queue gets the whole log if need be.
+//! Correctness needs no background task: an operation that needs log space or durability does the work itself.
+//! Operations wait for log space in order of arrival, so the first can get the whole log if it needs that.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -48,20 +49,21 @@ use crate::types::{BlockAddr, InodeNo};
 
 /// Blocks of the log that stay free for headers.
 pub(super) const SLACK_BLOCKS: usize = 8;
-/// Blocks that one checkpoint writes at most before it lets others in.
+/// The number of blocks after which a checkpoint yields to other users of its lock.
 pub(super) const CHECKPOINT_BLOCKS_MAX: usize = 4096;
-/// The dirty blocks at which writeback begins, and the size of its largest batch.
+/// The number of dirty blocks at which writeback begins, and the size of its largest batch.
 pub(super) const DATA_BLOCKS_MAX: usize = 4096;
-/// The blocks at which a transaction is committed in the background, so that an fsync does not have to write them all.
+/// The number of blocks at which a transaction is committed in the background, so that an fsync does not have to write
+/// them all.
 const RUNNING_BLOCKS_MAX: usize = 1024;
 
-/// A block whose committed image has to be written in place.
+/// A committed image that awaits its checkpoint, with the number of the transaction that logged it.
 pub(super) struct Due {
     pub(super) image: BlockImage,
     pub(super) flush: u64,
 }
 
-/// A flush that is in the log and still has blocks to be written in place.
+/// A transaction in the log, of which `remaining` blocks await their checkpoint.
 pub(super) struct Flushed {
     pub(super) number: u64,
     pub(super) start: u32,
@@ -77,24 +79,24 @@ pub(super) struct State {
     /// Dirty file data; the content is in the cache.
     pub(super) dirty: HashMap<InodeNo, BTreeSet<BlockAddr>>,
     pub(super) dirty_count: usize,
-    /// Changes of the counters that are not in the statfs file.
+    /// This node's changes of the statfs counters that are not yet in the statfs file.
     pub(super) local: StatfsDelta,
     /// The same without the running transaction.
     pub(super) local_sealed: StatfsDelta,
     /// The groups with orphans as of the last sealed transaction.
     pub(super) orphans_sealed: OrphanGroups,
-    /// Where the next log block goes.
+    /// The position of the next log block.
     pub(super) next: u32,
     pub(super) sequence: u64,
     /// Tail of the last durable header: the log from here to `next` is in use.
     pub(super) tail: u32,
-    /// Everything from here on is in use once the next header is durable.
+    /// The tail that the next header will record.
     pub(super) tail_next: u32,
-    /// The log ends with a header that says clean.
+    /// Whether the last header marks the log clean.
     pub(super) clean: bool,
-    /// Operations in the queue for room.
+    /// The number of operations that wait for log space.
     pub(super) queued: usize,
-    /// Blocks that were freed for good, and wait to be discarded before they can be had again.
+    /// Durably freed blocks that must be discarded before they can be allocated again.
     pub(super) to_discard: Vec<BitRun>,
     /// Empty in single-node mode.
     pub(super) replayable: Replayable,
@@ -115,16 +117,16 @@ impl State {
     }
 }
 
-/// Where a journal was found to end.
+/// The state from which a mount continues a journal.
 #[derive(Debug, Clone, Copy)]
 pub struct Start {
     /// Position of the last header.
     pub head: u32,
     /// Its sequence number.
     pub sequence: u64,
-    /// Counters of this node that are not in the statfs file.
+    /// This node's changes of the statfs counters that are not yet in the statfs file.
     pub local: StatfsDelta,
-    /// Who writes from here on.
+    /// The node that the new headers name as their writer.
     pub writer: Writer,
 }
 
@@ -136,33 +138,33 @@ pub struct Journal {
     pub(super) env: Arc<dyn Env>,
     pub(super) map: JournalMap,
     pub(super) writer: Mutex<Writer>,
-    /// Others may want the locks of this node.
+    /// Whether peers may request this node's glocks.
     pub(super) is_shared: bool,
     pub(super) statfs_change: InodeNo,
     pub(super) quota_change: InodeNo,
     pub(super) state: Mutex<State>,
     pub(super) flushing: tokio::sync::Mutex<()>,
-    /// Shared by the demotions that write one dinode in place.
+    /// Held exclusively by a checkpoint, and shared by the demotions that write one dinode in place.
     pub(super) checkpointing: tokio::sync::RwLock<()>,
     pub(super) writing_data: DataTurns,
     /// One block of padding.
     pub(super) zeroes: BlockImage,
-    /// The queue of those who need room in the log.
+    /// Queues the operations that wait for log space.
     pub(super) room: tokio::sync::Mutex<()>,
     /// Number of the last transaction that is durable.
     pub(super) durable: AtomicU64,
     /// Held by the demotion that writes blocks in place and revokes them.
     pub(super) handing_over: tokio::sync::Mutex<()>,
-    /// Counts completed writes of file data, and how many of them a flush of the device has covered.
+    /// The number of completed writes of file data, and how many of them a device flush has covered.
     pub(super) data_written: AtomicU64,
     pub(super) data_flushed: AtomicU64,
-    /// Freed blocks are discarded.
+    /// Whether freed blocks are discarded.
     pub(super) discards: AtomicBool,
     /// See [`Journal::leave_orphans`].
     pub(super) leaves_orphans: AtomicBool,
-    /// Held by whoever discards.
+    /// Held while blocks are discarded.
     pub(super) discarding: tokio::sync::Mutex<()>,
-    /// Rung when [`Journal::work_ahead`] has something to do.
+    /// Signalled when [`Journal::work_ahead`] has something to do.
     pub pressure: tokio::sync::Notify,
     /// Signalled after a commit, and when the last dirty data of an inode has been written.
     pub(crate) written: tokio::sync::Notify,
@@ -172,7 +174,7 @@ pub struct Journal {
     pub(crate) activity: Activity,
 }
 
-/// System files of this node that the log speaks of.
+/// The per-node system files that log headers refer to.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeFiles {
     /// The node's statfs_change dinode; it is pinned in the cache.
@@ -263,20 +265,20 @@ impl Journal {
         self.map.blocks()
     }
 
-    /// Counters of this node that are not in the statfs file.
+    /// This node's changes of the statfs counters that are not yet in the statfs file.
     #[must_use]
     pub fn local(&self) -> StatfsDelta {
         self.state.lock().local
     }
 
-    /// Blocks were freed by transactions that are not durable yet: a flush would make them available.
+    /// Whether there may be freed blocks that become available only after a log flush or a discard.
     #[must_use]
     pub fn has_pending_frees(&self) -> bool {
         let state = self.state.lock();
         !state.running.freed.is_empty() || state.sealed.is_some() || !state.to_discard.is_empty()
     }
 
-    /// File data of `ino` at `addr` is newer in memory than on the disk.
+    /// Whether the file data of `ino` at `addr` is dirty.
     #[must_use]
     pub fn is_unwritten(&self, ino: InodeNo, addr: BlockAddr) -> bool {
         self.has_unwritten(ino, addr, 1)
@@ -292,7 +294,7 @@ impl Journal {
         self.map.distance(state.tail, state.next) > self.map.blocks() / 2
     }
 
-    /// Work that can be done ahead of need: writes file data and checkpoints while much is dirty, and discards.
+    /// Does the background work whose threshold is reached: writes back file data, commits, checkpoints and discards.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -312,18 +314,19 @@ impl Journal {
         Ok(())
     }
 
-    /// The last header says clean, and shall be followed by one that says so once more when the journal is closed.
+    /// Makes the next [`Journal::close`] write a clean header even if the last header is clean already. This call
+    /// writes nothing.
     pub fn write_clean_header(&self) {
         self.state.lock().clean = false;
     }
 
-    /// Whether inodes without names are left: then the last header says what that of a recovered journal does, and who mounts next looks for
-    /// them.
+    /// Sets whether this node leaves orphans. Its clean headers then carry the `RECOVERY` flag, like that of a replayed
+    /// journal, which makes peers and the next mount scan for orphans.
     pub fn leave_orphans(&self, are_left: bool) {
         self.leaves_orphans.store(are_left, Ordering::Relaxed);
     }
 
-    /// Says on the disk that inodes without names are left, whatever becomes of this node.
+    /// Writes a header now that records that this node has orphans, so that they are found even if it fails.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -333,7 +336,7 @@ impl Journal {
         self.write_log(Header::Clean, 0).await
     }
 
-    /// Everything in its place, and a header that says so.
+    /// Writes everything in place, and then a header that marks the journal clean.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -351,7 +354,7 @@ impl Journal {
     }
 }
 
-/// One block less of flush `number` has to be written in place.
+/// Records that one block fewer of transaction `number` awaits its checkpoint.
 pub(super) fn less_remaining(flushed: &mut VecDeque<Flushed>, number: u64) {
     if let Ok(index) = flushed.binary_search_by_key(&number, |flushed| flushed.number)
         && let Some(flushed) = flushed.get_mut(index)

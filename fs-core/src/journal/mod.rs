@@ -1,4 +1,5 @@
-//! The journal of one node: what changes together reaches the disk together.
+//! The journal of one node, which makes each transaction reach the disk atomically. `log` has the rules of logging, and
+//! `recover` those of replay.
 
 mod activity;
 pub mod chain;

@@ -1,4 +1,4 @@
-//! File data that goes to the device without becoming dirty first.
+//! Writes file data directly to the device, without making it dirty in the cache first.
 
 use std::sync::atomic::Ordering;
 
@@ -24,7 +24,7 @@ impl Journal {
     ) -> Result<(), FsError> {
         let count = data.len() / self.block_size().bytes();
         self.disk.write(addr, data, durability).await?;
-        // Afterwards, because a prefetch may have read the old content meanwhile.
+        // Invalidate after the write, because a prefetch may have read the old content meanwhile.
         (addr.0..).take(count).for_each(|block| self.cache.forget(BlockAddr(block)));
         self.data_written.fetch_add(1, Ordering::AcqRel);
         Ok(())

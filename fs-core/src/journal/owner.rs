@@ -1,13 +1,14 @@
-//! Which lock a logged block belongs to, so that recovery knows which locks a dead node's journal concerns.
+//! Identifies the glock that protects a logged block, so that recovery knows which locks must wait for the replay of a
+//! failed node's journal.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::types::BlockAddr;
 
-/// A lock, as log descriptors name it: the lock's type in the top byte, its number in the 56 bits below.
+/// A glock as log descriptors encode it: its type in the top byte, and its number in the 56 bits below.
 ///
-/// Zero means "not known", which no type is. Numbers are block numbers, which the format keeps below 2⁵⁶.
+/// Zero, which is no valid type, means unknown. Numbers are block numbers, which the format keeps below 2⁵⁶.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner(u64);
 
@@ -28,7 +29,7 @@ impl OwnerKind {
 }
 
 impl Owner {
-    /// The lock is not known: whoever recovers the block has to assume every lock.
+    /// An unknown glock. Recovery must then assume that the log affects every glock.
     pub const UNKNOWN: Self = Self(0);
 
     /// The quota file, which has a lock of its own.
@@ -43,13 +44,13 @@ impl Owner {
         Self((kind.0 as u64) << NUMBER_BITS | number.0)
     }
 
-    /// As a descriptor has it. Of a type that this version does not know as well: it is compared, not understood.
+    /// Decodes a descriptor's value. A type that this version does not know is kept, since owners are only compared.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
         if bits >> NUMBER_BITS == 0 { Self::UNKNOWN } else { Self(bits) }
     }
 
-    /// As it stands in a descriptor.
+    /// The value in a descriptor.
     #[must_use]
     pub const fn bits(self) -> u64 {
         self.0
@@ -74,21 +75,21 @@ impl fmt::Display for Owner {
     }
 }
 
-/// The locks that a log concerns.
+/// The glocks whose blocks a log contains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Owners {
-    /// No others than these.
+    /// Exactly these glocks.
     These(BTreeSet<Owner>),
-    /// Any lock may be concerned: the log does not say, or names too many.
+    /// Possibly any glock: the log does not name them all, or names too many.
     All,
 }
 
-/// Most locks that are listed one by one. Whoever gets more treats them like all: a list is only worth its memory
-/// while it leaves most locks of a volume out.
+/// The most glocks that are listed individually; more count as all. A list is worth its memory only while it excludes
+/// most glocks of a volume.
 pub const OWNERS_MAX: usize = 1 << 16;
 
 impl Owners {
-    /// Adds one; an unknown one, or one too many, makes it [`Self::All`].
+    /// Adds `owner`. An unknown owner, or one too many, turns the set into [`Self::All`].
     pub fn insert(&mut self, owner: Owner) {
         if let Self::These(owners) = self {
             owners.insert(owner);
@@ -98,7 +99,7 @@ impl Owners {
         }
     }
 
-    /// `owner`'s lock may be concerned.
+    /// Whether the log may contain blocks of `owner`.
     #[must_use]
     pub fn concerns(&self, owner: Owner) -> bool {
         match self {

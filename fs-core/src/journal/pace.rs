@@ -12,13 +12,13 @@ const BATCH_TIME: Duration = Duration::from_millis(16);
 /// A batch takes at least as long as this many single writes, so that a distant disk stays busy.
 const BATCH_LATENCIES: u32 = 8;
 pub(super) const BATCH_BLOCKS_MIN: usize = 256;
-/// The backlog in batches, unless another file was synced within [`SYNCING_FOR`]. Then it is less than one.
+/// The backlog limit in batches. If another file was synced within [`SYNCING_FOR`], the limit is one batch.
 const BACKLOG_BATCHES: usize = 32;
 const SYNCING_FOR: Duration = Duration::from_secs(1);
 
 pub(super) struct Pace {
     pub(super) batch_blocks: usize,
-    /// The shortest write of a log header.
+    /// The shortest time that a write of a log header has taken.
     pub(super) latency: Option<Duration>,
     last_sync: Option<(InodeNo, Duration)>,
 }

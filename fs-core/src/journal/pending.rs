@@ -1,5 +1,5 @@
-//! What an uncommitted transaction has changed under each glock. fsync, fdatasync and demotion use it to decide
-//! whether they need a commit.
+//! Tracks the extent of an uncommitted transaction's changes under each glock. fsync, fdatasync and demotion use it to
+//! decide whether they need a commit.
 
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -25,7 +25,7 @@ pub(super) enum Scope {
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) scope: Scope,
-    /// Below [`Scope::Other`]: the dinode's header before the transaction.
+    /// For a scope below [`Scope::Other`], the dinode's header before the transaction.
     pub(super) before: Option<Box<RawDinode>>,
     /// fdatasync has left these timestamps uncommitted, so their loss is not an error.
     pub(super) is_waived: bool,

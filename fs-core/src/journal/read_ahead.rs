@@ -1,4 +1,4 @@
-//! Reads a part of a log from its start to its end, a few requests ahead of who looks at it.
+//! Reads a range of a log sequentially, with several requests in flight ahead of the consumer.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -27,7 +27,7 @@ pub(super) struct ReadAhead<'a> {
 }
 
 impl<'a> ReadAhead<'a> {
-    /// Of `count` blocks from `position` on, around the end of the journal if need be.
+    /// Reads `count` blocks from `position`, wrapping at the end of the journal.
     pub(super) fn new(device: &'a dyn BlockDevice, map: &'a JournalMap, position: u32, count: u32) -> Self {
         Self { device, map, position, left: count.min(map.blocks()), in_flight: FuturesOrdered::new() }
     }

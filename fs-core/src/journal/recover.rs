@@ -1,12 +1,12 @@
-//! Recovers a journal: brings what its log has committed to its place, and closes the log.
+//! Replays a journal: writes its committed blocks in place, and then marks it clean.
 //!
-//! Laws
-//! * Nothing is written before the whole log, from tail to head, has been found sound.
-//! * The log itself is not touched until all of it is in place and durable, so recovery may end anywhere and be begun
-//!   again, by this node or another one.
-//! * No block is written twice. When recovery returns, also with an error, no write of it is under way. Who drops it
-//!   half-way must not begin another one before the device is quiet.
-//! * The statfs files are not touched, except as blocks like any other.
+//! Invariants
+//! * Nothing is written before the whole log, from tail to head, has been validated.
+//! * The log itself is not changed until all its blocks are durable in place. A replay may therefore stop anywhere and
+//!   be restarted, by this node or another one.
+//! * No block is written twice. When a replay returns, even with an error, none of its writes is in flight. A caller
+//!   that drops it midway must not start another one before those writes have ended.
+//! * The statfs files get no special treatment; their blocks are replayed like any other.
 
 use block::device::{BlockDevice, Durability, IoBuf};
 use futures_util::StreamExt;
@@ -24,36 +24,37 @@ use crate::format::meta;
 use crate::format::orphan_groups::OrphanGroups;
 use crate::types::{BlockAddr, Timestamp};
 
-/// Most of the log that is in memory while it is copied.
+/// The most log content that is in memory during the copy.
 const BATCH_BYTES: u32 = 4 << 20;
-/// Writes in flight. They go to places all over the volume, where a disk gains by having a choice.
+/// The most writes in flight. They are scattered over the volume, so a disk gains by reordering them.
 const WRITES_MAX: usize = 32;
 
-/// A journal to be recovered, and what has to be known for it.
+/// A journal to replay, with the parameters of the replay.
 #[derive(Clone, Copy)]
 pub struct Recovery<'a> {
     /// The volume.
     pub device: &'a dyn BlockDevice,
-    /// The journal. Nobody else may write to it.
+    /// The journal. No other node may write to it.
     pub journal: &'a JournalMap,
-    /// Where its images may go.
+    /// The blocks to which its images may be written.
     pub bounds: Bounds,
-    /// The volume's checksums can be believed: images are checked against theirs, and the closing header is stamped.
+    /// Whether the volume's block checksums are trusted. Images are then verified, and the closing header is stamped as
+    /// written by lunfs.
     pub checksums_hold: bool,
     /// Journal of the node that recovers.
     pub writer_jid: u32,
-    /// For the closing header.
+    /// The time for the closing header.
     pub now: Timestamp,
 }
 
-/// A log that was found sound.
+/// A log that has been validated, with its replay plan.
 #[derive(Debug)]
 pub struct Log {
     head: Head,
     plan: Plan,
 }
 
-/// The result of copying a log.
+/// The result of a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replayed {
     /// Blocks written in place.
@@ -62,13 +63,14 @@ pub struct Replayed {
     pub revoked: u64,
     /// Images that a later one replaced.
     pub skipped: u64,
-    /// What the journal's node had not added to the statfs file yet.
+    /// The statfs changes that the journal's node had not yet added to the statfs file.
     pub local: StatfsDelta,
-    /// lunfs wrote the log. If not, another implementation changed blocks, and their checksums are not true.
+    /// Whether lunfs wrote the log. Otherwise another implementation has changed blocks without updating their
+    /// checksums.
     pub stamped: bool,
     /// Sequence number of the closing header.
     pub sequence: u64,
-    /// Where the closing header is: the log goes on behind it.
+    /// The position of the closing header, after which the log continues.
     pub position: u32,
 }
 
@@ -79,13 +81,13 @@ impl Log {
         &self.head
     }
 
-    /// The locks that cover what has to be copied.
+    /// The glocks that protect the blocks to be replayed.
     #[must_use]
     pub const fn owners(&self) -> &Owners {
         &self.plan.owners
     }
 
-    /// What has to be copied.
+    /// The images to be replayed.
     #[must_use]
     pub const fn plan(&self) -> &Plan {
         &self.plan
@@ -93,8 +95,7 @@ impl Log {
 }
 
 impl Recovery<'_> {
-    /// Finds out what has to be done for a journal that was found to end at `head`, which is not clean, and changes
-    /// nothing.
+    /// Validates the log that ends at `head`, which is not clean, and plans its replay. It writes nothing.
     ///
     /// # Errors
     /// `JournalChain`, `JournalTarget`, `Device`.
@@ -119,14 +120,14 @@ impl Recovery<'_> {
         Ok(Log { head, plan: replay.finish() })
     }
 
-    /// Does what [`Self::inspect`] found, and closes the journal.
+    /// Carries out the plan of [`Self::inspect`], and marks the journal clean.
     ///
     /// # Errors
-    /// `Device`. The journal is as dirty as before, unless its closing header had been written.
+    /// `Device`. The journal stays dirty, unless its closing header had been written.
     pub async fn apply(&self, log: &Log) -> Result<Replayed, FsError> {
         let Log { head, plan } = log;
-        // The log was read, which does not mean that it would survive a power cut: its images must not be in place by
-        // halves with nothing to complete them from.
+        // The log may have been read from the device's volatile cache. Make it durable first, or a power cut could
+        // leave a partial replay and no log to complete it from.
         self.device.flush().await?;
         let header = self.close(head);
         let orphans =
@@ -181,7 +182,7 @@ impl Recovery<'_> {
             jid: self.writer_jid,
             sequence: head.header.sequence.wrapping_add(1),
             flags: flags::UNMOUNT | flags::RECOVERY,
-            // As the kernel's recovery leaves it. A clean header's tail is not looked at.
+            // As kernel GFS2's recovery leaves it. The tail of a clean header is ignored.
             tail: 0,
             blkno,
             addr: self.journal.addr(blkno).unwrap_or_default().0,
@@ -189,7 +190,7 @@ impl Recovery<'_> {
             jinode: self.journal.inode().get(),
             statfs_addr: 0,
             quota_addr: 0,
-            // The caller has it from now on.
+            // The caller takes over these changes, through `Replayed::local`.
             local: StatfsDelta::default(),
         }
     }
@@ -227,7 +228,7 @@ impl Recovery<'_> {
             }
             writes.push(self.device.write(home.0 << size.shift(), data, Durability::Cached));
         }
-        // After an error as well: a repeated recovery must not meet a write of this one.
+        // Wait even after an error, so that no write of this replay overlaps with a repeated one.
         while let Some(done) = writes.next().await {
             result = result.and(done.map(drop));
         }

@@ -1,4 +1,5 @@
-//! Logs made by the encoder and replayed, compared with a second implementation of the rule for revokes.
+//! Replays logs that the encoder has made, and compares the result with a second implementation of the rule for
+//! revokes.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use crate::journal::head;
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::journal::test_volume::{Flush, JOURNAL_BLOCKS, VOLUME_BLOCKS, Volume};
 
-/// As a mount does it. `None`: the journal was closed properly.
+/// Replays the journal as a mount does. `None` if it was clean.
 async fn recover(recovery: Recovery<'_>) -> Result<Option<Replayed>, FsError> {
     let head = head::find(recovery.device, recovery.journal).await?;
     if head.header.is_clean() {
@@ -35,7 +36,7 @@ fn block_sizes() -> impl Iterator<Item = BlockSize> {
     [512, 1024, 2048, 4096].into_iter().filter_map(BlockSize::new)
 }
 
-/// Three flushes with everything in them: duplicates, escapes, revokes before, between and behind images.
+/// Three flushes that cover all cases: duplicates, escapes, and revokes before, between and after images.
 fn mixture() -> [Flush; 3] {
     [
         Flush { metadata: vec![3, 1, 2], jdata: vec![(10, true), (11, false)], revokes: vec![7] },
@@ -77,7 +78,7 @@ async fn an_unfinished_flush_contributes_nothing() {
     let (position, images, revokes) = (volume.position, volume.images.clone(), volume.revokes.clone());
     let torn = Flush { metadata: vec![1, 2, 3, 90], jdata: vec![], revokes: vec![9] };
     assert!(volume.flush(&torn).await);
-    // Its header got only half-way.
+    // Tear its header.
     let mut half = vec![0x77; 512];
     half[..256].fill(0);
     meta::start(&mut half, BlockKind::LOG_HEADER);
@@ -134,7 +135,7 @@ async fn a_damaged_log_is_named_and_nothing_is_written() {
                 assert_eq!((named, Some(addr)), (position, volume.map.addr(position)));
                 assert_eq!(volume.bytes().await, before);
             }
-            // Journaled data may be anything, so damage to it cannot be seen.
+            // Journaled data can have any content, so its corruption is undetectable.
             other => assert!(is_jdata, "block {damaged}: {other:?}"),
         }
     }
@@ -151,7 +152,7 @@ async fn an_image_must_not_go_onto_the_superblock_out_of_the_volume_or_into_the_
         let before = volume.bytes().await;
         let mut recovery = volume.recovery();
         if (100..199).contains(&target) {
-            // Nothing but the journal's own blocks forbids these.
+            // These targets are invalid only because they lie in the journal.
             recovery.bounds.first = BlockAddr(1);
         }
         let error = recover(recovery).await.unwrap_err();
@@ -190,7 +191,7 @@ async fn an_image_with_a_wrong_checksum_is_damage_where_checksums_hold() {
     assert!(!head::find(&*volume.device, &volume.map).await.unwrap().header.stamped);
 }
 
-/// The device as a node sees it that must not write.
+/// A read-only view of the device, which panics on any write.
 struct ReadOnlyView(Arc<FaultyDevice>);
 
 impl BlockDevice for ReadOnlyView {
@@ -239,13 +240,13 @@ async fn a_header_of_an_earlier_turn_inside_the_log_is_damage() {
     let second = volume.starts[1] - 1;
     volume.sequence = 3;
     volume.header(second, second, flags::FLUSH_NORMAL).await;
-    // The search would already end there, so the walk is tried by itself.
+    // The search for the head would already end there, so test the walk alone.
     let head =
         Head::parse(&volume.map.read(&*volume.device, volume.position - 1, 1).await.unwrap(), volume.position - 1);
     let mut chain = Chain::new(&volume.map, head.unwrap(), volume.recovery().bounds, false).unwrap();
     let log = volume.map.read(&*volume.device, 10, chain.length()).await.unwrap();
     let error = log.chunks_exact(512).find_map(|block| chain.push(block, &mut vec![]).err());
-    // The first header may have any number; the one behind it has to follow.
+    // The first header may have any sequence number; the next one must follow it.
     let third = volume.starts[2] - 1;
     assert!(matches!(
         error,
@@ -296,7 +297,7 @@ proptest! {
         });
     }
 
-    /// Blocks that look like log blocks, but with any numbers in them.
+    /// Blocks that look like log blocks, but contain arbitrary numbers.
     #[test]
     fn garbage_neither_panics_nor_loops(
         position in 0..JOURNAL_BLOCKS,
@@ -314,7 +315,7 @@ proptest! {
                     0 => value,
                     1 => value % 70,
                     2 => 300 + value % 3,
-                    // A descriptor or header that is sound but for its numbers.
+                    // A descriptor that is valid except for its numbers.
                     _ => {
                         log::write_descriptor(&mut block, 1, log::DescriptorKind(300 + small % 4), value % 9, value % 8);
                         210 + small

@@ -1,11 +1,11 @@
-//! Decides what of a log goes to its place. Pure: it is given records in the order of the log, and yields a plan.
+//! Decides which images of a log are replayed. It does no I/O: it takes the records in log order, and yields a plan.
 //!
-//! Law
-//! * The last image of a block wins, unless a revoke of that block comes behind it. Nothing else decides: neither what
-//!   stands in place, nor a version in the image.
+//! Invariant
+//! * The last image of a block wins, unless a revoke of that block follows it. Neither the block's content in place nor
+//!   a version in the image matters.
 //!
-//! A revoke voids all images before it and none behind it, so one pass suffices, and what it has to remember is at most
-//! one entry for each image, which itself takes a block of the log.
+//! A revoke voids all earlier images and no later one, so one pass suffices. It needs at most one entry for each image,
+//! which itself takes a block of the log.
 
 use std::collections::BTreeMap;
 
@@ -15,57 +15,57 @@ use crate::types::BlockAddr;
 /// An image in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Image {
-    /// Where in the log it is, in blocks from the tail.
+    /// Its position, in blocks from the tail.
     pub at: u32,
-    /// The magic number was taken out of its first bytes, and has to be put back.
+    /// The magic number in its first bytes was zeroed, and replay must restore it.
     pub escaped: bool,
-    /// The lock that covers the block, as the descriptor says.
+    /// The glock that protects the block, according to the descriptor.
     pub owner: Owner,
 }
 
-/// What a log says, in its order.
+/// One item of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Record {
-    /// The block `home` was changed to this.
+    /// A new image of the block `home`.
     Logged {
-        /// Where the image belongs.
+        /// The block's address in the filesystem.
         home: BlockAddr,
         /// The image.
         image: Image,
     },
-    /// Images of the block `home` before this are void.
+    /// Earlier images of the block `home` are void.
     Revoked {
-        /// The block.
+        /// The block's address in the filesystem.
         home: BlockAddr,
     },
-    /// All before this is committed.
+    /// A header, which commits all earlier records.
     Committed {
-        /// The owners of the images since the last commit can be believed.
+        /// Whether the owners of the images since the previous header can be trusted.
         owners_named: bool,
     },
 }
 
-/// The decision, as far as the log was seen.
+/// Builds a [`Plan`] from the records of a log.
 #[derive(Debug, Default)]
 pub struct Replay {
     latest: BTreeMap<BlockAddr, Image>,
     revoked: u64,
     skipped: u64,
-    /// Images since the last commit.
+    /// Whether there are images since the last header.
     uncommitted: bool,
     owners: Owners,
 }
 
-/// What has to be copied home.
+/// The images that a replay must write in place.
 #[derive(Debug)]
 pub struct Plan {
-    /// Where each image belongs, and which it is. By position in the log; no home is twice here.
+    /// Each image with its target address, sorted by position in the log. No address occurs twice.
     pub images: Vec<(BlockAddr, Image)>,
     /// Images that a revoke voided.
     pub revoked: u64,
     /// Images that a later one replaces.
     pub skipped: u64,
-    /// The locks that cover what is copied.
+    /// The glocks that protect these blocks.
     pub owners: Owners,
 }
 
@@ -93,8 +93,7 @@ impl Replay {
         }
     }
 
-    /// The decision about all that was taken. The last record has to be a commit: what none commits is not to be
-    /// given to this.
+    /// Returns the plan. The last record must have been `Committed`; the caller must not push uncommitted records.
     #[must_use]
     pub fn finish(self) -> Plan {
         let mut owners = self.owners;

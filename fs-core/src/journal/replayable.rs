@@ -1,4 +1,4 @@
-//! The blocks that a recovery of this journal would write, by glock. A demotion must leave none of its own.
+//! Tracks, by glock, the blocks that a replay of this journal would write. A glock must have none when it is demoted.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! sync, fsync and fdatasync: the data and the commit that each needs.
+//! Implements sync, fsync and fdatasync: writes the data and commits the transaction that each needs.
 
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,8 @@ use crate::error::FsError;
 use crate::types::InodeNo;
 use crate::types::fast::HashMap;
 
-/// More data would hold up the other users of the log.
+/// The most dirty blocks that an fsync writes as ordered data of its commit. More would delay the other users of the
+/// log.
 const ORDERED_BLOCKS_MAX: usize = 64;
 
 /// The syncs of the whole node, which are numbered from 1.
@@ -17,7 +18,8 @@ pub(super) struct Syncs {
     pub(super) begun: u64,
     /// The highest number of one that has succeeded.
     pub(super) done: u64,
-    /// The inodes that may describe changes which are not durable, each with the last sync that does not cover those.
+    /// The inodes marked as shared memory, whose content may refer to changes that are not durable. Each has the number
+    /// of the last sync that does not cover those changes.
     pub(super) shared_memory: HashMap<InodeNo, u64>,
 }
 
@@ -48,7 +50,7 @@ impl Journal {
         syncs.shared_memory.insert(ino, syncs.begun);
     }
 
-    /// Makes durable the changes that `ino` may describe, if it is shared memory.
+    /// Syncs the whole node if `ino` is marked as shared memory, because its content may refer to any earlier change.
     pub(crate) async fn sync_described(&self, ino: InodeNo) -> Result<(), FsError> {
         let is_marked = self.state.lock().syncs.shared_memory.contains_key(&ino);
         if is_marked { Box::pin(self.sync()).await } else { Ok(()) }
@@ -68,8 +70,8 @@ impl Journal {
         self.sync_from(ino, Scope::Size).await
     }
 
-    /// If the sync needs the running transaction and the inode has little dirty data, the commit writes that data beside
-    /// its log blocks. Returns the transaction's number.
+    /// If the sync needs the running transaction and the inode has little dirty data, makes that data ordered, so that
+    /// the commit writes it concurrently with its log blocks. Returns the transaction's number.
     fn order_data(&self, ino: InodeNo, scope: Scope) -> Option<u64> {
         let state = &mut *self.state.lock();
         state.running.pending.get(owner_of(ino)).filter(|entry| entry.scope >= scope)?;
@@ -87,7 +89,8 @@ impl Journal {
         {
             self.join_group(number).await;
             self.flush(number).await?;
-            // Unless a demotion has emptied the transaction. Going on would also commit the changes made meanwhile.
+            // The sync is complete, unless a demotion has emptied the transaction. Continuing would also commit the
+            // changes made meanwhile.
             if self.durable.load(Ordering::Acquire) >= number {
                 return self.flush_data().await;
             }

@@ -1,5 +1,5 @@
-//! A small volume in memory whose log is made by the encoder, and a second implementation of the rule for revokes: two
-//! passes over the positions of the log, as the format's description has it.
+//! A small in-memory volume for replay tests, whose log the encoder makes. It has a second implementation of the rule
+//! for revokes: two passes over the positions of the log, as the format describes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,22 +23,22 @@ pub(super) const VOLUME_BLOCKS: u64 = 400;
 pub(super) const JOURNAL_BLOCKS: u32 = 64;
 pub(super) const BOUNDS: Bounds = Bounds { first: BlockAddr(200), end: BlockAddr(VOLUME_BLOCKS) };
 
-/// What one flush commits: numbers of blocks, counted from `BOUNDS.first`.
+/// The content of one log flush, as block numbers counted from `BOUNDS.first`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flush {
     pub(super) metadata: Vec<u64>,
-    /// The flag: begins with the magic number.
+    /// The flag says whether the block begins with the magic number.
     pub(super) jdata: Vec<(u64, bool)>,
     pub(super) revokes: Vec<u64>,
 }
 
-/// A volume with a journal in three parts, and what is known about its log.
+/// A volume with a journal in three extents, and a record of its log's content.
 pub(super) struct Volume {
     pub(super) device: Arc<FaultyDevice>,
     pub(super) map: JournalMap,
     pub(super) sequence: u64,
     pub(super) position: u32,
-    /// Position, home and content of each image; position and number of each revoke.
+    /// The position, address and content of each image; the position and address of each revoke.
     pub(super) images: Vec<(u32, BlockAddr, BlockImage)>,
     pub(super) revokes: Vec<(u32, BlockAddr)>,
     pub(super) starts: Vec<u32>,
@@ -46,7 +46,7 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    /// Its log starts at block `position`; the rest of the journal is as a new one.
+    /// Creates a volume whose log starts at block `position`. The rest of the journal is as mkfs leaves it.
     pub(super) async fn new(block_size: BlockSize, position: u32) -> Self {
         let extents = [(0, 100, 20), (20, 60, 30), (50, 140, 14)].map(|(position, addr, count)| Extent {
             position,
@@ -100,7 +100,7 @@ impl Volume {
         (start..start + self.size().bytes()).map(|byte| u8::try_from(byte % 256).unwrap() | 1).collect()
     }
 
-    /// Writes a flush behind the last one, if it fits; its header names the oldest flush as the tail.
+    /// Appends a log flush if it fits. Its header names the oldest flush as the tail.
     pub(super) async fn flush(&mut self, flush: &Flush) -> bool {
         let home = |number: &u64| BlockAddr(BOUNDS.first.0 + number);
         let salt = self.starts.len();
@@ -126,7 +126,7 @@ impl Volume {
         self.starts.push(self.position);
         let by_home: BTreeMap<BlockAddr, BlockImage> =
             metadata.iter().chain(&jdata).map(|image| (image.addr, Arc::clone(&image.image))).collect();
-        // Where things went is read off the blocks, not asked of the encoder.
+        // Take the positions from the encoded blocks, independently of the encoder.
         let mut announced: Vec<BlockAddr> = vec![];
         let mut revokes_left = 0;
         for block in out.chunks_exact(self.size().bytes()) {
@@ -164,7 +164,7 @@ impl Volume {
         true
     }
 
-    /// What has to be in place: the rule by positions.
+    /// The blocks that a replay must have written, computed from the positions of images and revokes.
     pub(super) fn expected(&self) -> BTreeMap<BlockAddr, BlockImage> {
         let tail = self.starts.first().copied().unwrap_or(self.position);
         let revoked: BTreeMap<BlockAddr, u32> = self.revokes.iter().map(|(at, home)| (*home, *at)).collect();

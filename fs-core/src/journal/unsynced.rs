@@ -1,4 +1,4 @@
-//! Which changes of an inode exist only in memory.
+//! Reports which changes of an inode exist only in memory.
 
 use std::sync::atomic::Ordering;
 
@@ -15,7 +15,8 @@ pub struct Unsynced {
     /// The same, for changes of more than timestamps.
     #[doc(hidden)]
     pub content: u64,
-    /// File data has not been written, or may describe changes that have not, or the node has withdrawn and cannot tell.
+    /// The inode has dirty data, or is shared memory that may refer to unwritten changes, or the node has withdrawn and
+    /// the answer is unknown.
     pub has_data: bool,
     /// The last transaction that is committed.
     pub durable: u64,

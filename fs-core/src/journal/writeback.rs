@@ -1,4 +1,4 @@
-//! Writing file data, which goes to its place without passing through the log.
+//! Writes back dirty file data, which goes in place without passing through the log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use crate::blocks::BlockImage;
 use crate::error::FsError;
 use crate::types::{BlockAddr, InodeNo};
 
-/// Turns are taken by groups of inodes.
+/// The number of mutexes to which inodes are mapped.
 const GROUPS: usize = 16;
 
-/// Who writes file data has its turn, so that no two writers have different contents of one block under way.
+/// The locks for writing file data, so that two writes of one block with different content are never in flight
+/// together.
 #[derive(Debug, Default)]
 pub(super) struct DataTurns {
     all: RwLock<()>,
@@ -49,8 +50,8 @@ impl Batch {
 }
 
 impl State {
-    /// The files that fill a whole turn of writeback by themselves. Their data is dropped once it is written, so that
-    /// it does not evict the metadata, and the next writes reuse its memory.
+    /// The files that alone fill the largest writeback batch. Their data is dropped from the cache once it is written,
+    /// so that it does not evict the metadata, and the next writes reuse its memory.
     fn streams(&self) -> Vec<InodeNo> {
         if self.dirty_count < DATA_BLOCKS_MAX {
             return Vec::new();
@@ -60,7 +61,7 @@ impl State {
 }
 
 impl Journal {
-    /// The device has the data of an inode on return, and may lose it with its power.
+    /// Writes the dirty data of an inode to the device, without a flush. A power cut may still lose it.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -68,8 +69,7 @@ impl Journal {
         self.write_data(Some(ino)).await
     }
 
-    /// Writes the data of one inode, or of all, that is dirty now to its place. It is durable after
-    /// [`Journal::flush_data`].
+    /// Writes the currently dirty data of one inode, or of all. It is durable after [`Journal::flush_data`].
     pub(super) async fn write_data(&self, only: Option<InodeNo>) -> Result<(), FsError> {
         let streams: Vec<InodeNo>;
         let mut todo: Vec<(BlockAddr, InodeNo)> = {
@@ -91,7 +91,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Follows a buffered write to `ino`. If the backlog would hold up other programs, the writer reduces it.
+    /// Called after a buffered write to `ino`. If the backlog would delay other programs, the writer reduces it by one
+    /// batch.
     pub(crate) async fn throttle(&self, ino: InodeNo) -> Result<(), FsError> {
         if let Some(todo) = self.excess(ino) {
             Box::pin(self.write_first(&todo, None, &[ino])).await?;
@@ -143,7 +144,8 @@ impl Journal {
     }
 
     /// Adds a dirty block. New dinodes separate the data of small files, so a gap of blocks that an uncommitted
-    /// transaction has `allocated` is padded with zeroes. The caller's turn keeps that transaction from committing.
+    /// transaction has `allocated` is padded with zeroes. The caller holds the data write lock, which keeps that
+    /// transaction from committing.
     pub(super) fn add_to_batch(
         &self,
         batch: &mut Batch,
@@ -163,13 +165,13 @@ impl Journal {
         batch.owners.push(Some(ino));
     }
 
-    /// The blocks that have not changed meanwhile are clean on return.
+    /// Writes `batch`, and marks those of its blocks clean that have not changed meanwhile.
     pub(super) async fn write_batch(&self, batch: &Batch) -> Result<(), FsError> {
         if batch.blocks.is_empty() {
             return Ok(());
         }
         self.disk.write_sorted(&batch.blocks).await?;
-        // First of all: who finds a block clean has to know that a flush may be due for it.
+        // Count the write first: a sync that finds a block clean must see that it may still need a device flush.
         self.data_written.fetch_add(1, Ordering::AcqRel);
         let mut state = self.state.lock();
         for (addr, written, ino) in batch.data() {

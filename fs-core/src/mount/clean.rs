@@ -12,16 +12,16 @@ use crate::quota;
 use crate::stage::Stage;
 use crate::volume::Volume;
 
-/// How long who unmounts waits for each lock of what others can do as well.
+/// How long to wait for each lock in a step that a peer or the next mount can do as well.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
 /// How long an unmount waits for peers to release an orphan. If they unmount too, no node would try again, so a slow
 /// reply must not count as a use.
 const LAST_FORGET_MAX: Duration = Duration::from_secs(1);
 
-/// Leaves a clean volume behind, as far as nodes that are gone, and not recovered, are not in the way. No operation runs any more.
+/// Leaves the volume clean, skipping the steps that an unrecovered failed node blocks. All operations must have ended.
 ///
 /// # Errors
-/// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then.
+/// Device errors, `Corrupt`, `Withdrawn`. The journal then stays dirty.
 pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
     volume.disk.health.check()?;
     if volume.options.read_only {
@@ -41,18 +41,19 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
     settle_within(volume, LAST_FORGET_MAX).await
 }
 
-/// Everything on disk and the journal clean. No operation runs meanwhile.
+/// Writes everything in place and marks the journal clean. No operation may run meanwhile.
 ///
 /// # Errors
-/// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then.
+/// Device errors, `Corrupt`, `Withdrawn`. The journal then stays dirty.
 pub async fn settle(volume: &Volume) -> Result<(), FsError> {
     settle_within(volume, FORGET_MAX).await
 }
 
-/// `patience` applies to the last attempt to free the orphans that peers may use.
+/// `orphan_timeout` applies to the last attempt to free the orphans that peers may use.
 async fn settle_within(volume: &Volume, patience: Duration) -> Result<(), FsError> {
     let freed = async {
-        // Whoever still uses one of them frees it. Those who do not are asked by the first look, and have let go by the next one.
+        // One attempt makes the peers drop their unused references, so the next one can succeed. An orphan that a peer
+        // really uses is left to a later scan.
         let mut vain = 0;
         while vain < 2 {
             volume.refs.look_elsewhere();
@@ -66,9 +67,10 @@ async fn settle_within(volume: &Volume, patience: Duration) -> Result<(), FsErro
     }
     let is_given_up = patiently(&volume.env, SETTLE_MAX, freed).await?.is_none();
     let is_searched = volume.survey_due.try_lock().is_ok_and(|due| due.is_none());
-    // Also for whoever mounts a copy of this volume.
+    // A mount of a copy of this volume needs the flag too.
     volume.journal.leave_orphans(is_given_up || !is_searched || volume.refs.has_unlinked());
-    // What has been made read-only meanwhile is settled already. The node's own files keep what is not added to those of all.
+    // A remount to read-only has done this already. Changes that do not reach the quota file stay in this node's
+    // `quota_change` file.
     if !volume.is_read_only() {
         unless_unreadable(patiently(&volume.env, SETTLE_MAX, quota::sync(volume)).await)?;
         if let Err(error) = patiently(&volume.env, SETTLE_MAX, maintenance::correct_format(volume)).await {

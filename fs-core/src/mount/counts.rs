@@ -1,4 +1,4 @@
-//! How much of the volume is in use: the statfs file, and what nodes have not added to it yet.
+//! Maintains the statfs counters: the shared statfs file, and each node's changes that are not yet added to it.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use crate::stage::Stage;
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
-/// How long who asks for free space waits for other nodes.
+/// How long a query of the free space waits for the glock of the statfs file.
 const GLANCE_MAX: Duration = Duration::from_secs(1);
 
-/// Where the counters stand in the dinode of a statfs file.
+/// The bytes of the counters in the dinode of a statfs file.
 fn counts_in(block: &[u8]) -> Option<&[u8]> {
     block.get(dinode::HEADER_BYTES..dinode::HEADER_BYTES + size_of::<RawStatfs>())
 }
@@ -49,8 +49,8 @@ async fn put(stage: &mut Stage<'_>, ino: InodeNo, counts: StatfsDelta) -> Result
     Ok(())
 }
 
-/// Brings the statfs file up to date after others have left counters behind. No other node has the volume mounted; the journal `own`
-/// is this node's.
+/// Adds the changes that earlier mounts have left to the statfs file, or recounts it, and clears their `statfs_change`
+/// files. No peer has the volume mounted. `own` is this node's journal.
 pub(super) async fn settle(
     volume: &Volume,
     local: StatfsDelta,
@@ -73,14 +73,14 @@ pub(super) async fn settle(
         volume.counts()
     };
     let mut stage = Stage::new(volume, volume.statfs_file);
-    // The node's own file is written with every flush.
+    // This node's own file is written by its log flush.
     for (_, ino) in files.statfs_changes.iter().enumerate().filter(|(jid, _)| *jid != own) {
         put(&mut stage, *ino, StatfsDelta::default()).await?;
     }
     write_master(volume, stage, truth, local).await
 }
 
-/// Moves this node's own counters into the statfs file, which other nodes change as well.
+/// Moves this node's statfs changes into the statfs file, under that file's glock.
 ///
 /// # Errors
 /// Errors of reading and of the journal.
@@ -90,7 +90,7 @@ pub async fn fold(volume: &Volume) -> Result<(), FsError> {
     }
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;
     *volume.statfs_master.lock() = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
-    // After it has been read: what others still have is theirs to add.
+    // Add only this node's changes to the value just read. Each peer adds its own.
     let (truth, local) = {
         let (master, local) = (*volume.statfs_master.lock(), volume.journal.local());
         (master.plus(local), local)
@@ -98,18 +98,19 @@ pub async fn fold(volume: &Volume) -> Result<(), FsError> {
     write_master(volume, Stage::new(volume, volume.statfs_file), truth, local).await
 }
 
-/// Cleans up after nodes that have gone: takes over their statfs and quota changes, and schedules the scan for orphans.
-/// `settling` is held.
+/// Cleans up after nodes that have left or failed: merges their statfs and quota changes, and schedules the scan for
+/// orphans. The caller holds `Volume::settling`.
 ///
 /// # Errors
 /// Errors of reading and of the journal.
 pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
-    // Nobody looks for a free journal meanwhile.
+    // No mounting node may look for a free journal while this function holds their glocks.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
     let files = jindex::node_files(volume, "statfs_change").await?;
     let has_quotas = directory::is_used(volume).await? || volume.options.quota.accounts();
     let quota_files = if has_quotas { jindex::node_files(volume, "quota_change").await? } else { Vec::new() };
-    // Before any counters are read: who has done half of this, and died, had this lock.
+    // Lock before reading any counters. A node that failed halfway through this held the glock, so its journal is
+    // replayed first.
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;
     let mut journals = Vec::new();
     let (steps, mut is_changed) = (Steps::begin(), false);
@@ -127,7 +128,7 @@ pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
     let added = added.await;
     if is_changed {
         interrupt::bind();
-        // Whoever takes one of the journals reads its counters from the disk.
+        // A node that takes one of these journals reads its counters from the disk.
         volume.journal.empty().await?;
     }
     journals.into_iter().for_each(|journal| journal.give_back(Mode::Unlocked));
@@ -135,8 +136,8 @@ pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
     survey::look(volume).await
 }
 
-/// The counters of a journal are its node's. Who has the lock of one that no node uses may change them: these locks go to `journals`.
-/// False: there is nothing to be added.
+/// Adds the statfs changes of unused journals to the statfs file, and returns whether there were any. A journal's glock
+/// protects its `statfs_change` file; the glocks taken are appended to `journals`.
 async fn add_counters<'v>(
     volume: &'v Volume,
     files: Vec<(u32, InodeNo)>,
@@ -148,7 +149,7 @@ async fn add_counters<'v>(
     for (jid, ino) in files.into_iter().filter(|(jid, _)| *jid != volume.journal.jid()) {
         let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? else { continue };
         journals.push(journal);
-        // Its node has changed it without a lock.
+        // Bypass the cache, because the journal's node has changed the file without its inode glock.
         let now = volume.cache.since(volume.cache.ages().next());
         let change = read(&now, ino).await?;
         if change != StatfsDelta::default() {
@@ -163,7 +164,7 @@ async fn add_counters<'v>(
     Ok(found)
 }
 
-/// Looks what other nodes have added to the statfs file.
+/// Rereads the statfs file, to which peers may have added their changes.
 ///
 /// # Errors
 /// Errors of reading.
@@ -176,7 +177,7 @@ pub async fn look(volume: &Volume) -> Result<(), FsError> {
     Ok(())
 }
 
-/// The same for who would rather have old numbers than wait: the node that has changed them last may be dead.
+/// As [`refresh`], but prefers stale counters to a long wait. The last node that changed them may have failed.
 ///
 /// # Errors
 /// Errors of reading.
@@ -184,7 +185,7 @@ pub async fn glance(volume: &Volume) -> Result<(), FsError> {
     let is_up_to_date = unless_unreadable(patiently(&volume.env, GLANCE_MAX, look(volume)).await)?.flatten().is_some();
     if !is_up_to_date && *volume.statfs_master.lock() == StatfsDelta::default() {
         let on_disk = volume.cache.since(volume.cache.ages().next());
-        // It may just be written there.
+        // Ignore errors: without the glock, a peer may be writing the block.
         if let Ok(counts) = read(&on_disk, volume.statfs_file).await {
             *volume.statfs_master.lock() = counts;
         }
@@ -192,7 +193,7 @@ pub async fn glance(volume: &Volume) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Writes `truth` into the statfs file, and takes `local` out of this node's own counters, in one transaction.
+/// Writes `totals` into the statfs file and subtracts `local` from this node's changes, in one transaction.
 pub(super) async fn write_master(
     volume: &Volume,
     mut stage: Stage<'_>,

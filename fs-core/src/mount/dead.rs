@@ -1,7 +1,7 @@
-//! Journals of dead nodes, while others have the volume mounted.
+//! Finds and replays the journal of a failed node while the survivors have the volume mounted.
 //!
-//! A node names itself in the headers of its log ([`Writer`]), so its journal can be found without it. A journal that was clean when it
-//! died, or that it had taken and never written, needs nothing.
+//! A node names itself in its log headers ([`Writer`]), so the survivors can find its journal. A journal that was clean
+//! when the node failed, or that it had taken but never written, needs no replay.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub struct Journals {
     marker: Option<RawMarker>,
 }
 
-/// A journal that has to be replayed.
+/// A journal that must be replayed.
 pub struct Dead<'a> {
     map: &'a JournalMap,
     log: Log,
@@ -40,7 +40,7 @@ impl Dead<'_> {
         self.map.jid()
     }
 
-    /// The locks that cover what has to be copied.
+    /// The glocks that protect the blocks to be replayed.
     #[must_use]
     pub const fn owners(&self) -> &Owners {
         self.log.owners()
@@ -48,7 +48,7 @@ impl Dead<'_> {
 }
 
 impl Journals {
-    /// Finds the journals of the volume on `device`. They stay where they are as long as it exists.
+    /// Finds the journals of the volume on `device`. A journal never moves, so the result stays valid.
     ///
     /// # Errors
     /// `Corrupt`, `Device`.
@@ -72,14 +72,14 @@ impl Journals {
                 return Ok(Some(Dead { map, log }));
             }
         }
-        // It could be that one.
+        // The journal that could not be mapped may be the writer's.
         self.found.unfinished.clone().map_or(Ok(None), Err)
     }
 
-    /// Puts everything in its place, and closes the journal.
+    /// Writes the journal's committed blocks in place, and marks it clean.
     ///
     /// # Errors
-    /// `Device`: the journal is as dirty as before.
+    /// `Device`. The journal then stays dirty.
     pub async fn replay(&self, dead: &Dead<'_>, now: Timestamp) -> Result<Replayed, FsError> {
         self.recovery(dead.map, now).apply(&dead.log).await
     }
@@ -92,7 +92,7 @@ impl Journals {
                 first: first_logged(self.marker.as_ref(), self.disk.block_size()),
                 end: BlockAddr(self.disk.block_count()),
             },
-            // Nodes that share a volume are all of lunfs.
+            // Only lunfs nodes share a volume, so no other implementation has written this log.
             checksums_hold: self.marker.is_some(),
             writer_jid: 0,
             now,

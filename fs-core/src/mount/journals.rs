@@ -1,4 +1,5 @@
-//! The journals of a volume, for whoever mounts it: which there are, which have to be replayed, and which one this node takes.
+//! The journal steps of a mount: finds the volume's journals, replays the dirty ones, and takes a free one for this
+//! node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,18 +34,18 @@ use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 use crate::volume::searched::{LogEnd, Searched};
 
-/// How often a mount looks again for what will be there in a moment.
+/// How often a mount retries after a transient failure, and the longest delay between attempts.
 const ATTEMPTS_MAX: u32 = 10;
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Journals whose heads are searched at once.
 const SEARCHES_MAX: usize = 16;
 
-/// Journals as the disk has them.
+/// The journals that `jindex` lists on the disk.
 pub(super) struct Found {
-    /// By number.
+    /// Indexed by journal number.
     pub(super) maps: Vec<JournalMap>,
-    /// What is wrong with one more that comes last. It may just be added, or a crash has cut that short: then the log that has to be replayed
-    /// makes it whole, and nobody has used it.
+    /// The error for one further, last journal that is incomplete. A peer may be adding it, or a crash has interrupted
+    /// that. In that case a replay completes it, and no node has used it.
     pub(super) unfinished: Option<FsError>,
 }
 
@@ -58,7 +59,7 @@ pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Resul
         let link = match dir::lookup(&cache, &jindex, name.as_bytes()).await {
             Ok(Some(link)) => link,
             Ok(None) => break,
-            // Of a name that has just been added only a part may be on the disk.
+            // A directory entry that has just been added may be only partly on the disk.
             Err(error @ FsError::Corrupt { .. }) if jid > 0 => {
                 found.unfinished.get_or_insert(error);
                 break;
@@ -81,7 +82,7 @@ pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Resul
     Ok(found)
 }
 
-/// Each journal has blocks of its own, so all together are no larger than the device.
+/// Checks that `journal` shares no block with `others`. That also bounds their total size by the device's.
 fn check_apart(journal: JournalMap, others: &[JournalMap]) -> Result<JournalMap, FsError> {
     if others.iter().any(|other| journal.overlaps(other)) {
         return Err(CorruptKind::JournalShape { jid: journal.jid() }.at(journal.inode().addr()));
@@ -110,14 +111,14 @@ async fn journal(disk: &Disk, cache: &Cache, ino: InodeNo, jid: u32) -> Result<J
     JournalMap::new(jid, ino, disk.block_size(), &extents)
 }
 
-/// What replay left.
+/// The state of the journals after replay.
 pub(super) struct Recovered {
-    /// Where each journal goes on.
+    /// The position at which each journal continues.
     pub(super) heads: Vec<LogEnd>,
-    /// Block checksums can be believed.
+    /// Whether block checksums can be trusted.
     pub(super) checksums: bool,
-    /// Some journal was replayed, now or before this mount, so inodes without names may have been left. A journal that
-    /// replay has closed says nothing about whether who replayed it came to free them.
+    /// A journal was replayed, now or before this mount, so there may be orphans. The closing header of a replay does
+    /// not show whether the replaying node went on to free them.
     pub(super) orphans_likely: bool,
     /// The counters in the statfs files are not to be trusted.
     pub(super) recount: bool,
@@ -127,11 +128,11 @@ pub(super) struct Recovered {
     pub(super) follows_kernel: bool,
 }
 
-/// What remains to be said after a search if nodes that have gone may have left inodes without names: recovery has closed their journals, or
-/// they have said so themselves.
+/// Returns the orphan scan that is needed for nodes that are gone, if any. Their journals are flagged, by a replay or
+/// by the nodes themselves.
 pub(super) async fn left(volume: &Volume) -> Result<Option<Searched>, FsError> {
     let mut others = Vec::new();
-    // Who lives frees what it has left itself.
+    // A current peer frees its own orphans.
     let living = volume.glocks.neighbours().map(|neighbours| neighbours.others).unwrap_or_default();
     for journal in find_journals(&volume.disk, &volume.superblock).await?.maps {
         if journal.jid() != volume.journal.jid() {
@@ -146,8 +147,9 @@ pub(super) async fn left(volume: &Volume) -> Result<Option<Searched>, FsError> {
     Ok((!others.is_empty()).then_some(Searched { others, next_group: 0 }))
 }
 
-/// Replays every dirty journal but those of peers, also for a mount that is read-only: what is in place is not the truth.
-/// `None`: the glock of such a journal is not available, so it is not known yet whether a peer uses it.
+/// Replays every dirty journal except those of peers. A read-only mount does so too, because the blocks in place are
+/// stale. Returns `None` if the glock of such a journal is not available, so that it is not known yet whether a peer
+/// uses it.
 async fn recover_journals(
     disk: &Disk,
     superblock: &Superblock,
@@ -172,7 +174,7 @@ async fn recover_journals(
     }
     let marker = read_marker(device, superblock).await?;
     let marked = marker.is_some();
-    // Another implementation that wrote here kept the checksum fields, but not their truth.
+    // Another implementation that has written to the volume preserves the checksum fields without updating them.
     let checksums = marked && heads.iter().all(|head| head.header.stamped);
     let writable = !device.geometry().read_only;
     if marked && !checksums {
@@ -201,7 +203,7 @@ async fn recover_journals(
         }
         if head.header.is_clean() {
             let mut end = LogEnd::of(&head.header);
-            // A peer frees its own orphans. If it goes, `left` finds its flag.
+            // A peer frees its own orphans. If it leaves, `needed_orphan_scan` finds its flag.
             end.leaves_orphans &= !others.contains(&head.header.writer);
             recovered.foreign |= !head.header.stamped;
             recovered.orphans_likely |= end.leaves_orphans;
@@ -256,7 +258,8 @@ async fn is_unused(
     Ok(head::find(device, journal).await? == *head)
 }
 
-/// Finds out how the journals are, and leaves them alone. One that cannot be read stops nobody who only wants to look.
+/// Reads the heads of the journals without replaying them, for `norecovery`. An unreadable journal does not fail the
+/// mount.
 async fn look_at_journals(
     device: &dyn BlockDevice,
     superblock: &Superblock,
@@ -299,7 +302,8 @@ pub(super) async fn read_marker(
     Ok(RawMarker::parse(&bytes, superblock.uuid))
 }
 
-/// The first block that an image in a log may go to: behind the superblock, and behind the gap if the volume has one.
+/// The first block to which replay may write: after the superblock, and after the gap for the cluster area if the
+/// volume has one.
 pub(super) fn first_logged(marker: Option<&RawMarker>, size: BlockSize) -> BlockAddr {
     let gap_end = marker.map_or(0, |marker| marker.area_offset_bytes.get().saturating_add(marker.area_len_bytes.get()));
     BlockAddr((Superblock::addr(size).0 + 1).max(gap_end >> size.shift()))
@@ -310,7 +314,8 @@ async fn remove_marker(device: &dyn BlockDevice) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Replays what has to be replayed, and takes a journal, whose number comes last. If each has its node, one of these makes another one.
+/// Replays the dirty journals and takes a free one. If all are in use, it asks the peers to add one. Returns all
+/// journals, their state, and the number of this node's.
 pub(super) async fn take(
     disk: &Disk,
     superblock: &Superblock,
@@ -329,7 +334,7 @@ pub(super) async fn take(
             continue;
         };
         if found.unfinished.is_some() && attempts < ATTEMPTS_MAX {
-            // What was replayed has made it whole, or who adds it does.
+            // The replay has completed the last journal, or the peer that is adding it soon will.
             attempts += 1;
             env.sleep(LOOK_AGAIN.min(Duration::from_millis(2 << attempts))).await;
             continue;
@@ -343,7 +348,8 @@ pub(super) async fn take(
         let journals = found.maps.len();
         // With more members than journals, another journal is needed even if one is free now.
         if attempts < ATTEMPTS_MAX && (has_asked || journals > others.len()) {
-            // While a dead node is recovered no lock is given at once; and who adds a journal has its lock for a moment.
+            // Try-locks fail during the recovery of a failed node, and a peer that adds a journal holds its glock
+            // briefly.
             attempts += 1;
             env.sleep(LOOK_AGAIN.min(Duration::from_millis(2 << attempts))).await;
             continue;
@@ -368,7 +374,7 @@ pub(super) async fn take(
     }
 }
 
-/// Takes a journal that nobody has, and returns its number.
+/// Takes a journal that no node uses, and returns its number.
 async fn free_journal(
     disk: &Disk,
     glocks: &Glocks,
@@ -381,10 +387,10 @@ async fn free_journal(
     for (index, (journal, end)) in
         journals.iter().zip(&mut recovered.heads).enumerate().filter(|(_, (_, end))| !end.in_use)
     {
-        // It stays this node's until the volume is unmounted.
+        // The node keeps this grant until it unmounts.
         let lock = glocks.lock_at_once(Name::journal(journal.jid()), Mode::Exclusive).await?;
         let Some(lock) = lock else { continue };
-        // Who had it until now may have closed it after it was read.
+        // Reread the head, because the previous holder may have written to the journal since the first read.
         let header = head::find(&**disk.device(), journal).await?.header;
         if header.is_clean() {
             *end = LogEnd::of(&header);

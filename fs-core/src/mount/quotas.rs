@@ -22,7 +22,7 @@ pub(super) async fn prepare(
     }
     let device = &**volume.disk.device();
     let is_certified = !has_directories || certificate::is_certified(device).await?;
-    // The kernel's heads remain for a while after the first mount has seen them.
+    // The log heads that kernel GFS2 wrote remain for a while after the first mount has seen them.
     let recounts = has_directories && (follows_kernel || !is_certified) && is_only_mount(volume).await?;
     if recounts && !device.geometry().read_only {
         certificate::request_recount(device).await?;
@@ -43,7 +43,7 @@ pub(super) async fn prepare(
     Ok(())
 }
 
-/// Whether no peer has a journal. Those that mount at the same time still wait for the mount glock.
+/// Whether no peer holds a journal. Peers that are mounting concurrently still wait for the mount glock.
 async fn is_only_mount(volume: &Volume) -> Result<bool, FsError> {
     for jid in (0..jindex::count(volume).await?).filter(|jid| *jid != volume.journal.jid()) {
         match volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {

@@ -1,4 +1,5 @@
-//! The search for inodes without names that a crash has left, or a node that has gone while others used them.
+//! Scans for orphans and frees them: unlinked inodes left by a crash, or by a node that unmounted while peers still
+//! used them.
 
 use crate::error::{FsError, unless_unreadable};
 use crate::format::orphan_groups::OrphanGroups;
@@ -12,7 +13,7 @@ use crate::volume::{Volume, groups};
 /// Otherwise it flags its journal, and a peer or the next mount scans.
 const GROUPS_AT_UNMOUNT_MAX: usize = 128;
 
-/// Has them searched for if a node that has gone may have left some.
+/// Schedules a scan if a node that is gone may have left orphans.
 ///
 /// # Errors
 /// `Interrupted`; errors of reading.
@@ -26,8 +27,8 @@ pub(super) async fn look(volume: &Volume) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Finds them and frees them, once. A damaged volume may be full of them: so group by group. An interrupted scan
-/// resumes where it stopped.
+/// Runs the scheduled scan, if there is one. It frees the orphans one resource group at a time, because a corrupt
+/// volume may be full of them. An interrupted scan resumes where it stopped.
 ///
 /// # Errors
 /// `Interrupted`; device errors, `Corrupt`, `Withdrawn`.
@@ -57,25 +58,26 @@ pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
         let group = Name::rgrp(place.addr.0);
         let was_own = !volume.glocks.is_shared() || volume.glocks.has(group, Mode::Exclusive);
         {
-            // Nothing is freed meanwhile: an inode that is found without names has none until it is queued.
+            // No inode is freed meanwhile, so one that is found unlinked is still an orphan when it is queued.
             let _turn = interrupt::unless_interrupted(volume.deleting.lock()).await?;
             let unlinked = unless_unreadable(volume.rgrps.unlinked(number).await)?;
             if unlinked.is_none() {
                 volume.refs.abandon_orphans();
-                // No transaction frees the header, so the group stays listed.
+                // Record the group's header as an orphan. No transaction frees it, so the group stays listed.
                 volume.rgrps.orphans.set(number, place.addr, true);
             }
             for ino in unlinked.unwrap_or_default() {
                 volume.rgrps.orphans.set(number, ino.addr(), true);
                 if volume.refs.unlinked(ino) {
-                    // A kernel that only remembers it lets go of it.
+                    // Make the kernel drop the inode if it only caches it.
                     drop(volume.glocks.recall(Name::iopen(ino), Mode::Unlocked));
                 }
             }
         }
         volume.delete_orphans().await?;
         if !was_own {
-            // Else all would be this node's now, and the others would have none to allocate in.
+            // Otherwise this node would end up holding all resource groups, and its peers would have none to allocate
+            // in.
             volume.glocks.demands().add(group, Mode::Unlocked);
         }
         if let Some(scan) = due.as_mut() {

@@ -40,17 +40,17 @@ async fn named_system_file(cache: &Cache, dir: &Dinode, name: &[u8], kind: &'sta
 pub(super) struct SystemFiles {
     pub(super) rindex: Dinode,
     pub(super) statfs: InodeNo,
-    /// Of every journal.
+    /// The `statfs_change` file of every journal.
     pub(super) statfs_changes: Vec<InodeNo>,
-    /// `None` where it is missing, which only those miss who count.
+    /// `None` if it is missing or invalid, which is an error only if quotas are accounted.
     pub(super) quota: Option<InodeNo>,
-    /// Of the node's own journal.
+    /// The files of this node's journal.
     pub(super) statfs_change: InodeNo,
     pub(super) quota_change: InodeNo,
 }
 
 impl SystemFiles {
-    /// `own` of `journals` is this node's.
+    /// Finds the system files of a volume with `journals` journals, of which `own` is this node's.
     pub(super) async fn find(
         cache: &Cache,
         superblock: &Superblock,
@@ -68,7 +68,8 @@ impl SystemFiles {
         let quota_change = named_system_file(cache, &per_node, own_quota.as_bytes(), "quota_change").await?.ino;
         let statfs_change =
             *statfs_changes.get(own).ok_or(FsError::Bug("this node's journal number is out of range"))?;
-        // What is counted may not include the quota file: it would change its own records whenever it grows.
+        // The quota file must be a system file, exempt from accounting. Otherwise it would change its own records
+        // whenever it grows.
         let serves = |dinode: &Dinode| {
             dinode.kind == FileKind::Regular && (!quota.accounts() || dinode.flags & dinode::flags::SYSTEM != 0)
         };

@@ -1,11 +1,13 @@
-//! What nodes ask of each other beside the locks of what is on the disk.
+//! Serves requests for a node's own glock, through which a peer asks that node to add a journal or to freeze.
 //!
-//! Each node that has the volume mounted has [`Name::node`] of its journal for itself, as long as nobody wants anything of it.
-//! * Who asks to share that lock has found that each journal has its node. The node adds one before it lets him.
-//! * Who asks to have it alone freezes the volume. The node stops its changes and makes its journal clean before it gives the lock back. They go
-//!   on when it has the lock again: after a thaw, or when the other node is gone.
+//! Each node that has the volume mounted holds [`Name::node`] of its journal exclusively. The mode that a peer requests
+//! says what it needs:
+//! * Shared: the peer is mounting and has found every journal in use. This node adds a journal and then demotes.
+//! * Exclusive: the peer is freezing the volume. This node stops its changes, makes its journal clean and then demotes.
+//!   Changes resume when it regains the glock: after a thaw, or when the peer is gone.
 //!
-//! So a dead node that nobody has buried is in the way of who wants something of it, and of nobody else.
+//! Because each node has its own glock, a failed node that is not yet recovered blocks only the requests addressed to
+//! it.
 
 use crate::error::{FsError, one_line};
 use crate::freeze;
@@ -14,13 +16,13 @@ use crate::glock::service::{Mode, Name};
 use crate::ops::journals::{self, When};
 use crate::volume::Volume;
 
-/// Another node wants the lock of the node with journal `jid`, of which this one may `keep` something.
+/// Serves a request to demote the node glock of journal `jid` to `keep`.
 ///
 /// # Errors
-/// Device errors, `Corrupt`, `Withdrawn`: it keeps all.
+/// Device errors, `Corrupt`, `Withdrawn`. The node then keeps the glock.
 pub(crate) async fn answer(volume: &Volume, jid: u32, lock: GlockGuard<'_>, keep: Mode) -> Result<(), FsError> {
     if jid != volume.journal.jid() {
-        // Of another one: this node has frozen the volume, or had until now.
+        // This is a peer's glock, which this node took to freeze the volume. Keep it until the thaw.
         drop(volume.gate.pass().await?);
         lock.give_back(keep);
         return Ok(());
@@ -29,7 +31,7 @@ pub(crate) async fn answer(volume: &Volume, jid: u32, lock: GlockGuard<'_>, keep
         let _turn = volume.settling.lock().await;
         match freeze::stop_in_time(volume).await.and_then(freeze::Stopped::keep) {
             Ok(()) => {}
-            // The lock goes when all is written.
+            // Keep the glock. An unmount demotes it once everything is written.
             Err(FsError::Unmounting | FsError::Frozen) => return Ok(()),
             Err(FsError::Unanswered) => {
                 tracing::warn!(
@@ -48,7 +50,7 @@ pub(crate) async fn answer(volume: &Volume, jid: u32, lock: GlockGuard<'_>, keep
     } else {
         match journals::add(volume, When::NoneIsFree).await {
             Ok(()) => {}
-            // Another one may be able to.
+            // Keep the glock. Another node may be able to add the journal.
             Err(FsError::Unmounting | FsError::ReadOnly) => return Ok(()),
             Err(error) => {
                 tracing::warn!(error = %one_line(&error), "cannot add a journal for a joining node")
@@ -60,7 +62,8 @@ pub(crate) async fn answer(volume: &Volume, jid: u32, lock: GlockGuard<'_>, keep
     Ok(())
 }
 
-/// Takes the lock of this node again whenever somebody else has had it. Ends when the node has withdrawn.
+/// Reacquires this node's glock after each demotion, and then ends a freeze by a peer. Returns when the node has
+/// withdrawn.
 pub(crate) async fn resume(volume: &Volume) {
     loop {
         volume.asked.notified().await;

@@ -1,4 +1,4 @@
-//! The demotion from [deferred mode](crate::ops::deferred): the dinode gets the time of this node's last write.
+//! Demotes from [deferred mode](crate::ops::deferred), which writes the time of this node's last write to the dinode.
 
 use crate::error::{FsError, unless_unreadable};
 use crate::format::dinode::Dinode;
@@ -8,13 +8,13 @@ use crate::glock::service::{Mode, Name};
 use crate::types::InodeNo;
 use crate::volume::{Volume, touch};
 
-/// The caller has reserved [`Name::deferred`].
+/// Writes the pending timestamps of `ino` in place. The caller is the exclusive local holder of [`Name::deferred`].
 pub(super) async fn write_times(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     let Some(Stamp { written, before }) = volume.glocks.unstamped.lock().get(&ino).copied() else { return Ok(()) };
     let turn = volume.glocks.lock(Name::times(ino), Mode::Exclusive).await?;
     if let Some(image) = unless_unreadable(volume.disk.read_meta(ino.addr(), BlockKind::DINODE).await)? {
         let mut dinode = Dinode::parse(ino, &image, volume.block_size())?;
-        // Unless a peer has recorded a later write.
+        // Skip this if a peer has recorded a later write.
         if dinode.ctime == before || dinode.ctime < written {
             touch(&mut dinode, written);
             volume.journal.write_times_in_place(&image, &dinode).await?;
@@ -25,7 +25,8 @@ pub(super) async fn write_times(volume: &Volume, ino: InodeNo) -> Result<(), FsE
     Ok(())
 }
 
-/// Leaves deferred mode for all files that this node has written. A file whose peers have stopped does not return to it.
+/// Leaves deferred mode for all files that this node has written. A file that peers no longer use does not return to
+/// it.
 pub(crate) async fn release_all(volume: &Volume) -> Result<(), FsError> {
     let inodes = Vec::from_iter(volume.glocks.unstamped.lock().keys().copied());
     for ino in inodes {

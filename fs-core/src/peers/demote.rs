@@ -1,4 +1,8 @@
-//! Demotion: serves the requests of other nodes for glocks that this node holds.
+//! The demotion task: demotes glocks that peers request or that have become idle. It also replies to glimpses and
+//! prefetches the glocks of new inodes.
+//!
+//! A demotion waits out the minimum hold time, invalidates the kernel's caches, excludes local operations, writes back
+//! and revokes the glock's blocks, and then converts the lock down or unlocks it.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,20 +22,20 @@ use crate::stats::PeerStats;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
-/// Locks that are taken in advance.
+/// The number of blocks whose glocks one prefetch for creates requests.
 const AHEAD: u32 = crate::glock::service::Demands::PREFETCH_BLOCKS;
-/// How long the node waits for those of them that a peer holds.
+/// How long that prefetch waits for the glocks that a peer holds.
 const AHEAD_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Gives back the locks that other nodes want, until `stop` is ready; then it ends what it has begun. As long as this node has the volume
-/// mounted somebody has to drive it: the others wait for it.
+/// Serves the demote queue until `stop` is ready, and then completes the work in progress. It must be polled for as
+/// long as the volume is mounted, because peers wait for it.
 pub async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
     let mut stop = pin!(stop);
     let release_permits = tokio::sync::Semaphore::new(RELEASES_MAX);
     let mut under_way = FuturesUnordered::<BoxFuture<'_, ()>>::new();
     let demands = volume.glocks.demands();
     loop {
-        // The requests of peers have no limit here: each may wait for an operation that waits for another one.
+        // Requested demotions have no concurrency limit: each may wait for an operation that waits for another one.
         let demand = async { Some(give_back(volume, demands.next().await).boxed()) };
         let question = async { Some(answer(volume, demands.next_question().await).boxed()) };
         let ended = async {
@@ -61,8 +65,9 @@ async fn first<T>(preferred: impl Future<Output = T>, other: impl Future<Output 
     select(pin!(preferred), pin!(other)).await.factor_first().0
 }
 
-/// Takes the locks of the blocks behind a new inode, which will probably be those of the next ones: all at once, in one message, where each
-/// new inode would wait for one. Errors are met again by who needs the lock.
+/// Prefetches the glocks of the free blocks after the new inode `after`, which the next creates will probably use. That
+/// takes one round trip, instead of one for each create. Errors are ignored, since a create that needs the glock gets
+/// them again.
 async fn lock_ahead(volume: &Volume, newest: InodeNo) {
     let free = volume.rgrps.free_behind(newest.addr(), AHEAD).await.unwrap_or_default();
     let next = free.into_iter().filter_map(|addr| InodeNo::new(addr.0));
@@ -70,23 +75,28 @@ async fn lock_ahead(volume: &Volume, newest: InodeNo) {
         let locked = volume.glocks.lock_at_once(Name::inode(ino), Mode::Exclusive).await;
         matches!(locked, Ok(None)).then_some(ino)
     };
-    // A peer keeps the glocks of the inodes that it has freed, and demotes many for the price of one.
+    // A peer keeps the glocks of the inodes that it has freed. Request them together, because it demotes many at the
+    // cost of one.
     let refused = join_all(next.map(try_lock)).await.into_iter().flatten();
     let lock = async |ino| volume.glocks.lock(Name::inode(ino), Mode::Exclusive).await.map(drop);
     patiently(&volume.env, AHEAD_WAIT_MAX, join_all(refused.map(lock)).map(|_| Ok(()))).await.ok();
 }
 
-/// Tells the others that nobody here uses the inode any more: one of them may wait for that to free it.
+/// Demotes the iopen glock of an inode that this node no longer references. A peer may be waiting for that to free the
+/// inode.
 async fn let_go_of(volume: &Volume, ino: InodeNo) {
     volume.glocks.end_retention(Name::inode(ino));
-    // Who is no member any more has no locks.
+    // A node that is no longer a member holds no locks.
     let Ok(lock) = volume.glocks.reserve(Name::iopen(ino)).await else { return };
-    // Whoever has come since has the inode's lock, or had it, and waits here to say that he uses it.
+    // Keep the glock if the inode is referenced again. A later user holds the inode glock, whose demotion takes the
+    // iopen glock after this.
     if !volume.refs.tell(ino) {
         lock.give_back(Mode::Unlocked);
     }
 }
 
+/// Replies to a glimpse: with the device size for the node glock, with statistics for the journal glock, and otherwise
+/// with the inode's attributes.
 async fn answer(volume: &Volume, question: Question) {
     let told = if question.name == Name::node(volume.journal.jid()) {
         Some(device_size::report(volume))
@@ -99,7 +109,7 @@ async fn answer(volume: &Volume, question: Question) {
 }
 
 async fn give_back(volume: &Volume, demand: Demand<'_>) {
-    // Who has withdrawn keeps its locks: what they cover is not in its place, and the others have to recover the journal first.
+    // A withdrawn node keeps its glocks: their blocks are not written back, so a peer must replay the journal first.
     match hand_over(volume, &demand).await {
         Ok(()) => demand.done(),
         Err(FsError::Withdrawn) => {}
@@ -107,7 +117,7 @@ async fn give_back(volume: &Volume, demand: Demand<'_>) {
     }
 }
 
-/// Puts everything in its place that a lock covers, and gives it back but for `keep`.
+/// Performs all steps of one demotion.
 async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> {
     let &Demand { name, keep, is_idle, .. } = demand;
     let will_share = keep == Mode::Unlocked && volume.glocks.is_busy_with_direct_io(name);
@@ -118,7 +128,7 @@ async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> 
     let mut recall =
         if mutant!(DemoteWithoutInvalidation) { Box::new(NothingOutside) } else { volume.glocks.recall(name, keep) };
     let lock = loop {
-        // While operations still run: the kernel may have to wait for one of them.
+        // Invalidate while local operations still run, because the kernel may have to wait for one of them.
         recall.taken_back().await;
         let lock = volume.glocks.reserve(name).await?;
         if recall.is_complete() || mutant!(InvalidationNotRechecked) {
@@ -128,14 +138,14 @@ async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> 
     if !is_idle {
         volume.glocks.note_loss(name, keep);
     }
-    // Deferred mode conflicts with readers too.
+    // Deferred mode conflicts with readers too, so it is always demoted to unlocked.
     let keep = if name.as_deferred().is_some() { Mode::Unlocked } else { keep };
     if keep.covers(lock.granted()) {
         return Ok(());
     }
     put_in_place(volume, keep, lock, started).await?;
     if is_idle && name.kind == Kind::Inode {
-        // It is of no use without its glock.
+        // The cached dinode is of no use without its glock.
         volume.cache.forget(BlockAddr(name.number));
     }
     Ok(())
@@ -149,6 +159,7 @@ async fn pause(volume: &Volume, idle: Duration) {
     }
 }
 
+/// The last steps of a demotion, which depend on the type of glock. `lock` is the exclusive local holder.
 async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started: Duration) -> Result<(), FsError> {
     let (name, cost) = (lock.name(), || volume.env.monotonic().saturating_sub(started));
     if let Some(ino) = name.as_deferred() {
@@ -159,7 +170,7 @@ async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
             volume.journal.sync_described(ino).await?;
             let payload = inode::write_back(volume, ino, &lock, keep).await?;
-            // From here on others may take its last name away: those who use it here have to be known.
+            // From here on a peer may remove the last link. The iopen glock keeps it from freeing an inode in use here.
             if keep == Mode::Unlocked && volume.refs.tell(ino) && !mutant!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
@@ -176,12 +187,13 @@ async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started
             }
             lock.demote(Mode::Unlocked, cost());
         }
-        // Else it is given back when nobody here uses the inode any more.
+        // If the inode is referenced, `demote_iopen` follows when the last reference is dropped.
         Kind::Iopen => {
             if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.are_there(ino)) || mutant!(IopenReleasedInUse) {
                 lock.give_back(Mode::Unlocked);
             }
         }
+        // A node keeps its journal's glock until it unmounts.
         Kind::Journal => {}
         Kind::NonDisk => match name.as_node() {
             Some(jid) => Box::pin(asked::answer(volume, jid, lock, keep)).await?,

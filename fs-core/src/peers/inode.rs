@@ -1,7 +1,7 @@
-//! The blocks of an inode whose glock goes to a peer.
+//! Writes back an inode's blocks for the demotion of its glock, and builds the payload for the next holder.
 //!
-//! A dinode needs no checksum between two writers that would each clear it first (`journal/in_place.rs`). The nodes that
-//! hold its glock afterwards restore the checksum, unless one changes the dinode or passes it to the next writer.
+//! A dinode needs no checksum between two writers that would each clear it first (`journal/in_place.rs`). The nodes
+//! that hold its glock afterwards restore the checksum, unless one changes the dinode or passes it to the next writer.
 
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
@@ -53,7 +53,7 @@ pub(super) async fn write_back(
     Ok(payload::encode(&sent))
 }
 
-/// Restores the checksums that are left to this node. It may wait for peers.
+/// Restores the dinode checksums that earlier holders have left to this node. It may wait for peers.
 pub(crate) async fn restore_checksums(volume: &Volume) -> Result<(), FsError> {
     for ino in volume.glocks.unsealed() {
         if volume.disk.checksums() && volume.glocks.has(Name::inode(ino), Mode::Shared) {

@@ -1,4 +1,5 @@
-//! Serves the requests of other nodes. It calls the operations, and no operation calls it.
+//! Serves the demote requests and glimpses of peers. This module calls the filesystem operations, and no operation
+//! calls it.
 
 pub(crate) mod asked;
 pub(crate) mod deferred;

@@ -1,4 +1,4 @@
-//! Prefetches file data.
+//! Prefetches file data, for sequential reads and for scans of small files.
 
 use std::ops::Range;
 
@@ -14,12 +14,13 @@ use crate::patterns::Target;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
 
-/// The data of this many neighbourhoods fits into the prefetch budget.
+/// One scan prefetches at most this fraction of the prefetch budget.
 const SCANS: usize = 16;
 /// The largest file whose data a scan prefetches.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
 
-/// Precedes a read that no cache above the filesystem reads ahead of. The caller holds the glock.
+/// Detects a sequential reader and queues readahead for it. Called under the glock, before a read for which the kernel
+/// does no readahead.
 pub(crate) async fn follow_stream(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<(), FsError> {
     let end = offset.saturating_add(len.into());
     if dinode.is_stuffed() || len == 0 || end >= dinode.size {
@@ -48,7 +49,8 @@ pub(super) async fn read_ahead(
     let extents = map::extents(&blocks, dinode, first, end - first).await?;
     let addrs = extents.iter().filter_map(|extent| Some(extent.addr?.0..extent.end_addr()?.0));
     let data = blocks.prefetch(addrs.flatten().map(BlockAddr), None);
-    // The indirect block of the next step. Writers and peers do not wait for the data.
+    // Also read the indirect block for the next readahead. The glock is then released, so that writers and peers do not
+    // wait for the data.
     let next = end + (end - first);
     let indirect = async {
         map::extent_at(&blocks, dinode, next, next + 1).await.ok();
@@ -58,7 +60,8 @@ pub(super) async fn read_ahead(
     Ok(())
 }
 
-/// Precedes a read from the start of a file. If it is small, listed and not cached, reads it with its like neighbours.
+/// Called before a read from the start of a file. If the file is small, not cached, and was returned by a readdir, this
+/// reads it together with such files near it on the disk.
 pub(crate) async fn follow_scan(volume: &Volume, ino: InodeNo) {
     let listings = &volume.disk.patterns.listings;
     let is_cached = || small_file(volume, ino).unwrap_or_default().iter().all(|addr| volume.blocks(ino).has(*addr));

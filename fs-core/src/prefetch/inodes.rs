@@ -1,4 +1,7 @@
-//! Prefetches directory leaves, and the glocks and dinodes of listed entries.
+//! The prefetch for directory scans: directory leaves, and the glocks and dinodes of the entries that readdir has
+//! returned.
+//!
+//! It fetches inodes by *neighbourhood*: those that lie in the same range of 128 blocks on the disk.
 
 use std::time::Duration;
 
@@ -18,17 +21,18 @@ use crate::volume::Volume;
 
 /// The entries of a subdirectory that a tree scan prefetches.
 const ENTRIES_AHEAD: usize = 128;
-/// The neighbourhoods in flight.
+/// The most neighbourhoods that are fetched concurrently.
 const BATCHES_MAX: usize = 4;
-/// The further neighbourhoods that a lookup fetches.
+/// The most further neighbourhoods that one lookup fetches.
 const FOLLOWING_MAX: u64 = 7;
-/// The inodes that one request prefetches. They must fit into the queue of idle glocks.
+/// The most inodes that one request prefetches. They must fit into the queue of idle glocks.
 const INODES_MAX: usize = 8192;
-/// Fewer neighbours are better read concurrently with the next entries of their directory.
+/// A neighbourhood with fewer inodes is skipped. They are better read concurrently with the next entries of their
+/// directory.
 const NEIGHBOURS_MIN: usize = 8;
-/// A try-lock can wait for a recovery.
+/// The timeout for try-locks, which can wait for a recovery.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
-/// The leaves that one batch of a listing needs, and those that are read if one of them is missing.
+/// The number of leaves that one readdir call needs, and the number that is read if one of those is not cached.
 const LEAVES_NEEDED: usize = 8;
 const LEAVES_AHEAD: usize = 512;
 
@@ -56,14 +60,15 @@ async fn lock_and_read(volume: &Volume, inodes: &[InodeNo]) {
     read(volume, inodes).await;
 }
 
-/// Converts the shared glocks of `inodes` that no peer holds.
+/// Converts the shared glocks of `inodes` to exclusive, unless a peer holds them.
 pub(super) async fn upgrade(volume: &Volume, inodes: Vec<InodeNo>) {
     let try_lock = async |ino| drop(volume.glocks.lock_for_node_at_once(Name::inode(ino)).await);
     let locks = join_all(inodes.into_iter().filter(|ino| is_granted(volume, *ino)).map(try_lock));
     patiently(&volume.env, LOCK_WAIT_MAX, locks.map(Ok)).await.ok();
 }
 
-/// As [`around`]. The longer the lookups go on, the more adjacent neighbourhoods come along.
+/// As [`fetch_neighbourhoods`], for a lookup of `ino`. The longer a series of lookups lasts, the more following
+/// neighbourhoods it fetches too.
 pub(crate) async fn follow_lookup(volume: &Volume, ino: InodeNo) -> bool {
     let mut inodes = vec![ino];
     {
@@ -76,7 +81,7 @@ pub(crate) async fn follow_lookup(volume: &Volume, ino: InodeNo) -> bool {
     around(volume, &inodes).await
 }
 
-/// Fetches those of `inodes` that have listed neighbours, and the neighbours. Returns whether there were any.
+/// Fetches the neighbourhoods of those `inodes` that readdir has returned. Returns whether it fetched any.
 pub(crate) async fn around(volume: &Volume, inodes: &[InodeNo]) -> bool {
     let mut batches = Vec::new();
     let mut budget = INODES_MAX.min(volume.cache.prefetch_budget());
@@ -105,7 +110,7 @@ pub(super) async fn of_directory(volume: &Volume, guard: GlockGuard<'_>, dir: &D
     Ok(())
 }
 
-/// As [`dir::read`]. The caller holds the glock.
+/// As [`dir::read`], but prefetches leaves and records the entries for later prefetches. The caller holds the glock.
 pub(crate) async fn list(
     volume: &Volume,
     dir: &Dinode,
@@ -131,7 +136,8 @@ pub(crate) async fn list(
     Ok(entries)
 }
 
-/// Lists far ahead of a program that needs all attributes. The neighbours on the disk are scattered over the listing.
+/// Reads the directory far ahead of a program that needs all attributes, because inodes that are adjacent on the disk
+/// are scattered over the readdir order.
 pub(crate) async fn list_ahead(volume: &Volume, dir: &Dinode, after: u64) {
     // In a larger directory, these entries are too far apart for one request.
     let is_too_large = dir.entries as usize > INODES_MAX * volume.disk.request_cost_blocks();
@@ -145,7 +151,8 @@ pub(crate) async fn list_ahead(volume: &Volume, dir: &Dinode, after: u64) {
     listings.lock().ahead = entries.last().map(|last| (dir.ino, after + 1..last.cookie));
 }
 
-/// A listing of `dir` with attributes has begun with `entries`.
+/// Called when a readdir with attributes of `dir` has begun with `entries`. If a tree scan is in progress, this queues
+/// prefetches of the subdirectories that it will read next.
 pub(crate) fn follow_tree(volume: &Volume, dir: InodeNo, entries: &[DirEntry], is_cached: bool) {
     let children = entries.iter().filter(|entry| entry.kind == FileKind::Directory && !entry.is_special());
     let children: Vec<_> = children.map(|entry| entry.ino).collect();

@@ -1,4 +1,7 @@
-//! Reads ahead of sequential readers and of scans. It only try-locks glocks, so it takes none from a peer.
+//! Reads ahead of sequential readers and of directory scans. It only try-locks glocks, so it takes none from a peer.
+//!
+//! Two other mechanisms request glocks early, and do wait for peers: statahead in `ops`, and the prefetch for creates
+//! in `peers/demote.rs`.
 
 pub(crate) mod data;
 pub(crate) mod inodes;
@@ -13,7 +16,7 @@ use crate::patterns::{Job, Target};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
-/// The jobs that run at once, and those that wait. Further ones are dropped.
+/// The most jobs that run at once, and the most that wait. Further ones are dropped.
 const JOBS_MAX: usize = 64;
 
 /// Runs the jobs until `stop` is ready and the running ones have ended.
