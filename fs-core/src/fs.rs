@@ -1,4 +1,7 @@
-//! A mounted volume: the operations that a user can ask for.
+//! Defines [`Fs`], the interface through which a host operates on a mounted volume.
+//!
+//! The host is the program that embeds this crate, such as the FUSE daemon. The methods wrap the functions of `ops`
+//! with the freeze barrier, retries and the lease check.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -45,14 +48,14 @@ mod sync;
 mod takeover;
 mod xattrs;
 
-/// An operation under way. Boxed: a caller neither moves nor compiles the whole of it.
+/// A running operation. It is boxed, so that a caller neither moves nor compiles its whole state machine.
 pub type OpFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, FsError>> + Send + 'a>>;
 
-/// A mounted volume. All operations may run at once, from any thread, on any executor; a future that was started must
-/// be driven to its end.
+/// A mounted volume. All operations may run concurrently, from any thread, on any executor. A future that was started
+/// must be polled to completion.
 ///
-/// Inodes that `lookup`, `create`, `mknod`, `mkdir`, `symlink`, `link` and `readdirplus` return count one reference each,
-/// which `forget` gives back; an inode without names lives as long as somebody holds such a reference.
+/// Each inode that `lookup`, `create`, `mknod`, `mkdir`, `symlink`, `link` or `readdirplus` returns gains one
+/// reference, which `forget` drops. An unlinked inode stays allocated as long as it has such a reference.
 pub struct Fs {
     volume: Volume,
     /// Ends the background work.
@@ -64,7 +67,7 @@ pub struct Fs {
 }
 
 impl Fs {
-    /// Mounts the volume on `device`, for this node alone.
+    /// Mounts the volume on `device` in single-node mode.
     ///
     /// # Errors
     /// `NotMountable` with a reason; `Corrupt`, `Device`.
@@ -76,7 +79,7 @@ impl Fs {
         boxed(move || async move { Self::mount_with(device, options, env, Arc::new(LocalLocks)).await })
     }
 
-    /// The same, with locks from `locks`.
+    /// As [`Fs::mount`], with glocks from `locks`.
     ///
     /// # Errors
     /// As [`Fs::mount`].
@@ -96,7 +99,8 @@ impl Fs {
         })
     }
 
-    /// What an operation has found counts only if the locks of this node did until now.
+    /// Handles the errors of an operation, and returns its result once this node's lease is valid. Without a lease, a
+    /// peer may have been granted the glocks under which the result was read.
     async fn checked<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
         self.note(&result);
         self.volume.glocks.in_force().await?;
@@ -106,7 +110,8 @@ impl Fs {
     /// Corruption and device errors other than failed reads make the node withdraw, whichever operation met them.
     fn note<T>(&self, result: &Result<T, FsError>) {
         match result {
-            // Nothing is written, so nothing can get worse; and what is found may be no damage at all.
+            // Such a mount writes nothing, so it cannot spread corruption. Without a replay, the block may also just be
+            // stale.
             Err(FsError::Corrupt { .. }) if self.volume.options.replay == Replay::Never => {}
             Err(error) if error.is_unreadable() => {}
             Err(error @ (FsError::Corrupt { .. } | FsError::Device(_))) => self.volume.disk.health.withdraw(error),
@@ -115,7 +120,8 @@ impl Fs {
         }
     }
 
-    /// Runs an operation; where room is short, once more after everything has been reclaimed that can be.
+    /// Runs an operation that changes the volume and allocates blocks. Retries it after contention, and after
+    /// reclaiming space if it fails for lack of space.
     async fn with_room<T, F: Future<Output = Result<T, FsError>>>(
         &self,
         operation: impl Fn() -> F,
@@ -132,7 +138,7 @@ impl Fs {
         }
     }
 
-    /// Runs an operation, and again after another node was in its way.
+    /// Runs an operation, and retries it after lock contention or a race with a peer.
     async fn with_others<T, F: Future<Output = Result<T, FsError>>>(
         &self,
         operation: impl Fn() -> F,
@@ -147,7 +153,8 @@ impl Fs {
         }
     }
 
-    /// An operation that changes the volume has `done` what it should: that is durable on return, where the mount is so.
+    /// Returns the result `done` of a change. Makes the change durable first on a `sync` mount, or if peers may be
+    /// about to evict this node.
     async fn settled<T>(&self, done: T) -> Result<T, FsError> {
         if self.volume.options.synchronous == Synchronous::Everything || self.volume.glocks.is_cut_off() {
             self.volume.journal.sync().await?;
@@ -155,7 +162,7 @@ impl Fs {
         Ok(done)
     }
 
-    /// Runs an operation that changes the volume, and needs no room that could be made.
+    /// Runs an operation that changes the volume, without ENOSPC retries.
     async fn changing<T, F: Future<Output = Result<T, FsError>>>(
         &self,
         operation: impl Fn() -> F,
@@ -171,12 +178,12 @@ impl Fs {
         self.settled(self.with_others(operation).await?).await
     }
 
-    /// Other nodes may have the volume mounted as well.
+    /// Whether other nodes may have the volume mounted as well.
     pub fn is_shared(&self) -> bool {
         self.volume.glocks.is_shared()
     }
 
-    /// Gives back the locks that other nodes want, until the volume is unmounted. The host spawns it once, if the volume is
+    /// Serves the demote requests of peers until the volume is unmounted. The host spawns it once, if the volume is
     /// shared.
     pub fn share(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         boxed(move || async move {
@@ -188,16 +195,17 @@ impl Fs {
                 }
             };
             if AssertUnwindSafe(share).catch_unwind().await.is_err() {
-                // The others would wait for ever: they go on when this node is gone.
+                // Peers would wait indefinitely for their locks. After a withdrawal they recover this node and
+                // continue.
                 self.volume.disk.health.withdraw(&FsError::Bug("the glock demotion task panicked"));
             }
         })
     }
 
-    /// Everything on disk, journal clean, no operation afterwards. Idempotent.
+    /// Writes everything to the disk and leaves the journal clean. No operation may follow. Idempotent.
     ///
     /// # Errors
-    /// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then, for the next mount to replay.
+    /// Device errors, `Corrupt`, `Withdrawn`: the journal then stays dirty, for the next mount to replay.
     pub fn unmount(&self) -> OpFuture<'_, ()> {
         boxed(move || async move {
             if self.seal_if_frozen_elsewhere().await {
@@ -213,13 +221,13 @@ impl Fs {
                 // The remaining steps can wait for peers until those evict this node. They also report an error.
                 self.note(&self.commit().await);
             }
-            // Commands are not requests of the kernel, and nobody has waited for them.
+            // Administrative commands are not kernel requests, so the host has not waited for them.
             self.volume.gate.all_have_ended().await;
-            // Who goes on working when the locks are given back keeps one of them for ever.
+            // Background work that continued after the glocks are demoted would acquire one and never demote it.
             let _at_rest = self.works.lock().await;
             let _turn = self.volume.settling.lock().await;
             let unmounted = mount::unmount(&self.volume).await;
-            // What was only read needs no lease to be let go of.
+            // A read-only mount has written nothing, so it needs no valid lease to unmount.
             if self.volume.is_read_only() {
                 self.note(&unmounted);
                 unmounted?;
@@ -232,7 +240,8 @@ impl Fs {
         })
     }
 
-    /// Whether another node has the volume frozen. This node then changes nothing any more, even after the thaw.
+    /// If a peer has frozen the volume, closes the freeze barrier permanently: this node then makes no further change,
+    /// even after the thaw. Returns whether the barrier is closed in this way.
     async fn seal_if_frozen_elsewhere(&self) -> bool {
         if self.volume.gate.is_sealed() || !*self.volume.frozen_elsewhere.borrow() {
             return self.volume.gate.is_sealed();
@@ -250,7 +259,7 @@ impl Fs {
 
     /// Ready when the volume is about to be unmounted.
     pub async fn until_unmounting(&self) {
-        // It lives as long as this.
+        // This cannot fail: the sender exists as long as `self`.
         self.stopped.subscribe().wait_for(|stopped| *stopped).await.ok();
     }
 
@@ -270,14 +279,14 @@ impl Fs {
         self.volume.refs.all()
     }
 
-    /// From now on operations apply the rules that depend on these. Only the first call has an effect.
+    /// Makes operations apply the permission rules that depend on `credentials`. Only the first call has an effect.
     #[doc(hidden)]
     pub fn check_credentials(&self, credentials: Box<dyn crate::credentials::Credentials>) {
         self.volume.disk.credentials.set(credentials).ok();
     }
 
-    /// How often a change of content has taken setuid or setgid away, on any inode. Who caches modes looks whether this has
-    /// changed during a request.
+    /// How often a change of content has cleared a setuid or setgid bit, on any inode. A host that caches modes checks
+    /// whether this has changed during a request.
     pub fn privileges_dropped(&self) -> u64 {
         self.volume.privileges_dropped.load(Ordering::SeqCst)
     }
@@ -300,7 +309,7 @@ impl Fs {
             let found = ops::lookup::lookup(&self.volume, parent, name).await;
             let counted = found.as_ref().ok().map(|attr| attr.ino);
             let found = self.checked(found).await;
-            // Who gets no answer gives nothing back.
+            // A caller that gets an error will not drop the reference.
             if let (Err(_), Some(ino)) = (&found, counted) {
                 self.volume.refs.put(ino, 1);
             }
@@ -308,8 +317,7 @@ impl Fs {
         })
     }
 
-    /// Gives back `count` references. Never blocks; an orphan that nobody holds any more is freed by
-    /// [`Fs::background`].
+    /// Drops `count` references. It never blocks: [`Fs::background`] frees an orphan that has lost its last reference.
     pub fn forget(&self, ino: InodeNo, count: u64) {
         self.volume.refs.put(ino, count);
     }
@@ -395,7 +403,7 @@ impl Fs {
         boxed(move || async move { self.create(parent, name, 0o777, caller, New::Symlink(target)).await })
     }
 
-    /// A regular file without a name (`O_TMPFILE`).
+    /// Creates an unlinked regular file (`O_TMPFILE`).
     ///
     /// # Errors
     /// As [`ops::create::tmpfile`].
@@ -462,7 +470,7 @@ impl Fs {
         })
     }
 
-    /// Truncates where asked to; there is nothing to release.
+    /// Checks the inode's flags, and truncates if `flags` says so. An open keeps no state, so there is no release.
     ///
     /// # Errors
     /// As [`ops::attrs::open`].
@@ -481,7 +489,8 @@ impl Fs {
         )
     }
 
-    /// The same for a page cache, which keeps what it gets until it is recalled. `changes`: there it may be changed, and comes back later.
+    /// As [`Fs::read`], for a page cache that keeps the data until it is invalidated. With `changes`, the cache may
+    /// dirty the pages and write them back later.
     ///
     /// # Errors
     /// As [`ops::data::read`].
@@ -491,7 +500,7 @@ impl Fs {
         })
     }
 
-    /// Returns how many bytes were written: fewer than given only where space ran out on the way.
+    /// Returns the number of bytes written. A write is short only if space runs out.
     ///
     /// # Errors
     /// As [`ops::data::write`].
@@ -512,7 +521,8 @@ impl Fs {
         })
     }
 
-    /// The same for what was changed in a page cache, which may not know where the file ends: it does not make it longer.
+    /// As [`Fs::write`], for the writeback of a page cache. It never extends the file, because the cache may not know
+    /// the size.
     ///
     /// # Errors
     /// As [`ops::data::write`].
@@ -526,9 +536,11 @@ impl Fs {
         boxed(move || async move {
             let flags = WriteFlags { from_cache: true, ..flags };
             let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, Caller::default());
-            // Nobody learns anything from the answer, and without a lease the kernel has to get rid of what it has.
+            // There is no lease check: the reply reveals no data, and the kernel must be able to drop its dirty pages
+            // after the lease has expired.
             let _passage = self.volume.gate.pass().await?;
-            // The kernel sends one page at a time, so a node that is cut off commits after the last.
+            // The kernel sends one page at a time, so a node that peers may be about to evict commits only after the
+            // last.
             let is_batched = self.volume.options.synchronous != Synchronous::Everything;
             let written = if is_batched { self.with_others(write).await } else { self.changed(write).await };
             self.note(&written);
@@ -542,13 +554,15 @@ impl Fs {
         boxed(move || async move { self.checked(ops::data::seek(&self.volume, ino, offset_bytes, target).await).await })
     }
 
+    /// The byte offset on the device of a byte of a file, if it has a fixed one.
+    ///
     /// # Errors
-    /// As [`ops::data::place`].
+    /// As `ops::data::device_offset`.
     pub fn place(&self, ino: InodeNo, offset_bytes: u64) -> OpFuture<'_, Option<u64>> {
         boxed(move || async move { self.checked(ops::data::place(&self.volume, ino, offset_bytes).await).await })
     }
 
-    /// Files and directories. Returns when everything done to the inode before the call, on whatever node, survives a power cut.
+    /// Returns when all changes that any node made to the file or directory before the call are durable.
     ///
     /// # Errors
     /// Device errors, `Interrupted`, `Withdrawn`.
@@ -559,7 +573,8 @@ impl Fs {
         })
     }
 
-    /// The same for all changes of this node. Afterwards [`Fs::statfs`] on any node counts the space they have freed.
+    /// Makes all changes of this node durable. Afterwards [`Fs::statfs`] on any node counts the space that they have
+    /// freed.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -572,8 +587,9 @@ impl Fs {
         })
     }
 
-    /// Names after the cookie `after` (0: from the start), in cookie order, `.` and `..` among them, until `emit`
-    /// returns false (the entry it refused is not counted as delivered) or the directory ends.
+    /// Emits the directory entries after the cookie `after` (0: from the start) in cookie order, including `.` and
+    /// `..`. Stops at the end of the directory, or when `emit` returns false; the refused entry does not count as
+    /// delivered.
     ///
     /// # Errors
     /// As [`ops::list::readdir`].
@@ -586,11 +602,12 @@ impl Fs {
         boxed(move || async move { self.checked(ops::list::readdir(&self.volume, ino, after, emit).await).await })
     }
 
-    /// The same with attributes. Each entry that `emit` accepts counts one reference, except `.` and `..`.
+    /// As [`Fs::readdir`], with attributes. Each entry that `emit` accepts gains one reference, except `.` and `..`.
     ///
     /// # Errors
-    /// As [`ops::list::readdirplus`]; an error after the first entry is left to the next call, because whoever has the entries gives their
-    /// references back: except `Withdrawn`, after which they do not matter.
+    /// As [`ops::list::readdirplus`]. An error after the first entry is left to the next call, because the host must
+    /// receive the entries to drop their references later. The exception is `Withdrawn`, after which references do not
+    /// matter.
     pub fn readdirplus<'a>(
         &'a self,
         ino: InodeNo,

@@ -1,9 +1,8 @@
-//! A transaction while an operation works on it.
+//! Stages the changes of a transaction in an overlay that is private to its operation.
 //!
-//! Everything that the operation changes is kept here, seen by nobody else. Reading, allocating and changing may fail
-//! or wait at any point; dropping the stage then undoes all of it, promises of blocks included. [`Stage::commit`]
-//! reserves journal space for exactly what was staged, and applies it in one step. It is in `quota/commit.rs`, because
-//! it first charges the quotas, which can take a transaction of its own.
+//! Reading, allocating and changing may fail or wait at any point. Dropping the stage then undoes everything, including
+//! block reservations. [`Stage::commit`] reserves journal space for exactly the staged changes, and applies them in one
+//! step. It is in `quota/commit.rs`, because it first charges the quotas, which can take a transaction of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -31,11 +30,11 @@ use crate::volume::Volume;
 pub struct Stage<'v> {
     volume: &'v Volume,
     now: Timestamp,
-    /// The inode whose lock covers what is changed next.
+    /// The inode whose glock covers the next changes.
     owner: InodeNo,
     blocks: BTreeMap<BlockAddr, ChangedBlock>,
     promises: Vec<Promise>,
-    /// States that promised blocks get, and changes of blocks that are in use.
+    /// The bitmap changes, for reserved blocks and for blocks that are already in use.
     bits: Runs,
     freed: BTreeSet<BlockAddr>,
     revokes: Vec<BlockAddr>,
@@ -44,17 +43,17 @@ pub struct Stage<'v> {
     inodes: Vec<InodeNo>,
     /// Resource groups that have just been trimmed.
     trimmed: Vec<usize>,
-    /// Change of the volume's counters.
+    /// The change of the statfs counters.
     delta: StatfsDelta,
-    /// Whom the dinodes were charged to before they were changed here.
+    /// The quota charge of each changed dinode before this transaction.
     charged: BTreeMap<BlockAddr, Option<Charged>>,
-    /// What happens to quotas beside that.
+    /// Quota changes other than those that follow from `charged`.
     postings: Postings,
-    /// Limits of quotas count.
+    /// The limits of user and group quotas apply.
     limited: bool,
     /// The limits of directory quotas apply, also to root.
     limits_directories: bool,
-    /// Resource groups whose bitmaps change.
+    /// The glocks of the resource groups whose bitmaps change.
     rgrp_locks: Vec<GlockGuard<'v>>,
     /// See [`Stage::take_first`].
     new_blocks: Range<u64>,
@@ -62,7 +61,7 @@ pub struct Stage<'v> {
 }
 
 impl<'v> Stage<'v> {
-    /// Nothing changed yet; `owner` is the inode whose lock covers the first changes.
+    /// Begins an empty transaction. `owner` is the inode whose glock covers the first changes.
     #[must_use]
     pub fn new(volume: &'v Volume, owner: InodeNo) -> Self {
         Self {
@@ -89,37 +88,38 @@ impl<'v> Stage<'v> {
         }
     }
 
-    /// The transaction is `caller`'s: root may go beyond the limits of quotas. Who does not say whose it is, keeps to them.
+    /// Attributes the transaction to `caller`. Root may exceed user and group quotas; a transaction without a caller
+    /// may not.
     #[must_use]
     pub const fn on_behalf_of(mut self, caller: Caller) -> Self {
         self.limited = caller.uid != 0;
         self
     }
 
-    /// Nobody asked: what is done has to be done.
+    /// Exempts the transaction from all quota limits, for internal changes that must not fail.
     pub(crate) const fn ignore_limits(&mut self) {
         self.limited = false;
         self.limits_directories = false;
     }
 
-    /// Limits of quotas count, whoever asked.
+    /// Enforces the quota limits for every caller, including root.
     pub const fn keep_to_limits(&mut self) {
         self.limited = true;
     }
 
-    /// Adds to what is pending for a user or group.
+    /// Adds to the pending quota change of a user or group.
     pub(crate) fn add_quota(&mut self, id: QuotaId, change: i64) {
         let posting = self.postings.entry(id).or_default();
         posting.change = posting.change.saturating_add(change);
     }
 
-    /// The same, and with this transaction `record` is what the quota file says.
+    /// As [`Stage::add_quota`]. The transaction also writes `record` to the quota file.
     pub(crate) fn set_quota(&mut self, id: QuotaId, change: i64, record: Record) {
         self.add_quota(id, change);
         self.postings.entry(id).or_default().record = Some(record);
     }
 
-    /// Remembers whom a dinode is charged to, before it is changed.
+    /// Records the quota charge of a dinode before its first change.
     fn note_charged(&mut self, addr: BlockAddr, charged: impl FnOnce() -> Option<Charged>) {
         let (quotas, charged) = (&self.volume.quotas, charged());
         // An inode gets a tag only once the node knows the serial number.
@@ -128,7 +128,7 @@ impl<'v> Stage<'v> {
         }
     }
 
-    /// What happens to quotas.
+    /// Takes the quota changes of the transaction, including those that follow from changed dinodes.
     pub(crate) fn postings(&mut self) -> Postings {
         let (mut postings, quotas) = (std::mem::take(&mut self.postings), &self.volume.quotas);
         for (addr, before) in std::mem::take(&mut self.charged) {
@@ -143,7 +143,7 @@ impl<'v> Stage<'v> {
         postings
     }
 
-    /// What is changed from here on is covered by the lock of `owner`.
+    /// Makes `owner` the inode whose glock covers the following changes.
     pub fn set_owner(&mut self, owner: InodeNo) {
         self.owner = owner;
         if self.inodes.first() != Some(&owner) {
@@ -163,8 +163,7 @@ impl<'v> Stage<'v> {
         self.now
     }
 
-    /// Adds to the counters that this node keeps apart from the statfs file: `delta` goes into them with this
-    /// transaction.
+    /// Makes the transaction add `delta` to this node's local statfs changes.
     pub const fn add_counts(&mut self, delta: StatfsDelta) {
         self.delta.total += delta.total;
         self.delta.free += delta.free;
@@ -177,7 +176,7 @@ impl<'v> Stage<'v> {
         self.blocks.len() + self.bits.headers_len()
     }
 
-    /// Adds a change of the bitmaps. Each run is one use of its group.
+    /// Adds a bitmap change. Each run counts as one user of its group, so a merged run ends its use.
     fn add_bits(&mut self, run: BitRun) {
         if self.bits.add(run, self.volume.rgrps.blocks_of_run(&run)) {
             self.volume.rgrps.leave(&run);
@@ -190,7 +189,7 @@ impl<'v> Stage<'v> {
         self.freed.len()
     }
 
-    /// Keeps the lock of a resource group until the end.
+    /// Holds the glock of a resource group until the stage is dropped.
     fn keep_lock(&mut self, lock: GroupLock<'v>) {
         if let GroupLock::New(guard) = lock
             && !self.rgrp_locks.iter().any(|held| held.name() == guard.name())
@@ -199,19 +198,19 @@ impl<'v> Stage<'v> {
         }
     }
 
-    /// The next blocks that are allocated are these, from `addr` on: of a resource group that becomes part of the volume with this transaction.
-    /// Its bitmap is the caller's business.
+    /// Makes the next allocations use the `count` blocks from `addr` on, without changing a bitmap. The caller marks
+    /// them as used, for example in a resource group that this transaction adds to the volume.
     pub fn take_first(&mut self, addr: BlockAddr, count: u32) {
         self.new_blocks = addr.0..addr.0.saturating_add(count.into());
     }
 
-    /// How many of them have been taken.
+    /// How many of the blocks given to [`Stage::take_first`] have been allocated.
     #[must_use]
     pub const fn taken_first(&self) -> u32 {
         self.new_taken
     }
 
-    /// Checks that neighbouring blocks are such that a file can have.
+    /// Checks that `count` contiguous blocks from `addr` on can belong to a file.
     ///
     /// # Errors
     /// `PointerRange`.
@@ -219,7 +218,7 @@ impl<'v> Stage<'v> {
         if self.new_blocks.contains(&addr.0) { Ok(()) } else { self.volume.rgrps.check_data(addr, count) }
     }
 
-    /// What the owner's lock covers, as it was committed.
+    /// The committed blocks under the owner's glock.
     fn committed(&self) -> Since<'v> {
         self.volume.blocks(self.owner)
     }
@@ -227,12 +226,12 @@ impl<'v> Stage<'v> {
     /// State of a block in the bitmap, as it was committed.
     ///
     /// # Errors
-    /// `PointerRange`, `Contended`; errors of reading the group.
+    /// `PointerRange`, `Contended`; errors from reading the group.
     pub async fn state_of(&self, addr: BlockAddr) -> Result<BlockState, FsError> {
         self.volume.rgrps.state_of(addr, &self.rgrp_locks).await
     }
 
-    /// Allocates blocks in a row.
+    /// Allocates contiguous blocks.
     pub(crate) async fn take(&mut self, request: Request) -> Result<Promise, FsError> {
         let new = self.new_blocks.start.saturating_add(self.new_taken.into());
         if self.new_blocks.contains(&new) {
@@ -246,7 +245,7 @@ impl<'v> Stage<'v> {
         Ok(promise)
     }
 
-    /// Counts promised blocks as used from this transaction on.
+    /// Makes the transaction mark reserved blocks as used.
     fn keep_promise(&mut self, promise: Promise, purpose: Purpose) {
         self.promises.push(promise);
         let to = if purpose == Purpose::Dinode { BlockState::Dinode } else { BlockState::Used };
@@ -258,7 +257,7 @@ impl<'v> Stage<'v> {
     /// Allocates `count` blocks of one resource group for metadata of `owner`, near `goal` if possible.
     ///
     /// # Errors
-    /// `NoSpace` when no group has as many; errors of reading bitmaps.
+    /// `NoSpace` when no group has as many; errors from reading bitmaps.
     pub async fn allocate_together(
         &mut self,
         owner: InodeNo,
@@ -279,10 +278,10 @@ impl<'v> Stage<'v> {
         Ok(addrs)
     }
 
-    /// Allocates up to `want` blocks in a row for file data of `owner`. Returns the first and how many.
+    /// Allocates up to `want` contiguous blocks for file data of `owner`. Returns the first block and their number.
     ///
     /// # Errors
-    /// `NoSpace`; errors of reading bitmaps.
+    /// `NoSpace`; errors from reading bitmaps.
     pub async fn allocate_data(
         &mut self,
         owner: InodeNo,
@@ -296,9 +295,9 @@ impl<'v> Stage<'v> {
     /// Allocates the block of a new inode. Returns the inode and its generation, which is its formal number as well.
     ///
     /// # Errors
-    /// `NoSpace`; errors of reading bitmaps.
+    /// `NoSpace`; errors from reading bitmaps.
     pub async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
-        // Not in the name of the directory, whose window is for its leaves. No file has this number.
+        // The owner is a number that no file has. It is not the directory, whose window is for its leaves.
         let promise = self.take(Request::compact(goal, 1, InodeNo::FIRST, Purpose::Dinode)).await?;
         let ino = InodeNo::new(promise.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
         Ok((ino, promise.generation))
@@ -309,7 +308,7 @@ impl<'v> Stage<'v> {
         self.bits.redirect_last(BlockState::Unlinked);
     }
 
-    /// Puts the block of an inode from state `from` to `to`.
+    /// Changes the bitmap state of an inode's block from `from` to `to`.
     ///
     /// # Errors
     /// `Corrupt` if it is in another state.
@@ -328,8 +327,8 @@ impl<'v> Stage<'v> {
         Ok(())
     }
 
-    /// The resource group was trimmed. Counts only if nothing is freed in it before this is applied; it is in memory
-    /// until then.
+    /// Sets the trimmed flag of a resource group, unless one of its blocks is freed before the transaction is applied.
+    /// The caller keeps the group in memory until then.
     pub fn mark_trimmed(&mut self, number: usize) {
         self.trimmed.push(number);
     }
@@ -359,10 +358,10 @@ impl<'v> Stage<'v> {
         Ok(())
     }
 
-    /// The block of journaled file data at `addr`, to be changed.
+    /// Stages the block of journaled file data at `addr`, and returns it for changing.
     ///
     /// # Errors
-    /// Errors of reading it.
+    /// Read errors.
     pub async fn edit_jdata(&mut self, addr: BlockAddr) -> Result<&mut [u8], FsError> {
         if !self.blocks.contains_key(&addr) {
             let image = self.committed().data(addr).await?;
@@ -371,31 +370,31 @@ impl<'v> Stage<'v> {
         Ok(self.staged(addr))
     }
 
-    /// A new block of journaled file data.
+    /// Stages a new block of journaled file data.
     pub fn create_jdata(&mut self, addr: BlockAddr, image: BlockImage) {
         self.put(addr, image, LogClass::Jdata);
     }
 
-    /// New content of a block of file data. `ordered`: what this transaction says of the file (a new block, a larger
-    /// size) is wrong until the block is written. Once said, it stays so.
+    /// Stages new content for a block of file data. With `ordered`, the data must be written before the transaction
+    /// commits, because its metadata (a new block, a larger size) depends on it. A block that is ordered stays ordered.
     pub fn put_data(&mut self, addr: BlockAddr, image: BlockImage, ordered: bool) {
         let ordered = ordered || self.data.get(&addr).is_some_and(|before| before.ordered);
         self.data.insert(addr, DataBlock { ino: self.owner, addr, image, ordered });
     }
 
-    /// File data of the owner at `addr` is newer here or in memory than on the disk.
+    /// Whether the owner's file data at `addr` is newer in this stage or in the cache than on the disk.
     #[must_use]
     pub fn is_unwritten(&self, addr: BlockAddr) -> bool {
         self.data.contains_key(&addr) || self.volume.journal.is_unwritten(self.owner, addr)
     }
 
-    /// A mutant: nothing waits for the data any more.
+    /// For a mutant: the commit does not wait for the data.
     #[cfg(debug_assertions)]
     pub(crate) fn forget_order(&mut self) {
         self.data.values_mut().for_each(|block| block.ordered = false);
     }
 
-    /// A mutant: older images of freed blocks stay valid.
+    /// For a mutant: older log images of freed blocks stay valid.
     #[cfg(debug_assertions)]
     pub(crate) fn forget_revokes(&mut self) {
         self.revokes.clear();
@@ -445,7 +444,7 @@ impl<'v> Stage<'v> {
         let change = self.quota_apart(change).await?;
         let number = self.volume.journal.commit(change).await?;
         charge.into_iter().for_each(Charge::applied);
-        // The groups are the journal's now.
+        // The journal has taken over the uses of the groups, so `drop` must not end them.
         self.promises.clear();
         self.bits.clear();
         Ok(number)
@@ -458,7 +457,7 @@ fn has_tag(charged: Option<Charged>) -> bool {
 
 #[cfg(debug_assertions)]
 impl Stage<'_> {
-    /// The node holds the glock of each inode and resource group that `change` touches exclusively.
+    /// Asserts that the node holds the glock of each inode and resource group that `change` touches exclusively.
     fn check_glocks(&self, change: &Change) {
         use zerocopy::FromBytes;
 
@@ -474,7 +473,7 @@ impl Stage<'_> {
         let owners = owners.chain(change.data.iter().map(|block| self.volume.owner(block.ino)));
         let inodes = owners.filter(|owner| owner.kind() == OwnerKind::INODE).map(|owner| (Kind::Inode, owner.number()));
         let groups = change.bits.iter().filter_map(|run| Some((Kind::Rgrp, rgrps.place(run.group)?.addr)));
-        // Other glocks cover some system files, such as that of a journal its node's counters.
+        // Other glocks cover some system files. For example, a journal's glock covers the counters of its node.
         let is_user_file = |addr: BlockAddr| {
             let staged = change.blocks.get(&addr).map(|block| Arc::clone(&block.image));
             let image = staged.or_else(|| self.volume.cache.get(addr));
@@ -493,7 +492,7 @@ impl Stage<'_> {
         }
     }
 
-    /// A mutant: quotas change in a transaction of their own. Returns what is left to be committed.
+    /// For a mutant: commits the quota changes in a transaction of their own. Returns the rest of `change`.
     async fn quota_apart(&self, mut change: Change) -> Result<Change, FsError> {
         if mutant!(QuotaInTwo) && !change.quota.is_empty() {
             let quota = std::mem::take(&mut change.quota);
@@ -509,7 +508,7 @@ impl Drop for Stage<'_> {
             self.volume.rgrps.withdraw_promise(promise);
         }
         for run in self.bits.list() {
-            // Promised runs gave their use of the group back just now.
+            // Cancelling a reservation has already ended its use of the group.
             let is_promised = match run.to {
                 BlockState::Free => false,
                 BlockState::Used => true,
@@ -568,7 +567,7 @@ impl Edit for Stage<'_> {
         let mut image: BlockImage = std::iter::repeat_n(0, self.block_size().bytes()).collect();
         meta::start(Arc::make_mut(&mut image), kind);
         if kind == BlockKind::DINODE {
-            // A new inode: what the block was before belongs to nobody.
+            // A new inode has no previous charge, whatever the block held before.
             self.note_charged(addr, || None);
         }
         self.put(addr, image, LogClass::Metadata);

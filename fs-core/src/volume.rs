@@ -1,4 +1,4 @@
-//! What all operations of a mounted volume share.
+//! Defines the state that all operations on a mounted volume share.
 
 pub(crate) mod groups;
 pub(crate) mod patience;
@@ -37,71 +37,71 @@ use crate::stats::Stats;
 use crate::types::options::{MountOptions, Synchronous};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 
-/// How often an operation looks again, before it believes that the volume is damaged.
+/// How often an operation retries after a possible race with a peer, before it reports the error.
 const RACES_MAX: u32 = 5;
 
 /// A mounted volume.
 pub struct Volume {
-    /// The device in blocks.
+    /// The device, addressed in filesystem blocks.
     pub disk: Arc<Disk>,
-    /// Blocks in memory.
+    /// The block cache.
     pub cache: Arc<Cache>,
-    /// Locks.
+    /// This node's glocks.
     pub glocks: Arc<Glocks>,
-    /// Allocation.
+    /// The resource groups.
     pub rgrps: Arc<Rgrps>,
-    /// The node's log.
+    /// This node's journal.
     pub journal: Journal,
-    /// Time.
+    /// The host's clock and timers.
     pub env: Arc<dyn Env>,
-    /// With others that may be freeing something, when the volume is full.
+    /// How long an ENOSPC retry waits for peers that may be freeing space.
     pub patience: Patience,
-    /// Who goes through directories.
+    /// The detected directory walks, for statahead.
     pub walks: Walks,
     /// The superblock.
     pub superblock: Superblock,
-    /// How it was mounted.
+    /// The mount options.
     pub options: MountOptions,
-    /// Nothing is written any more, or not now: see [`Volume::is_read_only`].
+    /// The volume is currently read-only: see [`Volume::is_read_only`].
     pub read_only: AtomicBool,
-    /// When reads change times of last access, now.
+    /// The current atime policy.
     pub access_times: atime::Current,
-    /// What every change passes.
+    /// The freeze barrier, which every change passes.
     pub gate: Gate,
-    /// Inodes that somebody outside holds on to.
+    /// The references to inodes that the host and running operations hold.
     pub refs: Refs,
-    /// Makes directory cookies.
+    /// The key for readdir cookies.
     pub cookies: CookieKey,
-    /// The index of resource groups.
+    /// The inode of the resource group index.
     pub rindex: InodeNo,
-    /// Since when this node had the lock of the index when it read that.
+    /// The sequence number of the grant of the index's glock under which this node last read the index.
     pub groups_known: Mutex<Option<Age>>,
-    /// The statfs file: its inode, and its content as of the last fold. What this node has changed since is the
-    /// journal's.
+    /// The inode of the statfs file.
     pub statfs_file: InodeNo,
-    /// See `statfs_file`.
+    /// The content of the statfs file when this node last read or updated it. The journal has this node's changes since
+    /// then.
     pub statfs_master: Mutex<StatfsDelta>,
-    /// What users and groups have, and may have.
+    /// Quota usage and limits.
     pub quotas: Quotas,
-    /// The label. The superblock above has the one with which the volume was mounted.
+    /// The current label. `superblock` has the label at the time of the mount.
     pub label: Mutex<String>,
-    /// Held by whoever changes the label.
+    /// Serializes changes of the label.
     pub labelling: tokio::sync::Mutex<()>,
-    /// Between whoever has free blocks out of reach to discard them, and whoever finds no space and looks again.
+    /// Excludes trim batches, which make free blocks unavailable, and ENOSPC retries from each other.
     pub trimming: Quiet,
-    /// How often a change of content has taken setuid or setgid away.
+    /// How often a change of content has cleared a setuid or setgid bit.
     pub privileges_dropped: AtomicU64,
-    /// Held by whoever frees inodes without names.
+    /// Held while orphans are being freed.
     pub deleting: tokio::sync::Mutex<()>,
-    /// Inodes without names have to be searched for, as a crash may have left some; and what follows.
+    /// The pending scan for orphans, which a crash may have left.
     pub survey_due: tokio::sync::Mutex<Option<Searched>>,
-    /// Held by whoever makes the volume clean: unmounting, or stopping changes.
+    /// Serializes unmounting, freezing, remounting, and the administrative changes that must not overlap with them.
     pub settling: tokio::sync::Mutex<()>,
-    /// Another node has stopped all changes.
+    /// A peer has frozen the volume.
     pub frozen_elsewhere: watch::Sender<bool>,
-    /// Journals whose nodes this one has stopped.
+    /// The number of journals when this node froze the volume. The thaw demotes the per-node glocks of that many.
     pub frozen_journals: Mutex<u32>,
-    /// Rung when another node has got the lock of this one.
+    /// Notified when this node has demoted its per-node glock (`Name::node`) for a peer, and must reacquire it.
     pub asked: tokio::sync::Notify,
 }
 
@@ -127,37 +127,37 @@ impl Volume {
         }
     }
 
-    /// Blocks that the lock of `ino` covers, which is held.
+    /// The cached view of the blocks under the glock of `ino`. The caller holds that glock.
     #[must_use]
     pub fn blocks(&self, ino: InodeNo) -> Since<'_> {
         let lock = if self.quotas.is_file(ino) { Name::QUOTAS } else { Name::inode(ino) };
         self.cache.since(self.glocks.since(lock)).of(ino)
     }
 
-    /// The lock that covers `ino`, as the log names it.
+    /// The glock that covers `ino`, as the log identifies it.
     #[must_use]
     pub fn owner(&self, ino: InodeNo) -> Owner {
         if self.quotas.is_file(ino) { Owner::QUOTAS } else { Owner::new(OwnerKind::INODE, ino.addr()) }
     }
 
-    /// The committed dinode of `ino`. Its lock is held.
+    /// The committed dinode of `ino`. The caller holds its glock.
     ///
     /// # Errors
-    /// `Corrupt`; errors of reading.
+    /// `Corrupt`; read errors.
     pub async fn dinode(&self, ino: InodeNo) -> Result<Dinode, FsError> {
-        // Nobody has a name for it but on a damaged volume, and would wait for himself.
+        // Only a corrupt volume has a directory entry for the index. Locking it again below would deadlock.
         if ino == self.rindex {
             return Err(FsError::Stale);
         }
-        // Where it leads to may be younger than what this node knows.
+        // The inode may point into resource groups that a peer has added.
         groups::look(self).await?;
         self.blocks(ino).dinode(ino).await
     }
 
-    /// Locks an inode that somebody holds on to, or that a locked directory names, and reads it.
+    /// Locks and reads an inode that has a reference, or an entry in a locked directory.
     ///
     /// # Errors
-    /// `Corrupt`; errors of reading.
+    /// `Corrupt`; read errors.
     pub async fn lock_inode(&self, ino: InodeNo, mode: Mode) -> Result<(GlockGuard<'_>, Dinode), FsError> {
         if mode == Mode::Exclusive {
             self.note_change(ino);
@@ -167,7 +167,7 @@ impl Volume {
         Ok((guard, dinode))
     }
 
-    /// An operation is about to lock `ino` exclusively.
+    /// Informs lock prefetch that an operation is about to lock `ino` exclusively.
     pub fn note_change(&self, ino: InodeNo) {
         if self.glocks.is_shared() && !self.glocks.has(Name::inode(ino), Mode::Exclusive) {
             self.walks.change(ino);
@@ -178,8 +178,8 @@ impl Volume {
         }
     }
 
-    /// What was done to the inode just now is durable on return, if it is one of those for which that is asked
-    /// (chattr +S, or by the mount for directories): the content of a file, the names of a directory.
+    /// Makes the changes of an inode durable if it is synchronous: it has `chattr +S`, or is a directory on a `dirsync`
+    /// mount.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -199,19 +199,20 @@ impl Volume {
         if self.is_read_only() { Err(FsError::ReadOnly) } else { Ok(()) }
     }
 
-    /// Whether changes wait for a thaw, on whatever node.
+    /// Whether this node or a peer has frozen the volume.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.gate.is_closed() || *self.frozen_elsewhere.borrow()
     }
 
-    /// Whether it is mounted read-only now: that can change while it is mounted, if it was not so from the start.
+    /// Whether the volume is currently read-only. A remount can change that, unless the volume was first mounted
+    /// read-only.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Relaxed)
     }
 
-    /// What `stat` says of an inode.
+    /// The attributes that `stat` returns for an inode.
     #[must_use]
     pub fn attr(&self, dinode: &Dinode) -> Attr {
         self.disk.ctime_reported_ms.fetch_max(dinode.ctime.as_ms(), Ordering::SeqCst);
@@ -238,18 +239,18 @@ impl Volume {
         }
     }
 
-    /// The volume's counters, as this node knows them.
+    /// The statfs counters, as this node knows them.
     #[must_use]
     pub fn counts(&self) -> StatfsDelta {
         let (master, local) = (*self.statfs_master.lock(), self.journal.local());
         master.plus(local)
     }
 
-    /// Ok: another node was in the way, and is not any more, so the operation that has ended with `error` can begin again. The caller
+    /// If `error` is `Contended`, waits until that glock is available, so that the operation can restart. The caller
     /// has no resource group locked.
     ///
     /// # Errors
-    /// `error`, if it is another one; what the lock service says.
+    /// `error` if it is not `Contended`; errors of the lock service.
     pub async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
         let FsError::Contended { lock } = error else { return Err(error) };
         if lock == BRIEFLY {
@@ -259,14 +260,16 @@ impl Volume {
         }
     }
 
-    /// Whether `error` may come from looking at an inode that another node has just freed: then whoever found its name has to look
-    /// again, a few times at most.
+    /// Whether `error` may come from reading an inode that a peer has just freed. The caller then repeats its lookup.
+    /// `attempt` counts the earlier repetitions, of which only a few are allowed.
     #[must_use]
     pub fn may_have_raced(&self, error: &FsError, attempt: u32) -> bool {
         self.glocks.is_shared() && attempt < RACES_MAX && matches!(error, FsError::Stale | FsError::Corrupt { .. })
     }
 }
 
+/// Increments the link count.
+///
 /// # Errors
 /// `TooManyLinks`.
 pub fn one_more_link(dinode: &mut Dinode) -> Result<(), FsError> {
@@ -274,15 +277,17 @@ pub fn one_more_link(dinode: &mut Dinode) -> Result<(), FsError> {
     Ok(())
 }
 
+/// Decrements the link count.
+///
 /// # Errors
-/// `DinodeLinks` when there is none to take away.
+/// `DinodeLinks` if it is zero.
 pub fn one_link_less(dinode: &mut Dinode) -> Result<(), FsError> {
     let nlink = dinode.nlink;
     dinode.nlink = nlink.checked_sub(1).ok_or(CorruptKind::DinodeLinks { nlink }.at(dinode.ino.addr()))?;
     Ok(())
 }
 
-/// The inode and its content changed at `now`.
+/// Sets mtime and ctime to `now`.
 pub const fn touch(dinode: &mut Dinode, now: Timestamp) {
     dinode.mtime = now;
     dinode.ctime = now;

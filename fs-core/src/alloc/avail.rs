@@ -1,5 +1,5 @@
-//! The blocks of a resource group that may be handed out now: free in the bitmap, not promised to a transaction under
-//! way, and not freed by one that could still be undone by a crash.
+//! Tracks the blocks of a resource group that are available for allocation. Such a block is free in the bitmap, is not
+//! reserved by a staged transaction, and was not freed by a transaction that a crash could still undo.
 
 use crate::format::block_size::BlockSize;
 use crate::format::rgrp::{BlockState, RgrpPlace};
@@ -13,7 +13,7 @@ pub struct Avail {
 }
 
 impl Avail {
-    /// No block of a group of `bits` blocks.
+    /// The empty set for a group of `bits` blocks.
     #[must_use]
     pub fn none(bits: u32) -> Self {
         Self { words: vec![0; (bits as usize).div_ceil(64)], bits, count: 0 }
@@ -29,7 +29,7 @@ impl Avail {
         ((index / 64) as usize, 1 << (index % 64))
     }
 
-    /// Adds a block; nothing happens if it is there or out of range.
+    /// Adds a block, unless it is already in the set or out of range.
     pub fn insert(&mut self, index: u32) {
         let (word, bit) = Self::word_of(index);
         if index < self.bits
@@ -41,7 +41,7 @@ impl Avail {
         }
     }
 
-    /// Takes a block out; nothing happens if it is not there.
+    /// Removes a block, if it is in the set.
     pub fn remove(&mut self, index: u32) {
         let (word, bit) = Self::word_of(index);
         if let Some(word) = self.words.get_mut(word)
@@ -52,7 +52,7 @@ impl Avail {
         }
     }
 
-    /// The block is in the set.
+    /// Whether the block is in the set.
     #[must_use]
     pub fn contains(&self, index: u32) -> bool {
         let (word, bit) = Self::word_of(index);
@@ -73,7 +73,7 @@ impl Avail {
         }
     }
 
-    /// How many blocks from `from` on are in the set without a gap, at most `max`.
+    /// The number of contiguous blocks in the set from `from` on, at most `max`.
     #[must_use]
     pub fn run(&self, from: u32, max: u32) -> u32 {
         let mut len = 0;
@@ -91,7 +91,7 @@ impl Avail {
     }
 }
 
-/// Reads a group's bitmap: what is free, and the dinodes that wait to be freed. `blocks` are the group's header and
+/// Scans a group's bitmap, and returns the free blocks and the unlinked dinodes. `blocks` are the group's header and
 /// bitmap blocks.
 #[must_use]
 pub fn scan(place: &RgrpPlace, blocks: &[&[u8]], block_size: BlockSize) -> (Avail, Vec<u32>) {
@@ -103,7 +103,7 @@ pub fn scan(place: &RgrpPlace, blocks: &[&[u8]], block_size: BlockSize) -> (Avai
             .get(position.header_block as usize)
             .and_then(|block| block.get(position.byte))
             .copied()
-            // What cannot be read is in use.
+            // A missing byte counts as four used blocks.
             .unwrap_or(0x55);
         // Four blocks at once; the common cases are all free and all used.
         if bits == 0 && index + 4 <= place.data {

@@ -1,10 +1,10 @@
-//! One resource group in memory.
+//! Holds the in-memory state of one resource group, and finds free runs in it.
 //!
-//! Two kinds of soft reservation keep files contiguous. Neither is on the disk or counts as used, and both end when
-//! no other space is left.
-//! * A *window* lies behind the end of a growing file.
-//! * A *chunk* has a place for one indirect block of a sparse file and for each block that it points to. Chunks are
-//!   aligned, so a later mount, which knows no reservations, never starts a new one inside an old one.
+//! Two kinds of soft reservation keep files contiguous. Neither is on the disk or counts as used, and both end when no
+//! other space is left.
+//! * A *window* follows the last block of a growing file.
+//! * A *chunk* has space for one indirect block of a sparse file and for each block that it points to. Chunks are
+//!   aligned, so a later mount, which knows no soft reservations, never starts a new one inside an old one.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,7 @@ use super::avail::Avail;
 use crate::format::rgrp::{FLAG_NOALLOC, RgrpHeader};
 use crate::types::InodeNo;
 
-/// Blocks that are kept for the next writes of a file that just got some, so that files written side by side do not
-/// interleave block by block.
+/// The default size of a window. It keeps files that are written concurrently from interleaving block by block.
 pub const WINDOW_BLOCKS: u32 = 32;
 
 /// A resource group whose bitmap is in memory. Its blocks are pinned in the cache as long as this exists.
@@ -21,21 +20,21 @@ pub const WINDOW_BLOCKS: u32 = 32;
 pub struct Loaded {
     /// Counters as of the running transaction.
     pub header: RgrpHeader,
-    /// What may be handed out.
+    /// The blocks that are available for allocation.
     pub avail: Avail,
-    /// Generation for the next inode; ahead of the header by inodes that are not applied yet.
+    /// The generation of the next inode. Inodes of transactions that are not applied yet put it ahead of the header.
     pub generation_next: u64,
-    /// Transactions under way that hold promises here, and frees that are not durable yet.
+    /// Keeps the group in memory: counts staged reservations and bitmap changes, and frees that are not durable yet.
     pub users: u32,
     /// Blocks that were freed by transactions which are not durable yet, or wait to be discarded.
     pub frees_pending: u32,
-    /// Nothing became free since the last trim began.
+    /// No block has become free since the last trim began, so that trim covers the whole group.
     pub trim_is_whole: bool,
-    /// Used since the last look for a group to unload.
+    /// The group was used since the clock hand that unloads groups last passed it.
     pub recent: bool,
-    /// First block of each window, its end, and for whom it is.
+    /// The end and the owner of each window, by first block.
     windows: BTreeMap<u32, (u32, InodeNo)>,
-    /// By first block.
+    /// The chunks and their owners, by first block.
     chunks: BTreeMap<u32, (InodeNo, Chunk)>,
 }
 
@@ -44,12 +43,12 @@ pub struct Loaded {
 pub(crate) struct Chunk {
     /// Counted from the start of the file.
     pub(crate) number: u64,
-    /// With the indirect block, which comes first.
+    /// Its size, including the indirect block, which comes first.
     pub(crate) blocks: u32,
 }
 
 impl Loaded {
-    /// A group as it was just read.
+    /// The state of a group that has just been read.
     #[must_use]
     pub fn new(header: RgrpHeader, avail: Avail) -> Self {
         Self {
@@ -65,13 +64,13 @@ impl Loaded {
         }
     }
 
-    /// Nothing may be allocated here.
+    /// Whether the header forbids allocation in this group.
     #[must_use]
     pub const fn is_closed(&self) -> bool {
         self.header.flags & FLAG_NOALLOC != 0
     }
 
-    /// The window of somebody else that `index` lies in.
+    /// The end of the window that contains `index`, if it belongs to an inode other than `owner`.
     fn foreign_window(&self, index: u32, owner: InodeNo) -> Option<u32> {
         let (_, (end, holder)) = self.windows.range(..=index).next_back()?;
         (*end > index && *holder != owner).then_some(*end)
@@ -83,7 +82,8 @@ impl Loaded {
         (index - start < chunk.blocks).then_some((start + chunk.blocks, *owner))
     }
 
-    /// Length of the free run at `index` up to `want` blocks, which ends where somebody else's window starts.
+    /// The length of the free run at `index`, at most `want`. With `windows`, the run ends at the next chunk or at
+    /// another inode's window.
     fn run_at(&self, index: u32, want: u32, owner: InodeNo, windows: bool) -> u32 {
         let run = self.avail.run(index, want);
         if !windows {
@@ -98,7 +98,8 @@ impl Loaded {
         limit.min(next_chunk.map_or(run, |(start, _)| start - index))
     }
 
-    /// Up to `want` free blocks that begin at most `slack` blocks behind `goal`, and are reserved for no other file.
+    /// Finds up to `want` free blocks that begin at most `slack` blocks after `goal`, and are in no soft reservation of
+    /// another file.
     pub(super) fn find_at(&self, goal: u32, slack: u32, want: u32, owner: InodeNo) -> Option<(u32, u32)> {
         let index = (goal..=goal.saturating_add(slack)).find(|index| self.avail.contains(*index))?;
         let is_foreign =
@@ -121,7 +122,7 @@ impl Loaded {
         Some(start)
     }
 
-    /// Makes blocks available again, and ends the reservations that they leave without a purpose.
+    /// Makes blocks available again. Ends the window that follows them, and each chunk that they leave entirely free.
     pub(super) fn release(&mut self, index: u32, len: u32) {
         let end = index + len;
         (index..end).for_each(|index| self.avail.insert(index));
@@ -138,8 +139,8 @@ impl Loaded {
         self.chunks.clear();
     }
 
-    /// Finds up to `want` free blocks in a row for `owner`: at `goal` if that is free, else the first run that is long
-    /// enough, else the longest. With `windows`, what is kept for others is left alone.
+    /// Finds up to `want` contiguous free blocks for `owner`: at `goal` if that is free, else the first run that is
+    /// long enough, else the longest. With `windows`, it respects the soft reservations of other inodes.
     #[must_use]
     pub fn find(&self, goal: u32, want: u32, owner: InodeNo, windows: bool) -> Option<(u32, u32)> {
         let at_goal =
@@ -155,7 +156,7 @@ impl Loaded {
             return None;
         }
         let mut best: Option<(u32, u32)> = None;
-        // Twice: from the goal to the end, then from the start to the goal.
+        // Two passes: from the goal to the end, then from the start to the goal.
         for (from, to) in [(goal, u32::MAX), (0, goal)] {
             let mut at = from;
             while let Some(index) = self.avail.next(at).filter(|index| *index < to) {
@@ -178,12 +179,13 @@ impl Loaded {
         best.filter(|(_, len)| *len > 0)
     }
 
-    /// Takes a run out of what is available, and keeps the blocks behind it for `owner`.
+    /// Removes a run from the available blocks. With `window`, the blocks after it become a window for `owner`.
     pub fn take(&mut self, index: u32, len: u32, owner: InodeNo, window: bool) {
         self.take_with_window(index, len, owner, if window { WINDOW_BLOCKS } else { 0 });
     }
 
-    /// The same for a window of `blocks`. The rest of a window that the run lies in stays.
+    /// As [`Loaded::take`], with a window of `blocks`. If the run lies in a window of `owner`, the rest of that window
+    /// stays.
     pub(super) fn take_with_window(&mut self, index: u32, len: u32, owner: InodeNo, blocks: u32) {
         let own = self.windows.range(..=index).next_back().filter(|(_, (_, holder))| *holder == owner);
         let blocks = blocks.max(own.map_or(0, |(_, (end, _))| end.saturating_sub(index + len)));
@@ -191,7 +193,7 @@ impl Loaded {
             self.avail.remove(taken);
         }
         self.windows.retain(|_, (_, holder)| *holder != owner);
-        // A bound on the memory for windows: the oldest knowledge is not worth more than this.
+        // Bounds the memory for windows. They are only hints, so all can be dropped.
         if self.windows.len() > 256 {
             self.windows.clear();
         }
@@ -201,9 +203,9 @@ impl Loaded {
         }
     }
 
-    /// Ends the windows of small files, whose data lies right behind their dinode. Called before an inode is allocated:
-    /// such a file is usually complete by then, and a gap behind each would scatter a directory's inodes beyond the reach
-    /// of lock prefetch. `index_of` gives the index of a dinode in this group.
+    /// Ends the windows of small files, whose data directly follows their dinode. Called before an inode is allocated:
+    /// such a file is usually complete by then, and a gap after each would scatter a directory's inodes beyond the
+    /// reach of lock prefetch. `index_of` gives the index of a dinode in this group.
     pub(super) fn end_windows_of_small_files(&mut self, index_of: impl Fn(InodeNo) -> Option<u32>) {
         let distance = |start: u32, holder| start.checked_sub(index_of(holder)?);
         self.windows.retain(|start, (_, holder)| distance(*start, *holder).is_none_or(|blocks| blocks > WINDOW_BLOCKS));

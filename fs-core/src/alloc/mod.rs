@@ -1,4 +1,4 @@
-//! Which block goes to whom: bitmaps, resource groups, and what is promised but not on disk yet.
+//! Allocates blocks: resource groups, their bitmaps, and the reservations of transactions that are not applied yet.
 
 pub mod avail;
 pub mod group;

@@ -1,4 +1,5 @@
-//! The unlinked inodes that this node must free. Each log header lists their groups, so a recovery scans only those.
+//! Tracks the orphans (unlinked inodes) that this node must free. Each log header lists their resource groups, so a
+//! recovery scans only those.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ pub(crate) struct Orphans(Mutex<State>);
 #[derive(Default)]
 struct State {
     by_group: BTreeMap<usize, BTreeSet<BlockAddr>>,
-    /// The list of the journal's previous user, until this node has scanned those groups.
+    /// The groups that the journal's previous user listed, until this node has scanned them.
     inherited: OrphanGroups,
 }
 

@@ -1,4 +1,6 @@
-//! Promising free blocks to transactions under way.
+//! Reserves free blocks for staged transactions.
+//!
+//! A reservation exists only in memory. The bitmap changes when the transaction is applied.
 
 use super::group::{Chunk, Loaded, WINDOW_BLOCKS};
 use super::rgrps::{GroupLock, Rgrps};
@@ -7,7 +9,7 @@ use crate::error::{FsError, unless_unreadable};
 use crate::glock::GlockGuard;
 use crate::types::{BlockAddr, InodeNo};
 
-/// Blocks promised to a transaction.
+/// Contiguous blocks that are reserved for a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Promise {
     /// First block.
@@ -16,7 +18,7 @@ pub struct Promise {
     pub group: usize,
     /// Index of the first block in the group.
     pub index: u32,
-    /// How many blocks.
+    /// Number of blocks.
     pub len: u32,
     /// Generation, for a dinode.
     pub generation: u64,
@@ -29,14 +31,15 @@ pub enum Purpose {
     Dinode,
     /// Indirect blocks, leaves, hash tables.
     Metadata,
-    /// File data: the blocks behind are kept for the file's next writes.
+    /// File data. The following blocks become a window for the file's next writes.
     Data,
 }
 
-/// A goal is the last block that a file got, and an indirect block may follow that.
+/// How far after the goal an allocation may begin. A goal is the last block that a file got, and an indirect block may
+/// follow it.
 const GOAL_SLACK: u32 = 2;
 
-/// Where blocks should lie.
+/// The preferred position of new blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layout {
     /// In the first space after the goal.
@@ -49,7 +52,7 @@ pub(crate) enum Layout {
     Chunk(Chunk, u32),
 }
 
-/// An allocation of up to `want` blocks in a row.
+/// A request for up to `want` contiguous blocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Request {
     pub(crate) goal: BlockAddr,
@@ -73,12 +76,12 @@ impl Effort {
 }
 
 impl Rgrps {
-    /// Promises up to `want` blocks in a row to `owner`, near `goal`: the first of what is found there, in the groups
-    /// after it, and in all others. With `dinode`, the promise has a generation number. `held`: the groups that the transaction has
+    /// Reserves up to `want` contiguous blocks for `owner`, as near to `goal` as `search.rs` finds them. The
+    /// reservation of a dinode has a generation number. `held` are the glocks of the groups that the transaction has
     /// locked.
     ///
     /// # Errors
-    /// `NoSpace` when no group has a block; `Contended`; errors of reading a group.
+    /// `NoSpace` if no group has a free block; `Contended`; errors from reading a group.
     pub async fn promise(
         &self,
         goal: BlockAddr,
@@ -90,7 +93,7 @@ impl Rgrps {
         self.reserve(Request::compact(goal, want, owner, purpose), held).await
     }
 
-    /// As [`Rgrps::promise`], with a layout.
+    /// As `reserve_compact`, with any layout.
     pub(crate) async fn reserve(
         &self,
         request: Request,
@@ -113,7 +116,7 @@ impl Rgrps {
         Err(FsError::NoSpace)
     }
 
-    /// Whether the group of the goal comes before those that the node holds.
+    /// Whether to try the goal itself, in `group`, before the search through the groups that this node holds.
     fn tries_goal(&self, group: usize, request: Request) -> bool {
         if self.is_known(group) {
             return request.purpose != Purpose::Dinode;
@@ -121,10 +124,11 @@ impl Rgrps {
         !self.glocks.is_shared() || request.layout == Layout::Exact && self.is_probe_due(group)
     }
 
-    /// Promises `count` blocks of one group, not necessarily in a row. `held`: as in [`Rgrps::promise`].
+    /// Reserves `count` blocks of one group, not necessarily contiguous. `held` are the glocks of the groups that the
+    /// transaction has locked.
     ///
     /// # Errors
-    /// `NoSpace` when no group has as many; `Contended`; errors of reading a group.
+    /// `NoSpace` if no group has that many; `Contended`; errors from reading a group.
     pub async fn promise_together(
         &self,
         goal: BlockAddr,
@@ -155,7 +159,8 @@ impl Rgrps {
         Err(FsError::NoSpace)
     }
 
-    /// Locks a group for a transaction that has locked `held`. `None`: a peer has it.
+    /// Locks the group of `attempt` for a transaction that has locked `held`. Returns `None` if a try-lock fails
+    /// because a peer holds the group.
     async fn lock_for(&self, attempt: Attempt, held: &[GlockGuard<'_>]) -> Result<Option<GroupLock<'_>>, FsError> {
         let name = self.name(attempt.group)?;
         if attempt.effort != Effort::TryLock
@@ -171,7 +176,8 @@ impl Rgrps {
         Ok(guard.map(GroupLock::New))
     }
 
-    /// The run in which the blocks begin. The part beyond them becomes a window.
+    /// Finds the free run in which the allocation begins, as index and length. The part that is not allocated becomes a
+    /// window.
     fn find_run(&self, loaded: &mut Loaded, attempt: Attempt, request: Request, goal: u32) -> Option<(u32, u32)> {
         let Request { want, owner, layout, .. } = request;
         match (attempt.need, layout) {
@@ -204,7 +210,7 @@ impl Rgrps {
         }
     }
 
-    /// Makes one attempt, whose group is locked.
+    /// Makes one attempt. The caller has locked its group.
     async fn promise_in(&self, attempt: Attempt, request: Request) -> Result<Option<Promise>, FsError> {
         let (number, Request { goal, want, owner, purpose, layout }) = (attempt.group, request);
         let group = self.enter(number).await?;
@@ -226,14 +232,14 @@ impl Rgrps {
         Ok(found)
     }
 
-    /// Gives a promise back that was not used.
+    /// Cancels an unused reservation, which makes its blocks available again.
     pub fn withdraw_promise(&self, promise: &Promise) {
         if let Some(group) = self.groups.get(promise.group)
             && let Some(mut loaded) = self.state(group)
         {
             loaded.release(promise.index, promise.len);
             self.candidates.add(promise.group);
-            // A trim under way may have passed them by.
+            // A running trim may have skipped these blocks.
             loaded.trim_is_whole = false;
         }
         self.exit(promise.group);

@@ -1,13 +1,15 @@
-//! The resource groups of a volume: finding blocks, promising them to transactions, writing the bitmaps.
+//! Manages the resource groups of a volume: locks and loads them, and applies changes to their bitmaps.
 //!
-//! Life of a block that is allocated: promised (out of `avail`, nothing changed on disk or in the bitmap), then either
-//! applied with its transaction or given back. Of one that is freed: applied with its transaction, out of reach until
-//! that is durable, then available.
+//! An allocated block is first reserved: it leaves `avail`, and neither the bitmap nor the disk changes. Then its
+//! transaction is applied, or the reservation is cancelled. A freed block changes in the bitmap when its transaction is
+//! applied, and becomes available only once that transaction is durable.
 //!
-//! The node holds a group's glock exclusively; its own operations share it and meet only in the short lock of the group.
+//! The node holds a group's glock exclusively. Its own operations share the glock, and serialize briefly on the group's
+//! mutex.
 //!
-//! A transaction may need several groups, in any order. It waits for another node only for the first one; if another node has a
-//! further one, the operation ends with `Contended`, gets that group while it has none, and begins again.
+//! A transaction may need several groups, in any order. To avoid a deadlock, it waits for a peer only for the first
+//! one. If a peer holds a further one, the operation ends with `Contended`, waits for that group while it holds none,
+//! and restarts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,24 +31,24 @@ use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
 use crate::types::{BlockAddr, InodeNo};
 
-/// Neighbouring blocks of one group that change to one state.
+/// Contiguous blocks of one group that change to the same state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BitRun {
     /// Number of the group.
     pub group: usize,
     /// First block, as an index in the group.
     pub index: u32,
-    /// How many.
+    /// Number of blocks.
     pub len: u32,
-    /// What they become.
+    /// Their new state.
     pub to: BlockState,
 }
 
-/// The lock of a group, for a transaction.
+/// The result of locking a group for a transaction.
 pub enum GroupLock<'a> {
-    /// Taken just now.
+    /// The glock was taken by this call.
     New(GlockGuard<'a>),
-    /// The transaction had it before.
+    /// The transaction already holds the glock.
     Held,
 }
 
@@ -56,13 +58,14 @@ pub(super) struct Group {
     loading: tokio::sync::Mutex<()>,
     /// Blocks that are available, or `UNKNOWN`. A hint for choosing a group.
     pub(super) available: AtomicU32,
-    /// The allocations that will not ask for the group, because a peer has refused it.
+    /// The number of further allocations that skip this group in their search for a better layout, because a peer has
+    /// refused a try-lock.
     pub(super) backoff: AtomicU32,
 }
 
-/// The pinned header blocks of a group at one moment. The other ones do not change while this exists.
+/// The pinned header and bitmap blocks of a group at one moment. The unpinned ones do not change while this exists.
 pub(crate) struct Snapshot<'a> {
-    /// Each with whether it is newer than the disk.
+    /// For each block, its image if it is pinned, and whether that is newer than the disk.
     pub(crate) blocks: Vec<Option<(Arc<[u8]>, bool)>>,
     _loading: tokio::sync::MutexGuard<'a, ()>,
 }
@@ -74,9 +77,9 @@ pub struct Rgrps {
     disk: Arc<Disk>,
     pub(super) cache: Arc<Cache>,
     pub(super) glocks: Arc<Glocks>,
-    /// By address; there may come more.
+    /// Sorted by address. Growing the volume appends more.
     pub(super) groups: boxcar::Vec<Group>,
-    /// Held by who adds some.
+    /// Serializes [`Rgrps::add`].
     adding: Mutex<()>,
     memory_bytes: u64,
     generations_ahead: u64,
@@ -86,13 +89,14 @@ pub struct Rgrps {
     /// The groups whose bitmaps are in memory.
     loaded: Mutex<BTreeSet<usize>>,
     loaded_max: AtomicUsize,
-    /// Where the search for a group to unload goes on.
+    /// The clock hand: the group at which the search for one to unload continues.
     hand: AtomicUsize,
 }
 
 impl Rgrps {
-    /// The groups at `places`, which are sorted and do not overlap. Their bitmaps use at most about `memory_bytes`. `generations_ahead` differs
-    /// from mount to mount.
+    /// Creates the groups at `locations`, which are sorted and do not overlap. Their bitmaps use at most about
+    /// `memory_bytes`. A group's generation counter jumps by `generations_ahead` whenever the node acquires the group;
+    /// the value differs from mount to mount.
     #[must_use]
     pub fn new(
         disk: Arc<Disk>,
@@ -121,7 +125,7 @@ impl Rgrps {
         groups
     }
 
-    /// Adds those of `places` that stand behind all that are known. They are sorted and do not overlap.
+    /// Adds those of `locations` that lie after all known groups. They are sorted and do not overlap.
     pub fn add(&self, places: Vec<RgrpPlace>) {
         let _turn = self.adding.lock();
         let end = self.groups.count().checked_sub(1).and_then(|last| self.place(last)).map(RgrpPlace::end);
@@ -164,7 +168,7 @@ impl Rgrps {
         self.groups.count()
     }
 
-    /// Where group `number` stands.
+    /// The location of group `number` on the disk.
     #[must_use]
     pub fn place(&self, number: usize) -> Option<&RgrpPlace> {
         self.groups.get(number).map(|group| &group.place)
@@ -192,7 +196,7 @@ impl Rgrps {
             .ok_or(CorruptKind::PointerRange { target: addr }.at(addr))
     }
 
-    /// Checks that `count` neighbouring blocks from `addr` on belong to one group: none of them is a header, or outside
+    /// Checks that `count` contiguous blocks from `addr` on are data blocks of one group: none is a header or outside
     /// the volume.
     ///
     /// # Errors
@@ -203,7 +207,7 @@ impl Rgrps {
         if self.locate(addr)?.0 == self.locate(last)?.0 { Ok(()) } else { Err(outside) }
     }
 
-    /// The group of `addr`, or the first one.
+    /// The last group that begins at or before `addr`, or else the first group.
     #[must_use]
     pub fn near(&self, addr: BlockAddr) -> usize {
         self.up_to(addr).saturating_sub(1)
@@ -213,9 +217,9 @@ impl Rgrps {
         MutexGuard::try_map(group.state.lock(), Option::as_mut).ok()
     }
 
-    /// All header blocks of a group: the header and the bitmap. What is in memory counts more than what is on the disk,
-    /// where it may just be overwritten; so the caller has the group's turn at loading, and nobody brings into memory
-    /// and changes what is read here.
+    /// Reads the header and bitmap blocks of a group. A cached block takes precedence over the disk, where its
+    /// writeback may be in flight. The caller therefore holds the group's `loading` mutex, so that no other task loads
+    /// and changes a block that is being read.
     async fn read_blocks(&self, place: &RgrpPlace) -> Result<Vec<Arc<[u8]>>, FsError> {
         let length = place.length as usize;
         self.disk.health.check()?;
@@ -251,16 +255,16 @@ impl Rgrps {
         self.groups.get(number).ok_or(FsError::Invalid("no such resource group"))
     }
 
-    /// Locks a group for this node. `held`: what the transaction has locked already.
+    /// Locks a group for this node. `held` are the glocks of the groups that the transaction has locked.
     ///
     /// # Errors
-    /// `Contended` if another node has it and the transaction has others; what the lock service says.
+    /// `Contended` if a peer holds the group and the transaction holds other groups; errors of the lock service.
     pub(super) async fn lock(&self, number: usize, held: &[GlockGuard<'_>]) -> Result<GroupLock<'_>, FsError> {
         let name = self.name(number)?;
         if held.is_empty() || !self.glocks.is_shared() {
             return self.glocks.lock_for_node(name).await.map(GroupLock::New);
         }
-        // Not once more: another node may wait for it by now, and this transaction behind that node.
+        // A second request could queue behind a peer's demote request, which waits for this transaction.
         if held.iter().any(|guard| guard.name() == name) {
             return Ok(GroupLock::Held);
         }
@@ -272,13 +276,13 @@ impl Rgrps {
         Ok(Name::rgrp(self.group(number)?.place.addr.0))
     }
 
-    /// Locks a group for this node, and enters it.
+    /// Locks a group for this node, and calls [`Rgrps::enter`].
     pub(super) async fn lock_and_enter(&self, number: usize) -> Result<(&Group, GlockGuard<'_>), FsError> {
         let guard = self.glocks.lock_for_node(self.name(number)?).await?;
         Ok((self.enter(number).await?, guard))
     }
 
-    /// Brings a locked group into memory and counts one more user of it, so that it stays.
+    /// Loads a locked group and counts one more user, which keeps it in memory until [`Rgrps::exit`].
     pub(super) async fn enter(&self, number: usize) -> Result<&Group, FsError> {
         let group = self.group(number)?;
         if let Some(mut loaded) = self.state(group) {
@@ -306,7 +310,7 @@ impl Rgrps {
         let mut loaded = Loaded::new(header, available);
         loaded.users = 1;
         if is_new_here {
-            // A crash, of whatever node, sets the counter back, and handles of inodes that were lost would open new ones.
+            // A crash of any node can roll the counter back. File handles of the lost inodes would then open new ones.
             loaded.generation_next = loaded.generation_next.wrapping_add(self.generations_ahead);
         }
         *group.state.lock() = Some(loaded);
@@ -316,10 +320,11 @@ impl Rgrps {
         Ok(group)
     }
 
-    /// Forgets a group that another node gets. Nothing of it waits to be written, and nobody here uses it.
+    /// Drops a group from memory when its glock is demoted. Its blocks have been written back, and no operation uses
+    /// it.
     ///
     /// # Errors
-    /// `Bug` if somebody does.
+    /// `Bug` if the group is unknown or in use.
     pub fn forget(&self, header: BlockAddr) -> Result<(), FsError> {
         let number = self.near(header);
         let Some(group) = self.groups.get(number).filter(|group| group.place.addr == header) else {
@@ -390,11 +395,12 @@ impl Rgrps {
         }
     }
 
-    /// Checks that the block is in the state `expected`, and keeps its group in memory until the change is applied, or
-    /// taken back by [`Rgrps::leave`]. `held`: the groups that the transaction has locked.
+    /// Prepares the change of a block from state `expected` to `to`. The group stays in memory until the change is
+    /// applied, or cancelled with [`Rgrps::leave`]. `held` are the glocks of the groups that the transaction has
+    /// locked.
     ///
     /// # Errors
-    /// `PointerRange`, `BitmapTransition`, `Contended`; errors of reading the group.
+    /// `PointerRange`, `BitmapTransition`, `Contended`; errors from reading the group.
     pub async fn prepare(
         &self,
         addr: BlockAddr,
@@ -414,7 +420,7 @@ impl Rgrps {
         Ok((BitRun { group: number, index, len: 1, to }, guard))
     }
 
-    /// One user less of the group of a change that was not applied.
+    /// Ends the use of a group by a change that will not be applied.
     pub fn leave(&self, run: &BitRun) {
         self.exit(run.group);
     }
@@ -428,7 +434,7 @@ impl Rgrps {
     /// State of a block in the bitmap. `held`: the groups that the caller has locked.
     ///
     /// # Errors
-    /// `PointerRange`, `Contended`; errors of reading the group.
+    /// `PointerRange`, `Contended`; errors from reading the group.
     pub async fn state_of(&self, addr: BlockAddr, held: &[GlockGuard<'_>]) -> Result<BlockState, FsError> {
         let (number, index) = self.locate(addr)?;
         let _guard = self.lock(number, held).await?;
@@ -438,7 +444,8 @@ impl Rgrps {
         Ok(state)
     }
 
-    /// Free blocks among the `count` behind `addr`, in the same group. None if this node does not have the group: nobody is asked for it.
+    /// The free blocks among the `count` that follow `addr` in its group. Empty if this node does not hold the group:
+    /// it sends no lock request.
     ///
     /// # Errors
     /// As [`Rgrps::state_of`].
@@ -448,7 +455,7 @@ impl Rgrps {
         if !self.glocks.has(name, Mode::Exclusive) {
             return Ok(Vec::new());
         }
-        // It may be on its way to another node.
+        // A demotion may have begun.
         let Some(_guard) = self.glocks.lock_for_node_at_once(name).await? else { return Ok(Vec::new()) };
         let group = self.enter(number).await?;
         let behind = index.saturating_add(1)..index.saturating_add(1).saturating_add(count).min(group.place.data);
@@ -460,13 +467,13 @@ impl Rgrps {
         Ok(free)
     }
 
-    /// The header blocks that `runs` change.
+    /// The header and bitmap blocks that `runs` change.
     #[must_use]
     pub fn blocks_of(&self, runs: &[BitRun]) -> BTreeSet<BlockAddr> {
         runs.iter().flat_map(|run| self.blocks_of_run(run)).collect()
     }
 
-    /// The same for one run, without an allocation.
+    /// As [`Rgrps::blocks_of`] for one run, without a heap allocation.
     pub(crate) fn blocks_of_run(&self, run: &BitRun) -> impl Iterator<Item = BlockAddr> + use<> {
         let place = self.place(run.group);
         let bitmaps = place.map_or(0..0, |place| {
@@ -476,15 +483,15 @@ impl Rgrps {
         place.map(|place| place.addr).into_iter().chain(bitmaps.map(BlockAddr))
     }
 
-    /// Writes `runs` into the bitmaps and headers in the cache. Each run gives up its use of the group, except those
-    /// that free blocks: they keep it until [`Rgrps::release`].
+    /// Writes `runs` into the cached bitmaps and headers. Each run ends its use of the group, except that a run of
+    /// freed blocks keeps it until [`Rgrps::release`].
     ///
     /// # Errors
-    /// `BitmapTransition` if a block is not in a state from which it may change so: a bug or a damaged volume. `Bug` if a
-    /// group is not in memory.
+    /// `BitmapTransition` if a block's state does not allow the change, which means a bug or a corrupt volume. `Bug` if
+    /// a group is not in memory.
     pub fn apply(&self, runs: &[BitRun]) -> Result<(), FsError> {
         for run in runs {
-            // Whoever changes a group keeps it in memory.
+            // Each run counts as a user of its group, so the group is loaded.
             let group = self.groups.get(run.group).ok_or(FsError::Bug("change to an unknown resource group"))?;
             let mut loaded = self.state(group).ok_or(FsError::Bug("change to a bitmap that is not loaded"))?;
             let mut header = loaded.header;
@@ -526,7 +533,7 @@ impl Rgrps {
         Ok(())
     }
 
-    /// The transaction that freed these blocks is durable: they can be handed out again.
+    /// Makes freed blocks available, once the transaction that freed them is durable.
     pub fn release(&self, runs: &[BitRun]) {
         for run in runs {
             if let Some(group) = self.groups.get(run.group)
@@ -539,10 +546,10 @@ impl Rgrps {
         }
     }
 
-    /// Reads every group from the disk: the sums of their counters. Bitmaps do not stay in memory.
+    /// Reads every group and sums their counters. The bitmaps do not stay in memory.
     ///
     /// # Errors
-    /// Errors of reading a group.
+    /// Errors from reading a group.
     pub async fn survey(&self) -> Result<Survey, FsError> {
         let mut survey = Survey::default();
         for (_, group) in &self.groups {
@@ -553,10 +560,10 @@ impl Rgrps {
         Ok(survey)
     }
 
-    /// The dinodes of group `number` that wait to be freed. The bitmap does not stay in memory.
+    /// The unlinked dinodes of group `number`. The bitmap does not stay in memory.
     ///
     /// # Errors
-    /// Errors of reading the group.
+    /// Errors from reading the group.
     pub async fn unlinked(&self, number: usize) -> Result<Vec<InodeNo>, FsError> {
         let Some(group) = self.groups.get(number) else { return Ok(Vec::new()) };
         let (_, blocks) = self.look_at(group).await?;
@@ -565,7 +572,7 @@ impl Rgrps {
         Ok(unlinked.into_iter().filter_map(|index| InodeNo::new(group.place.block_at(index).0)).collect())
     }
 
-    /// The caller holds the group's glock.
+    /// Takes a snapshot of group `number`. The caller holds the group's glock.
     pub(crate) async fn snapshot(&self, number: usize) -> Result<Snapshot<'_>, FsError> {
         let group = self.group(number)?;
         let loading = group.loading.lock().await;
@@ -576,7 +583,7 @@ impl Rgrps {
         Ok(Snapshot { blocks: (group.place.addr.0..group.place.data0.0).map(pinned).collect(), _loading: loading })
     }
 
-    /// A group's header and its blocks, as they are now.
+    /// Locks a group and returns its current header and blocks, without loading it.
     async fn look_at(&self, group: &Group) -> Result<(RgrpHeader, Vec<Arc<[u8]>>), FsError> {
         let _guard = self.glocks.lock_for_node(Name::rgrp(group.place.addr.0)).await?;
         let _turn = group.loading.lock().await;
@@ -590,7 +597,7 @@ const fn is_dinode(state: BlockState) -> bool {
     matches!(state, BlockState::Unlinked | BlockState::Dinode)
 }
 
-/// What all resource groups say together.
+/// The sums of the counters of all resource groups.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Survey {
     /// Free blocks.

@@ -1,4 +1,4 @@
-//! Changes of bitmaps, gathered by one transaction.
+//! Collects the bitmap changes of one transaction.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use super::rgrps::BitRun;
 use crate::format::rgrp::BlockState;
 use crate::types::BlockAddr;
 
-/// Runs of blocks and what they become, and the header blocks that this changes.
+/// Runs of blocks with their new states, and the header and bitmap blocks that they change.
 #[derive(Debug, Default)]
 pub struct Runs {
     list: Vec<BitRun>,
@@ -14,8 +14,9 @@ pub struct Runs {
 }
 
 impl Runs {
-    /// Adds `run`, which changes `headers`. A block that is freed next to the run before it, on either side (files are
-    /// freed from their end), makes that run longer: returns true then, and the group has one run less to keep track of.
+    /// Adds `run`, which changes `headers`. A freed run that adjoins the previous freed run is merged into it, on
+    /// either side, because files are freed from their end. Returns true in that case: the group then has one user too
+    /// many.
     pub fn add(&mut self, run: BitRun, headers: impl IntoIterator<Item = BlockAddr>) -> bool {
         self.headers.extend(headers);
         if let Some(last) = self.list.last_mut()
@@ -32,7 +33,7 @@ impl Runs {
         false
     }
 
-    /// Changes the state that the last run leads to.
+    /// Changes the new state of the last run.
     pub(crate) fn redirect_last(&mut self, to: BlockState) {
         self.list.last_mut().into_iter().for_each(|run| run.to = to);
     }
@@ -49,7 +50,7 @@ impl Runs {
         self.headers.len()
     }
 
-    /// Takes the runs out.
+    /// Removes all runs.
     pub fn clear(&mut self) {
         self.list.clear();
         self.headers.clear();

@@ -1,4 +1,5 @@
-//! The order in which an allocation tries resource groups. It visits all of them only when the volume is nearly full.
+//! Determines the order in which an allocation tries resource groups. It visits all of them only when the volume is
+//! nearly full.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -7,33 +8,33 @@ use parking_lot::Mutex;
 
 use super::rgrps::Rgrps;
 
-/// The groups that are tried in order of address before the search jumps.
+/// The number of groups that are tried in order of address before the search jumps.
 const NEIGHBOURS: usize = 4;
-/// The groups that are read in search of a long run.
+/// The number of groups that are read in search of a long run.
 const PROBES_FOR_RUN: usize = 8;
-/// The groups that are tried before the node ends its reservations .
+/// The number of groups that are tried before the node ends its soft reservations.
 const PROBES_MAX: usize = 64;
-/// After a peer has refused a group, this many allocations do without it.
+/// After a peer has refused a try-lock on a group, this many allocations skip it.
 const REFUSAL_BACKOFF: u32 = 64;
 /// A run of this many blocks is long enough for any file.
 const RUN_BLOCKS_ENOUGH: u32 = 1024;
 /// Each further pass settles for a run that is shorter by this factor.
 const RUN_DIVISOR: u32 = 8;
 
-/// What a group must offer.
+/// The free space that a group must have for an attempt to succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     /// Free blocks at the goal.
     Goal,
     /// An unused chunk.
     Chunk,
-    /// This many contiguous, unreserved blocks.
+    /// This many contiguous blocks outside soft reservations.
     Run(u32),
-    /// Any free block. The group's reservations end.
+    /// Any free block. The group's soft reservations end.
     Block,
 }
 
-/// How far an attempt goes for its group.
+/// How hard an attempt tries to get its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effort {
     TryLock,
@@ -49,7 +50,8 @@ pub(super) struct Attempt {
     pub(super) effort: Effort,
 }
 
-/// The groups that this node holds and that may have unreserved blocks. It errs on the side of more space.
+/// The groups that this node holds and that may have blocks outside soft reservations. It may overestimate their free
+/// space.
 #[derive(Default)]
 pub(super) struct Candidates(Mutex<BTreeMap<usize, Space>>);
 
@@ -59,7 +61,7 @@ struct Space {
 }
 
 impl Candidates {
-    /// The group was read, or has gained blocks.
+    /// Records that the group was read, or has gained free blocks.
     pub(super) fn add(&self, group: usize) {
         self.0.lock().insert(group, Space { longest_run: u32::MAX, has_chunk: true });
     }
@@ -79,7 +81,7 @@ impl Candidates {
         self.0.lock().entry(group).and_modify(|space| space.has_chunk = false);
     }
 
-    /// Those that may meet `need`, from `first` on and then from the start.
+    /// The groups that may meet `need`, from `first` on and then from the start.
     fn with(&self, need: Need, first: usize) -> impl Iterator<Item = usize> {
         [first..usize::MAX, 0..first].into_iter().flat_map(move |mut range| {
             std::iter::from_fn(move || {
@@ -95,8 +97,8 @@ impl Candidates {
     }
 }
 
-/// Each of `count` groups once: the neighbours of `first`, and then a sample that becomes ever denser. A long stretch of
-/// full groups thus costs a few reads.
+/// Yields each of `count` groups once: those that directly follow `first`, and then a sample that becomes ever denser.
+/// A long stretch of full groups thus costs only a few reads.
 fn probe_order(first: usize, count: usize) -> impl Iterator<Item = usize> {
     let span = count.next_power_of_two().max(2);
     let jumps = (0..span).map(move |step| step.reverse_bits() >> (usize::BITS - span.ilog2()));

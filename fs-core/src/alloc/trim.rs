@@ -1,5 +1,4 @@
-//! Free blocks that are told to the device: taken out of reach while that is under way, so that nobody gets one of them
-//! meanwhile.
+//! Makes free blocks unavailable while FITRIM discards them, so that no allocation gets one of them meanwhile.
 
 use parking_lot::Mutex;
 
@@ -9,8 +8,10 @@ use crate::format::rgrp::{FLAG_TRIMMED, RgrpHeader};
 use crate::glock::GlockGuard;
 use crate::types::BlockAddr;
 
-/// Lets those who have found no space look again while no free block is set apart. Nobody who has others waiting is ever
-/// waited for here: a trim ends its piece without needing anything that somebody else may hold.
+/// Excludes trim batches and ENOSPC retries from each other, so that a retry sees all free blocks.
+///
+/// It cannot deadlock. A retry waits only for the current batch, which needs no further lock. A trim does not wait for
+/// a retry while it holds a lock.
 #[derive(Debug, Default)]
 pub struct Quiet {
     state: Mutex<QuietState>,
@@ -19,13 +20,13 @@ pub struct Quiet {
 
 #[derive(Debug, Default)]
 struct QuietState {
-    /// Operations that look for space.
+    /// The number of operations that are retrying after ENOSPC.
     looking: usize,
-    /// Blocks are set apart.
+    /// A trim has made a batch of free blocks unavailable.
     apart: bool,
 }
 
-/// Ends what it stands for when it is dropped.
+/// Ends the ENOSPC retry or the trim batch when it is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct QuietGuard<'a> {
@@ -34,7 +35,7 @@ pub struct QuietGuard<'a> {
 }
 
 impl Quiet {
-    /// No blocks are set apart while the guard lives.
+    /// Begins an ENOSPC retry: waits for the current trim batch, and keeps further ones out until the guard is dropped.
     pub async fn look(&self) -> QuietGuard<'_> {
         self.state.lock().looking += 1;
         let guard = QuietGuard { quiet: self, looks: true };
@@ -47,7 +48,8 @@ impl Quiet {
         }
     }
 
-    /// Blocks may be set apart while the guard lives. `None` if somebody looks for space: he may wait for what the caller has.
+    /// Begins a trim batch, which may make free blocks unavailable until the guard is dropped. Returns `None` during an
+    /// ENOSPC retry, which may be waiting for a lock that the caller holds.
     pub async fn set_apart(&self) -> Option<QuietGuard<'_>> {
         loop {
             let changed = self.changed.notified();
@@ -65,7 +67,7 @@ impl Quiet {
         }
     }
 
-    /// Returns when nobody looks for space.
+    /// Returns when no operation is retrying after ENOSPC.
     pub async fn nobody_looks(&self) {
         loop {
             let changed = self.changed.notified();
@@ -91,21 +93,22 @@ impl Drop for QuietGuard<'_> {
     }
 }
 
-/// Free blocks of one group that nobody can have for now.
+/// Free blocks of one group that are unavailable while they are discarded.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct Apart {
-    /// First block of each run, as an index in the group, and how many.
+    /// The first block of each run, as an index in the group, and its length.
     pub runs: Vec<(u32, u32)>,
-    /// Where the search may go on, as an index.
+    /// The index at which the next batch begins.
     pub next: u32,
 }
 
 impl Rgrps {
-    /// Keeps a group in memory until [`Rgrps::end_trim`]. `None` if nothing was freed in it since it was last trimmed.
+    /// Locks a group and keeps it in memory until [`Rgrps::end_trim`]. Returns `None` if no block of it was freed since
+    /// it was last trimmed.
     ///
     /// # Errors
-    /// Errors of reading the group.
+    /// Errors from reading the group.
     pub async fn begin_trim(&self, number: usize) -> Result<Option<GlockGuard<'_>>, FsError> {
         let (group, guard) = self.lock_and_enter(number).await?;
         let trimmed = self.state(group).is_none_or(|mut loaded| {
@@ -119,13 +122,13 @@ impl Rgrps {
         Ok(Some(guard))
     }
 
-    /// The group may leave memory again.
+    /// Allows the group to be unloaded again.
     pub fn end_trim(&self, number: usize) {
         self.exit(number);
     }
 
-    /// Takes free runs of at least `min` blocks out of reach, from index `from` up to `end`, until they are `enough`
-    /// blocks. The group is in memory.
+    /// Makes free runs of at least `min` blocks between the indices `from` and `end` unavailable, until they total
+    /// `enough` blocks. The group is in memory.
     pub fn set_apart(&self, number: usize, from: u32, end: u32, min: u32, enough: u32) -> Apart {
         let mut apart = Apart { runs: Vec::new(), next: end };
         let Some(group) = self.groups.get(number) else { return apart };
@@ -149,19 +152,19 @@ impl Rgrps {
         apart
     }
 
-    /// The blocks can be had again.
+    /// Makes the blocks of a batch available again.
     pub fn put_back(&self, number: usize, apart: &Apart) {
         let Some(group) = self.groups.get(number) else { return };
         let Some(mut loaded) = self.state(group) else { return };
         for index in apart.runs.iter().flat_map(|(first, len)| *first..first + len) {
             loaded.avail.insert(index);
         }
-        // Somebody may have looked while they were missing.
+        // The hints may have been updated while the blocks were unavailable.
         self.publish(number, group, &loaded);
     }
 
-    /// Notes in the header, in the cache, that the group is trimmed, unless something was freed in it meanwhile. Returns
-    /// the header's block if it has changed. The group is in memory.
+    /// Sets the trimmed flag in the cached header, unless a block of the group was freed during the trim. Returns the
+    /// address of the header if it has changed. The group is in memory.
     pub fn mark_trimmed(&self, number: usize) -> Option<BlockAddr> {
         let group = self.groups.get(number)?;
         let mut loaded = self.state(group)?;

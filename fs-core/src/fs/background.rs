@@ -1,4 +1,4 @@
-//! What a mounted volume does by itself: commits, quotas, inodes that nobody uses any more.
+//! Runs the background work of a mounted volume: periodic commits, quota and statfs updates, and freeing orphans.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -17,18 +17,18 @@ use crate::mount;
 use crate::ops::directory_quota::maintenance;
 use crate::quota;
 
-/// How long what can be done later waits for each lock. The next interval tries again.
+/// How long deferrable work waits for each glock. The next interval tries again.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long orphans are collected. statfs(2), sync(2) and a lack of space free them at once.
+/// How long orphans accumulate before they are freed as a batch. statfs(2), sync(2) and ENOSPC free them at once.
 const ORPHAN_BATCH: Duration = Duration::from_millis(4);
 
 impl Fs {
-    /// Runs the periodic work (commits, deletion of orphans, checkpoints) until the volume is unmounted. The host spawns
-    /// it once.
+    /// Runs the periodic work (commits, deletion of orphans, checkpoints) until the volume is unmounted. The host
+    /// spawns it once.
     pub fn background(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let _works = self.works.lock().await;
-            // What is committed in time must not wait for what needs other nodes.
+            // Commits run in their own loops, so that they never wait for work that needs a peer.
             let changes = async {
                 if !self.volume.options.read_only {
                     join4(
@@ -43,16 +43,17 @@ impl Fs {
             let stop = async { drop(select(self.until_stopped(), pin!(self.until_withdrawn())).await) };
             let work = join(changes, crate::prefetch::serve(&self.volume, stop));
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
-                // Nobody commits any more, so nothing may look as if it had been.
+                // Without this task nothing is committed, so later operations must not appear to succeed.
                 self.volume.disk.health.withdraw(&FsError::Bug("the background task panicked"));
             }
         })
     }
 
-    /// Makes everything durable at each interval, and before the log is full.
+    /// Makes all changes durable at each commit interval, and writes back, commits or checkpoints under journal
+    /// pressure.
     async fn commit_in_time(&self) {
         let (journal, interval) = (&self.volume.journal, self.volume.options.commit_interval);
-        // Kept across the other events, which may come faster than it ends.
+        // The timer is kept across iterations, or frequent other events would keep restarting it.
         let mut sleep = self.volume.env.sleep(interval);
         loop {
             let pressure = pin!(journal.pressure.notified());
@@ -70,7 +71,8 @@ impl Fs {
         }
     }
 
-    /// Frees what nobody uses any more, and adds what this node has counted to the files of all.
+    /// Frees orphans, finishes abandoned truncations, and adds this node's statfs and quota changes to the shared
+    /// files.
     async fn tidy_up(&self) {
         let interval = self.volume.options.commit_interval;
         let (mut sleep, mut quantum) = (self.volume.env.sleep(interval), self.quota_quantum());
@@ -87,7 +89,7 @@ impl Fs {
                     self.volume.refs.look_elsewhere();
                     self.volume.prune_orphans();
                     if self.volume.refs.orphans() > 0 {
-                        // The last attempt was put off.
+                        // The last attempt was deferred.
                         self.volume.refs.wake.notify_one();
                     }
                     self.goes_on(self.if_open(truncate::finish_abandoned(&self.volume)).await);
@@ -111,24 +113,24 @@ impl Fs {
         }
     }
 
-    /// Returns when there are orphans to free. While they come in quick succession, as from `rm -r`, they are collected
+    /// Returns when there are orphans to free. While they come in quick succession, as from `rm -r`, they accumulate
     /// first: waking a thread for each costs more than freeing it. `freed_at` is the end of the previous batch.
     async fn orphans_due(&self, freed_at: Option<Duration>) {
         self.volume.refs.wake.notified().await;
         let pause = freed_at.map(|at| self.volume.env.monotonic().saturating_sub(at));
         // A host without a monotonic clock measures no pause.
         if pause.is_some_and(|pause| !pause.is_zero() && pause < ORPHAN_BATCH) {
-            // Restored, in case this wait is cancelled.
+            // Restores the notification, in case this wait is cancelled.
             self.volume.refs.wake.notify_one();
             self.volume.env.sleep(ORPHAN_BATCH).await;
             self.volume.refs.wake.notified().await;
         }
     }
 
-    /// Lets the others know how much of the volume is free, and does what those have left that are gone. `known`: the others at the last
-    /// time.
+    /// Publishes this node's statfs changes and directory quota usage, and cleans up after peers that have left or
+    /// failed. `known` is the membership at the last cleanup.
     async fn look_at_others(&self, known: &mut Option<Neighbours>) -> Result<(), FsError> {
-        // If another node was in the way at first, or one has gone.
+        // The scan is still pending if it timed out on a peer's glock, or if a peer has left since.
         self.if_open(mount::survey::survey(&self.volume)).await?;
         self.goes_on(self.if_open(maintenance::correct_format(&self.volume)).await);
         if !self.is_shared() {
@@ -141,7 +143,8 @@ impl Fs {
         if *known == neighbours {
             return Ok(());
         }
-        // Some may have died. Who unmounts does it himself.
+        // The membership has changed, so a peer may have failed. An unmount, which holds `settling`, does this cleanup
+        // itself.
         let Ok(_turn) = self.volume.settling.try_lock() else { return Ok(()) };
         if self.volume.gate.is_open_for_good() {
             return Ok(());
@@ -160,12 +163,12 @@ impl Fs {
         Box::pin(async move { _ = stopped.wait_for(|stopped| *stopped).await })
     }
 
-    /// Work that another node may be in the way of: then it is put off.
+    /// Runs work that may conflict with a peer. If a lock wait times out, the work is abandoned without an error.
     async fn patiently(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
         patiently(&self.volume.env, PATIENCE, work).await.map(|_| ())
     }
 
-    /// The same for what changes the volume: not while changes are held back or refused.
+    /// As `with_lock_timeout`, for work that changes the volume. Skips it while the volume is frozen or read-only.
     pub(super) async fn if_open(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
         match self.volume.gate.try_pass() {
             Some(_passage) if !self.volume.is_read_only() => self.patiently(work).await,
@@ -173,7 +176,7 @@ impl Fs {
         }
     }
 
-    /// Ready when changes of quotas are due to go into the quota file.
+    /// Ready when the pending quota changes are due to be written to the quota file.
     fn quota_quantum(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         if self.volume.options.quota.accounts() {
             Box::pin(async {
@@ -186,7 +189,8 @@ impl Fs {
         }
     }
 
-    /// Only a withdrawal ends the background work; another error is nobody's answer, so it goes to the log.
+    /// Handles the result of background work, and returns whether that work continues: only a withdrawal ends it. Other
+    /// errors have no caller to return to, so they are logged.
     pub(super) fn goes_on(&self, done: Result<(), FsError>) -> bool {
         self.note(&done);
         if self.volume.disk.health.cause().is_some() {

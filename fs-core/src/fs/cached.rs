@@ -1,4 +1,4 @@
-//! Operations for a host that caches names and pages under this node's glocks.
+//! Provides the operations for a host that caches dentries and pages under this node's glocks.
 
 use super::{Fs, OpFuture, ReadData};
 use crate::atime::AtimePolicy;
@@ -8,7 +8,7 @@ use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, WriteFlags};
 
 impl Fs {
-    /// The inode that each of `names` has in `dir`, at one instant. It takes no reference and no glock but that of `dir`.
+    /// Looks up all of `names` in `dir` atomically. It takes no reference, and no glock but that of `dir`.
     ///
     /// # Errors
     /// As [`ops::lookup::resolve`].
@@ -34,14 +34,14 @@ impl Fs {
         !self.volume.is_read_only() && self.volume.access_times.policy(is_directory) == AtimePolicy::Strictatime
     }
 
-    /// Returns when changes need not wait for a thaw, or the caller was interrupted.
+    /// Returns when the volume is not frozen, or the caller is interrupted.
     pub async fn until_thawed(&self) {
         if self.volume.gate.try_pass().is_none() {
             drop(self.volume.gate.pass().await);
         }
     }
 
-    /// Counts as a read of the file for its access time. Returns whether that may have changed.
+    /// Updates the file's access time as a read would. Returns whether the time may have changed.
     ///
     /// # Errors
     /// As [`ops::data::access`].
@@ -49,7 +49,7 @@ impl Fs {
         boxed(move || async move { self.checked(ops::data::access(&self.volume, ino).await).await })
     }
 
-    /// As [`Fs::write`], for data that the page cache has already and keeps until it is recalled.
+    /// As [`Fs::write`], for data that the page cache already has and keeps until it is invalidated.
     ///
     /// # Errors
     /// As [`ops::data::write`].

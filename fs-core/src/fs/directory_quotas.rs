@@ -1,4 +1,4 @@
-//! Directory quotas. The host decides who may call these operations.
+//! Provides the operations on directory quotas. The host checks the caller's permissions.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -40,7 +40,7 @@ impl Fs {
         })
     }
 
-    /// Only its limits and usage, which normally needs no I/O.
+    /// The limits and usage of the directory quota that covers `ino`. This normally needs no I/O.
     pub fn directory_account(&self, ino: InodeNo) -> OpFuture<'_, Option<Quota>> {
         Box::pin(async move { self.checked(query::account_of(&self.volume, ino).await).await })
     }
@@ -67,7 +67,7 @@ impl Fs {
         }
     }
 
-    /// Lets the peers see this node's usage of directory quotas.
+    /// Publishes this node's usage of directory quotas to its peers.
     pub(super) async fn publish_directory_usage(&self) -> Result<(), FsError> {
         if self.volume.quotas.directories.known_serial().is_none() {
             return Ok(());

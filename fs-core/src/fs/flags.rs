@@ -1,4 +1,4 @@
-//! Operations on flags, and on the label.
+//! Provides the operations on inode flags and on the volume's label.
 
 use super::{Fs, OpFuture};
 use crate::ops;
@@ -13,7 +13,7 @@ impl Fs {
         Box::pin(async move { self.checked(ops::flags::get(&self.volume, ino).await).await })
     }
 
-    /// Sets those flags of `within` that are in `wanted`, and takes the others of `within` away.
+    /// Sets each flag in the mask `within` to its value in `wanted`.
     ///
     /// # Errors
     /// As [`ops::flags::set`].

@@ -1,4 +1,4 @@
-//! Keeping a volume as it is while it stays mounted: for a while, or read-only.
+//! Stops changes to a volume that stays mounted: freeze, read-only remount and shutdown.
 
 use std::sync::atomic::Ordering;
 
@@ -8,12 +8,13 @@ use crate::error::FsError;
 use crate::freeze;
 
 impl Fs {
-    /// Everything on disk, all journals clean, and no change on any node until [`Fs::thaw`]: what would change something waits, reading
-    /// goes on. A copy of the device that is made meanwhile is a volume that was unmounted, except that inodes that are open
-    /// and have no names are still there.
+    /// Writes everything to the disk, makes all journals clean, and blocks changes on every node until [`Fs::thaw`].
+    /// Reads continue. A copy of the device made meanwhile equals a cleanly unmounted volume, except that open unlinked
+    /// inodes are still allocated.
     ///
     /// # Errors
-    /// `Frozen` if it is frozen or being frozen, `Unmounting`; device errors, `Corrupt`, `Withdrawn`: it is not frozen then.
+    /// `Frozen` if the volume is frozen or being frozen; `Unmounting`. After device errors, `Corrupt` or `Withdrawn`,
+    /// it is not frozen.
     pub fn freeze(&self) -> OpFuture<'_, ()> {
         Box::pin(async move {
             self.checked(freeze::freeze(&self.volume).await).await?;
@@ -22,7 +23,7 @@ impl Fs {
         })
     }
 
-    /// Lets changes go on. Returns whether this node had frozen the volume.
+    /// Resumes changes. Returns whether this node had frozen the volume.
     pub fn thaw(&self) -> bool {
         let was_frozen = freeze::thaw(&self.volume);
         if was_frozen {
@@ -31,26 +32,26 @@ impl Fs {
         was_frozen
     }
 
-    /// Whether the volume is frozen, by whatever node.
+    /// Whether this node or a peer has frozen the volume.
     pub fn is_frozen(&self) -> bool {
         self.volume.is_frozen()
     }
 
-    /// Whether this node has frozen it.
+    /// Whether this node has frozen the volume.
     pub fn has_frozen(&self) -> bool {
         self.volume.is_frozen() && !*self.volume.frozen_elsewhere.borrow()
     }
 
-    /// The volume is about to be unmounted: nothing waits for a thaw any more, and it cannot be frozen again.
+    /// Prepares the unmount: ends this node's freeze, and refuses further ones.
     pub fn end_freezing(&self) {
-        // Another node's freeze is not this one's to end.
+        // This node cannot end a peer's freeze.
         if !*self.volume.frozen_elsewhere.borrow() {
             self.volume.gate.open_for_good();
             self.volume.glocks.thaw();
         }
     }
 
-    /// Ready when another node has frozen the volume, and thawed it.
+    /// Ready when a peer has frozen the volume and thawed it again.
     pub async fn thawed_elsewhere(&self) {
         let mut frozen = self.volume.frozen_elsewhere.subscribe();
         frozen.wait_for(|frozen| *frozen).await.ok();
@@ -62,16 +63,16 @@ impl Fs {
         self.volume.is_read_only()
     }
 
-    /// From now on changes are refused with `ReadOnly`, or are not any more. Everything is on disk and the journal clean
-    /// when it has become read-only.
+    /// Remounts the volume read-only or writable. Once it is read-only, everything is on the disk, the journal is
+    /// clean, and changes fail with `ReadOnly`.
     ///
     /// # Errors
-    /// `ReadOnly` if it was mounted read-only from the start and shall be writable, `Frozen`, `Unmounting`; device errors,
-    /// `Corrupt`, `Withdrawn`: nothing has changed then.
+    /// `ReadOnly` for making a volume writable that was first mounted read-only; `Frozen`, `Unmounting`; device errors,
+    /// `Corrupt`, `Withdrawn`. The mode is then unchanged.
     pub fn set_read_only(&self, read_only: bool) -> OpFuture<'_, ()> {
         Box::pin(async move {
             if self.volume.options.read_only {
-                // Its device may be, and nothing that makes a volume writable has been done.
+                // The device may be read-only, and the mount has not prepared the volume for writing.
                 return if read_only { Ok(()) } else { Err(FsError::ReadOnly) };
             }
             let _turn = self.volume.settling.lock().await;
@@ -88,16 +89,16 @@ impl Fs {
         })
     }
 
-    /// From now on reads change times of last access as `times` says.
+    /// Sets the atime policy for later reads.
     pub fn set_access_times(&self, times: AccessTimes) {
         self.volume.access_times.set(times);
     }
 
-    /// Makes everything durable, and leaves the volume as after an error: nothing is written any more, everything answers with an error, and
-    /// the next mount, or another node, replays the journal.
+    /// Makes all changes durable and withdraws. The node then writes nothing, every operation fails, and a peer or the
+    /// next mount replays the journal.
     ///
     /// # Errors
-    /// Device errors, `Withdrawn`: it has left already, or leaves for that reason.
+    /// Device errors, which also withdraw the node; `Withdrawn` if it had withdrawn before.
     pub fn shut_down(&self) -> OpFuture<'_, ()> {
         Box::pin(async move {
             self.checked(self.volume.journal.sync().await).await?;

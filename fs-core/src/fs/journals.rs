@@ -1,4 +1,4 @@
-//! Journals of a mounted volume. It has as many as nodes can have it mounted at a time.
+//! Provides the operations on the journals of a mounted volume. Each node that mounts it needs one.
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
@@ -8,16 +8,17 @@ use crate::ops::journals::{self, When};
 /// The journals of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Journals {
-    /// How many there are.
+    /// The number of journals.
     pub count: u32,
-    /// Size of this node's, in bytes. Those that are added are as large.
+    /// The size of this node's journal in bytes. New journals get the same size.
     pub size_bytes: u64,
-    /// Number of this node's.
+    /// The ID of this node's journal.
     pub own: u32,
 }
 
 impl Fs {
-    /// This node continues as another incarnation, with all its locks. Call it before the device takes writes again.
+    /// Sets the journal's writer when this node continues as a new incarnation that keeps all its locks. Call it before
+    /// the device accepts writes again.
     pub fn set_journal_writer(&self, writer: Writer) {
         self.volume.journal.set_writer(writer);
     }
@@ -35,7 +36,7 @@ impl Fs {
         self.volume.journal.jid()
     }
 
-    /// How many there are.
+    /// The number and size of the journals.
     ///
     /// # Errors
     /// As [`journals::count`].
@@ -47,7 +48,8 @@ impl Fs {
         })
     }
 
-    /// One more node can mount the volume. On a shared one that happens by itself when it wants to.
+    /// Adds a journal, so that one more node can mount the volume. A shared mount does this automatically when a
+    /// joining node needs one.
     ///
     /// # Errors
     /// As [`journals::add`].

@@ -1,16 +1,16 @@
-//! Quotas, for whoever administers them. Who may ask is the host's to decide.
+//! Provides the operations that administer user and group quotas. The host checks the caller's permissions.
 
 use super::{Fs, OpFuture};
 use crate::quota::{self, Quota, QuotaId, SetQuota};
 
 impl Fs {
-    /// What the mount does about quotas.
+    /// The quota mode of the mount.
     #[must_use]
     pub const fn quota_mode(&self) -> quota::Mode {
         self.volume.quotas.mode()
     }
 
-    /// What somebody may have, and has.
+    /// The limits and usage of a user or group.
     ///
     /// # Errors
     /// As [`quota::get`].
@@ -18,7 +18,7 @@ impl Fs {
         Box::pin(async move { self.checked(quota::get(&self.volume, id).await).await })
     }
 
-    /// The same for the first of the kind, from `from` on, who has anything or a limit.
+    /// The first quota of the same kind from `from` on that has usage or a limit.
     ///
     /// # Errors
     /// As [`quota::next`].
@@ -26,7 +26,7 @@ impl Fs {
         Box::pin(async move { self.checked(quota::next(&self.volume, from).await).await })
     }
 
-    /// Changes limits, or sets what is in use.
+    /// Changes the limits, or sets the usage.
     ///
     /// # Errors
     /// As [`quota::set`].

@@ -1,4 +1,4 @@
-//! The online check.
+//! Provides the scrub, which checks a mounted volume.
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
@@ -6,7 +6,7 @@ use crate::scrub::{self, Scrub};
 use crate::types::options::Replay;
 
 impl Fs {
-    /// Checks the volume while it is in use. Corrupt and unreadable blocks are no errors, but findings in `scrub`. The
+    /// Checks the volume while it is in use. Corrupt and unreadable blocks are not errors, but findings in `scrub`. The
     /// host [interrupts](crate::interrupt::interruptible) it to cancel it, and must do so before an unmount.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Operations on the places of files on the disk.
+//! Provides the operations that manage disk space: fallocate, grow, trim and `copy_file_range`.
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
@@ -10,7 +10,7 @@ use crate::types::Statfs;
 use crate::types::{Allocation, Caller, Capabilities, InodeNo};
 
 impl Fs {
-    /// The space as this node last knew it. Unlike [`Fs::statfs`], this never waits.
+    /// The statfs counters as this node last knew them. Unlike [`Fs::statfs`], this never waits.
     #[doc(hidden)]
     pub fn known_statfs(&self) -> Statfs {
         let counts = self.volume.counts();
@@ -30,7 +30,7 @@ impl Fs {
         self.volume.label.lock().clone()
     }
 
-    /// fallocate(2): does `how` with `len_bytes` from `offset_bytes` on. `go_on` is asked between steps.
+    /// fallocate(2): applies `how` to `len_bytes` from `offset_bytes` on. Calls `should_continue` between steps.
     ///
     /// # Errors
     /// As [`ops::allocate::fallocate`].
@@ -54,10 +54,11 @@ impl Fs {
         })
     }
 
-    /// See [`ops::piece::make`].
+    /// Creates the immutable, contiguous file `name` in the root directory. Returns the aligned device offset of
+    /// `len_bytes` of zeroes in it, or `None` if no free extent is large enough.
     ///
     /// # Errors
-    /// As there.
+    /// As `ops::contiguous::make`.
     pub fn make_piece<'a>(&'a self, name: &'a [u8], len_bytes: u64) -> OpFuture<'a, Option<u64>> {
         Box::pin(async move {
             let _passage = self.volume.gate.pass().await?;
@@ -65,7 +66,7 @@ impl Fs {
         })
     }
 
-    /// Makes the volume as large as its device has become, also for all other nodes. Returns how much more it can hold, in bytes.
+    /// Grows the volume to the size of its device, for all nodes. Returns the added capacity in bytes.
     ///
     /// # Errors
     /// As [`ops::grow::grow`].
@@ -84,8 +85,8 @@ impl Fs {
         })
     }
 
-    /// Discards free ranges of at least `min_bytes`, within `len_bytes` of the device from `start_bytes` on. Returns how
-    /// many bytes those were. `go_on` is asked between steps.
+    /// Discards the free ranges of at least `min_bytes` within `len_bytes` of the device from `start_bytes` on. Returns
+    /// the number of bytes discarded. Calls `should_continue` between steps.
     ///
     /// # Errors
     /// As [`ops::trim::trim`].
@@ -103,8 +104,8 @@ impl Fs {
         })
     }
 
-    /// copy_file_range(2): copies up to `len_bytes` from `source` to `target`, and returns how many; fewer where the source
-    /// ends, or where it would take long. `go_on` is asked between steps.
+    /// copy_file_range(2): copies up to `len_bytes` from `source` to `target`, and returns the number of bytes copied.
+    /// The copy is short if the source ends or if it would take long. Calls `should_continue` between steps.
     ///
     /// # Errors
     /// As [`ops::copy::copy`].

@@ -1,4 +1,4 @@
-//! Statistics of a mounted volume. None of these calls waits for a glock.
+//! Reports the statistics of a mounted volume. None of these calls waits for a glock.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ impl Fs {
     }
 
     /// The blocks whose last read on this node failed, by address. A block leaves the list when this node reads,
-    /// overwrites or frees it. The list has at most [`UNREADABLE_BLOCKS_MAX`](crate::unreadable::UNREADABLE_BLOCKS_MAX).
+    /// overwrites or frees it. The list has at most
+    /// [`UNREADABLE_BLOCKS_MAX`](crate::unreadable::UNREADABLE_BLOCKS_MAX).
     #[doc(hidden)]
     pub fn unreadable_blocks(&self) -> Vec<UnreadableBlock> {
         self.volume.disk.unreadable.list()
@@ -63,7 +64,8 @@ impl Fs {
         self.volume.glocks.holder_names(name).await
     }
 
-    /// The statistics of the peer that uses journal `jid`; `None` if it is too old or does not reply promptly.
+    /// The statistics of the peer that uses journal `jid`; `None` if its release is too old or it does not reply
+    /// promptly.
     pub async fn peer_stats(&self, jid: u32) -> Option<PeerStats> {
         let reply = patiently(&self.volume.env, PEER_TIMEOUT, self.volume.glocks.glimpse(Name::journal(jid))).await;
         PeerStats::decode(&reply.ok()???)

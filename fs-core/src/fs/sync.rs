@@ -1,4 +1,5 @@
-//! What fsync(2), sync(2) and statfs(2) need besides a journal commit, and the idle commit for hosts that never see sync(2).
+//! Implements the steps of fsync(2), sync(2) and statfs(2) other than the journal commit, and the idle commit for hosts
+//! that never see sync(2).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -40,7 +41,7 @@ impl Fs {
         boxed(move || self.volume.journal.sync())
     }
 
-    /// Makes the peers' changes of `ino` durable: a peer does that before it demotes its glock.
+    /// Makes the peers' changes of `ino` durable by taking its glock: a peer writes back before it demotes.
     pub(super) async fn sync_peers(&self, ino: InodeNo) -> Result<(), FsError> {
         let lock = Name::inode(ino);
         if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) && !mutant!(FsyncWithoutGlock) {

@@ -1,4 +1,4 @@
-//! Operations for a host whose open files outlive this mount, and are taken over by the next one.
+//! Provides the operations for a host whose open files outlive this mount, and are taken over by the next one.
 
 use tokio::sync::MutexGuard;
 
@@ -12,7 +12,7 @@ impl Fs {
     /// Takes a reference to the inode that an earlier mount knew by this number and generation.
     ///
     /// # Errors
-    /// `Stale` if that inode is gone; errors of reading.
+    /// `Stale` if that inode is gone; read errors.
     pub fn reopen(&self, ino: InodeNo, generation: u64, orphan: Orphan) -> OpFuture<'_, Attr> {
         Box::pin(async move { self.checked(handle::reopen(&self.volume, ino, generation, orphan).await).await })
     }
@@ -37,12 +37,12 @@ impl Fs {
         self.volume.journal.mark_shared_memory(ino);
     }
 
-    /// Ready when changes have been written since the previous call. For one caller.
+    /// Ready when changes have been written since the previous call. Only one task may wait at a time.
     pub async fn until_written(&self) {
         self.volume.journal.written.notified().await;
     }
 
-    /// Makes [`Fs::unmount`] leave the unlinked inodes that have references allocated.
+    /// Prevents [`Fs::unmount`] from freeing the unlinked inodes that have references.
     pub fn keep_orphans(&self) {
         self.volume.refs.keep();
     }
@@ -53,7 +53,7 @@ impl Fs {
         self.volume.refs.has_unlinked()
     }
 
-    /// This node deallocates no inode from the return until the result is dropped.
+    /// Keeps this node from deallocating inodes until the returned guard is dropped.
     pub async fn suspend_deallocation(&self) -> MutexGuard<'_, ()> {
         self.volume.deleting.lock().await
     }

@@ -1,4 +1,4 @@
-//! Operations on extended attributes.
+//! Provides the operations on extended attributes.
 
 use super::{Fs, OpFuture};
 use crate::ops;
@@ -6,7 +6,7 @@ use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, SetXattr};
 
 impl Fs {
-    /// The value of an attribute; `name` with its prefix.
+    /// The value of an attribute. `name` includes the namespace prefix.
     ///
     /// # Errors
     /// As [`ops::xattrs::getxattr`].
@@ -14,7 +14,7 @@ impl Fs {
         boxed(move || async move { self.checked(ops::xattrs::getxattr(&self.volume, ino, name).await).await })
     }
 
-    /// All names that the caller may see, each ended by a zero.
+    /// The attribute names that the caller may see, each terminated by a NUL.
     ///
     /// # Errors
     /// As [`ops::xattrs::listxattr`].
@@ -22,7 +22,7 @@ impl Fs {
         boxed(move || async move { self.checked(ops::xattrs::listxattr(&self.volume, ino, caller).await).await })
     }
 
-    /// Sets an attribute, atomically also where it replaces another value.
+    /// Sets an attribute atomically, even if it replaces a value.
     ///
     /// # Errors
     /// As [`ops::xattrs::setxattr`].

@@ -1,5 +1,5 @@
-//! Blocks for a range of a file before anybody writes to it. The format cannot say that a block has no content yet, so
-//! the device zeroes each one before the transaction that makes it part of the file.
+//! Preallocates blocks for a range of a file. The format has no unwritten extents, so the device zeroes each block
+//! before the transaction that adds it to the file.
 
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
@@ -10,14 +10,14 @@ use crate::types::BlockAddr;
 
 /// Blocks that one transaction allocates at most.
 pub const ALLOCATE_BLOCKS_MAX: u64 = 1024;
-/// Arrays of pointers that are looked at, at most, before other users of the inode get a turn.
+/// The most pointer arrays that one step examines before other users of the inode can run.
 const ARRAYS_MAX: usize = 1024;
 
-/// Where the first of the blocks from `at` up to `end` is that has no place yet; where the search may go on if that was
-/// not found yet.
+/// The first unallocated logical block from `at` up to `end`. If the search reaches its limit first, returns the block
+/// at which to resume.
 ///
 /// # Errors
-/// Errors of reading the tree.
+/// Errors from reading the tree.
 pub async fn first_missing(blocks: &impl Blocks, dinode: &Dinode, mut at: u64, end: u64) -> Result<u64, FsError> {
     for _ in 0..ARRAYS_MAX {
         if at >= end {
@@ -32,12 +32,12 @@ pub async fn first_missing(blocks: &impl Blocks, dinode: &Dinode, mut at: u64, e
     Ok(at)
 }
 
-/// Gives a place, filled with zeroes, to each of `count` logical blocks from `first` on that has none. With `overwrite`,
-/// those that have one are filled with zeroes as well. At most [`blocks_max`] blocks. Changes `dinode`, which the caller
-/// writes back; it has a pointer tree.
+/// Allocates a zeroed block for each hole among the `count` logical blocks from `first` on. With `overwrite`, it also
+/// zeroes the allocated ones. `count` is at most [`blocks_max`], and the inode is not stuffed. Changes `dinode`, which
+/// the caller writes back.
 ///
 /// # Errors
-/// `NoSpace`, `TooLarge`; errors of reading the tree.
+/// `NoSpace`, `TooLarge`; errors from reading the tree.
 pub async fn allocate(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -45,7 +45,7 @@ pub async fn allocate(
     count: u64,
     overwrite: bool,
 ) -> Result<(), FsError> {
-    // One image for all: whoever changes one of the blocks gets a copy.
+    // All blocks share one copy-on-write image.
     let zeroes: BlockImage = std::iter::repeat_n(0, stage.block_size().bytes()).collect();
     for extent in map::map_for_write(stage, dinode, first, count).await? {
         let Some(start) = extent.addr.filter(|_| extent.fresh || overwrite) else { continue };
@@ -61,7 +61,7 @@ pub async fn allocate(
     Ok(())
 }
 
-/// Blocks that [`allocate`] takes at once.
+/// The most blocks that one call of [`allocate`] may cover.
 #[must_use]
 pub const fn blocks_max(dinode: &Dinode) -> u64 {
     // Each block of journaled data is in the log.

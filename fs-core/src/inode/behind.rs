@@ -1,7 +1,9 @@
-//! Blocks that a file has behind its end: allocated in advance with the size kept (fallocate(2)), they are filled with zeroes, so
-//! that the file can grow over them. A write into one of them puts its data in place before the size that makes it part of the
-//! file is committed; a crash between the two leaves the data, and the old size. So before a file grows over blocks that the
-//! write itself does not replace, they are looked at, and made zeroes once more where need be.
+//! Zeroes the blocks that a file has beyond EOF, before the file grows across them.
+//!
+//! fallocate(2) with `FALLOC_FL_KEEP_SIZE` leaves zeroed blocks beyond EOF. A write to one of them reaches the disk
+//! before the new size is committed, so a crash in between leaves the data with the old size. Before a file grows
+//! across blocks that the write itself does not replace, the node therefore reads them, and zeroes them again if
+//! necessary.
 
 use std::sync::Arc;
 
@@ -14,22 +16,22 @@ use crate::stage::Stage;
 use crate::types::BlockAddr;
 use crate::volume::Volume;
 
-/// Blocks that are looked at, and filled, at once.
+/// The most blocks that are read and zeroed at once.
 const BLOCKS_MAX: u64 = 256;
 
-/// Makes sure that what the file has behind its end, up to byte `upto`, is zeroes: in transactions of their own, of bounded
-/// size, before the one that makes the file larger. The block in which the file ends is left to that one. The inode's lock is
-/// held exclusively, and `dinode` is what stands in its block.
+/// Makes sure that the file's blocks between EOF and byte `upto` are zeroes. It uses separate transactions of bounded
+/// size, before the one that extends the file; that one handles the block that contains EOF. The caller holds the
+/// inode's glock exclusively, and `dinode` is the committed dinode.
 ///
 /// # Errors
-/// `DinodeBlocks` for a tree that has an array twice; errors of reading and of the journal.
+/// `DinodeBlocks` for a tree that contains a pointer array twice; read and journal errors.
 pub async fn clear(volume: &Volume, dinode: &Dinode, upto: u64) -> Result<(), FsError> {
     if dinode.is_stuffed() || upto <= dinode.size {
         return Ok(());
     }
     let block_bytes = volume.block_size().bytes_u64();
     let (mut at, end) = (dinode.size.div_ceil(block_bytes), upto.div_ceil(block_bytes));
-    // Data and holes take turns: more than this shows only a tree that leads to one array twice.
+    // Bounds the loop. Data and holes alternate, so only a tree that contains an array twice has more extents.
     let blocks = dinode.blocks.min(volume.rgrps.blocks_total());
     let mut left = blocks.saturating_mul(2).saturating_add(2);
     while at < end {
@@ -47,7 +49,7 @@ pub async fn clear(volume: &Volume, dinode: &Dinode, upto: u64) -> Result<(), Fs
 async fn fill(volume: &Volume, dinode: &Dinode, extent: &Extent, addr: BlockAddr) -> Result<(), FsError> {
     let found = content::read_extent(volume, dinode.ino, extent).await?;
     let blocks = found.chunks(volume.block_size().bytes()).zip((addr.0..).map(BlockAddr));
-    // Zeroes that are only in memory are not enough: the larger size could be on the disk before them.
+    // Zeroes that are only in the cache are not enough: the larger size could reach the disk before them.
     let is_written = |addr| mutant!(ZeroesInMemory) || !volume.journal.is_unwritten(dinode.ino, addr);
     let is_filled = |block: &[u8], addr| block.iter().all(|byte| *byte == 0) && is_written(addr);
     let todo: Vec<BlockAddr> = blocks.filter(|(block, addr)| !is_filled(block, *addr)).map(|(_, addr)| addr).collect();

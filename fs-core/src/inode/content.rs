@@ -1,4 +1,4 @@
-//! Reading and writing the content of regular files.
+//! Reads and writes the content of regular files.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::volume::Volume;
 
 /// Blocks that one transaction writes at most.
 pub const WRITE_BLOCKS_MAX: u64 = 256;
-/// The most foreign blocks that a read passes over.
+/// The largest gap between two extents that one read request covers.
 const GAP_BLOCKS_MAX: u64 = 2;
 
 #[derive(Clone, Copy)]
@@ -31,16 +31,17 @@ struct File<'a> {
     known: Option<Since<'a>>,
 }
 
-/// Up to `len` bytes from `offset` on; fewer at the end of the file. The inode's lock is held.
+/// Reads up to `len` bytes from `offset` on; fewer at EOF. The caller holds the inode's glock.
 ///
 /// # Errors
-/// Errors of reading.
+/// Read errors.
 pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<ReadData, FsError> {
     let blocks = volume.blocks(dinode.ino);
     read_from(volume, blocks, Some(blocks), dinode, (offset, len)).await
 }
 
-/// As [`read`], with these views of the file's tree and of its cached data.
+/// As [`read`], with the cache view `tree` for the file's metadata and `cached_data` for its data. Without the latter,
+/// all data comes from the disk.
 pub(crate) async fn read_from(
     volume: &Volume,
     tree: Since<'_>,
@@ -106,7 +107,7 @@ async fn read_across_gap(file: File<'_>, head: &Extent, tail: &Extent) -> Result
     Ok(Some((buf, start)))
 }
 
-/// The content of one extent of `ino`, which is locked: zeroes for a hole, else what memory or the disk has.
+/// Reads one extent of the locked inode `ino` from the cache or the disk. A hole reads as zeroes.
 pub(super) async fn read_extent(volume: &Volume, ino: InodeNo, extent: &Extent) -> Result<IoBuf, FsError> {
     read_except(File { volume, ino, known: Some(volume.blocks(ino)) }, extent, 0..0).await
 }
@@ -122,8 +123,8 @@ async fn read_except(
     let count = usize::try_from(extent.count).unwrap_or(usize::MAX);
     let Some(addr) = extent.addr else { return Ok(IoBuf::zeroed(count * block_bytes)) };
     volume.rgrps.check_data(addr, extent.count)?;
-    // Images in memory are taken before the disk is read: what is newer than the disk stays in memory until it is
-    // written, so it cannot slip away between the two.
+    // The cached images are collected before the disk is read. A dirty block stays cached until it is written, so in
+    // this order one of the two sources has its current content.
     let mut cached = Vec::<(usize, BlockImage)>::new();
     for index in (0..count).filter(is_used) {
         if let Some(known) = known
@@ -150,7 +151,7 @@ async fn read_except(
 /// blocks, tree), which the caller writes back. The inode's lock is held exclusively.
 ///
 /// # Errors
-/// `NoSpace`, `TooLarge`; errors of reading.
+/// `NoSpace`, `TooLarge`; read errors.
 pub async fn write(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, data: &[u8]) -> Result<(), FsError> {
     let end = offset.checked_add(data.len() as u64).filter(|end| *end <= i64::MAX.unsigned_abs());
     let end = end.ok_or(FsError::TooLarge)?;
@@ -174,7 +175,7 @@ async fn write_stuffed(stage: &mut Stage<'_>, dinode: &Dinode, offset: u64, data
     let payload = block.get_mut(dinode::HEADER_BYTES..).unwrap_or_default();
     let old_end = usize::try_from(dinode.size).unwrap_or(usize::MAX).min(payload.len());
     let at = usize::try_from(offset).unwrap_or(usize::MAX).min(payload.len());
-    // What stood behind the end is nobody's.
+    // Bytes beyond EOF are undefined, and must not become visible.
     if let Some(gap) = payload.get_mut(old_end..) {
         gap.fill(0);
     }
@@ -223,19 +224,20 @@ async fn write_blocks(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, d
                 image
             };
             let longer = to > old_size && !mutant!(LongerFileNotOrdered);
-            // A hole that is filled in part: the rest of the block was zeroes before, and fsync has promised them.
+            // If a hole is partly filled, the rest of the block must still read as zeroes after a crash: an earlier
+            // fsync has guaranteed that.
             let is_covered = from == block_start && to >= old_size.min(block_start + block_bytes);
             let keeps_old = extent.fresh && block_start < old_size && !is_covered;
             let by_option = stage.volume().options.data == DataOrder::Ordered && (extent.fresh || longer);
-            // What this very transaction has moved out of the inode stays ordered, whatever is said here.
+            // A block that this transaction has unstuffed stays ordered, regardless of this argument.
             put(stage, dinode, addr, image, by_option || keeps_old);
         }
     }
     Ok(())
 }
 
-/// New content of a block of the file: through the log or straight to its place, as the inode's flag says. `ordered`: see
-/// [`Stage::put_data`].
+/// Stages new content for a block of the file: for the log if the inode has journaled data, otherwise for a write in
+/// place. For `ordered`, see [`Stage::put_data`].
 pub(super) fn put(stage: &mut Stage<'_>, dinode: &Dinode, addr: BlockAddr, image: BlockImage, ordered: bool) {
     if dinode.is_journaled() {
         stage.create_jdata(addr, image);
@@ -249,11 +251,11 @@ fn part_of(data: &[u8], from: u64, len: u64) -> &[u8] {
     data.get(from..from + len).unwrap_or_default()
 }
 
-/// Fills the block that holds byte `size` with zeroes from there on, if that byte is not the first of a block: what
-/// stands behind the end of a file must not appear when the file grows.
+/// Zeroes the block that contains byte `size` from that byte on, unless it is the first byte of a block. Data beyond
+/// EOF must not appear when the file grows.
 ///
 /// # Errors
-/// Errors of reading.
+/// Read errors.
 pub async fn clear_tail(stage: &mut Stage<'_>, dinode: &Dinode, size: u64) -> Result<(), FsError> {
     let block_bytes = stage.block_size().bytes_u64();
     if !dinode.is_stuffed() && size.is_multiple_of(block_bytes) {
@@ -263,11 +265,11 @@ pub async fn clear_tail(stage: &mut Stage<'_>, dinode: &Dinode, size: u64) -> Re
     zero_in_block(stage, dinode, size, end, true).await
 }
 
-/// Fills bytes `from..to`, which are in one block, with zeroes, where they have a place. `ordered`: see
+/// Zeroes the bytes `from..to`, which lie in one block, unless that block is a hole. For `ordered`, see
 /// [`Stage::put_data`].
 ///
 /// # Errors
-/// Errors of reading.
+/// Read errors.
 pub async fn zero_in_block(
     stage: &mut Stage<'_>,
     dinode: &Dinode,
@@ -294,7 +296,7 @@ pub async fn zero_in_block(
     let mut image = stage.data(addr).await?;
     let range = within(from, block * block_bytes, image.len())..within(to, block * block_bytes, image.len());
     let is_zero = image.get(range.clone()).unwrap_or_default().iter().all(|byte| *byte == 0);
-    // Zeroes that are only in memory are not enough for who orders them.
+    // For an ordered write, zeroes that are only in the cache are not enough.
     if is_zero && !(ordered && stage.is_unwritten(addr) && !mutant!(ZeroesInMemory)) {
         return Ok(());
     }
@@ -308,7 +310,7 @@ pub async fn zero_in_block(
 /// Whole content of a system file, at most `limit` bytes.
 ///
 /// # Errors
-/// Errors of reading; `Invalid` for a larger file.
+/// Read errors; `Invalid` for a larger file.
 pub async fn read_whole(blocks: &impl Blocks, dinode: &Dinode, limit: u64) -> Result<Vec<u8>, FsError> {
     if dinode.size > limit {
         return Err(FsError::Invalid("system file too large"));
@@ -335,7 +337,7 @@ pub async fn read_whole(blocks: &impl Blocks, dinode: &Dinode, limit: u64) -> Re
 /// The first offset at or after `offset` where data, or a hole, starts; `None` past the end.
 ///
 /// # Errors
-/// Errors of reading.
+/// Read errors.
 pub async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> Result<Option<u64>, FsError> {
     if offset >= dinode.size {
         return Ok(None);
@@ -348,7 +350,7 @@ pub async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> 
     let (runs, grant) = (&volume.disk.data_runs, volume.glocks.since(Name::inode(dinode.ino)));
     let first = offset / block_bytes;
     let Range { start, end: mut at } = if hole { runs.around(dinode.ino, grant, first) } else { first..first };
-    // Data and holes take turns, so a tree that shows more of them than this has pointers that lead to one array twice.
+    // Bounds the loop. Data and holes alternate, so only a tree that contains an array twice has more extents.
     let mut left = dinode.blocks.saturating_mul(2).saturating_add(2);
     while at < end {
         left = left.checked_sub(1).ok_or(CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(dinode.ino.addr()))?;

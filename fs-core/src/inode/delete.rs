@@ -1,4 +1,4 @@
-//! Freeing an inode that has no names and no users any more.
+//! Frees orphans: inodes that have no links, once no node uses them.
 
 use std::time::Duration;
 
@@ -20,24 +20,25 @@ use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 use crate::xattr::free;
 
-/// Blocks that one step of freeing a directory's leaves takes.
+/// The most leaf blocks of a directory that one transaction frees.
 const LEAF_BLOCKS_MAX: usize = 64;
-/// The orphans whose iopen glocks are requested together.
+/// The most orphans whose iopen glocks are requested together.
 const BULK_MAX: usize = 128;
-/// How long the kernels of other nodes may take to forget an inode that nobody uses there.
+/// How long the kernels of peers may take to evict an unused inode, so that the peers demote its iopen glock.
 pub const FORGET_MAX: Duration = Duration::from_millis(50);
 
 impl Volume {
-    /// Frees the inodes that nobody uses any more. Returns whether there was one, or somebody else was busy with it: on
-    /// return, all that waited before the call is freed.
+    /// Frees the queued orphans. Returns whether there was one, or another task was freeing some. On return, every
+    /// orphan that was queued before the call has been processed.
     ///
     /// # Errors
-    /// `Interrupted`: the rest is freed later; device errors, `Corrupt`, `Withdrawn`.
+    /// `Interrupted`, in which case the rest is freed later; device errors, `Corrupt`, `Withdrawn`.
     pub async fn delete_orphans(&self) -> Result<bool, FsError> {
         self.delete_orphans_within(FORGET_MAX).await
     }
 
-    /// The same. An inode counts as in use if the peers do not release it within `patience`.
+    /// As [`Volume::delete_orphans`]. An inode counts as in use if the peers do not demote its iopen glock within
+    /// `timeout`.
     pub(crate) async fn delete_orphans_within(&self, mut patience: Duration) -> Result<bool, FsError> {
         let turn = self.deleting.try_lock();
         let mut found = turn.is_err();
@@ -45,7 +46,7 @@ impl Volume {
             Ok(turn) => turn,
             Err(_) => unless_interrupted(self.deleting.lock()).await?,
         };
-        // Not those that come meanwhile: some may come again and again.
+        // Orphans that are queued meanwhile are left out, because some may be queued again and again.
         let (mut left, mut unclaimed) = (self.refs.orphans(), 0);
         while left > 0 {
             if unclaimed == 0 {
@@ -68,7 +69,7 @@ impl Volume {
                         break false;
                     }
                     Err(error) => self.wait_for_lock(error).await.inspect_err(|error| {
-                        // Nobody else knows that there is something to be freed; what is damaged stays so.
+                        // No other node knows of this orphan, so it is retried later, unless it is corrupt.
                         if !matches!(error, FsError::Corrupt { .. }) {
                             self.refs.used_elsewhere(ino);
                         }
@@ -77,14 +78,15 @@ impl Volume {
             };
             found |= is_free;
             if !is_free {
-                // Others are asked all the same, and had time for the next ones.
+                // The peers still get the requests for the remaining orphans, and have had time to evict those.
                 patience = Duration::ZERO;
             }
         }
         Ok(found)
     }
 
-    /// Has the kernel evict this node's orphans. The dentry of a name that a peer has removed would pin them.
+    /// Has the kernel evict this node's orphans. The dentry of a directory entry that a peer has removed would pin
+    /// them.
     pub(crate) fn prune_orphans(&self) {
         let orphans = self.rgrps.orphans.own().into_iter().filter_map(|addr| InodeNo::new(addr.0));
         for ino in orphans.filter(|ino| self.refs.may_have_stale_names(*ino)) {
@@ -92,8 +94,8 @@ impl Volume {
         }
     }
 
-    /// Makes room where that is possible: frees inodes that nobody uses any more, and lets go of blocks whose freeing
-    /// is not durable yet. Returns whether there was anything to do.
+    /// Reclaims space: frees the queued orphans, and commits pending frees so that their blocks become available.
+    /// Returns whether there was anything to do.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
@@ -103,7 +105,7 @@ impl Volume {
             self.journal.sync().await?;
             found = true;
         }
-        // Also if somebody else is about it.
+        // This also waits for discards that another task has begun.
         self.journal.discard_freed().await?;
         Ok(found)
     }
@@ -151,10 +153,11 @@ async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
     freed
 }
 
-/// Frees the inode and all that belongs to it, if its block is in state unlinked; else it is not ours to free. May be
-/// interrupted at any transaction, also by a crash, and be called again. `was_used`: one of them said so
-/// at the last time. `patience`: how long other nodes may take to say that nobody uses it there.
-/// False: somebody does.
+/// Frees an inode and all its blocks, if its bitmap state is unlinked. It may be interrupted after any transaction,
+/// even by a crash, and be called again. Returns false if a peer still uses the inode.
+///
+/// `was_used` says that a peer used it at the last attempt. `timeout` is how long peers may take to demote its iopen
+/// glock.
 ///
 /// # Errors
 /// `Interrupted`; `Corrupt`; device errors.
@@ -162,7 +165,8 @@ pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, patience: Dur
     if volume.glocks.is_shared() && !is_left(volume, ino).await? {
         return Ok(true);
     }
-    // Programs that run from a removed file would lose its pages each time that this node tries.
+    // Tries the iopen glock first. Taking the inode glock would invalidate the pages of a peer's program that runs from
+    // the unlinked file, at every attempt.
     if was_used {
         match only_user(volume, ino, patience).await? {
             Some(only_user) => only_user.give_back(Mode::Unlocked),
@@ -177,15 +181,16 @@ pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, patience: Dur
     if !volume.glocks.is_shared() || volume.glocks.is_new(Name::inode(ino)) {
         return free(volume, ino).await.map(|()| true);
     }
-    // All others have given the inode's lock back; those whose users hold on to it have taken this one before. Where only a kernel remembers
-    // it, it forgets it now.
+    // All peers have demoted the inode glock, and each that references the inode took the iopen glock first. On this
+    // request, a peer whose kernel merely caches the inode evicts it.
     let Some(only_user) = only_user(volume, ino, patience).await? else { return Ok(false) };
     let freed = free(volume, ino).await;
     only_user.give_back(Mode::Unlocked);
     freed.map(|()| true)
 }
 
-/// `None`: somebody else uses the inode, or his kernel remembers it. It is looked at again later.
+/// Takes the iopen glock exclusively. Returns `None` if a peer still uses or caches the inode, which is then retried
+/// later.
 async fn only_user(volume: &Volume, ino: InodeNo, patience: Duration) -> Result<Option<GlockGuard<'_>>, FsError> {
     let only_user = volume.glocks.lock(Name::iopen(ino), Mode::Exclusive);
     let only_user = patiently(&volume.env, patience, only_user).await?;
@@ -195,10 +200,11 @@ async fn only_user(volume: &Volume, ino: InodeNo, patience: Duration) -> Result<
     Ok(only_user)
 }
 
-/// Whether an inode that nobody here uses any more may have no names. Others may have freed it long ago.
+/// Whether an inode is unlinked and has no reference on this node. A peer may have freed it long ago.
 async fn is_left(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     let _lock = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
-    // Whoever holds on to it from now on has its lock, and says so before that goes.
+    // An operation that references it from now on holds its glock, and the node takes the iopen glock before it demotes
+    // that.
     if volume.refs.watch(ino) {
         return Ok(false);
     }
@@ -211,7 +217,8 @@ async fn is_left(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     Ok(false)
 }
 
-/// The caller holds the inode's glock, so no new inode in that block is unlinked meanwhile.
+/// Removes `ino` from this node's orphans. The caller holds its glock, so no new inode in that block is unlinked
+/// meanwhile.
 fn note_freed_by_peer(volume: &Volume, ino: InodeNo) {
     volume.rgrps.orphans.set(volume.rgrps.near(ino.addr()), ino.addr(), false);
 }
@@ -252,8 +259,8 @@ async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     }
 }
 
-/// Frees the leaves, and makes the inode look like a file, so that whoever goes on after a crash does not look for
-/// leaves any more: what is left are the blocks of the hash table, which are freed as content.
+/// Frees the leaves, and turns the inode into a regular file, so that a retry after a crash does not look for leaves.
+/// Only the blocks of the hash table remain, which are freed as file content.
 async fn free_directory(volume: &Volume, ino: InodeNo, steps: &Steps) -> Result<(), FsError> {
     let mut from = 0;
     loop {

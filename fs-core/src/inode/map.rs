@@ -15,10 +15,10 @@ use crate::format::meta::BlockKind;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, FileKind};
 
-/// Counts `count` more blocks of an inode.
+/// Adds `count` to the block count of an inode.
 ///
 /// # Errors
-/// `DinodeBlocks` when the disk says so many already that there is no such number.
+/// `DinodeBlocks` if the count overflows.
 pub fn more_blocks(dinode: &mut Dinode, count: u64) -> Result<(), FsError> {
     let overflow = CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(dinode.ino.addr());
     dinode.blocks = dinode.blocks.checked_add(count).ok_or(overflow)?;
@@ -28,7 +28,7 @@ pub fn more_blocks(dinode: &mut Dinode, count: u64) -> Result<(), FsError> {
 /// Moves content out of the dinode into a block of its own, so that the inode has a pointer tree.
 ///
 /// # Errors
-/// `NoSpace`; errors of reading.
+/// `NoSpace`; read errors.
 pub async fn unstuff(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
     let block_size = stage.block_size();
     let size = usize::try_from(dinode.size).unwrap_or(usize::MAX).min(block_size.stuffed_bytes_max());
@@ -86,11 +86,11 @@ async fn grow(stage: &mut Stage<'_>, dinode: &mut Dinode, last: u64) -> Result<(
     Ok(())
 }
 
-/// Makes the arrays that lead to `count` logical blocks from `first` on, so that the blocks themselves can be neighbours. The dinode has a tree
-/// already.
+/// Creates the pointer arrays for `count` logical blocks from `first` on, so that the data blocks can then be
+/// contiguous. The inode is not stuffed.
 ///
 /// # Errors
-/// `NoSpace`, `TooLarge`; errors of reading the tree.
+/// `NoSpace`, `TooLarge`; errors from reading the tree.
 pub async fn make_arrays(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64, count: u64) -> Result<(), FsError> {
     let last = first.saturating_add(count).saturating_sub(1);
     grow(stage, dinode, last).await?;
@@ -103,11 +103,11 @@ pub async fn make_arrays(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64,
     Ok(())
 }
 
-/// Makes sure that all of `count` logical blocks from `first` on exist, and says where they are. The dinode has a tree
-/// already.
+/// Allocates the holes among the `count` logical blocks from `first` on, and returns the extents of the whole range.
+/// The inode is not stuffed.
 ///
 /// # Errors
-/// `NoSpace`, `TooLarge`; errors of reading the tree.
+/// `NoSpace`, `TooLarge`; errors from reading the tree.
 pub async fn map_for_write(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -189,7 +189,7 @@ pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent
     let (Some(start), mut done) = (extent.addr, 0) else { return Ok(true) };
     let furthest = dinode.goal;
     if dinode.height > 1 {
-        // The place of the indirect block in a chunk.
+        // The position of the indirect block in a chunk.
         dinode.goal =
             BlockAddr(start.0.saturating_sub(extent.first % stage.block_size().indirect_pointers() as u64 + 1));
     }
@@ -211,7 +211,7 @@ pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent
     more_blocks(dinode, extent.count).map(|()| true)
 }
 
-/// The lowest array for `block`; what is missing on the way down is made.
+/// Returns the lowest pointer array for `block`, and allocates the missing indirect blocks above it.
 async fn descend_for_write(stage: &mut Stage<'_>, dinode: &mut Dinode, block: u64) -> Result<Array, FsError> {
     let block_size = stage.block_size();
     let mut array = root(&*stage, dinode).await?;

@@ -1,4 +1,4 @@
-//! Inodes: the tree of pointers, reading and writing content, giving it up again.
+//! Implements inodes: the pointer tree, reading and writing content, truncation, references and deallocation.
 
 pub mod allocate;
 pub mod behind;

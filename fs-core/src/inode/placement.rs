@@ -32,8 +32,8 @@ pub(crate) async fn is_sparse(blocks: &impl Blocks, dinode: &Dinode, first: u64,
     Ok(end <= eof || first > eof && tree::extent_at(blocks, dinode, first - 1, first).await?.addr.is_none())
 }
 
-/// Allocates the beginning of the hole from `first` up to `end`, as far from its nearest neighbour on the device as it
-/// is in the file. `map::fill_hole` then adds it to the file.
+/// Allocates the beginning of the hole from `first` up to `end`, at the same distance from the nearest allocated extent
+/// on the device as in the file. `map::fill_hole` then adds it to the file.
 pub(crate) async fn allocate_sparse(
     stage: &mut Stage<'_>,
     dinode: &Dinode,

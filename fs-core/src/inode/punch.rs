@@ -1,7 +1,7 @@
-//! Giving up a range in the middle of a file, in transactions of bounded size.
+//! Punches a hole in a file, in transactions of bounded size.
 //!
-//! Each transaction leaves a sound file with a larger hole, so there is no mark to be left and nothing to be finished
-//! after a crash. Arrays of pointers that become empty go as well.
+//! Each transaction leaves a consistent file with a larger hole, so the inode needs no flag and a crash leaves nothing
+//! to finish. Pointer arrays that become empty are freed too.
 
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
@@ -11,16 +11,17 @@ use crate::inode::map::{self, Array};
 use crate::inode::truncate::{FREE_BLOCKS_MAX, LOG_BLOCKS_MAX, Step, free_content, remove_array};
 use crate::stage::Stage;
 
-/// Arrays of pointers that one transaction looks at, at most: what is empty already costs time only.
+/// The most pointer arrays that one transaction examines. Empty ones use no budget of blocks, but take time.
 const ARRAYS_MAX: usize = 4096;
 
-/// Frees logical blocks from `from` up to `end`, as many as one transaction takes. Returns where to go on; `None` when
-/// nothing is left in the range. Changes `dinode.blocks` and pointers; the caller writes the dinode back.
+/// Frees as many of the logical blocks from `from` up to `end` as fit one transaction. Returns the block at which to
+/// continue, or `None` when the range is done. Changes `dinode.blocks` and pointers; the caller writes the dinode back.
 ///
-/// Ends on any disk: an array inside the range is freed when it is left, and nothing can be freed twice.
+/// The calls terminate even on a corrupt volume: an array inside the range is freed once it is passed, and no block can
+/// be freed twice.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn punch_step(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -42,8 +43,8 @@ pub async fn punch_step(
     Ok((at < end).then_some(at))
 }
 
-/// Frees what the lowest array for logical block `at` points to, from there on. Returns where to go on: behind the
-/// array, or behind the hole that is there instead.
+/// Frees the blocks of the lowest pointer array for logical block `at`, from that block on. Returns the block at which
+/// to continue: after the last one that it has handled, or after the hole if there is no such array.
 async fn punch_array(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -90,7 +91,7 @@ async fn punch_array(
     Ok(at.saturating_add(index.saturating_sub(from) as u64))
 }
 
-/// Nothing is left in `array` once the pointers of `gone` are.
+/// Whether all pointers of `array` outside `gone` are null.
 fn is_empty_but(array: &Array, gone: std::ops::Range<usize>) -> bool {
     (0..array.len()).all(|index| gone.contains(&index) || array.get(index).is_none())
 }

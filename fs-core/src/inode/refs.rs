@@ -1,7 +1,8 @@
-//! Which inodes somebody outside holds on to, and which of them have no names any more.
+//! Counts the references to inodes that the host and running operations hold, and queues orphans for freeing.
 //!
-//! Whoever takes the last name away frees the inode. Where other nodes use it they are told, and say when they have let go of it. What a node
-//! that has gone has left is searched for by the others: see `mount::survey`.
+//! The node that removes the last link frees the inode. A peer that uses the inode holds its iopen glock shared, and
+//! demotes that after its last reference. The remaining nodes scan for the orphans of a node that has left or failed:
+//! see `mount::survey`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -15,13 +16,13 @@ use crate::types::fast::{HashMap, make_room, shrink};
 /// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
 const PATH_DEPTH_MAX: usize = 64;
 
-/// References to inodes. An inode without names is freed when the last of them is given back.
+/// The references to inodes. An unlinked inode is freed when its last reference is dropped.
 #[derive(Debug, Default)]
 pub struct Refs {
     inner: Arc<Mutex<Inner>>,
-    /// Rung when an inode can be freed.
+    /// Notified when an orphan can be freed.
     pub wake: tokio::sync::Notify,
-    /// Rung when the others have to hear that nobody here uses an inode any more.
+    /// Notified when an inode is added to `Inner::iopen_to_demote`.
     let_go: tokio::sync::Notify,
     /// Signalled when the number of referenced inodes leaves [`Inner::watched`].
     counted: tokio::sync::Notify,
@@ -31,20 +32,21 @@ pub struct Refs {
 struct Inner {
     held: HashMap<InodeNo, Held>,
     watched: Option<Range<usize>>,
-    /// Inodes to be freed, each once.
+    /// The orphans to be freed, each once.
     orphans: VecDeque<InodeNo>,
     queued: BTreeSet<InodeNo>,
-    /// Inodes to be freed when no other node uses them any more.
+    /// The orphans that a peer still used at the last attempt to free them.
     elsewhere: BTreeSet<InodeNo>,
-    /// Those of them that are being looked at once more.
+    /// The orphans that have moved from `in_use_by_peers` back into the queue.
     again: BTreeSet<InodeNo>,
-    /// Nobody here holds on to them any more, and other nodes have to hear of it.
+    /// The inodes that have lost their last reference, and whose iopen glocks must be demoted.
     let_go: VecDeque<InodeNo>,
     /// The references outlast the unmount.
     are_kept: bool,
     /// An unreadable block has left unlinked inodes to the next mount.
     has_abandoned: bool,
-    /// By journal, the sequence number of a flagged header whose orphans a scan has found, and that it could not replace.
+    /// By journal, the sequence number of a flagged header whose orphans a scan has found, but that the scan could not
+    /// replace.
     scanned: HashMap<u32, u64>,
     /// Files that were seen in the middle of a truncation, with their block counts.
     truncating: BTreeMap<InodeNo, u64>,
@@ -61,18 +63,18 @@ impl Inner {
 #[derive(Debug, Default)]
 struct Held {
     count: u64,
-    /// It has no names, or may have none: who gives the last reference back has to look.
+    /// The inode is or may be unlinked, so dropping the last reference queues it as an orphan.
     unlinked: bool,
-    /// The node has told the others that it uses the inode.
+    /// The node holds or is taking the iopen glock, which shows peers that it uses the inode.
     is_told: bool,
-    /// It was created without a name, and may get its first one.
+    /// The inode was created unlinked (`O_TMPFILE`), and may get its first link.
     is_linkable: bool,
     /// The directory and the name by which this node last reached it.
     entry: Option<(InodeNo, Box<[u8]>)>,
 }
 
 impl Refs {
-    /// One more reference to `ino`.
+    /// Takes a reference to `ino`.
     pub fn take(&self, ino: InodeNo) {
         let mut inner = self.inner.lock();
         make_room(&mut inner.held).entry(ino).or_default().count += 1;
@@ -90,7 +92,7 @@ impl Refs {
         self.inner.lock().held.len()
     }
 
-    /// Returns that number once it is outside `range`. For one caller.
+    /// Returns the number of referenced inodes once it is outside `range`. Only one task may wait at a time.
     pub(crate) async fn until_count_leaves(&self, range: Range<usize>) -> usize {
         loop {
             self.inner.lock().watched = Some(range.clone());
@@ -107,18 +109,18 @@ impl Refs {
         inner.let_go.len() + inner.orphans.len()
     }
 
-    /// One more reference to `ino`, for as long as the value lives.
+    /// Takes a reference to `ino`, which the guard drops.
     pub fn hold(&self, ino: InodeNo) -> Hold<'_> {
         self.take(ino);
         Hold { refs: self, ino }
     }
 
-    /// A reference that was taken before, for as long as the value lives.
+    /// Wraps an existing reference in a guard that drops it.
     pub const fn adopt(&self, ino: InodeNo) -> Hold<'_> {
         Hold { refs: self, ino }
     }
 
-    /// Gives `count` references back.
+    /// Drops `count` references.
     pub fn put(&self, ino: InodeNo, count: u64) {
         let mut inner = self.inner.lock();
         let Some(held) = inner.held.get_mut(&ino) else { return };
@@ -138,7 +140,8 @@ impl Refs {
         }
     }
 
-    /// The inode has no names any more: it is to be freed when nobody holds it. Returns whether there is a reference.
+    /// Records that the inode has lost its last link, and queues it for freeing if it has no reference. Returns whether
+    /// it has one.
     pub fn unlinked(&self, ino: InodeNo) -> bool {
         let mut inner = self.inner.lock();
         if let Some(held) = inner.held.get_mut(&ino) {
@@ -150,33 +153,36 @@ impl Refs {
         false
     }
 
-    /// The inode, which has a reference, was created without a name.
+    /// Records that the inode, which has a reference, was created unlinked.
     pub(crate) fn created_unlinked(&self, ino: InodeNo) {
         self.change(ino, |held| (held.unlinked, held.is_linkable) = (true, true));
     }
 
-    /// Whether the inode was created without a name and has never had one.
+    /// Whether the inode was created unlinked and has never had a link.
     pub(crate) fn is_linkable(&self, ino: InodeNo) -> bool {
         self.inner.lock().held.get(&ino).is_some_and(|held| held.is_linkable)
     }
 
-    /// Such an inode has its first name.
+    /// Records that such an inode has got its first link.
     pub(crate) fn linked(&self, ino: InodeNo) {
         self.change(ino, |held| (held.unlinked, held.is_linkable) = (false, false));
     }
 
-    /// Whoever gives the last reference to `ino` back has to look whether it has names. Returns whether there is one.
+    /// Marks `ino` as possibly unlinked, so that its link count is checked after its last reference is dropped. Returns
+    /// whether it has a reference.
     pub fn watch(&self, ino: InodeNo) -> bool {
         self.change(ino, |held| held.unlinked = true)
     }
 
-    /// Another node gets the lock of `ino`, and may take its last name away. Returns whether there is a reference: then the others are to be
-    /// told, and [`Refs::next_let_go`] says when that is over.
+    /// Returns whether `ino` has a reference, and if so, marks it as needing the iopen glock.
+    ///
+    /// The node calls this before it demotes the inode glock, because a peer may then remove the last link.
+    /// `next_iopen_to_demote` returns the inode once its last reference is dropped.
     pub fn tell(&self, ino: InodeNo) -> bool {
         self.change(ino, |held| held.is_told = true)
     }
 
-    /// [`Refs::tell`] as a function that does not borrow the references.
+    /// `mark_iopen` as a closure that does not borrow `self`.
     pub(crate) fn subscriber(&self) -> impl Fn(InodeNo) -> bool + Send + Sync + use<> {
         let inner = Arc::clone(&self.inner);
         move |ino| inner.lock().held.get_mut(&ino).map(|held| held.is_told = true).is_some()
@@ -210,17 +216,17 @@ impl Refs {
         }
     }
 
-    /// All to which there are references.
+    /// All referenced inodes.
     pub fn all(&self) -> Vec<InodeNo> {
         self.inner.lock().held.keys().copied().collect()
     }
 
-    /// Whether `ino` is unlinked and has had a reference while a peer could change its names.
+    /// Whether `ino` is unlinked and has had a reference while a peer could remove its directory entries.
     pub(crate) fn may_have_stale_names(&self, ino: InodeNo) -> bool {
         self.inner.lock().held.get(&ino).is_some_and(|held| held.unlinked && held.is_told)
     }
 
-    /// There is a reference to `ino`.
+    /// Whether `ino` has a reference.
     pub fn are_there(&self, ino: InodeNo) -> bool {
         self.inner.lock().held.contains_key(&ino)
     }
@@ -229,7 +235,7 @@ impl Refs {
         self.inner.lock().held.get_mut(&ino).map(change).is_some()
     }
 
-    /// An inode that nobody here uses any more, and of which the others were told that somebody does.
+    /// Waits for an inode that has lost its last reference and whose iopen glock must be demoted.
     pub async fn next_let_go(&self) -> InodeNo {
         loop {
             let next = self.inner.lock().let_go.pop_front();
@@ -240,18 +246,18 @@ impl Refs {
         }
     }
 
-    /// There are inodes without names that somebody uses, here or elsewhere.
+    /// Whether unlinked inodes remain that this node or a peer uses, or that were abandoned.
     pub fn has_unlinked(&self) -> bool {
         let inner = self.inner.lock();
         inner.has_abandoned || !inner.elsewhere.is_empty() || inner.held.values().any(|held| held.unlinked)
     }
 
-    /// Unlinked inodes cannot be found or freed because of an unreadable block. The next mount tries again.
+    /// Records that an unreadable block prevents finding or freeing orphans. The next mount tries again.
     pub(crate) fn abandon_orphans(&self) {
         self.inner.lock().has_abandoned = true;
     }
 
-    /// A scan has found the orphans that header `sequence` of journal `jid` announces.
+    /// Records that a scan has found the orphans that header `sequence` of journal `jid` announces.
     pub(crate) fn note_scanned(&self, jid: u32, sequence: u64) {
         self.inner.lock().scanned.insert(jid, sequence);
     }
@@ -261,12 +267,12 @@ impl Refs {
         self.inner.lock().scanned.get(&jid) == Some(&sequence)
     }
 
-    /// `ino`, which has a reference, still has `blocks` in the middle of a truncation.
+    /// Records that `ino`, which has a reference, was seen with `blocks` in the middle of a truncation.
     pub(crate) fn note_truncating(&self, ino: InodeNo, blocks: u64) {
         self.inner.lock().truncating.insert(ino, blocks);
     }
 
-    /// Those of these files that are still referenced, each with a further reference.
+    /// Takes the files recorded by [`Refs::note_truncating`] that are still referenced, each with a further reference.
     pub(crate) fn take_truncating(&self) -> Vec<(InodeNo, u64, Hold<'_>)> {
         let noted = std::mem::take(&mut self.inner.lock().truncating).into_iter();
         let known = noted.filter(|(ino, _)| self.change(*ino, |held| held.count += 1));
@@ -278,12 +284,12 @@ impl Refs {
         self.inner.lock().orphans.len()
     }
 
-    /// The inode has no names, and users of another node have it in their hands.
+    /// Records that a peer still uses the orphan `ino`.
     pub fn used_elsewhere(&self, ino: InodeNo) {
         self.inner.lock().elsewhere.insert(ino);
     }
 
-    /// It is time to look at those once more.
+    /// Queues the orphans that peers used for another attempt.
     pub fn look_elsewhere(&self) {
         let mut inner = self.inner.lock();
         let inodes = std::mem::take(&mut inner.elsewhere);
@@ -294,13 +300,13 @@ impl Refs {
         }
     }
 
-    /// Whether another node has said that it uses an inode that is to be freed now.
+    /// Whether a peer used this orphan at the previous attempt. Clears that record.
     pub fn was_used_elsewhere(&self, ino: InodeNo) -> bool {
         self.inner.lock().again.remove(&ino)
     }
 
-    /// An inode that can be freed now. One that was found without names on the disk may be in use all the same: it is
-    /// freed when its last user gives it back.
+    /// Dequeues an orphan that has no reference. An orphan that a scan found on the disk may still have one: it is
+    /// queued again when its last reference is dropped.
     pub fn next_orphan(&self) -> Option<InodeNo> {
         let mut inner = self.inner.lock();
         loop {
@@ -318,7 +324,7 @@ impl Refs {
         self.inner.lock().orphans.iter().take(count_max).copied().collect()
     }
 
-    /// One of them has been freed.
+    /// Removes an orphan that has been freed from the queue.
     pub(crate) fn dequeue(&self, ino: InodeNo) {
         let Inner { orphans, queued, again, .. } = &mut *self.inner.lock();
         orphans.iter().position(|it| *it == ino).and_then(|index| orphans.remove(index));
@@ -331,7 +337,7 @@ impl Refs {
         self.inner.lock().are_kept = true;
     }
 
-    /// Nobody will ask for these inodes any more: those without names become free to be deleted.
+    /// Drops all references at unmount, and queues the unlinked inodes for freeing.
     pub fn drop_all(&self) {
         let mut inner = self.inner.lock();
         if inner.are_kept {
@@ -344,7 +350,7 @@ impl Refs {
     }
 }
 
-/// A reference that an operation has for itself.
+/// A reference to an inode that an operation holds until it drops the guard.
 #[derive(Debug)]
 #[must_use]
 pub struct Hold<'a> {
@@ -353,7 +359,7 @@ pub struct Hold<'a> {
 }
 
 impl Hold<'_> {
-    /// The reference is somebody else's from now on.
+    /// Leaves the reference to the host, which drops it later.
     pub fn keep(self) {
         std::mem::forget(self);
     }
@@ -391,7 +397,7 @@ mod tests {
     fn an_orphan_is_freed_once_and_not_while_it_is_held() {
         let (refs, ino) = (Refs::default(), InodeNo::FIRST);
         refs.unlinked(ino);
-        // A search of the disk finds it as well.
+        // A scan for orphans finds it as well.
         refs.unlinked(ino);
         assert_eq!(refs.next_orphan(), Some(ino));
         assert_eq!(refs.next_orphan(), None);

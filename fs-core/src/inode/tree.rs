@@ -1,7 +1,8 @@
-//! Reads the pointer tree of an inode: from offsets to blocks.
+//! Reads the pointer tree of an inode, which maps logical blocks to disk blocks.
 //!
-//! The digits of a logical block number in base "pointers per indirect block" are the indices on the way down; the
-//! top digit indexes the dinode's own array.
+//! A *pointer array* is the list of pointers in the dinode or in an indirect block. The digits of a logical block
+//! number in base "pointers per indirect block" are the indices from the root down; the top digit indexes the dinode's
+//! own array.
 
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
@@ -11,28 +12,28 @@ use crate::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 use crate::types::BlockAddr;
 
-/// Neighbouring logical blocks that are neighbours on the device as well, or a hole.
+/// Consecutive logical blocks that are contiguous on the device, or a hole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
     /// First logical block.
     pub first: u64,
-    /// How many.
+    /// Number of blocks.
     pub count: u64,
-    /// Where they are; `None` for a hole.
+    /// The first block on the device; `None` for a hole.
     pub addr: Option<BlockAddr>,
-    /// They were allocated just now: what stands there on the disk means nothing.
+    /// The blocks have just been allocated, so their content on the disk is undefined.
     pub fresh: bool,
 }
 
 impl Extent {
-    /// The block behind the extent: the best place for what follows.
+    /// The block after the extent, which is the best goal for the next allocation.
     #[must_use]
     pub fn end_addr(&self) -> Option<BlockAddr> {
         self.addr.map(|addr| BlockAddr(addr.0.saturating_add(self.count)))
     }
 }
 
-/// Logical blocks below one pointer of an array `levels_below` levels above the data.
+/// The number of logical blocks below one pointer of an array that has `levels_below` levels of arrays below it.
 pub(crate) fn span(block_size: BlockSize, levels_below: u16) -> u64 {
     (block_size.indirect_pointers() as u64).saturating_pow(u32::from(levels_below))
 }
@@ -51,7 +52,7 @@ pub fn capacity_blocks(block_size: BlockSize, height: u16) -> u64 {
     if height == 0 { 0 } else { (block_size.dinode_pointers() as u64).saturating_mul(span(block_size, height - 1)) }
 }
 
-/// An array of pointers, and where it starts in its block.
+/// The pointer array of a dinode or an indirect block. `first` is its byte offset in the block.
 pub(crate) struct Array {
     pub(crate) addr: BlockAddr,
     pub(super) image: BlockImage,
@@ -89,7 +90,7 @@ pub(crate) async fn child(blocks: &impl Blocks, addr: BlockAddr) -> Result<Array
 /// The extents of `count` logical blocks from `first` on, in order and without gaps.
 ///
 /// # Errors
-/// Errors of reading the tree.
+/// Errors from reading the tree.
 pub async fn extents(blocks: &impl Blocks, dinode: &Dinode, first: u64, count: u64) -> Result<Vec<Extent>, FsError> {
     let mut found = Vec::new();
     let end = first.saturating_add(count);
@@ -100,10 +101,10 @@ pub async fn extents(blocks: &impl Blocks, dinode: &Dinode, first: u64, count: u
     Ok(found)
 }
 
-/// The first extent from `block` on, and before `end`, as far as one array of pointers shows it. Never empty.
+/// The first extent from `block` on and before `end`, as far as one pointer array maps it. Never empty.
 ///
 /// # Errors
-/// Errors of reading the tree.
+/// Errors from reading the tree.
 pub async fn extent_at(blocks: &impl Blocks, dinode: &Dinode, block: u64, end: u64) -> Result<Extent, FsError> {
     let mut found = Vec::new();
     next_extents(blocks, dinode, block, end.max(block + 1), &mut found).await?;
@@ -128,7 +129,8 @@ pub(super) fn push(found: &mut Vec<Extent>, extent: Extent) {
     found.push(extent);
 }
 
-/// Walks down to the array for `block` and takes from it what lies before `end`. Returns where to go on.
+/// Descends to the array for `block`, and appends its extents before `end` to `found`. Returns the block at which to
+/// continue.
 async fn next_extents(
     blocks: &impl Blocks,
     dinode: &Dinode,
@@ -148,7 +150,7 @@ async fn next_extents(
         match array.get(index) {
             Some(addr) => array = child(blocks, addr).await?,
             None => {
-                // Look along the array: a large hole is one extent.
+                // Counts the following null pointers too, so that a large hole is one extent.
                 let span = span(block_size, levels_below);
                 let empty = (index..array.len()).take_while(|at| array.get(*at).is_none()).count() as u64;
                 let stop = (block / span).saturating_add(empty).saturating_mul(span).min(end);
@@ -166,15 +168,15 @@ async fn next_extents(
         push(found, Extent { first: at, count: 1, addr: array.get(index), fresh: false });
         at += 1;
     }
-    // An array that ends early cannot happen below the capacity; never stand still all the same.
+    // An array cannot end early below the capacity. Even so, always make progress.
     Ok(at.max(block + 1))
 }
 
-/// How many of the logical blocks from `first` up to `end` have no place yet. Stops when that is more than `enough`.
+/// Counts the unallocated logical blocks from `first` up to `end`. Stops once the count exceeds `enough`.
 ///
 /// # Errors
-/// `DinodeBlocks` for a tree that takes more than `steps_max` steps, each to the end of a lowest array or of a hole: it
-/// has an array twice; errors of reading the tree.
+/// `DinodeBlocks` if it takes more than `steps_max` steps, each to the end of a lowest array or of a hole, which means
+/// that the tree contains an array twice; errors from reading the tree.
 pub async fn missing_blocks(
     blocks: &impl Blocks,
     dinode: &Dinode,

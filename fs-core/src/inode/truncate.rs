@@ -1,7 +1,7 @@
-//! Giving up the end of a file, bottom up, in transactions of bounded size.
+//! Truncates a file, bottom up, in transactions of bounded size.
 //!
-//! The first transaction sets the new size and marks the inode; the last one takes the mark away. A crash between them
-//! leaves an inode whose size is right and whose mark tells the next one who changes it to finish the job.
+//! The first transaction sets the new size and the flag `TRUNC_IN_PROG`; the last one clears the flag. After a crash
+//! between them the size is correct, and the flag makes the next operation that changes the file finish the truncation.
 
 use crate::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError, unless_unreadable};
@@ -18,17 +18,17 @@ use crate::volume::Volume;
 
 /// Data blocks that one transaction frees at most.
 pub(super) const FREE_BLOCKS_MAX: usize = 1024;
-/// Blocks in the log that such a transaction may take; blocks freed all over a volume touch many bitmaps.
+/// The most log blocks that such a transaction may use. Blocks that are scattered over the volume touch many bitmaps.
 pub(super) const LOG_BLOCKS_MAX: usize = 96;
 
 /// Indirect blocks that are read concurrently.
 const PREFETCH_BLOCKS: usize = 64;
 
-/// Frees blocks from the end of the tree down to logical block `from`, as many as one transaction takes. Returns true
+/// Frees blocks from the end of the tree down to logical block `from`, as many as fit one transaction. Returns true
 /// when nothing is left to free. Changes `dinode.blocks` and pointers; the caller writes the dinode back.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) -> Result<bool, FsError> {
     stage.volume().disk.data_runs.invalidate(dinode.ino);
     let mut budget = crate::mutants::step_blocks(FREE_BLOCKS_MAX);
@@ -43,14 +43,16 @@ pub async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) ->
     }
 }
 
-/// An array on the way down, the index taken in it, and the logical block that its first pointer leads to.
+/// One level of a path from the root: an array, the index taken in it, and the logical block that its first pointer
+/// maps.
 pub(super) struct Step {
     pub(super) array: Array,
     pub(super) index: usize,
     pub(super) start: u64,
 }
 
-/// The way to the last lowest array that has something at or after `from`: a pointer, or itself being empty.
+/// The path to the last array that has something to free at or after `from`: a pointer to data, or the array itself if
+/// it is empty.
 async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Option<Vec<Step>>, FsError> {
     if dinode.height == 0 {
         return Ok(None);
@@ -62,7 +64,7 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
     for levels_below in (0..dinode.height).rev() {
         let span = map::span(block_size, levels_below);
         let Some(index) = array.last() else {
-            // An empty array: of use to nobody if all of it is beyond `from`, and the root always is.
+            // An empty array is freed if all of it lies at or after `from`. The root is part of the dinode and stays.
             let is_root = path.is_empty();
             path.push(Step { array, index: 0, start });
             return Ok((!is_root && start >= from).then_some(path));
@@ -75,7 +77,7 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
         if levels_below == 1
             && let Some(child) = child.filter(|child| !stage.volume().blocks(dinode.ino).has(*child))
         {
-            // First, so that a bad region of the disk costs one failed read.
+            // This block is read before the prefetch, so that a bad region of the disk costs one failed read.
             map::child(stage, child).await?;
             let kept = usize::try_from(from.saturating_sub(start) / span).unwrap_or(index);
             let next: Vec<_> =
@@ -92,8 +94,8 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
     Ok(Some(path))
 }
 
-/// Frees what the last array of `path` points to, from its end down to `from`; then the array itself, and the ones
-/// above it, if they are empty now. Returns false when the budget ended first.
+/// Frees the blocks that the last array of `path` points to, from its end down to `from`. Then frees that array and
+/// those above it, if they have become empty. Returns false if the budget ran out first.
 async fn free_array(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -137,7 +139,8 @@ pub(super) async fn free_content(stage: &mut Stage<'_>, dinode: &mut Dinode, add
     fewer_blocks(dinode)
 }
 
-/// Frees an array in which nothing is left, and those above it that held nothing else. `path` leads to it from the root.
+/// Frees the empty array at `gone`, and the arrays above it that have no other pointer. `path` leads to it from the
+/// root.
 pub(super) async fn remove_array(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -181,11 +184,11 @@ fn first_unneeded(volume: &Volume, size: u64) -> u64 {
     size.div_ceil(volume.disk.block_size().bytes_u64())
 }
 
-/// Frees what lies behind the end of a file that carries the mark, and takes the mark away. The inode's lock is held, also while
-/// another node has a resource group that is needed: who gave the inode away in between would come back to a file that others have changed.
+/// Frees the blocks beyond EOF of a file that has `TRUNC_IN_PROG`, and clears the flag. The caller holds the inode's
+/// glock, even while this waits for a peer's resource group: otherwise peers could change the file meanwhile.
 ///
 /// # Errors
-/// `Corrupt`; `NoSpace` where no more quotas can be kept account of; device errors.
+/// `Corrupt`; `NoSpace` if the quota change file has no free slot; device errors.
 pub async fn finish(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     loop {
         match finish_step(volume, ino).await {
@@ -238,7 +241,7 @@ pub(crate) async fn finish_abandoned(volume: &Volume) -> Result<(), FsError> {
     Ok(())
 }
 
-/// One transaction's worth. Returns true when nothing is left to do.
+/// Does one transaction of a truncation. Returns true when the truncation is complete.
 async fn finish_step(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     let mut stage = Stage::new(volume, ino);
     let mut dinode = volume.dinode(ino).await?;
@@ -263,20 +266,20 @@ async fn finish_step(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     Ok(done)
 }
 
-/// Whether the block in which byte `size` lies has data from there on.
+/// Whether the block that contains byte `size` has nonzero bytes from there on.
 async fn has_tail(volume: &Volume, dinode: &Dinode, size: u64) -> Result<bool, FsError> {
     let block = volume.block_size();
     let padded = Dinode { size: size.checked_next_multiple_of(block.bytes_u64()).unwrap_or(size), ..dinode.clone() };
     Ok(Box::pin(super::content::read(volume, &padded, size, block.bytes_u32())).await?.iter().any(|byte| *byte != 0))
 }
 
-/// Sets `dinode.size` to the smaller `size` in the staged transaction, and marks the inode if blocks have to be freed:
-/// then the caller calls [`finish`] after the commit. The caller writes the dinode back.
+/// Sets `dinode.size` to the smaller `size` in the staged transaction. If blocks may have to be freed, it sets
+/// `TRUNC_IN_PROG`, and the caller calls [`finish`] after the commit. The caller writes the dinode back.
 ///
 /// # Errors
-/// Errors of reading.
+/// Read errors.
 pub async fn shrink(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {
-    // Data in place is zeroed only once the size is durable, or a crash could leave zeroes within the old size.
+    // Unjournaled data is zeroed only once the size is durable, or a crash could leave zeroes within the old size.
     if dinode.is_stuffed() || dinode.is_journaled() || !has_tail(stage.volume(), dinode, size).await? {
         super::content::clear_tail(stage, dinode, size).await?;
     }
@@ -290,7 +293,7 @@ pub async fn shrink(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Re
 /// Sets `dinode.size` to the larger `size` in the staged transaction. The caller writes the dinode back.
 ///
 /// # Errors
-/// `NoSpace`; errors of reading.
+/// `NoSpace`; read errors.
 pub async fn extend(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {
     if dinode.is_stuffed() && size > stage.block_size().stuffed_bytes_max() as u64 {
         map::unstuff(stage, dinode).await?;

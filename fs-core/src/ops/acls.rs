@@ -1,4 +1,4 @@
-//! Access control lists where they meet modes: setting them, chmod, new inodes.
+//! Keeps ACLs and file modes consistent when an ACL is set, on chmod, and for new inodes.
 
 use crate::acl::{self, Acl};
 use crate::blocks::Blocks;
@@ -14,19 +14,19 @@ const ACCESS: Name<'static> = Name { namespace: Namespace::System, text: acl::AC
 const DEFAULT: Name<'static> = Name { namespace: Namespace::System, text: acl::DEFAULT };
 const SETGID: u32 = 0o2000;
 
-/// A list that the inode has.
+/// Reads the access or the default ACL of an inode.
 async fn read(volume: &Volume, blocks: &impl Blocks, dinode: &Dinode, name: Name<'_>) -> Result<Option<Acl>, FsError> {
     let Some(found) = xattr::find(blocks, dinode, volume.superblock.fs_format, name).await? else { return Ok(None) };
     let value = xattr::value(blocks, &found).await?;
     Acl::parse(&value).map_err(|_| CorruptKind::AccessList.at(found.block))
 }
 
-/// Sets one of the two lists, or removes it where `value` holds no entries. Changes `dinode`, which the caller writes
-/// back.
+/// Sets the access or the default ACL, or removes it if `value` has no entries. Changes `dinode`, which the caller
+/// writes back.
 ///
 /// # Errors
-/// `Denied` for a default list of anything but a directory, `ListTooLong`, `Invalid`, `Unsupported`, `NoSpace`; errors
-/// of reading.
+/// `Denied` for a default ACL on anything but a directory, `ListTooLong`, `Invalid`, `Unsupported`, `NoSpace`; read
+/// errors.
 pub(super) async fn set(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -68,10 +68,11 @@ fn keeps_setgid(setgid: &Setgid, dinode: &Dinode, caller: Caller) -> bool {
     }
 }
 
-/// The permission bits of `dinode` were set: its access list follows. Changes `dinode`, which the caller writes back.
+/// Updates the access ACL after the permission bits of `dinode` have changed. Changes `dinode`, which the caller writes
+/// back.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub(super) async fn follow_mode(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
     let volume = stage.volume();
     if !volume.options.acl || dinode.eattr.is_none() || dinode.kind == FileKind::Symlink {
@@ -82,20 +83,20 @@ pub(super) async fn follow_mode(stage: &mut Stage<'_>, dinode: &mut Dinode) -> R
     change::set(stage, dinode, ACCESS, &list.to_bytes()).await
 }
 
-/// What a new inode gets from its directory and its maker.
+/// The permissions and ACLs that a new inode gets from its directory and its creator.
 #[derive(Debug)]
 pub(super) struct Inherited {
-    /// Its nine permission bits, and setuid, setgid and sticky as asked for.
+    /// The nine permission bits, and setuid, setgid and sticky as requested.
     pub(super) permissions: u32,
     access: Option<Acl>,
     default: Option<Acl>,
 }
 
-/// Permissions and lists of a new inode in `dir`: the umask counts only where the directory has no default list (acl(5),
-/// "Object creation and default ACLs"), and not for symbolic links, whose permissions mean nothing.
+/// Computes the permissions and ACLs of a new inode in `dir`. The umask applies only if the directory has no default
+/// ACL (acl(5), "Object creation and default ACLs"), and not to symbolic links, whose permissions are ignored.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub(super) async fn inherit(
     volume: &Volume,
     dir: &Dinode,
@@ -118,10 +119,10 @@ pub(super) async fn inherit(
     })
 }
 
-/// Gives a new inode its lists. Changes `dinode`, which the caller writes back.
+/// Stores the inherited ACLs of a new inode. Changes `dinode`, which the caller writes back.
 ///
 /// # Errors
-/// `NoSpace`; errors of reading.
+/// `NoSpace`; read errors.
 pub(super) async fn give(stage: &mut Stage<'_>, dinode: &mut Dinode, inherited: &Inherited) -> Result<(), FsError> {
     for (name, list) in [(ACCESS, &inherited.access), (DEFAULT, &inherited.default)] {
         if let Some(list) = list {

@@ -1,6 +1,7 @@
-//! Inodes that will be looked at next: their locks are asked for side by side.
+//! Implements statahead: requests the glocks of the inodes that a program will access next, concurrently.
 //!
-//! One after the other, each would cost the time of a message and of a read, and whoever has changed them would write them back one by one.
+//! Requested one at a time, each would cost a round trip and a read, and the peer that changed them would write them
+//! back one by one.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,15 +20,15 @@ use crate::volume::Volume;
 use crate::volume::walks::Walk;
 pub use crate::volume::walks::Walks;
 
-/// Locks that are asked for at once.
+/// The most glocks that are requested concurrently.
 const ASKED_AT_ONCE: usize = 64;
-/// How long each of them may take.
+/// How long each of those requests may take.
 const AHEAD_MAX: Duration = Duration::from_millis(100);
-/// Names that are read to see whether somebody is on his way.
+/// The number of entries that are read to predict the next step of a possible walk.
 const FIRST: usize = 8;
 
-/// Somebody looks at `name`, which stands for `ino`: what will be looked at next, if he walks through `dir`, and the lock that he will need of
-/// it; only what this node has not locked. The caller has `dir` locked.
+/// Records a lookup of `name`, whose inode is `ino`. If it continues a walk through `dir`, returns the next inodes
+/// whose glocks this node lacks, and the mode that the walk needs. The caller has locked `dir`.
 pub async fn after(volume: &Volume, dir: &Dinode, name: &[u8], ino: InodeNo) -> (Vec<InodeNo>, Mode) {
     let walk = if volume.glocks.is_shared() { volume.walks.to(dir.ino, ino) } else { None };
     let mode = walk.map_or(Mode::Shared, |walk| walk.mode);
@@ -35,11 +36,11 @@ pub async fn after(volume: &Volume, dir: &Dinode, name: &[u8], ino: InodeNo) -> 
     if !volume.glocks.is_shared() || !is_missing(&ino) {
         return (Vec::new(), mode);
     }
-    // A name that cannot be read is met again by who looks for it.
+    // Read errors are ignored here. A lookup of the unreadable entry reports them.
     let count = if walk.is_some() { ASKED_AT_ONCE + 1 } else { FIRST };
     let entries = dir::read_after(&volume.blocks(dir.ino), dir, name, count, &volume.cookies).await;
     let mut next: Vec<InodeNo> = entries.unwrap_or_default().iter().map(|entry| entry.ino).filter(is_missing).collect();
-    // The first one that is left out shows whether it goes on.
+    // The first inode that is not prefetched shows whether the walk continues.
     let expected = if walk.is_some() { next.pop() } else { next.first().copied() };
     if let Some(next) = expected {
         volume.walks.go_on(walk, Walk { dir: dir.ino, at: ino, next, mode });
@@ -50,17 +51,19 @@ pub async fn after(volume: &Volume, dir: &Dinode, name: &[u8], ino: InodeNo) -> 
     (next, mode)
 }
 
-/// Gets the locks of `inodes`, and reads them. Whoever needs one of them again asks again, and meets what goes wrong.
+/// Prefetches the glocks and dinodes of `inodes`. Errors are ignored: an operation that needs one of the inodes locks
+/// it again and reports them.
 pub async fn lock_all(volume: &Volume, inodes: Vec<InodeNo>, mode: Mode) {
     if inodes.is_empty() {
         return;
     }
     Box::pin(prefetch::around(volume, &inodes)).await;
-    // One that is in somebody's hands here may just be written there, and can be looked at without taking it.
+    // If this node holds the iopen glock, a peer may be writing the inode, and a glimpse can get its attributes without
+    // taking the glock.
     let is_worth_it = |ino: &InodeNo| mode == Mode::Exclusive || !volume.glocks.has(Name::iopen(*ino), Mode::Shared);
     let lock = |ino| async move { _ = volume.glocks.lock(Name::inode(ino), mode).await };
     let all = futures_util::stream::iter(inodes.iter().copied().filter(is_worth_it));
-    // Nobody waits long for what he has not asked for.
+    // The caller did not ask for these inodes, so it waits only briefly.
     let locked = async {
         all.for_each_concurrent(ASKED_AT_ONCE, lock).await;
         Ok(())
@@ -69,11 +72,12 @@ pub async fn lock_all(volume: &Volume, inodes: Vec<InodeNo>, mode: Mode) {
     prefetch::read(volume, &inodes).await;
 }
 
-/// Looks at all `inodes` of which this node has no lock: gets it, or what others tell of those that they are changing, which is returned.
+/// Prefetches the attributes of `inodes`. For each whose glock this node lacks, it glimpses at the peer that is
+/// changing it, or else takes the glock. Returns the attributes from the glimpses.
 pub async fn look_at_all(volume: &Volume, inodes: impl Iterator<Item = InodeNo> + Send) -> HashMap<InodeNo, Attr> {
     let inodes: Vec<_> = inodes.collect();
     let missing = inodes.iter().copied().filter(|ino| !prefetch::is_granted(volume, *ino));
-    // What goes wrong does so again for whoever looks at the inode.
+    // Errors are ignored here. They recur when the caller reads the inode.
     let told = Mutex::new(HashMap::new());
     let told_to = &told;
     let ask = |ino| async move {

@@ -1,4 +1,4 @@
-//! Places on the disk for ranges of files, and holes (fallocate(2)).
+//! Implements fallocate(2): preallocates, zeroes or punches a range of a file.
 
 use std::ops::Range;
 
@@ -19,15 +19,15 @@ use crate::stage::Stage;
 use crate::types::{Allocation, Caller, InodeNo};
 use crate::volume::{Volume, touch};
 
-/// Whether an operation that takes long shall go on. False: whoever asked has been interrupted.
+/// Returns whether a long operation should continue; false once its caller has been interrupted.
 pub type GoOn<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 
-/// Does `how` with `range`, in bytes, step by step; others may use the file between two steps. After an error a part of it
-/// is done: content and size are what they were, or what they were to become.
+/// Applies `how` to the byte range `range` in steps, between which other operations may use the file. After an error
+/// the range is partly done: each byte and the size have either their old or their new value.
 ///
 /// # Errors
-/// `NoSpace`, before anything is done if the volume has not enough room in all; `QuotaExceeded`, `TooLarge`, `NotPermitted`, `ReadOnly`, `IsDirectory`,
-/// `Invalid`; `Interrupted`; errors of reading and of the journal.
+/// `NoSpace`, before any change if the volume has too little free space in total; `QuotaExceeded`, `TooLarge`,
+/// `NotPermitted`, `ReadOnly`, `IsDirectory`, `Invalid`; `Interrupted`; read and journal errors.
 pub async fn fallocate(
     volume: &Volume,
     ino: InodeNo,
@@ -47,13 +47,13 @@ pub async fn fallocate(
     while let Some(lack) = lack_of_room(volume, ino, &range, how).await? {
         let _passage = volume.gate.pass().await?;
         volume.check_writable()?;
-        // Something may just have been removed, here or on another node.
+        // This node or a peer may have just removed a file.
         shortage.relieve(lack, &mut 1).await?;
         counts::glance(volume).await?;
     }
     drop(shortage);
     if let Allocation::Allocate { keep_size: false } | Allocation::Zero { keep_size: false } = how {
-        // Once is enough: nothing but a crash leaves content there.
+        // Once is enough: only a crash leaves data beyond EOF.
         let _passage = volume.gate.pass().await?;
         volume.check_writable()?;
         let (_guard, dinode) = lock_to_change(volume, ino).await?;
@@ -75,7 +75,8 @@ pub async fn fallocate(
     volume.settle(&dinode).await
 }
 
-/// Nobody shall wait until a volume is full to be told that it cannot take so much.
+/// Returns the error to report if the range does not fit the free space or the directory quota. The call can thus fail
+/// before it has filled the volume.
 async fn lack_of_room(
     volume: &Volume,
     ino: InodeNo,
@@ -89,7 +90,7 @@ async fn lack_of_room(
     check(&dinode, how)?;
     let block_bytes = volume.block_size().bytes_u64();
     let free = u64::try_from(volume.counts().free).unwrap_or(0);
-    // Steps through the tree of a sound file: one for each lowest array, and one for each hole between arrays.
+    // The tree of a consistent file takes one step for each lowest array, and one for each hole between arrays.
     let steps_max = dinode.blocks.min(volume.rgrps.blocks_total()).saturating_mul(2).saturating_add(2);
     let (first, end) = (range.start / block_bytes, range.end.div_ceil(block_bytes));
     if fits_dinode(volume, &dinode, range) {
@@ -107,7 +108,7 @@ async fn lack_of_room(
 
 fn check(dinode: &Dinode, how: Allocation) -> Result<(), FsError> {
     check_regular(dinode)?;
-    // What is allocated changes nothing that was written.
+    // Preallocation changes no data, so an append-only file allows it.
     if !matches!(how, Allocation::Allocate { .. }) || dinode.flags & flags::IMMUTABLE != 0 {
         check_changeable(dinode)?;
     }
@@ -118,7 +119,7 @@ fn fits_dinode(volume: &Volume, dinode: &Dinode, range: &Range<u64>) -> bool {
     dinode.is_stuffed() && range.end <= volume.block_size().stuffed_bytes_max() as u64
 }
 
-/// Locks a regular file that is to be changed, and finishes what a crash has left undone.
+/// Locks a regular file exclusively, and finishes an interrupted truncation.
 ///
 /// # Errors
 /// `Corrupt`; device errors.
@@ -129,7 +130,7 @@ pub(super) async fn lock_to_change(volume: &Volume, ino: InodeNo) -> Result<(Glo
     Ok((guard, dinode))
 }
 
-/// One transaction's worth. Returns where to go on; `None` when all is done.
+/// Does one transaction. Returns the offset at which to continue, or `None` when the range is done.
 async fn step(
     volume: &Volume,
     ino: InodeNo,
@@ -137,7 +138,7 @@ async fn step(
     how: Allocation,
     caller: Caller,
 ) -> Result<Option<u64>, FsError> {
-    // Each by itself: who freezes the volume waits for one, not for all.
+    // Each step passes the freeze barrier separately, so that a freeze waits for only one.
     let _passage = volume.gate.pass().await?;
     volume.check_writable()?;
     let (_guard, dinode) = lock_to_change(volume, ino).await?;
@@ -176,7 +177,8 @@ async fn step(
     }
 }
 
-/// Gives places to the beginning of `range`, `blocks_max` blocks at most. With `zero`, its content becomes zeroes.
+/// Allocates the beginning of `range`, at most `blocks_max` blocks. With `zero`, it also zeroes the content. Returns
+/// the offset at which to continue.
 async fn fill(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -205,7 +207,7 @@ async fn fill(
     let stop = end.min(first.saturating_add(blocks_max));
     if zero {
         let whole = range.start.div_ceil(block_bytes)..range.end / block_bytes;
-        // Those in part have been seen to; they only need a place.
+        // `zero_edges` has handled the partial blocks, which only need to be allocated.
         for (from, to, overwrite) in [
             (first, stop.min(whole.start), false),
             (first.max(whole.start), stop.min(whole.end), true),
@@ -229,8 +231,8 @@ async fn extend(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64, keep_size
     if keep_size || size <= dinode.size { Ok(()) } else { truncate::extend(stage, dinode, size).await }
 }
 
-/// Fills with zeroes what `range` has of blocks that it has in part: at its start, and at its end, unless the block there is
-/// in front of logical block `end`.
+/// Zeroes the parts of `range` that cover a block only partly: at its start, and at its end unless that block lies
+/// before logical block `end`.
 async fn zero_edges(stage: &mut Stage<'_>, dinode: &Dinode, range: &Range<u64>, end: u64) -> Result<(), FsError> {
     let block_bytes = stage.block_size().bytes_u64();
     let head_end = range.start.div_ceil(block_bytes).saturating_mul(block_bytes).min(range.end);
@@ -244,10 +246,10 @@ async fn zero_edges(stage: &mut Stage<'_>, dinode: &Dinode, range: &Range<u64>, 
     Ok(())
 }
 
-/// Makes the beginning of `range` a hole.
+/// Punches a hole at the beginning of `range`. Returns the offset at which to continue.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub(super) async fn punch(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -261,10 +263,10 @@ pub(super) async fn punch(
     let first = range.start.div_ceil(block_bytes);
     let mut end = range.end / block_bytes;
     if range.end >= dinode.size {
-        // What is left of the last block is nobody's.
+        // The rest of the last block is beyond EOF, so the whole block can be freed.
         end = end.max(dinode.size.div_ceil(block_bytes));
     }
-    // In order, so that nothing has changed behind the place that is returned.
+    // In ascending order, so that nothing has changed after the returned offset.
     let head_end = first.saturating_mul(block_bytes).min(range.end);
     zero_edges(stage, dinode, &(range.start..head_end), end).await?;
     let next = punch::punch_step(stage, dinode, first, end).await?;

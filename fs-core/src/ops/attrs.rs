@@ -1,4 +1,4 @@
-//! Attributes: reading and changing them.
+//! Reads and changes inode attributes, and checks the permissions that depend on them.
 
 use std::sync::atomic::Ordering;
 
@@ -18,7 +18,7 @@ use crate::volume::Volume;
 use crate::xattr::{Name, change};
 
 /// # Errors
-/// `NotPermitted` for an inode that may not change.
+/// `NotPermitted` for an immutable inode.
 pub fn check_not_immutable(dinode: &Dinode) -> Result<(), FsError> {
     if dinode.flags & flags::IMMUTABLE != 0 {
         return Err(FsError::NotPermitted("the inode is immutable"));
@@ -27,7 +27,7 @@ pub fn check_not_immutable(dinode: &Dinode) -> Result<(), FsError> {
 }
 
 /// # Errors
-/// `NotPermitted` for an inode that may not change, or only grow.
+/// `NotPermitted` for an immutable or append-only inode.
 pub fn check_changeable(dinode: &Dinode) -> Result<(), FsError> {
     check_not_immutable(dinode)?;
     if dinode.flags & flags::APPENDONLY != 0 {
@@ -36,11 +36,12 @@ pub fn check_changeable(dinode: &Dinode) -> Result<(), FsError> {
     Ok(())
 }
 
-/// The content changes: takes setuid and setgid away if anybody but root does that (POSIX `write`, `truncate`), or `always`; and what the file
-/// lets a program do (capabilities(7)), whoever does it, as on ext4.
+/// Removes privileges when a file's content changes. It clears setuid and setgid unless the caller is root (POSIX
+/// `write`, `truncate`), and with `always` even then. It removes the file capabilities (capabilities(7)) for every
+/// caller, as ext4 does.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn drop_privileges(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -61,7 +62,8 @@ pub async fn drop_privileges(
 /// The attribute that a change of content removes.
 pub(super) const CAPABILITY: Name<'static> = Name { namespace: Namespace::Security, text: b"capability" };
 
-/// The kernel looks for that attribute as well, but not before each way to write, and not after another node has set it.
+/// Removes the file capabilities. The kernel does so too, but not for every kind of write, and not if a peer has set
+/// them.
 async fn drop_capabilities(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
     if dinode.eattr.is_some() {
         change::remove(stage, dinode, CAPABILITY).await?;
@@ -69,8 +71,8 @@ async fn drop_capabilities(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result
     Ok(())
 }
 
-/// Only the owner does this, or who counts as him. The kernel has compared the caller with the owner that it knew, and another node may have
-/// given the file away meanwhile.
+/// Checks that the caller owns the inode, or counts as its owner through `counts_as`. The kernel has checked the cached
+/// owner, but a peer may have changed the owner since.
 ///
 /// # Errors
 /// `NotOwner`.
@@ -89,18 +91,19 @@ pub fn check_owner(
     Ok(())
 }
 
-/// The sticky bit. The kernel has checked the inode that it found under the name, which a peer may have replaced.
+/// Enforces the sticky bit of `dir`. The kernel has checked the inode of its cached dentry, but a peer may have
+/// replaced the entry.
 ///
 /// # Errors
-/// `Stale`, after which the kernel looks the name up and checks again.
+/// `Stale`, after which the kernel repeats the lookup and the check.
 pub(super) fn check_sticky(volume: &Volume, dir: &Dinode, entry: Ownership) -> Result<(), FsError> {
     let credentials = volume.disk.credentials.get().filter(|_| dir.permissions & 0o1000 != 0);
     let owners = [Ownership { uid: dir.uid, gid: dir.gid }, entry];
     if credentials.is_none_or(|it| it.may_remove(dir.ino, owners)) { Ok(()) } else { Err(FsError::Stale) }
 }
 
-/// A change of content that would take setuid or setgid away (as [`drop_privileges`]) changes the mode, which that of an
-/// append-only inode may not: it is refused, as on ext4.
+/// Refuses a change of content that would clear setuid or setgid (see [`drop_privileges`]) on an append-only inode,
+/// whose mode must not change. ext4 does the same.
 ///
 /// # Errors
 /// `NotPermitted`.
@@ -115,7 +118,8 @@ pub fn check_privileges(dinode: &Dinode, caller: Caller, always: bool) -> Result
 fn clear_privileges(volume: &Volume, dinode: &mut Dinode, is_outsider: bool) {
     let before = dinode.permissions;
     dinode.permissions &= !0o4000;
-    // Without execution by the group, the bit means mandatory locking, not privilege. Only a member may keep it.
+    // Without group execute permission, setgid means mandatory locking, not privilege. It then stays if the caller is
+    // in the group.
     if dinode.permissions & 0o010 != 0 || is_outsider {
         dinode.permissions &= !0o2000;
     }
@@ -131,8 +135,8 @@ const fn time(new: NewTime, now: Timestamp) -> Timestamp {
     }
 }
 
-/// Who may write to a file may set its size, and its times to the current one, and takes setuid and setgid away by that: kernels before 5.11
-/// say so here. Everything else is the owner's.
+/// Whether only the owner may make `change`. Write permission suffices to set the size, to set the times to now, and to
+/// clear setuid and setgid, which kernels before 5.11 send as a mode change with a write.
 fn is_for_owner(change: &SetAttr, dinode: &Dinode) -> bool {
     let is_set = |time| matches!(time, Some(NewTime::At(_)));
     let only_loses = |new: u32| new & !dinode.permissions == 0 && dinode.permissions & !new & !0o6000 == 0;
@@ -143,7 +147,7 @@ fn is_for_owner(change: &SetAttr, dinode: &Dinode) -> bool {
         || is_set(change.mtime)
 }
 
-/// Nothing but times, and they to the current one.
+/// Whether `change` only sets timestamps to the current time.
 fn is_touch(change: &SetAttr) -> bool {
     let is_now = |time: Option<NewTime>| matches!(time, None | Some(NewTime::Now));
     let times = SetAttr { atime: change.atime, mtime: change.mtime, counts_as: change.counts_as, ..SetAttr::default() };
@@ -151,14 +155,14 @@ fn is_touch(change: &SetAttr) -> bool {
 }
 
 /// # Errors
-/// Errors of reading.
+/// Read errors.
 pub async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
     Ok(glimpse::see(volume, ino).await?.attr)
 }
 
 /// # Errors
-/// `NotPermitted`, `ReadOnly`, `IsDirectory` and `Invalid` for sizes of what has none, `TooLarge`, `NoSpace`,
-/// `QuotaExceeded`; errors of reading and of the journal.
+/// `NotPermitted`, `ReadOnly`, `IsDirectory` and `Invalid` for resizing a non-regular file, `TooLarge`, `NoSpace`,
+/// `QuotaExceeded`; read and journal errors.
 pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Caller) -> Result<Attr, FsError> {
     volume.check_writable()?;
     let (mut guard, mut dinode) = match change.size_bytes {
@@ -169,7 +173,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
         let sets_gid = change.permissions.is_some_and(|permissions| permissions & 0o2000 != 0);
         check_owner(volume, &dinode, caller, change.counts_as, sets_gid)?;
     }
-    // Times of this very moment say that something was done, which is true of an append-only inode as well.
+    // An append-only inode allows its timestamps to be set to the current time.
     if !is_touch(change) || dinode.flags & flags::IMMUTABLE != 0 {
         check_changeable(&dinode)?;
     }
@@ -184,7 +188,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
         drop_privileges(&mut stage, &mut dinode, caller, change.drop_privileges).await?;
         dinode.mtime = now;
     }
-    // A new owner never inherits them, whoever gives the file away (chown(2)).
+    // A chown clears the privileges, even if the caller is root (chown(2)).
     if (change.uid.is_some() || change.gid.is_some()) && dinode.kind != FileKind::Directory {
         clear_privileges(volume, &mut dinode, false);
         drop_capabilities(&mut stage, &mut dinode).await?;
@@ -194,7 +198,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
         acls::follow_mode(&mut stage, &mut dinode).await?;
     }
     if change.uid.is_some() || change.gid.is_some() {
-        // As GFS2 has it: not even root gives a file to somebody who has no room for it.
+        // As in GFS2, not even root can exceed the new owner's quota with a chown.
         stage.keep_to_limits();
     }
     dinode.uid = change.uid.unwrap_or(dinode.uid);
@@ -215,7 +219,8 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     Ok(attr)
 }
 
-/// The size is set: if this failed for want of something, the operation would begin again, and set it once more after others have written.
+/// Finishes a truncation whose size is committed, with its own retries. If it returned ENOSPC or `Contended`, the whole
+/// operation would restart and set the size again, after other operations have written to the file.
 async fn free_the_rest<'v>(
     volume: &'v Volume,
     guard: GlockGuard<'v>,
@@ -245,12 +250,12 @@ async fn set_size(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Resu
     if size > dinode.size {
         truncate::extend(stage, dinode, size).await
     } else {
-        // Also where the size stays: there may be blocks behind the end.
+        // Even if the size is unchanged: the file may have blocks beyond EOF.
         truncate::shrink(stage, dinode, size).await
     }
 }
 
-/// Checks the inode's flags against what the file is opened for, and truncates where that is asked.
+/// Checks the inode's flags against the open mode, and truncates the file if `wanted` says so.
 ///
 /// # Errors
 /// `NotPermitted`, `ReadOnly`, and as [`setattr`].

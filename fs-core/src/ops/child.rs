@@ -1,8 +1,9 @@
-//! Locking an inode together with the directory that names it.
+//! Locks an inode while its parent directory is locked, without risking a deadlock.
 //!
-//! On a sound volume an operation may wait for an inode while it has the directory locked that names it, since everybody
-//! locks directories from the root down. On a damaged one a name may lead back up, and two operations would wait for
-//! each other for ever. So nobody waits before it is known that the name leads down.
+//! On a consistent volume an operation may wait for a child while it holds the parent, because all operations lock
+//! directories from the root down. On a corrupt volume an entry may lead to an ancestor, and two operations could
+//! deadlock. An operation therefore waits for another local holder of the child only after it has verified that the
+//! entry leads down.
 
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
@@ -15,13 +16,13 @@ use crate::quota::directory;
 use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 
-/// Directories deeper than this are taken for a circle.
+/// A deeper directory is treated as part of a cycle.
 const DEPTH_MAX: usize = 1 << 16;
 
-/// The directories above `ino`, itself first and the root last. The rename lock is held, and of others none.
+/// The directory `ino` and its ancestors, with the root last. The caller holds the rename glock and no inode glock.
 ///
 /// # Errors
-/// `NotFound` if one of them was removed, `PointerCircle`; errors of reading.
+/// `NotFound` if one of them was removed, `PointerCircle`; read errors.
 pub async fn ancestors(volume: &Volume, ino: InodeNo) -> Result<Vec<InodeNo>, FsError> {
     Ok(lineage(volume, ino).await?.0)
 }
@@ -46,7 +47,7 @@ pub(crate) async fn lineage(volume: &Volume, ino: InodeNo) -> Result<(Vec<InodeN
         if top.is_none() {
             top = Some(directory::tag_of(volume, at).await?).filter(|tag| tag.is_top());
         }
-        // The parent of a directory that has a name is there; it stays there also when that name goes.
+        // The parent of a linked directory exists. The reference keeps it allocated if both are removed meanwhile.
         held = Some(volume.refs.hold(parent.ino));
         at = parent.ino;
         found.push(at);
@@ -55,16 +56,17 @@ pub(crate) async fn lineage(volume: &Volume, ino: InodeNo) -> Result<(Vec<InodeN
     Ok((found, top))
 }
 
-/// Directories and what they name, where that is known to be below them.
+/// The directory entries, with their directories, that are verified to lead down the tree.
 #[derive(Debug, Default)]
 pub struct Below(Vec<(InodeNo, Link)>);
 
 impl Below {
-    /// Locks exclusively what `link` in the locked directory `dir` stands for. `None` when somebody else uses it and it
-    /// is not known to be below: then the caller gives all its locks back, calls [`Below::check`], and begins again.
+    /// Exclusively locks the inode of `link`, an entry of the locked directory `dir`. Returns `None` if another local
+    /// operation holds it and the entry is not verified. The caller then releases all its glocks, calls
+    /// [`Below::check`], and restarts.
     ///
     /// # Errors
-    /// Errors of reading.
+    /// Read errors.
     pub async fn lock<'v>(
         &self,
         volume: &'v Volume,
@@ -83,16 +85,16 @@ impl Below {
         Ok(Some((guard, dinode)))
     }
 
-    /// Finds out whether `name` leads from `dir` down. The caller has no locks.
+    /// Verifies that the entry `name` of `dir` leads down the tree. The caller holds no glocks.
     ///
     /// # Errors
-    /// `DirentTarget`, `PointerCircle` if not; errors of reading.
+    /// `DirentTarget` or `PointerCircle` if it does not; read errors.
     pub async fn check(&mut self, volume: &Volume, dir: InodeNo, name: &[u8]) -> Result<(), FsError> {
         let _rename = volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?;
         let (link, _held) = {
             let (_guard, dinode) = volume.lock_inode(dir, Mode::Shared).await?;
             check_directory(&dinode)?;
-            // If it is gone, or goes in a moment, whoever asks will see it.
+            // If the entry is gone, or is removed later, the caller notices when it restarts.
             let Some(link) = dir::lookup(&volume.blocks(dinode.ino), &dinode, name).await? else { return Ok(()) };
             (link, volume.refs.hold(link.ino))
         };

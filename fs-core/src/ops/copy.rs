@@ -1,4 +1,4 @@
-//! Copying between files without a way through the caller (copy_file_range(2)).
+//! Implements copy_file_range(2): copies between files without passing the data through the caller.
 
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
@@ -15,27 +15,28 @@ use crate::stage::Stage;
 use crate::types::{Caller, InodeNo};
 use crate::volume::{Volume, touch};
 
-/// Bytes that one call copies at most, holes not counted: it then returns early, as any call may, so that whoever waits
-/// for one of the two files does not wait for long.
+/// The most bytes that one call copies, not counting holes. It then returns a short count, as any call may, so that
+/// other users of the two files do not wait long.
 const COPY_BYTES_MAX: u64 = 16 << 20;
-/// Steps of one call at most: files may consist of many small holes.
+/// The most steps of one call. A file may consist of many small holes.
 const STEPS_MAX: usize = 4096;
 
-/// A place in a file.
+/// A position in a file.
 #[derive(Debug, Clone, Copy)]
 pub struct Spot {
     /// The file.
     pub ino: InodeNo,
-    /// Where in it, in bytes.
+    /// The offset in bytes.
     pub offset: u64,
 }
 
-/// Copies up to `len` bytes; fewer where the source ends, and where it would take long. Returns how many. Holes become
-/// holes, as far as blocks of the target can be given up as a whole. Others may use the files between two steps.
+/// Copies up to `len` bytes and returns their number. The copy is short if the source ends or if it would take long.
+/// Holes stay holes where they cover whole blocks of the target. Other operations may use the files between two steps.
 ///
 /// # Errors
-/// `Invalid` for overlapping ranges of one file; `NoSpace`, `QuotaExceeded`, `TooLarge`, `NotPermitted`, `ReadOnly`, `IsDirectory`; errors
-/// of reading and of the journal. None if something has been copied.
+/// `Invalid` for overlapping ranges of one file; `NoSpace`, `QuotaExceeded`, `TooLarge`, `NotPermitted`, `ReadOnly`,
+/// `IsDirectory`; read and journal errors. Once bytes have been copied, `NoSpace`, `QuotaExceeded`, `TooLarge` and
+/// `NotPermitted` make the copy short instead.
 pub async fn copy(
     volume: &Volume,
     source: Spot,
@@ -45,8 +46,8 @@ pub async fn copy(
     go_on: GoOn<'_>,
 ) -> Result<u64, FsError> {
     volume.check_writable()?;
-    // One after the other: two locks are only ever waited for when neither is a directory, which may stand above a file
-    // that somebody else has locked.
+    // Checks the types with one glock at a time. Holding both is safe only if neither is a directory, which precedes
+    // its files in the lock order.
     let source_size = regular_size(volume, source.ino).await?;
     regular_size(volume, target.ino).await?;
     let len = len.min(source_size.saturating_sub(source.offset));
@@ -66,7 +67,7 @@ pub async fn copy(
                 done += step.done;
                 copied += if step.hole { 0 } else { step.done };
             }
-            // Whoever asks for the rest gets to hear it.
+            // The call for the rest will report the error.
             Err(FsError::NoSpace | FsError::QuotaExceeded { .. } | FsError::TooLarge | FsError::NotPermitted(_))
                 if done > 0 =>
             {
@@ -90,7 +91,7 @@ async fn regular_size(volume: &Volume, ino: InodeNo) -> Result<u64, FsError> {
     Ok(dinode.size)
 }
 
-/// Both files, locked in the order of their numbers, once if they are one.
+/// Both files, locked in the order of their inode numbers, or once if they are the same.
 struct Locked<'v> {
     _guards: Vec<GlockGuard<'v>>,
     source: Dinode,
@@ -118,9 +119,9 @@ async fn lock(volume: &Volume, source: InodeNo, target: InodeNo) -> Result<Locke
     }
 }
 
-/// What one transaction has copied.
+/// The result of one transaction.
 struct Step {
-    /// Bytes; 0 at the end of the source.
+    /// The bytes copied; 0 at the end of the source.
     done: u64,
     /// They are a hole.
     hole: bool,
@@ -200,10 +201,11 @@ async fn transfer(
     Ok(Step { done: data.len() as u64, hole: false })
 }
 
-/// Makes `len` bytes of the target a hole, or zeroes, as many as one transaction takes. Returns how many.
+/// Punches a hole of `len` bytes in the target, or as much of it as fits one transaction. Partial blocks are zeroed.
+/// Returns the number of bytes done.
 async fn leave_out(stage: &mut Stage<'_>, target: &mut Dinode, to: u64, len: u64) -> Result<u64, FsError> {
     let mut done = len;
-    // Before the file is made larger: what gets a place in this transaction cannot be freed by it.
+    // This precedes the extension, because a transaction cannot free a block that it has allocated.
     if let Some(next) = allocate::punch(stage, target, &(to..to + len)).await? {
         done = next.saturating_sub(to).min(len);
     }

@@ -1,4 +1,4 @@
-//! New inodes, and new names of old ones.
+//! Creates inodes and hard links.
 
 use std::time::Duration;
 
@@ -20,11 +20,11 @@ use crate::types::options::NewOwner;
 use crate::types::{Attr, BlockAddr, Caller, FileKind, InodeNo};
 use crate::volume::{Volume, one_more_link, touch};
 
-/// How long the lock of an inode that was free is waited for while the directory is locked. By now, or on a damaged volume, it may be one above
-/// it.
+/// How long a create waits for the glock of a new inode while it holds the directory. By now, or on a corrupt volume,
+/// the block may hold an ancestor of that directory, so an unbounded wait could deadlock.
 const AWAITED_MAX: Duration = Duration::from_secs(1);
 
-/// What a new inode is.
+/// The type of a new inode.
 #[derive(Debug, Clone, Copy)]
 pub enum New<'a> {
     /// Regular file, device node, pipe or socket.
@@ -36,7 +36,7 @@ pub enum New<'a> {
     },
     /// Directory.
     Directory,
-    /// Symbolic link to this.
+    /// Symbolic link with this target.
     Symlink(&'a [u8]),
 }
 
@@ -50,7 +50,7 @@ impl New<'_> {
     }
 }
 
-/// Locks a directory in which `name` is to appear, and makes sure that it can.
+/// Locks a directory exclusively, and checks that the entry `name` can be added.
 ///
 /// # Errors
 /// `NotDirectory`, `NotFound` for a directory that was removed, `NotPermitted`, `Exists`.
@@ -72,19 +72,19 @@ async fn lock_for_name<'v>(
     Ok((guard, dir))
 }
 
-/// A block for a new inode, in the transaction that makes it.
+/// The block of a new inode, and the transaction that has allocated it.
 struct Place<'v> {
     stage: Stage<'v>,
     ino: InodeNo,
     generation: u64,
-    /// Whoever wants the inode has to ask this node. A node alone needs none.
+    /// The exclusive glock of the new inode. Single-node mode needs none.
     new_guard: Option<GlockGuard<'v>>,
 }
 
-/// Finds one near `goal`. The lock of `parent` is held.
+/// Allocates the block of a new inode near `goal`, and takes its glock. The caller holds the glock of `parent`.
 ///
 /// # Errors
-/// `NoSpace`, `Contended`; errors of reading a group.
+/// `NoSpace`, `Contended`; errors from reading a group.
 async fn find_place(volume: &Volume, parent: InodeNo, goal: BlockAddr, caller: Caller) -> Result<Place<'_>, FsError> {
     let mut awaited: Option<GlockGuard<'_>> = None;
     loop {
@@ -108,8 +108,9 @@ async fn find_place(volume: &Volume, parent: InodeNo, goal: BlockAddr, caller: C
         if new_guard.is_some() {
             return Ok(Place { stage, ino, generation, new_guard });
         }
-        // Not waited for with a resource group in hand: another node may look whether the inode that was there before is gone, with that one's
-        // lock. But with the directory: its next one would find the same block, and the lock of that here.
+        // The wait must not hold the resource group: a peer may hold this glock while it checks in the bitmap whether
+        // the block's previous inode is freed. It does hold the directory: otherwise a peer's next create there would
+        // pick the same block, and take its glock from this node.
         drop(stage);
         awaited = patiently(&volume.env, AWAITED_MAX, volume.glocks.lock(lock, Mode::Exclusive)).await?;
         if awaited.is_none() {
@@ -118,11 +119,11 @@ async fn find_place(volume: &Volume, parent: InodeNo, goal: BlockAddr, caller: C
     }
 }
 
-/// Makes an inode and gives it a name, in one transaction. It has one reference.
+/// Creates an inode and its directory entry in one transaction. The inode gets one reference.
 ///
 /// # Errors
-/// `Exists`, `NotFound`, `NotDirectory`, `NameTooLong`, `NoSpace`, `QuotaExceeded`, `ReadOnly`, `NotPermitted`, `TooManyLinks`; errors of
-/// reading and of the journal.
+/// `Exists`, `NotFound`, `NotDirectory`, `NameTooLong`, `NoSpace`, `QuotaExceeded`, `ReadOnly`, `NotPermitted`,
+/// `TooManyLinks`; read and journal errors.
 pub async fn create(
     volume: &Volume,
     parent: InodeNo,
@@ -135,7 +136,7 @@ pub async fn create(
         if target.is_empty() {
             return Err(FsError::NotFound);
         }
-        // The kernel relies on a zero behind the text.
+        // Kernel GFS2 relies on a NUL after the target.
         if target.len() >= volume.block_size().stuffed_bytes_max() {
             return Err(FsError::NameTooLong);
         }
@@ -167,11 +168,11 @@ pub(super) struct Staged<'v> {
     pub(super) new_guard: Option<GlockGuard<'v>>,
 }
 
-/// Begins a transaction with a new inode for `dir`, which is locked. The caller adds `name`; without one the inode is
-/// unlinked.
+/// Begins a transaction with a new inode for the locked directory `dir`. The caller adds the entry `name`; without a
+/// name, the inode is unlinked.
 ///
 /// # Errors
-/// `NoSpace`, `Contended`; errors of reading.
+/// `NoSpace`, `Contended`; read errors.
 pub(super) async fn stage_inode<'v>(
     volume: &'v Volume,
     dir: &Dinode,
@@ -208,8 +209,8 @@ pub(super) async fn stage_inode<'v>(
     Ok(Staged { stage, inode, new_guard })
 }
 
-/// Makes a regular file without a name (`O_TMPFILE`), with one reference. It inherits from `parent`. It is freed with
-/// its last reference, or by recovery, unless [`link`] names it first.
+/// Creates an unlinked regular file (`O_TMPFILE`) with one reference. It inherits from `parent`. It is freed with its
+/// last reference, or by recovery, unless [`link`] links it first.
 ///
 /// # Errors
 /// As [`create`].
@@ -230,7 +231,7 @@ pub async fn tmpfile(volume: &Volume, parent: InodeNo, permissions: u32, caller:
     Ok(volume.attr(&inode))
 }
 
-/// Gives `name`, which `dir` does not have, to the inode of `link`.
+/// Adds the entry `name`, which must not exist, to `dir`, and stages the directory's dinode with new timestamps.
 ///
 /// # Errors
 /// As [`dir::insert`].
@@ -241,8 +242,8 @@ pub(super) async fn add_name(stage: &mut Stage<'_>, dir: &mut Dinode, name: &[u8
     Ok(())
 }
 
-/// Where to look for a block: near the directory. New directories below the root, and below those that ask for it, are
-/// spread over the volume instead.
+/// The allocation goal of a new inode: near its directory. Subdirectories of the root and of directories with `chattr
+/// +T` are spread over the volume instead.
 fn goal(volume: &Volume, dir: &Dinode, name: &[u8], kind: FileKind) -> BlockAddr {
     let spread = dir.ino == volume.superblock.root || dir.flags & flags::TOPDIR != 0;
     if kind == FileKind::Directory && spread {
@@ -253,7 +254,7 @@ fn goal(volume: &Volume, dir: &Dinode, name: &[u8], kind: FileKind) -> BlockAddr
     dir.ino.addr()
 }
 
-/// Whose a new inode in `dir` is, and the permissions that it may have then, of those that are asked for.
+/// The owner of a new inode in `dir`, and its permissions. With `suiddir`, a setuid directory passes on its owner.
 fn owner(volume: &Volume, dir: &Dinode, kind: FileKind, permissions: u32, caller: Caller) -> (u32, u32) {
     let hands_down =
         volume.options.new_owner == NewOwner::SetuidDirectory && dir.permissions & 0o4000 != 0 && dir.uid != 0;
@@ -262,16 +263,16 @@ fn owner(volume: &Volume, dir: &Dinode, kind: FileKind, permissions: u32, caller
     }
     let permissions = match kind {
         FileKind::Directory => permissions | 0o4000,
-        // Those of a symbolic link mean nothing.
+        // The permissions of a symbolic link are ignored.
         FileKind::Symlink => permissions,
         _ if caller.uid == dir.uid => permissions,
-        // Nobody leaves a program in another's name.
+        // A user must not create an executable that another user owns.
         _ => permissions & !0o7111,
     };
     (dir.uid, permissions)
 }
 
-/// Its maker is the owner.
+/// Builds the dinode of a new inode that `creator` owns.
 fn new_dinode(
     stage: &Stage<'_>,
     dir: &Dinode,
@@ -283,7 +284,7 @@ fn new_dinode(
 ) -> Dinode {
     use crate::blocks::Blocks;
     let kind = new.kind();
-    // A directory with setgid hands its group down, and to directories the bit as well.
+    // A setgid directory passes on its group, and to subdirectories also the setgid bit.
     let inherits_group = dir.permissions & 0o2000 != 0;
     let is_directory = kind == FileKind::Directory;
     let mut inherited = 0;
@@ -325,10 +326,10 @@ fn new_dinode(
     }
 }
 
-/// Gives an inode one more name. It has one more reference afterwards.
+/// Adds a hard link to an inode, and takes a reference to it.
 ///
 /// # Errors
-/// As [`create`]; `NotPermitted` for directories, `NotFound` for an inode that has lost its last name.
+/// As [`create`]; `NotPermitted` for directories, `NotFound` for an inode that has lost its last link.
 pub async fn link(
     volume: &Volume,
     ino: InodeNo,
@@ -339,7 +340,7 @@ pub async fn link(
     if ino == parent {
         return Err(FsError::NotPermitted("directories cannot have hard links"));
     }
-    // Before the directory is locked: one that is to get a name might be above it.
+    // Checked before the parent is locked: if `ino` is a directory, it might be an ancestor of the parent.
     if volume.lock_inode(ino, Mode::Shared).await?.1.kind == FileKind::Directory {
         return Err(FsError::NotPermitted("directories cannot have hard links"));
     }

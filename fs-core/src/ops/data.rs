@@ -1,4 +1,4 @@
-//! Content of files.
+//! Implements read, write and seek on regular files, and the update of access times.
 
 use crate::atime::AtimePolicy;
 use crate::blocks::Edit;
@@ -18,7 +18,7 @@ use crate::types::read_data::ReadData;
 use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
 use crate::volume::{Volume, touch};
 
-/// A day, in seconds: how old a time of last access may be under relatime.
+/// The age, in seconds, at which `relatime` always updates an access time.
 const RELATIME_MAX_SECONDS: i64 = 24 * 60 * 60;
 
 pub(super) fn check_regular(dinode: &Dinode) -> Result<(), FsError> {
@@ -30,21 +30,21 @@ pub(super) fn check_regular(dinode: &Dinode) -> Result<(), FsError> {
 }
 
 /// # Errors
-/// `IsDirectory`, `Invalid`; errors of reading.
+/// `IsDirectory`, `Invalid`; read errors.
 pub async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<ReadData, FsError> {
     read_as(volume, ino, offset, len, ReadKind::Uncached).await
 }
 
-/// What stands between a read and its program.
+/// The kind of cache between a read and the program.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReadKind {
-    /// Nothing, so the filesystem reads ahead.
+    /// No cache, so the filesystem reads ahead.
     Uncached,
     /// A page cache with its own readahead.
     Cached,
-    /// Nothing, at the program's request: `O_DIRECT`.
+    /// No cache, at the program's request: `O_DIRECT`.
     Direct,
 }
 
@@ -78,7 +78,8 @@ pub(crate) async fn read_as(
     Ok(data)
 }
 
-/// The same for a page cache, which keeps it as long as this node has the lock: exclusively, if the cache `changes` it without asking.
+/// As [`read`], for a page cache that keeps the data while this node holds the glock. With `changes`, the cache may
+/// dirty the pages without notice, so the node takes the glock exclusively.
 ///
 /// # Errors
 /// As [`read`].
@@ -102,14 +103,15 @@ pub async fn read_pages(
     volume.disk.meter.file_read(data.len());
     volume.glocks.lend(name, offset..offset.saturating_add(len.into()));
     drop(guard);
-    // The time of last access stays: who takes the pages back waits for this answer, so it must not wait for a lock any more.
+    // The access time is not updated. A demotion that invalidates the pages waits for this reply, so the read must not
+    // wait for a glock again.
     Ok(data)
 }
 
-/// Counts as a read of `ino`. Returns whether its access time was due for an update.
+/// Updates the access time of `ino` as a read would. Returns whether an update was due.
 ///
 /// # Errors
-/// Errors of reading and of the journal.
+/// Read and journal errors.
 pub async fn access(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     if volume.is_read_only() || volume.access_times.policy(false) == AtimePolicy::Noatime {
         return Ok(false);
@@ -132,7 +134,8 @@ pub(super) fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
         AtimePolicy::Noatime => false,
         AtimePolicy::Strictatime => dinode.atime < now,
         AtimePolicy::Relatime => {
-            // The first reader on each node would take the file from all others: so there it is enough once a day.
+            // An update by the first reader on each node would take the glock from all peers. Unless this node already
+            // holds the glock for a change, it updates only once a day.
             let is_cheap = !volume.glocks.is_shared() || volume.glocks.has_for_changes(Name::inode(dinode.ino));
             (is_cheap && (dinode.atime <= dinode.mtime || dinode.atime <= dinode.ctime))
                 || now.sec.saturating_sub(dinode.atime.sec) >= RELATIME_MAX_SECONDS
@@ -140,21 +143,21 @@ pub(super) fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
     }
 }
 
-/// The inode was read, when `dinode` was its state: sets the time of last access if the mount's policy asks for it. No
-/// lock of it is held.
+/// Updates the access time after a read, if the mount's policy requires it. `dinode` is the inode's state at the read.
+/// The caller does not hold its glock.
 ///
 /// # Errors
-/// Errors of the journal.
+/// Journal errors.
 pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     if !is_access_time_due(volume, dinode) {
         return Ok(());
     }
-    // Nor is it worth waiting for, if the volume is frozen.
+    // A read does not wait for a thaw just to update the access time.
     let Some(_passage) = volume.gate.try_pass() else { return Ok(()) };
     if volume.is_read_only() {
         return Ok(());
     }
-    // As a direct overwrite locks it, so that neither waits for the other's I/O.
+    // Takes the same locks as a direct overwrite, so that neither waits for the other's I/O.
     let guard = volume.glocks.lock_for_node(Name::inode(dinode.ino)).await?;
     let _times = volume.disk.ranges.lock(dinode.ino, DINODE, Access::Write).await;
     guard.count_change();
@@ -163,28 +166,28 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     dinode.atime = stage.time();
     dinode.write_to(stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?);
     match stage.commit().await {
-        // A time of last access is not worth an error to somebody who reads.
+        // A read does not fail because the access time cannot be stored.
         Ok(_) | Err(FsError::NoSpace) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// What `write` has done.
+/// The result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
     /// How many bytes were written.
     pub len: u32,
-    /// Where the file ends now, in bytes.
+    /// The file's size after the write, in bytes.
     pub size_bytes: u64,
 }
 
-/// Writes: fewer bytes than given only where space, or a quota, ran out on the way, and not if they come from the
-/// kernel's cache: it takes all of them for written unless it gets an error. A direct write fails instead, and leaves the
-/// size as it was.
+/// Writes `data` at `offset`. The write is short only if space or a quota runs out. Writeback from the page cache is
+/// never short, because the kernel treats all of it as written unless it gets an error. A direct write fails instead,
+/// and leaves the size unchanged.
 ///
 /// # Errors
-/// `NoSpace` or `QuotaExceeded` when not a byte could be written, `TooLarge`, `NotPermitted`, `ReadOnly`; errors of reading and of the
-/// journal.
+/// `NoSpace` or `QuotaExceeded` if no byte could be written, `TooLarge`, `NotPermitted`, `ReadOnly`; read and journal
+/// errors.
 pub async fn write(
     volume: &Volume,
     ino: InodeNo,
@@ -220,7 +223,8 @@ pub(crate) async fn write_as(
     if is_cached {
         volume.glocks.lend(Name::inode(ino), offset..offset.saturating_add(data.len() as u64));
     }
-    // Also who has had it open since before (as on ext4); but a cache that is written back comes too late to be refused.
+    // As on ext4, the immutable flag also stops descriptors that were opened earlier. Writeback comes too late to be
+    // refused.
     if dinode.flags & flags::IMMUTABLE != 0 && !how.from_cache {
         check_changeable(&dinode)?;
     }
@@ -229,7 +233,7 @@ pub(crate) async fn write_as(
     }
 
     let start = if how.append { dinode.size } else { offset };
-    // Who could open it only to append may have mapped it, or have given the flag of the descriptor back.
+    // A process that opened the file with `O_APPEND` may have mapped it, or cleared that flag.
     if dinode.flags & flags::APPENDONLY != 0 && start < dinode.size {
         return Err(FsError::NotPermitted("the file is append-only"));
     }
@@ -244,14 +248,15 @@ pub(crate) async fn write_as(
         let at = start + done as u64;
         match write_piece(volume, ino, at, data.get(done..).unwrap_or_default(), how, caller).await {
             Ok(len) => done += len,
-            // What follows may have its blocks already, and nobody will write it again.
+            // Writeback continues with the next block, which may already be allocated. The kernel will not send the
+            // data again.
             Err(error) if how.from_cache && (is_local(&error) || matches!(error, FsError::TooLarge)) => {
                 failed.get_or_insert(error);
                 let block = volume.block_size().bytes();
                 done += block - usize::try_from(at % block as u64).unwrap_or(0);
             }
-            // Whoever asks for the rest gets to hear it. Otherwise the whole operation might begin again.
-            // The kernel would turn a short direct write into EIO.
+            // The kernel would turn a short direct write into EIO. Other writes become short, and the call for the rest
+            // reports the error: returning it here might restart the whole operation.
             Err(error) if how.direct && done > 0 && is_local(&error) => {
                 restore_size(volume, ino, dinode.size).await?;
                 return Err(error);
@@ -278,7 +283,8 @@ pub(crate) async fn write_as(
     Ok(Written { len, size_bytes })
 }
 
-/// A direct write beside those of peers or of this node. `None`: it needs the glock for itself.
+/// Does a direct write concurrently with those of peers or of this node. Returns `None` if it must be the glock's only
+/// holder.
 async fn write_in_place(
     volume: &Volume,
     ino: InodeNo,
@@ -292,7 +298,8 @@ async fn write_in_place(
     overwrite(volume, ino, offset, data, caller).await
 }
 
-/// Removes what a failed write has added beyond `size`. The glock has been held since that was the file's size.
+/// Removes the data that a failed write has added beyond `size`. The glock has been held since that was the file's
+/// size.
 async fn restore_size(volume: &Volume, ino: InodeNo, size: u64) -> Result<(), FsError> {
     let mut dinode = volume.dinode(ino).await?;
     if dinode.size <= size {
@@ -314,13 +321,15 @@ fn is_synchronous(dinode: &Dinode, how: WriteFlags) -> bool {
     how.sync || (dinode.flags & flags::SYNC != 0 && !mutant!(SynchronousFlagIgnored))
 }
 
-/// What of `data` lies in front of the file's end: no mapping makes a file longer (mmap(2)), and a page may come from before it was cut.
+/// The part of `data` that lies before EOF. A mapping never extends a file (mmap(2)), and a page may predate a
+/// truncation.
 fn within(data: &[u8], start: u64, size: u64) -> &[u8] {
     let len = usize::try_from(size.saturating_sub(start)).unwrap_or(usize::MAX);
     data.get(..len).unwrap_or(data)
 }
 
-/// Writes as much of `data` as one transaction takes; where space is short, as little as one block.
+/// Writes as much of `data` as fits one transaction, or as little as one block if space is short. Returns the number of
+/// bytes written.
 async fn write_piece(
     volume: &Volume,
     ino: InodeNo,
@@ -334,7 +343,7 @@ async fn write_piece(
     let mut blocks = touched.min(content::WRITE_BLOCKS_MAX);
     let mut shortage = Shortage::new(volume);
     loop {
-        // Up to the end of a block.
+        // Each attempt ends at a block boundary.
         let end = (offset / block_bytes).saturating_add(blocks).saturating_mul(block_bytes);
         let len = usize::try_from(end - offset).unwrap_or(usize::MAX).min(data.len());
         match try_write(volume, ino, offset, data.get(..len).unwrap_or_default(), how, caller).await {
@@ -353,7 +362,7 @@ async fn try_write(
     caller: Caller,
 ) -> Result<(), FsError> {
     let mut dinode = volume.dinode(ino).await?;
-    // What comes from a cache is nobody's: whoever it was could have been refused.
+    // Writeback does not identify the writer, so the quota limits always apply.
     let mut stage = Stage::new(volume, ino);
     if !how.from_cache {
         stage = stage.on_behalf_of(caller);
@@ -369,7 +378,7 @@ async fn try_write(
 }
 
 /// # Errors
-/// `NoSuchRange`; errors of reading.
+/// `NoSuchRange`; read errors.
 pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget) -> Result<u64, FsError> {
     let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
     // Direct writes fill holes under the shared glock, and the walk checks the tree against the block count.
@@ -380,11 +389,11 @@ pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget
     content::seek(volume, &dinode, offset, hole).await?.ok_or(FsError::NoSuchRange)
 }
 
-/// Where the byte at `offset` of a file lies on the device, in bytes; `None`: nowhere, in the inode itself, or not for certain, as what is
-/// journaled comes there later.
+/// The byte offset on the device of the byte at `offset` of a file. Returns `None` for a hole, beyond EOF, for a
+/// stuffed file, and for journaled data, which reaches its block only later.
 ///
 /// # Errors
-/// `IsDirectory`, `Invalid` for what has no content; errors of reading.
+/// `IsDirectory`, `Invalid` for anything but a regular file; read errors.
 pub async fn place(volume: &Volume, ino: InodeNo, offset: u64) -> Result<Option<u64>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_regular(&dinode)?;

@@ -1,8 +1,9 @@
-//! `O_DIRECT` reads and overwrites on several nodes at once, under [`Name::deferred`].
+//! Runs `O_DIRECT` reads and overwrites on several nodes at once, in deferred mode ([`Name::deferred`]).
 //!
-//! While any node holds that mode, no node caches the file's data or attributes, and its tree cannot change. A write is
-//! durable before it returns, so the demotion of a stripe needs no I/O. Its timestamps reach the dinode with the
-//! [demotion](crate::peers::deferred), and so before any stat.
+//! While any node holds that mode, no node caches the file's data or attributes, and its tree cannot change. Each
+//! request also locks the *stripes* that it touches: glocks that each cover ranges of 1 MiB. A write is durable before
+//! it returns, so the demotion of a stripe needs no I/O. Its timestamps reach the dinode with the
+//! [demotion](crate::peers::deferred) of the file, and so before any stat.
 
 use block::device::Durability;
 
@@ -44,7 +45,7 @@ async fn lock_stripes(
     Ok(guards)
 }
 
-/// `None`: the read needs the inode glock.
+/// Reads in deferred mode. Returns `None` if the read needs the inode glock.
 pub(super) async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<Option<ReadData>, FsError> {
     let (_guard, blocks, dinode) = lock(volume, ino, offset).await?;
     if dinode.kind != FileKind::Regular || dinode.is_stuffed() || is_access_time_due(volume, &dinode) {

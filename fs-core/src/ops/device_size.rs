@@ -12,9 +12,9 @@ use crate::glock::service::{Mode, Name};
 use crate::interrupt::patiently;
 use crate::volume::Volume;
 
-/// How long a peer may take to answer.
+/// How long a peer may take to reply.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// A glimpse also returns nothing while a lock changes hands or a node is being recovered.
+/// A glimpse also returns nothing while a glock moves between nodes or a node is being recovered.
 const ATTEMPTS_MAX: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,7 +27,7 @@ pub enum Unreported {
     AssumeRescanned,
 }
 
-/// This node's answer: its device size in bytes, little-endian. Later releases may append fields.
+/// This node's glimpse reply: its device size in bytes, little-endian. Later releases may append fields.
 pub(crate) fn report(volume: &Volume) -> Vec<u8> {
     volume.disk.device().geometry().size_bytes.to_le_bytes().to_vec()
 }
@@ -71,7 +71,7 @@ pub(crate) async fn check_size(
 }
 
 enum Answer {
-    /// No node has the journal.
+    /// No node uses the journal.
     Unused,
     Size(u64),
     Missing,

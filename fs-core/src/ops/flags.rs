@@ -1,4 +1,4 @@
-//! Flags of inodes (chattr(1)).
+//! Reads and sets inode flags (chattr(1)).
 
 use crate::blocks::Edit;
 use crate::error::FsError;
@@ -12,7 +12,7 @@ use crate::volume::Volume;
 /// The flags of a file or directory.
 ///
 /// # Errors
-/// `Unsupported` for other inodes, which have none; errors of reading.
+/// `Unsupported` for other inodes, which have none; read errors.
 pub async fn get(volume: &Volume, ino: InodeNo) -> Result<InodeFlags, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_kind(&dinode)?;
@@ -26,8 +26,8 @@ fn check_kind(dinode: &Dinode) -> Result<(), FsError> {
     }
 }
 
-/// The bit in which a journaled file, or a directory whose new files shall be so, is marked. Each directory is journaled
-/// itself, which is nobody's choice.
+/// The dinode bit for `chattr +j`. On a directory it is the bit that new files inherit, because directories themselves
+/// are always journaled.
 const fn journaled_bit(kind: FileKind) -> u32 {
     match kind {
         FileKind::Directory => flags::INHERIT_JDATA,
@@ -35,7 +35,7 @@ const fn journaled_bit(kind: FileKind) -> u32 {
     }
 }
 
-/// Flags of users, and their bits in a dinode; the journaled ones have a bit of their own.
+/// The user-visible flags and their dinode bits, except for `+j`, whose bit depends on the file type.
 const BITS: [(InodeFlags, u32); 5] = [
     (InodeFlags::IMMUTABLE, flags::IMMUTABLE),
     (InodeFlags::APPEND_ONLY, flags::APPENDONLY),
@@ -58,13 +58,12 @@ fn shown(dinode: &Dinode) -> InodeFlags {
     found
 }
 
-/// Sets those flags of `within` that are in `wanted`, and takes the others of `within` away. That a directory is hashed
-/// stays as it is.
+/// Sets each flag in the mask `within` to its value in `wanted`. The flag of a hashed directory cannot be changed.
 ///
 /// # Errors
-/// `NotPermitted` for anybody but the owner, and without the capability for what makes an inode immutable or append-only
-/// or ends that, and for other flags of what is immutable and stays so; `Invalid` for a flag that is only for directories;
-/// `Unsupported`, `ReadOnly`; errors of reading and of the journal.
+/// `NotPermitted` if the caller is not the owner, changes the immutable or append-only flag without the capability, or
+/// changes other flags of an inode that stays immutable; `Invalid` for a directory flag on a file; `Unsupported`,
+/// `ReadOnly`; read and journal errors.
 pub async fn set(
     volume: &Volume,
     ino: InodeNo,
@@ -93,7 +92,7 @@ pub async fn set(
     if changed == 0 {
         return Ok(());
     }
-    // As on ext4: its other flags are a part of what cannot be changed.
+    // As on ext4, the other flags of an immutable inode cannot change.
     if dinode.flags & new & flags::IMMUTABLE != 0 {
         return Err(FsError::NotPermitted("the inode is immutable"));
     }
@@ -109,20 +108,20 @@ pub async fn set(
     Ok(())
 }
 
-/// The content of a file is to go another way from now on: nothing of it may be left on the old one. Its lock is held, so
-/// nobody writes to it meanwhile.
+/// Completes the file's pending writes before data journaling is switched on or off. The caller holds its glock, so no
+/// write intervenes.
 async fn change_of_way(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     if dinode.is_journaled() {
         if mutant!(UnjournaledTooEarly) {
             return Ok(());
         }
-        // An image that is replayed later must not go over what is then written past the log.
+        // A replay must not overwrite later unjournaled writes with an image from the log.
         volume.journal.empty().await
     } else {
         if mutant!(JournaledTooEarly) {
             return Ok(());
         }
-        // Data that waits to be written in place must not get there before the log that it is in by then.
+        // Dirty data must be written before its block is journaled, or it could reach the disk before the log does.
         volume.journal.sync_inode(dinode.ino).await
     }
 }

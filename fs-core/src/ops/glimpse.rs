@@ -1,14 +1,15 @@
-//! Looking at an inode that another node is changing, without taking its lock from that node.
+//! Implements glimpses: gets the attributes of an inode from the peer that is changing it, without taking its glock.
 //!
 //! ```text
-//! look:  this node has no lock of the inode ── question ──▶ who may change it
-//! tell:  what it is like between two changes ◀── answer ──  once after each change
+//! request:  this node lacks the inode glock ── glimpse ──▶ the exclusive holder
+//! reply:    the attributes between two changes ◀── reply ── once after each change
 //! ```
-//! Laws
-//! * An answer was true at some time since the question. It says nothing of later, so nobody may keep it.
-//! * Only what users of this node have in their hands already is looked at: it has [`Name::iopen`], so it is not freed meanwhile, and its
-//!   block stays the same inode. Whatever is new here is locked.
-//! * What has been told and not changed since, or not changed for a while, is better given back than told.
+//! Invariants
+//! * A reply was true at some time after the request. It says nothing about later, so it must not be cached.
+//! * A node glimpses only at inodes that it already uses. It then holds [`Name::iopen`], so the inode is not freed and
+//!   its block is not reused meanwhile. The first access takes the glock.
+//! * The holder declines if the inode has not changed since its last reply, or not for a while. A demotion is then
+//!   cheaper than further glimpses.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -19,16 +20,16 @@ use crate::glock::service::{Kind, Mode, Name};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use crate::volume::Volume;
 
-/// An inode as another node has it.
+/// The attributes of an inode, from a glimpse or read under its glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// Its formal number, which its names have as well.
+    /// Its formal number, which its directory entries have as well.
     pub formal: u64,
-    /// What `stat` says.
+    /// The attributes that `stat` returns.
     pub attr: Attr,
 }
 
-/// What nodes tell each other. Both ends have the same version of it, because they have the same version of the lock protocol.
+/// The wire format of a glimpse reply. The version of the lock protocol covers it, so both ends agree on it.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Told {
@@ -80,7 +81,7 @@ impl Told {
         }
     }
 
-    /// `None`: it makes no sense.
+    /// Decodes the reply. Returns `None` if it is invalid.
     fn read(&self, ino: InodeNo, block_size_bytes: u32) -> Option<Seen> {
         let mode = self.mode.get();
         let [atime, mtime, ctime] = self.times;
@@ -105,22 +106,24 @@ impl Told {
     }
 }
 
-/// What the inode is like, by whatever way.
+/// Gets the attributes of an inode: under its glock if this node holds that, else by a glimpse, else by taking the
+/// glock.
 ///
 /// # Errors
-/// `Corrupt` if it is none any more; errors of reading.
+/// `Corrupt` if the block is no longer a dinode; read errors.
 pub async fn see(volume: &Volume, ino: InodeNo) -> Result<Seen, FsError> {
     see_as(volume, ino, false).await
 }
 
-/// As [`see`], for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's glock
-/// is therefore left to the next request, so that the files of one directory change hands concurrently.
+/// As `stat`, for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's glock
+/// is therefore left to the next request, so that the glocks of a directory's files move between nodes concurrently.
 pub(super) async fn see_entry(volume: &Volume, link: Link) -> Result<Seen, FsError> {
     see_as(volume, link.ino, link.kind == FileKind::Regular).await
 }
 
 async fn see_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Seen, FsError> {
-    // Behind a demotion the glock is gone, and a request for it would wait for the peer's minimum hold time.
+    // A holder that queued behind a demotion would have to request the glock again, and wait for the peer's minimum
+    // hold time.
     let name = Name::inode(ino);
     let _guard = match volume.glocks.lock_if_granted(name, Mode::Shared).await? {
         Some(guard) => guard,
@@ -133,10 +136,11 @@ async fn see_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<
     Ok(Seen { formal: dinode.formal, attr: volume.attr(&dinode) })
 }
 
-/// Asks who may be changing the inode. `None`: it has to be locked. The caller has a reference to it.
+/// Sends a glimpse to the peer that may be changing the inode. Returns `None` if the caller must take the glock
+/// instead. The caller has a reference to the inode.
 ///
 /// # Errors
-/// `Interrupted`; what the lock service says.
+/// `Interrupted`; errors of the lock service.
 pub async fn look(volume: &Volume, ino: InodeNo) -> Result<Option<Seen>, FsError> {
     look_as(volume, ino, false).await
 }
@@ -145,7 +149,7 @@ async fn look_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result
     if !volume.glocks.is_shared() || volume.glocks.has(Name::inode(ino), Mode::Shared) {
         return Ok(None);
     }
-    // As long as this is held, what frees the inode waits.
+    // While this is held, no peer can free the inode.
     let Some(_in_use) = volume.glocks.lock_if_granted(Name::iopen(ino), Mode::Shared).await? else { return Ok(None) };
     let (glocks, name) = (&volume.glocks, Name::inode(ino));
     let told = if always_glimpses { glocks.glimpse_anyway(name).await? } else { glocks.glimpse(name).await? };
@@ -153,13 +157,13 @@ async fn look_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result
     Ok(told.and_then(|told| told.read(ino, volume.block_size().bytes_u32())))
 }
 
-/// Who has changed nothing for so many seconds does not mind giving the lock back.
+/// If the inode has not changed for this many seconds, the holder declines a glimpse and demotes instead.
 const QUIET_SEC: u64 = 1;
 
-/// Answers who looks from another node. `None`: he shall ask for the lock.
+/// Replies to a peer's glimpse. `None` declines it, and the peer then requests the glock.
 pub async fn tell(volume: &Volume, name: Name) -> Option<Vec<u8>> {
     let ino = InodeNo::new(name.number).filter(|_| name.kind == Kind::Inode)?;
-    // Whatever an operation of this node changes right now is changed as a whole.
+    // This holder excludes local changes, so the reply shows no partial change.
     let _unchanged = volume.glocks.lock_to_tell(name).await.ok()??;
     let dinode = volume.dinode(ino).await.ok()?;
     let is_quiet = volume.env.now().sec.abs_diff(dinode.ctime.sec) > QUIET_SEC;
@@ -200,7 +204,7 @@ mod tests {
         let seen = Seen { formal: 77, attr: attr() };
         let told = Told::new(seen.formal, &seen.attr);
         assert_eq!(told.read(InodeNo::FIRST, 4096), Some(seen));
-        // What a lock can carry as its value.
+        // The reply must fit a lock value block.
         assert!(size_of::<Told>() <= 96);
     }
 

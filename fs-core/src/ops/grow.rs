@@ -1,7 +1,8 @@
-//! A mounted volume takes what its device has become larger by.
+//! Grows a mounted volume into the space that its device has gained.
 //!
-//! What is new is written where nothing was, and becomes part of the volume with the index, in one transaction. So does the header of the first
-//! new group: who looks behind the last one of the index finds nothing, however far a crash has let this come.
+//! The new resource groups are written to unused space, and become part of the volume with one transaction that extends
+//! the index. The header of the first new group is in that transaction too. Wherever a crash interrupts this, a tool
+//! that searches after the last indexed group therefore finds none.
 
 use block::device::{Durability, IoBuf};
 use zerocopy::IntoBytes;
@@ -23,18 +24,18 @@ use crate::types::BlockAddr;
 use crate::volume::groups;
 use crate::volume::{Volume, touch};
 
-/// Resource groups that one transaction adds.
+/// The most resource groups that one transaction adds.
 const GROUPS_MAX: usize = 1024;
-/// Blocks that the index may need for them; with the smallest blocks these are 192, and a few that lead there.
+/// The most blocks that the index needs for them: 192 with the smallest block size, plus a few indirect blocks.
 const INDEX_BLOCKS_MAX: u32 = 256;
-/// Less room than this is left alone, in bytes.
+/// The volume does not grow by less than this many bytes.
 const ROOM_BYTES_MIN: u64 = 1 << 20;
 
-/// Makes resource groups of the room behind the last one. Returns how many blocks they describe; none, where there is no more room.
+/// Creates resource groups in the space after the last one. Returns the number of data blocks added, which is zero if
+/// there is too little space.
 ///
 /// # Errors
-/// `ReadOnly`, `Frozen`, `Unmounting`; `NotMountable` if a peer may not see the larger device; errors of reading and of
-/// the journal.
+/// `ReadOnly`, `Frozen`, `Unmounting`; `NotMountable` if a peer may not see the larger device; read and journal errors.
 pub async fn grow(volume: &Volume) -> Result<u64, FsError> {
     grow_with(volume, Unreported::Refuse).await
 }
@@ -45,7 +46,7 @@ pub async fn grow(volume: &Volume) -> Result<u64, FsError> {
 /// As [`grow`].
 pub async fn grow_with(volume: &Volume, unreported: Unreported) -> Result<u64, FsError> {
     volume.check_writable()?;
-    // Who mounts reads the index from the disk, past all locks.
+    // Excludes mounts, which read the index from the disk without its glock.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
     let _turn = volume.settling.lock().await;
     if volume.gate.is_open_for_good() {
@@ -62,13 +63,13 @@ pub async fn grow_with(volume: &Volume, unreported: Unreported) -> Result<u64, F
     for some in places.chunks(GROUPS_MAX) {
         add(volume, some).await?;
     }
-    // Other nodes know of it only from the common counters.
+    // Peers count the new space only once it is in the statfs file.
     counts::fold(volume).await?;
     volume.journal.sync().await?;
     Ok(places.iter().map(|place| u64::from(place.data)).sum())
 }
 
-/// Groups of nearly equal size for what the device has behind the last one.
+/// Divides the space after the last group into groups of nearly equal size.
 fn places(volume: &Volume, journals: u32) -> Result<Vec<RgrpPlace>, FsError> {
     let size = volume.block_size();
     let last = volume.rgrps.count().checked_sub(1).and_then(|last| volume.rgrps.place(last));
@@ -99,13 +100,14 @@ async fn add(volume: &Volume, places: &[RgrpPlace]) -> Result<(), FsError> {
     }
     volume.disk.flush().await?;
 
-    // Every operation of other nodes waits for this one, and may have groups in hand: so no other lock is needed here.
+    // Every operation on a peer waits for this glock, possibly while it holds resource groups. The transaction must
+    // therefore need no other glock.
     let _lock = volume.glocks.lock(Name::inode(volume.rindex), Mode::Exclusive).await?;
     let mut rindex = groups::look_locked(volume).await?;
     rindex.flags |= flags::JDATA;
     let mut stage = Stage::new(volume, volume.rindex);
     stage.ignore_limits();
-    // The volume may be full.
+    // The volume may be full, so the index grows into the first new group.
     stage.take_first(first.data0, first.data.min(INDEX_BLOCKS_MAX));
     let entries: Vec<u8> = places.iter().flat_map(|place| place.to_raw().as_bytes().to_vec()).collect();
     let end = rindex.size;
@@ -120,7 +122,7 @@ async fn add(volume: &Volume, places: &[RgrpPlace]) -> Result<(), FsError> {
     stage.add_counts(StatfsDelta { total: added, free: added, dinodes: 0 });
     stage.commit().await?;
     volume.journal.hand_over_inode(volume.rindex).await?;
-    // It came without its group's lock: under that, somebody else may change it first.
+    // The header was cached without its group's glock, so a peer may change it before this node acquires that.
     volume.cache.forget(first.addr);
     volume.rgrps.add(places.to_vec());
     tracing::info!(added_blocks = added, "volume grown");
@@ -131,7 +133,7 @@ fn distance(place: &RgrpPlace, next: Option<&RgrpPlace>) -> u64 {
     next.map_or(0, |next| next.addr.0 - place.addr.0)
 }
 
-/// Writes a group in which all is free; without its header, if that `comes_later`.
+/// Writes an empty resource group, without its header if `omits_header`.
 async fn write_free(
     volume: &Volume,
     place: &RgrpPlace,

@@ -1,7 +1,7 @@
-//! Finding an inode by its number alone, as file handles do that are older than the mount (NFS, `open_by_handle_at`).
+//! Finds an inode by its number alone, for file handles that may predate the mount (NFS, `open_by_handle_at`).
 //!
-//! The number is whatever a user sent: nothing about it is believed that a bitmap and the block itself do not say. Whether
-//! it is still the inode that the handle was made for says its generation, which the host compares.
+//! The number is untrusted input, and is checked against the bitmap and the block itself. The host compares the
+//! generation to see whether it is still the inode for which the handle was made.
 
 use crate::error::FsError;
 use crate::format::dinode::flags;
@@ -10,11 +10,10 @@ use crate::glock::service::{Mode, Name};
 use crate::types::{Attr, InodeNo};
 use crate::volume::{Volume, groups};
 
-/// The inode of this number, with one more reference to it.
+/// Takes a reference to the inode with this number, and returns its attributes.
 ///
 /// # Errors
-/// `Stale` if there is none that a user may see: the block is no dinode, or one that waits to be freed, or a file of the
-/// filesystem's own; errors of reading.
+/// `Stale` if the block is not a dinode, or is that of an orphan or a system file; read errors.
 pub async fn by_number(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
     find(volume, ino, None, Orphan::Stale).await
 }
@@ -26,7 +25,7 @@ pub enum Orphan {
     Stale,
     /// As an open file.
     Open,
-    /// As an open file from `O_TMPFILE`, which may still get its first name.
+    /// As an open file from `O_TMPFILE`, which may still get its first link.
     Linkable,
 }
 
@@ -39,10 +38,10 @@ pub(crate) async fn reopen(volume: &Volume, ino: InodeNo, generation: u64, orpha
 }
 
 async fn find(volume: &Volume, ino: InodeNo, generation: Option<u64>, orphan: Orphan) -> Result<Attr, FsError> {
-    // Before it is locked: no lock is made for a number that means nothing.
+    // Checked before locking, so that an invalid number creates no glock.
     check_in_use(volume, ino, orphan).await?;
     let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
-    // Once more: from here on nobody frees it.
+    // Checked again under the glock, which keeps the inode from being freed.
     check_in_use(volume, ino, orphan).await?;
     let dinode = volume.dinode(ino).await?;
     let is_gone = dinode.nlink == 0 && orphan == Orphan::Stale || generation.is_some_and(|it| it != dinode.generation);
@@ -59,11 +58,11 @@ async fn find(volume: &Volume, ino: InodeNo, generation: Option<u64>, orphan: Or
 }
 
 /// # Errors
-/// `Stale` unless the bitmap says that the block is an inode with a name, or an orphan that counts; errors of reading
-/// the bitmap.
+/// `Stale` unless the bitmap shows a linked dinode, or an unlinked one that `orphan` accepts; errors from reading the
+/// bitmap.
 async fn check_in_use(volume: &Volume, ino: InodeNo, orphan: Orphan) -> Result<(), FsError> {
     groups::look(volume).await?;
-    // A number outside the groups says nothing about the volume: it is the user who is wrong.
+    // A number outside the resource groups is bad input, not corruption.
     if volume.rgrps.locate(ino.addr()).is_err() {
         return Err(FsError::Stale);
     }

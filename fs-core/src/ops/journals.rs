@@ -1,7 +1,7 @@
-//! One more journal for a mounted volume, with the files that its node needs.
+//! Adds a journal and its per-node files to a mounted volume.
 //!
-//! All of it is one transaction, so there is never a part of it. The journal's own blocks are no part of the log: they are written before it
-//! commits, where nothing was.
+//! This is one transaction, so a crash leaves all of them or none. The new journal's own blocks are not logged: they
+//! are written before the commit, while they are still unused.
 
 use block::device::{Durability, IoBuf};
 use futures_util::StreamExt;
@@ -34,18 +34,19 @@ const WRITES_MAX: usize = 8;
 pub enum When {
     /// In any case.
     Always,
-    /// If each has its node.
+    /// Only if every journal is in use.
     NoneIsFree,
 }
 
-/// Adds a journal as large as this node's. Another node can take it on return.
+/// Adds a journal as large as this node's. On return, another node can take it.
 ///
 /// # Errors
-/// `NoSpace`, also where less would be left than it takes; `TooManyLinks` where names have ended; `ReadOnly`, `Frozen`, `Unmounting`; errors
-/// of reading and of the journal.
+/// `NoSpace`, also if less than the journal's size would remain free; `TooManyLinks` if the volume has [`JOURNALS_MAX`]
+/// journals; `ReadOnly`, `Frozen`, `Unmounting`; read and journal errors.
 pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
     volume.check_writable()?;
-    // Who mounts reads the journals from the disk, past all locks. If he has asked for this one, he waits for it.
+    // Excludes mounts, which read the journal index from the disk without its glock. With `NoneIsFree`, the mounting
+    // node has requested the journal and waits for it.
     let _mounting =
         if when == When::Always { Some(volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?) } else { None };
     let _turn = volume.settling.lock().await;
@@ -80,7 +81,7 @@ async fn make(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -
     let ((_first, first), (_second, second)) = (first, second);
     let (mut jindex, mut per_node) = if first.ino == jindex { (first, second) } else { (second, first) };
     let jid = count_in(volume, &jindex).await?;
-    // Others may have been asked as well.
+    // The mounting node may have asked other peers as well.
     if when == When::NoneIsFree && is_one_free(volume, jid).await? {
         return Ok(());
     }
@@ -115,24 +116,24 @@ async fn make(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -
     Ok(())
 }
 
-/// What a new file holds.
+/// The initial content of a new system file.
 #[derive(Debug, Clone, Copy)]
 enum Content {
-    /// So many bytes, in the dinode.
+    /// This many zero bytes, stuffed in the dinode.
     Zeroes(u64),
-    /// So many blocks, to be filled.
+    /// This many blocks, which the caller fills.
     Blocks(u64),
 }
 
-/// New files, in one transaction.
+/// A transaction that creates system files.
 struct New<'v> {
     stage: Stage<'v>,
-    /// Of their inodes.
+    /// The glocks of their inodes.
     guards: Vec<GlockGuard<'v>>,
 }
 
 impl New<'_> {
-    /// A system file, and where its blocks are.
+    /// Creates a system file, and returns its inode and extents.
     async fn file(
         &mut self,
         dir: &mut Dinode,
@@ -170,8 +171,8 @@ impl New<'_> {
     }
 }
 
-/// Fills a part of a journal as mkfs does: each block is a header that says that nothing has to be replayed. The first
-/// is the head, so that a search for it ends at once.
+/// Fills an extent of a journal as mkfs does: each block is a clean log header. The first block is the head, so that
+/// the search for the head ends at once.
 async fn write_headers(volume: &Volume, journal: InodeNo, jid: u32, extent: &Extent) -> Result<(), FsError> {
     let start = extent.addr.ok_or(FsError::Bug("a new journal has a hole"))?;
     volume.rgrps.check_data(start, extent.count)?;

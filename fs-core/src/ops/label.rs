@@ -1,4 +1,4 @@
-//! The label of the volume: the lock table of the superblock.
+//! Reads and sets the volume's label, which is the lock table field of the superblock.
 
 use block::device::{BlockDevice, Durability, IoBuf};
 
@@ -10,13 +10,13 @@ use crate::mount::system::{REPAIR, read_superblock};
 use crate::types::Capabilities;
 use crate::volume::Volume;
 
-/// Why the label of a volume of GFS2 is left alone: its cluster is found by it.
+/// The label of a kernel GFS2 volume is not changed, because the lock table names its cluster.
 const FOREIGN: &str = "changing the lock table of a GFS2 volume (unmount it on all nodes and use tunegfs2)";
 
-/// Longest label, in bytes: the field of the superblock ends with a zero.
+/// The maximum length of a label in bytes. The superblock's field ends with a NUL.
 pub const LABEL_BYTES_MAX: usize = NAME_BYTES - 1;
 
-/// Why a label cannot be given to a volume. One rule for all who give one: mkfs, `lunfs label`, and the ioctl.
+/// Why a label is invalid. mkfs, `lunfs label` and the ioctl all apply these rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
     /// Too long.
@@ -25,14 +25,15 @@ pub enum LabelError {
         /// Its length, in bytes.
         bytes: usize,
     },
-    /// Tools could not print it or find it again: of labels, udev makes path names, and blkid and fstab text.
+    /// It has a character that tools could not print or match: udev makes path names of labels, and blkid and fstab use
+    /// them as text.
     #[error("the label contains '{}'; use letters, digits and punctuation except / \" and \\",
         character.escape_debug())]
     Character {
-        /// What does not belong there.
+        /// The invalid character.
         character: char,
     },
-    /// No text.
+    /// It is not valid UTF-8.
     #[error("the label is not valid UTF-8")]
     NotText,
 }
@@ -48,8 +49,10 @@ impl From<LabelError> for FsError {
     }
 }
 
+/// Validates a label.
+///
 /// # Errors
-/// What is wrong with it.
+/// The rule that it violates.
 pub fn check(label: &[u8]) -> Result<&str, LabelError> {
     let text = std::str::from_utf8(label).map_err(|_| LabelError::NotText)?;
     if text.len() > LABEL_BYTES_MAX {
@@ -73,11 +76,11 @@ pub async fn get(volume: &Volume) -> Result<String, FsError> {
     if volume.glocks.is_shared() { of_device(&**volume.disk.device()).await } else { Ok(volume.label.lock().clone()) }
 }
 
-/// Gives the volume another label. It is on the disk on return; the superblock has one copy, of which one sector changes.
+/// Sets the label durably. The superblock has one copy, of which one sector changes.
 ///
 /// # Errors
-/// `NotPermitted` without the capability; `Invalid` for what is too long or no text; `Unsupported` where the lock table
-/// is that of another implementation, which finds its cluster by it; `ReadOnly`; device errors, `Corrupt`.
+/// `NotPermitted` without the capability; `Invalid` for an invalid label; `Unsupported` if the lock table belongs to
+/// another implementation, which finds its cluster by it; `ReadOnly`; device errors, `Corrupt`.
 pub async fn set(volume: &Volume, label: &[u8], capabilities: Capabilities) -> Result<(), FsError> {
     volume.check_writable()?;
     if !capabilities.system {
@@ -97,7 +100,7 @@ pub async fn set(volume: &Volume, label: &[u8], capabilities: Capabilities) -> R
     Ok(())
 }
 
-/// The label of the volume on a device that nobody has mounted; may be empty.
+/// Reads the label from a device, which need not be mounted. It may be empty.
 ///
 /// # Errors
 /// `NotMountable` for a device that is too small, `Corrupt`, `Device`.
@@ -105,20 +108,20 @@ pub async fn of_device(device: &dyn BlockDevice) -> Result<String, FsError> {
     Ok(read_superblock(device).await?.lock_table)
 }
 
-/// As [`set`], on a device that nobody has mounted, and nobody can mount meanwhile.
+/// As [`set`], for an unmounted device. The caller prevents mounts meanwhile.
 ///
 /// # Errors
-/// `Invalid`, `Unsupported` as there; `NotMountable` while it is being repaired; `Corrupt`, `Device`.
+/// `Invalid` and `Unsupported` as for [`set`]; `NotMountable` during a repair; `Corrupt`, `Device`.
 pub async fn set_on_device(device: &dyn BlockDevice, label: &[u8]) -> Result<(), FsError> {
     let text = check(label)?;
     change_on_device(device, check_protocol, |block| set_lock_table(block, text)).await
 }
 
-/// Says which implementation may mount the volume on a device that nobody has mounted: by its lock protocol, and by the lock table, which stays
-/// as it is where none is given.
+/// Sets the lock protocol of an unmounted volume, which selects the implementation that may mount it. Also sets the
+/// lock table, if `table` is given.
 ///
 /// # Errors
-/// `Invalid` for a table that cannot be; else as [`set_on_device`].
+/// `Invalid` for an invalid table; otherwise as [`set_on_device`].
 pub async fn set_protocol_on_device(
     device: &dyn BlockDevice,
     protocol: &str,
@@ -144,7 +147,7 @@ async fn change_on_device(
         return Err(FsError::NotMountable(REPAIR.into()));
     }
     check(&superblock)?;
-    // A whole sector, and of blocks that are smaller nothing else changes.
+    // The device needs whole sectors. If blocks are smaller, the rest of the sector is written back unchanged.
     let sector_bytes = device.geometry().logical_sector_bytes.max(superblock.block_size.bytes_u32());
     let len = usize::try_from(sector_bytes).map_err(|_| FsError::Invalid("unsupported sector size"))?;
     let mut block = device.read(OFFSET_BYTES, IoBuf::zeroed(len)).await?;

@@ -1,4 +1,4 @@
-//! Listing directories.
+//! Implements readdir and readdirplus.
 
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
@@ -10,11 +10,11 @@ use crate::prefetch::inodes as prefetch;
 use crate::types::{Attr, DirEntry, InodeNo};
 use crate::volume::Volume;
 
-/// Entries that are looked up at once.
+/// The number of directory entries that are read at once.
 const BATCH: usize = 256;
 
 /// # Errors
-/// `NotDirectory`; errors of reading.
+/// `NotDirectory`; read errors.
 pub async fn readdir(
     volume: &Volume,
     ino: InodeNo,
@@ -40,7 +40,7 @@ pub async fn readdir(
 }
 
 /// # Errors
-/// `NotDirectory`; errors of reading.
+/// `NotDirectory`; read errors.
 pub async fn readdirplus(
     volume: &Volume,
     ino: InodeNo,
@@ -52,7 +52,8 @@ pub async fn readdirplus(
         let (guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
         check_directory(&dir)?;
         let entries = prefetch::list(volume, &dir, after, BATCH).await?;
-        // As in a lookup: the references are taken while the directory is locked, and no inode is locked with it.
+        // As in a lookup, the references are taken while the directory is locked. The inodes are locked only after it
+        // is released.
         let named: Vec<_> =
             entries.iter().map(|entry| (entry, (!entry.is_special()).then(|| volume.refs.hold(entry.ino)))).collect();
         entries.iter().for_each(|entry| volume.note_entry(entry.ino, ino, &entry.name));
@@ -78,7 +79,8 @@ pub async fn readdirplus(
                 None => attr_of(volume, &dir, entry).await,
             };
             if !volume.glocks.has_kept(Name::inode(ino), since) && !entry.is_special() {
-                // Another node may have removed it, and freed the inode, before that was locked. What comes behind it is read again.
+                // A peer may have removed the entry and freed the inode before this node locked it. The following
+                // entries are read again too.
                 match lookup(volume, ino, &entry.name).await {
                     Ok(attr) => {
                         let held = volume.refs.adopt(attr.ino);
@@ -110,7 +112,7 @@ pub async fn readdirplus(
 
 async fn attr_of(volume: &Volume, dir: &Dinode, entry: &DirEntry) -> Result<Attr, FsError> {
     if entry.is_special() {
-        // Callers take no attributes from these.
+        // Callers ignore the attributes of `.` and `..`.
         return Ok(Attr { ino: entry.ino, ..volume.attr(dir) });
     }
     let wrong = CorruptKind::DirentTarget.at(entry.ino.addr());

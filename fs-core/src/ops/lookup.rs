@@ -1,4 +1,4 @@
-//! Finding a name, reading a link.
+//! Implements lookup and readlink.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::prefetch::inodes as prefetch;
 use crate::types::{Attr, FileKind, InodeNo};
 use crate::volume::Volume;
 
-/// How long the lock of an inode is waited for while the directory is locked that names it.
+/// How long a lookup waits for the child's glock while it holds the directory.
 const TOGETHER_MAX: Duration = Duration::from_millis(100);
 
 /// # Errors
@@ -23,7 +23,7 @@ pub fn check_directory(dinode: &Dinode) -> Result<(), FsError> {
     if dinode.kind == FileKind::Directory { Ok(()) } else { Err(FsError::NotDirectory) }
 }
 
-/// The entry and the inode that it names agree.
+/// Checks that a directory entry and its inode agree in formal number and type.
 ///
 /// # Errors
 /// `DirentTarget`.
@@ -35,10 +35,11 @@ pub fn check_target(link: &Link, dinode: &Dinode) -> Result<(), FsError> {
     }
 }
 
-/// What `name` stands for in `dir`. A directory that names itself is refused: whoever locks the two, locks one twice.
+/// Finds the entry `name` in `dir`. An entry that leads to `dir` itself is corruption, except for `.` and `..`: an
+/// operation that locks parent and child would take one glock twice.
 ///
 /// # Errors
-/// `NotFound`, `NameTooLong`, `DirentTarget`; errors of reading.
+/// `NotFound`, `NameTooLong`, `DirentTarget`; read errors.
 pub async fn find(volume: &Volume, dir: &Dinode, name: &[u8]) -> Result<Link, FsError> {
     let link = dir::lookup(&volume.blocks(dir.ino), dir, name).await?.ok_or(FsError::NotFound)?;
     if link.ino == dir.ino && name != dir::DOT && name != dir::DOT_DOT {
@@ -47,12 +48,12 @@ pub async fn find(volume: &Volume, dir: &Dinode, name: &[u8]) -> Result<Link, Fs
     Ok(link)
 }
 
-/// The inode that `name` stands for in `parent`, with one more reference to it. `.` stands for `parent` itself, whatever it
-/// is, and nobody needs to hold a reference to it ([`handle::by_number`]).
+/// Looks up `name` in `parent`, and takes a reference to the inode. `.` yields `parent` itself, which may then be of
+/// any type and need not have a reference ([`handle::by_number`]).
 ///
 /// # Errors
-/// `NotFound`, `NotDirectory`, `NameTooLong`; `Stale` for `.` of what does not exist, and for `..` of a directory that was
-/// removed; errors of reading.
+/// `NotFound`, `NotDirectory`, `NameTooLong`; `Stale` for `.` of an inode that does not exist, and for `..` of a
+/// removed directory; read errors.
 pub async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Attr, FsError> {
     if name == dir::DOT {
         return handle::by_number(volume, parent).await;
@@ -68,12 +69,12 @@ pub async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Att
     }
 }
 
-/// `None`: another node has given the name to something else meanwhile.
+/// One attempt at a lookup. Returns `None` if a peer has replaced the entry or removed the directory meanwhile.
 async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Option<Attr>, FsError> {
     let (guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
     check_directory(&dir)?;
     if name == dir::DOT_DOT && dir.nlink == 0 {
-        // What stood above it may be gone as well.
+        // The parent of a removed directory may have been freed.
         return Err(FsError::Stale);
     }
     let link = find(volume, &dir, name).await?;
@@ -83,10 +84,10 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
     let has_neighbours =
         !prefetch::is_cached(volume, link.ino) && Box::pin(prefetch::follow_lookup(volume, link.ino)).await;
     if has_neighbours && needed == Mode::Shared {
-        // They will come with their own neighbours.
+        // Their own lookups will prefetch them, with the inodes near them on the disk.
         next.clear();
     }
-    // Not for long while the directory is locked: on a damaged volume the name may lead back up.
+    // The wait is short while the directory is locked, because on a corrupt volume the entry may lead to an ancestor.
     let early = patiently(&volume.env, TOGETHER_MAX, glimpse::see_entry(volume, link)).await;
     drop(guard);
     ahead::lock_all(volume, next, needed).await;
@@ -94,8 +95,8 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
         Some(seen) => seen,
         None => glimpse::see_entry(volume, link).await,
     };
-    // Until its inode has been locked here, another node may have removed the name and freed the inode, whose block looks as if it were there.
-    // Since then others know of the reference.
+    // Before this node locked the inode, a peer may have removed the entry and freed the inode, whose block still looks
+    // valid. From then on the glocks protect the reference, so one more check of the entry suffices.
     if !volume.glocks.has_kept(Name::inode(parent), since) {
         let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
         if dir.nlink == 0 || find(volume, &dir, name).await? != link {
@@ -110,10 +111,10 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
     Ok(Some(seen.attr))
 }
 
-/// The inode that each of `names` has in `parent`.
+/// Looks up all of `names` in `parent` under one hold of its glock, without taking references.
 ///
 /// # Errors
-/// `NotDirectory`, `NameTooLong`; errors of reading.
+/// `NotDirectory`, `NameTooLong`; read errors.
 pub async fn resolve(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> Result<Vec<Option<InodeNo>>, FsError> {
     Ok(links(volume, parent, names).await?.into_iter().map(|link| Some(link?.ino)).collect())
 }
@@ -131,7 +132,7 @@ pub(crate) async fn links(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> 
 /// The target of a symbolic link.
 ///
 /// # Errors
-/// `Invalid` for anything else; errors of reading.
+/// `Invalid` for anything else; read errors.
 pub async fn readlink(volume: &Volume, ino: InodeNo) -> Result<Vec<u8>, FsError> {
     let (_guard, link) = volume.lock_inode(ino, Mode::Shared).await?;
     if link.kind != FileKind::Symlink {

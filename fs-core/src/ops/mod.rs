@@ -1,4 +1,5 @@
-//! What users can ask for, one file per group of operations. Each reads top to bottom: lock, look, stage, commit.
+//! Implements the filesystem operations, one file per group. Each operation locks, reads, stages and commits, in that
+//! order.
 
 mod acls;
 pub mod ahead;

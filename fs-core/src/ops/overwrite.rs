@@ -1,4 +1,4 @@
-//! `O_DIRECT` writes of whole blocks below EOF.
+//! Runs `O_DIRECT` writes of whole blocks below EOF concurrently.
 //!
 //! The node holds the glock exclusively and such writes share it, so the device gets them concurrently, and the data
 //! bypasses the block cache. A demotion waits for them as for any holder.
@@ -31,10 +31,10 @@ use crate::xattr;
 /// The range lock that orders changes of the dinode and its tree. No file has this block.
 pub(super) const DINODE: Range<u64> = u64::MAX - 1..u64::MAX;
 
-/// Writes all of `data` in place and returns the dinode. `None`: the write needs the glock for itself.
+/// Writes all of `data` in place and returns the dinode. Returns `None` if the write must be the glock's only holder.
 ///
 /// # Errors
-/// Errors of reading, of the device and of the journal.
+/// Read, device and journal errors.
 pub(super) async fn overwrite(
     volume: &Volume,
     ino: InodeNo,
@@ -43,7 +43,7 @@ pub(super) async fn overwrite(
     caller: Caller,
 ) -> Result<Option<Dinode>, FsError> {
     let name = Name::inode(ino);
-    // Without the glock there is nothing to run beside.
+    // If the node lacks the exclusive glock, no other write is running that this one could overlap with.
     let Some(write) = Write::new(volume, ino, offset, data).filter(|_| volume.glocks.has(name, Mode::Exclusive)) else {
         return Ok(None);
     };
@@ -133,7 +133,8 @@ impl<'a> Write<'a> {
     async fn allocate(&self, dinode: &Dinode, caller: Caller) -> Result<Option<Dinode>, FsError> {
         let &Self { volume, ino, .. } = self;
         let (mut stage, mut extents) = (Stage::new(volume, ino).on_behalf_of(caller), Vec::new());
-        // Before the range locks, whose holders must not wait for a peer. Later, the stage only try-locks.
+        // Allocates before taking the range locks, whose holders must not wait for a peer. Later, the stage only
+        // try-locks.
         let Range { start: mut first, end } = self.blocks;
         let is_sparse = placement::is_sparse(&stage, dinode, first, end).await?;
         while first < end {

@@ -1,4 +1,5 @@
-//! A file that lies in one piece on the device, for who reads and writes its blocks past the filesystem.
+//! Creates a file that is contiguous on the device, for a user that accesses its blocks directly. The cluster area of
+//! an adopted GFS2 volume is such a file.
 
 use block::device::{Durability, IoBuf};
 
@@ -17,14 +18,14 @@ use crate::stage::Stage;
 use crate::types::{BlockAddr, Caller, FileKind, InodeNo};
 use crate::volume::Volume;
 
-/// Makes the file `name` in the root directory, root's alone, that nobody can change or remove. Returns where on the device `len_bytes` of it
-/// lie, all zeroes, from a multiple of [`ALIGN_BYTES`] on; `None`: nowhere is so much free in one piece.
+/// Creates the immutable file `name` in the root directory, accessible only to root. Returns the device offset, a
+/// multiple of [`ALIGN_BYTES`], of `len_bytes` of zeroes in it. Returns `None` if no free extent is large enough.
 ///
 /// # Errors
-/// `Exists`; `ReadOnly`; errors of reading and of the journal.
+/// `Exists`; `ReadOnly`; read and journal errors.
 pub async fn make(volume: &Volume, name: &[u8], len_bytes: u64) -> Result<Option<u64>, FsError> {
     volume.check_writable()?;
-    // What was removed a moment ago may be what is needed.
+    // The space of a file that was just removed may be needed.
     volume.reclaim().await?;
     let mut shortage = Shortage::new(volume);
     loop {
@@ -53,7 +54,7 @@ async fn try_make(volume: &Volume, name: &[u8], len_bytes: u64) -> Result<Option
     let mut file = Dinode { flags: flags::IMMUTABLE, ..new };
     map::unstuff(&mut stage, &mut file).await?;
     map::make_arrays(&mut stage, &mut file, 0, blocks).await?;
-    // They have been taken already.
+    // `allocate_extent` has already counted these blocks as used, and `map_for_write` counts them again.
     stage.add_counts(StatfsDelta { total: 0, free: blocks.cast_signed(), dinodes: 0 });
     stage.take_first(start, count);
     map::map_for_write(&mut stage, &mut file, 0, blocks).await?;
@@ -68,7 +69,7 @@ async fn try_make(volume: &Volume, name: &[u8], len_bytes: u64) -> Result<Option
     Ok(Some(start.0.next_multiple_of(unit) * block_bytes))
 }
 
-/// Takes `count` free blocks in a row. `None`: nowhere are so many.
+/// Begins a transaction that allocates `count` contiguous blocks. Returns `None` if no free extent is large enough.
 async fn take(volume: &Volume, owner: InodeNo, count: u32) -> Result<Option<(Stage<'_>, BlockAddr)>, FsError> {
     for number in 0..volume.rgrps.count() {
         let Some(place) = volume.rgrps.place(number).filter(|place| place.data >= count) else { continue };
@@ -84,7 +85,7 @@ async fn take(volume: &Volume, owner: InodeNo, count: u32) -> Result<Option<(Sta
     Ok(None)
 }
 
-/// What stood there is nobody's to see.
+/// Zeroes the blocks, so that their previous content is not exposed.
 async fn clear(volume: &Volume, start: BlockAddr, blocks: u64) -> Result<(), FsError> {
     let bytes = usize::try_from(blocks * volume.block_size().bytes_u64()).map_err(|_| FsError::TooLarge)?;
     volume.disk.write(start, IoBuf::zeroed(bytes), Durability::Cached).await?;

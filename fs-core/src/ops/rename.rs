@@ -1,4 +1,4 @@
-//! Moving names.
+//! Implements rename, including exchange and whiteouts.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, Ownership, RenameMode};
 use crate::volume::{Volume, one_link_less, one_more_link, touch};
 
-/// A name in a directory.
+/// The location of a directory entry: a directory and a name in it.
 #[derive(Debug, Clone, Copy)]
 pub struct Place<'a> {
     /// The directory.
@@ -28,7 +28,7 @@ pub struct Place<'a> {
     pub name: &'a [u8],
 }
 
-/// Inodes that are locked exclusively, as this operation sees and changes them.
+/// The inodes that the rename has locked exclusively, with its working copies of their dinodes.
 struct Locked<'v> {
     volume: &'v Volume,
     caller: Caller,
@@ -46,7 +46,8 @@ impl<'v> Locked<'v> {
         Ok(())
     }
 
-    /// Locks what `link` in `dir` stands for. False: see [`Below::lock`].
+    /// Locks the inode of `link`, an entry of `dir`. Returns false if the entry must be verified first: see
+    /// [`Below::lock`].
     async fn lock_child(&mut self, dir: InodeNo, link: &Link, below: &Below) -> Result<bool, FsError> {
         if !self.dinodes.contains_key(&link.ino) {
             let Some((guard, dinode)) = below.lock(self.volume, dir, link).await? else { return Ok(false) };
@@ -60,7 +61,7 @@ impl<'v> Locked<'v> {
         self.dinodes.get_mut(&ino).ok_or(FsError::Invalid("the inode is not locked"))
     }
 
-    /// Checks a directory in which names change, and finds `name` in it.
+    /// Checks that the directory of `location` still exists, and looks up the entry.
     async fn find(&mut self, place: Place<'_>) -> Result<Option<Link>, FsError> {
         let volume = self.volume;
         let dir = self.get(place.dir)?;
@@ -72,11 +73,11 @@ impl<'v> Locked<'v> {
     }
 }
 
-/// Moves what `from` names to `to`, in one transaction.
+/// Renames `from` to `to` in one transaction.
 ///
 /// # Errors
-/// `NotFound`, `Exists`, `NotDirectory`, `IsDirectory`, `NotEmpty`, `Invalid` for a directory into itself,
-/// `NotPermitted`, `NoSpace`, `QuotaExceeded`, `ReadOnly`; errors of reading and of the journal.
+/// `NotFound`, `Exists`, `NotDirectory`, `IsDirectory`, `NotEmpty`, `Invalid` for moving a directory into itself,
+/// `NotPermitted`, `NoSpace`, `QuotaExceeded`, `ReadOnly`; read and journal errors.
 pub async fn rename(
     volume: &Volume,
     from: Place<'_>,
@@ -87,7 +88,7 @@ pub async fn rename(
     rename_as(volume, from, to, How { mode, whiteout: false }, caller).await
 }
 
-/// The same, and `from` becomes a whiteout for overlayfs (a character device 0:0) in that transaction.
+/// As [`rename`]. In the same transaction, `from` becomes a whiteout for overlayfs (a character device 0:0).
 ///
 /// # Errors
 /// As [`rename`]; `Invalid` for an exchange.
@@ -123,16 +124,17 @@ async fn rename_as(volume: &Volume, from: Place<'_>, to: Place<'_>, how: How, ca
     }
 }
 
-/// What came of an attempt. Unless it is done, nothing has changed, and it has to be made again.
+/// The outcome of an attempt. Unless it is `Done`, nothing has changed and the caller tries again.
 enum Attempt<'a> {
     Done,
-    /// This name has to be checked first.
+    /// This entry must first be verified to lead down the tree.
     Unchecked(Place<'a>),
-    /// Neither of the two that are to be locked is above the other: that is only for who excludes all others that do so.
+    /// The rename must lock two directories of which neither is an ancestor of the other. That needs the rename glock.
     TwoDirectories,
 }
 
-/// With `excludes_others`, no directory changes its parent meanwhile, and nobody else locks two that are not one above the other.
+/// Makes one attempt. With `needs_rename_glock`, it holds that glock: no directory changes its parent meanwhile, and no
+/// other operation locks two unrelated directories.
 async fn attempt<'a>(
     volume: &Volume,
     from: Place<'a>,
@@ -160,7 +162,7 @@ async fn attempt<'a>(
     match (mode, &target) {
         (RenameMode::NoReplace, Some(_)) => return Err(FsError::Exists),
         (RenameMode::Exchange, None) => return Err(FsError::NotFound),
-        // Two names of one inode: nothing happens (POSIX `rename`).
+        // Two links to one inode: the rename does nothing (POSIX `rename`).
         (_, Some(target)) if target.ino == source.ino => return Ok(Attempt::Done),
         _ => {}
     }
@@ -210,7 +212,7 @@ async fn attempt<'a>(
         }
     }
     check_changeable(locked.get(from.dir)?)?;
-    // A directory that can only be added to may get a new name, and does not lose one.
+    // An append-only directory may gain an entry, but not lose one.
     match target {
         None => check_not_immutable(locked.get(to.dir)?)?,
         Some(_) => check_changeable(locked.get(to.dir)?)?,
@@ -226,7 +228,7 @@ async fn attempt<'a>(
     Ok(Attempt::Done)
 }
 
-/// The parent that is an ancestor of the other first, else by number.
+/// The lock order of the two parents: an ancestor first, otherwise by inode number.
 fn parents_in_order(from: InodeNo, to: InodeNo, above_from: &[InodeNo], above_to: &[InodeNo]) -> Vec<InodeNo> {
     let mut parents = vec![from, to];
     if above_from.contains(&to) {
@@ -238,7 +240,7 @@ fn parents_in_order(from: InodeNo, to: InodeNo, above_from: &[InodeNo], above_to
     parents
 }
 
-/// Writes the inodes that changed into the transaction.
+/// Stages the changed dinodes.
 async fn write_back(locked: &mut Locked<'_>, stage: &mut Stage<'_>, inos: &[InodeNo]) -> Result<(), FsError> {
     for ino in inos {
         stage.set_owner(*ino);
@@ -248,7 +250,8 @@ async fn write_back(locked: &mut Locked<'_>, stage: &mut Stage<'_>, inos: &[Inod
     Ok(())
 }
 
-/// The moved inode remembers the change; a directory gets its new parent.
+/// Updates the ctime of a moved inode. For a directory with a new parent, it also updates `..` and the parents' link
+/// counts.
 async fn moved(
     locked: &mut Locked<'_>,
     stage: &mut Stage<'_>,
@@ -351,7 +354,7 @@ async fn exchange(
     settle(&mut locked, from, to).await
 }
 
-/// Durable, where one of the directories asks for it.
+/// Makes the rename durable if one of the directories is synchronous.
 async fn settle(locked: &mut Locked<'_>, from: Place<'_>, to: Place<'_>) -> Result<(), FsError> {
     let volume = locked.volume;
     volume.settle(locked.get(from.dir)?).await?;

@@ -1,4 +1,5 @@
-//! What is done about room that is short, before an operation fails for it.
+//! Reclaims space and retries before an operation fails with ENOSPC or EDQUOT. It also handles retries after lock
+//! contention.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,25 +10,25 @@ use crate::interrupt::patiently;
 use crate::volume::Volume;
 pub use crate::volume::patience::Patience;
 
-/// What has been done already for one operation, or for one step of it.
+/// The retry state of one operation or of one of its steps: the remedies that have been tried.
 pub struct Shortage<'v> {
     volume: &'v Volume,
-    /// Nothing is out of reach for being discarded, from the first lack of space on.
+    /// Keeps trims from making free blocks unavailable, from the first ENOSPC on.
     no_trim: Option<QuietGuard<'v>>,
     quota_relieved: bool,
-    /// Since when others are given time to free what was removed there.
+    /// When the operation began to wait for peers to free their orphans.
     short_since_ms: Option<i64>,
-    /// They had enough.
+    /// That wait has timed out.
     is_full: bool,
-    /// How often other nodes were in the way.
+    /// How often the operation has met a glock that a peer holds.
     contended: u32,
 }
 
-/// How long freeing what is left waits for each lock.
+/// How long reclaiming waits for each glock.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long others are given time each time.
+/// The pause between attempts while peers may be freeing space.
 const WAIT: Duration = Duration::from_millis(20);
-/// Who finds other nodes in his way so often asks for less, which one resource group may have.
+/// After this many conflicts with peers, the operation halves its request, so that one resource group may satisfy it.
 const CONTENDED_MAX: u32 = 4;
 
 /// Whether the volume or a directory quota is full.
@@ -36,17 +37,19 @@ const fn is_shared_space(error: &FsError) -> bool {
 }
 
 impl<'v> Shortage<'v> {
-    /// Nothing yet.
+    /// The state before the first failure.
     pub fn new(volume: &'v Volume) -> Self {
         Self { volume, no_trim: None, quota_relieved: false, short_since_ms: None, is_full: false, contended: 0 }
     }
 
-    /// Makes the room that `error` says is missing, or asks for less, `blocks` being how much is asked for; or waits for another
-    /// node. Ok: try again.
-    /// Also when nothing could be reclaimed: the background work may have done it meanwhile.
+    /// Prepares another attempt after `error`. For lack of space it first reclaims space, then waits for peers to free
+    /// some, and then halves `blocks`, the size of the request. For `Contended` it waits for the glock.
+    ///
+    /// `Ok` means that the caller should try again, even if nothing was reclaimed: the background task may have freed
+    /// space meanwhile.
     ///
     /// # Errors
-    /// `error`, if it is another one, or if all has been done about it; errors of reading and of the journal.
+    /// `error` if it is of another kind, or if all remedies have been tried; read and journal errors.
     pub async fn relieve(&mut self, error: FsError, blocks: &mut u64) -> Result<(), FsError> {
         match error {
             FsError::NoSpace if self.no_trim.is_none() => {
@@ -75,12 +78,13 @@ impl<'v> Shortage<'v> {
         Ok(())
     }
 
-    /// Freeing inodes waits for their locks, and the operation has one already: two nodes could wait for each other.
+    /// Runs `work` with a timeout on each lock wait. Freeing orphans takes their glocks while the operation may hold
+    /// one, so two nodes could deadlock.
     async fn for_a_while(&self, work: impl Future<Output = Result<bool, FsError>>) -> Result<(), FsError> {
         patiently(&self.volume.env, PATIENCE, work).await.map(drop)
     }
 
-    /// Another node may just be freeing what was removed there.
+    /// Whether to keep waiting for peers, which may be freeing files that were removed there.
     fn may_come_from_others(&mut self) -> bool {
         if !self.volume.glocks.is_shared() || self.is_full {
             return false;

@@ -1,4 +1,4 @@
-//! Telling the device which blocks are free (FITRIM).
+//! Implements FITRIM: discards the free blocks of the volume.
 
 use std::ops::Range;
 
@@ -11,15 +11,17 @@ use crate::stage::Stage;
 use crate::types::Capabilities;
 use crate::volume::{Volume, groups};
 
-/// Blocks that are out of reach at once, about: few enough that who allocates meanwhile finds others.
+/// The approximate size of a batch, whose blocks are unavailable during their discard. It is small enough that
+/// concurrent allocations find other blocks.
 const APART_BLOCKS: u32 = 16_384;
 
-/// Discards free ranges of at least `min_bytes` within `range`, both in bytes of the device. Returns how many bytes those
-/// were. A resource group in which nothing was freed since it was last trimmed is left out.
+/// Discards the free ranges of at least `min_bytes` within `range`, both in bytes of the device. Returns the number of
+/// bytes discarded. It skips a resource group in which no block was freed since it was last trimmed.
 ///
 /// # Errors
-/// `NotPermitted` without the capability, `Unsupported` where the device does not discard, `Invalid` for a range that starts
-/// beyond its end or is shorter than one block, `DiscardFailed`, `ReadOnly`, `Interrupted`; errors of reading and of the journal.
+/// `NotPermitted` without the capability, `Unsupported` if the device does not support discard, `Invalid` for a range
+/// that starts beyond the device's end or is shorter than one block, `DiscardFailed`, `ReadOnly`, `Interrupted`; read
+/// and journal errors.
 pub async fn trim(
     volume: &Volume,
     range: Range<u64>,
@@ -46,7 +48,7 @@ pub async fn trim(
     let Ok(min) = u32::try_from(min_bytes.div_ceil(block_bytes).max(1)) else { return Ok(0) };
     {
         let _passage = pass(volume).await?;
-        // What was freed and is not durable yet can be undone by a crash, and is left out.
+        // Commits pending frees, which the trim would otherwise skip because a crash could undo them.
         volume.reclaim().await?;
     }
     let mut trimmed = 0;
@@ -62,7 +64,8 @@ pub async fn trim(
     Ok(trimmed * block_bytes)
 }
 
-/// Who unmounts waits for whoever has passed, and nobody has a lock after that.
+/// Passes the freeze barrier, unless an unmount has begun. An unmount waits for the operations that have passed, and no
+/// glock may be taken after that.
 async fn pass(volume: &Volume) -> Result<Passage<'_>, FsError> {
     let passage = volume.gate.pass().await?;
     check_mounted(volume)?;
@@ -74,7 +77,7 @@ fn check_mounted(volume: &Volume) -> Result<(), FsError> {
     if volume.gate.is_open_for_good() { Err(FsError::Unmounting) } else { Ok(()) }
 }
 
-/// One group. Returns how many blocks were discarded.
+/// Trims the blocks `part` of one group. Returns the number of blocks discarded.
 async fn group(
     volume: &Volume,
     number: usize,
@@ -86,9 +89,9 @@ async fn group(
     let index = |block: u64| u32::try_from(block.saturating_sub(place.data0.0)).unwrap_or(place.data).min(place.data);
     let (mut rest, mut count, steps) = (index(part.start)..index(part.end), 0, Steps::begin());
     while rest.start < rest.end {
-        // With nothing in hand: who looks for space may need this group, and another node may wait for it.
+        // Waits without holding a lock: an ENOSPC retry may need this group, and a peer may be waiting for it.
         unless_interrupted(volume.trimming.nobody_looks()).await?;
-        // Not longer than for a group: who freezes the volume waits for it.
+        // The barrier is held for at most one group, because a freeze waits for it.
         let _passage = pass(volume).await?;
         let is_from_the_start = rest == (0..place.data);
         let Some(_guard) = volume.rgrps.begin_trim(number).await? else { break };
@@ -107,7 +110,7 @@ async fn group(
     Ok(count)
 }
 
-/// Piece by piece, until somebody looks for space: `rest` is left. The group is in memory.
+/// Discards batches from the start of `rest`, until it is empty or an ENOSPC retry begins. The group is in memory.
 async fn pieces(
     volume: &Volume,
     number: usize,
@@ -122,7 +125,7 @@ async fn pieces(
             return Err(FsError::Interrupted);
         }
         check_mounted(volume)?;
-        // Who finds no space waits for this before it believes that there is none.
+        // An allocation that finds no space waits for this batch before it fails.
         let Some(_apart) = volume.trimming.set_apart().await else { break };
         let apart = volume.rgrps.set_apart(number, rest.start, rest.end, min, APART_BLOCKS);
         if mutant!(TrimWithinReach) {

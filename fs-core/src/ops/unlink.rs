@@ -1,4 +1,4 @@
-//! Taking names away.
+//! Implements unlink and rmdir.
 
 use crate::blocks::Edit;
 use crate::dir;
@@ -14,10 +14,11 @@ use crate::stage::Stage;
 use crate::types::{FileKind, InodeNo, Ownership};
 use crate::volume::{Volume, one_link_less, touch};
 
-/// Removes the name of anything but a directory. The inode is freed when it has no name and no user any more.
+/// Removes the directory entry of anything but a directory. The inode is freed once it has no links and no node uses
+/// it.
 ///
 /// # Errors
-/// `NotFound`, `IsDirectory`, `NotPermitted`, `ReadOnly`; errors of reading and of the journal.
+/// `NotFound`, `IsDirectory`, `NotPermitted`, `ReadOnly`; read and journal errors.
 pub async fn unlink(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(), FsError> {
     remove(volume, parent, name, false).await
 }
@@ -25,7 +26,7 @@ pub async fn unlink(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(),
 /// Removes an empty directory.
 ///
 /// # Errors
-/// `NotFound`, `NotDirectory`, `NotEmpty`, `NotPermitted`, `ReadOnly`; errors of reading and of the journal.
+/// `NotFound`, `NotDirectory`, `NotEmpty`, `NotPermitted`, `ReadOnly`; read and journal errors.
 pub async fn rmdir(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(), FsError> {
     match name {
         b"." => Err(FsError::Invalid("cannot remove \".\"")),
@@ -43,7 +44,7 @@ async fn remove(volume: &Volume, parent: InodeNo, name: &[u8], directory: bool) 
     Ok(())
 }
 
-/// False: the name has to be checked before this can be done.
+/// Makes one attempt. Returns false if the entry must first be verified with [`Below::check`].
 async fn attempt(
     volume: &Volume,
     parent: InodeNo,
@@ -84,10 +85,10 @@ async fn attempt(
     Ok(true)
 }
 
-/// One name less in the staged transaction; a directory has lost its only one. Returns whether none is left.
+/// Stages the loss of one link; a directory loses all. Returns whether the inode is unlinked afterwards.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn drop_link(stage: &mut Stage<'_>, inode: &mut Dinode) -> Result<bool, FsError> {
     stage.set_owner(inode.ino);
     if inode.kind == FileKind::Directory {

@@ -1,7 +1,7 @@
-//! Extended attributes: reading, listing, setting, removing.
+//! Reads, lists, sets and removes extended attributes.
 //!
-//! Who may use which namespace is checked by the kernel before it asks (xattr(7)); here is what depends on the volume
-//! and the inode.
+//! The kernel has already checked the caller's access to the namespace (xattr(7)). This file checks the rules that
+//! depend on the volume and the inode.
 
 use crate::acl;
 use crate::blocks::Edit;
@@ -17,12 +17,12 @@ use crate::types::{Caller, FileKind, InodeNo, SetXattr, XattrMode};
 use crate::volume::Volume;
 use crate::xattr::{self, Name, change};
 
-/// Of `system.`, access control lists are all there is, and only where they count.
+/// Whether `text` names an ACL and ACLs are enabled. The `system.` namespace supports nothing else.
 fn is_list(volume: &Volume, text: &[u8]) -> bool {
     volume.options.acl && (text == acl::ACCESS || text == acl::DEFAULT)
 }
 
-/// Takes a full name apart.
+/// Splits a full attribute name into namespace and suffix, and validates both.
 fn resolve<'a>(volume: &Volume, name: &'a [u8]) -> Result<Name<'a>, FsError> {
     let (namespace, text) = Namespace::split(name).ok_or(FsError::Unsupported("this extended attribute namespace"))?;
     match namespace {
@@ -39,8 +39,8 @@ fn resolve<'a>(volume: &Volume, name: &'a [u8]) -> Result<Name<'a>, FsError> {
     }
 }
 
-/// The inode may have attributes of the namespace: `user.` on files and directories, where permissions mean something
-/// (xattr(7)), lists on everything but symbolic links.
+/// Checks that the inode may have attributes of the namespace: `user.` only on files and directories, whose permissions
+/// control access to them (xattr(7)), and ACLs on everything but symbolic links.
 ///
 /// # Errors
 /// `NotPermitted`, `Unsupported`.
@@ -55,10 +55,10 @@ fn check_kind(dinode: &Dinode, namespace: Namespace) -> Result<(), FsError> {
     }
 }
 
-/// The value of an attribute. No disk is read where the inode has none at all.
+/// The value of an attribute. For an inode without attributes, this reads no block but the dinode.
 ///
 /// # Errors
-/// `NoAttribute`, `Unsupported`, `Invalid`, `OutOfRange`; errors of reading.
+/// `NoAttribute`, `Unsupported`, `Invalid`, `OutOfRange`; read errors.
 pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<u8>, FsError> {
     let name = resolve(volume, name)?;
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
@@ -74,10 +74,10 @@ pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<
     xattr::value(&volume.blocks(dinode.ino), &found).await
 }
 
-/// All names, each ended by a zero. Those of `trusted.` are shown to root only (xattr(7)).
+/// All attribute names, each terminated by a NUL. Only root sees those in `trusted.` (xattr(7)).
 ///
 /// # Errors
-/// Errors of reading.
+/// Read errors.
 pub async fn listxattr(volume: &Volume, ino: InodeNo, caller: Caller) -> Result<Vec<u8>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     let mut names = Vec::new();
@@ -97,14 +97,14 @@ pub async fn listxattr(volume: &Volume, ino: InodeNo, caller: Caller) -> Result<
     Ok(names)
 }
 
-/// Sets an attribute: afterwards it has the new value, and after a crash the new or the old one. An access list changes
-/// the permission bits with it.
+/// Sets an attribute atomically: after a crash it has the old or the new value. Setting the access ACL also changes the
+/// permission bits.
 ///
 /// # Errors
-/// `Exists` and `NoAttribute` as `how` asks for; `ListTooLong` for a value of more than 64 KiB or a list with too many
-/// entries, `OutOfRange` for one that the volume's block size does not allow; `Denied` for a default list of anything but
-/// a directory; `Invalid`, `Unsupported`, `NotPermitted`, `ReadOnly`, `NoSpace`,
-/// `QuotaExceeded`; errors of reading and of the journal.
+/// `Exists` and `NoAttribute` according to `how`; `ListTooLong` for a value of more than 64 KiB or an ACL with too many
+/// entries; `OutOfRange` for a value that the volume's block size does not allow; `Denied` for a default ACL on
+/// anything but a directory; `Invalid`, `Unsupported`, `NotPermitted`, `ReadOnly`, `NoSpace`, `QuotaExceeded`; read and
+/// journal errors.
 pub async fn setxattr(
     volume: &Volume,
     ino: InodeNo,
@@ -146,8 +146,8 @@ pub async fn setxattr(
 /// Removes an attribute.
 ///
 /// # Errors
-/// `NoAttribute`, except for lists, which nobody has to have; `Invalid`, `Unsupported`, `OutOfRange`, `NotPermitted`,
-/// `ReadOnly`; errors of reading and of the journal.
+/// `NoAttribute`, except for a missing ACL; `Invalid`, `Unsupported`, `OutOfRange`, `NotPermitted`, `ReadOnly`; read
+/// and journal errors.
 pub async fn removexattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<(), FsError> {
     volume.check_writable()?;
     let name = resolve(volume, name)?;

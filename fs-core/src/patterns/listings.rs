@@ -1,5 +1,5 @@
-//! The inodes that listings have returned. Programs visit them in any order, so they are grouped by their place on the
-//! disk: the first one that needs a read brings its neighbours along.
+//! Remembers the inodes that readdir has returned, to detect scans of them. Programs visit them in any order, so they
+//! are grouped by disk address: the read of one inode prefetches those near it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,19 +7,19 @@ use std::time::Duration;
 use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
 
-/// The blocks of a neighbourhood.
+/// The number of contiguous block addresses that form a neighbourhood.
 const SPAN: u64 = u128::BITS as u64;
 const NEIGHBOURHOODS_MAX: usize = 16_384;
-/// The subdirectories that are remembered, and those that are prefetched and not yet listed.
+/// The limits on remembered subdirectories, and on those that are prefetched and not yet listed.
 const SUBDIRECTORIES_MAX: usize = 1024;
 const LEAD_MAX: usize = 16;
-/// A tree scan shows in this many descents into listed subdirectories.
+/// This many descents into listed subdirectories indicate a tree scan.
 const DESCENTS_MIN: u32 = 3;
-/// A scan that changes its files shows in this many changes.
+/// This many changes in a streak indicate a scan that changes its files.
 const CHANGES_MIN: u64 = 4;
 const STREAK_GAP_MAX: Duration = Duration::from_millis(100);
 
-/// A set of inodes that forgets neighbourhoods at random once it is full.
+/// A set of inodes, grouped into neighbourhoods by address. Once it is full, it evicts neighbourhoods at random.
 pub(crate) struct Neighbourhoods(BoundedMap<u64, u128>);
 
 impl Default for Neighbourhoods {
@@ -41,13 +41,14 @@ impl Neighbourhoods {
         self.0.get(ino.get() / SPAN).is_some_and(|bits| bits >> (ino.get() % SPAN) & 1 != 0)
     }
 
-    /// An inode of each of the `count` neighbourhoods behind that of `ino`, as far as the set has them.
+    /// One inode from each of the `count` neighbourhoods after that of `ino`, as far as they are in the set.
     pub(crate) fn following(&self, ino: InodeNo, count: u64) -> impl Iterator<Item = InodeNo> {
         let keys = (1..=count).map(move |step| ino.get() / SPAN + step);
         keys.filter_map(|key| InodeNo::new(key * SPAN + u64::from(self.0.get(key)?.trailing_zeros())))
     }
 
-    /// Removes `ino` and its neighbours, if the set has `ino`. A listing thus prefetches no inode twice.
+    /// Removes and returns the neighbourhood of `ino`, if the set contains `ino`. A readdir thus prefetches no inode
+    /// twice.
     pub(crate) fn take_around(&mut self, ino: InodeNo) -> Vec<InodeNo> {
         let key = ino.get() / SPAN;
         let Some(bits) = self.contains(ino).then(|| self.0.remove(key)).flatten() else { return Vec::new() };
@@ -63,7 +64,7 @@ pub(crate) struct Streak {
 }
 
 impl Streak {
-    /// Records an event, and returns the number of those before it.
+    /// Records an event, and returns the number of earlier events in the streak.
     pub(crate) fn extend(&mut self, now: Duration) -> u64 {
         let before = if now.saturating_sub(self.last) < STREAK_GAP_MAX { self.count } else { 0 };
         *self = Self { count: before + 1, last: now };
@@ -76,14 +77,14 @@ pub(crate) struct Listings {
     /// Listed inodes whose dinodes, and listed files whose data, have not been prefetched.
     pub(crate) inodes: Neighbourhoods,
     pub(crate) files: Neighbourhoods,
-    /// Listed inodes whose glocks have not been upgraded ahead.
+    /// Listed inodes whose glocks lock prefetch has not converted to exclusive.
     pub(crate) upgrades: Neighbourhoods,
     /// The lookups that have found one of `inodes`, and the changes that have found one of `upgrades`.
     pub(crate) lookups: Streak,
     changes: Streak,
-    /// The directory and the cookies that were last listed ahead of a program.
+    /// The directory and the range of cookies whose entries were last prefetched.
     pub(crate) ahead: Option<(InodeNo, std::ops::Range<u64>)>,
-    /// In the order of a depth-first scan.
+    /// Listed subdirectories, in the order of a depth-first scan.
     subdirectories: VecDeque<InodeNo>,
     prefetched: VecDeque<InodeNo>,
     descents: u32,
@@ -113,7 +114,7 @@ impl Listings {
         if self.descents < DESCENTS_MIN {
             return Vec::new();
         }
-        // The scan may skip some, or return to them much later, so each listing prefetches at least one.
+        // The scan may skip some directories, or return to them much later, so each readdir prefetches at least one.
         let count = LEAD_MAX.saturating_sub(self.prefetched.len()).max(children.len()).clamp(1, LEAD_MAX);
         let next: Vec<_> = self.subdirectories.drain(..count.min(self.subdirectories.len())).collect();
         next.iter().for_each(|ino| self.prefetched.push_front(*ino));

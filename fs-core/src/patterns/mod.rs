@@ -1,4 +1,5 @@
-//! Recognises the access patterns that [prefetching](crate::prefetch) serves. It does no I/O, and its state is only a hint.
+//! Recognises the access patterns that [prefetching](crate::prefetch) serves. It does no I/O, and its state is only a
+//! hint.
 
 pub(crate) mod listings;
 pub(crate) mod streams;
@@ -21,7 +22,7 @@ pub(crate) struct Patterns {
 }
 
 impl Patterns {
-    /// Drops the job if too many wait.
+    /// Queues a job for the background task, or drops it if the queue is full.
     pub(crate) fn submit(&self, job: Job) {
         if let Some(jobs) = self.jobs.get() {
             jobs.try_send(job).ok();
@@ -31,7 +32,7 @@ impl Patterns {
 
 /// A prefetch for the background task.
 pub(crate) enum Job {
-    /// Void unless the node has kept the inode's glock since `grant`.
+    /// Prefetches blocks of an inode. It is skipped unless the node has kept the inode's glock since `grant`.
     Read { ino: InodeNo, grant: Age, target: Target },
     /// Converts shared glocks to exclusive ones.
     Upgrade(Vec<InodeNo>),

@@ -1,4 +1,5 @@
-//! Sequential reads. A stream is known by its file and position, so a file can have several.
+//! Detects sequential reads and sizes their readahead. A stream is identified by its file and position, so a file can
+//! have several.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,7 +8,8 @@ use crate::types::InodeNo;
 
 /// The positions that are remembered, separately for streams and for reads that may begin one.
 const STREAMS_MAX: usize = 64;
-/// The reads in a row that make a stream. Databases often read a header and then its record.
+/// The number of consecutive reads that make a stream. Two are too few: databases often read a header and then its
+/// record.
 const READS_MIN: u32 = 3;
 const STEP_MIN_BYTES: u64 = 32 << 10;
 const STEP_MAX_BYTES: u64 = 1 << 20;
@@ -18,14 +20,15 @@ struct Stream {
     ino: InodeNo,
     /// The end of the last read.
     position: u64,
-    /// The reads in a row. The count ends with the first readahead.
+    /// The number of consecutive reads, up to `READS_MIN`.
     reads: u32,
     /// The end of the readahead, and the size of its last step.
     ahead: u64,
     step: u64,
 }
 
-/// Both queues have the latest first. Random reads pass only through `candidates`, and so displace no stream.
+/// The recent streams. Both queues have the latest first. Random reads pass only through `candidates`, and so displace
+/// no stream.
 #[derive(Default)]
 pub(crate) struct Streams {
     active: VecDeque<Stream>,

@@ -1,7 +1,7 @@
-//! The resource groups that a volume has: its index, which grows with it.
+//! Reads the resource group index (rindex), and rereads it when a peer has grown the volume.
 //!
-//! Whoever adds groups has the index for itself, and puts it in its place before others get it. So a node whose lock of it is still the
-//! one under which it was read knows all groups that anything on the disk can point to.
+//! A node that adds groups holds the index's glock exclusively, and writes the index back before it demotes. A node
+//! that has kept that glock since it read the index therefore knows every group that a block on the disk can point to.
 
 use zerocopy::FromBytes;
 
@@ -18,13 +18,13 @@ use crate::inode::tree;
 use crate::types::BlockAddr;
 use crate::volume::Volume;
 
-/// Blocks of the smallest resource group: a header, and four that it describes.
+/// The size of the smallest resource group: a header and four data blocks.
 const RGRP_BLOCKS_MIN: u64 = 5;
 
-/// Makes sure that this node knows all groups, also those that another one has added.
+/// Makes sure that this node knows all groups, including those that a peer has added.
 ///
 /// # Errors
-/// `Withdrawn` where the volume has become larger than this machine's device; `Corrupt`; errors of reading.
+/// `Withdrawn` if the volume has become larger than this host's device; `Corrupt`; read errors.
 pub(crate) async fn look(volume: &Volume) -> Result<(), FsError> {
     let lock = Name::inode(volume.rindex);
     let known = *volume.groups_known.lock();
@@ -35,10 +35,10 @@ pub(crate) async fn look(volume: &Volume) -> Result<(), FsError> {
     Box::pin(look_locked(volume)).await.map(drop)
 }
 
-/// The same, with the lock of the index in hand. Returns the index.
+/// As `refresh`, for a caller that holds the index's glock. Returns the dinode of the index.
 ///
 /// # Errors
-/// As [`look`].
+/// As `refresh`.
 pub(crate) async fn look_locked(volume: &Volume) -> Result<Dinode, FsError> {
     let blocks = volume.blocks(volume.rindex);
     let rindex = read_dinode(&blocks, volume.rindex).await?;
@@ -47,7 +47,7 @@ pub(crate) async fn look_locked(volume: &Volume) -> Result<Dinode, FsError> {
             Err(error) if error.is_unreadable() => return Err(error),
             places => places,
         };
-        // Some of what the disk says is out of reach here: it could not be told from damage.
+        // Without the new groups, this node could not distinguish pointers into them from corruption.
         volume.rgrps.add(places.inspect_err(|error| volume.disk.health.withdraw(error))?);
     }
     *volume.groups_known.lock() = Some(volume.glocks.since(Name::inode(volume.rindex)));
@@ -71,8 +71,8 @@ pub(crate) async fn prefetch(cache: &Cache, rindex: &Dinode) -> Result<(), FsErr
     Ok(())
 }
 
-/// The resource groups, in order. Read piece by piece up to the first entry that is wrong, so memory goes only to groups
-/// for which there is room on the device.
+/// Reads the locations of the resource groups, in order. It goes block by block and stops at the first invalid entry,
+/// so it allocates memory only for groups that fit on the device.
 pub(crate) async fn read(blocks: &impl Blocks, rindex: &Dinode, disk: &Disk) -> Result<Vec<RgrpPlace>, FsError> {
     let at = rindex.ino.addr();
     let entry_bytes = RINDEX_ENTRY_BYTES as u64;
@@ -113,7 +113,8 @@ pub(crate) async fn read(blocks: &impl Blocks, rindex: &Dinode, disk: &Disk) -> 
     Ok(places)
 }
 
-/// Adds the groups of some entries of the rindex at `at`, which have to follow those that are known.
+/// Appends the groups in `entries`, a part of the rindex whose dinode is at `at`. They must follow those in
+/// `locations`.
 fn add_places(at: BlockAddr, entries: &[u8], disk: &Disk, places: &mut Vec<RgrpPlace>) -> Result<(), FsError> {
     for entry in entries.chunks_exact(RINDEX_ENTRY_BYTES) {
         let raw = RawRindexEntry::ref_from_bytes(entry).map_err(|_| CorruptKind::ShortBlock.at(at))?;

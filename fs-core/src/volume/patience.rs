@@ -1,16 +1,16 @@
-//! How long ENOSPC retries wait for other nodes.
+//! Adapts how long ENOSPC retries wait for peers to free space.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How long an operation gives other nodes time at most, in milliseconds. Less where that was in vain lately: else each failure on a full volume
-/// would take as long.
+/// The longest time, in milliseconds, that an operation waits for peers to free space. Each futile wait halves it, or
+/// every failure on a full volume would take the maximum.
 #[derive(Debug)]
 pub struct Patience(pub(crate) AtomicU64);
 
 impl Patience {
     const MAX_MS: u64 = 500;
 
-    /// Some time has gone by.
+    /// Doubles the timeout, up to its maximum. The background task calls it once per commit interval.
     pub fn recover(&self) {
         self.0.store((self.0.load(Ordering::Relaxed) * 2).clamp(1, Self::MAX_MS), Ordering::Relaxed);
     }

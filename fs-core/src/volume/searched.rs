@@ -1,4 +1,4 @@
-//! The state of the scan for unlinked inodes, and the journals that it closes.
+//! Holds the state of the scan for orphans, and clears the flags of the journals that called for it.
 
 use block::device::{Durability, IoBuf};
 
@@ -14,9 +14,10 @@ use crate::volume::Volume;
 pub(crate) struct LogEnd {
     pub(crate) position: u32,
     pub(crate) sequence: u64,
-    /// Recovery has closed the journal, or a kernel that does not look for inodes without names, and nobody has used it since.
+    /// The journal may have left orphans: its last header was written by recovery, or by kernel GFS2, which does not
+    /// scan for them.
     pub(crate) leaves_orphans: bool,
-    /// Another node writes it, or is dead and being recovered.
+    /// A peer is writing the journal, or has failed and is being recovered.
     pub(crate) in_use: bool,
 }
 
@@ -28,9 +29,9 @@ impl LogEnd {
     }
 }
 
-/// What remains to be said once the volume has been searched for inodes without names.
+/// A pending scan of the volume for orphans.
 pub struct Searched {
-    /// Journals of other nodes that recovery has closed.
+    /// The journals of other nodes whose last headers call for the scan.
     pub(crate) others: Vec<(JournalMap, LogEnd)>,
     /// The resource group at which an interrupted scan resumes.
     pub(crate) next_group: usize,
@@ -43,23 +44,24 @@ impl Searched {
         other.others.iter().all(|(journal, end)| is_known(journal.jid(), end))
     }
 
-    /// Closes these journals like a node that unmounts: as long as the last header says that recovery has closed them,
-    /// every mount searches again. Whatever the search has freed is durable before.
+    /// Ends the scan: makes its deallocations durable, and then writes a clean header to each journal, as an unmount
+    /// does. As long as a journal's last header is that of a recovery, every mount scans again.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn settle(self, volume: &Volume) -> Result<(), FsError> {
         volume.journal.sync().await?;
         if volume.refs.has_unlinked() || volume.rgrps.orphans.has_own() {
-            // This node may die before it writes anything else.
+            // Records the remaining orphans in this node's journal first, since it may fail before it writes anything
+            // else.
             volume.journal.tell_of_orphans().await?;
         }
         volume.journal.write_clean_header();
         for (journal, end) in self.others {
-            // Another node may have taken it since.
+            // A peer may have taken the journal meanwhile.
             let name = Name::journal(journal.jid());
             let Some(lock) = volume.glocks.lock_at_once(name, Mode::Exclusive).await? else {
-                // A read-only node leaves the header as it is for as long as it stays.
+                // A read-only node leaves the header unchanged for as long as it is mounted.
                 volume.refs.note_scanned(journal.jid(), end.sequence);
                 continue;
             };

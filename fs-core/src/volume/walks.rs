@@ -7,28 +7,29 @@ use parking_lot::Mutex;
 use crate::glock::service::Mode;
 use crate::types::InodeNo;
 
-/// Walks through directories that are followed at the same time.
+/// The number of walks that are tracked at once.
 const WALKS_MAX: usize = 16;
-/// With this many other expectations in its directory, a match is a coincidence of random access.
+/// With this many other unmet predictions in its directory, a match is a coincidence of random access.
 const UNMET_MAX: usize = 3;
 
-/// Walks: programs that look at one name of a directory after the other, in the order in which they are listed, and perhaps change each.
+/// The tracked walks. A walk is a program that looks up the entries of a directory in readdir order, and perhaps
+/// changes each inode.
 #[derive(Debug, Default)]
 pub struct Walks(Mutex<VecDeque<Walk>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Walk {
     pub(crate) dir: InodeNo,
-    /// What was looked at last, as far as it is known.
+    /// The inode that it is last known to have looked up.
     pub(crate) at: InodeNo,
-    /// What will be looked at next.
+    /// The inode that it is predicted to look up next.
     pub(crate) next: InodeNo,
-    /// The lock that it will need.
+    /// The glock mode that it will need.
     pub(crate) mode: Mode,
 }
 
 impl Walks {
-    /// The one of which it was to be expected that it looks at `ino` now.
+    /// The walk that was predicted to look up `ino` in `dir`.
     pub(crate) fn to(&self, dir: InodeNo, ino: InodeNo) -> Option<Walk> {
         let mut walks = self.0.lock();
         let found = walks.iter().find(|walk| (walk.dir, walk.next) == (dir, ino)).copied()?;
@@ -36,12 +37,12 @@ impl Walks {
         if others.len() < UNMET_MAX {
             return Some(found);
         }
-        // A real walk outlasts the unmet expectations.
+        // Drops this prediction and the oldest unmet one. A real walk outlasts the unmet predictions.
         walks.retain(|walk| *walk != found && Some(walk) != others.last());
         None
     }
 
-    /// A walk comes to its next step.
+    /// Replaces the state `before` of a walk with `now`, or starts a walk.
     pub(crate) fn go_on(&self, before: Option<Walk>, now: Walk) {
         let mut walks = self.0.lock();
         walks.retain(|walk| Some(*walk) != before);
@@ -49,7 +50,8 @@ impl Walks {
         walks.push_front(now);
     }
 
-    /// `ino` is about to be changed, and this node has not the lock for that.
+    /// Records that `ino` is about to be changed and this node lacks its exclusive glock. A walk at `ino` then
+    /// prefetches exclusive glocks.
     pub fn change(&self, ino: InodeNo) {
         self.0.lock().iter_mut().filter(|walk| walk.at == ino).for_each(|walk| walk.mode = Mode::Exclusive);
     }

@@ -10,8 +10,8 @@ use crate::quota::{Record, certificate, directory};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
-/// Voids all tags and counts; [`finish_walks`] then counts each tree. No other node has the volume mounted, and the change
-/// files are folded.
+/// Voids all tags and counts; [`finish_walks`] then counts each tree. No other node has the volume mounted, and the
+/// change files are folded.
 pub(crate) async fn begin_recount(volume: &Volume) -> Result<(), FsError> {
     let entries = directory::entries(volume, 0, usize::MAX).await?;
     let count = u32::try_from(entries.iter().filter(|(_, entry)| entry.top != 0).count()).unwrap_or(u32::MAX);
@@ -64,7 +64,8 @@ async fn finish_walk(volume: &Volume, id: u32, entry: &Entry) -> Result<(), FsEr
     retry(volume, || directory::end(volume, id, top)).await
 }
 
-/// Keeps older releases out exactly while a quota exists.
+/// Sets the format version of the cluster area, so that older releases are refused exactly while a directory quota
+/// exists.
 pub(crate) async fn correct_format(volume: &Volume) -> Result<(), FsError> {
     let is_due = &volume.quotas.directories.is_format_due;
     if !is_due.load(Ordering::Acquire) {

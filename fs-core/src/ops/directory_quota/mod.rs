@@ -1,7 +1,9 @@
 //! Sets and removes directory quotas. [`crate::quota::directory`] keeps their accounts.
 //!
-//! Lock order: the quota's [walk lock](walk_lock), the freeze barrier, [`FORMAT`], rename, inodes, the quota file. The tag
-//! of a top directory changes only under the rename glock. A record whose top directory lacks that tag is left over
+//! A quota is set on a *top* directory. Each dinode below it has a *tag* that selects the quota's account.
+//!
+//! Lock order: the quota's [walk lock](walk_lock), the freeze barrier, [`FORMAT`], rename, inodes, the quota file. The
+//! tag of a top directory changes only under the rename glock. A record whose top directory lacks that tag is left over
 //! from a crash.
 
 pub(crate) mod maintenance;
@@ -76,7 +78,7 @@ async fn tag_top(volume: &Volume, top: InodeNo, tag: Tag) -> Result<(), FsError>
 }
 
 /// Creates or changes the quota of the referenced directory `top`; a limit of zero removes it. Returns when the tree is
-/// counted. After an error the background task finishes what has begun.
+/// counted. After an error the background task finishes the count or the removal.
 pub(crate) async fn set(volume: &Volume, top: InodeNo, change: &SetQuota) -> Result<(), FsError> {
     volume.check_writable()?;
     if change.limit_blocks.max(change.warn_blocks) > Some(UNLIMITED) {
@@ -96,7 +98,7 @@ pub(crate) async fn set(volume: &Volume, top: InodeNo, change: &SetQuota) -> Res
         _ => update(volume, tag.id.get(), &|record, _| set_limits(record, change)).await?,
     }
     drop(passage);
-    // The walk can take long, and goes on after a crash only if the record is durable.
+    // The walk can take long, and resumes after a crash only if the record is durable.
     volume.journal.sync().await?;
     let is_refused = finish(volume, top).await?.is_some() && !tag.is_top();
     if is_refused {
@@ -156,7 +158,7 @@ async fn create(volume: &Volume, top: InodeNo, change: &SetQuota) -> Result<(), 
     walk::lock_and_tag(volume, top, Tag { serial: header.serial, id: id.into(), flags: Tag::TOP.into() }).await
 }
 
-/// The caller holds the rename glock.
+/// Whether a descendant of `dir` has a quota. The caller holds the rename glock.
 async fn has_quota_below(volume: &Volume, dir: InodeNo) -> Result<bool, FsError> {
     for (_, entry) in directory::entries(volume, 0, usize::MAX).await? {
         let Some((top, _held)) = open_top(volume, &entry).await? else { continue };

@@ -11,7 +11,7 @@ use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 
 const BATCH: usize = 1024;
-/// The names that a report remembers: twice the number of possible quotas.
+/// The most directory names that a report caches: twice the number of possible quotas.
 const NAMES_MAX: usize = 1 << 17;
 
 /// A directory quota.
@@ -70,7 +70,7 @@ pub(crate) async fn next(volume: &Volume, mut from: u32) -> Result<Option<(Direc
     Ok(None)
 }
 
-/// The name of a subdirectory of `parent`, which is locked. One listing serves all quotas below `parent`.
+/// The name of a subdirectory of `parent`, which is locked. One readdir serves all quotas below `parent`.
 async fn name_of(volume: &Volume, parent: &Dinode, child: InodeNo) -> Result<Vec<u8>, FsError> {
     let (names, blocks) = (&volume.quotas.directories.names, volume.blocks(parent.ino));
     let remembered = names.lock().get(&child).cloned();
