@@ -1,40 +1,40 @@
-//! Access control lists (POSIX 1003.1e draft 17), in the form in which Linux passes them and GFS2 stores them: a version
-//! and entries of 8 bytes, little-endian. No I/O.
+//! Parses and computes POSIX ACLs (1003.1e draft 17), without I/O. Linux passes them and GFS2 stores them as a version
+//! followed by entries of 8 bytes, little-endian.
 //!
-//! The nine permission bits of an inode and its access list say the same: owner, mask (or owning group, where there is no
-//! mask), others. A list that says no more than nine bits can is not stored.
+//! The nine permission bits of an inode mirror three entries of its access ACL: owner, mask (or owning group if there
+//! is no mask) and other. An ACL that the nine bits express completely is not stored.
 
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 
-/// Name of the list that governs access, behind `system.`.
+/// Attribute name of the access ACL, without the prefix `system.`.
 pub const ACCESS: &[u8] = b"posix_acl_access";
-/// Name of the list that new entries of a directory inherit, behind `system.`.
+/// Attribute name of the default ACL, which new inodes in a directory inherit, without the prefix `system.`.
 pub const DEFAULT: &[u8] = b"posix_acl_default";
 
-/// The only version of the form.
+/// The only version of the encoding.
 const VERSION: u32 = 2;
 /// Size of the version, in bytes.
 const HEADER_BYTES: usize = 4;
-/// What stands for an id in entries that have none.
+/// The ID field of entries that have no ID.
 const NO_ID: u32 = u32::MAX;
 /// Read, write, execute.
 const ALL: u16 = 7;
 
-/// Whom an entry is about.
+/// The user or group to which an ACL entry applies: its tag and qualifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// The file's owner.
     Owner,
-    /// The user of this number.
+    /// The user with this UID.
     User(u32),
     /// The file's group.
     OwningGroup,
-    /// The group of this number.
+    /// The group with this GID.
     Group(u32),
     /// The limit for named users, named groups and the file's group.
     Mask,
-    /// Everybody else.
+    /// All other users.
     Other,
 }
 
@@ -62,7 +62,8 @@ impl Subject {
         }
     }
 
-    /// Entries stand in this order, as Linux asks for it; those of users, and of groups, in any order among themselves.
+    /// The order of entries that Linux requires. Named users may be in any order among themselves, and so may named
+    /// groups.
     const fn rank(self) -> u8 {
         match self {
             Self::Owner => 0,
@@ -75,7 +76,7 @@ impl Subject {
     }
 }
 
-/// One line of a list.
+/// One entry of an ACL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Entry {
     subject: Subject,
@@ -83,23 +84,23 @@ struct Entry {
     permissions: u16,
 }
 
-/// A list that passed every check.
+/// A validated ACL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acl {
     entries: Vec<Entry>,
 }
 
-/// Entries of a list at most: what the kernel's driver accepts.
+/// The largest number of entries in an ACL, as in kernel GFS2.
 #[must_use]
 pub const fn entries_max(size: BlockSize) -> usize {
     (300 << size.shift()) >> BlockSize::MAX.shift()
 }
 
 impl Acl {
-    /// Reads the form; `None` for one without entries, which stands for no list.
+    /// Decodes an ACL. Returns `None` if it has no entries, which means that there is no ACL.
     ///
     /// # Errors
-    /// `Unsupported` for another version, `Invalid` for anything else that is wrong.
+    /// `Unsupported` for another version, `Invalid` for any other defect.
     pub fn parse(bytes: &[u8]) -> Result<Option<Self>, FsError> {
         const WRONG: FsError = FsError::Invalid("malformed ACL");
         if bytes.is_empty() {
@@ -126,7 +127,8 @@ impl Acl {
         (permissions <= ALL).then_some(Entry { subject, permissions })
     }
 
-    /// One entry each for owner, owning group and others; a mask, at most one, and one if anybody is named; in order.
+    /// Requires sorted entries, exactly one each for owner, owning group and other, and at most one mask. The mask is
+    /// mandatory if there is a named user or group.
     fn is_valid(&self) -> bool {
         let count = |rank: u8| self.entries.iter().filter(|entry| entry.subject.rank() == rank).count();
         let named = count(1) + count(3) > 0;
@@ -135,7 +137,7 @@ impl Acl {
         single && masks <= 1 && (masks == 1 || !named) && self.entries.is_sorted_by_key(|entry| entry.subject.rank())
     }
 
-    /// Writes the form.
+    /// Encodes the ACL.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
@@ -148,13 +150,13 @@ impl Acl {
         bytes
     }
 
-    /// How many entries it has.
+    /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// It has none; never true.
+    /// Always false, because a valid ACL has at least three entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -169,14 +171,14 @@ impl Acl {
         if self.permissions(Subject::Mask).is_some() { Subject::Mask } else { Subject::OwningGroup }
     }
 
-    /// The nine permission bits that go with the list.
+    /// The nine permission bits that correspond to the ACL.
     #[must_use]
     pub fn mode(&self) -> u32 {
         let bits = |subject| self.permissions(subject).unwrap_or(0);
         bits(Subject::Owner) << 6 | bits(self.group_class()) << 3 | bits(Subject::Other)
     }
 
-    /// The nine bits say everything.
+    /// Whether the nine permission bits express the whole ACL.
     #[must_use]
     pub fn is_mode(&self) -> bool {
         self.entries.len() == 3
@@ -196,14 +198,14 @@ impl Acl {
         }
     }
 
-    /// Follows a change of the nine permission bits (acl(5), "Correspondence between ACL entries and file permission
-    /// bits").
+    /// Updates the ACL after a change of the nine permission bits (acl(5), "Correspondence between ACL entries and file
+    /// permission bits").
     pub fn set_mode(&mut self, mode: u32) {
         self.limit(mode, false);
     }
 
-    /// What a new inode gets whose directory has this default list and that is made with `mode`: its access list, whose
-    /// [`Acl::mode`] are the permission bits (acl(5), "Object creation and default ACLs").
+    /// The access ACL of an inode that is created with `mode` in a directory with this default ACL. Its [`Acl::mode`]
+    /// gives the inode's permission bits (acl(5), "Object creation and default ACLs").
     #[must_use]
     pub fn inherited(&self, mode: u32) -> Self {
         let mut acl = self.clone();
@@ -255,7 +257,7 @@ mod tests {
             entries[index] = entry;
             wrong.push(entries);
         }
-        // Somebody is named, but there is no mask.
+        // Named entries without a mask.
         wrong.push(FULL.into_iter().filter(|entry| entry.0 != 16).collect());
         for entries in wrong {
             assert!(matches!(Acl::parse(&bytes(&entries)), Err(FsError::Invalid(_))), "{entries:?}");
@@ -278,7 +280,7 @@ mod tests {
         assert_eq!(full.mode(), 0o771);
         full.set_mode(0o604);
         assert_eq!(full.mode(), 0o604);
-        // The owning group keeps what it has, under the mask.
+        // The change applies to the mask; the owning group keeps its permissions.
         assert_eq!(full.permissions(Subject::OwningGroup), Some(5));
         assert_eq!(full.permissions(Subject::User(1000)), Some(6));
     }

@@ -1,27 +1,27 @@
-//! When reading changes the time of last access: what a mount asks for, which can change while it is mounted.
+//! Holds the atime policy of a mount, which a remount can change.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
 pub use crate::types::options::AtimePolicy;
 
-/// What reads of files, and of directories, do to their times of last access.
+/// The atime policies for files and for directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AccessTimes {
-    /// Of everything but directories.
+    /// The policy for all inodes except directories.
     pub files: AtimePolicy,
-    /// Of directories: as files, or never (`nodiratime`).
+    /// The policy for directories: that of files, or `Noatime` with `nodiratime`.
     pub directories: AtimePolicy,
 }
 
 impl AccessTimes {
-    /// `policy` for all that is read, directories left out if they shall be.
+    /// Uses `policy` for all inodes, except for directories if `nodiratime` is set.
     #[must_use]
     pub const fn new(policy: AtimePolicy, nodiratime: bool) -> Self {
         Self { files: policy, directories: if nodiratime { AtimePolicy::Noatime } else { policy } }
     }
 }
 
-/// The same, to be changed while others read it.
+/// The [`AccessTimes`] in effect, which can be changed while operations read them.
 #[derive(Debug)]
 pub struct Current {
     files: AtomicU8,
@@ -29,19 +29,19 @@ pub struct Current {
 }
 
 impl Current {
-    /// What holds at first.
+    /// Starts with `times`.
     #[must_use]
     pub const fn new(times: AccessTimes) -> Self {
         Self { files: AtomicU8::new(number(times.files)), directories: AtomicU8::new(number(times.directories)) }
     }
 
-    /// Holds for every read that begins later.
+    /// Changes the policies for every read that begins later.
     pub fn set(&self, times: AccessTimes) {
         self.files.store(number(times.files), Ordering::Relaxed);
         self.directories.store(number(times.directories), Ordering::Relaxed);
     }
 
-    /// What holds for an inode.
+    /// The policy in effect for an inode.
     #[must_use]
     pub fn policy(&self, is_directory: bool) -> AtimePolicy {
         let of = if is_directory { &self.directories } else { &self.files };

@@ -1,5 +1,5 @@
-//! Where blocks are read from and changed: the two traits that directories, pointer trees and allocation are written
-//! against. The block cache, a staged transaction, a bare device (for tools) and test doubles implement them.
+//! Defines the two traits through which directories, pointer trees and allocation read and change blocks. The block
+//! cache, a staged transaction, a bare device (for tools) and test doubles implement them.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::types::{BlockAddr, InodeNo, Timestamp};
 
-/// The content of a block at one moment. Later changes make a new one.
+/// An immutable snapshot of a block's content. A change creates a new image.
 pub type BlockImage = Arc<[u8]>;
 
-/// Reads blocks. What is read under a glock stays true while that is held.
+/// Reads blocks. A block that is read under its glock stays valid while the glock is held.
 pub trait Blocks: Sync {
     /// Block size of the volume.
     fn block_size(&self) -> BlockSize;
@@ -31,8 +31,8 @@ pub trait Blocks: Sync {
     fn data(&self, addr: BlockAddr) -> impl Future<Output = Result<BlockImage, FsError>> + Send;
 }
 
-/// Changes blocks. Nothing that is changed here can be seen by anybody else, or on disk, before the transaction is
-/// applied as a whole; when it is dropped instead, nothing has happened. So every step may fail.
+/// Changes blocks in a transaction. No change is visible to other operations or on disk until the transaction is
+/// applied as a whole, and a dropped transaction has no effect. Every step may therefore fail.
 pub trait Edit: Blocks + Send {
     /// The metadata block at `addr`, to be changed.
     ///
@@ -40,7 +40,7 @@ pub trait Edit: Blocks + Send {
     /// As [`Blocks::meta`].
     fn edit(&mut self, addr: BlockAddr, kind: BlockKind) -> impl Future<Output = Result<&mut [u8], FsError>> + Send;
 
-    /// A new metadata block at `addr`, which was allocated before: its header, and zeroes.
+    /// Initializes the newly allocated block at `addr` with a metadata header and zeroes.
     fn create(&mut self, addr: BlockAddr, kind: BlockKind) -> &mut [u8];
 
     /// Allocates a block for `owner` (state used), near `goal` if possible.
@@ -65,7 +65,7 @@ pub trait Edit: Blocks + Send {
     /// `Corrupt` for a block that no bitmap describes or that is not in use.
     fn free_meta(&mut self, addr: BlockAddr) -> impl Future<Output = Result<(), FsError>> + Send;
 
-    /// The time of this transaction.
+    /// The timestamp of this transaction.
     fn now(&self) -> Timestamp;
 }
 

@@ -1,16 +1,17 @@
-//! Blocks in memory.
+//! The block cache of a volume, with clock eviction.
 //!
 //! Invariants
-//! * An image never changes; a change replaces it. Whoever holds one sees the block as it was at that moment.
-//! * A pinned block is never evicted. Pins belong to those who know more than the disk does: a transaction, a block
-//!   that waits to be written in place, dirty file data, a loaded resource group.
-//! * What is evicted can be read from the disk again, byte for byte.
-//! * What was read from the disk enters only while it is sure to be the latest: either the reader holds the lock that
-//!   covers the block, or the block has not been in memory since the read began.
-//! * What is older than the lock that covers it counts as if it were not there ([`Since`]), unless it is pinned: a lock is
-//!   not given back before nothing is pinned that it covers.
-//! * The header that an evicted dinode leaves behind keeps the block's age, and goes when the block returns or is
-//!   dropped. It is therefore valid exactly if the block would be, had it stayed.
+//! * An image never changes; a change replaces it. Its holder therefore has a snapshot of the block.
+//! * A pinned block is never evicted. Pins protect state that the disk lacks: a transaction, a block that awaits its
+//!   write in place, dirty file data, a loaded resource group.
+//! * An evicted block can be reread from the disk, byte for byte.
+//! * A block that was read from the disk is inserted only if it is certain to be the latest version: either the reader
+//!   holds the glock that covers it, or the block has not been cached since the read began.
+//! * A block that was cached before the grant of its glock counts as absent ([`CacheView`]), unless it is pinned: a
+//!   glock is not demoted while a block that it covers is pinned. The *age* of a block is the grant sequence number at
+//!   which it was read or changed.
+//! * The header of an evicted dinode keeps the block's age, and is removed when the block is cached again or dropped.
+//!   It is therefore valid exactly if the block would be, had it stayed.
 
 mod prefetch;
 
@@ -30,14 +31,14 @@ use crate::format::dinode::{self, Dinode};
 use crate::format::meta::{self, BlockKind};
 use crate::types::{BlockAddr, InodeNo};
 
-/// Shards of the table, each with its lock.
+/// The number of shards, each of which has its own mutex.
 const SHARDS: usize = 16;
-/// What a dinode header, and the other records of its inode, take from the limit of the cache.
+/// The bytes that a dinode header and the other records of its inode take from the limit of the cache.
 const HEADER_COST_BYTES: usize = 1280;
-/// The entries that one insertion examines to make room for headers. Many may be pinned.
+/// The entries that one insertion examines to free memory for dinode headers. Many may be pinned.
 const HEADER_LOOKS_MAX: usize = 8;
 
-/// Block numbers are spread by a multiplication: they are no attacker's choice, and dense.
+/// Hashes block numbers with one multiplication. That suffices because they are dense and no attacker chooses them.
 #[derive(Default)]
 pub(crate) struct AddrHasher(u64);
 
@@ -59,7 +60,7 @@ pub(crate) type AddrMap<K, V> = HashMap<K, V, BuildHasherDefault<AddrHasher>>;
 
 struct Entry {
     image: BlockImage,
-    /// At least so new is the image.
+    /// The image is at least as new as this grant sequence number.
     age: Age,
     pins: u32,
     /// Used since the clock hand passed.
@@ -78,20 +79,20 @@ struct DinodeHeader {
     age: Age,
 }
 
-/// A block that is being read without its lock.
+/// A prefetch of a block that is in flight. The reader need not hold the block's glock.
 struct AheadRead {
     begun: Age,
-    /// It has been in memory meanwhile: then the disk may have changed since it was read.
+    /// The block was cached and dropped during the read, so the disk may have changed since.
     outdated: bool,
 }
 
 #[derive(Default)]
 struct Shard {
     entries: AddrMap<BlockAddr, Entry>,
-    /// Clock order; may name blocks that are gone.
+    /// The clock order. It may list blocks that have been dropped.
     clock: VecDeque<BlockAddr>,
     read_ahead: AddrMap<BlockAddr, AheadRead>,
-    /// Only of blocks that are not in `entries`.
+    /// Headers of evicted dinodes; none of these blocks is in `entries`.
     headers: BoundedMap<BlockAddr, DinodeHeader>,
 }
 
@@ -103,7 +104,7 @@ impl Shard {
         }
     }
 
-    /// Removes a block to make room, and keeps its header if it is a dinode.
+    /// Evicts a block, and keeps its header if it is a dinode.
     fn evict(&mut self, addr: BlockAddr) {
         if let Some(entry) = self.entries.get(&addr)
             && meta::header(&entry.image).is_some_and(|header| header.kind.get() == BlockKind::DINODE.0)
@@ -147,20 +148,20 @@ impl Cache {
         self
     }
 
-    /// What tells old blocks from new ones, for those who get locks.
+    /// The counter of grants, with which glocks tell stale blocks from valid ones.
     #[must_use]
     pub const fn ages(&self) -> &Arc<Ages> {
         &self.ages
     }
 
-    /// The cache as whoever holds a lock sees it that was granted at `since`.
+    /// The view for the holder of a glock that was granted at `since`.
     #[must_use]
     pub const fn since(&self, since: Age) -> Since<'_> {
         Since { cache: self, since, inode: None }
     }
 
     fn shard(&self, addr: BlockAddr) -> &Mutex<Shard> {
-        // Groups of 16 neighbours share a shard. The bitmaps of resource groups lie at equal distances, so the number is mixed.
+        // Each 16 adjacent blocks share a shard. The number is mixed because resource group bitmaps are evenly spaced.
         let mixed = (addr.0 >> 4).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let index = usize::try_from(mixed % SHARDS as u64).unwrap_or(0);
         &self.shards[index]
@@ -184,7 +185,7 @@ impl Cache {
         shard.entries.get(&addr).filter(|entry| entry.pins > 0).map(|entry| (Arc::clone(&entry.image), entry.pins))
     }
 
-    /// Pins a block that was just read; what is in memory by now counts more than what was read.
+    /// Inserts and pins a block that was just read. If the block has been cached meanwhile, pins that image instead.
     pub fn keep_pinned(&self, addr: BlockAddr, image: BlockImage) {
         let mut shard = self.shard(addr).lock();
         match shard.entries.get_mut(&addr) {
@@ -216,7 +217,7 @@ impl Cache {
         Some(Arc::clone(&entry.image))
     }
 
-    /// Takes one pin away.
+    /// Removes one pin.
     pub fn unpin(&self, addr: BlockAddr) {
         let mut shard = self.shard(addr).lock();
         if let Some(entry) = shard.entries.get_mut(&addr) {
@@ -231,7 +232,7 @@ impl Cache {
         entry.map(|entry| entry.pins += 1).is_some()
     }
 
-    /// Drops a block that was freed, if nobody has it pinned.
+    /// Drops a block that was freed, unless it is pinned.
     pub fn forget(&self, addr: BlockAddr) {
         let mut shard = self.shard(addr).lock();
         shard.headers.remove(addr);
@@ -265,7 +266,7 @@ impl Cache {
                 Some(_) => shard.evict(victim),
             }
         }
-        // Blocks that were dropped leave their names in the clock.
+        // Dropped blocks leave their addresses in the clock.
         if shard.clock.len() > shard.entries.len() * 2 + 64 {
             let Shard { entries, clock, .. } = shard;
             let mut seen = AddrMap::<BlockAddr, ()>::default();
@@ -298,7 +299,7 @@ impl Blocks for Cache {
     }
 }
 
-/// The cache as whoever holds a lock sees it: older blocks are not there.
+/// The cache as the holder of a glock sees it: unpinned blocks that were cached before the grant count as absent.
 #[derive(Clone, Copy)]
 pub struct Since<'a> {
     cache: &'a Cache,
@@ -345,7 +346,7 @@ impl Since<'_> {
         is_valid
     }
 
-    /// Keeps a block that was read from `begun` on, unless it is there already. Returns the one that is in the cache now.
+    /// Caches a block whose read began at `begun`, unless a valid image is cached already. Returns the cached image.
     fn keep(&self, addr: BlockAddr, image: BlockImage, begun: Age) -> BlockImage {
         let cache = self.cache;
         let mut shard = cache.shard(addr).lock();
@@ -414,7 +415,7 @@ mod tests {
         let (cache, addr) = (cache(), BlockAddr(1000));
         assert!(cache.since(Age::START).begin_read_ahead(addr));
         assert!(!cache.since(Age::START).begin_read_ahead(addr));
-        // Somebody else reads, changes and writes it, and it is evicted, before the first read returns.
+        // Another operation reads, changes and writes the block, and it is evicted, before the first read returns.
         cache.replace(addr, image(2), false);
         cache.forget(addr);
         cache.end_read_ahead(addr, Some(image(1)));
@@ -423,7 +424,7 @@ mod tests {
         cache.replace(addr, image(2), false);
         cache.end_read_ahead(addr, Some(image(1)));
         assert_eq!(cache.get(addr), Some(image(2)));
-        // Undisturbed, it stays.
+        // Without a concurrent change, the block is cached.
         assert!(cache.since(Age::START).begin_read_ahead(BlockAddr(7)));
         cache.end_read_ahead(BlockAddr(7), Some(image(3)));
         assert_eq!(cache.get(BlockAddr(7)), Some(image(3)));
@@ -435,13 +436,13 @@ mod tests {
         let before = cache.since(cache.ages().next());
         before.keep(addr, image(1), cache.ages().now());
         assert!(cache.since(Age::START).begin_read_ahead(BlockAddr(7)));
-        // Another node has the lock meanwhile.
+        // A peer holds the glock in between.
         let after = cache.since(cache.ages().next());
         cache.end_read_ahead(BlockAddr(7), Some(image(1)));
         assert_eq!((after.get(addr), after.get(BlockAddr(7))), (None, None));
         assert_eq!(after.keep(addr, image(2), cache.ages().now()), image(2));
         assert_eq!(after.get(addr), Some(image(2)));
-        // A change that waits to be written was made under the lock.
+        // A pinned change was made under the glock and stays valid.
         cache.replace(addr, image(3), true);
         assert_eq!(cache.since(cache.ages().next()).get(addr), Some(image(3)));
     }
@@ -483,7 +484,7 @@ mod tests {
     fn pinned_blocks_stay_and_others_make_room() {
         let cache = cache();
         cache.keep_pinned(BlockAddr(0), image(1));
-        // What is in memory counts more.
+        // The cached image takes precedence.
         cache.keep_pinned(BlockAddr(0), image(9));
         for addr in 1..10_000 {
             cache.since(Age::START).keep(BlockAddr(addr), image(0), Age::START);

@@ -1,8 +1,8 @@
-//! The credentials of the process behind an operation, beyond its user and primary group.
+//! Defines the permission checks that need more of the calling process's credentials than its user and primary group.
 
 use crate::types::{InodeNo, Ownership};
 
-/// Answers for the operation that is being polled. The glocks are held, so no method may wait for the volume.
+/// Checks permissions for the operation that is being polled. That holds glocks, so no method may wait for the volume.
 pub trait Credentials: std::fmt::Debug + Send + Sync {
     /// Whether the process is in the group of a file that it changes.
     fn is_in_group(&self, gid: u32) -> bool;

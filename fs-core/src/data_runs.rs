@@ -1,4 +1,4 @@
-//! The blocks of large files that are known to contain no hole, so that `SEEK_HOLE` need not walk them again. QEMU makes
+//! Caches block ranges of large files that contain no hole, so that `SEEK_HOLE` need not walk them again. QEMU makes
 //! that call for each piece of an image that it copies.
 
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ const FILES_MAX: usize = 1024;
 /// A shorter run is quick to walk.
 const BLOCKS_MIN: u64 = 1024;
 
-/// For each file, the run that was found last, and the grant of the inode's glock under which it was.
+/// For each file, the run that was found last, and the grant of the inode glock under which it was found.
 #[derive(Debug, Default)]
 pub(crate) struct DataRuns(Mutex<HashMap<InodeNo, (Age, Range<u64>)>>);
 
@@ -38,7 +38,7 @@ impl DataRuns {
         runs.insert(ino, (grant, run));
     }
 
-    /// Blocks of the file are about to be freed, under its exclusive glock.
+    /// Must be called, under the exclusive inode glock, before blocks of the file are freed.
     pub(crate) fn invalidate(&self, ino: InodeNo) {
         self.0.lock().remove(&ino);
     }

@@ -1,6 +1,7 @@
-//! The device in units of filesystem blocks. A failed read is recorded and fails only its request. Every other error
-//! makes the node withdraw, and a node that has withdrawn writes nothing: there is no other way to the device once a
-//! volume is mounted.
+//! Reads and writes the device in units of filesystem blocks.
+//!
+//! A failed read is recorded and fails only its request, and a failed discard is harmless. Every other error makes the
+//! node withdraw. A withdrawn node writes nothing, because all I/O of a mounted volume passes through this module.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -35,15 +36,15 @@ const WRITES_MAX_BYTES: usize = 8 << 20;
 /// A network disk transfers about this much for the price of one request: 250 MiB/s at 5,000 IOPS.
 const REQUEST_COST_BYTES: usize = 48 << 10;
 
-/// A device, cut into blocks.
+/// A block device, addressed in filesystem blocks.
 pub struct Disk {
     device: Arc<dyn BlockDevice>,
     block_size: BlockSize,
-    /// Whole blocks of the device, when its size was last looked at.
+    /// The size of the device in whole blocks, as last queried.
     blocks_seen: AtomicU64,
-    /// Health of the volume on it.
+    /// Whether this node has withdrawn from the volume.
     pub health: Health,
-    /// Block checksums of this volume are kept and believed.
+    /// Block checksums are written and verified.
     checksums: AtomicBool,
     /// The highest block version that this node has seen; the next write uses one above it.
     version: AtomicU32,
@@ -90,13 +91,13 @@ impl Disk {
         }
     }
 
-    /// The same device once more, with a health and a memory of versions of its own.
+    /// A second `Disk` for the same device, with its own health and block version counter.
     #[must_use]
     pub fn again(&self) -> Self {
         Self::new(Arc::clone(&self.device), self.block_size)
     }
 
-    /// The device itself, for those who speak in bytes (replay).
+    /// The underlying device, for callers that address it in bytes (journal replay).
     #[must_use]
     pub fn device(&self) -> &Arc<dyn BlockDevice> {
         &self.device
@@ -108,7 +109,7 @@ impl Disk {
         self.block_size
     }
 
-    /// Whole blocks of the device, which may have been grown since it was opened.
+    /// The current size of the device in whole blocks. It may have grown since it was opened.
     #[must_use]
     pub fn block_count(&self) -> u64 {
         let now = self.device.geometry().size_bytes >> self.block_size.shift();
@@ -116,13 +117,13 @@ impl Disk {
         now
     }
 
-    /// Block checksums are kept and believed.
+    /// Whether block checksums are written and verified.
     #[must_use]
     pub fn checksums(&self) -> bool {
         self.checksums.load(Ordering::Relaxed)
     }
 
-    /// Says whether block checksums are kept and believed.
+    /// Sets whether block checksums are written and verified.
     pub fn set_checksums(&self, on: bool) {
         self.checksums.store(on, Ordering::Relaxed);
     }
@@ -147,14 +148,16 @@ impl Disk {
             let ahead = version.wrapping_sub(current);
             ahead != 0 && ahead < 1 << 31
         };
-        // A failed exchange only means that somebody else raised it meanwhile: look again.
+        // An error only means that the counter has reached `version` already.
         let _ = self
             .version
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| newer(current).then_some(version));
     }
 
+    /// Checks that `addr` lies after the superblock and within the device.
+    ///
     /// # Errors
-    /// `PointerRange` for a block that nothing may point to.
+    /// `PointerRange`.
     pub fn check_pointer(&self, addr: BlockAddr) -> Result<(), FsError> {
         let is_inside = || addr.0 < self.blocks_seen.load(Ordering::Relaxed) || addr.0 < self.block_count();
         if addr > Superblock::addr(self.block_size) && is_inside() {
@@ -322,12 +325,13 @@ impl Disk {
         Ok(())
     }
 
-    /// A write to blocks whose allocation is only staged has completed.
+    /// Records the completion of a write to blocks whose allocation is only staged.
     pub(crate) fn note_staged_write(&self) {
         self.staged_written.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Flushes those writes. If their transaction was dropped, a peer may allocate the blocks next.
+    /// Flushes the writes that [`Disk::note_staged_write`] has recorded. If their transaction was dropped, a peer may
+    /// allocate the blocks next.
     pub(crate) async fn flush_staged_writes(&self) -> Result<(), FsError> {
         if self.staged_flushed.load(Ordering::Acquire) < self.staged_written.load(Ordering::Acquire) {
             self.flush().await?;
@@ -346,7 +350,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes durable what was written.
+    /// Makes all completed writes durable.
     ///
     /// # Errors
     /// `Device`, `Withdrawn`.
@@ -358,10 +362,10 @@ impl Disk {
         Ok(())
     }
 
-    /// Tells the device that nobody needs the content of `count` blocks from `addr` on.
+    /// Discards `count` blocks from `addr` on.
     ///
     /// # Errors
-    /// `DiscardFailed`, after which the node goes on: what is free is as free as before. `Withdrawn`.
+    /// `DiscardFailed`, which does not withdraw the node because the blocks are free either way. `Withdrawn`.
     pub async fn discard(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
         self.health.check()?;
         let len_bytes = count.saturating_mul(self.block_size.bytes_u64());
@@ -369,10 +373,10 @@ impl Disk {
         discarded.map_err(|error| FsError::DiscardFailed(Arc::new(error)))
     }
 
-    /// Writes blocks in place, neighbours in one transfer. `blocks` is sorted by address.
+    /// Writes blocks in place, adjacent ones in one transfer. `blocks` is sorted by address.
     ///
     /// # Errors
-    /// `Device`, `Withdrawn`. Any part may have been written then, but no write is under way any more.
+    /// `Device`, `Withdrawn`. Any subset may have been written then, but no write is still in flight.
     pub async fn write_sorted(&self, blocks: &[(BlockAddr, BlockImage)]) -> Result<(), FsError> {
         let mut transfers = futures_util::stream::FuturesUnordered::new();
         let limit = (TRANSFER_BYTES_MAX / self.block_size.bytes()).max(1);

@@ -1,4 +1,4 @@
-//! What a host supplies: time.
+//! Defines the clock that the embedding program supplies to the filesystem.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::types::Timestamp;
 
-/// The host's clock. A simulation gives its own, so the filesystem never reads one by itself.
+/// The filesystem's only source of time, so that a simulation can substitute its own clock.
 pub trait Env: Send + Sync + 'static {
     /// Wall-clock time, for file times and log headers.
     fn now(&self) -> Timestamp;

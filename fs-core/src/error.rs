@@ -1,4 +1,5 @@
-//! Errors: each names the rule that broke, keeps its cause, and chooses its errno in one place.
+//! Defines the errors of the filesystem and their errno values. An error keeps its cause, and corruption names the
+//! violated rule of the format.
 
 use block::device::{DeviceError, Operation};
 
@@ -10,25 +11,25 @@ use crate::types::{BlockAddr, Ownership};
 /// Why an operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FsError {
-    /// No such name.
+    /// The directory has no such entry.
     #[error("no such file or directory")]
     NotFound,
     /// The inode is gone, or its number belongs to another inode now.
     #[error("the inode no longer exists")]
     Stale,
-    /// The name exists.
+    /// The directory entry exists.
     #[error("file exists")]
     Exists,
     /// A directory was needed.
     #[error("not a directory")]
     NotDirectory,
-    /// Anything but a directory was needed.
+    /// The operation does not apply to a directory.
     #[error("is a directory")]
     IsDirectory,
     /// The directory has entries.
     #[error("the directory is not empty")]
     NotEmpty,
-    /// The request makes no sense for this file.
+    /// The request is invalid for this file.
     #[error("invalid argument: {0}")]
     Invalid(&'static str),
     /// The name is longer than 255 bytes, or a symbolic link does not fit its inode.
@@ -37,29 +38,30 @@ pub enum FsError {
     /// No free block left.
     #[error("no space left on the volume")]
     NoSpace,
-    /// A user or group would have more than it may have.
+    /// The allocation would exceed a quota.
     #[error("disk quota exceeded for {id}")]
     QuotaExceeded {
-        /// Who.
+        /// The quota that would be exceeded.
         id: QuotaId,
     },
-    /// Another node has a lock that is needed beside a resource group: whoever has none may wait for it, and begin again. No user
-    /// gets to see this.
+    /// A peer holds a glock that the operation must not wait for while it holds a resource group. The caller waits for
+    /// the glock without one, and retries. Applications never see this error.
     #[error("glock {}/{} is held by another node", lock.kind as u8, lock.number)]
     Contended {
-        /// Which one.
+        /// The contended glock.
         lock: Name,
     },
     /// Past the largest file size.
     #[error("file too large")]
     TooLarge,
-    /// No more names can be given to the inode, or no more entries to the directory.
+    /// The link count of the inode, or the entry count of the directory, is at its maximum.
     #[error("too many links")]
     TooManyLinks,
-    /// Flags of the inode, or its kind, forbid it.
+    /// The inode's flags or file type forbid the operation.
     #[error("operation not permitted: {0}")]
     NotPermitted(&'static str),
-    /// The caller counted as the owner until another node gave the file away, or has to be looked at more closely.
+    /// The caller does not own the file, which belongs to this user and group. Either a peer has changed the owner
+    /// since the kernel checked it, or the caller's credentials need a closer check (see `SetAttr::counts_as`).
     #[error("operation not permitted: the file belongs to user {} and group {}", .0.uid, .0.gid)]
     NotOwner(Ownership),
     /// No data or hole after the offset.
@@ -71,24 +73,24 @@ pub enum FsError {
     /// The inode has no such attribute.
     #[error("no such attribute")]
     NoAttribute,
-    /// A value or a list is longer than the limit.
+    /// An attribute value or an ACL exceeds its size limit.
     #[error("too large: {0}")]
     ListTooLong(&'static str),
-    /// A name or value that the format has no room for.
+    /// A name or value that the format cannot store.
     #[error("out of range: {0}")]
     OutOfRange(&'static str),
     /// Permissions forbid it.
     #[error("permission denied: {0}")]
     Denied(&'static str),
-    /// Not available here.
+    /// The operation is not supported.
     #[error("not supported: {0}")]
     Unsupported(&'static str),
-    /// A rule of the format is broken.
+    /// The volume violates a rule of the on-disk format.
     #[error("block {addr}: {kind}")]
     Corrupt {
-        /// Where.
+        /// The corrupt block.
         addr: BlockAddr,
-        /// Which rule.
+        /// The violated rule.
         kind: CorruptKind,
     },
     /// A device request failed.
@@ -100,25 +102,25 @@ pub enum FsError {
     /// The volume cannot be mounted, and why.
     #[error("{0}")]
     NotMountable(String),
-    /// What cannot be, if lunfs is right.
+    /// An internal invariant is violated.
     #[error("internal error in lunfs (please report it): {0}")]
     Bug(&'static str),
-    /// The volume is frozen, so it cannot be frozen once more or mounted differently.
+    /// The volume is frozen, so it cannot be frozen again or remounted.
     #[error("the volume is frozen: thaw it first (lunfs thaw)")]
     Frozen,
-    /// Another node was asked for something, and has not done it.
+    /// A request to a peer has timed out.
     #[error("another node is not responding; see lunfs status")]
     Unanswered,
     /// The volume is being unmounted.
     #[error("the volume is being unmounted")]
     Unmounting,
-    /// Whoever asked has been interrupted, and part of it is done.
+    /// The calling process was interrupted. An operation with several steps may be partly done.
     #[error("interrupted")]
     Interrupted,
-    /// Somebody has told this node to leave the volume (FS_IOC_SHUTDOWN).
+    /// An administrator has shut down the filesystem on this node (`FS_IOC_SHUTDOWN`).
     #[error("shut down by an administrator")]
     ShutDown,
-    /// An earlier error made this node leave the volume; only unmounting can follow.
+    /// This node has withdrawn after an earlier error; the volume can only be unmounted.
     #[error("this node has withdrawn from the volume after an earlier error")]
     Withdrawn,
 }
@@ -134,7 +136,7 @@ const CROSSES_QUOTA: &str = "a link or rename across the boundary of a directory
 impl FsError {
     pub(crate) const CROSSES_QUOTA: Self = Self::Unsupported(CROSSES_QUOTA);
 
-    /// Whether a host should return EXDEV, for which this released type has no variant.
+    /// Whether the caller should return EXDEV, for which this released type has no variant.
     #[must_use]
     #[doc(hidden)]
     pub fn crosses_quota(&self) -> bool {
@@ -148,10 +150,10 @@ impl FsError {
         matches!(self, Self::Device(error) if matches!(**error, DeviceError::Io { operation: Operation::Read, .. }))
     }
 
-    /// The errno that a caller of the system interface gets. Exhaustive on purpose: a new variant has to choose.
+    /// The errno that the application gets. The match is exhaustive so that each new variant has to choose one.
     #[must_use]
     pub const fn errno(&self) -> i32 {
-        // Numbers of Linux (asm-generic/errno*.h), named by their comments.
+        // Linux's numbers (asm-generic/errno*.h).
         match self {
             Self::NotFound => 2,                            // ENOENT
             Self::Stale => 116,                             // ESTALE
@@ -187,7 +189,7 @@ impl FsError {
     }
 }
 
-/// For work that can be left undone: `None` if it has met an unreadable block, which the disk has logged.
+/// For optional work: turns the error of an unreadable block, which `Disk` has logged, into `None`.
 pub(crate) fn unless_unreadable<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
     match result {
         Err(error) if error.is_unreadable() => Ok(None),
@@ -195,30 +197,30 @@ pub(crate) fn unless_unreadable<T>(result: Result<T, FsError>) -> Result<Option<
     }
 }
 
-/// A rule of the on-disk format, one variant each. Checks of mount, operations and fsck report the same names.
+/// The rules of the on-disk format, one variant each. Mount, operations and fsck all report corruption by these names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CorruptKind {
     /// The block does not start with the GFS2 magic number.
     #[error("not a metadata block (magic number {found:#010x})")]
     BadMagic {
-        /// What stands there.
+        /// The value on disk.
         found: u32,
     },
     /// The block is metadata of another type.
     #[error("expected a {wanted}, found a {found}")]
     WrongKind {
-        /// What was expected.
+        /// The expected type.
         wanted: BlockKind,
-        /// What stands there.
+        /// The type on disk.
         found: BlockKind,
     },
-    /// The checksum that lunfs keeps in the block does not fit its content.
+    /// The lunfs checksum of the block does not match its content.
     #[error("block checksum is {found:#010x}, should be {wanted:#010x}")]
     BadChecksum {
-        /// What stands there.
+        /// The value on disk.
         found: u32,
-        /// What the content asks for.
+        /// The checksum of the content.
         wanted: u32,
     },
     /// The block is too short for the structure in it.
@@ -227,19 +229,19 @@ pub enum CorruptKind {
     /// The filesystem format is not known.
     #[error("filesystem format {found} is not supported (1801 and 1802 are)")]
     FsFormat {
-        /// What stands there.
+        /// The value on disk.
         found: u32,
     },
     /// The multihost format is not known.
     #[error("multihost format {found} is not supported (1900 is)")]
     MultihostFormat {
-        /// What stands there.
+        /// The value on disk.
         found: u32,
     },
-    /// The block size is not possible, or its two fields disagree.
+    /// The block size is invalid, or its two fields disagree.
     #[error("invalid block size {found}")]
     BlockSize {
-        /// What stands there.
+        /// The value on disk.
         found: u32,
     },
     /// A pointer to an inode is zero.
@@ -248,10 +250,10 @@ pub enum CorruptKind {
     /// A pointer leads outside the volume, or onto the superblock.
     #[error("pointer to block {target}, which is outside the data area")]
     PointerRange {
-        /// Where it leads.
+        /// The target of the pointer.
         target: BlockAddr,
     },
-    /// Pointers lead in a circle, or a structure is deeper than the format allows.
+    /// Pointers form a cycle, or a structure is deeper than the format allows.
     #[error("block pointers form a cycle")]
     PointerCircle,
     /// An rindex entry contradicts itself.
@@ -260,13 +262,13 @@ pub enum CorruptKind {
         /// The group's address, as the entry has it.
         rgrp: u64,
     },
-    /// Entries of the rindex are not in order, or overlap, or leave the device.
+    /// Entries of the rindex are out of order, overlap, or extend beyond the device.
     #[error("the rindex is out of order at the resource group at block {rgrp}")]
     RindexOrder {
         /// The group that breaks the order.
         rgrp: BlockAddr,
     },
-    /// The resource index has no entries, half a one, or more than the device has room for.
+    /// The rindex is empty, ends in a partial entry, or has more entries than the device can hold.
     #[error("invalid rindex size of {size} bytes: not a whole number of entries, or too many for the device")]
     RindexSize {
         /// Size of the file.
@@ -275,9 +277,9 @@ pub enum CorruptKind {
     /// A resource group's own checksum is wrong.
     #[error("resource group checksum is {found:#010x}, should be {wanted:#010x}")]
     RgrpCrc {
-        /// What stands there.
+        /// The value on disk.
         found: u32,
-        /// What the content asks for.
+        /// The checksum of the content.
         wanted: u32,
     },
     /// A resource group counts more blocks than it has.
@@ -293,25 +295,25 @@ pub enum CorruptKind {
     /// A resource group's count of free blocks differs from its bitmap.
     #[error("resource group free count is {counted}, but its bitmap has {found}")]
     RgrpFreeCount {
-        /// What the header says.
+        /// The count in the header.
         counted: u32,
-        /// What the bitmap says.
+        /// The count in the bitmap.
         found: u32,
     },
-    /// A block changes to a state that cannot follow the one it has.
+    /// A block's bitmap state would make an invalid transition.
     #[error("invalid bitmap transition for block {block}: {from} to {to}")]
     BitmapTransition {
-        /// Which block.
+        /// The block.
         block: BlockAddr,
         /// Its state.
         from: BlockState,
-        /// The state it was to get.
+        /// The requested state.
         to: BlockState,
     },
-    /// A dinode says that it stands elsewhere.
+    /// The address recorded in a dinode is not that of its block.
     #[error("the dinode records the wrong block address {found}")]
     DinodeAddress {
-        /// What it says.
+        /// The recorded address.
         found: u64,
     },
     /// A dinode's mode has no valid file type.
@@ -320,25 +322,25 @@ pub enum CorruptKind {
         /// Its mode.
         mode: u32,
     },
-    /// A pointer tree is higher than the format allows, or there must be none.
+    /// A pointer tree is higher than the format allows, or a directory without a hash table has one.
     #[error("invalid dinode height {height}")]
     DinodeHeight {
         /// Its height.
         height: u16,
     },
-    /// A size beyond what files can have.
+    /// A size exceeds the maximum file size.
     #[error("invalid dinode size {size}")]
     DinodeSize {
         /// Its size.
         size: u64,
     },
-    /// More content than fits into the dinode, but no pointer tree.
+    /// A stuffed dinode's size exceeds the space in its block.
     #[error("size {size} is too large for a stuffed dinode")]
     StuffedSize {
         /// Its size.
         size: u64,
     },
-    /// A symbolic link must be in its dinode.
+    /// A symbolic link is empty or not stuffed.
     #[error("invalid symbolic link: size {size}, height {height}")]
     SymlinkShape {
         /// Its size.
@@ -346,16 +348,16 @@ pub enum CorruptKind {
         /// Its height.
         height: u16,
     },
-    /// The count of an inode's blocks cannot be right.
+    /// An inode's block count is invalid.
     #[error("invalid dinode block count {blocks}")]
     DinodeBlocks {
-        /// What it counts.
+        /// The recorded count.
         blocks: u64,
     },
-    /// The count of an inode's names cannot be right.
+    /// An inode's link count is invalid.
     #[error("invalid link count {nlink}")]
     DinodeLinks {
-        /// What it counts.
+        /// The recorded count.
         nlink: u32,
     },
     /// A hash table has an impossible depth.
@@ -372,22 +374,22 @@ pub enum CorruptKind {
         /// Its depth.
         depth: u16,
     },
-    /// The count of a directory's entries cannot be right.
+    /// A directory's entry count is invalid.
     #[error("invalid directory entry count {entries}")]
     DirectoryEntries {
-        /// What it counts.
+        /// The recorded count.
         entries: u32,
     },
     /// A hash table has a hole.
     #[error("slot {slot} of the directory hash table is empty")]
     HashTableHole {
-        /// Which slot.
+        /// The index of the slot.
         slot: u32,
     },
     /// A slot does not point to the leaf that fills the aligned range around it.
     #[error("slot {slot} of the directory hash table points to the wrong leaf")]
     HashTableRange {
-        /// Which slot.
+        /// The index of the slot.
         slot: u32,
     },
     /// A leaf is deeper than its table.
@@ -396,10 +398,10 @@ pub enum CorruptKind {
         /// The leaf's depth.
         depth: u16,
     },
-    /// The count of a leaf's entries cannot be right.
+    /// A leaf's entry count is invalid.
     #[error("invalid directory leaf entry count {entries}")]
     LeafEntries {
-        /// What it counts.
+        /// The recorded count.
         entries: u16,
     },
     /// A leaf has a chain, though it could be split.
@@ -414,13 +416,13 @@ pub enum CorruptKind {
         /// Offset in the area of entries.
         offset: usize,
     },
-    /// A free entry stands where none may.
+    /// A free entry is not the first in its block.
     #[error("directory entry at byte {offset} is unused but is not the first in its block")]
     DirentFreeInMiddle {
         /// Offset in the area of entries.
         offset: usize,
     },
-    /// A name has no bytes, too many, or ones that names cannot have.
+    /// A name is empty, too long, or contains a NUL or a slash.
     #[error("directory entry at byte {offset} has an invalid name")]
     DirentName {
         /// Offset in the area of entries.
@@ -432,18 +434,18 @@ pub enum CorruptKind {
         /// Offset in the area of entries.
         offset: usize,
     },
-    /// An entry stands in a leaf to which its hash does not lead.
+    /// An entry is in the wrong leaf for its hash.
     #[error("directory entry at byte {offset} is in the wrong leaf for its hash")]
     DirentLeaf {
         /// Offset in the area of entries.
         offset: usize,
     },
-    /// An entry's type is none.
+    /// An entry has an invalid file type.
     #[error("directory entry at byte {offset} has invalid type {kind}")]
     DirentKind {
         /// Offset in the area of entries.
         offset: usize,
-        /// What stands there.
+        /// The type on disk.
         kind: u16,
     },
     /// An entry and the inode it names disagree.
@@ -455,18 +457,18 @@ pub enum CorruptKind {
         /// Offset in the block.
         offset: usize,
     },
-    /// The mark of the last record is missing, or stands on another one.
+    /// The last record lacks the last-record flag, or another record has it.
     #[error("extended attribute record at byte {offset} has a wrong last-record flag")]
     XattrLast {
         /// Offset in the block.
         offset: usize,
     },
-    /// A record belongs to a namespace that does not exist, or not in this fs format.
+    /// A record's namespace is unknown, or not allowed in this filesystem format.
     #[error("extended attribute record at byte {offset} has invalid type {kind}")]
     XattrNamespace {
         /// Offset in the block.
         offset: usize,
-        /// What stands there.
+        /// The type on disk.
         kind: u8,
     },
     /// A record in use has no name, or one with a zero in it.
@@ -493,7 +495,7 @@ pub enum CorruptKind {
         /// Offset in the block.
         offset: usize,
     },
-    /// An access control list on the disk is none.
+    /// An ACL on the disk is malformed.
     #[error("the inode has a malformed ACL")]
     AccessList,
     /// A system file is missing.
@@ -525,7 +527,7 @@ pub enum CorruptKind {
     JournalChain {
         /// Number of the journal.
         jid: u32,
-        /// Where, counted in the journal.
+        /// The block's position in the journal.
         position: u32,
     },
     /// A journal holds an image of a block that must not be replayed there.
@@ -533,7 +535,7 @@ pub enum CorruptKind {
     JournalTarget {
         /// Number of the journal.
         jid: u32,
-        /// Where the image was to go.
+        /// The block that the image would overwrite.
         target: BlockAddr,
     },
 }
@@ -546,7 +548,8 @@ impl CorruptKind {
     }
 }
 
-/// What can be done about an error that made a node withdraw, after the volume has been unmounted there.
+/// The operator's remedy for an error that made a node withdraw. It applies after the volume has been unmounted on that
+/// node.
 #[must_use]
 pub fn remedy(error: &FsError) -> &'static str {
     match error {

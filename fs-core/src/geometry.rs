@@ -1,5 +1,5 @@
-//! Arithmetic of a volume's layout that more than one program needs: where the cluster area is, and how much a span of
-//! blocks holds as a resource group.
+//! Computes the parts of a volume's layout that several programs need: the position of the cluster area, and the size
+//! of resource groups.
 
 use crate::format::block_size::BlockSize;
 use crate::format::rgrp::{self, BLOCKS_PER_BYTE};
@@ -12,41 +12,41 @@ const MIB: u64 = 1024 * KIB;
 pub const AREA_VOLUME_BYTES_MIN: u64 = 128 * MIB;
 /// Smallest volume that has the large cluster area, in bytes.
 pub const LARGE_AREA_VOLUME_BYTES_MIN: u64 = 1024 * MIB;
-/// Where resource groups may start on a volume without a cluster area, in bytes: one sector of 4 KiB is left to the
-/// superblock, so that writing one never means reading the other.
+/// Where resource groups may start on a volume without a cluster area, in bytes. The superblock gets its own sector of
+/// 4 KiB, so that neither needs a read-modify-write of the other.
 pub const FIRST_RGRP_BYTES_WITHOUT_AREA: u64 = superblock::OFFSET_BYTES + 4 * KIB;
 
 /// Resource groups start at multiples of this, in bytes: the sector of most disks, whatever the block size.
 pub const ALIGN_BYTES: u64 = 4096;
-/// Smallest resource group that may be asked for, in bytes.
+/// Smallest resource group size that may be requested, in bytes.
 pub const RGRP_BYTES_MIN: u64 = 32 * MIB;
 /// Largest resource group, in bytes.
 pub const RGRP_BYTES_MAX: u64 = 2048 * MIB;
 
-/// Size of one claim sector, in bytes.
+/// Size of one join request sector, in bytes.
 pub const CLAIM_BYTES: u64 = 4 * KIB;
-/// Size of one slot, in bytes: a beat sector, and two copies of a record.
+/// Size of one slot, in bytes: a heartbeat sector and two copies of the Paxos register.
 pub const SLOT_BYTES: u64 = 20 * KIB;
-/// Size of one flight recorder ring, in bytes.
+/// Size of one event log ring, in bytes.
 pub const RING_BYTES: u64 = 16 * KIB;
 
-/// The gap between the superblock and the first resource group, in which nodes that share the disk meet. Offsets are
-/// bytes from the start of the device.
+/// The layout of the cluster area, through which nodes agree on membership. It lies between the superblock and the
+/// first resource group. Offsets are bytes from the start of the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterArea {
     /// First copy of the header; the area starts with it.
     pub header_a: u64,
-    /// Claim sectors.
+    /// Offset of the join request sectors.
     pub claims: u64,
-    /// How many.
+    /// Number of join request sectors.
     pub claim_count: u32,
-    /// Slots.
+    /// Offset of the slots.
     pub slots: u64,
-    /// How many.
+    /// Number of slots.
     pub slot_count: u32,
-    /// Flight recorder rings.
+    /// Offset of the event log rings.
     pub rings: u64,
-    /// How many.
+    /// Number of event log rings.
     pub ring_count: u32,
     /// Second copy of the header.
     pub header_b: u64,
@@ -110,8 +110,8 @@ const fn is_sound(area: &ClusterArea) -> bool {
 
 const _: () = assert!(is_sound(&ClusterArea::LARGE) && is_sound(&ClusterArea::SMALL));
 
-/// Size of the resource groups of a volume, in bytes: so that each journal's node finds some of its own on a small
-/// volume, and that a large one does not have more of them than can be looked through.
+/// The default size of a volume's resource groups, in bytes. On a small volume each journal's node gets several groups
+/// of its own; on a large one the number of groups stays small enough to search.
 #[must_use]
 pub fn rgrp_bytes_default(volume_bytes: u64, journals: u32) -> u64 {
     const TIB: u64 = 1 << 40;
@@ -130,7 +130,7 @@ pub fn rgrp_bytes_default(volume_bytes: u64, journals: u32) -> u64 {
     (mib * MIB).clamp(RGRP_BYTES_MIN, RGRP_BYTES_MAX)
 }
 
-/// What a span of blocks holds when it is made a resource group.
+/// The division of a resource group into bitmap blocks and allocatable blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RgrpShape {
     /// Header and bitmap blocks.
@@ -140,8 +140,8 @@ pub struct RgrpShape {
 }
 
 impl RgrpShape {
-    /// As many blocks as a span of `span` blocks can describe with as few bitmap blocks as possible; `None` when it is
-    /// too short for one, or longer than a resource group may be.
+    /// The group with the most allocatable blocks and the fewest bitmap blocks that fits into `span` blocks. `None` if
+    /// the span is too short or too long for a resource group.
     #[must_use]
     pub fn in_span(span: u64, block_size: BlockSize) -> Option<Self> {
         let span = u32::try_from(span).ok()?;
@@ -152,8 +152,8 @@ impl RgrpShape {
         })
     }
 
-    /// Blocks that a resource group needs to describe at least `data` blocks; `None` when that is more than one may
-    /// have.
+    /// The total blocks of a resource group with at least `data` allocatable blocks; `None` if that exceeds the largest
+    /// group.
     #[must_use]
     pub fn span_for(data: u64, block_size: BlockSize) -> Option<u64> {
         let data = u32::try_from(data.next_multiple_of(u64::from(BLOCKS_PER_BYTE))).ok()?;

@@ -1,7 +1,8 @@
-//! Interrupting operations that wait for a lock.
+//! Interrupts operations that wait for a glock.
 //!
-//! A lock that another node has may take long. Until then whoever waits for it can be killed, and must not have to stay: the operation
-//! ends with [`FsError::Interrupted`]. Once it has changed something it is finished, whoever waits.
+//! A peer may hold a glock for a long time, and the waiting process must remain killable: its operation then ends with
+//! [`FsError::Interrupted`]. An operation that has changed the volume is uninterruptible and runs to completion. The
+//! state is kept in a thread-local variable while the operation is polled, so callers need not pass it down.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -16,17 +17,17 @@ use futures_util::future::{Either, select};
 use crate::env::Env;
 use crate::error::FsError;
 
-/// Tells when whoever waits for an operation has to go.
+/// A source of interruption for an operation, such as a signal to the calling process or a timeout.
 pub trait Interrupt: Send + Sync {
-    /// Ready when that is so.
+    /// Completes when the operation is to be interrupted.
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 
-    /// The operation is about to change the volume.
+    /// Called when the operation is about to change the volume.
     #[doc(hidden)]
     fn on_change(&self) {}
 }
 
-/// Ends each wait after some time.
+/// Interrupts each wait after the given duration.
 struct After(Arc<dyn Env>, Duration);
 
 impl Interrupt for After {
@@ -42,7 +43,7 @@ impl Interrupt for Box<dyn Interrupt> {
 }
 
 struct Running<I: ?Sized = dyn Interrupt> {
-    /// Something has been changed.
+    /// The operation has begun to change the volume.
     is_bound: AtomicBool,
     /// The operation of which this one is a part.
     outer: Option<Arc<Running>>,
@@ -50,11 +51,11 @@ struct Running<I: ?Sized = dyn Interrupt> {
 }
 
 thread_local! {
-    /// The operation that this thread polls now.
+    /// The operation that this thread is polling.
     static NOW: RefCell<Option<Arc<Running>>> = const { RefCell::new(None) };
 }
 
-/// Sets back what was before.
+/// Makes the previous operation the thread's current one again when it is dropped.
 struct Before(Option<Arc<Running>>);
 
 impl Drop for Before {
@@ -63,7 +64,7 @@ impl Drop for Before {
     }
 }
 
-/// Comes when the value is true.
+/// Interrupts when the value is true.
 #[doc(hidden)]
 impl Interrupt for tokio::sync::watch::Receiver<bool> {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -101,7 +102,7 @@ pub(crate) async fn yield_now() {
     .await;
 }
 
-/// Runs `operation`, which waits for each lock no longer than `patience`. `None`: it was given up for that.
+/// Runs `operation`, and limits each of its interruptible lock waits to `timeout`. Returns `None` if it timed out.
 ///
 /// # Errors
 /// Those of the operation.
@@ -117,7 +118,7 @@ pub(crate) async fn patiently<T>(
     }
 }
 
-/// The running operation is about to change something.
+/// Makes the current operation uninterruptible, because it is about to change the volume.
 pub(crate) fn bind() {
     set_bound(true);
     NOW.with_borrow(|now| {
@@ -133,7 +134,8 @@ fn set_bound(is_bound: bool) {
     });
 }
 
-/// Work that is right after each of its steps, and can be given up between them, if it could when it began.
+/// Makes an operation interruptible again between its steps, each of which leaves the volume consistent. It has no
+/// effect if the operation was uninterruptible before the first step.
 pub(crate) struct Steps {
     was_bound: bool,
 }
@@ -144,13 +146,13 @@ impl Steps {
         Self { was_bound: NOW.with_borrow(|now| now.as_ref().is_some_and(is_bound)) }
     }
 
-    /// One of them is done.
+    /// Ends a step.
     pub(crate) fn done(&self) {
         set_bound(self.was_bound);
     }
 }
 
-/// Ready when the running operation is interrupted, and can still be given up.
+/// Completes when the current operation is interrupted. Never completes for an uninterruptible one.
 pub async fn came() {
     let running = NOW.with_borrow(Clone::clone).filter(|running| !running.is_bound.load(Ordering::Relaxed));
     match running {
@@ -159,7 +161,7 @@ pub async fn came() {
     }
 }
 
-/// Waits for `wanted`, which may be dropped.
+/// Awaits `future`, which must be safe to cancel, unless the current operation is interrupted first.
 ///
 /// # Errors
 /// `Interrupted`.

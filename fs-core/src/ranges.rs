@@ -51,7 +51,7 @@ impl Request {
     }
 }
 
-/// Holds a range, or a place in its queue.
+/// Holds a range, or a position in its queue.
 #[must_use]
 pub(crate) struct RangeGuard<'a> {
     locks: &'a RangeLocks,

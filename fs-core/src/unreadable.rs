@@ -52,7 +52,8 @@ struct State {
 }
 
 impl Unreadable {
-    /// An inode has a path only while the host references it, which may end with the failed request.
+    /// Sets the function that finds an inode's path. It is called at the time of a failure, because an inode has a path
+    /// only while it is referenced, which may end with the failed request.
     pub(crate) fn attach(&self, path_of: impl Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync + 'static) {
         self.path_of.get_or_init(|| Box::new(path_of));
     }
@@ -85,7 +86,7 @@ impl Unreadable {
         );
     }
 
-    /// `count` blocks from `addr` on have been read, overwritten or freed.
+    /// Removes `count` blocks from `addr` on, which have been read, overwritten or freed.
     pub(crate) fn remove(&self, addr: BlockAddr, count: u64) {
         if !self.has_blocks.load(Ordering::Relaxed) {
             return;

@@ -1,7 +1,7 @@
-//! Reads blocks into the cache before they are needed, neighbours with one request.
+//! Reads blocks into the cache before they are needed, and merges nearby blocks into one request.
 //!
-//! No glock has to be held meanwhile. A block counts only under a grant that precedes its read, and is discarded if this
-//! node changes or frees it during the read. Errors are left to the operation that needs the block.
+//! No glock has to be held meanwhile. A block is valid only under a grant that precedes its read, and is discarded if
+//! this node changes or frees it during the read. Errors are left to the operation that needs the block.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(crate) struct Prefetch<'a> {
 }
 
 impl Prefetch<'_> {
-    /// Adds those of `addrs` that `view` lacks.
+    /// Adds the readable blocks of `addrs` that `view` lacks.
     pub(crate) fn add(&mut self, view: Since<'_>, addrs: impl IntoIterator<Item = BlockAddr>) {
         let disk = &self.cache.disk;
         let is_readable = |addr| disk.check_pointer(addr).is_ok() && !disk.unreadable.contains(addr, 1);
@@ -92,7 +92,7 @@ impl Cache {
         Prefetch { cache: self, kind, addrs: Vec::new() }
     }
 
-    /// The blocks that prefetching may take.
+    /// The number of cache blocks that prefetched file data may take.
     pub(crate) const fn prefetch_budget(&self) -> usize {
         self.limit_blocks() / DATA_DIVISOR
     }
@@ -134,7 +134,7 @@ impl<'a> Since<'a> {
             || shard.read_ahead.contains_key(&addr)
     }
 
-    /// Marks a block as being read, unless the view [has](Since::has) it.
+    /// Marks a block as being read and returns true, unless the view [has](CacheView::has) it.
     pub(super) fn begin_read_ahead(&self, addr: BlockAddr) -> bool {
         let mut shard = self.cache.shard(addr).lock();
         if self.is_in(&shard, addr) {
@@ -145,7 +145,7 @@ impl<'a> Since<'a> {
         true
     }
 
-    /// As [`Since::get`], after a prefetch of the block has ended.
+    /// As [`CacheView::get`], but waits for a prefetch of the block that is in flight.
     pub(crate) async fn get_prefetched(&self, addr: BlockAddr) -> Option<BlockImage> {
         loop {
             let ended = self.cache.prefetched.notified();

@@ -1,4 +1,4 @@
-//! Rules of a single dinode: what can be said of one block and its state in the bitmap.
+//! Checks a single dinode, using only its block and its state in the bitmap.
 
 use super::rule::Rule;
 use super::walk::Walk;
@@ -7,7 +7,7 @@ use crate::format::dinode::{Dinode, flags};
 use crate::format::rgrp::BlockState;
 use crate::types::FileKind;
 
-/// Checks all rules of the dinode that `walk` is about. False when its content cannot be followed.
+/// Checks all rules of the dinode of `walk`. Returns false if its pointers cannot be followed.
 pub(super) fn check(walk: &Walk<'_>, state: BlockState, igeneration: u64) -> bool {
     let dinode = walk.dinode;
     goal(walk, dinode);
@@ -18,14 +18,14 @@ pub(super) fn check(walk: &Walk<'_>, state: BlockState, igeneration: u64) -> boo
     shape(walk, dinode)
 }
 
-/// `fsck.gfs2` wants it behind the superblock and on the volume.
+/// `fsck.gfs2` requires the allocation goal to lie after the superblock and within the volume.
 fn goal(walk: &Walk<'_>, dinode: &Dinode) {
     if !walk.reader().is_inside(dinode.goal) {
         walk.report(Rule::Goal { goal: dinode.goal });
     }
 }
 
-/// An inode is marked unlinked when it has lost its last name. That is legal: the next mount frees it.
+/// The bitmap marks an inode as unlinked once it has no links. Such an orphan is legal: the next mount frees it.
 fn state_and_links(walk: &Walk<'_>, dinode: &Dinode, state: BlockState) {
     if state != BlockState::Unlinked {
         return;
@@ -37,7 +37,7 @@ fn state_and_links(walk: &Walk<'_>, dinode: &Dinode, state: BlockState) {
     }
 }
 
-/// Files that mkfs made have none.
+/// The generation is below the group's next one. Files that mkfs created have generation zero.
 fn generation(walk: &Walk<'_>, dinode: &Dinode, igeneration: u64) {
     if dinode.generation != 0 && dinode.generation >= igeneration {
         walk.report(Rule::GenerationAhead { generation: dinode.generation, next: igeneration });
@@ -62,15 +62,15 @@ fn directory(walk: &Walk<'_>, dinode: &Dinode) {
     }
 }
 
-/// Height, size and depth fit each other.
+/// Checks that height, size and depth are consistent. Returns false if the pointers cannot be followed.
 fn shape(walk: &Walk<'_>, dinode: &Dinode) -> bool {
     match dinode.check_shape(walk.reader().size()) {
         Ok(()) => true,
-        // Entries of a linear directory are where they are, whatever it says of its size.
+        // The entries of a stuffed directory can be read whatever its size field says.
         Err(CorruptKind::StuffedSize { .. }) if dinode.kind == FileKind::Directory => true,
         Err(kind) => {
             walk.report(kind);
-            // Without a tree that the format allows there is nothing to follow.
+            // A tree of invalid height or depth cannot be followed.
             !matches!(kind, CorruptKind::DinodeHeight { .. } | CorruptKind::DirectoryDepth { .. })
         }
     }

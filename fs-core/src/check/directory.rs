@@ -1,4 +1,4 @@
-//! Rules of directories: linear ones, hash tables, leaves and their chains, counts, `.` and `..`.
+//! Checks directories: stuffed (linear) ones, hash tables, leaves and their chains, entry counts, `.` and `..`.
 
 use super::entries::{self, Area, Entry, Names, Visit};
 use super::read::{BATCH_BLOCKS, Image};
@@ -17,7 +17,7 @@ use zerocopy::FromBytes;
 /// Leaves that are read at once.
 const LEAVES: usize = BATCH_BLOCKS / 2;
 
-/// Neighbouring slots of a hash table that point to one leaf.
+/// Adjacent slots of a hash table that point to one leaf.
 #[derive(Debug, Clone, Copy)]
 struct Run {
     start: u32,
@@ -25,7 +25,7 @@ struct Run {
     leaf: BlockAddr,
 }
 
-/// Where a directory's own entries lead.
+/// The targets of a directory's `.` and `..`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Dots {
     dot: Option<(u64, u64)>,
@@ -33,7 +33,7 @@ pub(super) struct Dots {
     pub(super) parent: Option<u64>,
 }
 
-/// Checks a directory and shows each of its entries to `visit`. Its tree has been claimed.
+/// Checks a directory and passes each of its entries to `visit`. The blocks of its pointer tree are claimed already.
 pub(super) async fn check(walk: &mut Walk<'_>, visit: &mut Visit<'_>) -> Dots {
     let mut dots = Dots::default();
     let mut seen = |entry: &Entry<'_>| {
@@ -52,7 +52,7 @@ pub(super) async fn check(walk: &mut Walk<'_>, visit: &mut Visit<'_>) -> Dots {
     dots
 }
 
-/// Claims the leaves of a directory that is being freed: what is left of it follows no other rule.
+/// Claims the leaves of an unlinked directory. It may be partly freed, so no other rule applies to it.
 pub(super) async fn claim_rest(walk: &mut Walk<'_>) {
     for run in table(walk, false).await {
         let mut next = walk.claim(run.leaf, walk.dinode.ino.addr(), Role::Leaf).then_some(run.leaf);
@@ -95,7 +95,7 @@ async fn hashed(walk: &mut Walk<'_>, visit: &mut Visit<'_>) -> u32 {
     count
 }
 
-/// The hash table, as runs of slots. What cannot be read is left out.
+/// Reads the hash table as runs of slots, without its unreadable parts. With `complete`, a hole is a finding.
 async fn table(walk: &mut Walk<'_>, complete: bool) -> Vec<Run> {
     let dinode = walk.dinode;
     let slots = 1_u32 << dinode.depth.min(DIR_DEPTH_MAX);
@@ -118,7 +118,7 @@ struct Runs {
     /// The next slot.
     next: u32,
     found: Vec<Run>,
-    /// The first slot that points nowhere.
+    /// The first slot with a null pointer.
     hole: Option<u32>,
 }
 
@@ -146,7 +146,7 @@ async fn table_blocks(walk: &mut Walk<'_>, slots: u32, runs: &mut Runs) {
     let blocks = u64::from(slots).div_ceil(size.indirect_pointers() as u64);
     let extents = match map::extents(walk.reader(), walk.dinode, 0, blocks).await {
         Ok(extents) => extents,
-        // The tree has been examined, and whatever is wrong with it reported.
+        // The check of the pointer tree has reported the corruption.
         Err(FsError::Corrupt { .. }) => Vec::new(),
         Err(_) => {
             walk.report(Rule::Unreadable);
@@ -165,8 +165,8 @@ async fn table_blocks(walk: &mut Walk<'_>, slots: u32, runs: &mut Runs) {
     }
 }
 
-/// Ends a walk along a chain that is a circle, without remembering the way: a mark that moves on after 1, 2, 4, …
-/// steps (Brent).
+/// Detects a cycle in a leaf chain in constant memory, with a mark that advances after 1, 2, 4, … steps (Brent's
+/// algorithm).
 struct Circle {
     mark: BlockAddr,
     steps: u64,
@@ -186,7 +186,7 @@ impl Circle {
     }
 }
 
-/// Checks the leaf of a run, and those that are chained to it. Returns how many entries they have.
+/// Checks the leaf of a run and the leaves chained to it. Returns their number of entries.
 async fn chain(walk: &mut Walk<'_>, run: Run, first: Option<Image>, visit: &mut Visit<'_>) -> u32 {
     let (mut addr, mut image, mut count) = (run.leaf, first, 0_u32);
     let mut names = Names::default();
@@ -222,10 +222,10 @@ async fn chain(walk: &mut Walk<'_>, run: Run, first: Option<Image>, visit: &mut 
     }
 }
 
-/// Least and greatest hash that lead to the leaf of `depth` around `slot`.
+/// The lowest and highest hash that belong in the leaf of `depth` to which `slot` points.
 fn hashes(table_depth: u16, depth: u16, slot: u32) -> (u32, u32) {
     if depth > table_depth {
-        // No rule can be made of that.
+        // The depth is invalid, so any hash is accepted.
         return (0, u32::MAX);
     }
     let table_depth = u32::from(table_depth.min(DIR_DEPTH_MAX));
@@ -236,14 +236,14 @@ fn hashes(table_depth: u16, depth: u16, slot: u32) -> (u32, u32) {
     (u32::try_from(least).unwrap_or(u32::MAX), u32::try_from(greatest).unwrap_or(u32::MAX))
 }
 
-/// A leaf is not deeper than the table, and all of a chain have the same depth.
+/// A leaf is not deeper than the table, and all leaves of a chain have the same depth.
 fn leaf_depth(walk: &Walk<'_>, addr: BlockAddr, leaf: &Leaf, first: Option<u16>) {
     if leaf.depth > walk.dinode.depth || first.is_some_and(|first| first != leaf.depth) {
         walk.report_at(addr, CorruptKind::LeafDepth { depth: leaf.depth });
     }
 }
 
-/// The slots of a leaf are as many as its depth says, and start at a multiple of that.
+/// A leaf has the number of slots that its depth implies, starting at a multiple of that number.
 fn leaf_range(walk: &Walk<'_>, run: Run, leaf: &Leaf) {
     let Some(bits) = walk.dinode.depth.checked_sub(leaf.depth).filter(|_| !walk.broken) else { return };
     let len = 1_u32 << bits.min(DIR_DEPTH_MAX);
@@ -258,7 +258,7 @@ fn leaf_entries(walk: &Walk<'_>, addr: BlockAddr, leaf: &Leaf, found: u32) {
     }
 }
 
-/// Zero on some volumes.
+/// A leaf names its directory, except on volumes where that field is zero.
 fn leaf_owner(walk: &Walk<'_>, addr: BlockAddr, block: &[u8]) {
     let Ok((raw, _)) = RawLeaf::ref_from_prefix(block) else { return };
     let owner = raw.inode.get();
@@ -281,7 +281,8 @@ fn entry_count(walk: &Walk<'_>, found: u32) {
     }
 }
 
-/// `.` is the directory itself; `..` is there, and at the top it is the directory itself as well.
+/// `.` points to the directory itself. `..` exists, and in the root and master directories also points to the directory
+/// itself.
 fn dot(walk: &Walk<'_>, dots: Dots) {
     let own = (walk.dinode.ino.get(), walk.dinode.formal);
     match dots.dot {

@@ -1,4 +1,4 @@
-//! Rules of directory entries, one area of them at a time: behind a dinode's header, or a leaf's.
+//! Checks the directory entries of one area, that is, of a stuffed dinode or a leaf.
 
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
@@ -13,16 +13,15 @@ use crate::error::CorruptKind;
 use crate::format::dirent::{self, DIRENT_HEADER_BYTES, NAME_BYTES_MAX, RawDirent};
 use crate::types::{BlockAddr, FileKind};
 
-/// Names that are remembered to find one that stands twice. A chain of leaves may be longer; then its end is not
-/// compared with its start.
+/// The most names that are remembered to detect duplicates. In a longer chain of leaves, further names are not checked.
 const NAMES_MAX: usize = 1 << 16;
 
-/// An entry in use, as it stands there.
+/// A directory entry in use, with unvalidated fields.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry<'a> {
-    /// Where: the block.
+    /// The block that contains the entry.
     pub(super) block: BlockAddr,
-    /// The inode it leads to.
+    /// The inode that it points to.
     pub(super) target: u64,
     /// That inode's formal number.
     pub(super) formal: u64,
@@ -41,16 +40,16 @@ impl Entry<'_> {
         self.name == DOT_DOT
     }
 
-    /// It says that it leads to a directory.
+    /// Whether the entry's type is that of a directory.
     pub(super) fn is_directory(&self) -> bool {
         self.kind == FileKind::Directory.dirent_number()
     }
 }
 
-/// Who wants to see each entry.
+/// A callback for each entry.
 pub(super) type Visit<'a> = dyn FnMut(&Entry<'_>) + Send + 'a;
 
-/// Entries that hash to the same leaf, as far as they were seen.
+/// Hashes of the names seen so far in one chain of leaves.
 #[derive(Default)]
 pub(super) struct Names(BTreeSet<u64>);
 
@@ -66,7 +65,7 @@ impl Names {
     }
 }
 
-/// Where entries are, and which hashes belong there.
+/// An area of entries, and the range of hashes that belong in it.
 pub(super) struct Area<'a> {
     pub(super) block: BlockAddr,
     pub(super) bytes: &'a [u8],
@@ -74,7 +73,7 @@ pub(super) struct Area<'a> {
     pub(super) hashes: (u32, u32),
 }
 
-/// Checks the entries of an area and shows each to `visit`. Returns how many there are.
+/// Checks the entries of an area and passes each to `visit`. Returns their number.
 pub(super) fn check(walk: &mut Walk<'_>, area: &Area<'_>, names: &mut Names, visit: &mut Visit<'_>) -> u32 {
     let (mut offset, mut count) = (0, 0_u32);
     while offset < area.bytes.len() {
@@ -98,7 +97,7 @@ pub(super) fn check(walk: &mut Walk<'_>, area: &Area<'_>, names: &mut Names, vis
     count
 }
 
-/// The record at `offset`, header and whole; `None` when it does not chain to the next, or to the end.
+/// The header and the whole of the record at `offset`; `None` if its length is invalid.
 fn record(area: &[u8], offset: usize) -> Option<(&RawDirent, &[u8])> {
     let rest = area.get(offset..)?;
     let (raw, _) = RawDirent::ref_from_prefix(rest).ok()?;
@@ -146,7 +145,7 @@ fn name<'a>(raw: &RawDirent, record: &'a [u8]) -> Option<&'a [u8]> {
     (!name.iter().any(|byte| matches!(byte, 0 | b'/'))).then_some(name)
 }
 
-/// The hash is that of the name, and leads to where the entry is.
+/// The hash is that of the name, and belongs in this area.
 fn hash(walk: &Walk<'_>, area: &Area<'_>, offset: usize, raw: &RawDirent, name: &[u8]) {
     let hash = dirent::hash(name);
     if raw.hash.get() != hash {
@@ -156,7 +155,7 @@ fn hash(walk: &Walk<'_>, area: &Area<'_>, offset: usize, raw: &RawDirent, name: 
     }
 }
 
-/// The type is one. Whether it is the inode's is found out with the counts of names.
+/// The file type is valid. The check of link counts compares it with the inode's.
 fn kind(walk: &Walk<'_>, area: &Area<'_>, offset: usize, raw: &RawDirent, name: &[u8]) {
     let kind = raw.kind.get();
     if FileKind::from_dirent(u32::from(kind)).is_none() {

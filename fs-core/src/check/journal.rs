@@ -1,4 +1,4 @@
-//! Rules of journals: their shape, that they were closed, and that their blocks can be told apart.
+//! Checks the journals: their size and extents, that they are clean, and the sequence of their log headers.
 
 use futures_util::{StreamExt, stream};
 
@@ -24,15 +24,15 @@ const READ_BYTES: u32 = 256 << 10;
 const READS_AT_ONCE: usize = 4;
 /// Journals that are checked concurrently. One keeps the device busy while another is mapped or searched for its head.
 const JOURNALS_AT_ONCE: usize = 3;
-/// Fewest headers of a journal that was formatted: what is not in use is full of them.
+/// The fewest log headers in a formatted journal, whose unused blocks are all headers.
 const HEADERS_MIN: u32 = 2;
 
-/// What the journals say of the volume.
+/// The result of checking all journals.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Verdict {
-    /// All are closed: what is in place is the truth.
+    /// All journals are clean, so the blocks in place are current.
     pub(super) clean: bool,
-    /// lunfs wrote all of them last: block checksums are true.
+    /// lunfs wrote the head of every journal, so block checksums are valid.
     pub(super) stamped: bool,
 }
 
@@ -78,7 +78,7 @@ async fn check_one(checker: &Checker<'_>, jid: u32, ino: InodeNo) -> Option<Head
     }
 }
 
-/// Where the blocks of a journal are: all there, and as many as a journal has.
+/// Maps the blocks of a journal, and checks that it has a valid size and no hole.
 async fn journal_map(checker: &Checker<'_>, jid: u32, dinode: &Dinode) -> Result<JournalMap, FsError> {
     let shape = || CorruptKind::JournalShape { jid }.at(dinode.ino.addr());
     let size = checker.reader.size();
@@ -102,7 +102,7 @@ async fn journal_map(checker: &Checker<'_>, jid: u32, dinode: &Dinode) -> Result
     JournalMap::new(jid, dinode.ino, size, &extents)
 }
 
-/// Reads every block of the journal: numbers of headers rise, and fall once where the log goes on.
+/// Reads every block of the journal. Sequence numbers must rise, except for one drop after the head of the log.
 async fn headers(checker: &Checker<'_>, map: &JournalMap) {
     let mut order = Order::default();
     let step = READ_BYTES >> map.block_size().shift();
@@ -133,14 +133,14 @@ async fn headers(checker: &Checker<'_>, map: &JournalMap) {
     }
 }
 
-/// The numbers of the headers so far.
+/// Tracks the sequence numbers of the log headers read so far.
 #[derive(Default)]
 struct Order {
     found: u32,
     first: u64,
     last: u64,
     fallen: bool,
-    /// Headers whose number does not fit those before.
+    /// The number of headers that are out of order.
     wrong: u32,
 }
 
@@ -158,7 +158,7 @@ impl Order {
     }
 }
 
-/// A block that looks like a header is one, if it was written as a whole.
+/// A block with the type of a log header must be a valid one, unless its write was torn.
 fn header(checker: &Checker<'_>, map: &JournalMap, position: u32, block: &[u8], order: &mut Order) {
     match log::parse_header(block, position) {
         Some(header) => order.push(header.sequence),
@@ -170,7 +170,7 @@ fn header(checker: &Checker<'_>, map: &JournalMap, position: u32, block: &[u8], 
     }
 }
 
-/// A log that was not closed: it has to be replayed, and may be damaged besides.
+/// Reports a dirty journal, which needs replay, and any corruption in its log.
 async fn dirty(checker: &Checker<'_>, map: &JournalMap, head: Head) {
     let addr = map.addr(head.header.blkno).unwrap_or_default();
     checker.tally.at(addr, Rule::JournalDirty { jid: map.jid() });

@@ -1,9 +1,9 @@
-//! Blocks that a bitmap calls used, and that nobody refers to.
+//! Finds leaked blocks: those that a bitmap marks as used and no inode references.
 
 use super::Checker;
 use super::rule::Rule;
 
-/// Reports every such block of the volume, neighbours together.
+/// Reports every leaked block of the volume, with one finding for adjacent blocks.
 pub(super) fn check(checker: &Checker<'_>) {
     for group in checker.map.groups.iter().filter(|group| group.known) {
         let mut leaked = group.leaked().peekable();

@@ -1,5 +1,5 @@
-//! Names against inodes: what each inode and each entry adds to the sums of [`super::map`], and whether every directory
-//! is below the root.
+//! Compares directory entries with inodes by adding both to the sums of [`super::map`], and checks that no directories
+//! form a cycle.
 
 use super::Checker;
 use super::directory::Dots;
@@ -9,20 +9,20 @@ use super::rule::{Finding, Rule};
 use crate::format::dinode::Dinode;
 use crate::types::{BlockAddr, InodeNo};
 
-/// A directory, for the way up.
+/// A directory and its parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Directory {
     pub(super) ino: InodeNo,
-    /// Where its `..` leads; zero: it has none.
+    /// The target of its `..`; zero if it has none.
     pub(super) parent: u64,
 }
 
-/// What an entry has to say of an inode.
+/// Hashes the fields in which a directory entry must match its inode.
 fn identity(target: u64, formal: u64, kind: u16) -> u64 {
     mix(target, formal, u64::from(kind))
 }
 
-/// An inode counts its names.
+/// Adds the hash of an inode once for each of its links.
 pub(super) fn add_inode(checker: &Checker<'_>, dinode: &Dinode) {
     let own = identity(dinode.ino.get(), dinode.formal, dinode.kind.dirent_number());
     // An inode without links must be marked unlinked. This one is not, so it adds a count that no entries cancel.
@@ -30,7 +30,8 @@ pub(super) fn add_inode(checker: &Checker<'_>, dinode: &Dinode) {
     checker.map.add_name(dinode.ino.addr(), own.wrapping_mul(links));
 }
 
-/// An entry of directory `dir`. `.` has been compared with the directory itself, and counts as what it should be.
+/// Subtracts the hash of an entry of directory `dir`. `.` is checked separately, and `add_directory` subtracts its
+/// correct value.
 pub(super) fn add_entry(checker: &Checker<'_>, dir: &Dinode, entry: &Entry<'_>) {
     if entry.is_dot() {
         return;
@@ -47,7 +48,7 @@ pub(super) fn add_entry(checker: &Checker<'_>, dir: &Dinode, entry: &Entry<'_>) 
     }
 }
 
-/// A directory, when all its entries have been added.
+/// Accounts for a directory's `.` and records its parent, after all its entries have been added.
 pub(super) fn add_directory(checker: &Checker<'_>, dir: &Dinode, dots: Dots) {
     let own = identity(dir.ino.get(), dir.formal, dir.kind.dirent_number());
     checker.map.add_name(dir.ino.addr(), own.wrapping_neg());
@@ -58,18 +59,18 @@ pub(super) fn add_directory(checker: &Checker<'_>, dir: &Dinode, dots: Dots) {
     checker.directories.lock().push(Directory { ino: dir.ino, parent });
 }
 
-/// What is known of the way up from a directory.
+/// The state of a directory in the search for cycles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     Unknown,
-    /// On the way that is being walked.
+    /// On the path that is being followed.
     Here,
-    /// It ends: at the top, or at something that other rules report.
+    /// Its path has been followed: to a top directory, or to an error that is reported elsewhere.
     Ends,
 }
 
-/// Every directory is below the root or the master directory: nobody is below themselves. That `..` is right is a rule
-/// of its own.
+/// Follows `..` from every directory and reports cycles, which the root and master directories cannot reach. Whether
+/// each `..` is correct is a separate rule.
 pub(super) fn circles(checker: &Checker<'_>, directories: &[Directory]) {
     let find = |ino: u64| directories.binary_search_by_key(&ino, |directory| directory.ino.get()).ok();
     let mut ways = vec![Way::Unknown; directories.len()];

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::format::rgrp::{BlockState, RgrpPlace};
 use crate::types::BlockAddr;
 
-/// Binary logarithm of the blocks in a [`Bucket`].
+/// Binary logarithm of the blocks in a [`BlockBucket`].
 const BUCKET_SHIFT: u32 = 12;
 const BUCKET_BLOCKS: u32 = 1 << BUCKET_SHIFT;
 /// Blocks in a word of 64 bits. As in the on-disk bitmap, each has two bits, and the first block has the lowest.
@@ -25,15 +25,16 @@ const CLAIMED: u64 = 1;
 /// Mark: the block is a valid dinode.
 const SOUND: u64 = 2;
 
-/// Sums that are zero when the names of the inodes in some blocks are right: the method of a fingerprint. Each dinode
-/// adds a number, made of all that its entries have to say, as often as it counts names; each entry takes away the
-/// number made of what it says. So a sound volume is known to be sound without a table of its inodes, and only what is
-/// wrong is looked at again. (Chance makes a wrong sum zero once in 2⁶⁴.)
+/// Fingerprints that are zero if the directory entries of a bucket's inodes are correct.
+///
+/// Each dinode adds a hash of its number, formal number and type once for each link, and each entry subtracts the hash
+/// of its own copy of those fields. A consistent volume is thus verified without a table of inodes, and only buckets
+/// with a nonzero sum are examined again. A wrong sum is zero by chance once in 2⁶⁴.
 #[derive(Debug, Default)]
 pub(super) struct Sums {
-    /// Entries against counts of names, formal numbers and types.
+    /// Compares entries with the link counts, formal numbers and types of inodes.
     names: AtomicU64,
-    /// `..` of directories against the directories that name them.
+    /// Compares each directory's `..` with the directory that contains its entry.
     parents: AtomicU64,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct Sums {
 struct Word {
     /// Their states in the bitmap.
     states: AtomicU64,
-    /// [`CLAIMED`] and [`SOUND`].
+    /// [`CLAIMED`] and [`VALID_DINODE`].
     marks: AtomicU64,
 }
 
@@ -84,21 +85,21 @@ const fn shift(index: u32) -> u32 {
     index % WORD_BLOCKS * 2
 }
 
-/// A resource group.
+/// The block states of a resource group.
 pub(super) struct GroupMap {
     pub(super) place: RgrpPlace,
-    /// Its bitmap could be read. If not, nothing can be said about its blocks.
+    /// Its bitmap could be read. Otherwise its blocks are not checked.
     pub(super) known: bool,
     /// The table is allocated with the first bucket.
     buckets: OnceLock<Box<[OnceLock<Box<Bucket>>]>>,
 }
 
-/// What a reference met.
+/// The result of recording a reference to a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Claim {
-    /// All is well, as far as can be known.
+    /// No error was detected.
     Fine,
-    /// Somebody else refers to the block.
+    /// The block has been referenced before.
     Twice,
     /// The bitmap has another state.
     State(BlockState),
@@ -173,7 +174,7 @@ impl GroupMap {
         self.word(index).is_some_and(|word| word.marks.load(Ordering::Relaxed) & SOUND << shift(index) != 0)
     }
 
-    /// The block at `index` is a dinode.
+    /// Marks the block at `index` as a valid dinode.
     pub(super) fn set_sound(&self, index: u32) {
         self.mark(index, SOUND);
     }
@@ -210,7 +211,7 @@ impl GroupMap {
         self.table().len()
     }
 
-    /// The names of the inodes in a bucket, or their parents, are not what they should be.
+    /// Whether a sum of the bucket is nonzero, so that an entry or a parent of one of its inodes is wrong.
     pub(super) fn is_wrong(&self, bucket: usize) -> bool {
         self.bucket(bucket).is_some_and(|Bucket { sums, .. }| {
             sums.names.load(Ordering::Relaxed) != 0 || sums.parents.load(Ordering::Relaxed) != 0
@@ -261,7 +262,7 @@ impl BlockMap {
         }
         let Some(group) = self.groups.get(*hint) else { return Claim::Outside };
         let Some(index) = group.place.index_of(addr) else { return Claim::Outside };
-        // Also where the state is wrong: whoever follows a reference relies on being the only one.
+        // Mark it even if its state is wrong: the caller relies on following each block at most once.
         if group.mark(index, CLAIMED) {
             return Claim::Twice;
         }
@@ -271,20 +272,20 @@ impl BlockMap {
         }
     }
 
-    /// Forgets who refers to what, for another look at all references.
+    /// Clears all references, for a second pass over the inodes.
     pub(super) fn forget_claims(&self) {
         for (_, word) in self.groups.iter().flat_map(GroupMap::words) {
             word.marks.fetch_and(!LOW_BITS, Ordering::Relaxed);
         }
     }
 
-    /// State and soundness of the block at `addr`, if a bitmap that could be read describes it.
+    /// The state of the block at `addr` and whether it is a valid dinode, if a readable bitmap describes it.
     pub(super) fn look(&self, addr: BlockAddr) -> Option<(BlockState, bool)> {
         let (group, index) = self.group(addr).filter(|(group, _)| group.known)?;
         Some((group.state(index), group.is_sound(index)))
     }
 
-    /// Adds to the sum of names in the bucket of `addr`. False when no bitmap describes `addr`.
+    /// Adds to the sum of links in the bucket of `addr`. Returns false if no bitmap describes `addr`.
     pub(super) fn add_name(&self, addr: BlockAddr, number: u64) -> bool {
         self.sums(addr).map(|sums| sums.names.fetch_add(number, Ordering::Relaxed)).is_some()
     }
@@ -301,7 +302,7 @@ impl BlockMap {
         Some(&group.allocate(index)?.sums)
     }
 
-    /// Number of the bucket of `addr` in its group.
+    /// The number of the group of `addr`, and that of its bucket in the group.
     pub(super) fn bucket(&self, addr: BlockAddr) -> Option<(usize, usize)> {
         let (number, index) = self.find(addr)?;
         Some((number, (index >> BUCKET_SHIFT) as usize))
@@ -313,7 +314,7 @@ impl BlockMap {
     }
 }
 
-/// A number that stands for three others.
+/// Hashes three numbers into one.
 pub(super) fn mix(a: u64, b: u64, c: u64) -> u64 {
     let step = |state: u64, word: u64| {
         let mut number = (state ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);

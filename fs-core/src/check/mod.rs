@@ -1,23 +1,23 @@
-//! Examines a whole volume that nobody has mounted, and reports every rule that is broken, with its block.
+//! Checks an unmounted volume, and reports every violated rule with its block.
 //!
 //! ```text
-//! superblock ─▶ journals ─▶ resource index ─▶ bitmaps ─▶ every inode that a bitmap names ─▶ what is left over
+//! superblock ─▶ journals ─▶ resource index ─▶ bitmaps ─▶ every inode that a bitmap lists ─▶ final passes
 //!                                                          header · tree · entries · attributes      leaked blocks
-//!                                                          each reference claims its block           wrong names
+//!                                                          each reference claims its block           wrong entries
 //! ```
 //!
-//! Laws
-//! * Reads only, and repairs nothing. Journals are not replayed: where one is dirty, what is in place is not the truth,
-//!   and the report says so.
-//! * Whatever the device contains, it ends, without a panic: trees count their levels down, and no block is followed
+//! Invariants
+//! * The check only reads and repairs nothing. It does not replay journals: if one is dirty, blocks in place may be
+//!   stale, and the report says so.
+//! * It terminates without a panic whatever the device contains: tree levels are counted down, and no block is followed
 //!   twice.
 //! * Memory follows the space in use. It is four bits per block in each bucket of 4,096 blocks that is not entirely
 //!   free (about 130 MiB per TiB in use with 4 KiB blocks), about 150 bytes per resource group, 16 bytes per directory,
 //!   and buffers of a fixed size. There is no table of inodes: directory entries are compared with inodes by sums, and
 //!   only inodes in a bucket with a wrong sum are examined individually, a limited number at a time.
 //! * Time follows the metadata: each stage keeps several reads in flight, and no loop visits free blocks one by one.
-//! * One function for each rule; a rule that follows from another that is broken is left out where that can be known.
-//!   Where a resource group cannot be read, nothing is said about its blocks.
+//! * Each rule has one function. A violation that is known to follow from another one is not reported, and neither is
+//!   anything about the blocks of an unreadable resource group.
 
 mod dinode;
 mod directory;
@@ -70,16 +70,16 @@ use crate::types::{BlockAddr, FileKind, InodeNo};
 /// Buckets of the block map whose inodes are examined concurrently, by all threads together.
 const BUCKETS_AT_ONCE: usize = 16;
 
-/// How to check.
+/// The options of a check.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// How many findings of each rule are shown to [`Watch::finding`]; the rest is only counted.
+    /// The most findings of each rule that are passed to [`Watch::finding`]; further ones are only counted.
     pub findings_max: u64,
-    /// Count what every user and group has, and compare it with the quota file.
+    /// Count the usage of every user and group, and compare it with the quota file.
     pub quotas: bool,
-    /// Users and groups that are counted at most: about 100 bytes of memory for each.
+    /// The most users and groups that are counted. Each takes about 100 bytes of memory.
     pub quota_ids_max: usize,
-    /// Threads that examine inodes. With more than one, whoever polls the check waits for them.
+    /// Threads that examine inodes. With more than one, the thread that polls the check blocks until they finish.
     pub threads: usize,
 }
 
@@ -89,7 +89,7 @@ impl Default for Options {
     }
 }
 
-/// What is known of the volume.
+/// The state of one check.
 struct Checker<'a> {
     reader: Reader,
     tally: Tally<'a>,
@@ -103,8 +103,8 @@ struct Checker<'a> {
     threads: usize,
 }
 
-/// Examines the volume on `device`, which nobody may write to meanwhile: changes in flight look like damage. Errors of
-/// the device are findings, as everything else that is wrong.
+/// Checks the volume on `device`. Nothing may write to it meanwhile, because changes in flight look like corruption.
+/// Device errors are reported as findings too.
 pub fn check(
     device: Arc<dyn BlockDevice>,
     options: Options,
@@ -140,7 +140,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The root or the master directory, which nobody names.
+    /// Whether `ino` is a top directory: the root or the master directory, which have no parent.
     fn is_top(&self, ino: InodeNo) -> bool {
         ino == self.superblock.root || ino == self.superblock.master
     }
@@ -153,8 +153,8 @@ impl<'a> Checker<'a> {
         }
         self.tally.begin(Stage::Journals, system.journals.len() as u64);
         let journals = journal::check(self, &system.journals).await;
-        // Another implementation that wrote here kept the checksum fields, but not their truth; and a block that a log
-        // still has to bring to its place may be torn.
+        // Another implementation preserves the checksum fields without updating them, and a block that awaits replay
+        // may be torn.
         self.reader.set_checksums(marker.is_some() && journals.clean && journals.stamped);
 
         let Some(groups) = self.groups(&system).await else { return self.tally.incomplete() };
@@ -191,14 +191,14 @@ impl<'a> Checker<'a> {
         *self.directories.lock() = directories;
     }
 
-    /// The resource groups; `None`, with a finding, when they are not known.
+    /// Reads the resource groups. Returns `None`, with a finding, if the resource index is unusable.
     async fn groups(&self, system: &System) -> Option<Vec<Group>> {
         let master = self.superblock.master.addr();
         let missing = || {
             self.tally.at(master, CorruptKind::SystemFileMissing { name: "rindex" });
         };
         let Some(ino) = system.rindex() else {
-            // Why there is no such name is not known before it is read again.
+            // Reread the master directory to find out whether it is the cause.
             self.master_is_readable().await;
             missing();
             return None;
@@ -212,7 +212,7 @@ impl<'a> Checker<'a> {
         Some(rgrps::read_all(&self.reader, &places, &self.tally).await)
     }
 
-    /// The first rule that the master directory's block breaks, if it does.
+    /// Reports the first rule that the master directory's dinode violates, if any.
     async fn master_is_readable(&self) {
         let addr = self.superblock.master.addr();
         let Some(image) = self.reader.one(addr).await else { return self.tally.at(addr, Rule::Unreadable) };
@@ -316,7 +316,7 @@ async fn directory(walk: &mut Walk<'_>, is_named: bool) {
     links::add_directory(checker, dinode, dots);
 }
 
-/// `di_blocks` counts the dinode and all blocks that it leads to.
+/// `di_blocks` counts the dinode and all blocks that it references.
 fn block_count(walk: &Walk<'_>) {
     let (counted, found) = (walk.dinode.blocks, walk.blocks);
     if counted != found && !walk.broken {

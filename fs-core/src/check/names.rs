@@ -1,5 +1,5 @@
-//! Which names are wrong, where the sums of [`super::map`] say that some are: the inodes in question go into a table, and
-//! all directories are read once more.
+//! Finds the wrong directory entries and link counts that cause a nonzero sum in [`super::map`]. The inodes of those
+//! buckets go into a table of suspects, and all directories are read again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,50 +19,51 @@ use crate::format::dinode::Dinode;
 use crate::format::rgrp::BlockState;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 
-/// Inodes in the table at once: about 100 bytes each. Where more are in question, directories are read again for each
-/// such number.
+/// The most inodes in the table, at about 100 bytes each. With more suspects, the directories are read once for each
+/// full table.
 const SUSPECTS_MAX: usize = 1 << 18;
 /// Directories that are read at once.
 const DIRECTORIES_AT_ONCE: usize = 16;
-/// Entries that lead to no inode, and whose targets are looked at to say why.
+/// The most dangling entries whose targets are read to find the cause.
 const DANGLING_MAX: usize = 10_000;
 
-/// An inode whose names are in question.
+/// An inode whose entries or link count may be wrong.
 struct Suspect {
     formal: u64,
     kind: FileKind,
-    /// Names that it counts.
+    /// Its link count.
     nlink: u32,
-    /// Entries that lead to it, `.` and `..` included.
+    /// The entries that point to it, including `.` and `..`.
     found: u32,
-    /// Entries that are names.
+    /// The same, without `.` and `..`.
     names: u32,
-    /// Directories: who names it.
+    /// For a directory: the directory that contains its entry.
     named_by: Option<InodeNo>,
-    /// Directories: where its `..` leads.
+    /// For a directory: the target of its `..`.
     parent: Option<u64>,
 }
 
-/// The inodes of some buckets, and what leads to them.
+/// The inodes of some buckets, and the entries that point into those buckets.
 struct Table {
     buckets: BTreeSet<(usize, usize)>,
     suspects: Mutex<BTreeMap<u64, Suspect>>,
     dangling: Mutex<Vec<Dangling>>,
 }
 
-/// An entry that leads to no inode of the table.
+/// An entry whose target is no inode of the table.
 struct Dangling {
     finding: Finding,
     target: u64,
 }
 
-/// Finds out what is wrong with the names of the inodes in all buckets whose sums are not zero.
+/// Reports the wrong entries and link counts of the inodes in all buckets with a nonzero sum.
 pub(super) async fn check(checker: &Checker<'_>, directories: &[Directory]) {
     let mut wrong: Vec<(usize, usize)> = Vec::new();
     for (number, group) in checker.map.groups.iter().enumerate().filter(|(_, group)| group.known) {
         wrong.extend((0..group.buckets()).filter(|bucket| group.is_wrong(*bucket)).map(|bucket| (number, bucket)));
     }
-    // Directories in a group that cannot be read name inodes as well.
+    // Directories in an unreadable group may hold further links, so missing links count only if all groups are
+    // readable.
     let all_known = checker.map.groups.iter().all(|group| group.known);
     let mut rest = wrong.as_slice();
     while !rest.is_empty() && !checker.tally.is_cancelled() {
@@ -76,7 +77,7 @@ pub(super) async fn check(checker: &Checker<'_>, directories: &[Directory]) {
 }
 
 impl Table {
-    /// Takes as many buckets as fit, at least one. Returns how many.
+    /// Fills a table from as many buckets as fit, at least one. Also returns their number.
     async fn fill(checker: &Checker<'_>, wrong: &[(usize, usize)]) -> (Self, usize) {
         let mut suspects = BTreeMap::new();
         let mut taken = 0;
@@ -121,7 +122,7 @@ impl Table {
         let mut walk = Walk::new(checker, &dinode, &image, true);
         let dots = directory::check(&mut walk, &mut |entry| self.entry(checker, &dinode, entry)).await;
         if let Some(suspect) = self.suspects.lock().get_mut(&ino.get()) {
-            // Its `.` has been compared with it.
+            // Count its `.`, which is checked separately.
             suspect.found = suspect.found.saturating_add(1);
             suspect.parent = dots.parent;
         }
@@ -146,7 +147,7 @@ impl Table {
             }
             return;
         };
-        // That a type is none was said before.
+        // The first pass has reported an invalid type.
         let kind = FileKind::from_dirent(u32::from(entry.kind));
         if suspect.formal != entry.formal || kind.is_some_and(|kind| kind != suspect.kind) {
             checker.tally.report(&finding(CorruptKind::DirentTarget.into()));
@@ -166,7 +167,7 @@ impl Table {
         }
     }
 
-    /// Reports what the table shows.
+    /// Reports the errors that the table reveals.
     async fn judge(self, checker: &Checker<'_>, all_known: bool) {
         for dangling in self.dangling.into_inner() {
             let rule = why(checker, dangling.target).await;
@@ -182,7 +183,7 @@ impl Table {
     }
 }
 
-/// Why an entry that leads to `target` finds no inode there; `None` when that cannot be known.
+/// The reason why an entry finds no inode at `target`; `None` if it cannot be determined.
 async fn why(checker: &Checker<'_>, target: u64) -> Option<Rule> {
     let ino = InodeNo::new(target)?;
     let (state, _) = checker.map.look(ino.addr())?;

@@ -1,4 +1,5 @@
-//! Reading for the checker: many blocks at once, neighbours in one transfer, and no block that cannot be read stops it.
+//! Reads blocks for the checker in batches, and merges nearby blocks into one transfer. An unreadable block does not
+//! fail the rest of its batch.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -16,9 +17,9 @@ use crate::types::BlockAddr;
 
 /// Largest transfer, in bytes.
 const TRANSFER_BYTES_MAX: u64 = 256 << 10;
-/// Blocks between two wanted ones that are read with them, in bytes: cheaper than a request of its own.
+/// The largest gap between two blocks that one transfer spans, in bytes. Reading it is cheaper than another request.
 const GAP_BYTES_MAX: u64 = 16 << 10;
-/// Transfers under way for one list of blocks.
+/// Transfers in flight for one list of blocks.
 const TRANSFERS_MAX: usize = 8;
 /// Blocks that callers ask for at once. With [`GAP_BYTES_MAX`] it bounds the memory of a list.
 pub(super) const BATCH_BLOCKS: usize = 64;
@@ -38,14 +39,14 @@ impl Deref for Image {
     }
 }
 
-/// The device in blocks.
+/// Reads a device in filesystem blocks, without a cache.
 pub struct Reader {
     device: Arc<dyn BlockDevice>,
     block_size: BlockSize,
     block_count: u64,
     /// Cached, because querying the geometry is a system call.
     sector_bytes: u64,
-    /// Block checksums are believed.
+    /// Block checksums are verified.
     checksums: AtomicBool,
 }
 
@@ -74,19 +75,20 @@ impl Reader {
         self.checksums.store(on, Ordering::Relaxed);
     }
 
-    /// A pointer may lead here: behind the superblock, and on the device.
+    /// Whether `addr` is a valid pointer target: after the superblock and within the device.
     pub(super) fn is_inside(&self, addr: BlockAddr) -> bool {
         addr > Superblock::addr(self.block_size) && addr.0 < self.block_count
     }
 
-    /// Checks what every metadata block has: magic number, type, checksum.
+    /// Checks the magic number, type and checksum of a metadata block.
     pub(super) fn check(&self, addr: BlockAddr, block: &[u8], kind: BlockKind) -> Result<(), CorruptKind> {
         let checked = meta::check(addr, block, kind)
             .and_then(|()| if self.checksums.load(Ordering::Relaxed) { meta::verify(addr, block) } else { Ok(()) });
         checked.map_err(kind_of)
     }
 
-    /// Reads bytes; the range is widened to the device's sectors. Gives the offset of the first byte in the buffer.
+    /// Reads bytes, widening the range to whole sectors. Also returns the offset of the first requested byte in the
+    /// buffer.
     async fn bytes(&self, start: u64, len: u64) -> Result<(IoBuf, usize), DeviceError> {
         let sector = self.sector_bytes;
         let from = start - start % sector;
@@ -96,7 +98,7 @@ impl Reader {
         Ok((buf, usize::try_from(start - from).unwrap_or(0)))
     }
 
-    /// Reads `count` neighbouring blocks, which are on the device.
+    /// Reads `count` consecutive blocks, which must lie within the device.
     pub(super) async fn run(&self, addr: BlockAddr, count: u64) -> Result<Vec<Image>, DeviceError> {
         let (shift, len) = (self.block_size.shift(), self.block_size.bytes());
         let (buf, at) = self.bytes(addr.0 << shift, count << shift).await?;
@@ -105,7 +107,7 @@ impl Reader {
         Ok((0..count).map(|index| Image { buf: Arc::clone(&buf), at: at + index * len, len }).collect())
     }
 
-    /// One block, if it is on the device and can be read.
+    /// Reads one block; `None` if it is unreadable or beyond the device.
     pub async fn one(&self, addr: BlockAddr) -> Option<Image> {
         if addr.0 >= self.block_count {
             return None;
@@ -113,7 +115,7 @@ impl Reader {
         self.run(addr, 1).await.ok()?.pop()
     }
 
-    /// The blocks at `addrs`, in that order; `None` for what cannot be read.
+    /// Reads the blocks at `addrs` and returns them in that order, with `None` for each unreadable one.
     pub async fn many(&self, addrs: &[BlockAddr]) -> Vec<Option<Image>> {
         let mut order: Vec<(BlockAddr, usize)> = addrs.iter().copied().zip(0..).collect();
         order.sort_unstable();
@@ -148,7 +150,7 @@ impl Reader {
         images
     }
 
-    /// Neighbours in one transfer; one by one when that fails.
+    /// Reads nearby blocks in one transfer, or one by one if that fails.
     async fn part(&self, part: &[(BlockAddr, usize)]) -> Vec<(usize, Option<Image>)> {
         let ([(first, _), ..], Some((last, _))) = (part, part.last()) else { return Vec::new() };
         if let Ok(images) = self.run(*first, last.0 - first.0 + 1).await {
@@ -163,7 +165,7 @@ impl Reader {
     }
 }
 
-/// The rule in an error of parsing.
+/// Extracts the violated rule from a parse error.
 pub(super) fn kind_of(error: FsError) -> CorruptKind {
     match error {
         FsError::Corrupt { kind, .. } => kind,

@@ -1,4 +1,4 @@
-//! Who is told what: findings as they arise, up to a limit for each rule, and sums at the end.
+//! Reports the results of a check: findings as they arise, up to a limit for each rule, and totals at the end.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,27 +8,27 @@ use parking_lot::Mutex;
 use super::rule::{Finding, Rule, Severity};
 use crate::types::{BlockAddr, InodeNo};
 
-/// What a check is doing.
+/// A stage of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Journals are read. Unit: journals.
     Journals,
     /// Bitmaps are read. Unit: resource groups.
     Bitmaps,
-    /// Inodes and all that belongs to them. Unit: blocks that bitmaps describe.
+    /// Inodes and their blocks are examined. Unit: blocks that bitmaps describe.
     Inodes,
     /// Directories are read again, to find out which entries are wrong. Unit: directories.
     Names,
 }
 
-/// How far a check has come.
+/// The progress of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// What it is doing.
+    /// The current stage.
     pub stage: Stage,
-    /// How much of it is done, in the stage's unit.
+    /// The completed work, in the stage's unit.
     pub done: u64,
-    /// How much there is.
+    /// The total work of the stage.
     pub total: u64,
 }
 
@@ -57,12 +57,12 @@ pub enum Role {
     XattrValue,
 }
 
-/// Who watches a check. Called from within it, so calls should return soon.
+/// The observer of a check. The check calls it synchronously, so its methods should return quickly.
 pub trait Watch: Sync {
-    /// A rule is broken.
+    /// Called for a violated rule.
     fn finding(&self, finding: &Finding);
 
-    /// It has come further.
+    /// Called when the check has made progress.
     fn progress(&self, _progress: Progress) {}
 
     /// Inode `owner` refers to the block at `addr`, which is on the device. The block's content may be corrupt.
@@ -74,18 +74,18 @@ pub trait Watch: Sync {
     /// The resource index lists a resource group whose header and bitmaps are the `blocks` blocks from `addr` on.
     fn resource_group(&self, _addr: BlockAddr, _blocks: u32) {}
 
-    /// It should end: asked between blocks, so it ends soon.
+    /// Whether the check should stop. It is polled between blocks, so cancellation is prompt.
     fn cancelled(&self) -> bool {
         false
     }
 }
 
-/// How often a rule was found broken.
+/// The findings of one rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Count {
-    /// How bad that is.
+    /// The highest severity among them.
     pub severity: Severity,
-    /// How often in all; [`Watch::finding`] was called for the first of them only, up to the limit.
+    /// Their total number, including those beyond the limit, which [`Watch::finding`] did not get.
     pub found: u64,
 }
 
@@ -94,7 +94,8 @@ pub struct Count {
 pub struct Report {
     /// Findings by name of the rule.
     pub rules: BTreeMap<String, Count>,
-    /// Everything was examined. If not, damage was in the way (it is among the findings), or the check was cancelled.
+    /// Everything was examined. Otherwise corruption, which is among the findings, prevented that, or the check was
+    /// cancelled.
     pub complete: bool,
     /// The check was cancelled.
     pub cancelled: bool,
@@ -125,7 +126,7 @@ impl Report {
         self.sum(Severity::Note)
     }
 
-    /// All was examined, and there is no error.
+    /// Whether the check was complete and found no error.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.complete && self.errors() == 0
@@ -139,7 +140,7 @@ pub(super) struct Tally<'a> {
     rules: Mutex<BTreeMap<String, Count>>,
     incomplete: AtomicBool,
     cancelled: AtomicBool,
-    /// What is found has been reported before.
+    /// Set during a second pass, whose findings have been reported already.
     muted: AtomicBool,
     /// Inodes examined.
     inodes: AtomicU64,
@@ -161,7 +162,7 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// Keeps findings to itself, and counts nothing, while all is looked at once more.
+    /// Suppresses findings and counting, for a second pass over the inodes.
     pub(super) fn mute(&self, on: bool) {
         self.muted.store(on, Ordering::Relaxed);
     }
@@ -190,7 +191,7 @@ impl<'a> Tally<'a> {
         }
         let found = {
             let mut rules = self.rules.lock();
-            // The worst severity counts: one rule's may depend on its numbers.
+            // Keep the highest severity, because that of a rule may depend on its values.
             let severity = finding.rule.severity();
             let count = rules.entry(finding.rule.name()).or_insert(Count { severity, found: 0 });
             count.severity = count.severity.max(severity);
@@ -202,17 +203,17 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// A rule is broken at `block`, which belongs to no inode.
+    /// Reports a finding at `block`, which belongs to no inode.
     pub(super) fn at(&self, block: BlockAddr, rule: impl Into<Rule>) {
         self.report(&Finding::new(rule.into(), block));
     }
 
-    /// Something could not be examined; a finding says why.
+    /// Records that part of the volume could not be examined. A finding gives the reason.
     pub(super) fn incomplete(&self) {
         self.incomplete.store(true, Ordering::Relaxed);
     }
 
-    /// The check should end.
+    /// Whether the check has been cancelled.
     pub(super) fn is_cancelled(&self) -> bool {
         if self.watch.cancelled() {
             self.cancelled.store(true, Ordering::Relaxed);
@@ -220,13 +221,13 @@ impl<'a> Tally<'a> {
         self.cancelled.load(Ordering::Relaxed)
     }
 
-    /// A stage begins.
+    /// Starts a stage.
     pub(super) fn begin(&self, stage: Stage, total: u64) {
         self.done.store(0, Ordering::Relaxed);
         self.watch.progress(Progress { stage, done: 0, total });
     }
 
-    /// So many units more of the stage are done.
+    /// Advances the progress of the stage by `units`.
     pub(super) fn step(&self, stage: Stage, units: u64, total: u64) {
         let done = self.done.fetch_add(units, Ordering::Relaxed).saturating_add(units);
         self.watch.progress(Progress { stage, done: done.min(total), total });

@@ -1,4 +1,4 @@
-//! Rules of the resource index, of resource groups, and of their bitmaps' counters.
+//! Checks the resource index, the resource group headers, and their counters against the bitmaps.
 
 use futures_util::StreamExt;
 use zerocopy::FromBytes;
@@ -26,11 +26,11 @@ const INDEX_BLOCKS: u64 = 48;
 /// Bits of `rg_flags` that are in use.
 const FLAGS_MASK: u32 = 0x0fff_ffff;
 
-/// The entries of the resource index; `None`, with a finding, when they cannot all be believed.
+/// Reads the entries of the resource index. Returns `None`, with a finding, if any is invalid.
 pub(super) async fn index(reader: &Reader, rindex: &Dinode, tally: &Tally<'_>) -> Option<Vec<RgrpPlace>> {
     let at = rindex.ino.addr();
     let entry_bytes = RINDEX_ENTRY_BYTES as u64;
-    // Not more entries than the device has room for groups, so that a wrong size costs no memory.
+    // Limit the entries to the groups that fit on the device, so that a wrong size costs no memory.
     let size_max = (reader.block_count() / RGRP_BLOCKS_MIN).saturating_mul(entry_bytes);
     if rindex.size == 0 || !rindex.size.is_multiple_of(entry_bytes) || rindex.size > size_max {
         tally.at(at, CorruptKind::RindexSize { size: rindex.size });
@@ -99,7 +99,7 @@ async fn index_piece(reader: &Reader, rindex: &Dinode, first: u64, len: u64) -> 
     Ok(content)
 }
 
-/// An entry of the index is possible, behind the last one, and on the device.
+/// Parses an entry of the index, and checks that its group follows `last` and lies within the device.
 fn place(reader: &Reader, at: BlockAddr, entry: &[u8], last: Option<&RgrpPlace>) -> Result<RgrpPlace, Rule> {
     let raw = RawRindexEntry::ref_from_bytes(entry).map_err(|_| CorruptKind::ShortBlock)?;
     let place = RgrpPlace::parse(at, raw, reader.size()).map_err(kind_of)?;
@@ -112,16 +112,16 @@ fn place(reader: &Reader, at: BlockAddr, entry: &[u8], last: Option<&RgrpPlace>)
     Ok(place)
 }
 
-/// What is known of a resource group.
+/// A resource group as read from the disk.
 pub(super) struct Group {
     pub(super) map: GroupMap,
     /// Generation that its next inode gets.
     pub(super) igeneration: u64,
-    /// What its bitmap says.
+    /// The counts in its bitmap.
     pub(super) counts: StatfsDelta,
 }
 
-/// Reads all groups and their bitmaps, and checks what can be checked with no more than that.
+/// Reads all groups and their bitmaps, and checks the rules that need no inode.
 pub(super) async fn read_all(reader: &Reader, places: &[RgrpPlace], tally: &Tally<'_>) -> Vec<Group> {
     let total = places.len() as u64;
     tally.begin(Stage::Bitmaps, total);
@@ -167,7 +167,7 @@ async fn read_one(reader: &Reader, place: &RgrpPlace, next: Option<&RgrpPlace>, 
     }
     group.map.known = known && !tally.is_cancelled();
     if !known {
-        // Nothing can be said about what the group's blocks are used for.
+        // The use of the group's blocks cannot be checked.
         tally.incomplete();
     }
     if let Some(header) = header.filter(|_| group.map.known) {
@@ -177,7 +177,7 @@ async fn read_one(reader: &Reader, place: &RgrpPlace, next: Option<&RgrpPlace>, 
     group
 }
 
-/// A header or bitmap block is one. True when its bitmap can be used.
+/// Checks a header or bitmap block. Returns whether its bitmap can be used.
 fn header_block(reader: &Reader, addr: BlockAddr, image: Option<&Image>, kind: BlockKind, tally: &Tally<'_>) -> bool {
     let Some(image) = image else {
         tally.at(addr, Rule::Unreadable);
@@ -199,7 +199,7 @@ fn count(group: &mut Group) {
         StatfsDelta { total: map.place.data.into(), free: map.free_count().into(), dinodes: map.dinode_count().into() };
 }
 
-/// The header agrees with the bitmap, with the index, and with itself.
+/// Checks that the header is valid and agrees with the bitmap and the index.
 fn header_rules(group: &mut Group, block: &[u8], next: Option<&RgrpPlace>, tally: &Tally<'_>) {
     let place = group.map.place;
     let Ok((raw, _)) = RawRgrpHeader::ref_from_prefix(block) else { return };
@@ -223,7 +223,7 @@ fn free_count(group: &Group, raw: &RawRgrpHeader, tally: &Tally<'_>) {
     }
 }
 
-/// Dinodes without names count until they are freed.
+/// The count includes unlinked dinodes.
 fn dinode_count(group: &Group, raw: &RawRgrpHeader, tally: &Tally<'_>) {
     let (counted, found) = (raw.dinodes.get(), u32::try_from(group.counts.dinodes).unwrap_or(u32::MAX));
     if counted != found {
@@ -231,7 +231,7 @@ fn dinode_count(group: &Group, raw: &RawRgrpHeader, tally: &Tally<'_>) {
     }
 }
 
-/// The copies of the index entry are zero on old volumes.
+/// The header's copy of the index entry matches it, or is zero, as on old volumes.
 fn copies(place: &RgrpPlace, raw: &RawRgrpHeader, tally: &Tally<'_>) {
     let copy = (raw.data0.get(), raw.data.get(), raw.bitbytes.get());
     let sound = copy == (0, 0, 0) || copy == (place.data0.0, place.data, place.data / BLOCKS_PER_BYTE);
@@ -240,7 +240,7 @@ fn copies(place: &RgrpPlace, raw: &RawRgrpHeader, tally: &Tally<'_>) {
     }
 }
 
-/// The distance to the next group; the last one has none, and keeps having none when others come behind it.
+/// The distance to the next group is correct or zero. The last group has zero, and keeps it when the volume grows.
 fn skip(place: &RgrpPlace, raw: &RawRgrpHeader, next: Option<&RgrpPlace>, tally: &Tally<'_>) {
     let skip = raw.skip.get();
     let sound = skip == 0 || next.is_some_and(|next| next.addr.0 - place.addr.0 == u64::from(skip));
@@ -249,7 +249,7 @@ fn skip(place: &RgrpPlace, raw: &RawRgrpHeader, next: Option<&RgrpPlace>, tally:
     }
 }
 
-/// A group that stands right behind the last one of the index: growing the volume was interrupted.
+/// Reports a group header directly after the last group of the index, which an interrupted grow leaves.
 async fn unlisted(reader: &Reader, last: &RgrpPlace, tally: &Tally<'_>) {
     let addr = last.end();
     let Some(image) = reader.one(addr).await else { return };

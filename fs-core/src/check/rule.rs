@@ -1,7 +1,8 @@
-//! What can be wrong: every rule once, with its severity and the line that explains it to people.
+//! Defines the rules of the checker, each with its severity and its message.
 //!
-//! Rules of single structures are the variants of [`CorruptKind`], the same that mounts and operations report. The
-//! variants here are the rules between structures, which only somebody who sees the whole volume can judge.
+//! Rules of single structures are the variants of [`CorruptKind`], which mounts and operations also report. The
+//! variants of [`Rule`] are the rules between structures, which need a view of the whole volume. Variant names are part
+//! of the output.
 
 use crate::error::CorruptKind;
 use crate::format::log::StatfsDelta;
@@ -9,21 +10,21 @@ use crate::format::rgrp::BlockState;
 use crate::quota::QuotaId;
 use crate::types::{BlockAddr, InodeNo};
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Legal, and worth knowing: work that somebody will finish, hints that are wrong.
+    /// Legal but worth reporting: unfinished work that will be completed, or a wrong hint.
     Note,
-    /// The volume is damaged, or was not closed.
+    /// The volume is corrupt, or was not unmounted cleanly.
     Error,
 }
 
-/// A rule that was found broken.
+/// A violation of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Which rule, with the numbers that broke it.
+    /// The rule, with the offending values.
     pub rule: Rule,
-    /// The block that breaks it, or that is referred to wrongly.
+    /// The block that violates it, or that is wrongly referenced.
     pub block: BlockAddr,
     /// The inode that the block belongs to, or that refers to it.
     pub inode: Option<InodeNo>,
@@ -53,14 +54,14 @@ impl Finding {
     }
 }
 
-/// A rule. The texts continue "block N: ".
+/// A rule of the checker. Each message follows the prefix "block N: ".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Rule {
     /// A rule of a single structure.
     #[error(transparent)]
     Format(#[from] CorruptKind),
-    /// The device does not give the block.
+    /// The device fails to read the block.
     #[error("the block cannot be read")]
     Unreadable,
     /// `fsck.lunfs` and `fsck.gfs2` mark the lock protocol field while they repair a volume.
@@ -79,7 +80,7 @@ pub enum Rule {
     /// The resource index reaches past the end of the device.
     #[error("the resource group ends at block {end}, but the device has only {blocks} blocks; the device is truncated")]
     BeyondDevice {
-        /// First block behind the group.
+        /// First block after the group.
         end: u64,
         /// Blocks of the device.
         blocks: u64,
@@ -87,72 +88,72 @@ pub enum Rule {
     /// A resource group's count of dinodes differs from its bitmap.
     #[error("resource group dinode count is {counted}, but its bitmap has {found}")]
     RgrpDinodeCount {
-        /// What the header says.
+        /// The count in the header.
         counted: u32,
-        /// What the bitmap says.
+        /// The count in the bitmap.
         found: u32,
     },
-    /// The copy of the rindex entry in the header differs from it. Readers do not look at it.
+    /// The header's copy of the rindex entry differs from the entry. Readers ignore the copy.
     #[error("the resource group header does not match its rindex entry")]
     RgrpCopy,
-    /// The distance to the next group is wrong. Readers do not look at it.
+    /// The distance to the next group is wrong. Readers ignore it.
     #[error("the resource group has a wrong distance to the next group ({skip} blocks)")]
     RgrpSkip {
-        /// What it says.
+        /// The recorded distance.
         skip: u32,
     },
-    /// A resource group's header stands where the resource index ends.
+    /// A resource group header follows the last group of the resource index.
     #[error("the resource group is not listed in the rindex")]
     RgrpUnlisted,
-    /// An inode's generation is one that its group has not given out yet.
+    /// An inode has a generation that its group has not assigned yet.
     #[error("inode generation {generation} is not below the resource group's next generation {next}")]
     GenerationAhead {
-        /// The inode's.
+        /// The inode's generation.
         generation: u64,
-        /// The next one of the group.
+        /// The group's next generation.
         next: u64,
     },
 
-    /// The place to allocate next is outside the volume.
+    /// The allocation goal is outside the volume.
     #[error("the dinode's allocation goal, block {goal}, is outside the volume")]
     Goal {
-        /// Where it is.
+        /// The recorded goal.
         goal: BlockAddr,
     },
     /// A directory whose content is not journaled.
     #[error("the directory lacks the journaled data flag")]
     DirectoryNotJournaled,
-    /// A directory without a hash table fills its dinode.
+    /// The size of a stuffed directory is not that of the space in its dinode.
     #[error("the stuffed directory has wrong size {size}")]
     LinearDirectorySize {
-        /// What the dinode says.
+        /// The recorded size.
         size: u64,
     },
-    /// An inode without names that waits to be freed. The next mount frees it.
+    /// An unlinked inode, which the next mount frees.
     #[error("unlinked inode; the next mount frees it")]
     Orphan,
-    /// An inode that is marked unlinked counts names.
+    /// An inode is marked unlinked but has a nonzero link count.
     #[error("the inode is marked unlinked, but its link count is {nlink}")]
     UnlinkedHasLinks {
-        /// What it counts.
+        /// The link count.
         nlink: u32,
     },
-    /// A truncation has to be finished by whoever uses the inode next.
+    /// A truncation was interrupted. The next use of the inode finishes it.
     #[error("interrupted truncate; it is completed on the next use of the inode")]
     TruncationUnfinished,
     /// The count of an inode's blocks is wrong.
     #[error("dinode block count is {counted}, should be {found}")]
     BlockCount {
-        /// What the dinode says.
+        /// The count in the dinode.
         counted: u64,
-        /// What was found.
+        /// The actual count.
         found: u64,
     },
 
-    /// A block in use that the bitmap gives another state.
+    /// A referenced block has the wrong state in the bitmap.
     #[error("the block is in use, but the bitmap marks it {state}")]
     ReferencedState {
-        /// What the bitmap says.
+        /// The state in the bitmap.
         state: BlockState,
     },
     /// A pointer leads to a block that no bitmap describes.
@@ -161,36 +162,37 @@ pub enum Rule {
     /// Two pointers lead to one block.
     #[error("the block is referenced twice{}", other.map(|ino| format!(", also by inode {ino}")).unwrap_or_default())]
     ReferencedTwice {
-        /// Who else uses it, or the same inode; `None` when there are too many such blocks to find out.
+        /// The inode with the other reference, possibly the same one. `None` if there are too many such blocks to
+        /// determine it.
         other: Option<InodeNo>,
     },
-    /// Blocks that are marked used, and nobody's.
+    /// Blocks are marked used but not referenced.
     #[error("{count} block(s) starting here are marked used but are not referenced")]
     Leaked {
-        /// How many, one behind the other.
+        /// The number of consecutive blocks.
         count: u32,
     },
 
     /// A directory's count of entries is wrong.
     #[error("directory entry count is {counted}, should be {found}")]
     EntryCount {
-        /// What the dinode says.
+        /// The count in the dinode.
         counted: u32,
-        /// What was found.
+        /// The actual count.
         found: u32,
     },
     /// A leaf's count of entries is wrong.
     #[error("directory leaf entry count is {counted}, should be {found}")]
     LeafEntryCount {
-        /// What the leaf says.
+        /// The count in the leaf.
         counted: u16,
-        /// What was found.
+        /// The actual count.
         found: u32,
     },
-    /// A leaf names another directory as its own. Readers do not look at it.
+    /// A leaf names the wrong directory as its owner. Readers ignore the field.
     #[error("the directory leaf names the wrong owner, inode {owner}")]
     LeafOwner {
-        /// What it says.
+        /// The recorded owner.
         owner: u64,
     },
     /// A directory has no `.` or no `..`.
@@ -202,82 +204,82 @@ pub enum Rule {
     /// A directory's `.` is not the directory.
     #[error("entry \".\" points to inode {target} instead of the directory itself")]
     DotTarget {
-        /// Where it leads.
+        /// The inode that the entry points to.
         target: u64,
     },
     /// The root's, or the master directory's, `..` is not itself.
     #[error("entry \"..\" of a top-level directory points to inode {target}")]
     TopParent {
-        /// Where it leads.
+        /// The inode that the entry points to.
         target: u64,
     },
-    /// A name stands twice in one directory.
+    /// A directory has two entries with the same name.
     #[error("duplicate directory entry at byte {offset}")]
     NameTwice {
-        /// Where the second one stands in its area.
+        /// The offset of the second one in its area.
         offset: usize,
     },
-    /// An entry leads to no inode.
+    /// An entry points to a block that is no inode.
     #[error("the entry points to inode {target}, which does not exist")]
     EntryDangling {
-        /// Where it leads.
+        /// The inode that the entry points to.
         target: u64,
     },
     /// An entry leads to an inode that is marked as unlinked.
     #[error("the entry points to inode {target}, which is marked unlinked")]
     EntryUnlinked {
-        /// Where it leads.
+        /// The inode that the entry points to.
         target: u64,
     },
     /// An entry leads to an inode whose block has another state in the bitmap.
     #[error("the entry points to inode {target}, whose block the bitmap marks {state}")]
     EntryState {
-        /// Where it leads.
+        /// The inode that the entry points to.
         target: u64,
-        /// What the bitmap says.
+        /// The state in the bitmap.
         state: BlockState,
     },
-    /// A count of names is wrong.
+    /// An inode's link count is wrong.
     #[error("inode link count is {counted}, should be {found}")]
     LinkCount {
-        /// What the dinode says.
+        /// The count in the dinode.
         counted: u32,
-        /// What was found.
+        /// The actual count.
         found: u32,
     },
-    /// An inode that no directory names.
+    /// No directory entry points to an inode that is not marked unlinked.
     #[error("the inode is not referenced by any directory")]
     Unnamed,
-    /// A directory that two entries name.
+    /// Two entries point to one directory.
     #[error("the directory has a second link, in directory {parent}")]
     DirectoryTwice {
-        /// Where the second one is.
+        /// The directory that contains the second one.
         parent: InodeNo,
     },
-    /// A directory's `..` is not the directory that names it.
+    /// A directory's `..` does not point to the directory that contains its entry.
     #[error("entry \"..\" points to inode {found}, should be {wanted}")]
     ParentWrong {
-        /// Where it leads.
+        /// The target of `..`.
         found: u64,
-        /// Where it should lead.
+        /// The actual parent.
         wanted: u64,
     },
-    /// Directories that contain each other, and that no path leads to.
+    /// Directories form a cycle that no path reaches.
     #[error("the directory is part of a cycle and is unreachable from the root")]
     DirectoryCircle,
 
-    /// The last record, and only that, has the flag that says so.
+    /// The last record lacks the last-record flag, or another record has it.
     #[error("extended attribute record at byte {offset} has a wrong last-record flag")]
     XattrLast {
         /// Offset in the block.
         offset: usize,
     },
-    /// A record's type is none, or none of this format.
+    /// A record's type is unknown, or not allowed in this filesystem format.
     #[error("extended attribute record at byte {offset} has invalid type {kind}")]
     XattrKind {
         /// Offset in the block.
         offset: usize,
-        /// What stands there.
+        /// The type on disk.
         kind: u8,
     },
     /// A record in use has no name.
@@ -296,20 +298,20 @@ pub enum Rule {
         /// Length of the value, in bytes.
         len: u32,
     },
-    /// The list of extended attribute blocks goes on behind its end.
+    /// The list of extended attribute blocks continues after a null pointer.
     #[error("the list of extended attribute blocks has a hole")]
     XattrListHole,
     /// The dinode has `EA_INDIRECT` but no `di_eattr`. The next attribute block would be read as an indirect block.
     #[error("the dinode has the flag for indirect extended attributes, but no extended attribute block")]
     XattrFlag,
 
-    /// A system file without the flag that says so.
+    /// A system file lacks the system flag.
     #[error("system file {name} lacks the system flag")]
     SystemFlag {
         /// Its name.
         name: &'static str,
     },
-    /// The directory of the nodes' files does not have three for each journal.
+    /// `per_node` does not have three files for each journal.
     #[error("per_node has {found} files, should have three for each of {journals} journals")]
     PerNodeCount {
         /// Files in it.
@@ -325,15 +327,15 @@ pub enum Rule {
         /// Journals.
         journals: u32,
     },
-    /// The statfs file does not count what there is.
+    /// The statfs file, with the pending changes, disagrees with the bitmaps.
     #[error(
         "the statfs file records {} blocks, {} free, {} dinodes; should be {}, {}, {}",
         counted.total, counted.free, counted.dinodes, found.total, found.free, found.dinodes
     )]
     Statfs {
-        /// What the file says.
+        /// The recorded counts.
         counted: StatfsDelta,
-        /// What the bitmaps say.
+        /// The counts in the bitmaps.
         found: StatfsDelta,
     },
     /// A node's changes have not been added to the statfs file.
@@ -348,18 +350,18 @@ pub enum Rule {
     /// A quota change file has two records for one user or group.
     #[error("the quota change file has a duplicate record for {id}")]
     QuotaChangeTwice {
-        /// Whose.
+        /// The user or group.
         id: QuotaId,
     },
-    /// The quota file, with the changes that it does not have yet, says something else than the inodes. Every mount
-    /// without quotas leaves that behind.
+    /// The usage in the quota file, with the pending changes, disagrees with the inodes. Any mount without quotas can
+    /// cause this.
     #[error("quota usage of {id} is {counted} blocks, should be {found}")]
     QuotaUsage {
-        /// Who.
+        /// The user, group or directory quota.
         id: QuotaId,
-        /// What the file says.
+        /// The recorded usage.
         counted: i64,
-        /// What was found.
+        /// The actual usage.
         found: i64,
     },
     /// Too many users and groups for a comparison with the quota file.
@@ -369,7 +371,7 @@ pub enum Rule {
         counted: u64,
     },
 
-    /// A journal was not closed.
+    /// A journal is dirty.
     #[error("journal {jid} is dirty: its node did not unmount; fsck.lunfs or the next mount replays it")]
     JournalDirty {
         /// Number of the journal.
@@ -380,7 +382,7 @@ pub enum Rule {
     JournalSequence {
         /// Number of the journal.
         jid: u32,
-        /// How many.
+        /// The number of headers out of order.
         count: u32,
     },
     /// A log header that is not valid. A torn write leaves one behind.
@@ -388,7 +390,7 @@ pub enum Rule {
     JournalHeader {
         /// Number of the journal.
         jid: u32,
-        /// Where, counted in the journal.
+        /// The block's position in the journal.
         position: u32,
     },
     /// A journal that was never filled with headers.
@@ -396,16 +398,16 @@ pub enum Rule {
     JournalUnformatted {
         /// Number of the journal.
         jid: u32,
-        /// How many.
+        /// The number of valid headers.
         found: u32,
     },
 }
 
 impl Rule {
-    /// The name of the rule, for programs and for limits: lower case words with hyphens.
+    /// The name of the rule, for machine-readable output and the limit on findings: lower-case words with hyphens.
     #[must_use]
     pub fn name(&self) -> String {
-        // The variant's name is what `Debug` starts with, and names are written in one place.
+        // `Debug` starts with the variant's name, so no second list of names is needed.
         let text = match self {
             Self::Format(kind) => format!("{kind:?}"),
             other => format!("{other:?}"),
@@ -420,7 +422,7 @@ impl Rule {
         name
     }
 
-    /// How bad it is that the rule is broken.
+    /// The severity of this violation.
     #[must_use]
     pub const fn severity(&self) -> Severity {
         match self {
@@ -438,14 +440,14 @@ impl Rule {
             | Self::QuotaUsage { .. }
             | Self::QuotaIds { .. }
             | Self::JournalHeader { .. } => Severity::Note,
-            // Up to here another implementation does not mind, and torn writes leave some.
+            // `fsck.gfs2` tolerates this many, and torn writes leave some.
             Self::JournalSequence { count, .. } if *count <= HEADERS_OUT_OF_ORDER_MAX => Severity::Note,
             _ => Severity::Error,
         }
     }
 }
 
-/// Most log headers out of order with which `fsck.gfs2` still takes a journal for sound.
+/// The most log headers out of order with which `fsck.gfs2` accepts a journal.
 const HEADERS_OUT_OF_ORDER_MAX: u32 = 10;
 
 #[cfg(test)]

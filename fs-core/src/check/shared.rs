@@ -1,5 +1,5 @@
-//! Blocks that are used twice, and by whom. That a block has a second user is found out with the second one; to know the
-//! first one as well, all inodes are looked at once more.
+//! Finds the inodes that reference the same block. The first pass detects a duplicate only at its second reference, so
+//! a second pass over all inodes finds the first one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,21 +10,22 @@ use super::Checker;
 use super::rule::{Finding, Rule};
 use crate::types::{BlockAddr, InodeNo};
 
-/// Blocks whose users are searched for: about 100 bytes each.
+/// The most duplicate blocks whose inodes are determined, at about 100 bytes each.
 const BLOCKS_MAX: usize = 10_000;
-/// Users of one block that are remembered.
+/// The most references that are remembered for one block.
 const USERS_MAX: usize = 16;
 
-/// Blocks that are used twice.
+/// The blocks with more than one reference.
 #[derive(Default)]
 pub(super) struct Shared {
-    /// Users by block; empty until the second look.
+    /// The referencing inodes of each block; the lists are empty until the second pass.
     blocks: Mutex<BTreeMap<BlockAddr, Vec<InodeNo>>>,
     second_look: AtomicBool,
 }
 
 impl Shared {
-    /// Inode `ino` refers to `addr`, which is `taken` already, or not. True when nothing has to be reported now.
+    /// Records that `ino` references `addr`. `is_duplicate` says whether the block was claimed before. Returns true if
+    /// it is a duplicate that the caller need not report, because `check` does.
     pub(super) fn refer(&self, addr: BlockAddr, ino: InodeNo, taken: bool) -> bool {
         if self.second_look.load(Ordering::Relaxed) {
             if let Some(users) = self.blocks.lock().get_mut(&addr)
@@ -46,8 +47,8 @@ impl Shared {
     }
 }
 
-/// Finds out who uses the blocks that are used twice, and reports them. The last thing that is done with the map: it
-/// begins anew.
+/// Finds and reports the inodes that reference duplicate blocks. This must be the last use of the block map, because it
+/// resets the claims.
 pub(super) async fn check(checker: &Checker<'_>) {
     if checker.shared.blocks.lock().is_empty() {
         return;

@@ -1,4 +1,4 @@
-//! Rules of the superblock and of what stands around it: lunfs's marker, the gap for the cluster area.
+//! Checks the superblock, the lunfs marker and the gap for the cluster area.
 
 use block::device::{BlockDevice, IoBuf};
 
@@ -49,7 +49,7 @@ pub(super) async fn marker(device: &dyn BlockDevice, superblock: &Superblock, ta
     marker
 }
 
-/// The gap that the marker announces ends where resource groups may start.
+/// The gap that the marker records must end before the first resource group.
 pub(super) fn gap(marker: &RawMarker, first_group: BlockAddr, size: BlockSize, tally: &Tally<'_>) {
     let (start, len) = (marker.area_offset_bytes.get(), marker.area_len_bytes.get());
     let end = start.saturating_add(len);

@@ -1,4 +1,4 @@
-//! Rules of the system files: which there are, their sizes and flags, and what is in the small ones.
+//! Checks the system files: their presence, sizes and flags, and the content of the small ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::inode::map;
 use crate::quota::{QuotaId, leftover};
 use crate::types::{BlockAddr, FileKind, InodeNo};
 
-/// Most entries of a system directory that are looked at: three files for each of 1000 journals, and a few more.
+/// The most entries of a system directory that are examined: three files for each of 1000 journals, and a few more.
 const ENTRIES_MAX: usize = 4096;
 /// Most journals that a volume can have: names have three digits.
 const JOURNALS_MAX: u32 = 1000;
@@ -28,7 +28,7 @@ const JOURNALS_MAX: u32 = 1000;
 /// Entries of a system directory.
 type Entries = BTreeMap<Vec<u8>, InodeNo>;
 
-/// The system files, as far as they were found.
+/// The system files that were found.
 pub(super) struct System {
     master: Entries,
     jindex: Entries,
@@ -37,7 +37,7 @@ pub(super) struct System {
     pub(super) journals: Vec<InodeNo>,
 }
 
-/// Reads the dinode `ino`; `None` when it is not one that can be followed. Its findings are made with all others.
+/// Reads the dinode `ino`; `None` if it cannot be followed. The pass over all inodes reports its findings.
 pub(super) async fn inode(checker: &Checker<'_>, ino: InodeNo) -> Option<(Dinode, Image)> {
     let image = checker.reader.one(ino.addr()).await?;
     let dinode = Dinode::decode(ino, &image).ok()?;
@@ -62,7 +62,7 @@ async fn entries(checker: &Checker<'_>, ino: Option<InodeNo>) -> Entries {
 }
 
 impl System {
-    /// Looks for the system files. What cannot be found is left out here, and reported by [`Self::check`].
+    /// Looks up the system files. Missing ones are omitted here, and reported by [`Self::check`].
     pub(super) async fn find(checker: &Checker<'_>) -> Self {
         let master = entries(checker, Some(checker.superblock.master)).await;
         let jindex = entries(checker, master.get(&b"jindex"[..]).copied()).await;
@@ -77,7 +77,7 @@ impl System {
         self.master.get(&b"rindex"[..]).copied()
     }
 
-    /// Checks everything but the journals' content. `counts` is what the bitmaps say, if all could be read.
+    /// Checks everything except the journals' content. `counts` are the totals of the bitmaps, if all were readable.
     pub(super) async fn check(&self, checker: &Checker<'_>, counts: Option<StatfsDelta>) {
         self.top(checker).await;
         self.journal_names(checker);
@@ -91,7 +91,7 @@ impl System {
         self.statfs(checker, counts).await;
     }
 
-    /// A file of `directory`; a finding when it is not there.
+    /// Reads a file of `directory`. Reports it if it is missing or no regular file.
     async fn file(
         &self,
         checker: &Checker<'_>,
@@ -109,7 +109,7 @@ impl System {
         found.filter(|(dinode, _)| is_regular(checker, dinode, name))
     }
 
-    /// The directories at the top are directories; the others are there.
+    /// Checks that the root, master, `jindex` and `per_node` directories are directories, and that `inum` exists.
     async fn top(&self, checker: &Checker<'_>) {
         let directory = |name: &'static [u8]| self.master.get(name).copied();
         let all = [
@@ -133,7 +133,7 @@ impl System {
         self.file(checker, &self.master, "inum", "inum").await;
     }
 
-    /// jindex has journals that count from 0, and nothing else but `.` and `..`.
+    /// `jindex` has journals numbered from 0, and no other entry except `.` and `..`.
     fn journal_names(&self, checker: &Checker<'_>) {
         let found = number(self.jindex.len().saturating_sub(2));
         let journals = number(self.journals.len());
@@ -156,7 +156,7 @@ impl System {
         }
     }
 
-    /// All system files have the flag.
+    /// All system files have the system flag.
     async fn flags(&self, checker: &Checker<'_>) {
         let mut inos: BTreeMap<InodeNo, &'static str> =
             [(checker.superblock.master, "master directory")].into_iter().collect();
@@ -180,7 +180,7 @@ impl System {
         }
     }
 
-    /// `inum_rangeN` is not used any more, but its size has to be right.
+    /// `inum_rangeN` is obsolete, but must have the right size.
     async fn inum_range(&self, checker: &Checker<'_>, jid: usize) {
         let name = "inum_range";
         let Some((dinode, _)) = self.file(checker, &self.per_node, &format!("{name}{jid}"), name).await else { return };
@@ -207,7 +207,7 @@ impl System {
         Some((dinode.ino.addr(), RawStatfs::read_from_bytes(bytes).ok()?.get()))
     }
 
-    /// The statfs file and what the nodes have not added to it yet are what there is.
+    /// The statfs file plus the nodes' pending changes must equal the counts in the bitmaps.
     async fn statfs(&self, checker: &Checker<'_>, counts: Option<StatfsDelta>) {
         let mut pending = StatfsDelta::default();
         for jid in 0..self.journals.len() {
@@ -226,7 +226,7 @@ impl System {
         }
     }
 
-    /// The quota file consists of records.
+    /// Checks the recorded usage, and that the quota file consists of whole records.
     async fn quota(&self, checker: &Checker<'_>) {
         let Some((dinode, _)) = self.file(checker, &self.master, "quota", "quota").await else { return };
         usage::check(checker, &dinode).await;
@@ -244,7 +244,7 @@ impl System {
             return;
         }
         let blocks = dinode.size >> checker.reader.size().shift();
-        // What is wrong with the tree is reported with the inode.
+        // The check of the inode reports a corrupt pointer tree.
         let Ok(extents) = map::extents(&checker.reader, &dinode, 0, blocks).await else { return };
         if extents.iter().any(|extent| extent.addr.is_none()) {
             shape(checker, &dinode, name);

@@ -1,4 +1,4 @@
-//! One task on several threads. Devices need no runtime, so neither does this.
+//! Runs copies of an async task on several threads. Block devices need no runtime, so neither does this.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,14 +14,18 @@ impl Wake for Unpark {
     }
 }
 
-/// Runs what `task` makes on `count` threads at once, and returns when all have ended. Where there is one only, the caller's executor runs it.
+/// Runs the future from `task` on each of `count` threads, and returns when all have ended. If `count` is 1 or no
+/// thread starts, the caller's executor runs it once.
 pub(super) async fn run<F: Future<Output = ()>>(count: usize, task: impl Fn() -> F + Sync) {
-    // None of it on this thread: tokio holds back some wakes until the thread that runs its tasks is idle.
+    // This thread only waits: tokio defers some wakeups until the thread that runs its tasks is idle.
     let has_run = count > 1
         && thread::scope(|scope| {
-            let spawn = |_: &usize| thread::Builder::new().spawn_scoped(scope, || block_on(task())).is_ok();
-            // With fewer it takes longer.
-            (0..count).filter(spawn).count() > 0
+            // If some threads fail to start, the remaining ones do their work.
+            let mut has_started = false;
+            for _ in 0..count {
+                has_started |= thread::Builder::new().spawn_scoped(scope, || block_on(task())).is_ok();
+            }
+            has_started
         });
     if !has_run {
         task().await;
@@ -40,7 +44,7 @@ fn block_on(future: impl Future<Output = ()>) {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    /// More than a task of tokio may do at once.
+    /// Exceeds the cooperative budget of a tokio task.
     const STEPS: usize = 1000;
 
     #[tokio::test]

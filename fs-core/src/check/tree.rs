@@ -1,4 +1,4 @@
-//! Rules of pointer trees: each pointer leads to a block that is the inode's alone, of the right kind.
+//! Checks an inode's pointer tree: each block has the right type and no other reference.
 
 use super::read::BATCH_BLOCKS;
 use super::report::Role;
@@ -7,7 +7,7 @@ use crate::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 use crate::types::{BlockAddr, FileKind};
 
-/// Blocks of a tree that are in memory at once: what they point to has to be remembered as well.
+/// Indirect blocks that are read at once. The batch is small because their pointers must be remembered too.
 const TREE_BATCH: usize = BATCH_BLOCKS / 4;
 
 /// A block that holds an array of pointers.
@@ -20,8 +20,8 @@ struct Array {
     logical: u64,
 }
 
-/// Walks the tree behind the dinode and claims all its blocks. The height is possible. Ends on any disk: the levels are
-/// counted down, and no block is followed twice.
+/// Walks the pointer tree of a dinode with a valid height, and claims all its blocks. It terminates on any disk: the
+/// levels are counted down, and no block is followed twice.
 pub(super) async fn check(walk: &mut Walk<'_>) {
     let root = walk.image;
     // Indirect blocks to be read.
@@ -29,7 +29,7 @@ pub(super) async fn check(walk: &mut Walk<'_>) {
     let top = Array { addr: walk.dinode.ino.addr(), levels: walk.dinode.height, logical: 0 };
     claim_all(walk, top, root, FIRST_IN_DINODE, &mut open);
     while !open.is_empty() && !walk.checker.tally.is_cancelled() {
-        // From the end, so that not more than the way down is open at once.
+        // Depth first, so that the list holds only the siblings along the current path.
         let batch = open.split_off(open.len().saturating_sub(TREE_BATCH));
         let addrs: Vec<BlockAddr> = batch.iter().map(|array| array.addr).collect();
         let images = walk.reader().many(&addrs).await;
@@ -39,7 +39,7 @@ pub(super) async fn check(walk: &mut Walk<'_>) {
             }
         }
     }
-    // Cut off: what was counted is not all.
+    // After a cancellation the count of blocks is incomplete.
     walk.broken |= !open.is_empty();
 }
 

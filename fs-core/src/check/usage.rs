@@ -1,7 +1,8 @@
-//! What every user and group has, counted, and what the quota file and the change files say of it.
+//! Counts the blocks of each user, group and directory quota, and compares them with the quota file and the quota
+//! change files.
 //!
-//! Nobody but lunfs has to be right here: the kernel's driver does not charge root for what it allocates, and a mount
-//! without quotas counts nothing. So this is looked at only when it is asked for. Directory quotas are always checked.
+//! Only lunfs keeps these counts exact: kernel GFS2 does not charge root's allocations, and a mount without quotas
+//! charges nothing. Users and groups are therefore checked only on request. Directory quotas are always checked.
 
 use std::collections::BTreeMap;
 
@@ -16,16 +17,16 @@ use crate::quota::charge::{self, Charged, Postings};
 use crate::quota::file::{self, Scan};
 use crate::quota::{QuotaId, certificate};
 
-/// Blocks of one user or group.
+/// The usage of one quota ID, in blocks.
 #[derive(Debug, Clone, Copy, Default)]
 struct Blocks {
-    /// What the inodes count.
+    /// The sum of its inodes' block counts.
     found: i64,
-    /// What quota file and change files say.
+    /// The sum of the quota file and the change files.
     said: i64,
 }
 
-/// Blocks of everybody.
+/// The usage of all quota IDs.
 pub(super) struct Usage {
     state: Mutex<State>,
     counts_owners: bool,
@@ -37,7 +38,7 @@ struct State {
     /// The blocks of tagged inodes, by serial number and ID.
     tagged: BTreeMap<(u32, u32), i64>,
     ids_max: usize,
-    /// There were more than can be counted.
+    /// There were more than `ids_max` IDs.
     overflow: bool,
 }
 
@@ -52,12 +53,12 @@ impl State {
 }
 
 impl Usage {
-    /// Counts for `ids_max` users and groups at most.
+    /// Counts up to `ids_max` IDs. Without `counts_owners`, it counts only directory quotas.
     pub(super) fn new(ids_max: usize, counts_owners: bool) -> Self {
         Self { state: Mutex::new(State { ids_max, ..State::default() }), counts_owners }
     }
 
-    /// An inode, with the block it stands in.
+    /// Adds the inode whose dinode block is `image`.
     pub(super) fn add_inode(&self, image: &[u8]) {
         let Some(charged) = Charged::of(image).filter(|it| self.counts_owners || it.directory.is_some()) else {
             return;
@@ -80,7 +81,7 @@ impl Usage {
         }
     }
 
-    /// A slot of a change file.
+    /// Adds recorded usage, from a change file or the quota file.
     pub(super) fn add_pending(&self, id: QuotaId, change: i64) {
         if (self.counts_owners || id.is_directory())
             && let Some(blocks) = self.state.lock().of(id)
@@ -105,7 +106,7 @@ impl Usage {
     }
 }
 
-/// Compares what was counted with the quota file `dinode`, when all else has been added.
+/// Compares the counted usage with the quota file `dinode`. All inodes and change files must have been added.
 pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
     let usage = &checker.usage;
     // The walk over the inodes has reported a quota file that cannot be read.
@@ -117,7 +118,9 @@ pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
     if !checks_directories && !usage.counts_owners {
         return;
     }
-    header.inspect(|header| usage.add_tagged(header.serial()));
+    if let Some(header) = header {
+        usage.add_tagged(header.serial());
+    }
     let addr = dinode.ino.addr();
     let report = |rule| checker.tally.report(&Finding::new(rule, addr).of(dinode.ino));
     match usage.add_file(checker, dinode).await {

@@ -1,4 +1,4 @@
-//! One inode under examination: what is known of it, and how findings about it are made.
+//! Holds the state of one inode's examination: claims its blocks and reports its findings.
 
 use super::Checker;
 use super::map::Claim;
@@ -11,7 +11,7 @@ use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::types::BlockAddr;
 
-/// An inode, and the blocks that it was found to have.
+/// An inode under examination.
 pub(super) struct Walk<'a> {
     pub(super) checker: &'a Checker<'a>,
     pub(super) dinode: &'a Dinode,
@@ -19,9 +19,9 @@ pub(super) struct Walk<'a> {
     pub(super) image: &'a Image,
     /// Blocks found, the dinode included.
     pub(super) blocks: u64,
-    /// Part of the inode could not be followed: sums over it mean nothing.
+    /// Part of the inode could not be followed, so its counts of blocks and entries are not compared.
     pub(super) broken: bool,
-    /// All was said when the inode was examined the first time: nothing is reported, nothing claimed.
+    /// Nothing is reported or claimed, because the main pass over the inodes does that.
     quiet: bool,
     /// Resource group of the last claimed block.
     group_hint: usize,
@@ -36,17 +36,17 @@ impl<'a> Walk<'a> {
         &self.checker.reader
     }
 
-    /// A rule is broken by the dinode.
+    /// Reports a finding in the dinode.
     pub(super) fn report(&self, rule: impl Into<Rule>) {
         self.report_at(self.dinode.ino.addr(), rule);
     }
 
-    /// A rule is broken by another block of the inode.
+    /// Reports a finding in another block of the inode.
     pub(super) fn report_at(&self, block: BlockAddr, rule: impl Into<Rule>) {
         self.send(&Finding::new(rule.into(), block).of(self.dinode.ino));
     }
 
-    /// A rule is broken by the entry `name` in one of the directory's blocks.
+    /// Reports a finding in the entry `name` in one of the directory's blocks.
     pub(super) fn report_name(&self, block: BlockAddr, name: &[u8], rule: impl Into<Rule>) {
         self.send(&Finding::new(rule.into(), block).of(self.dinode.ino).named(name));
     }
@@ -57,7 +57,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The inode refers to `addr` in its block `from`. True when that can be followed.
+    /// Records that the inode's block `from` points to `addr`. Returns whether the pointer may be followed.
     pub(super) fn claim(&mut self, addr: BlockAddr, from: BlockAddr, role: Role) -> bool {
         self.blocks = self.blocks.saturating_add(1);
         if !self.reader().is_inside(addr) {
@@ -81,14 +81,14 @@ impl<'a> Walk<'a> {
             Claim::Outside => Rule::ReferencedOutside,
         };
         self.report_at(addr, rule);
-        // A block that is only marked wrongly may be followed all the same. One that is used twice has been, perhaps as
-        // part of a circle.
+        // A block that is merely marked free may be followed. A duplicate has been followed already, perhaps as part of
+        // a cycle.
         let follow = matches!(rule, Rule::ReferencedState { state: BlockState::Free });
         self.broken |= !follow;
         follow
     }
 
-    /// Checks a block that was read. Gives it back when its content can be used.
+    /// Checks a block that was read, and returns it if its content is usable.
     pub(super) fn checked(&mut self, addr: BlockAddr, image: Option<Image>, kind: BlockKind) -> Option<Image> {
         let Some(image) = image else {
             self.broken = true;
@@ -99,7 +99,7 @@ impl<'a> Walk<'a> {
             Ok(()) => Some(image),
             Err(rule) => {
                 self.report_at(addr, rule);
-                // A checksum says that something is wrong, and not what.
+                // A wrong checksum does not locate the error, so the other rules are still checked.
                 if matches!(rule, CorruptKind::BadChecksum { .. }) {
                     return Some(image);
                 }

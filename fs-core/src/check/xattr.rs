@@ -1,4 +1,4 @@
-//! Rules of extended attributes: their blocks, the records in them, and the blocks of long values.
+//! Checks an inode's extended attributes: their blocks, the records in them, and the blocks of long values.
 
 use zerocopy::FromBytes;
 
@@ -24,7 +24,7 @@ const UNUSED: u8 = 0;
 const TRUSTED: u8 = 4;
 const TRUSTED_FORMAT: u32 = 1802;
 
-/// Checks what `di_eattr` leads to.
+/// Checks the blocks that `di_eattr` references.
 pub(super) async fn check(walk: &mut Walk<'_>) {
     let own = walk.dinode.ino.addr();
     let is_indirect = walk.dinode.flags & flags::EA_INDIRECT != 0;
@@ -55,7 +55,7 @@ pub(super) async fn check(walk: &mut Walk<'_>) {
     blocks(walk, &found).await;
 }
 
-/// The list ends with its first zero.
+/// The list of attribute blocks must end with its first zero.
 fn list(walk: &Walk<'_>, addr: BlockAddr, pointers: &[Option<BlockAddr>]) {
     if pointers.iter().skip_while(|pointer| pointer.is_some()).any(Option::is_some) {
         walk.report_at(addr, Rule::XattrListHole);
@@ -131,7 +131,7 @@ fn record(block: &[u8], offset: usize) -> Option<(&RawXattrHeader, &[u8])> {
     Some((raw, rest.get(..len)?))
 }
 
-/// The pointers of a record, as far as they are in it.
+/// The value pointers that lie within the record.
 fn pointers<'a>(raw: &RawXattrHeader, record: &'a [u8]) -> impl Iterator<Item = BlockAddr> + use<'a> {
     let first = pointers_start(raw);
     (0..usize::from(raw.num_ptrs)).filter_map(move |index| indirect::pointer(record, first, index))
@@ -169,7 +169,7 @@ fn kind(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader) {
     }
 }
 
-/// A value stands behind the name, or in as many blocks as it needs.
+/// Checks that the value fits after the name, or has exactly the blocks that it needs.
 fn value(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) -> bool {
     let len = raw.data_len.get();
     let bytes = usize::try_from(len).unwrap_or(usize::MAX);

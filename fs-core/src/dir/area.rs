@@ -1,4 +1,4 @@
-//! Areas of entries: what stands behind the header of a linear directory's dinode, or of a leaf.
+//! Searches and changes an *area* of directory entries: the bytes after the header of a stuffed dinode or of a leaf.
 
 use zerocopy::FromBytes;
 
@@ -17,14 +17,14 @@ pub(super) fn part_mut(block: &mut [u8], first: usize) -> &mut [u8] {
     block.get_mut(first..).unwrap_or_default()
 }
 
-/// Where in its area a name stands.
+/// An entry that a search has found in an area.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Hit {
     /// Offset of the entry, in bytes.
     pub(super) offset: usize,
     /// Offset of the entry before it.
     pub(super) previous: Option<usize>,
-    /// What the name stands for.
+    /// The inode that the entry points to.
     pub(super) link: Link,
 }
 
@@ -40,8 +40,8 @@ pub(super) enum Search {
     },
 }
 
-/// Searches for `name`. Lookups spend their time here, so an entry is compared by its hash first, and what no answer
-/// depends on is not checked: the stored hash and the bytes of other names.
+/// Searches for `name`. This is the hot loop of lookups, so it compares hashes first, and does not validate the stored
+/// hash or the name of other entries.
 pub(super) fn find(block: BlockAddr, area: &[u8], name: &[u8], hash: u32) -> Result<Search, FsError> {
     let (mut offset, mut previous, mut entries) = (0, None, 0);
     while let Some(rest) = area.get(offset..).filter(|rest| !rest.is_empty()) {
@@ -75,10 +75,10 @@ pub(super) fn find(block: BlockAddr, area: &[u8], name: &[u8], hash: u32) -> Res
     Ok(Search::Miss { entries })
 }
 
-/// Where a new entry fits.
+/// Free space for a new entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
-    /// The entry that has the room behind it.
+    /// Offset of the entry whose record contains the space.
     offset: usize,
     /// Bytes that this entry needs itself; zero for a free one.
     used: usize,
@@ -86,7 +86,7 @@ pub(super) struct Room {
     rec_len: usize,
 }
 
-/// Checks every entry of an area; counts them, and finds the first room of `space` bytes.
+/// Validates and counts the entries of an area, and finds the first free space of `space` bytes.
 pub(super) fn survey(block: BlockAddr, area: &[u8], space: usize) -> Result<(u32, Option<Room>), FsError> {
     let (mut count, mut room) = (0, None);
     for entry in dirent::entries(block, area) {
@@ -99,7 +99,7 @@ pub(super) fn survey(block: BlockAddr, area: &[u8], space: usize) -> Result<(u32
     Ok((count, room))
 }
 
-/// Writes an entry into room that [`survey`] found in this very area.
+/// Writes an entry into the space that [`count_and_find_space`] has found in this area.
 pub(super) fn put(area: &mut [u8], room: Room, target: Target<'_>) {
     if room.used != 0 {
         dirent::set_rec_len(area, room.offset, room.used);
@@ -107,7 +107,7 @@ pub(super) fn put(area: &mut [u8], room: Room, target: Target<'_>) {
     dirent::write(area, room.offset + room.used, room.rec_len - room.used, target);
 }
 
-/// Takes out an entry that [`find`] found in this very area.
+/// Removes an entry that [`find`] has found in this area.
 pub(super) fn take(area: &mut [u8], hit: Hit) {
     let Some(previous) = hit.previous else {
         return dirent::set_free(area, hit.offset);
@@ -121,8 +121,8 @@ fn rec_len(area: &[u8], offset: usize) -> usize {
     raw.map_or(0, |(raw, _)| usize::from(raw.rec_len.get()))
 }
 
-/// Fills `to` with those entries of `from` whose hash is wanted, without gaps; returns their number. `to` is at least
-/// as large as what `from` uses.
+/// Packs the entries of `from` whose hash is `wanted` into `to`, and returns their number. `to` must be at least as
+/// large as the used part of `from`.
 pub(super) fn repack(
     block: BlockAddr,
     from: &[u8],
@@ -137,7 +137,7 @@ pub(super) fn repack(
             continue;
         }
         let used = entry.used();
-        // The whole record is copied: its hint about extended attributes stays.
+        // Copy the whole record, to keep its readahead hint.
         if let (Some(record), Some(place)) = (from.get(entry.offset..entry.offset + used), to.get_mut(at..at + used)) {
             place.copy_from_slice(record);
         }

@@ -1,9 +1,9 @@
-//! Changing entries: a new name, a name less, another inode for a name.
+//! Inserts, removes and retargets directory entries.
 //!
-//! What an insertion changes beside the dinode is usually one leaf. When that is full: two leaves and the table blocks
-//! that point to the lower half of its range. When the table has to double: all of the table. The most is what names of
-//! one hash can do to a linear directory: the table goes to depth 17 (1 MiB, and the tree above it) with 19 leaves, which
-//! makes 278 blocks of 4096 bytes, or 2206 of 512 bytes.
+//! Besides the dinode, an insertion usually changes one leaf. A leaf split changes two leaves and the table blocks that
+//! point to the lower half of its range, and doubling the table changes all of it. The worst case is a stuffed
+//! directory whose names all have one hash: the table grows to depth 17 (1 MiB, and the tree above it) with 19 leaves,
+//! which makes 278 blocks of 4096 bytes, or 2206 of 512 bytes.
 
 use super::area;
 use super::leaf::{self, Chain, Node};
@@ -17,10 +17,10 @@ use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, Target};
 use crate::format::indirect::{FIRST_IN_DINODE, set_pointer};
 use crate::format::meta::BlockKind;
 
-/// Gives `name`, which `dir` does not have, to the inode of `link`.
+/// Adds the entry `name` for the inode of `link`. `dir` must not have that name yet.
 ///
 /// # Errors
-/// `NameTooLong`, `Invalid` for an impossible name, `TooManyLinks`, `NoSpace`, `Corrupt`, and as [`Edit::edit`].
+/// `NameTooLong`, `Invalid` for an invalid name, `TooManyLinks`, `NoSpace`, `Corrupt`, and as [`Edit::edit`].
 pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: Link) -> Result<(), FsError> {
     check_name(name)?;
     let entries = dir.entries.checked_add(1).ok_or(FsError::TooManyLinks)?;
@@ -32,7 +32,7 @@ pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: L
     Ok(())
 }
 
-/// Takes `name` out of `dir`. The leaf stays, even if it was its last name.
+/// Removes the entry `name` from `dir`, and returns its target. A leaf that becomes empty is not freed.
 ///
 /// # Errors
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
@@ -52,7 +52,7 @@ pub async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Resu
     Ok(place.hit.link)
 }
 
-/// Gives `name`, which `dir` has, to the inode of `link`; returns what it stood for. Changes the entry in its place.
+/// Points the existing entry `name` to the inode of `link`, without moving it. Returns its previous target.
 ///
 /// # Errors
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
@@ -64,7 +64,8 @@ pub async fn replace(edit: &mut impl Edit, dir: &Dinode, name: &[u8], link: Link
     Ok(place.hit.link)
 }
 
-/// Inserts into the dinode, and returns true; or gives the directory a hash table, when there is no room.
+/// Inserts into a stuffed directory and returns true. If the entry does not fit, converts the directory to a hashed one
+/// and returns false.
 async fn insert_linear(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_>) -> Result<bool, FsError> {
     let addr = dir.ino.addr();
     let image = edit.meta(addr, BlockKind::DINODE).await?;
@@ -95,8 +96,8 @@ async fn insert_linear(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_
     Ok(false)
 }
 
-/// Inserts into the leaf of the name's hash, making room in it first. Each round but the last makes a leaf or the table
-/// deeper, and both have a limit.
+/// Inserts into the leaf of the name's hash, splitting it or doubling the table as needed. The loop ends because each
+/// round but the last increases the depth of a leaf or of the table, which is limited.
 async fn insert_hashed(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_>) -> Result<(), FsError> {
     let space = dirent::space_for(target.name.len());
     loop {
@@ -119,7 +120,7 @@ async fn insert_hashed(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_
             area::put(area::part_mut(block, LEAF_HEADER_BYTES), room, target);
             return Ok(());
         }
-        // A chain has at least its first leaf. One that can be split is alone: `Chain` has checked it.
+        // A chain has at least one leaf, and `LeafChain` has checked that a leaf that can be split has no successor.
         let Some(full) = last else { return Err(CorruptKind::HashTableHole { slot }.at(dir.ino.addr())) };
         if full.leaf.depth < dir.depth {
             leaf::split(edit, dir, &full, slot).await?;
@@ -131,7 +132,7 @@ async fn insert_hashed(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_
     }
 }
 
-/// Puts a new leaf with the entry behind `last`, the last leaf of a chain.
+/// Appends a new leaf with the entry to the chain that ends with `last`.
 async fn append(edit: &mut impl Edit, dir: &mut Dinode, last: &Node, target: Target<'_>) -> Result<(), FsError> {
     let addr = table::allocate(edit, dir).await?;
     let now = edit.now();

@@ -1,4 +1,4 @@
-//! The position of a directory entry in a readdir.
+//! Computes cookies, the positions of directory entries in readdir.
 
 use siphasher::sip::SipHasher13;
 
@@ -9,12 +9,12 @@ const COOKIE_NAMES: u64 = 4;
 /// Where in a cookie the hash of the name starts.
 pub(super) const HASH_SHIFT: u32 = 31;
 
-/// Makes cookies. All nodes of a volume make the same.
+/// The key from which cookies are computed. All nodes of a volume compute the same cookies.
 ///
 /// ```text
-/// bit 62 … 31  hash of the name: cookies rise with the slots of the table
-///     30 …  1  second hash: names that share a hash are no rarity, for CRC-32 is linear
-///           0  the name is not the first one of those that share both
+/// bit 62 … 31  hash of the name, so that cookies rise with the slots of the table
+///     30 …  1  keyed second hash: CRC-32 is linear, so names often share the first
+///           0  set for all but the first of the names that share both hashes
 /// ```
 #[derive(Debug, Clone)]
 pub struct CookieKey(SipHasher13);

@@ -1,8 +1,8 @@
-//! Freeing the leaves of a directory that is being deleted, in transactions of bounded size.
+//! Frees the leaves of a directory that is being deleted, in transactions of bounded size.
 //!
-//! Slots are zeroed from the lowest on, in the transaction that frees their leaf or an earlier one; of a chain, what
-//! follows its first leaf goes first. So after a crash the next one goes on where the last commit was, and nothing can
-//! be freed twice.
+//! Slots are zeroed in ascending order, at the latest in the transaction that frees their leaf. The first leaf of a
+//! chain is freed last. After a crash, the deletion therefore resumes from the last commit, and no block is freed
+//! twice.
 
 use std::ops::Range;
 
@@ -16,18 +16,17 @@ use crate::format::indirect::pointer;
 use crate::format::meta::BlockKind;
 use crate::types::BlockAddr;
 
-/// How far [`free_leaves`] came.
+/// The result of one call of [`free_leaves`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// More is to be freed, from this slot of the hash table on.
+    /// More leaves remain, from this slot of the hash table on.
     More(u32),
-    /// The directory has no leaves any more. What is left is the tree of its hash table, whose blocks are freed like
-    /// those of a file.
+    /// All leaves are freed. The caller frees the blocks of the hash table like those of a file.
     Done,
 }
 
-/// Frees leaves of `dir`, whose slots before `from` are zero (0 is always right; what [`Progress::More`] said is
-/// faster). Frees and changes about `blocks_max` blocks, and at least a few, the dinode not counted.
+/// Frees leaves of `dir`, whose slots before `from` must be zero. 0 is always correct; the slot from [`Progress::More`]
+/// is faster. Frees or changes about `blocks_max` blocks besides the dinode, and at least a few.
 ///
 /// # Errors
 /// `Corrupt`, and as [`Edit::edit`].
@@ -40,7 +39,7 @@ pub async fn free_leaves(
     if !dir.is_hashed() {
         return Ok(Progress::Done);
     }
-    // The least that gets on: a leaf of a chain, the first leaf that has to skip it, and a block of the table.
+    // Progress needs three blocks: a chained leaf, the first leaf that must skip it, and a block of the table.
     let mut budget = blocks_max.max(3);
     let layout = Layout::of(dir, edit.block_size());
     let mut slot = from;
@@ -53,7 +52,7 @@ pub async fn free_leaves(
         if budget < 2 {
             return Ok(Progress::More(used));
         }
-        // One for this block of the table; the rest goes to leaves.
+        // One for this block of the table; the rest is for leaves.
         budget -= 1;
         slot = free_range(edit, dir, used..end, &mut budget).await?;
         table::set_slots(edit, dir, used..slot, None).await?;
@@ -64,7 +63,7 @@ pub async fn free_leaves(
     Ok(Progress::Done)
 }
 
-/// The first slot of `range`, which is in one block of the table, that is not zero.
+/// The first nonzero slot of `range`, which lies in one block of the table.
 async fn first_used(edit: &impl Edit, dir: &Dinode, layout: Layout, range: Range<u32>) -> Result<Option<u32>, FsError> {
     let (number, index) = layout.place(range.start);
     let hole = CorruptKind::HashTableHole { slot: range.start }.at(dir.ino.addr());
@@ -73,8 +72,8 @@ async fn first_used(edit: &impl Edit, dir: &Dinode, layout: Layout, range: Range
     Ok(range.zip(index..).find(|(_, index)| pointer(&image, layout.first, *index).is_some()).map(|(slot, _)| slot))
 }
 
-/// Frees leaves of `range`, which is in one block of the table; returns the first slot that still needs its leaf. What
-/// is before that the caller zeroes.
+/// Frees the leaves of `range`, which lies in one block of the table. Returns the first slot that still needs its leaf;
+/// the caller zeroes the earlier ones.
 async fn free_range(
     edit: &mut impl Edit,
     dir: &mut Dinode,
@@ -94,7 +93,7 @@ async fn free_range(
                 return Err(CorruptKind::HashTableRange { slot: same }.at(dir.ino.addr()));
             }
         }
-        // A range that goes on in the next block of the table keeps its leaf until its last slot goes.
+        // A leaf whose slots continue in the next block of the table is freed with its last slot.
         if end == leaf_end && !free_chain(edit, dir, &head, &mut chain, budget).await? {
             return Ok(slot);
         }
@@ -103,7 +102,7 @@ async fn free_range(
     Ok(slot)
 }
 
-/// Frees the leaves of a chain behind `head`, then `head`; false if the budget ended before that.
+/// Frees the leaves chained to `head`, and then `head`. Returns false if the budget runs out first.
 async fn free_chain(
     edit: &mut impl Edit,
     dir: &mut Dinode,
@@ -112,7 +111,7 @@ async fn free_chain(
     budget: &mut usize,
 ) -> Result<bool, FsError> {
     let mut next = head.leaf.next;
-    // The last of the budget is for the head, which is either freed or changed.
+    // The last block of the budget is for the head, which is either freed or changed.
     while *budget > 1
         && let Some(node) = chain.next(edit).await?
     {

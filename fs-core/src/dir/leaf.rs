@@ -1,4 +1,4 @@
-//! Leaves: walking a chain of them, splitting one.
+//! Walks chains of directory leaves, and splits a leaf.
 
 use std::ops::Range;
 
@@ -14,13 +14,13 @@ use crate::types::BlockAddr;
 /// A leaf that was read and whose header was checked.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
-    /// Where it stands.
+    /// Its address.
     pub(super) addr: BlockAddr,
     /// Its block.
     pub(super) image: BlockImage,
     /// Its header.
     pub(super) leaf: Leaf,
-    /// Its place in the chain, from 1. (Old writers leave the distance in the header zero.)
+    /// Its position in the chain, from 1. Old implementations leave the distance in the header zero.
     pub(super) position: u32,
 }
 
@@ -50,7 +50,7 @@ impl Node {
         self.check_entries(count)
     }
 
-    /// Checks the number of entries that the header claims against the number found.
+    /// Compares the entry count in the header with the number of entries found.
     pub(super) fn check_entries(&self, found: u32) -> Result<(), FsError> {
         if u32::from(self.leaf.entries) == found {
             return Ok(());
@@ -59,7 +59,7 @@ impl Node {
     }
 }
 
-/// Walks a chain of leaves, and ends in an error if it is a circle.
+/// Walks a chain of leaves. A cycle is an error.
 #[derive(Debug)]
 pub(super) struct Chain {
     next: Option<BlockAddr>,
@@ -67,7 +67,7 @@ pub(super) struct Chain {
     /// Depth of the first leaf, which all share.
     depth: Option<u16>,
     position: u32,
-    /// Brent's way to find a circle without remembering the way: a mark that moves on after 1, 2, 4, … steps.
+    /// The mark of Brent's cycle detection, which advances after 1, 2, 4, … steps.
     mark: Option<BlockAddr>,
     steps: u64,
     lap: u64,
@@ -104,7 +104,7 @@ impl Chain {
     }
 }
 
-/// Splits a leaf that has fewer bits than the table: a new leaf takes the lower half of its slots, and their names.
+/// Splits a leaf of lower depth than the table: a new leaf takes the lower half of its slots, with their entries.
 /// `slot` is one of its slots.
 pub(super) async fn split(edit: &mut impl Edit, dir: &mut Dinode, node: &Node, slot: u32) -> Result<(), FsError> {
     let range = table::range(dir, node.leaf.depth, slot);

@@ -1,4 +1,4 @@
-//! Finding a name.
+//! Looks up a name in a directory.
 
 use super::Link;
 use super::area::{self, Hit, Search};
@@ -11,30 +11,30 @@ use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, NAME_BYTES_MAX};
 use crate::format::meta::BlockKind;
 use crate::types::BlockAddr;
 
-/// Where a name stands.
+/// The location of a directory entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
     /// The block.
     pub(super) addr: BlockAddr,
-    /// The block's header, if it is a leaf; else it is the dinode.
+    /// The leaf's header; `None` if the block is the dinode.
     pub(super) leaf: Option<Leaf>,
-    /// Where in the block's area of entries.
+    /// The entry within the block's area.
     pub(super) hit: Hit,
 }
 
 impl Place {
-    /// What the block is.
+    /// The type of the block.
     pub(super) fn kind(&self) -> BlockKind {
         if self.leaf.is_some() { BlockKind::LEAF } else { BlockKind::DINODE }
     }
 
-    /// Where in the block its entries start.
+    /// The offset of the area in the block.
     pub(super) fn first(&self) -> usize {
         if self.leaf.is_some() { LEAF_HEADER_BYTES } else { dinode::HEADER_BYTES }
     }
 }
 
-/// What `name` stands for in `dir`; `None` if there is no such name.
+/// The inode of the entry `name` in `dir`; `None` if there is no such entry.
 ///
 /// # Errors
 /// `NameTooLong`, `Corrupt`, and as [`Blocks::meta`].
@@ -45,7 +45,7 @@ pub async fn lookup(blocks: &impl Blocks, dir: &Dinode, name: &[u8]) -> Result<O
     Ok(locate(blocks, dir, name).await?.map(|place| place.hit.link))
 }
 
-/// Where `name` stands.
+/// Finds the location of the entry `name`.
 pub(super) async fn locate(blocks: &impl Blocks, dir: &Dinode, name: &[u8]) -> Result<Option<Place>, FsError> {
     let hash = dirent::hash(name);
     if !dir.is_hashed() {

@@ -1,8 +1,8 @@
-//! Directories: names, and where they stand.
+//! Implements directories: lookup, readdir, and the insertion and removal of entries.
 //!
-//! A small directory keeps its entries behind its dinode's header. A larger one has a hash table of 2^depth slots,
-//! indexed by the upper bits of a name's hash, that point to leaves. A leaf of less depth than the table fills an
-//! aligned range of slots. The table is the directory's content: in the dinode, later in the blocks of a pointer tree.
+//! A small (stuffed) directory keeps its entries in its dinode. A larger one has a hash table of 2^depth slots, indexed
+//! by the upper bits of a name's hash, that point to leaves. A leaf of lower depth than the table fills an aligned
+//! range of slots. The table is the directory's content: first in the dinode, later in the blocks of a pointer tree.
 //!
 //! ```text
 //! dinode ─▶ (indirect blocks) ─▶ table block: slot slot slot slot …
@@ -10,11 +10,11 @@
 //!                                                 leaf
 //! ```
 //!
-//! Laws
-//! * The caller holds the directory's lock, has parsed its dinode and writes the [`Dinode`] back after a change, in the
-//!   same transaction. After an error it drops both the transaction and the [`Dinode`].
-//! * A leaf is read, checked and changed as one; lookups read one block per level and copy nothing.
-//! * Leaves are never merged: a name's place in the order of [`read`] depends on the name alone.
+//! Invariants
+//! * The caller holds the directory's glock, has parsed its dinode and writes the [`Dinode`] back after a change, in
+//!   the same transaction. After an error it drops both the transaction and the [`Dinode`].
+//! * A leaf is read, checked and changed as a whole; lookups read one block per level and copy nothing.
+//! * Leaves are never merged. An entry's position in the order of [`read`] depends only on its name.
 
 mod area;
 mod change;
@@ -40,12 +40,12 @@ use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, NAME_BYTES_MAX, Target};
 use crate::types::{FileKind, InodeNo};
 
-/// The name of a directory in itself.
+/// The entry that points to the directory itself.
 pub const DOT: &[u8] = b".";
-/// The name of a directory's parent.
+/// The entry that points to the directory's parent.
 pub const DOT_DOT: &[u8] = b"..";
 
-/// What a name stands for.
+/// The target of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Link {
     /// The inode.
@@ -68,8 +68,8 @@ impl From<Target<'_>> for Link {
     }
 }
 
-/// Writes the entries of a new directory behind the dinode header in `block`. Its [`Dinode`] has 2 entries, no height,
-/// and fills the block.
+/// Writes `.` and `..` of a new directory after the dinode header in `block`. Its [`Dinode`] must have 2 entries,
+/// height 0, and the size of the stuffed area.
 pub fn new_directory(block: &mut [u8], ino: InodeNo, formal: u64, parent: InodeNo, parent_formal: u64) {
     let area = area::part_mut(block, dinode::HEADER_BYTES);
     area.fill(0);
@@ -81,10 +81,10 @@ pub fn new_directory(block: &mut [u8], ino: InodeNo, formal: u64, parent: InodeN
     dirent::write(area, first, rest, dot_dot.named(DOT_DOT, dirent::hash(DOT_DOT)));
 }
 
-/// The directory has no entries but `.` and `..`.
+/// Whether the directory has no entries except `.` and `..`.
 ///
 /// # Errors
-/// `DirectoryEntries` if it counts not even these.
+/// `DirectoryEntries` if its entry count is below 2.
 pub fn is_empty(dir: &Dinode) -> Result<bool, FsError> {
     if dir.entries < 2 {
         return Err(CorruptKind::DirectoryEntries { entries: dir.entries }.at(dir.ino.addr()));
@@ -92,7 +92,7 @@ pub fn is_empty(dir: &Dinode) -> Result<bool, FsError> {
     Ok(dir.entries == 2)
 }
 
-/// Checks that `name` can be given to a file.
+/// Checks that `name` is a valid file name.
 fn check_name(name: &[u8]) -> Result<(), FsError> {
     if name.len() > NAME_BYTES_MAX {
         return Err(FsError::NameTooLong);

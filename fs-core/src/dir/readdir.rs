@@ -1,4 +1,4 @@
-//! Listing a directory, in an order in which every name has its place for good.
+//! Implements readdir. Entries are returned in the order of their cookies, which never changes.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -16,14 +16,14 @@ use crate::format::dirent::{self, Target};
 use crate::format::meta::BlockKind;
 use crate::types::{BlockAddr, DirEntry};
 
-/// The next entries of `dir` after the cookie `after` (0: from the start), at most `count_max`, in the order of their
-/// cookies. None: the end.
+/// Returns up to `count_max` entries of `dir` after the cookie `after` (0: from the start), in the order of their
+/// cookies. An empty result marks the end.
 ///
-/// A name that exists throughout a listing is in it exactly once, whatever else is created or removed between the
-/// calls: cookies depend on names alone. The exception are names that share both hashes. The first of them by name has
-/// an even cookie, all others the odd one after it. Two of them are told apart as long as both exist; when the first
-/// goes between two calls of which the earlier ended with it, the other is skipped. With three, a call that ends
-/// between the second and the third skips the third.
+/// An entry that exists throughout a series of calls is returned exactly once, whatever is created or removed between
+/// them, because cookies depend only on names. The exception is names that share both hashes. The first of them by name
+/// has an even cookie, and all others the next odd one. Two such names are distinguished as long as both exist; if a
+/// call ends with the first and that is removed before the next call, the second is skipped. With three, a call that
+/// ends between the second and the third skips the third.
 ///
 /// # Errors
 /// `Corrupt`, and as [`Blocks::meta`].
@@ -36,7 +36,7 @@ pub async fn read(
 ) -> Result<Vec<DirEntry>, FsError> {
     let mut found = Vec::new();
     for (cookie, name) in [(COOKIE_DOT, DOT), (COOKIE_DOT_DOT, DOT_DOT)] {
-        // A directory without them is still worth listing.
+        // A directory that lacks `.` or `..` can still be read.
         if after < cookie
             && found.len() < count_max
             && let Some(link) = lookup(blocks, dir, name).await?
@@ -60,7 +60,7 @@ pub async fn read(
     Ok(found)
 }
 
-/// The entries that [`read`] lists after `name`, whether or not there is such a name; at most `count_max`.
+/// Up to `count_max` entries that [`read`] returns after `name`, whether or not that name exists.
 ///
 /// # Errors
 /// As [`read`].
@@ -74,7 +74,7 @@ pub async fn read_after(
     read(blocks, dir, key.base(dirent::hash(name), name), count_max, key).await
 }
 
-/// The next leaves of a listing after the cookie `after`, as far as the hash table is readable.
+/// The next leaves that readdir needs after the cookie `after`, as far as the hash table is readable.
 pub(crate) async fn leaves_after(blocks: &impl Blocks, dir: &Dinode, after: u64, count_max: usize) -> Vec<BlockAddr> {
     let (mut table, mut leaves) = (Table::default(), Vec::new());
     let first = table::slot_of(u32::try_from(after >> HASH_SHIFT).unwrap_or(u32::MAX), dir);
@@ -88,8 +88,8 @@ pub(crate) async fn leaves_after(blocks: &impl Blocks, dir: &Dinode, after: u64,
     leaves
 }
 
-/// The smallest names after `after`: `wanted` ones, and the one before them if its cookie is `after` itself, so that it
-/// is known who is first among equals.
+/// Collects the `wanted` entries with the lowest cookies after `after`, and one more. That may be the entry with the
+/// cookie `after` itself, which shows whether the next one shares both hashes with it.
 async fn collect(
     blocks: &impl Blocks,
     dir: &Dinode,
@@ -97,7 +97,7 @@ async fn collect(
     wanted: usize,
     key: &CookieKey,
 ) -> Result<BinaryHeap<Candidate>, FsError> {
-    // Odd: all equals were there already.
+    // An odd `after` means that all names with its hashes have been returned.
     let least = (after + 1) & !1;
     let mut smallest = Smallest { heap: BinaryHeap::new(), least, count_max: wanted.saturating_add(1), key };
     if !dir.is_hashed() {
@@ -110,7 +110,7 @@ async fn collect(
         }
         return Ok(smallest.heap);
     }
-    // Names of later leaves are greater than all of this one, so the first leaf that fills the heap is the last.
+    // Later leaves have only higher cookies, so the search ends with the leaf that fills the heap.
     let (mut table, mut leaves) = (Table::default(), 0);
     let hash = u32::try_from(least >> HASH_SHIFT).unwrap_or(u32::MAX);
     let mut slot = table::slot_of(hash, dir);
@@ -119,7 +119,7 @@ async fn collect(
         let mut chain = Chain::new(dir, first);
         let mut end = slot + 1;
         while let Some(node) = chain.next(blocks).await? {
-            // Each leaf is a block of its own, unless slots far from each other share one.
+            // More leaves than blocks means that unrelated slots point to the same leaf.
             leaves += 1;
             if leaves > dir.blocks {
                 return Err(CorruptKind::PointerCircle.at(node.addr));
@@ -133,7 +133,7 @@ async fn collect(
     Ok(smallest.heap)
 }
 
-/// A name that may be among the next ones.
+/// An entry that may be among the next ones.
 #[derive(Debug)]
 struct Candidate {
     base: u64,
@@ -167,7 +167,7 @@ impl PartialEq for Candidate {
 
 impl Eq for Candidate {}
 
-/// Keeps the smallest of all names that are offered: a chain of leaves may be longer than memory.
+/// Keeps only the offered entries with the lowest cookies, because a chain of leaves may not fit in memory.
 struct Smallest<'a> {
     heap: BinaryHeap<Candidate>,
     least: u64,

@@ -1,4 +1,5 @@
-//! The hash table: slots in the dinode, or in the last blocks of a pointer tree, which have headers.
+//! Reads and changes a directory's hash table. Its slots are in the dinode, or in the data blocks of a pointer tree,
+//! each of which has a metadata header.
 
 use std::ops::Range;
 
@@ -11,7 +12,7 @@ use crate::format::meta::{self, BlockKind};
 use crate::inode::map::more_blocks;
 use crate::types::BlockAddr;
 
-/// A directory of this many blocks keeps further ones together, apart from its files.
+/// A directory of this many blocks allocates further ones contiguously, apart from its files.
 const LARGE_BLOCKS: u64 = 8;
 
 /// The slot of a hash.
@@ -31,14 +32,14 @@ pub(super) fn range(dir: &Dinode, depth: u16, slot: u32) -> Range<u32> {
     start..start + len
 }
 
-/// How slots stand in the blocks of the table.
+/// The layout of the slots in the blocks of the table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
     /// Byte of a block at which its slots start.
     pub(super) first: usize,
     /// Slots in each block.
     pub(super) per_block: u32,
-    /// What the blocks are.
+    /// The type of the blocks.
     pub(super) kind: BlockKind,
 }
 
@@ -65,12 +66,13 @@ impl Layout {
     }
 }
 
-/// At most 510 pointers are in a block.
+/// A block has at most 509 pointers.
 fn pointers(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// Reads slots; remembers the block read last, for whoever goes from slot to slot. Made anew after each change.
+/// Reads slots, and caches the last table block for sequential access. It must not be reused after a change of the
+/// table.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     block: Option<(u32, BlockImage)>,
@@ -83,7 +85,7 @@ impl Table {
         self.slot(blocks, dir, slot).await?.ok_or(hole)
     }
 
-    /// What `slot` points to; `None` once its leaf is freed.
+    /// The leaf that `slot` points to; `None` once the leaf is freed.
     async fn slot(&mut self, blocks: &impl Blocks, dir: &Dinode, slot: u32) -> Result<Option<BlockAddr>, FsError> {
         let layout = Layout::of(dir, blocks.block_size());
         let (number, index) = layout.place(slot);
@@ -105,13 +107,13 @@ fn path(dir: &Dinode, size: BlockSize, number: u32) -> impl Iterator<Item = usiz
     let (height, base) = (u32::from(dir.height), pointers(size.indirect_pointers()));
     (0..height).rev().map(move |level| {
         let digit = u64::from(number) / u64::from(base).saturating_pow(level);
-        // The root's digit is not cut: past the end of the dinode there is no pointer.
+        // The root's digit is not reduced: an index beyond the dinode reads as a hole.
         let digit = if level + 1 == height { digit } else { digit % u64::from(base) };
         usize::try_from(digit).unwrap_or(usize::MAX)
     })
 }
 
-/// Where block `number` of the table stands; `None` for a hole.
+/// The address of block `number` of the table; `None` for a hole.
 pub(super) async fn block_addr(blocks: &impl Blocks, dir: &Dinode, number: u32) -> Result<Option<BlockAddr>, FsError> {
     let (mut addr, mut kind, mut first) = (dir.ino.addr(), BlockKind::DINODE, FIRST_IN_DINODE);
     for digit in path(dir, blocks.block_size(), number) {
@@ -122,7 +124,7 @@ pub(super) async fn block_addr(blocks: &impl Blocks, dir: &Dinode, number: u32) 
     Ok(Some(addr))
 }
 
-/// As [`block_addr`]; fills holes with new blocks. The tree is high enough.
+/// As [`block_addr`], but fills holes with new blocks. The tree must be high enough.
 async fn block_addr_or_new(edit: &mut impl Edit, dir: &mut Dinode, number: u32) -> Result<BlockAddr, FsError> {
     let (mut addr, mut kind, mut first) = (dir.ino.addr(), BlockKind::DINODE, FIRST_IN_DINODE);
     let height = usize::from(dir.height);
@@ -154,7 +156,7 @@ pub(super) async fn allocate(edit: &mut impl Edit, dir: &mut Dinode) -> Result<B
     Ok(addr)
 }
 
-/// Lets all slots of `range` point to `to`.
+/// Points all slots of `range` to `to`.
 pub(super) async fn set_slots(
     edit: &mut impl Edit,
     dir: &Dinode,
@@ -177,8 +179,8 @@ pub(super) async fn set_slots(
     Ok(())
 }
 
-/// Doubles the table: each slot becomes two. The first table is half a block, so twice that is never in the dinode.
-/// Every block of the table is rewritten.
+/// Doubles the table: each slot becomes two, and every block of the table is rewritten. The first table takes half a
+/// block, so a doubled one never fits in the dinode.
 pub(super) async fn double(edit: &mut impl Edit, dir: &mut Dinode) -> Result<(), FsError> {
     let size = edit.block_size();
     // At most 2¹⁶ slots: the deepest table is never doubled.

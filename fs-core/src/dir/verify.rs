@@ -15,7 +15,8 @@ use crate::types::BlockAddr;
 type Visit<'a> = &'a mut (dyn FnMut(Target<'_>) + Send);
 
 /// Checks the leaf that starts at `hash`, with its chain and its slots, or all of a stuffed directory. Returns the
-/// number of leaves, and the hash at which the next one starts. Leaves never merge, so that stays the start of a leaf.
+/// number of leaves, and the hash at which the next one starts. Leaves never merge, so that hash stays the start of a
+/// leaf.
 pub(crate) async fn leaf(
     blocks: &impl Blocks,
     dir: &Dinode,
@@ -50,7 +51,7 @@ async fn stuffed(blocks: &impl Blocks, addr: BlockAddr, visit: Visit<'_>) -> Res
     Ok(())
 }
 
-/// `slots` are those that point to `first`.
+/// Checks the chain that starts at `first`, to which `slots` point. Returns its length.
 async fn chain(
     blocks: &impl Blocks,
     dir: &Dinode,

@@ -1,4 +1,4 @@
-//! The block size of a volume and the numbers that follow from it.
+//! Defines the block size of a volume and the capacities derived from it.
 
 use super::{dinode, dirent, log, meta, rgrp};
 
@@ -67,7 +67,7 @@ impl BlockSize {
         self.stuffed_bytes_max() / 8
     }
 
-    /// Payload of a block behind its metadata header, in bytes.
+    /// Payload of a block after its metadata header, in bytes.
     #[must_use]
     pub const fn payload_bytes(self) -> usize {
         self.bytes() - meta::HEADER_BYTES
@@ -79,13 +79,13 @@ impl BlockSize {
         self.payload_bytes() / 8
     }
 
-    /// Room for entries in a directory leaf, in bytes.
+    /// Space for entries in a directory leaf, in bytes.
     #[must_use]
     pub const fn leaf_bytes(self) -> usize {
         self.bytes() - dirent::LEAF_HEADER_BYTES
     }
 
-    /// Depth of a directory's hash table when it is first made.
+    /// Depth of a directory's hash table when it is created.
     #[must_use]
     pub const fn hash_depth_initial(self) -> u16 {
         // A table of half a block of 8-byte pointers: log2(size / 16).

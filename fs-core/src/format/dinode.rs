@@ -1,4 +1,5 @@
-//! Dinodes: one block per inode, with the content of small files, or the root of the pointer tree, behind the header.
+//! Parses and writes dinodes. A dinode takes one block: the header, followed by the content of a stuffed file or the
+//! root of the pointer tree.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -36,7 +37,7 @@ pub mod flags {
     pub const SYSTEM: u32 = 0x200;
     /// chattr +T.
     pub const TOPDIR: u32 = 0x400;
-    /// A truncation began and has to be finished by whoever locks the inode next.
+    /// A truncation is in progress. If it was interrupted, the next use of the inode finishes it.
     pub const TRUNC_IN_PROG: u32 = 0x2000_0000;
     /// New files of the directory get `JDATA`.
     pub const INHERIT_JDATA: u32 = 0x8000_0000;
@@ -56,7 +57,7 @@ pub struct RawDinode {
     pub uid: U32,
     /// Group.
     pub gid: U32,
-    /// Number of names; directories: 2 + subdirectories.
+    /// Link count; for a directory, 2 plus its subdirectories.
     pub nlink: U32,
     /// Size, in bytes. Directories: space for entries in the dinode, or size of the hash table.
     pub size: U64,
@@ -72,9 +73,9 @@ pub struct RawDinode {
     pub major: U32,
     /// Minor number of device nodes.
     pub minor: U32,
-    /// Where to allocate next; must lie inside the volume.
+    /// Allocation goal; must lie inside the volume.
     pub goal_meta: U64,
-    /// Where to allocate data next.
+    /// Allocation goal for data.
     pub goal_data: U64,
     /// Generation, for file handles.
     pub generation: U64,
@@ -121,12 +122,12 @@ const _: () = {
     assert!(core::mem::offset_of!(RawDinode, reserved) == 188);
 };
 
-/// A dinode's header that passed every check.
+/// A validated dinode header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dinode {
     /// The inode.
     pub ino: InodeNo,
-    /// Formal number.
+    /// Formal inode number (`no_formal_ino`).
     pub formal: u64,
     /// File type.
     pub kind: FileKind,
@@ -136,7 +137,7 @@ pub struct Dinode {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Number of names.
+    /// Link count.
     pub nlink: u32,
     /// Size, in bytes.
     pub size: u64,
@@ -150,7 +151,7 @@ pub struct Dinode {
     pub ctime: Timestamp,
     /// Major and minor number of device nodes.
     pub rdev: (u32, u32),
-    /// Where to allocate next.
+    /// Allocation goal.
     pub goal: BlockAddr,
     /// Generation.
     pub generation: u64,
@@ -167,7 +168,7 @@ pub struct Dinode {
 }
 
 impl Dinode {
-    /// A new inode without content that belongs to root alone, and has one name.
+    /// A new, empty inode with owner root, mode 0600 and one link.
     #[must_use]
     pub const fn of_root(ino: InodeNo, formal: u64, kind: FileKind, now: Timestamp) -> Self {
         Self {
@@ -194,18 +195,18 @@ impl Dinode {
         }
     }
 
-    /// Checks the dinode in `block`, which stands at `ino`.
+    /// Parses and validates the dinode in `block`, which was read from the address `ino`.
     ///
     /// # Errors
-    /// The first rule that failed.
+    /// The first violated rule.
     pub fn parse(ino: InodeNo, block: &[u8], block_size: BlockSize) -> Result<Self, FsError> {
         let dinode = Self::decode(ino, block)?;
         dinode.check_shape(block_size).map_err(|kind| kind.at(ino.addr()))?;
         Ok(dinode)
     }
 
-    /// As [`Self::parse`], but only checks that the block is the dinode `ino` at all; the rest is for
-    /// [`Self::check_shape`].
+    /// As [`Self::parse`], but checks only that the block is the dinode `ino` and has a valid file type.
+    /// [`Self::check_shape`] checks the rest.
     ///
     /// # Errors
     /// `BadMagic`, `WrongKind`, `ShortBlock`, `DinodeAddress`, `DinodeMode`.
@@ -243,10 +244,10 @@ impl Dinode {
         })
     }
 
-    /// Height, depth and size fit each other.
+    /// Checks that height, depth and size are consistent.
     ///
     /// # Errors
-    /// The first rule that failed.
+    /// The first violated rule.
     pub fn check_shape(&self, block_size: BlockSize) -> Result<(), CorruptKind> {
         if self.height > block_size.height_max() {
             return Err(CorruptKind::DinodeHeight { height: self.height });
@@ -274,8 +275,8 @@ impl Dinode {
         Ok(())
     }
 
-    /// Writes the header into `block`; what stands behind it stays. The block gets a new metadata header only if it
-    /// has none yet.
+    /// Writes the header into `block` and leaves the bytes after it unchanged. The block gets a new metadata header
+    /// only if it is not a dinode yet.
     pub fn write_to(&self, block: &mut [u8]) {
         if meta::header(block).is_none_or(|header| header.kind.get() != BlockKind::DINODE.0) {
             meta::start(block, BlockKind::DINODE);

@@ -20,7 +20,7 @@ const TAG_OFFSET: usize = core::mem::offset_of!(RawDinode, reserved);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Tag {
-    /// The tag is void unless this is the header's.
+    /// The tag is void unless this equals the serial number in [`DirectoryQuotaHeader`].
     pub(crate) serial: U32,
     /// One of [`IDS`], or zero.
     pub(crate) id: U32,

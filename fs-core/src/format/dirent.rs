@@ -1,4 +1,6 @@
-//! Directory entries, and the leaf blocks that hold them in hashed directories.
+//! Parses and writes directory entries, and the leaf blocks that hold them in hashed directories.
+//!
+//! An *area* is the part of a stuffed directory's dinode, or of a leaf, that holds entries.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -21,7 +23,7 @@ pub const DIRENT_FORMAT: u32 = 1200;
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawDirent {
-    /// The inode; a zero in either field: the entry is free, which only the first of an area may be.
+    /// The inode. A zero in either field marks a free entry, which is allowed only as the first of an area.
     pub inum: RawInum,
     /// [`hash`] of the name.
     pub hash: U32,
@@ -31,7 +33,7 @@ pub struct RawDirent {
     pub name_len: U16,
     /// Type of the inode: its mode >> 12.
     pub kind: U16,
-    /// 1: the inode's extended attributes are in the block behind it. A hint.
+    /// A readahead hint: 1 if the inode's extended attributes are in the block after its dinode.
     pub rahead: U16,
     /// Zero.
     pub pad: [u8; 12],
@@ -83,18 +85,18 @@ pub const fn space_for(name_len: usize) -> usize {
     (DIRENT_HEADER_BYTES + name_len + 7) & !7
 }
 
-/// An entry of an area, where it stands and what it says.
+/// A parsed entry and its position in the area.
 #[derive(Debug, Clone, Copy)]
 pub struct Dirent<'a> {
     /// Offset in the area, in bytes.
     pub offset: usize,
     /// Bytes to the next entry.
     pub rec_len: usize,
-    /// What it names; `None` for the free entry at the start of an area.
+    /// The name and the inode; `None` for the free entry at the start of an area.
     pub target: Option<Target<'a>>,
 }
 
-/// What an entry in use says.
+/// The content of an entry in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target<'a> {
     /// The inode.
@@ -185,7 +187,7 @@ impl<'a> Iterator for Dirents<'a> {
     }
 }
 
-/// Writes an entry at `offset` of `area`. The caller has checked that there is room for `rec_len` bytes.
+/// Writes an entry at `offset` of `area`. The caller has checked that `rec_len` bytes are available.
 pub fn write(area: &mut [u8], offset: usize, rec_len: usize, target: Target<'_>) {
     let raw = RawDirent {
         inum: RawInum { formal: target.formal.into(), addr: target.ino.get().into() },
@@ -214,7 +216,7 @@ pub fn set_free(area: &mut [u8], offset: usize) {
     with_raw(area, offset, |raw| raw.inum = RawInum::default());
 }
 
-/// Lets the entry at `offset` name another inode.
+/// Points the entry at `offset` to another inode.
 pub fn set_target(area: &mut [u8], offset: usize, ino: InodeNo, formal: u64, kind: FileKind) {
     with_raw(area, offset, |raw| {
         raw.inum = RawInum { formal: formal.into(), addr: ino.get().into() };
@@ -223,7 +225,7 @@ pub fn set_target(area: &mut [u8], offset: usize, ino: InodeNo, formal: u64, kin
     });
 }
 
-/// A free entry that covers the whole of `area`, as in an empty leaf.
+/// Fills `area` with one free entry, as in an empty leaf.
 pub fn clear(area: &mut [u8]) {
     area.fill(0);
     let len = area.len();
@@ -241,7 +243,7 @@ fn length_field(len: usize) -> U16 {
     u16::try_from(len).unwrap_or(u16::MAX).into()
 }
 
-/// The header of a leaf that passed every check.
+/// A validated leaf header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leaf {
     /// How many bits of the hash all names of this leaf share.
@@ -250,7 +252,7 @@ pub struct Leaf {
     pub entries: u16,
     /// Next leaf of the chain.
     pub next: Option<BlockAddr>,
-    /// Place in the chain, from 1.
+    /// Position in the chain, from 1.
     pub distance: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Arrays of block pointers: in dinodes, in indirect blocks, in hash tables.
+//! Reads and writes the arrays of block pointers in dinodes, indirect blocks and hash tables.
 
 use super::dinode;
 use super::meta;
@@ -25,7 +25,7 @@ pub fn set_pointer(block: &mut [u8], first: usize, index: usize, addr: Option<Bl
     }
 }
 
-/// How many pointers fit behind byte `first` of `block`.
+/// The number of pointers that fit into `block` from byte `first` on.
 #[must_use]
 pub const fn count(block: &[u8], first: usize) -> usize {
     block.len().saturating_sub(first) / 8

@@ -1,4 +1,5 @@
-//! Blocks of a journal: headers that commit, descriptors that say what the blocks behind them are.
+//! Parses and writes the blocks of a journal: log headers, which commit, and log descriptors, which describe the blocks
+//! that follow them.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -10,7 +11,7 @@ use crate::types::Timestamp;
 pub const DESCRIPTOR_BYTES: usize = size_of::<RawLogDescriptor>();
 /// Size of [`RawLogHeader`], in bytes.
 pub const HEADER_BYTES: usize = size_of::<RawLogHeader>();
-/// Where `lh_hash` ends: a header of the old kind ends there as well.
+/// The end of `lh_hash`, which is also the end of a version 1 log header.
 const HASHED_BYTES: usize = 48;
 /// Where the part that `lh_crc` covers starts.
 const CRC_FROM: usize = 52;
@@ -21,13 +22,13 @@ pub mod flags {
     pub const UNMOUNT: u32 = 0x1;
     /// An ordinary flush.
     pub const FLUSH_NORMAL: u32 = 0x2;
-    /// A flush that somebody waits for.
+    /// A synchronous flush.
     pub const FLUSH_SYNC: u32 = 0x4;
     /// The last flush before unmounting.
     pub const FLUSH_SHUTDOWN: u32 = 0x8;
     /// Written by recovery.
     pub const RECOVERY: u32 = 0x20;
-    /// One of these says why a kernel has written it.
+    /// The bits in which the kernel records why it wrote the header. Any of them identifies kernel GFS2 as the writer.
     pub const OF_KERNEL: u32 = 0x7fff_ff00;
     /// Written by a tool.
     pub const USERSPACE: u32 = 0x8000_0000;
@@ -52,13 +53,13 @@ impl DescriptorKind {
 pub struct RawLogHeader {
     /// Type 8; `jid` is the writing node's.
     pub meta: RawMetaHeader,
-    /// One more than that of the header before it.
+    /// One more than that of the previous header.
     pub sequence: U64,
     /// [`flags`].
     pub flags: U32,
     /// Journal block where replay starts.
     pub tail: U32,
-    /// This block, counted in the journal.
+    /// Position of this block in the journal.
     pub blkno: U32,
     /// CRC-32 of the bytes up to here with this field zero.
     pub hash: U32,
@@ -68,7 +69,7 @@ pub struct RawLogHeader {
     pub nsec: U32,
     /// Seconds of the time of writing.
     pub sec: I64,
-    /// This block, counted on the device.
+    /// Address of this block on the device.
     pub addr: U64,
     /// The journal's dinode.
     pub jinode: U64,
@@ -76,7 +77,7 @@ pub struct RawLogHeader {
     pub statfs_addr: U64,
     /// The node's quota_change dinode.
     pub quota_addr: U64,
-    /// What the node has changed and not added to the statfs file yet: blocks.
+    /// The node's changes that are not in the statfs file yet: total blocks.
     pub local_total: I64,
     /// Free blocks.
     pub local_free: I64,
@@ -102,8 +103,8 @@ pub struct RawLogDescriptor {
     pub reserved: [u8; 32],
 }
 
-/// What lunfs puts into the last bytes of a log header, under `crc`: it tells a journal that lunfs wrote last from one
-/// that another implementation wrote, which keeps the fields of block checksums but not their truth.
+/// The stamp that lunfs puts into the last bytes of a log header, covered by `crc`. A journal head without it may have
+/// been written by another implementation, which preserves the block checksum fields without updating them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawStamp {
@@ -115,35 +116,36 @@ pub struct RawStamp {
     pub flags: U32,
 }
 
-/// Which node wrote a log header, in the bytes before its stamp: the recovery of a dead node finds its journal by that.
+/// The node that wrote a log header, stored before the stamp. Recovery finds a failed node's journal by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawWriter {
-    /// Its place among the members.
+    /// The node's membership slot.
     pub slot: U32,
-    /// Which of its lives; 0: it had the volume for itself.
+    /// The generation of the node's incarnation; 0 in single-node mode.
     pub generation: U32,
     /// Zero.
     pub reserved: U64,
 }
 
-/// One life of a node that has the volume mounted.
+/// The node incarnation that writes a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Writer {
-    /// Its place among the members.
+    /// The node's membership slot.
     pub slot: u32,
-    /// Which of its lives; 0: it had the volume for itself.
+    /// The generation of the node's incarnation; 0 in single-node mode.
     pub generation: u32,
 }
 
 impl Writer {
-    /// A node that has the volume for itself.
+    /// A node in single-node mode.
     pub const ALONE: Self = Self { slot: 0, generation: 0 };
 }
 
 /// Starts a [`RawStamp`].
 pub const STAMP_MAGIC: [u8; 8] = *b"lunfslog";
-/// The descriptors of this flush do not name all owners: whoever recovers it has to assume every lock.
+/// The descriptors of this flush do not name the covering glock (owner) of every block, so recovery must block all of
+/// the node's locks until replay.
 pub const STAMP_OWNERS_INCOMPLETE: u32 = 1;
 
 const _: () = {
@@ -168,7 +170,7 @@ pub struct StatfsDelta {
 }
 
 impl StatfsDelta {
-    /// Both together.
+    /// The saturating sum.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {
@@ -179,7 +181,7 @@ impl StatfsDelta {
     }
 }
 
-/// A log header that passed every check.
+/// A validated log header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogHeader {
     /// Sequence number.
@@ -188,13 +190,13 @@ pub struct LogHeader {
     pub flags: u32,
     /// Journal block where replay starts.
     pub tail: u32,
-    /// This block, counted in the journal.
+    /// Position of this block in the journal.
     pub blkno: u32,
     /// The node's changes that are not in the statfs file yet.
     pub local: StatfsDelta,
-    /// lunfs wrote it.
+    /// The header has the stamp of lunfs.
     pub stamped: bool,
-    /// Which node.
+    /// The node that wrote the header.
     pub writer: Writer,
 }
 
@@ -217,8 +219,8 @@ fn crc_of(block: &[u8]) -> u32 {
     !crc32c::crc32c(block.get(CRC_FROM..).unwrap_or_default())
 }
 
-/// The log header in `block`, which is block `position` of the journal; `None` when there is no valid one: a torn or
-/// foreign block is no error, it is where the log ends.
+/// Parses the log header in `block`, which is block `position` of the journal. Returns `None` if there is no valid one:
+/// a torn or unrelated block is no error, because it marks the end of the log.
 #[must_use]
 pub fn parse_header(block: &[u8], position: u32) -> Option<LogHeader> {
     meta::header(block).filter(|header| header.kind.get() == BlockKind::LOG_HEADER.0)?;
@@ -252,7 +254,7 @@ pub fn parse_any_header(block: &[u8]) -> Option<LogHeader> {
     parse_header(block, RawLogHeader::ref_from_prefix(block).ok()?.0.blkno.get())
 }
 
-/// Others leave zeroes there.
+/// Other implementations leave zeroes in this field.
 fn writer(block: &[u8]) -> Writer {
     let raw = RawWriter::ref_from_suffix(before_stamp(block)).ok();
     raw.map_or(Writer::ALONE, |(_, raw)| Writer { slot: raw.slot.get(), generation: raw.generation.get() })
@@ -269,10 +271,10 @@ pub fn stamp(block: &[u8]) -> Option<&RawStamp> {
     (stamp.magic == STAMP_MAGIC).then_some(stamp)
 }
 
-/// What goes into a log header besides what the block's own place says.
+/// The fields of a log header that is to be written.
 #[derive(Debug, Clone, Copy)]
 pub struct NewHeader {
-    /// The journal that writes.
+    /// The ID of the journal.
     pub jid: u32,
     /// Sequence number.
     pub sequence: u64,
@@ -280,11 +282,11 @@ pub struct NewHeader {
     pub flags: u32,
     /// Journal block where replay starts.
     pub tail: u32,
-    /// This block, counted in the journal.
+    /// Position of this block in the journal.
     pub blkno: u32,
-    /// This block, counted on the device.
+    /// Address of this block on the device.
     pub addr: u64,
-    /// When.
+    /// The time of writing.
     pub time: Timestamp,
     /// The journal's dinode.
     pub jinode: u64,
@@ -314,7 +316,8 @@ pub fn write_header(block: &mut [u8], new: &NewHeader) {
     fill_header(block, new, true);
 }
 
-/// As [`write_header`], but without the stamp: who writes no checksums must not make them look true. Whose journal it is counts all the same.
+/// As [`write_header`], but without the stamp, because a node that writes no block checksums must not declare them
+/// valid. The writer field is still filled in.
 pub fn write_header_unstamped(block: &mut [u8], new: &NewHeader) {
     fill_header(block, new, false);
 }
@@ -381,7 +384,7 @@ pub fn write_descriptor(block: &mut [u8], jid: u32, kind: DescriptorKind, length
     let _ = raw.write_to_prefix(block);
 }
 
-/// The descriptor in `block`: kind, length in blocks, number of entries. `None` when it is none.
+/// Parses the descriptor in `block`: kind, length in blocks, number of entries. `None` if the block is no descriptor.
 #[must_use]
 pub fn parse_descriptor(block: &[u8]) -> Option<(DescriptorKind, u32, u32)> {
     meta::header(block).filter(|header| header.kind.get() == BlockKind::LOG_DESCRIPTOR.0)?;

@@ -1,13 +1,13 @@
-//! lunfs's marker: while it stands, the block checksums of a volume are believed.
+//! Defines the lunfs marker, which declares the block checksums of a volume valid and locates the cluster area.
 //!
-//! It stands in the 64 KiB before the superblock, which `fsck.gfs2 -y` and `tunegfs2` zero: a volume that they changed
-//! has lost its marker, and with it the claim that its checksums are true.
+//! It lies in the 64 KiB before the superblock, which `fsck.gfs2 -y` and `tunegfs2` zero. A volume that they have
+//! changed therefore has no marker, and its checksums are not trusted.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::{U32, U64};
 
-/// Where the marker stands, in bytes. It has a sector of 4 KiB for itself.
+/// Position of the marker, in bytes. It has its own sector of 4 KiB.
 pub const OFFSET_BYTES: u64 = 61440;
 /// Space that belongs to the marker, in bytes.
 pub const SIZE_BYTES: usize = 4096;
@@ -26,7 +26,7 @@ pub struct RawMarker {
     pub version: U32,
     /// Zero.
     pub flags: U32,
-    /// The superblock's UUID: a marker that was copied from elsewhere does not count.
+    /// The superblock's UUID, so that a marker copied from another volume is invalid.
     pub uuid: [u8; 16],
     /// Start of the gap that is kept for the cluster area, in bytes; zero: the volume has none.
     pub area_offset_bytes: U64,

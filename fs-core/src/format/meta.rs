@@ -1,4 +1,5 @@
-//! The header that starts every metadata block, and the checksum that lunfs keeps in its unused bytes.
+//! Parses and writes the header that starts every metadata block, and the checksum that lunfs keeps in its unused
+//! bytes.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -18,7 +19,7 @@ pub const HEADER_BYTES: usize = size_of::<RawMetaHeader>();
 pub struct RawMetaHeader {
     /// [`MAGIC`].
     pub magic: U32,
-    /// What the block is, a [`BlockKind`].
+    /// The type of the block, a [`BlockKind`].
     pub kind: U32,
     /// Rises with each write of the block by lunfs; zero: the block has no checksum. Always zero in the superblock and
     /// in log blocks. Unused in GFS2.
@@ -60,7 +61,7 @@ pub fn header(block: &[u8]) -> Option<&RawMetaHeader> {
     (header.magic.get() == MAGIC).then_some(header)
 }
 
-/// Puts the header of a new block of `kind` in front of `block`.
+/// Writes the header of a new block of `kind` at the start of `block`.
 pub fn start(block: &mut [u8], kind: BlockKind) {
     if let Some(head) = block.first_chunk_mut::<HEADER_BYTES>() {
         head.copy_from_slice(RawMetaHeader::new(kind).as_bytes());
@@ -82,12 +83,12 @@ pub fn check(addr: BlockAddr, block: &[u8], wanted: BlockKind) -> Result<(), FsE
     Ok(())
 }
 
-/// Byte offset of the crc of a resource group's own, which is computed last.
+/// The bytes of GFS2's `rg_crc` in a resource group header, which is computed last.
 const RGRP_CRC: std::ops::Range<usize> = 64..68;
 /// Byte offset of [`RawMetaHeader::crc32c`].
 const CRC32C: std::ops::Range<usize> = 12..16;
 
-/// The checksum that belongs into `block` when it stands at `addr`.
+/// Computes the checksum of `block` for the address `addr`.
 #[must_use]
 pub fn checksum(addr: BlockAddr, block: &[u8]) -> u32 {
     let part = |range: std::ops::Range<usize>| block.get(range).unwrap_or_default();
@@ -104,8 +105,8 @@ pub fn checksum(addr: BlockAddr, block: &[u8]) -> u32 {
     }
 }
 
-/// Makes a metadata block ready to be written at `addr`: journal number, version and checksums. `version` 0 means that
-/// the volume has no checksums. Blocks without such fields stay as they are.
+/// Prepares a metadata block to be written at `addr`: sets its journal number, version and checksums. `version` 0 means
+/// that the volume has no checksums. Blocks without such fields are left unchanged.
 pub fn seal(addr: BlockAddr, block: &mut [u8], jid: u32, version: u32) {
     let Ok((header, _)) = RawMetaHeader::mut_from_prefix(block) else { return };
     if header.magic.get() != MAGIC || !BlockKind(header.kind.get()).is_checksummed() {

@@ -1,5 +1,5 @@
-//! Bytes on disk and nothing else: each structure of GFS2 format 1801/1802 once, as raw big-endian fields, and the
-//! checked form that the rest of the crate works with.
+//! Defines the on-disk structures of GFS2 format 1801/1802. Each has a raw form with big-endian fields, and most have a
+//! validated form that the rest of the crate works with.
 //!
 //! | block type | file |
 //! | --- | --- |

@@ -24,7 +24,7 @@ struct Raw {
     entries: [U32; ENTRIES_MAX],
 }
 
-/// A set of group numbers. When it overflows, each entry comes to stand for twice as many neighbouring groups.
+/// A set of resource group numbers. When it overflows, each entry comes to stand for twice as many adjacent groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OrphanGroups {
     shift: u32,
@@ -52,7 +52,7 @@ impl OrphanGroups {
         self.entries.contains(&self.entry(group))
     }
 
-    /// The list of a valid log header.
+    /// Parses the list in a valid log header.
     pub(crate) fn parse(block: &[u8]) -> Option<Self> {
         let (raw, _) = Raw::ref_from_prefix(block.get(block.len().checked_sub(FROM_END)?..)?).ok()?;
         let entries = raw.entries.get(..raw.count.get() as usize)?.iter().map(|entry| entry.get());

@@ -1,4 +1,5 @@
-//! Resource groups: the rindex entry that places one, its header, and its bitmap of two bits a block.
+//! Parses and writes the structures of a resource group: its rindex entry, its header, and its bitmap of two bits per
+//! block.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -17,12 +18,12 @@ pub const RINDEX_ENTRY_BYTES: usize = size_of::<RawRindexEntry>();
 pub const BLOCKS_PER_BYTE: u32 = 4;
 /// Most header and bitmap blocks a resource group may have.
 pub const LENGTH_MAX: u32 = 2149;
-/// The allocator must leave the group alone.
+/// The allocator must not use the group.
 pub const FLAG_NOALLOC: u32 = 8;
 /// Nothing was freed since the group was last trimmed.
 pub const FLAG_TRIMMED: u32 = 0x10;
 
-/// Places one resource group; the file `rindex` is an array of these, sorted by address.
+/// The location of one resource group. The file `rindex` is an array of these, sorted by address.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawRindexEntry {
@@ -78,7 +79,7 @@ const _: () = {
     assert!(core::mem::offset_of!(RawRgrpHeader, crc) == 64);
 };
 
-/// Where a resource group stands. Every relation between the fields has been checked.
+/// The location and size of a resource group, from a validated rindex entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RgrpPlace {
     /// Header block.
@@ -146,7 +147,8 @@ impl RgrpPlace {
         BlockAddr(self.data0.0 + index as u64)
     }
 
-    /// Marks the first `count` blocks of the group as used in `header`, in which all is free. Its part of the bitmap reaches that far.
+    /// Marks the first `count` blocks of the group as used in `header`, the header block of an empty group. Their bits
+    /// must lie in that block.
     pub fn mark_used(&self, count: u32, block_size: BlockSize, header: &mut [u8]) {
         for position in (0..count).map(|index| self.bit_position(index, block_size)) {
             if let Some(byte) = header.get_mut(position.byte) {
@@ -172,7 +174,7 @@ impl RgrpPlace {
     }
 }
 
-/// Where the two bits of a block stand.
+/// The position of a block's two bits in the bitmap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BitPosition {
     /// Block of the group's header, 0 is the header itself.
@@ -190,12 +192,12 @@ pub fn length_for(data: u32, block_size: BlockSize) -> u32 {
     u32::try_from(beyond.div_ceil(block_size.bitmap_bytes_next())).unwrap_or(u32::MAX).saturating_add(1)
 }
 
-/// The superblock's block number, the lowest address that no group may reach down to.
+/// The superblock's block number. All resource groups lie above it.
 fn superblock_block(block_size: BlockSize) -> u64 {
     super::superblock::Superblock::addr(block_size).0
 }
 
-/// The counters of a resource group, checked against its place.
+/// The counters of a resource group, checked against its size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RgrpHeader {
     /// `FLAG_…`.
@@ -209,7 +211,8 @@ pub struct RgrpHeader {
 }
 
 impl RgrpHeader {
-    /// Makes `block` the header of the group at `place`, in which all is free. `skip`: the distance to the next group, in blocks; zero: none.
+    /// Initializes `block` as the header of an empty group at `location`. `skip` is the distance to the next group in
+    /// blocks, or zero.
     pub fn start(place: &RgrpPlace, skip: u64, block: &mut [u8]) {
         if let Ok((raw, _)) = RawRgrpHeader::mut_from_prefix(block) {
             *raw = RawRgrpHeader {
@@ -228,7 +231,7 @@ impl RgrpHeader {
         }
     }
 
-    /// Checks the header block of the group at `place`.
+    /// Parses and validates the header block of the group at `location`.
     ///
     /// # Errors
     /// `BadMagic`, `WrongKind`, `RgrpCrc`, `RgrpCounts`.
@@ -245,7 +248,7 @@ impl RgrpHeader {
         Ok(Self { flags: raw.flags.get(), free, dinodes, igeneration: raw.igeneration.get() })
     }
 
-    /// Writes the counters into the header block of the group, and a crc that is right for them: the image is read again
+    /// Writes the counters into the group's header block. Also updates the CRC, because the image may be parsed again
     /// before it is sealed.
     pub fn write_to(&self, block: &mut [u8]) {
         if let Ok((raw, _)) = RawRgrpHeader::mut_from_prefix(block) {

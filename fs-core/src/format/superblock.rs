@@ -1,4 +1,5 @@
-//! The superblock: one copy, at byte 65536. While a volume is mounted, only its label is written.
+//! Parses and changes the superblock, whose only copy is at byte 65536. While a volume is mounted, only its label is
+//! written.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -20,10 +21,10 @@ pub const FORMAT_MAX: u32 = 1802;
 pub const MULTIHOST_FORMAT: u32 = 1900;
 /// Size of the name fields, in bytes, including a terminating zero.
 pub const NAME_BYTES: usize = 64;
-/// The lock protocol of volumes made by lunfs. The kernel refuses to mount it, so nobody mounts one uncoordinated.
+/// The lock protocol of lunfs volumes. The kernel refuses it, which prevents a mount that bypasses the lunfs cluster.
 pub const LOCK_PROTOCOL: &str = "lock_lunfs";
 
-/// A pair that names an inode for good.
+/// The pair that identifies an inode, even after its block is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawInum {
@@ -77,7 +78,7 @@ const _: () = {
     assert!(core::mem::offset_of!(RawSuperblock, uuid) == 256);
 };
 
-/// A superblock that passed every check.
+/// A validated superblock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Superblock {
     /// 1801 or 1802.
@@ -109,11 +110,10 @@ impl Superblock {
         self.lock_proto.starts_with("fsck_")
     }
 
-    /// Checks the bytes that stand at [`OFFSET_BYTES`].
+    /// Parses and validates the bytes read from [`OFFSET_BYTES`].
     ///
     /// # Errors
-    /// The first rule that failed. Addresses in these errors are block numbers for 4 KiB blocks, since the block size
-    /// is not known yet.
+    /// The first violated rule. Addresses in these errors assume 4 KiB blocks, since the block size is not known yet.
     pub fn parse(bytes: &[u8]) -> Result<Self, FsError> {
         let addr = Self::addr(BlockSize::MAX);
         let corrupt = |kind: CorruptKind| kind.at(addr);
@@ -142,14 +142,14 @@ impl Superblock {
     }
 }
 
-/// Puts `text` into the superblock at the start of `block` as its lock table; what is too long is cut.
+/// Sets the lock table of the superblock at the start of `block`. Truncates a `text` that is too long.
 pub fn set_lock_table(block: &mut [u8], text: &str) {
     if let Ok((raw, _)) = RawSuperblock::mut_from_prefix(block) {
         raw.lock_table = name_field(text);
     }
 }
 
-/// Puts `text` into the superblock at the start of `block` as its lock protocol; what is too long is cut.
+/// Sets the lock protocol of the superblock at the start of `block`. Truncates a `text` that is too long.
 pub fn set_lock_protocol(block: &mut [u8], text: &str) {
     if let Ok((raw, _)) = RawSuperblock::mut_from_prefix(block) {
         raw.lock_proto = name_field(text);
@@ -162,7 +162,7 @@ fn name(field: &[u8]) -> String {
     String::from_utf8_lossy(text).into_owned()
 }
 
-/// A padded name field; what is too long is cut so that a zero remains.
+/// Pads `text` to a name field, or truncates it so that a terminating zero remains.
 #[must_use]
 pub fn name_field(text: &str) -> [u8; NAME_BYTES] {
     let mut field = [0; NAME_BYTES];

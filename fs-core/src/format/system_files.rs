@@ -17,7 +17,7 @@ pub struct RawStatfs {
     pub dinodes: I64,
 }
 
-/// Content of `inum_rangeN`; not in use any more.
+/// Content of `inum_rangeN`, which is obsolete.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawInumRange {
@@ -27,7 +27,7 @@ pub struct RawInumRange {
     pub length: U64,
 }
 
-/// Record of the file `quota`: users at twice their number, groups at twice their number plus one.
+/// Record of the file `quota`. A user's record has the index 2 · UID, a group's 2 · GID + 1.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawQuota {
@@ -41,7 +41,7 @@ pub struct RawQuota {
     pub reserved: [u8; 64],
 }
 
-/// Record of `quota_changeN`, behind the metadata header of each of its blocks. In use when `change` is not zero.
+/// Record of `quota_changeN`. Records follow the metadata header of each block, and are in use if `change` is not zero.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RawQuotaChange {
@@ -49,7 +49,7 @@ pub struct RawQuotaChange {
     pub change: I64,
     /// Bit 0: a user, else a group.
     pub flags: U32,
-    /// Whose.
+    /// The UID or GID.
     pub id: U32,
 }
 
@@ -71,13 +71,13 @@ const _: () = {
 };
 
 impl RawStatfs {
-    /// As numbers.
+    /// Decodes the counters.
     #[must_use]
     pub fn get(&self) -> StatfsDelta {
         StatfsDelta { total: self.total.get(), free: self.free.get(), dinodes: self.dinodes.get() }
     }
 
-    /// As bytes on disk.
+    /// Encodes the counters.
     #[must_use]
     pub fn new(values: StatfsDelta) -> Self {
         Self { total: values.total.into(), free: values.free.into(), dinodes: values.dinodes.into() }

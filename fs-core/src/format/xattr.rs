@@ -1,8 +1,8 @@
-//! Extended attributes: the records of a block.
+//! Parses and writes the records in a block of extended attributes.
 //!
-//! Records follow each other from byte 24 to the end of the block. Each has a header, a name without its prefix, and the
-//! value right behind the name; or, where that would be longer than a block, pointers to blocks that hold the value, from
-//! the next multiple of 8 on. A record may be longer than what it holds: the rest is free.
+//! Records follow each other from byte 24 to the end of the block. Each has a header, a name without its prefix, and
+//! the value directly after the name. If that would exceed a block, pointers to blocks that hold the value follow
+//! instead, from the next multiple of 8. A record may be longer than its content: the rest is free.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -21,7 +21,7 @@ pub const HEADER_BYTES: usize = size_of::<RawXattrHeader>();
 pub const NAME_BYTES_MAX: usize = 255;
 /// Longest value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 65536;
-/// The first fs format that knows the namespace `trusted`.
+/// The first filesystem format that has the namespace `trusted`.
 pub const FORMAT_WITH_TRUSTED: u32 = 1802;
 /// `kind` of a record that holds nothing.
 pub const KIND_FREE: u8 = 0;
@@ -50,12 +50,12 @@ pub struct RawXattrHeader {
 
 const _: () = assert!(size_of::<RawXattrHeader>() == 16);
 
-/// The first part of a name, which decides who may use the attribute.
+/// The prefix of an attribute name, which determines the access rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Namespace {
-    /// `user.`: whoever may read or write the file.
+    /// `user.`: governed by the file's permissions.
     User,
-    /// `system.`: access control lists.
+    /// `system.`: ACLs.
     System,
     /// `security.`: security modules and capabilities.
     Security,
@@ -78,7 +78,7 @@ impl Namespace {
         }
     }
 
-    /// The prefix that names have outside of the disk.
+    /// The prefix of names in system calls. It is not stored on disk.
     #[must_use]
     pub const fn prefix(self) -> &'static [u8] {
         match self {
@@ -95,29 +95,29 @@ impl Namespace {
         Self::ALL.into_iter().find(|namespace| namespace.number() == number)
     }
 
-    /// Takes a name apart; `None` for a prefix that the format does not know.
+    /// Splits a name into its namespace and the rest; `None` for a prefix that the format does not know.
     #[must_use]
     pub fn split(name: &[u8]) -> Option<(Self, &[u8])> {
         Self::ALL.into_iter().find_map(|namespace| Some((namespace, name.strip_prefix(namespace.prefix())?)))
     }
 }
 
-/// A record that passed every check: where its parts are in the block.
+/// A validated record, with the positions of its parts in the block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Where it starts.
+    /// Offset in the block.
     pub offset: usize,
     /// Bytes to the next one.
     pub len: usize,
-    /// What it belongs to; `None` for a free one.
+    /// The namespace; `None` for a free record.
     pub namespace: Option<Namespace>,
     name: Range<usize>,
     /// Length of the value, in bytes.
     pub value_bytes: usize,
     /// The value, if it is in the record; else empty.
     value: Range<usize>,
-    /// Pointers to the blocks of the value. A free record may have some as well: the kernel's driver frees what a value
-    /// took only after it has replaced it.
+    /// Pointers to the blocks of the value. A free record may have some as well, because kernel GFS2 frees the blocks
+    /// of a value only after it has replaced the value.
     pointers: Range<usize>,
 }
 
@@ -141,7 +141,7 @@ impl Record {
         pointers.iter().map(|bytes| BlockAddr(u64::from_be_bytes(*bytes))).filter(|addr| addr.0 != 0).collect()
     }
 
-    /// Bytes that another record could have: all of a free one, else what is behind the value or the pointers.
+    /// Bytes available for another record: all of a free record, otherwise those after the value or the pointers.
     #[must_use]
     pub fn room(&self) -> usize {
         if self.namespace.is_none() { self.len } else { self.len.saturating_sub(self.used()) }
@@ -186,21 +186,21 @@ impl Record {
         if record.name.end.max(record.value.end).max(record.pointers.end) > offset + len {
             return Err(CorruptKind::XattrFit { offset });
         }
-        // Names are listed one behind the other with a zero between them: one inside makes two of a name.
+        // listxattr(2) separates names with NUL, so a NUL inside a name would split it in two.
         if rest.iter().skip(HEADER_BYTES).take(record.name.len()).any(|byte| *byte == 0) {
             return Err(CorruptKind::XattrName { offset });
         }
         Ok(record)
     }
 
-    /// As many different blocks as the value needs.
+    /// Checks that the record points to enough distinct blocks for its value.
     fn check_blocks(&self, block: &[u8]) -> Result<(), CorruptKind> {
         if self.namespace.is_none() || self.pointers.is_empty() {
             return Ok(());
         }
         let payload = block.len().saturating_sub(meta::HEADER_BYTES);
         let found: BTreeSet<BlockAddr> = self.blocks(block).into_iter().collect();
-        // More than enough of them harm nobody, but none may be missing.
+        // Surplus blocks are harmless, but none may be missing.
         if 8 * found.len() == self.pointers.len() && found.len() >= self.value_bytes.div_ceil(payload.max(1)) {
             Ok(())
         } else {
@@ -209,17 +209,17 @@ impl Record {
     }
 }
 
-/// The records of the block at `addr`, on a volume of fs format `format`.
+/// Parses the records of the block at `addr`, on a volume of filesystem format `format`.
 ///
 /// # Errors
-/// The first rule that is broken.
+/// The first violated rule.
 pub fn records(addr: BlockAddr, block: &[u8], format: u32) -> Result<Vec<Record>, FsError> {
     let records = records_to_free(addr, block, format)?;
     records.iter().try_for_each(|record| record.check_blocks(block)).map_err(|kind| kind.at(addr))?;
     Ok(records)
 }
 
-/// The same, but pointers may be missing: whoever frees an inode takes them away step by step.
+/// As [`records`], but pointers may be missing, because freeing an inode clears them step by step.
 ///
 /// # Errors
 /// As [`records`].
@@ -236,12 +236,12 @@ pub fn records_to_free(addr: BlockAddr, block: &[u8], format: u32) -> Result<Vec
     Ok(records)
 }
 
-/// What a record for a name of `name_bytes` and a value of `value_bytes` takes.
+/// The space that an attribute needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     /// Length of the record, in bytes.
     pub record_bytes: usize,
-    /// Blocks of its own that the value needs; zero: it is in the record.
+    /// Separate blocks that the value needs; zero if it is in the record.
     pub blocks: usize,
 }
 
@@ -263,7 +263,7 @@ impl Shape {
 /// A record to be written.
 #[derive(Debug, Clone, Copy)]
 pub struct NewRecord<'a> {
-    /// What it belongs to.
+    /// Its namespace.
     pub namespace: Namespace,
     /// Its name without the prefix.
     pub name: &'a [u8],

@@ -1,4 +1,5 @@
-//! What is known of users and groups while the volume is mounted.
+//! Keeps the quota accounts of a mount in memory. An account holds the limits, usage, pending change and reservations
+//! of one user, group or directory quota.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,37 +10,37 @@ use crate::alloc::avail::Avail;
 use crate::error::FsError;
 use crate::types::BlockAddr;
 
-/// On a shared volume a node folds when it has taken this part of what somebody may still have.
+/// On a shared mount, a node folds once its pending change reaches 1/`PENDING_SHARE` of an account's remaining quota.
 pub(super) const PENDING_SHARE: u64 = 8;
-/// Accounts that are kept although nobody needs them.
+/// The number of accounts from which idle ones are dropped.
 const IDLE_MAX: usize = 4096;
 
-/// One user or group.
+/// The account of one quota ID.
 #[derive(Debug, Default)]
 struct Account {
-    /// As the quota file has it,
+    /// The record in the quota file, as last read or written.
     record: Record,
-    /// or had it: another node may have changed it since if the lock was granted later than that.
+    /// The grant of the quota glock under which `record` was read. After a later grant, a peer may have changed it.
     since: Age,
-    /// As the change file has it.
+    /// The pending change in this node's change file.
     change: i64,
-    /// What transactions that are not applied yet will take at most.
+    /// The blocks reserved by transactions that are not applied yet.
     promised: i64,
     /// The slot of the change file.
     slot: Option<u32>,
-    /// Operations that have the account in their hands.
+    /// The operations that reference the account.
     users: u32,
     told_exceeded: bool,
     told_warning: bool,
 }
 
 impl Account {
-    /// Nobody has it in his hands, and the quota file says all there is.
+    /// Whether the account has no references and no pending change.
     const fn is_idle(&self) -> bool {
         self.users == 0 && self.change == 0
     }
 
-    /// In use, in blocks, without promises.
+    /// The usage in blocks, without reservations.
     fn used(&self) -> i64 {
         self.record.value_blocks.saturating_add(self.change).max(0)
     }
@@ -53,9 +54,9 @@ impl Account {
         }
     }
 
-    /// The limit leaves room for `change` more blocks.
+    /// Whether the limit allows `change` more blocks.
     fn allows(&self, change: i64) -> bool {
-        // A limit beyond all numbers is none.
+        // A limit above `i64::MAX` counts as no limit.
         let limit = i64::try_from(self.record.limit_blocks).unwrap_or(0);
         limit == 0 || change <= 0 || self.used().saturating_add(self.promised).saturating_add(change) <= limit
     }
@@ -65,13 +66,13 @@ impl Account {
     }
 }
 
-/// All that are in memory, and the slots of the change file.
+/// The accounts in memory, and the free slots of the change file.
 pub(super) struct Accounts {
     table: BTreeMap<QuotaId, Account>,
     free_slots: Avail,
     /// Blocks of the change file that stay in memory.
     pinned: BTreeSet<BlockAddr>,
-    /// Size of the table at which idle accounts are looked for.
+    /// The size of the table at which idle accounts are dropped.
     sweep_at: usize,
 }
 
@@ -88,23 +89,23 @@ impl Accounts {
         occupied.iter().for_each(|slot| self.free_slots.remove(*slot));
     }
 
-    /// One more user of the account, if it is in memory.
+    /// Takes a reference to the account. Returns false if it is not in memory.
     pub(super) fn take(&mut self, id: QuotaId) -> bool {
         let account = self.table.get_mut(&id);
         account.map(|account| account.users += 1).is_some()
     }
 
-    /// One more user of the account; `record` is what the quota file says, unless that is known.
+    /// Takes a reference to the account, and creates it from `record` if it is not in memory.
     pub(super) fn insert(&mut self, id: QuotaId, record: Record, since: Age) {
         if self.table.len() >= self.sweep_at {
             self.forget_idle();
-            // Whoever is left is in use: so this is not done for each one that comes.
+            // The remaining accounts are in use. Raise the threshold, so that not every insertion sweeps.
             self.sweep_at = IDLE_MAX.max(self.table.len().saturating_mul(2));
         }
         self.table.entry(id).or_insert_with(|| Account { record, since, ..Account::default() }).users += 1;
     }
 
-    /// What the quota file says now.
+    /// Replaces the record with one that was just read from the quota file.
     pub(super) fn renew(&mut self, id: QuotaId, record: Record, since: Age) {
         if let Some(account) = self.table.get_mut(&id) {
             (account.record, account.since) = (record, since);
@@ -115,7 +116,7 @@ impl Accounts {
         self.table.get(&id).map(|account| account.since)
     }
 
-    /// One user less.
+    /// Drops a reference. An idle account releases its slot.
     pub(super) fn put(&mut self, id: QuotaId) {
         if let Some(account) = self.table.get_mut(&id) {
             account.users = account.users.saturating_sub(1);
@@ -127,12 +128,13 @@ impl Accounts {
         }
     }
 
-    /// Lets go of accounts about which the quota file says everything.
+    /// Drops the idle accounts, which can be reloaded from the quota file.
     fn forget_idle(&mut self) {
         self.table.retain(|_, account| !account.is_idle());
     }
 
-    /// What was found in the change file at `slot`, or, on a volume that is only read, anywhere.
+    /// Adds a change that the mount has found at `slot` of this node's change file. A read-only mount adds the changes
+    /// of all change files, without a slot.
     pub(super) fn found(&mut self, id: QuotaId, (record, since): (Record, Age), change: i64, slot: Option<u32>) {
         let account = self.table.entry(id).or_insert_with(|| Account { record, since, ..Account::default() });
         account.change = account.change.saturating_add(change);
@@ -150,23 +152,24 @@ impl Accounts {
         self.table.get(&id).map(|account| account.quota(id))
     }
 
-    /// What the quota file says, and what is pending.
+    /// The record of the quota file, and the pending change.
     pub(super) fn record(&self, id: QuotaId) -> Option<(Record, i64)> {
         self.table.get(&id).map(|account| (account.record, account.change))
     }
 
-    /// All with something pending, in order.
+    /// The IDs with a pending change, in order.
     pub(super) fn changed(&self) -> Vec<QuotaId> {
         self.table.iter().filter(|(_, account)| account.change != 0).map(|(id, _)| *id).collect()
     }
 
-    /// The first of the kind from `from` on with something pending.
+    /// The first ID of the same kind from `from` on with a pending change.
     pub(super) fn next_changed(&self, from: QuotaId) -> Option<QuotaId> {
         let last = QuotaId { id: u32::MAX, ..from };
         self.table.range(from..=last).find(|(_, account)| account.change != 0).map(|(id, _)| *id)
     }
 
-    /// Promises all of it, or nothing. Returns the slots; `None` when there are not enough of them. All accounts are held.
+    /// Reserves the blocks of all postings, or of none. Returns their slots, or `None` if there are too few free slots.
+    /// The caller holds a reference to each account.
     pub(super) fn promise(
         &mut self,
         postings: &Postings,
@@ -199,7 +202,7 @@ impl Accounts {
         Ok(Some(slots))
     }
 
-    /// Takes promises back.
+    /// Cancels a reservation.
     pub(super) fn withdraw(&mut self, postings: &Postings) {
         for (id, posting) in postings {
             if let Some(account) = self.table.get_mut(id) {
@@ -208,7 +211,7 @@ impl Accounts {
         }
     }
 
-    /// What was promised has happened. Returns who has to be warned now.
+    /// Turns a reservation into pending changes. Returns the quotas that have newly exceeded their warning limit.
     pub(super) fn applied(&mut self, postings: &Postings) -> Vec<Quota> {
         self.withdraw(postings);
         let mut warned = Vec::new();
@@ -223,7 +226,7 @@ impl Accounts {
             } else {
                 account.told_warning = false;
             }
-            // What was refused would be granted now, if it was not for much.
+            // Once a block is available again, the next refusal is logged again.
             if posting.record.is_some() || posting.change < 0 {
                 account.told_exceeded &= !account.allows(1);
             }
@@ -231,14 +234,14 @@ impl Accounts {
         warned
     }
 
-    /// Other nodes should hear of what is pending for one of these.
+    /// Whether one of these accounts has a pending change so large that it should be folded, for peers to see.
     pub(super) fn is_due(&self, postings: &Postings) -> bool {
         postings.keys().filter_map(|id| self.table.get(id)).any(|account| {
             let limit = account.record.limit_blocks;
             let left = limit.saturating_sub(account.record.value_blocks.max(0).unsigned_abs());
             let pending = account.change.unsigned_abs().saturating_mul(PENDING_SHARE);
             if account.change < 0 {
-                // Who has nothing left waits for that, but not for each block.
+                // A peer at the limit needs the freed blocks, but do not fold for each single one.
                 limit > 0 && pending >= left.max(limit / 64)
             } else {
                 left > 0 && pending > 0 && pending >= left
@@ -246,7 +249,7 @@ impl Accounts {
         })
     }
 
-    /// The account, if nobody has been told yet that it is exhausted.
+    /// Returns the quota if its exhaustion has not been logged yet, and marks it as logged.
     pub(super) fn tell_exceeded(&mut self, id: QuotaId) -> Option<Quota> {
         let account = self.table.get_mut(&id)?;
         let told = std::mem::replace(&mut account.told_exceeded, true);
@@ -257,7 +260,7 @@ impl Accounts {
         self.pinned.contains(&block)
     }
 
-    /// The block is pinned from now on; false if it was before.
+    /// Records that the block is pinned. Returns false if it was already.
     pub(super) fn pinned(&mut self, block: BlockAddr) -> bool {
         self.pinned.insert(block)
     }
@@ -289,14 +292,14 @@ mod tests {
         accounts.withdraw(&six);
         assert!(accounts.promise(&three, true).unwrap().is_some());
         accounts.applied(&three);
-        // Exactly up to the limit, and root beyond it.
+        // A user may allocate exactly up to the limit, and root beyond it.
         assert!(accounts.promise(&six, true).is_err());
         assert!(accounts.promise(&postings(id, 5), true).unwrap().is_some());
         accounts.applied(&postings(id, 5));
         assert!(accounts.promise(&postings(id, 1), true).is_err());
         assert!(accounts.promise(&postings(id, 1), false).unwrap().is_some());
         accounts.applied(&postings(id, 1));
-        // Nothing that takes less is ever refused.
+        // Freeing blocks is never refused.
         assert!(accounts.promise(&postings(id, -1), true).unwrap().is_some());
     }
 

@@ -1,4 +1,4 @@
-//! The node's change file: where its slots are.
+//! Maps the slots of this node's quota change file to blocks.
 
 use crate::format::block_size::BlockSize;
 use crate::format::meta;
@@ -8,13 +8,13 @@ use crate::types::BlockAddr;
 /// Size of a slot, in bytes.
 pub(super) const SLOT_BYTES: usize = size_of::<RawQuotaChange>();
 
-/// The change file of a node: fixed in size, all of its blocks there.
+/// The change file of a node, which has a fixed size and no holes.
 pub(super) struct ChangeFile {
     blocks: Vec<BlockAddr>,
     slots_per_block: u32,
 }
 
-/// A place in the file.
+/// The location of a slot on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) block: BlockAddr,
@@ -42,7 +42,7 @@ impl ChangeFile {
         u32::try_from(self.blocks.len()).unwrap_or(u32::MAX).saturating_mul(self.slots_per_block)
     }
 
-    /// Where a slot is; `None` behind the end.
+    /// The location of a slot; `None` beyond the end of the file.
     pub(super) fn place(&self, slot: u32) -> Option<Place> {
         let block = usize::try_from(slot / self.slots_per_block).ok()?;
         let index = usize::try_from(slot % self.slots_per_block).ok()?;

@@ -1,4 +1,4 @@
-//! What a transaction does to quotas: found out from its dinodes.
+//! Derives the quota changes of a transaction from its dinodes.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::{QuotaId, Record};
 use crate::format::dinode::{RawDinode, flags};
 use crate::format::directory_quota::Tag;
 
-/// Whom the blocks of a dinode are charged to, and how many they are.
+/// The block count of a dinode, and the accounts that it is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Charged {
     pub(crate) uid: u32,
@@ -19,7 +19,7 @@ pub(crate) struct Charged {
 }
 
 impl Charged {
-    /// What the dinode in `block` says; `None` for a system file, which belongs to nobody.
+    /// Reads the dinode in `block`; `None` for a system file, which is not charged.
     pub(crate) fn of(block: &[u8]) -> Option<Self> {
         let (raw, _) = RawDinode::ref_from_prefix(block).ok()?;
         let blocks = i64::try_from(raw.blocks.get()).unwrap_or(i64::MAX);
@@ -37,21 +37,21 @@ impl Charged {
     }
 }
 
-/// What happens to one account.
+/// The effect of a transaction on one account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Posting {
     /// Blocks gained or lost, for the change file.
     pub(crate) change: i64,
-    /// What the quota file says of it from this transaction on.
+    /// The account's new record, if the transaction writes it to the quota file.
     pub(crate) record: Option<Record>,
     /// The limit applies to every caller, in every quota mode.
     pub(crate) limits_root: bool,
 }
 
-/// What happens to all accounts.
+/// The effects of a transaction on all accounts.
 pub(crate) type Postings = BTreeMap<QuotaId, Posting>;
 
-/// Adds what it means that a dinode changes from `before` to `after`.
+/// Adds the postings for a dinode that changes from `before` to `after`.
 pub(crate) fn post(postings: &mut Postings, before: Option<Charged>, after: Option<Charged>) {
     if before == after {
         return;

@@ -9,11 +9,11 @@ use crate::error::FsError;
 use crate::stage::Stage;
 
 impl<'v> Stage<'v> {
-    /// Reserves journal space and applies everything. Returns the number of the transaction.
+    /// Reserves quota and journal space, and applies the transaction. Returns its number.
     ///
     /// # Errors
-    /// Before anything has changed: `QuotaExceeded`, `NoSpace` where no more quotas can be kept account of, device errors
-    /// while room is made, `Withdrawn`.
+    /// Before anything has changed: `QuotaExceeded`, `NoSpace` if the quota change file is full, device errors while
+    /// log space is freed, `Withdrawn`.
     pub async fn commit(mut self) -> Result<u64, FsError> {
         if self.volume().quotas.directories.known_serial().is_none() && self.changes_tagged() {
             directory::serial(self.volume(), false).await?;
@@ -23,10 +23,10 @@ impl<'v> Stage<'v> {
         self.apply(charge).await
     }
 
-    /// Promises what `postings` ask for.
+    /// Reserves the blocks and the change file slots for `postings`.
     ///
     /// # Errors
-    /// `QuotaExceeded`; `Contended`; `NoSpace` when the change file is full, and cannot be emptied; errors of reading.
+    /// `QuotaExceeded`; `Contended`; `NoSpace` if the change file is full and cannot be emptied now; read errors.
     async fn promise_quota(&self, postings: Postings) -> Result<Charge<'v>, FsError> {
         let volume = self.volume();
         let quotas = &volume.quotas;
@@ -35,10 +35,10 @@ impl<'v> Stage<'v> {
         let enforce = self.is_limited() && quotas.mode.enforces();
         let mut promised = quotas.accounts.lock().promise(&postings, enforce)?;
         if promised.is_none() && volume.glocks.is_shared() {
-            // Another node may need what this transaction has locked, before it gives the quota file back.
+            // Fold in the background: the peer that holds the quota glock may need a glock of this transaction first.
             quotas.due.notify_one();
         } else if promised.is_none() {
-            // The change file is full of what could be in the quota file.
+            // The change file is full. Folding frees its slots.
             Box::pin(fold::fold(volume)).await?;
             promised = quotas.accounts.lock().promise(&postings, enforce)?;
         }

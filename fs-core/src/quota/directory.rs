@@ -62,10 +62,10 @@ pub(crate) async fn is_used(volume: &Volume) -> Result<bool, FsError> {
     }
 }
 
-/// Creates the header, or voids all tags. `count` is the number of quotas.
+/// Writes the header with a new serial number, which voids all existing tags. `count` is the number of quotas.
 pub(crate) async fn new_serial(volume: &Volume, count: u32) -> Result<(), FsError> {
     let directories = &volume.quotas.directories;
-    // The time distinguishes it from the tags that a lost quota file has left behind.
+    // Using the time avoids the serial number of tags that remain from a lost quota file.
     let now = u32::try_from(volume.env.now().sec).unwrap_or(0);
     let serial = directories.known_serial().unwrap_or(0).wrapping_add(1).max(now).max(1);
     let header = Header { version: VERSION.into(), serial: serial.into(), count: count.into(), last_id: 0.into() };
@@ -153,7 +153,8 @@ pub(crate) async fn update(
     Ok(())
 }
 
-/// The caller holds [`Name::QUOTAS`] exclusively. The number in `account` is the pending change that its record includes.
+/// Writes the header, and optionally an account. The caller holds [`Name::QUOTAS`] exclusively. The number in `account`
+/// is the pending change that its record includes.
 async fn write(volume: &Volume, header: Header, account: Option<(QuotaId, Record, i64, Entry)>) -> Result<(), FsError> {
     let ino = volume.quotas.file()?;
     let (mut stage, mut dinode) = (Stage::new(volume, ino), volume.dinode(ino).await?);

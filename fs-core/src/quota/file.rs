@@ -1,7 +1,7 @@
-//! The quota file: a sparse array of records, users at twice their number, groups one behind.
+//! Reads and writes the quota file, a sparse array of records. A user's record has the index 2 · UID, a group's 2 ·
+//! GID + 1.
 //!
-//! Records do not fit blocks, so one may begin in one block and end in the next. The file is journaled data: the kernel's
-//! driver writes it so, whatever its flags say, and so do we.
+//! A record may span two blocks. The file is written as journaled data whatever its flags say, as by kernel GFS2.
 
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
@@ -18,7 +18,7 @@ use crate::types::{BlockAddr, InodeNo};
 /// Size of a record, in bytes.
 pub(crate) const RECORD_BYTES: u64 = size_of::<RawQuota>() as u64;
 
-/// Number of the record.
+/// The index of the record of `id`.
 pub(crate) const fn index_of(id: QuotaId) -> u64 {
     let odd = match id.kind {
         Kind::User => 0,
@@ -27,7 +27,7 @@ pub(crate) const fn index_of(id: QuotaId) -> u64 {
     id.id as u64 * 2 + odd
 }
 
-/// Whose record has the number; `None` behind the last one.
+/// The ID of the record at `index`; `None` beyond the last one.
 fn id_of(index: u64) -> Option<QuotaId> {
     let kind = if index.is_multiple_of(2) { Kind::User } else { Kind::Group };
     u32::try_from(index / 2).ok().map(|id| QuotaId { kind, id })
@@ -39,7 +39,7 @@ impl From<&RawQuota> for Record {
     }
 }
 
-/// Reads `to.len()` bytes from `offset` on; zeroes where the file has a hole, or has ended.
+/// Reads `to.len()` bytes from `offset` on. Holes and bytes beyond EOF read as zeroes.
 async fn read_bytes(blocks: &impl Blocks, dinode: &Dinode, offset: u64, to: &mut [u8]) -> Result<(), FsError> {
     to.fill(0);
     let len = usize::try_from(dinode.size.saturating_sub(offset)).unwrap_or(usize::MAX).min(to.len());
@@ -76,19 +76,19 @@ pub(crate) async fn read_raw(blocks: &impl Blocks, dinode: &Dinode, id: QuotaId)
     Ok(raw)
 }
 
-/// The record of `id`. The file's lock is held.
+/// Reads the record of `id`. The caller holds the quota glock.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub(crate) async fn read(blocks: &impl Blocks, dinode: &Dinode, id: QuotaId) -> Result<Record, FsError> {
     Ok(Record::from(&read_raw(blocks, dinode, id).await?))
 }
 
-/// Whose record is the first one of the kind, from `from` on, that is not empty. The file's lock is held. `blocks_max` is
-/// more blocks than the file can have.
+/// The first ID of the same kind from `from` on whose record is not empty. The caller holds the quota glock.
+/// `blocks_max` is an upper bound of the file's blocks.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub(crate) async fn next(
     blocks: &impl Blocks,
     dinode: &Dinode,
@@ -109,9 +109,10 @@ pub(crate) struct Scan<'a, B> {
     blocks: &'a B,
     dinode: &'a Dinode,
     index: u64,
-    /// Extents that may still come: data and holes take turns, so more of them means pointers that lead in a circle.
+    /// The extents that may still follow. Each block accounts for at most one data extent and one hole, so any more
+    /// indicate a corrupt pointer tree.
     extents_left: u64,
-    /// What the tree says of the current place.
+    /// The extent at the current position.
     extent: map::Extent,
     /// The last block that was read.
     block: Option<(BlockAddr, BlockImage)>,
@@ -127,7 +128,7 @@ impl<'a, B: Blocks> Scan<'a, B> {
     /// The next record that is not empty.
     ///
     /// # Errors
-    /// `Corrupt`; errors of reading.
+    /// `Corrupt`; read errors.
     pub(crate) async fn next(&mut self) -> Result<Option<(QuotaId, Record)>, FsError> {
         loop {
             let Some(id) = id_of(self.index) else { return Ok(None) };
@@ -147,7 +148,7 @@ impl<'a, B: Blocks> Scan<'a, B> {
         }
     }
 
-    /// Where to go on when the record at `offset` lies in a hole as a whole.
+    /// If the record at `offset` lies entirely in a hole, returns the index at which to continue.
     async fn behind_hole(&mut self, offset: u64) -> Result<Option<u64>, FsError> {
         if self.dinode.is_stuffed() {
             return Ok(None);
@@ -175,7 +176,7 @@ impl<'a, B: Blocks> Scan<'a, B> {
         Ok(())
     }
 
-    /// The record at `offset`; from the block in memory, if it is in there as a whole.
+    /// Reads the record at `offset`, from the cached block if it lies entirely in that block.
     async fn record(&mut self, id: QuotaId, offset: u64) -> Result<RawQuota, FsError> {
         let block_bytes = self.blocks.block_size().bytes_u64();
         let within = offset % block_bytes;
@@ -194,10 +195,10 @@ impl<'a, B: Blocks> Scan<'a, B> {
     }
 }
 
-/// Writes records into the staged transaction. The lock of the file `ino` is held exclusively.
+/// Stages the writes of `records`. The caller holds the glock of the quota file `ino` exclusively.
 ///
 /// # Errors
-/// `NoSpace`; errors of reading.
+/// `NoSpace`; read errors.
 pub(crate) async fn write(stage: &mut Stage<'_>, ino: InodeNo, records: &[(QuotaId, Record)]) -> Result<(), FsError> {
     let mut dinode = stage.volume().dinode(ino).await?;
     dinode.flags |= flags::JDATA;
@@ -208,7 +209,7 @@ pub(crate) async fn write(stage: &mut Stage<'_>, ino: InodeNo, records: &[(Quota
     Ok(())
 }
 
-/// The same for one, with the file's dinode in the caller's hands, who writes it back.
+/// Stages the write of one record. The caller writes `dinode` back.
 ///
 /// # Errors
 /// As [`write`].

@@ -1,4 +1,4 @@
-//! Folding: what is pending goes from the change file into the quota file.
+//! Folds pending quota changes: moves them from this node's change file into the quota file.
 
 use super::{QuotaId, Record, file, load};
 use crate::blocks::Edit;
@@ -13,11 +13,12 @@ use crate::volume::Volume;
 
 /// Records that one transaction changes at most.
 const RECORDS_MAX: usize = 64;
-/// Blocks in the log that such a transaction may take before it ends; a record takes two, with the way to them and the
-/// bitmaps of what is allocated.
+/// The log blocks after which such a transaction ends. A record takes up to two, plus indirect blocks and the bitmaps
+/// of allocated blocks.
 const LOG_BLOCKS_MAX: usize = 96;
 
-/// Moves everything that was pending when it was called into the quota file. What there is no room for stays pending.
+/// Folds all changes that are pending at the time of the call. A change stays pending if there is no space for its
+/// record.
 ///
 /// # Errors
 /// Device errors, `Corrupt`, `Withdrawn`.
@@ -34,7 +35,7 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
         let (done, result) = fold_some(volume, ino, left, RECORDS_MAX).await;
         match result {
             Ok(()) => {}
-            // Alone, each finds out whether its block is there.
+            // Retry one by one, because records in allocated blocks need no space.
             Err(FsError::NoSpace) if done > 1 => fold_each(volume, ino, left.get(..done).unwrap_or_default()).await?,
             Err(FsError::NoSpace) => {
                 tracing::debug!("no space to extend the quota file; changes stay in the quota change file")
@@ -62,11 +63,12 @@ async fn fold_each(volume: &Volume, ino: InodeNo, ids: &[QuotaId]) -> Result<(),
     Ok(())
 }
 
-/// Folds the first of `ids`, as many as one transaction takes. Returns how many these are.
+/// Folds the leading IDs of `ids` that fit in one transaction, at most `max`. Also returns the number of IDs that it
+/// attempted.
 async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -> (usize, Result<(), FsError>) {
     let mut taken = 0;
     let result = async {
-        // First: who is not in memory is read under the lock.
+        // Load the accounts first, because loading takes the quota glock.
         let _held = load::hold(volume, ids.get(..max).unwrap_or(ids), true).await?;
         let _lock = volume.glocks.lock(Name::QUOTAS, LockMode::Exclusive).await?;
         let mut stage = Stage::new(volume, ino);
@@ -76,9 +78,10 @@ async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -
             taken += 1;
             load::renew(volume, *id).await?;
             let known = volume.quotas.accounts.lock().record(*id);
-            // Who has nothing pending any more may be gone from memory.
+            // Skip an account that has no pending change any more, or has been dropped.
             let Some((old, change)) = known.filter(|(_, change)| *change != 0) else { continue };
-            // Another node may not have folded yet what was freed here. Alone, below zero means that somebody was mounted who did not count.
+            // Usage may be negative if a peer has not yet folded the allocation of blocks that this node freed. In
+            // single-node mode it can only result from a mount without accounting.
             let least = if volume.glocks.is_shared() { i64::MIN } else { 0 };
             let value_blocks = old.value_blocks.saturating_add(change).max(least);
             let record = Record { value_blocks, ..old };

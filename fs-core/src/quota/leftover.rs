@@ -1,4 +1,4 @@
-//! Changes that were left in change files: in this node's after a crash, in those of other nodes when they failed.
+//! Recovers the changes left in quota change files: in this node's after a crash, and in those of failed peers.
 
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
@@ -28,7 +28,7 @@ pub(crate) struct Leftover {
     pub(crate) change: i64,
 }
 
-/// The slots in use of a block of a change file.
+/// The slots in use in a block of a change file.
 pub(crate) fn records(block: &[u8]) -> impl Iterator<Item = Leftover> {
     let slots = block.get(meta::HEADER_BYTES..).unwrap_or_default().chunks_exact(SLOT_BYTES);
     slots.enumerate().filter_map(|(index, slot)| {
@@ -42,7 +42,7 @@ pub(crate) fn records(block: &[u8]) -> impl Iterator<Item = Leftover> {
 /// The blocks of a change file, in order.
 ///
 /// # Errors
-/// `SystemFileShape` for one of impossible size, or with a hole; errors of reading.
+/// `SystemFileShape` if the file has an invalid size or a hole; read errors.
 pub(crate) async fn blocks(cache: &impl Blocks, dinode: &Dinode) -> Result<Vec<BlockAddr>, FsError> {
     let wrong = || CorruptKind::SystemFileShape { name: "quota_change" }.at(dinode.ino.addr());
     let size = dinode.size;
@@ -83,7 +83,8 @@ pub(super) async fn open(volume: &Volume) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Gathers what stands in the change files, this node's first, and brings it into the quota file. No other node uses any of them.
+/// Collects the changes in `files`, of which the first is this node's, and folds them unless the volume is read-only or
+/// frozen. No peer may be using any of the files.
 ///
 /// # Errors
 /// `Corrupt`; device errors.
@@ -118,7 +119,7 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
 /// # Errors
 /// `Interrupted`, `Corrupt`; device errors.
 pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool) -> Result<(), FsError> {
-    // Its node has changed it without a glock.
+    // Its node has changed the file without a glock, so no cached block of it is valid.
     let (now, steps) = (volume.cache.since(volume.cache.ages().next()), Steps::begin());
     for chunk in blocks(&now, &now.dinode(file).await?).await?.chunks(READ_BLOCKS) {
         // The prefetch skips cached blocks, however old.
@@ -143,8 +144,9 @@ pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool)
     Ok(())
 }
 
-/// Makes slots of this node's file its own, `block` being their block's number in the file. Where nothing is written, all
-/// slots are counted so. Returns those that have to be taken over.
+/// Adds the changes in block number `block` of a change file to the accounts, where they can stay in their slots: those
+/// of this node's file (`own`), and on a read-only mount all. Returns the rest, including duplicates, which must be
+/// moved.
 async fn adopt(volume: &Volume, own: bool, block: u32, found: Vec<Leftover>) -> Result<Vec<Leftover>, FsError> {
     let mut strange = Vec::new();
     let per_block = slots_per_block(volume.block_size());
@@ -165,7 +167,7 @@ async fn adopt(volume: &Volume, own: bool, block: u32, found: Vec<Leftover>) -> 
     Ok(strange)
 }
 
-/// The same as [`take_over`], after waiting for other nodes.
+/// As [`move_changes`], but waits for a contended glock and retries.
 async fn take_over_in_time(
     volume: &Volume,
     file: InodeNo,
@@ -180,10 +182,11 @@ async fn take_over_in_time(
     }
 }
 
-/// Moves slots into the node's own file, in one transaction. False if there is no room.
+/// Moves changes from a block of `file` into this node's change file, in one transaction. Returns false if there is no
+/// free slot.
 async fn take_over(volume: &Volume, file: InodeNo, addr: BlockAddr, found: &[Leftover]) -> Result<bool, FsError> {
     let mut stage = Stage::new(volume, file);
-    // It has been taken already.
+    // The blocks are allocated already.
     stage.ignore_limits();
     let block = stage.edit(addr, BlockKind::QUOTA_CHANGE).await?;
     for left in found {

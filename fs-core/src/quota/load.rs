@@ -9,11 +9,13 @@ use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::volume::Volume;
 
-/// Brings accounts into memory, and keeps them there. The lock of the quota file is not held, unless all are up to date. `waits`: for other
-/// nodes, which nobody does with a resource group in hand.
+/// Loads accounts, and keeps them in memory while the result exists. The caller must not hold the quota glock unless
+/// all accounts are up to date.
+///
+/// `waits` allows waiting for a peer. It must be false while the caller holds a resource group.
 ///
 /// # Errors
-/// `Unsupported` without a quota file; `Contended`; errors of reading.
+/// `Unsupported` without a quota file; `Contended`; read errors.
 pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -> Result<Held<'v>, FsError> {
     let quotas = &volume.quotas;
     let mut held = Held { quotas, ids: Vec::with_capacity(ids.len()) };
@@ -26,7 +28,7 @@ pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -
                 continue;
             }
         }
-        // What the file says, and what is known of it, agree while its lock is held.
+        // Under the glock, the quota file and the loaded accounts cannot diverge.
         let _lock = match quotas.lock_shared(&volume.glocks, waits).await {
             Err(FsError::Contended { .. }) if may_be_old => return Err(FsError::Contended { lock: BRIEFLY }),
             locked => locked?,
@@ -42,7 +44,7 @@ pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -
     Ok(held)
 }
 
-/// No other node can have changed the quota file since the account was read.
+/// Whether no peer can have changed the quota file since the account was read.
 fn is_up_to_date(volume: &Volume, id: QuotaId) -> bool {
     let glocks = &volume.glocks;
     !glocks.is_shared()
@@ -50,17 +52,17 @@ fn is_up_to_date(volume: &Volume, id: QuotaId) -> bool {
             && volume.quotas.accounts.lock().since(id) == Some(glocks.since(Name::QUOTAS)))
 }
 
-/// What the quota file says, whose lock is held.
+/// Reads a record, and returns it with the grant of the quota glock, which the caller holds.
 pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(Record, Age), FsError> {
     let (since, ino) = (volume.glocks.since(Name::QUOTAS), volume.quotas.file()?);
     let dinode = volume.dinode(ino).await?;
     Ok((file::read(&volume.blocks(ino), &dinode, id).await?, since))
 }
 
-/// Brings an account in memory up to date. The lock of the quota file is held.
+/// Rereads a loaded account if it may be stale. The caller holds the quota glock.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub(super) async fn renew(volume: &Volume, id: QuotaId) -> Result<(), FsError> {
     if !is_up_to_date(volume, id) {
         let (record, since) = read(volume, id).await?;

@@ -1,28 +1,31 @@
-//! Quotas: how many blocks each user and each group has, and how many they may have.
+//! Accounts for the blocks of each user and group, and enforces their limits.
 //!
 //! ```text
-//! transaction ─▶ charge: dinodes before and after ─▶ accounts: limits, promises ─▶ slots of the node's change file,
-//!                                                       ▲                          in the same transaction
+//! transaction ─▶ charge: dinodes before and after ─▶ accounts: limits, reservations ─▶ slots of the node's change
+//!                                                       ▲                              file, in the same transaction
 //!                                                       │                                 │ fold
 //!                                                       └────────── quota file ◀──────────┘
 //! ```
 //!
-//! Laws
-//! * What somebody has is the sum of `di_blocks` over the inodes that belong to him; system files belong to nobody. So a
-//!   transaction's changes follow from the dinodes in it, and no operation can forget to tell of a block.
-//! * They are part of the transaction, as an addition to slots of the change file: a crash neither loses nor doubles them.
-//! * Quota file plus all change files is the truth, in memory and on the disk. Folding moves amounts from one to the other
-//!   in one transaction.
-//! * A limit is checked, and what is about to be taken is promised, before anything of the transaction is applied: so the
-//!   limit holds exactly, however many operations are under way, and an operation that is refused has done nothing.
-//! * Memory: an account for each slot in use, and a limited number of others.
+//! To *fold* is to move pending changes from a node's change file into the quota file (GFS2's quota sync).
 //!
-//! Order of locks: [`Name::QUOTAS`] comes after all inodes, and before resource groups. Who holds it has his accounts in
-//! memory already.
+//! Invariants
+//! * The usage of an ID is the sum of `di_blocks` over the inodes that it owns; system files are not charged. A
+//!   transaction's changes therefore follow from its dinodes, and no operation can forget to charge a block.
+//! * The changes are part of the transaction, as additions to slots of the change file, so a crash neither loses nor
+//!   doubles them.
+//! * The true usage is the quota file plus all change files, in memory and on the disk. Folding moves an amount from
+//!   one to the other in one transaction.
+//! * Limits are checked and blocks are reserved before any part of a transaction is applied. A limit therefore holds
+//!   exactly for the concurrent operations of one node, and a refused operation has no effect.
+//! * Memory holds an account for each slot in use, and a limited number of others.
 //!
-//! Where other nodes have the volume mounted, each has a change file, and sees of the others what is in the quota file. What is left to
-//! somebody is divided: long before a node alone could take it, it folds (`accounts::PENDING_SHARE`). So a limit may be exceeded by what
-//! nodes take at the same moment.
+//! Lock order: [`Name::QUOTAS`] comes after all inodes and before resource groups. An operation loads its accounts
+//! before it takes that glock.
+//!
+//! On a shared mount each node has its own change file, and sees its peers' changes only once they are folded. A node
+//! folds long before it alone could use up an account's remaining quota (`accounts::PENDING_SHARE`). A limit can still
+//! be exceeded by the allocations that several nodes make at the same time.
 
 mod accounts;
 pub(crate) mod certificate;
@@ -49,21 +52,21 @@ use crate::stage::Stage;
 pub use crate::types::quota::{Kind, Mode, QuotaId};
 use crate::volume::Volume;
 
-/// What [`set`] changes: whatever is `Some`.
+/// The values that [`set`] changes: each field that is `Some`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SetQuota {
     /// Hard limit, in blocks; zero: none.
     pub limit_blocks: Option<u64>,
     /// Warning limit, in blocks; zero: none.
     pub warn_blocks: Option<u64>,
-    /// In use, in blocks: for whoever has counted it, while nobody changes the volume.
+    /// The usage in blocks. Set it only after a recount during which the volume did not change.
     pub used_blocks: Option<u64>,
 }
 
-/// What `id` may have, and has.
+/// The limits and usage of `id`.
 ///
 /// # Errors
-/// `Unsupported` without a quota file; errors of reading.
+/// `Unsupported` without a quota file; read errors.
 pub async fn get(volume: &Volume, id: QuotaId) -> Result<Quota, FsError> {
     account(volume, id, true).await
 }
@@ -76,10 +79,10 @@ pub(crate) async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result
     quota.ok_or(FsError::Bug("held quota account is missing"))
 }
 
-/// The first user or group from `from` on that has anything, or a limit.
+/// The quota of the first user or group from `from` on that has usage or a limit.
 ///
 /// # Errors
-/// `Unsupported` without a quota file; errors of reading.
+/// `Unsupported` without a quota file; read errors.
 pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsError> {
     let mut from = from;
     loop {
@@ -102,7 +105,7 @@ pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsErr
             continue;
         }
         let quota = get(volume, first).await?;
-        // What is pending may be just what takes the rest away.
+        // The pending change may cancel the recorded usage.
         if (quota.limit_blocks, quota.warn_blocks, quota.used_blocks) != (0, 0, 0) {
             return Ok(Some(quota));
         }
@@ -111,11 +114,11 @@ pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsErr
     }
 }
 
-/// Changes limits, or sets what is in use.
+/// Changes the limits or the usage of `id`.
 ///
 /// # Errors
-/// `Unsupported` without a quota file, `OutOfRange` for more blocks than there can be, `NoSpace` for its record,
-/// `ReadOnly`; errors of reading and of the journal.
+/// `Unsupported` without a quota file, `OutOfRange` for an impossible block count, `NoSpace` for its record,
+/// `ReadOnly`; read and journal errors.
 pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quota, FsError> {
     volume.check_writable()?;
     if id.is_directory() {
@@ -130,7 +133,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
     signed(change.limit_blocks)?;
     signed(change.warn_blocks)?;
     if change.used_blocks.is_some() && !volume.quotas.mode().accounts() {
-        // What is still in the change files is not known, and would be added to it later.
+        // This mount has not read the change files, whose changes would be added to the new usage later.
         return Err(FsError::Unsupported("setting quota usage on a mount with quota=off"));
     }
     let used = signed(change.used_blocks)?;
@@ -145,7 +148,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
         let record = Record {
             limit_blocks: change.limit_blocks.unwrap_or(old.limit_blocks),
             warn_blocks: change.warn_blocks.unwrap_or(old.warn_blocks),
-            // What is pending is added to it one day.
+            // A later fold adds the pending change.
             value_blocks: used.map_or(old.value_blocks, |used| used.saturating_sub(pending)),
         };
         file::write(&mut stage, ino, &[(id, record)]).await?;
@@ -157,8 +160,8 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
     quota.ok_or(FsError::Bug("held quota account is missing"))
 }
 
-/// Moves everything that is pending into the quota file. Where there is no room for that it stays where it is, which is as
-/// good.
+/// Folds all pending changes into the quota file. A change for whose record there is no space stays pending, which
+/// loses nothing.
 ///
 /// # Errors
 /// `ReadOnly`; device errors, `Corrupt`, `Withdrawn`.

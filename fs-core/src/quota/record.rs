@@ -7,20 +7,21 @@ use crate::types::quota::QuotaId;
 pub struct Record {
     /// Hard limit, in blocks; zero: none.
     pub limit_blocks: u64,
-    /// From here on the log warns, in blocks; zero: never.
+    /// Warning limit, in blocks, above which the node logs a warning; zero: none.
     pub warn_blocks: u64,
-    /// In use, in blocks. Negative only where somebody else wrote it.
+    /// Usage, in blocks. It can be negative while a peer's changes are not folded, or if another implementation wrote
+    /// it.
     pub value_blocks: i64,
 }
 
-/// What somebody may have, and has.
+/// The limits and the usage of a user or group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
-    /// Who.
+    /// The user or group.
     pub id: QuotaId,
     /// Hard limit, in blocks; zero: none.
     pub limit_blocks: u64,
-    /// From here on the log warns, in blocks; zero: never.
+    /// Warning limit, in blocks, above which the node logs a warning; zero: none.
     pub warn_blocks: u64,
     /// In use, in blocks.
     pub used_blocks: u64,

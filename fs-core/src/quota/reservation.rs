@@ -8,24 +8,25 @@ use crate::format::meta::BlockKind;
 use crate::journal::change::SlotChange;
 use crate::volume::Volume;
 
-/// A transaction's claim on the accounts. Dropped before it is [`Charge::applied`], it never was.
+/// A transaction's reservation in the accounts. Dropping it without [`QuotaReservation::mark_applied`] cancels it.
 #[must_use]
 pub(crate) struct Charge<'v> {
     quotas: &'v Quotas,
     postings: Postings,
     slots: Vec<SlotChange>,
-    /// Promised and not applied.
+    /// The reservation has not been applied yet.
     open: bool,
-    /// Others may take something at the same time.
+    /// Peers may allocate concurrently, so large changes must be folded early.
     is_shared: bool,
     _held: Held<'v>,
 }
 
 impl<'v> Charge<'v> {
-    /// Takes over the `slots` that the accounts have promised for `postings`, and pins their blocks.
+    /// Takes ownership of the reservation that the accounts have made for `postings`, and pins the blocks of its
+    /// `slots`.
     ///
     /// # Errors
-    /// Errors of reading.
+    /// Read errors.
     pub(super) async fn new(
         volume: &'v Volume,
         postings: Postings,
@@ -41,7 +42,7 @@ impl<'v> Charge<'v> {
             if !quotas.accounts.lock().is_pinned(place.block) {
                 volume.cache.meta_pinned(place.block, BlockKind::QUOTA_CHANGE).await?;
                 if !quotas.accounts.lock().pinned(place.block) {
-                    // Somebody else was faster: one pin is enough.
+                    // Another operation has pinned it meanwhile, and one pin is enough.
                     volume.cache.unpin(place.block);
                 }
             }
@@ -52,12 +53,12 @@ impl<'v> Charge<'v> {
         Ok(charge)
     }
 
-    /// What the transaction does to the change file.
+    /// The transaction's updates of the change file.
     pub(crate) fn slots(&self) -> Vec<SlotChange> {
         self.slots.clone()
     }
 
-    /// The transaction is applied.
+    /// Turns the reservation into pending changes, when the transaction is applied.
     pub(crate) fn applied(mut self) {
         self.open = false;
         let (warned, is_due) = {

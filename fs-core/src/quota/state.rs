@@ -18,26 +18,26 @@ use crate::interrupt::patiently;
 use crate::types::InodeNo;
 use crate::types::quota::{Mode, QuotaId};
 
-/// In `Contended`, stands for [`Name::QUOTAS`] where the last known record of a directory quota will do. Otherwise one
-/// failed node could stop the writers in all of them.
+/// In `Contended`, stands for [`Name::QUOTAS`] if the caller should wait only for `GLOCK_TIMEOUT`, and then use the
+/// last known record of a directory quota. Otherwise one failed node could stop the writers in all directory quotas.
 pub(crate) const BRIEFLY: Name = Name { number: 1, ..Name::QUOTAS };
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
 
 /// The quotas of a mounted volume.
 pub struct Quotas {
     pub(super) mode: Mode,
-    /// The quota file; `None` on a damaged volume, which can be mounted without quotas.
+    /// The quota file; `None` on a corrupt volume, which can be mounted without quotas.
     pub(super) file: Option<InodeNo>,
     pub(super) change_file: InodeNo,
-    /// A mount without user and group quotas opens it when it meets a directory quota.
+    /// This node's change file. A mount without user and group quotas opens it when it meets a directory quota.
     pub(super) changes: OnceLock<ChangeFile>,
     pub(crate) directories: Directories,
     pub(super) accounts: Mutex<Accounts>,
     /// The last wait for the glock of the quota file has timed out.
     pub(crate) is_blocked: AtomicBool,
-    /// Held by whoever folds.
+    /// Serializes folds.
     pub(super) folding: tokio::sync::Mutex<()>,
-    /// Rung when other nodes should soon know what is pending.
+    /// Signalled to request a fold in the background.
     pub(crate) due: tokio::sync::Notify,
 }
 
@@ -61,13 +61,13 @@ impl Quotas {
         self.mode.accounts() || id.is_directory()
     }
 
-    /// What the mount does.
+    /// The quota mode of the mount.
     #[must_use]
     pub const fn mode(&self) -> Mode {
         self.mode
     }
 
-    /// It is the quota file.
+    /// Whether `ino` is the quota file.
     pub(crate) fn is_file(&self, ino: InodeNo) -> bool {
         self.file == Some(ino)
     }
@@ -88,7 +88,7 @@ impl Quotas {
         Ok(guard)
     }
 
-    /// See [`BRIEFLY`].
+    /// Waits for the quota glock with a timeout; see [`QUOTAS_WITH_TIMEOUT`].
     pub(crate) async fn wait_briefly(&self, env: &Arc<dyn Env>, glocks: &Glocks) -> Result<(), FsError> {
         if patiently(env, BRIEF_WAIT, self.lock_shared(glocks, true)).await?.is_none() {
             self.is_blocked.store(true, Ordering::Relaxed);
@@ -96,7 +96,7 @@ impl Quotas {
         Ok(())
     }
 
-    /// An operation was refused in the end: the log says so, once until there is room again.
+    /// Logs that an operation has failed with EDQUOT, once until the quota allows allocations again.
     pub(crate) fn refused(&self, id: QuotaId) {
         if self.mode == Mode::Quiet {
             return;
@@ -119,7 +119,7 @@ fn line(quota: &Quota) -> String {
     format!("{id} uses {used_blocks} blocks (limit {limit_blocks}, warning threshold {warn_blocks})")
 }
 
-/// Accounts that stay in memory as long as this exists.
+/// References to accounts, which keep them in memory.
 pub(super) struct Held<'v> {
     pub(super) quotas: &'v Quotas,
     pub(super) ids: Vec<QuotaId>,
@@ -132,10 +132,10 @@ impl Drop for Held<'_> {
     }
 }
 
-/// What a node knows of the volume's directory quotas.
+/// The state of the volume's directory quotas on this node.
 #[derive(Default)]
 pub(crate) struct Directories {
-    /// The header's, or zero until the node has seen one. It changes only while no other node is mounted.
+    /// The serial number of valid tags, or zero until this node has read one. It changes only while no peer is mounted.
     pub(super) serial: AtomicU32,
     /// The format version of the cluster area may not match the number of quotas.
     pub(crate) is_format_due: AtomicBool,
@@ -149,7 +149,7 @@ impl Directories {
         Some(self.serial.load(Ordering::Acquire)).filter(|serial| *serial != 0)
     }
 
-    /// Has the background task correct the format version and finish interrupted walks.
+    /// Asks the background task to correct the format version and finish interrupted walks.
     pub(crate) fn request_maintenance(&self) {
         if self.known_serial().is_some() {
             self.is_format_due.store(true, Ordering::Release);

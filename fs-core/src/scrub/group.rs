@@ -1,4 +1,4 @@
-//! The rules of a resource group.
+//! Checks a resource group's header against its bitmap.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl Bitmap {
         Some(BlockState::from_bits(byte >> (index % BLOCKS_PER_BYTE * 2)) == BlockState::Dinode)
     }
 
-    /// Without the unlinked ones, which may be partly freed.
+    /// The dinodes of the group, except unlinked ones, which may be partly freed.
     pub(super) fn dinodes(&self) -> Box<dyn Iterator<Item = InodeNo> + Send + '_> {
         let bytes = (0..).zip(&self.bytes).filter(|(_, byte)| **byte & !LOW_BITS != 0);
         let indices = bytes.flat_map(|(at, _)| at * BLOCKS_PER_BYTE..(at + 1) * BLOCKS_PER_BYTE);
@@ -48,7 +48,8 @@ pub(super) async fn check(view: &View<'_>, number: usize) -> Result<Option<Bitma
     let was_own = !glocks.is_shared() || glocks.has(name, Mode::Exclusive);
     let _guard = glocks.lock_for_node(name).await?;
     if !was_own {
-        // Nodes allocate in the groups that they hold, so this one must not collect them all.
+        // Queue the glock for demotion: nodes allocate in the groups that they hold, so this one must not collect them
+        // all.
         glocks.demands().add_idle(name);
     }
     let Some((header, bitmap)) = view.note(read(view, number, place).await)? else { return Ok(None) };
@@ -61,7 +62,8 @@ pub(super) async fn check(view: &View<'_>, number: usize) -> Result<Option<Bitma
     Ok((!view.has_findings()).then_some(bitmap))
 }
 
-/// Local transactions go on meanwhile. The disk counts for each block that was clean and has not changed.
+/// Reads the header and the bitmap while local transactions continue. Uses the block on disk unless the cached one was
+/// dirty or has changed meanwhile.
 async fn read(view: &View<'_>, number: usize, place: RgrpPlace) -> Result<(RgrpHeader, Bitmap), FsError> {
     let volume = view.volume;
     let snapshot = volume.rgrps.snapshot(number).await?;

@@ -1,4 +1,4 @@
-//! The rules of an inode, in steps between which it may change. Positions are therefore logical, never addresses.
+//! Checks an inode in steps, between which it may change. Positions are therefore logical, never block addresses.
 
 use std::ops::Range;
 
@@ -24,7 +24,7 @@ const ENTRIES_MAX: usize = 8192;
 
 pub(super) type Entry = (Vec<u8>, Link);
 
-/// The work that a step leaves for the time after it has released the glock.
+/// The work that a step defers until it has released the glock.
 #[derive(Default)]
 pub(super) struct Batch {
     /// Without `.` and `..`.
@@ -46,10 +46,10 @@ enum Position {
 #[derive(Clone)]
 pub(super) struct Cursor {
     pub(super) ino: InodeNo,
-    /// The check is only of this entry of the directory.
+    /// If set, only this entry of the directory is checked.
     pub(super) name: Option<Vec<u8>>,
     position: Position,
-    /// As the first step saw it.
+    /// The dinode as the first step saw it.
     first: Option<Dinode>,
     /// The inode has not changed and no part was left out, so the counts below must match it.
     is_exact: bool,
@@ -112,7 +112,7 @@ impl Cursor {
             }
         }
         if !self.is_done() {
-            // Ends the walk of a tree that has an array many times.
+            // Ends the walk of a corrupt tree that points to one indirect block many times.
             if is_unchanged && self.blocks > dinode.blocks {
                 return Err(CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(self.ino.addr()));
             } else if self.blocks > view.volume.disk.block_count() {
@@ -122,7 +122,7 @@ impl Cursor {
         Ok(batch)
     }
 
-    /// Checks the next lowest array of pointers from `logical` on. Returns the logical block after it.
+    /// Checks the first lowest-level array of pointers from `logical` on. Returns the logical block after it.
     async fn array(
         &mut self,
         view: &View<'_>,
@@ -220,7 +220,7 @@ impl Cursor {
     }
 }
 
-/// The inode of a directory entry matches it and is not unlinked.
+/// Checks that the inode of a directory entry matches it and is not unlinked.
 pub(super) fn check_link(link: &Link, dinode: &Dinode) -> Result<(), FsError> {
     check_target(link, dinode)?;
     if dinode.nlink == 0 { Err(CorruptKind::DinodeLinks { nlink: 0 }.at(link.ino.addr())) } else { Ok(()) }
@@ -238,7 +238,7 @@ async fn check_value(view: &View<'_>, addr: BlockAddr, image: &[u8], record: &Re
     if is_acl && Acl::parse(&value).is_err() { Err(CorruptKind::AccessList.at(addr)) } else { Ok(()) }
 }
 
-/// The index on the disk lists the groups that the node uses.
+/// Checks that the index on the disk lists exactly the groups that this node uses.
 async fn check_rindex(view: &View<'_>, rindex: &Dinode) -> Result<(), FsError> {
     let rgrps = &view.volume.rgrps;
     match groups::read(view, rindex, &view.volume.disk).await {

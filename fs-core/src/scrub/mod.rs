@@ -29,7 +29,7 @@ use crate::types::{BlockAddr, InodeNo};
 use crate::volume::{Volume, groups};
 
 const INODES_AT_ONCE: usize = 8;
-/// For each directory.
+/// Concurrent checks of entries in each directory.
 const ENTRIES_AT_ONCE: usize = 8;
 
 pub(crate) async fn run(volume: &Volume, scrub: &Scrub) -> Result<(), FsError> {
@@ -79,7 +79,7 @@ async fn check_group(stepper: &Stepper<'_>, number: usize) -> Result<(), FsError
     concurrently(INODES_AT_ONCE, inodes.map(|ino| check_inode(stepper, ino, &skipped))).await
 }
 
-/// Nodes write these files without their glocks.
+/// The files in `per_node`. The scrub skips them, because nodes write them without their glocks.
 async fn per_node_files(stepper: &Stepper<'_>) -> Result<BTreeSet<InodeNo>, FsError> {
     let (mut master, mut files) = (paths::Listing::of(stepper.volume.superblock.master), BTreeSet::new());
     while let Some((name, link)) = master.next(stepper).await? {
@@ -133,7 +133,8 @@ async fn read_data(stepper: &Stepper<'_>, ino: InodeNo, mut rest: std::ops::Rang
     Ok(())
 }
 
-/// After an error no task starts, but those in flight are completed: a lock request must not be dropped.
+/// Runs up to `limit` tasks concurrently. After an error no task starts, but those in flight complete, because a lock
+/// request must not be dropped.
 async fn concurrently<F: Future<Output = Result<(), FsError>>>(
     limit: usize,
     mut tasks: impl Iterator<Item = F>,

@@ -22,7 +22,7 @@ pub struct Finding {
     pub inode: Option<InodeNo>,
     /// One path of the inode, once the scrub has found it. That of a system file starts with `<master>`.
     pub path: Option<Vec<u8>>,
-    /// The first rule that the block breaks, or `None` if it is unreadable.
+    /// The first rule that the block violates, or `None` if it is unreadable.
     pub corruption: Option<String>,
 }
 
@@ -55,18 +55,18 @@ pub struct Scrub {
 }
 
 impl Scrub {
-    /// A rate limit needs a host with a monotonic clock.
+    /// A rate limit needs `Env::monotonic`.
     #[must_use]
     pub fn new(reads_data: bool, bytes_per_s: Option<NonZeroU64>) -> Self {
         Self { reads_data, bytes_per_s, progress: Mutex::default(), due: Mutex::default() }
     }
 
-    /// The state now.
+    /// A snapshot of the progress.
     pub fn progress(&self) -> Progress {
         self.progress.lock().clone()
     }
 
-    /// For how long no step has ended, apart from the pauses of the rate limit. `now` is the host's monotonic time.
+    /// The time since the last step ended, without the pauses of the rate limit. `now` is from `Env::monotonic`.
     pub fn stalled_for(&self, now: Duration) -> Duration {
         self.due.lock().map_or(Duration::ZERO, |due| now.saturating_sub(due))
     }

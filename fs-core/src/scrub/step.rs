@@ -1,6 +1,6 @@
-//! The locking of a step, and the confirmation of its findings.
+//! Runs the steps of a scrub under glocks, and confirms their findings.
 //!
-//! A step first runs under the shared inode glock alone. It can then see corruption where there is none: the inode may
+//! A step first runs with only the shared inode glock. It can then see corruption where there is none: the inode may
 //! have been freed since the bitmap was read, or a local holder may be writing its timestamps. A step with a finding is
 //! therefore repeated without other local holders, and only if the bitmap still has the inode.
 
@@ -23,7 +23,7 @@ use crate::interrupt::{self, patiently, unless_interrupted};
 use crate::types::{FileKind, InodeNo};
 use crate::volume::{Volume, groups};
 
-/// How long a step waits for a second glock while holding its first. Then it waits without one, and begins again.
+/// How long a step waits for a second glock while holding its first. It then releases the first, waits, and retries.
 const SECOND_LOCK_MAX: Duration = Duration::from_secs(1);
 /// Shorter pauses accumulate.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -118,7 +118,8 @@ impl<'a> Stepper<'a> {
         }
     }
 
-    /// The caller holds the inode's glock, so the result stays true.
+    /// Whether the bitmap marks `ino` as a linked dinode. The caller holds the inode's glock, so the result stays
+    /// valid.
     async fn is_allocated(&self, view: &View<'_>, ino: InodeNo) -> Result<bool, FsError> {
         let (rgrps, of_group) = (&self.volume.rgrps, View::new(self.volume, None));
         let Ok((number, _)) = rgrps.locate(ino.addr()) else { return Ok(false) };

@@ -1,4 +1,4 @@
-//! The blocks as one step sees them, and its findings.
+//! Reads the blocks for one step of a scrub, and collects the step's findings.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -57,7 +57,8 @@ impl<'v> View<'v> {
         self.findings.lock().push(Finding { block, inode: self.inode, path: None, corruption });
     }
 
-    /// `None` if `result` is a finding. Only the errors that end a scrub remain errors.
+    /// Records corruption or an unreadable block in `result` as a finding, and returns `None` for it. Only errors that
+    /// end a scrub are returned.
     pub(super) fn note<T>(&self, result: Result<T, FsError>) -> Result<Option<T>, FsError> {
         match (result, self.inode) {
             (Ok(value), _) => return Ok(Some(value)),
@@ -67,7 +68,7 @@ impl<'v> View<'v> {
                 self.report(ino.addr(), kind);
             }
             (Err(FsError::Corrupt { addr, kind }), _) => self.report(addr, kind),
-            // `read` has added it.
+            // `read` has recorded the finding.
             (Err(error), _) if error.is_unreadable() => {}
             (Err(error), _) => return Err(error),
         }

@@ -1,8 +1,8 @@
 //! Ranks glocks by how much nodes contend for them.
 //!
 //! Invariants
-//! * The table has at most [`TRACKED_MAX`] entries. When it is full, the less contended half goes, so a scan of many
-//!   files does not displace a busy one.
+//! * The table has at most [`TRACKED_MAX`] entries. When it is full, the less contended half is dropped, so a scan of
+//!   many files does not displace a busy one.
 //! * A glock enters the table with a demote request or a slow grant. An uncontended round trip only adds to the totals.
 
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ struct Entry {
     updated: Duration,
     wait_share: f64,
     demote_rate: f64,
-    /// Kept here, because the host may drop its reference between two uses.
+    /// Kept here, because the inode may lose its last reference, and so its path, between two uses.
     path: Option<Vec<u8>>,
 }
 

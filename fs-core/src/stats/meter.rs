@@ -23,9 +23,9 @@ pub struct Io {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IoTotals {
-    /// File data returned to the host.
+    /// File data that reads have returned.
     pub file_read_bytes: u64,
-    /// File data accepted from the host.
+    /// File data that writes have accepted.
     pub file_written_bytes: u64,
     /// Device reads.
     pub reads: Io,

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::env::Env;
 
-/// The time since a mount attached its host's clock; zero before that.
+/// Measures the time since the mount attached its clock; zero before that.
 #[derive(Default)]
 struct Stopwatch(OnceLock<(Arc<dyn Env>, Duration)>);
 

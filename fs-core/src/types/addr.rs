@@ -1,4 +1,4 @@
-//! Units: every number that means a place or an amount has its own type.
+//! Defines distinct types for block addresses and inode numbers.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -29,7 +29,7 @@ impl fmt::Display for BlockAddr {
 pub struct InodeNo(NonZeroU64);
 
 impl InodeNo {
-    /// Stands for "the root" before a volume is known.
+    /// The lowest number. It serves as a placeholder where no real inode is known.
     pub const FIRST: Self = Self(NonZeroU64::MIN);
 
     /// The inode at `block`; `None` for 0.

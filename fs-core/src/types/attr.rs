@@ -1,8 +1,8 @@
-//! What callers and the filesystem tell each other about files.
+//! Defines the arguments and results of filesystem operations: attributes, flags and directory entries.
 
 use super::InodeNo;
 
-/// A time as the format keeps it.
+/// A timestamp as the format stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Timestamp {
     /// Seconds since 1970, negative before.
@@ -39,7 +39,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// From the type bits of `mode` (POSIX `S_IFMT`); `None` if they mean nothing.
+    /// From the type bits of `mode` (POSIX `S_IFMT`); `None` if they are invalid.
     #[must_use]
     pub const fn from_mode(mode: u32) -> Option<Self> {
         Self::from_dirent((mode >> 12) & 0o17)
@@ -81,18 +81,18 @@ impl FileKind {
     }
 }
 
-/// Everything `stat` says.
+/// The attributes that `stat` returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attr {
     /// Inode number (the dinode's block).
     pub ino: InodeNo,
-    /// Tells two inodes apart that used one block after each other.
+    /// Distinguishes inodes that have used the same block in turn.
     pub generation: u64,
     /// File type.
     pub kind: FileKind,
     /// Permission bits with setuid, setgid and sticky, without the type.
     pub permissions: u32,
-    /// Number of names.
+    /// Link count.
     pub nlink: u32,
     /// Owner.
     pub uid: u32,
@@ -112,22 +112,23 @@ pub struct Attr {
     pub mtime: Timestamp,
     /// Last change of the inode.
     pub ctime: Timestamp,
-    /// Another node may be changing the inode: so it was a moment ago, and nobody may keep it.
+    /// The attributes are a glimpse of an inode that a peer may be changing. They may be stale already and must not be
+    /// cached.
     pub is_passing: bool,
 }
 
-/// Who asks.
+/// The process that requests an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Caller {
     /// Effective user.
     pub uid: u32,
     /// Effective group.
     pub gid: u32,
-    /// Permission bits that new inodes shall not have, where the directory has no default access control list.
+    /// Permission bits to clear in new inodes, unless the directory has a default ACL.
     pub umask: u32,
 }
 
-/// To whom a file belongs.
+/// The owner and group of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ownership {
     /// User.
@@ -136,12 +137,12 @@ pub struct Ownership {
     pub gid: u32,
 }
 
-/// What the kernel allows a process beyond what its user may do (capabilities(7)).
+/// The capabilities of the calling process (capabilities(7)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capabilities {
     /// CAP_FOWNER: it counts as the owner of every file.
     pub owner: bool,
-    /// CAP_LINUX_IMMUTABLE: it may make files immutable and append-only, and end that.
+    /// CAP_LINUX_IMMUTABLE: it may set and clear the immutable and append-only flags.
     pub immutable: bool,
     /// CAP_SYS_ADMIN: it may change the filesystem itself.
     pub system: bool,
@@ -152,7 +153,7 @@ impl Capabilities {
     pub const ALL: Self = Self { owner: true, immutable: true, system: true };
 }
 
-/// Flags of a file or directory that its users see (chattr(1)).
+/// The user-visible flags of a file or directory (chattr(1)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct InodeFlags(u8);
 
@@ -161,13 +162,13 @@ impl InodeFlags {
     pub const IMMUTABLE: Self = Self(1 << 0);
     /// `a`: content and entries can only be added.
     pub const APPEND_ONLY: Self = Self(1 << 1);
-    /// `A`: the time of last access stays.
+    /// `A`: reads do not update the atime.
     pub const NO_ATIME: Self = Self(1 << 2);
     /// `S`: each change is durable when it returns.
     pub const SYNC: Self = Self(1 << 3);
-    /// `j`: the content goes through the journal; of a directory: that of files which are made in it from now on.
+    /// `j`: the content goes through the journal. On a directory, new files in it inherit the flag.
     pub const JOURNALED: Self = Self(1 << 4);
-    /// `T`: directories in it are spread over the volume.
+    /// `T`: subdirectories are spread over the volume.
     pub const TOP_DIR: Self = Self(1 << 5);
     /// `I`: the directory uses a hash table. Cannot be set.
     pub const HASHED: Self = Self(1 << 6);
@@ -178,7 +179,7 @@ impl InodeFlags {
         Self(self.0 | other.0)
     }
 
-    /// All of `other` are in it.
+    /// Whether all flags of `other` are set.
     #[must_use]
     pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
@@ -194,7 +195,7 @@ pub enum NewTime {
     At(Timestamp),
 }
 
-/// What `setattr` changes: whatever is `Some`.
+/// The attributes that `setattr` changes: each field that is `Some`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SetAttr {
     /// Permission bits with setuid, setgid and sticky.
@@ -209,13 +210,15 @@ pub struct SetAttr {
     pub atime: Option<NewTime>,
     /// Last change of the content.
     pub mtime: Option<NewTime>,
-    /// With a new size, setuid and setgid go whoever asks; without it, unless root does.
+    /// With a new size, clears setuid and setgid even for root. Otherwise a new size clears them only for other
+    /// callers.
     pub drop_privileges: bool,
-    /// The caller was found to count as the owner of what belongs to these, and as one of the group.
+    /// The caller has been verified to have the rights of the owner, and of a group member, of a file with this
+    /// ownership. The operation fails with `NotOwner` if it needs those rights and the file has another owner by now.
     pub counts_as: Option<Ownership>,
 }
 
-/// What `open` needs to know.
+/// The flags that matter to `open`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpenFlags {
     /// Opened for writing.
@@ -231,25 +234,26 @@ pub struct OpenFlags {
 pub struct WriteFlags {
     /// The file is open with O_APPEND: the data goes to the end of the file as it is under the lock.
     pub append: bool,
-    /// Written out of a page cache after the fact (mmap): no setuid bits are cleared.
+    /// Writeback from the page cache (mmap), which does not clear setuid bits.
     pub from_cache: bool,
     /// O_SYNC or O_DSYNC: durable when the call returns.
     pub sync: bool,
-    /// O_DIRECT: the device has it when the call returns. Databases rely on that order between files, without fsync.
+    /// O_DIRECT: the data has reached the device when the call returns. Databases rely on that order between files,
+    /// without fsync.
     pub direct: bool,
-    /// Setuid and setgid go whoever writes; without it, unless root does.
+    /// Clears setuid and setgid even for root. Otherwise a write clears them only for other callers.
     pub drop_privileges: bool,
 }
 
 /// What `fallocate` does with a range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allocation {
-    /// Gives it places on the disk, so that no write to it can fail for lack of space. Its content stays.
+    /// Allocates its blocks, so that no write to it can fail with ENOSPC. Its content is unchanged.
     Allocate {
-        /// The size stays as well, also where the range reaches beyond it.
+        /// The size is unchanged, even if the range extends beyond EOF.
         keep_size: bool,
     },
-    /// Makes it zeroes that have places on the disk.
+    /// Zeroes it and allocates its blocks.
     Zero {
         /// The size stays.
         keep_size: bool,
@@ -270,24 +274,24 @@ pub enum XattrMode {
     Replace,
 }
 
-/// Whether a new access control list leaves the file's setgid bit alone.
+/// Whether setting an ACL keeps the file's setgid bit.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Setgid {
-    /// It does.
+    /// Keeps the bit.
     #[default]
     Keep,
-    /// It takes the bit away: the kernel has found that the caller may not keep it.
+    /// Clears the bit, because the kernel has found that the caller may not keep it.
     Clear,
-    /// It does if the caller is root, or the file's group is the caller's or one of these.
+    /// Keeps the bit if the caller is root, or the file's group is the caller's or one of these.
     KeepIfMember(Vec<u32>),
 }
 
 /// How `setxattr` behaves.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SetXattr {
-    /// What happens to an attribute that exists. Access control lists are always set.
+    /// Whether the attribute must or must not exist. Ignored for ACLs.
     pub mode: XattrMode,
-    /// Counts for access control lists only.
+    /// Applies only to ACLs.
     pub setgid: Setgid,
     /// As in [`SetAttr`].
     pub counts_as: Option<Ownership>,
@@ -313,7 +317,7 @@ pub enum SeekTarget {
     Hole,
 }
 
-/// One name of a directory.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirEntry {
     /// The inode it names.
@@ -322,8 +326,8 @@ pub struct DirEntry {
     pub kind: FileKind,
     /// The name.
     pub name: Vec<u8>,
-    /// Where to go on after this entry: give it to `readdir` as `after`. Unique in the directory and stable as long
-    /// as the name exists. Between 1 and 2⁶³−1.
+    /// Pass this to `readdir` as `after` to continue after this entry. It is unique in the directory, stable as long as
+    /// the entry exists, and between 1 and 2⁶³−1.
     pub cookie: u64,
 }
 
@@ -335,7 +339,7 @@ impl DirEntry {
     }
 }
 
-/// What `statfs` says, in filesystem blocks.
+/// The result of `statfs`, in filesystem blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Statfs {
     /// Block size, in bytes.

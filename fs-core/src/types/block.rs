@@ -1,6 +1,6 @@
 //! The type of a metadata block, and the state of a block in its bitmap.
 
-/// What a metadata block is. A wrapper and not an `enum`: a number that we do not know must be reportable.
+/// The type of a metadata block. It is no `enum`, because errors must be able to report an unknown number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockKind(pub u32);
 
@@ -70,11 +70,11 @@ impl std::fmt::Display for BlockKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum BlockState {
-    /// Nobody's.
+    /// Free.
     Free = 0,
     /// Data, indirect block, leaf, hash table, extended attributes.
     Used = 1,
-    /// Dinode without names that waits to be freed.
+    /// Unlinked dinode that has not been freed yet.
     Unlinked = 2,
     /// Dinode.
     Dinode = 3,
@@ -103,7 +103,7 @@ impl BlockState {
         }
     }
 
-    /// A block may go from this state to `next`; any other step is a broken volume or a bug.
+    /// Whether a block may go from this state to `next`. Any other transition is corruption or a bug.
     #[must_use]
     pub const fn may_become(self, next: Self) -> bool {
         matches!(

@@ -1,21 +1,21 @@
-//! Names of glocks.
+//! Defines the names of glocks: a type and a number.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::InodeNo;
 
-/// What a glock protects; the numbers are those of the format's lock types.
+/// The type of a glock. The numbers are those of GFS2's lock types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Not a thing on the disk: freeze, rename.
+    /// Covers no object on disk: rename, mount, node and deferred-mode glocks.
     NonDisk = 1,
     /// An inode with its data, metadata and entries; the number is its block.
     Inode = 2,
     /// A resource group; the number is its header block.
     Rgrp = 3,
-    /// Use of an inode, by all who have it in memory.
+    /// Marks an inode as in use by the nodes that reference it.
     Iopen = 5,
     /// Quotas.
     Quota = 8,
@@ -23,7 +23,7 @@ pub enum Kind {
     Journal = 9,
 }
 
-/// Numbers of what is no thing on the disk, from which on they mean nodes.
+/// The non-disk glock number of journal 0's node; those of the other journals follow.
 const NODES_FROM: u64 = 256;
 
 /// Bits that turn an inode number into the number of one of its further glocks.
@@ -37,17 +37,17 @@ const STRIPES: u64 = 4096;
 /// Name of a glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name {
-    /// What it protects.
+    /// The type.
     pub kind: Kind,
-    /// Which one.
+    /// The number within the type.
     pub number: u64,
 }
 
 impl Name {
-    /// Held exclusively by whoever moves an inode to another directory.
+    /// Held exclusively while an inode moves to another directory.
     pub const RENAME: Self = Self { kind: Kind::NonDisk, number: 3 };
 
-    /// Held exclusively by whoever mounts the volume: it looks at all journals, and takes one.
+    /// Held exclusively by a mounting node while it examines all journals and takes one.
     pub const MOUNT: Self = Self { kind: Kind::NonDisk, number: 4 };
 
     /// The lock of an inode.
@@ -112,8 +112,8 @@ impl Name {
         Self { kind: Kind::Rgrp, number }
     }
 
-    /// Held, shared, by every node whose users have the inode in their hands, once another node has had its lock; so an inode
-    /// without names is freed only by who has this exclusively.
+    /// Held shared by each node that references the inode, once a peer has had the inode glock. A node frees an
+    /// unlinked inode only while it holds this glock exclusively.
     #[must_use]
     pub const fn iopen(ino: InodeNo) -> Self {
         Self { kind: Kind::Iopen, number: ino.get() }
@@ -125,13 +125,14 @@ impl Name {
         Self { kind: Kind::Journal, number: u64::from(jid) }
     }
 
-    /// Held exclusively by the node that writes the journal, as long as nobody wants anything of that node: see `asked.rs`.
+    /// The node glock of journal `jid`. The node that writes the journal holds it exclusively; a peer requests it to
+    /// have that node freeze the volume or add a journal.
     #[must_use]
     pub fn node(jid: u32) -> Self {
         Self { kind: Kind::NonDisk, number: NODES_FROM + u64::from(jid) }
     }
 
-    /// The journal, if this is the lock of a node.
+    /// The journal ID, if this is a node glock.
     #[must_use]
     pub fn as_node(self) -> Option<u32> {
         let number = self.number.checked_sub(NODES_FROM).filter(|_| self.kind == Kind::NonDisk)?;

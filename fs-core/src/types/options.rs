@@ -9,29 +9,29 @@ use super::quota;
 pub struct MountOptions {
     /// Nothing is written but the replay of journals, and not even that on a read-only device.
     pub read_only: bool,
-    /// What becomes of journals that a crash has left. Who does not replay them, is read-only.
+    /// Whether dirty journals are replayed. A mount that does not replay them is read-only.
     pub replay: Replay,
-    /// When reads change the time of last access, at first: see [`Fs::set_access_times`](crate::fs::Fs::set_access_times).
+    /// The initial atime policy; see [`Fs::set_access_times`](crate::fs::Fs::set_access_times).
     pub atime: AtimePolicy,
-    /// Reading directories does not change theirs.
+    /// Reading a directory does not update its atime.
     pub nodiratime: bool,
     /// Longest time that dirty state stays in memory.
     pub commit_interval: Duration,
     /// Memory for cached blocks, in bytes.
     pub cache_bytes: u64,
-    /// Freed blocks are discarded once that they are free is durable.
+    /// Freed blocks are discarded once the transaction that frees them is durable.
     pub discard: bool,
-    /// Access control lists count, and can be set. Without, those on the volume are left alone and mean nothing.
+    /// ACLs are enforced and can be set. Otherwise existing ACLs are ignored and left unchanged.
     pub acl: bool,
-    /// What is done about quotas.
+    /// The quota mode.
     pub quota: quota::Mode,
-    /// Longest time that changes of quotas stay out of the quota file.
+    /// Longest time before quota changes are added to the quota file.
     pub quota_quantum: Duration,
-    /// Whose new inodes are.
+    /// How the owner of a new inode is chosen.
     pub new_owner: NewOwner,
-    /// What is durable when an operation returns.
+    /// The changes that are durable when an operation returns.
     pub synchronous: Synchronous,
-    /// What has to be on disk before a file is longer.
+    /// Whether file data is written before the transaction that adds its blocks to the file.
     pub data: DataOrder,
 }
 
@@ -55,50 +55,52 @@ impl Default for MountOptions {
     }
 }
 
-/// What becomes of journals that a crash has left.
+/// Whether a mount replays dirty journals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replay {
     /// They are replayed.
     Always,
-    /// They stay as they are, and not a byte is written (`norecovery`, `spectator`). What is in place may then be older than
-    /// what the log has, and not fit together: a broken rule fails the operation that meets it, and no other.
+    /// They are not replayed, and nothing is written (`norecovery`, `spectator`). Blocks in place may then be stale and
+    /// inconsistent, so corruption fails only the operation that meets it.
     Never,
 }
 
-/// What has to be on disk before a transaction makes blocks part of a file.
+/// The data that must be on disk before a transaction makes blocks part of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataOrder {
-    /// What is written to them, so that a crash never shows what somebody else had there.
+    /// All data written to them (`data=ordered`), so that a crash never exposes their previous content.
     Ordered,
-    /// Nothing (`data=writeback`), but for what was in the file before: content that moves, and zeroes beside what is written.
+    /// Only data that the file had before (`data=writeback`): content that moves to a new block, and the zeroes of a
+    /// partly filled hole.
     Writeback,
 }
 
-/// Whose new inodes are.
+/// How the owner of a new inode is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NewOwner {
-    /// Who makes them.
+    /// The user that creates it.
     Maker,
-    /// In a setuid directory that is not root's, the directory's owner (`suiddir`, as GFS2 has it): directories get the bit
-    /// as well, and what others than the owner make can neither be executed nor carries setuid, setgid or the sticky bit.
+    /// In a setuid directory that root does not own, the directory's owner (`suiddir`, as in GFS2). Subdirectories
+    /// inherit the setuid bit. Other inodes that another user creates lose their execute, setuid, setgid and sticky
+    /// bits.
     SetuidDirectory,
 }
 
-/// What is durable when an operation returns.
+/// The changes that are durable when an operation returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Synchronous {
-    /// What is asked for: fsync, `O_SYNC`, and inodes with that flag.
+    /// Only on request: fsync, `O_SYNC`, and inodes with the sync flag.
     Asked,
-    /// Changes of names as well (`dirsync`).
+    /// Also changes of directory entries (`dirsync`).
     Names,
-    /// Each change, whatever it is (`sync`). Times of last access are none.
+    /// All changes except atime updates (`sync`).
     Everything,
 }
 
-/// When a read changes the time of last access.
+/// When a read updates the atime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AtimePolicy {
-    /// When it is not newer than the last change, or a day old.
+    /// If the atime is not newer than the last change, or is a day old.
     Relatime,
     /// Never.
     Noatime,

@@ -7,35 +7,35 @@ pub const DIRECTORY_HEADER_ID: u32 = 0xfd1a_0000;
 #[doc(hidden)]
 pub const DIRECTORY_IDS: std::ops::Range<u32> = DIRECTORY_HEADER_ID + 1..DIRECTORY_HEADER_ID + 0x1_0000;
 
-/// What a mount does about quotas.
+/// The quota mode of a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mode {
-    /// Nothing: what the volume says of usage is wrong from the first change on.
+    /// No accounting. The usage recorded on the volume is wrong after the first change.
     #[default]
     Off,
-    /// Counts what everybody has.
+    /// Accounts usage without enforcing limits.
     Account,
-    /// Counts, and keeps to the limits.
+    /// Accounts usage and enforces limits.
     On,
-    /// The same, without lines in the log.
+    /// As `On`, without log messages.
     Quiet,
 }
 
 impl Mode {
-    /// Usage is counted.
+    /// Whether usage is accounted.
     #[must_use]
     pub const fn accounts(self) -> bool {
         !matches!(self, Self::Off)
     }
 
-    /// Limits count.
+    /// Whether limits are enforced.
     #[must_use]
     pub const fn enforces(self) -> bool {
         matches!(self, Self::On | Self::Quiet)
     }
 }
 
-/// Whose quota: of a user or of a group.
+/// Whether a quota belongs to a user or a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// Of a user.
@@ -47,9 +47,9 @@ pub enum Kind {
 /// A user or a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QuotaId {
-    /// Which of the two.
+    /// User or group.
     pub kind: Kind,
-    /// The number.
+    /// The UID or GID.
     pub id: u32,
 }
 

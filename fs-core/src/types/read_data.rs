@@ -2,7 +2,7 @@
 
 use block::device::IoBuf;
 
-/// What a read returns: bytes `start..start + len` of an aligned buffer. Dereferences to them.
+/// The data of a read: bytes `start..start + len` of an aligned buffer. Dereferences to them.
 #[derive(Debug)]
 pub struct ReadData {
     buf: IoBuf,

@@ -1,8 +1,8 @@
-//! The records of one block, and how they share it. No I/O.
+//! Manages the space of the extended attribute records in one block, without I/O.
 //!
-//! Laws
-//! * Only the first record of a block is ever made free; any other one that goes becomes room behind the one before it.
-//! * A new record takes a free one as a whole, or the room behind another one as a whole.
+//! Invariants
+//! * Only the first record of a block is ever marked free. Any other removed record is merged into its predecessor.
+//! * A new record takes all of a free record, or all the spare space of another record.
 
 use crate::format::meta;
 use crate::format::xattr::{self, NewRecord, Record};
@@ -13,17 +13,17 @@ pub(super) fn clear(block: &mut [u8]) {
     xattr::write_free(block, meta::HEADER_BYTES, len);
 }
 
-/// Nothing is in the block: no attribute, and no blocks that belong to one.
+/// Whether the block has no attribute, and no free record that owns value blocks.
 pub(super) fn is_empty(records: &[Record], block: &[u8]) -> bool {
     records.iter().all(|record| record.namespace.is_none() && record.blocks(block).is_empty())
 }
 
-/// A record that has room for one of `bytes`. No free record has blocks any more.
+/// The index of a record with `bytes` of free space. No free record may own value blocks.
 pub(super) fn find_room(records: &[Record], bytes: usize) -> Option<usize> {
     records.iter().position(|record| record.room() >= bytes)
 }
 
-/// Puts a new record where [`find_room`] found room for it.
+/// Writes a new record into the space that [`find_space`] has found.
 pub(super) fn insert(records: &[Record], index: usize, block: &mut [u8], new: &NewRecord<'_>) {
     let Some(record) = records.get(index) else { return };
     let used = if record.namespace.is_some() { record.used() } else { 0 };
@@ -33,7 +33,7 @@ pub(super) fn insert(records: &[Record], index: usize, block: &mut [u8], new: &N
     xattr::write_record(block, record.offset + used, record.len.saturating_sub(used), new);
 }
 
-/// Takes a record away. Its blocks are the caller's.
+/// Removes a record. The caller frees or reuses its value blocks.
 pub(super) fn remove(records: &[Record], index: usize, block: &mut [u8]) {
     let Some(record) = records.get(index) else { return };
     match index.checked_sub(1).and_then(|before| records.get(before)) {

@@ -1,10 +1,10 @@
-//! Setting and removing attributes, staged.
+//! Sets and removes extended attributes in a staged transaction.
 //!
-//! A transaction takes at most: the dinode, the indirect block, two blocks of records (of the old and of the new place),
-//! the blocks of the new value, and for each block that is allocated or freed the header and one bitmap block of its
-//! resource group; the new value's are all in one group. With blocks of 4096 bytes and the largest values these are
-//! 4 + 17 blocks and the bitmaps of at most 36 blocks; with blocks of 512 bytes, where a value can have 58 blocks,
-//! 4 + 58 and the bitmaps of 118. The smallest journal has 2048 and 16384.
+//! A transaction changes at most the dinode, the indirect block, two record blocks (of the old and the new record) and
+//! the blocks of the new value. It also changes the header and one bitmap block of the resource group of each allocated
+//! or freed block; the new value's blocks are all in one group. With 4096-byte blocks and the largest values, that is
+//! 4 + 17 blocks and the bitmaps of at most 36 blocks. With 512-byte blocks, where a value can have 58 blocks, it is
+//! 4 + 58 and the bitmaps of 118. The smallest journal has 2048 and 16384 blocks respectively.
 
 use crate::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
@@ -18,7 +18,7 @@ use crate::stage::Stage;
 use crate::types::BlockAddr;
 use crate::xattr::{Name, area, find, record_blocks};
 
-/// The fs format of the volume.
+/// The filesystem format of the volume.
 fn format(stage: &Stage<'_>) -> u32 {
     stage.volume().superblock.fs_format
 }
@@ -33,11 +33,11 @@ pub(super) async fn free_block(stage: &mut Stage<'_>, dinode: &mut Dinode, addr:
     Ok(())
 }
 
-/// Gives the attribute this value, whether there is one of that name or not. Changes `dinode`, which the caller writes
-/// back. A value that takes no more blocks than the one before it is written over it, and needs no space.
+/// Creates or replaces an attribute. Changes `dinode`, which the caller writes back. A value that needs no more blocks
+/// than the old one reuses its blocks.
 ///
 /// # Errors
-/// `OutOfRange` for a record that no block can hold, `NoSpace`; `Corrupt`, errors of reading.
+/// `OutOfRange` for a record that no block can hold, `NoSpace`; `Corrupt`, read errors.
 pub async fn set(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>, value: &[u8]) -> Result<(), FsError> {
     let shape = Shape::of(stage.block_size(), name.text.len(), value.len());
     let shape = shape.ok_or(FsError::OutOfRange("the attribute is too large for this volume's block size"))?;
@@ -58,7 +58,7 @@ pub async fn set(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>, val
     }
 }
 
-/// Blocks for a value: those of the old one if they are enough, else new ones. Frees what is not needed any more.
+/// Returns `count` blocks for a value: from `old` if they suffice, otherwise new ones. Frees the rest of `old`.
 async fn blocks_for_value(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -80,7 +80,7 @@ async fn blocks_for_value(
     Ok(blocks)
 }
 
-/// The disk is not trusted: what is written over has to be the value of an attribute, and in use.
+/// The disk is untrusted, so each block to be overwritten must be an attribute value block that is marked used.
 async fn check_own(stage: &Stage<'_>, dinode: &Dinode, blocks: &[BlockAddr]) -> Result<(), FsError> {
     for addr in blocks {
         stage.meta(*addr, BlockKind::XATTR_DATA).await?;
@@ -96,7 +96,7 @@ async fn check_own(stage: &Stage<'_>, dinode: &Dinode, blocks: &[BlockAddr]) -> 
 /// Removes the attribute. Changes `dinode`, which the caller writes back. Returns false if there is none of that name.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn remove(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>) -> Result<bool, FsError> {
     let Some((record, blocks)) = take_out(stage, dinode, name).await? else { return Ok(false) };
     for addr in blocks {
@@ -106,7 +106,7 @@ pub async fn remove(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>) 
     Ok(true)
 }
 
-/// Takes the record of an attribute away. Returns the block that it stood in, and those of the value.
+/// Removes the record of an attribute. Returns the block that held it, and the blocks of its value.
 async fn take_out(
     stage: &mut Stage<'_>,
     dinode: &Dinode,
@@ -119,7 +119,7 @@ async fn take_out(
     Ok(Some((found.block, blocks)))
 }
 
-/// Writes a record into the first block that has room for it; makes one where there is none.
+/// Writes a record into the first block with enough space, or into a new block.
 async fn put_in(stage: &mut Stage<'_>, dinode: &mut Dinode, new: &NewRecord<'_>, bytes: usize) -> Result<(), FsError> {
     for addr in record_blocks(&*stage, dinode).await? {
         let records = usable_records(stage, dinode, addr).await?;
@@ -135,8 +135,8 @@ async fn put_in(stage: &mut Stage<'_>, dinode: &mut Dinode, new: &NewRecord<'_>,
     Ok(())
 }
 
-/// The records of a block. Free ones that still have blocks lose them: the kernel's driver frees the old value only
-/// after it has replaced it, and a crash came between.
+/// Returns the records of a block, after freeing any value blocks that free records still own. Kernel GFS2 leaves those
+/// if it crashes between replacing a value and freeing the old one.
 async fn usable_records(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAddr) -> Result<Vec<Record>, FsError> {
     let format = format(stage);
     let image = stage.meta(addr, BlockKind::XATTR).await?;
@@ -159,7 +159,7 @@ async fn usable_records(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockA
     xattr::records(addr, &image, format)
 }
 
-/// Gives the inode one more block of records.
+/// Adds a block of records to the inode.
 async fn add_block(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<BlockAddr, FsError> {
     let goal = dinode.eattr.unwrap_or(BlockAddr(dinode.ino.get().saturating_add(1)));
     let is_listed = dinode.flags & flags::EA_INDIRECT != 0;
@@ -192,7 +192,7 @@ async fn add_block(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<BlockAd
     Ok(addr)
 }
 
-/// Frees a block of records if nothing is in it any more.
+/// Frees a block of records if it is empty.
 async fn drop_if_empty(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAddr) -> Result<(), FsError> {
     let image = stage.meta(addr, BlockKind::XATTR).await?;
     if !area::is_empty(&xattr::records(addr, &image, format(stage))?, &image) {
@@ -210,7 +210,8 @@ async fn drop_if_empty(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAd
     free_block(stage, dinode, addr).await
 }
 
-/// Takes a block off the list, which has no gaps: the last one takes its place. Returns false if nothing else is on it.
+/// Removes `addr` from the indirect block `list`, and moves the last pointer into the gap. Returns false, without a
+/// change, if it is the only pointer.
 async fn take_off_list(stage: &mut Stage<'_>, list: BlockAddr, addr: BlockAddr) -> Result<bool, FsError> {
     let image = stage.meta(list, BlockKind::INDIRECT).await?;
     let count = indirect::count(&image, FIRST_IN_INDIRECT);

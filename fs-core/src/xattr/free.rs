@@ -1,4 +1,4 @@
-//! Freeing all attributes of an inode that is going away, in transactions of bounded size.
+//! Frees all extended attributes of an inode that is being deleted, in transactions of bounded size.
 
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
@@ -12,8 +12,8 @@ use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 use crate::xattr::change::free_block;
 
-/// Blocks in the log that one transaction may take before it ends; one more record, of at most 255 blocks in as many
-/// resource groups, comes on top.
+/// The log blocks after which a transaction ends. It can exceed this by one record, of at most 255 blocks in as many
+/// resource groups.
 const LOG_BLOCKS_MAX: usize = 96;
 /// Blocks that one transaction may free before it ends.
 const FREE_BLOCKS_MAX: usize = 1024;
@@ -22,8 +22,8 @@ fn is_full(stage: &Stage<'_>) -> bool {
     stage.log_blocks() > LOG_BLOCKS_MAX || stage.freed_len() > FREE_BLOCKS_MAX
 }
 
-/// Frees all blocks of the inode's attributes. May be interrupted by a crash at any transaction, and be called again.
-/// The inode's lock is held exclusively, and nobody uses the inode.
+/// Frees all blocks of the inode's attributes. It can be repeated after a crash between any two transactions. The
+/// caller holds the inode glock exclusively, and the inode is not in use.
 ///
 /// # Errors
 /// `Corrupt`; device errors.
@@ -42,7 +42,7 @@ pub async fn free_all(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     }
 }
 
-/// Frees as much as one transaction takes.
+/// Frees as many blocks as fit in one transaction.
 async fn step(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
     while let Some(eattr) = dinode.eattr {
         if is_full(stage) {
@@ -75,7 +75,7 @@ async fn step(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError>
     Ok(())
 }
 
-/// Frees a block of records with the blocks of their values. Returns false when the transaction is full before.
+/// Frees a block of records and the blocks of their values. Returns false if the transaction fills up first.
 async fn free_records(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAddr) -> Result<bool, FsError> {
     let image = stage.meta(addr, BlockKind::XATTR).await?;
     let records = xattr::records_to_free(addr, &image, stage.volume().superblock.fs_format)?;
@@ -90,7 +90,7 @@ async fn free_records(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAdd
         for block in blocks {
             free_block(stage, dinode, block).await?;
         }
-        // Whoever goes on after a crash does not free them a second time.
+        // Clear the record, so that a later transaction, also after a crash, does not free its blocks again.
         xattr::write_free(stage.edit(addr, BlockKind::XATTR).await?, record.offset, record.len);
     }
     free_block(stage, dinode, addr).await?;

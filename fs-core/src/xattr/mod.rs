@@ -1,14 +1,14 @@
-//! Extended attributes of an inode.
+//! Finds, reads and lists the extended attributes of an inode.
 //!
-//! An inode with attributes points to one block of records, or to an indirect block that lists such blocks, dense and
-//! ended by a zero. Values that are too long for a record are in blocks of their own.
+//! An inode with attributes points to one block of records, or to an indirect block that lists such blocks without
+//! gaps, up to the first zero. Values that are too long for a record are in separate blocks.
 //!
-//! Laws
-//! * All of it is metadata: it goes through the log, and what is freed is revoked. So a change is atomic, also one of a
-//!   value of 64 KiB.
-//! * All blocks of one value are in one resource group: the kernel's driver frees them under the lock of the last one's
-//!   group only.
-//! * The blocks count in the dinode. An inode without attributes has none of them.
+//! Invariants
+//! * All these blocks are metadata: they are logged, and revoked when they are freed. A change is therefore atomic,
+//!   even for a value of 64 KiB.
+//! * All blocks of one value are in one resource group, because kernel GFS2 locks only the last block's group to free
+//!   them.
+//! * The dinode's block count includes these blocks. An inode without attributes has none of them.
 
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
@@ -24,16 +24,16 @@ pub mod free;
 #[cfg(test)]
 mod tests;
 
-/// What an attribute is called.
+/// The name of an extended attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Name<'a> {
     /// The part before the first dot.
     pub namespace: Namespace,
-    /// The part behind it, 1 to 255 bytes.
+    /// The part after it, 1 to 255 bytes.
     pub text: &'a [u8],
 }
 
-/// Where an attribute was found.
+/// The record of an attribute that [`find`] has found.
 #[derive(Debug)]
 pub struct Found {
     /// The block of its record.
@@ -68,10 +68,10 @@ pub(crate) async fn record_blocks(blocks: &impl Blocks, dinode: &Dinode) -> Resu
     Ok((0..count).map_while(|at| indirect::pointer(&index, FIRST_IN_INDIRECT, at)).collect())
 }
 
-/// Finds an attribute. Reads nothing if the inode has none at all. `format` is the volume's fs format.
+/// Finds an attribute. Reads nothing if the inode has none at all. `format` is the volume's filesystem format.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn find(
     blocks: &impl Blocks,
     dinode: &Dinode,
@@ -89,10 +89,10 @@ pub async fn find(
     Ok(None)
 }
 
-/// The value of an attribute that was found.
+/// Reads the value of an attribute.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn value(blocks: &impl Blocks, found: &Found) -> Result<Vec<u8>, FsError> {
     let Some(record) = found.records.get(found.index) else { return Ok(Vec::new()) };
     if let Some(value) = record.value(&found.image) {
@@ -107,10 +107,10 @@ pub async fn value(blocks: &impl Blocks, found: &Found) -> Result<Vec<u8>, FsErr
     Ok(value)
 }
 
-/// Calls `emit` for each attribute, in the order of the disk.
+/// Calls `emit` for each attribute, in on-disk order.
 ///
 /// # Errors
-/// `Corrupt`; errors of reading.
+/// `Corrupt`; read errors.
 pub async fn list(
     blocks: &impl Blocks,
     dinode: &Dinode,

@@ -1,4 +1,4 @@
-//! Records of one block: against a model, and broken in every way that has a name.
+//! Tests the records of one block against a model, and with each kind of corruption.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ fn parse(block: &[u8]) -> Vec<Record> {
     records(ADDR, block, 1802).unwrap()
 }
 
-/// Adds an attribute if there is room; what is longer than a record gets made-up blocks.
+/// Adds an attribute if it fits. A value too long for a record gets fictitious blocks.
 fn add(block: &mut [u8], size: BlockSize, namespace: Namespace, name: &[u8], value: &[u8]) -> bool {
     let shape = Shape::of(size, name.len(), value.len()).unwrap();
     let blocks: Vec<BlockAddr> = (0..shape.blocks as u64).map(|index| BlockAddr(1000 + index)).collect();
@@ -70,7 +70,7 @@ fn records_split_and_merge_as_a_model_does() {
             assert_eq!(now, model.iter().map(|(key, value)| (key.clone(), value.len())).collect(), "step {step}");
         }
         assert!(full > 0, "the block was never full");
-        // What is left goes, and all room comes back as one piece.
+        // Removing the remaining attributes leaves one free record.
         while let Some(index) = parse(&block).iter().position(|record| record.namespace.is_some()) {
             area::remove(&parse(&block), index, &mut block);
         }
@@ -96,7 +96,7 @@ fn values_move_out_of_their_record_where_the_kernels_do() {
     }
 }
 
-/// A block with three attributes, one of them with blocks of its own: at bytes 24, 56 and 88.
+/// A block with three attributes at bytes 24, 56 and 96. The second has separate value blocks.
 fn sample() -> Vec<u8> {
     let mut block = empty(BlockSize::MIN);
     assert!(add(&mut block, BlockSize::MIN, Namespace::User, b"first", b"a value"));
@@ -160,8 +160,8 @@ fn no_bytes_make_it_panic_or_go_on_for_ever() {
     }
 }
 
-/// The kernel's driver replaces a value with blocks in two transactions; a crash between them leaves a free record that
-/// owns blocks.
+/// Kernel GFS2 replaces a value with blocks in two transactions; a crash between them leaves a free record that owns
+/// blocks.
 #[test]
 fn a_free_record_can_still_own_blocks() {
     let mut block = sample();

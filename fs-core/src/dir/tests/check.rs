@@ -1,10 +1,10 @@
-//! Checks a directory as a checker of the format would, from raw bytes, with no help of the code under test.
+//! Validates a directory from its raw bytes, independently of the code under test.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::double::Dir;
 
-/// What each name stands for: address, formal number, type.
+/// The target of each entry: address, formal number, type.
 pub(super) type Names = BTreeMap<Vec<u8>, (u64, u64, u64)>;
 
 fn number(block: &[u8], at: usize, len: usize) -> u64 {
@@ -46,7 +46,7 @@ fn table(dir: &Dir, reached: &mut BTreeSet<u64>) -> Vec<u64> {
         let mut at_hole = false;
         for chunk in payload.chunks_exact(8) {
             let addr = number(chunk, 0, 8);
-            // Tables have no holes: pointers, then nothing.
+            // A table has no holes: only zeroes follow the first null pointer.
             at_hole |= addr == 0;
             assert_eq!(addr == 0, at_hole);
             if addr != 0 {

@@ -1,4 +1,4 @@
-//! Broken directories: each rule is reported by its name, and nothing panics or hangs.
+//! Tests corrupt directories: each violated rule is reported by name, and nothing panics or hangs.
 
 use super::double::{Dir, link};
 use super::names::colliding;

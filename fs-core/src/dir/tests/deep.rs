@@ -1,4 +1,5 @@
-//! Names made to share hashes: the deepest table, chains, the greatest change; and freeing all that.
+//! Tests names with colliding hashes: the deepest table, leaf chains, the largest transaction, and freeing such a
+//! directory.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use super::names::{colliding, longest};
 use crate::dir::Progress;
 use crate::format::dirent::space_for;
 
-/// Inserts that many names of one hash.
+/// Inserts `count` names with one hash.
 fn chained(dir: &mut Dir, hash: u32, count: usize) -> BTreeSet<Vec<u8>> {
     let names: BTreeSet<_> = colliding(hash, 0).take(count).collect();
     for (number, name) in (2000..).zip(&names) {
@@ -51,7 +52,7 @@ fn names_of_one_hash_reach_the_deepest_table_and_chain() {
             }
             assert!(colliding(hash, 5_000_000).take(5).all(|name| dir.lookup(&name).unwrap().is_none()));
 
-            // All listed, whatever the size of the calls, though they are in one chain.
+            // readdir returns every entry of one chain, also in small batches.
             let mut listed = BTreeSet::new();
             let mut after = 0;
             loop {
@@ -90,7 +91,7 @@ fn leaves_are_freed_in_bounded_steps() {
             while let Progress::More(next) = dir.free_leaves(from, blocks_max).unwrap() {
                 assert!(next >= from || !remember);
                 from = if remember { next } else { 0 };
-                // The dinode, and the blocks that were asked for.
+                // The dinode, and the requested number of blocks.
                 assert!(dir.memory.touched.len() <= blocks_max.max(3) + 1);
                 rounds += 1;
                 assert!(rounds < 10_000, "no progress");

@@ -1,4 +1,4 @@
-//! A volume of which all that matters is in memory, and a directory on it.
+//! Provides an in-memory test double of a volume, with one directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -86,7 +86,7 @@ pub(super) fn link(number: u64) -> Link {
     Link { ino: InodeNo::new(number).unwrap(), formal: number + 1, kind }
 }
 
-/// Nothing in memory ever waits. Demands that the future could run on another thread.
+/// Runs a future that never waits. The `Send` bound checks that it could run on another thread.
 pub(super) fn run<T>(future: impl Future<Output = T> + Send) -> T {
     future.now_or_never().expect("memory never waits")
 }
@@ -128,7 +128,7 @@ impl Dir {
         Self { memory, dinode, key: CookieKey::new(b"0123456789abcdef") }
     }
 
-    /// Runs a change as its callers do: parse before, write back behind it.
+    /// Runs a change as real callers do: parses the dinode before it, and writes the dinode back afterwards.
     fn change<T>(&mut self, change: impl FnOnce(&mut Memory, &mut Dinode) -> Result<T, FsError>) -> Result<T, FsError> {
         self.memory.touched.clear();
         let block = Arc::clone(&self.memory.blocks[&Self::INO]);
@@ -163,7 +163,7 @@ impl Dir {
         run(dir::read(&self.memory, &self.dinode, after, count_max, &self.key))
     }
 
-    /// Changes bytes of a block behind everybody's back.
+    /// Overwrites bytes of a block, bypassing the code under test.
     pub(super) fn poke(&mut self, addr: u64, offset: usize, bytes: &[u8]) {
         let block = Arc::make_mut(self.memory.blocks.get_mut(&addr).unwrap());
         block[offset..offset + bytes.len()].copy_from_slice(bytes);

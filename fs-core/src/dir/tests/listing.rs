@@ -1,4 +1,4 @@
-//! Listing while names come and go.
+//! Tests readdir while entries are created and removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ fn each_name_is_listed_exactly_once_while_others_come_and_go() {
         let mut random = Rng::new(round as u64 + 99);
         let colliding: Vec<_> = colliding(random.next_u64() as u32, 0).take(300).collect();
         let mut names = BTreeSet::new();
-        // Rounds of one to a thousand names; directories that get their table while they are listed among them.
+        // One to a thousand names, so that some directories become hashed during the readdir.
         for _ in 0..[1, 5, 1000, 30, 200, 40][round] {
             let name = name(&mut random, &colliding);
             if names.insert(name.clone()) {
@@ -52,7 +52,7 @@ fn each_name_is_listed_exactly_once_while_others_come_and_go() {
         always.extend([b".".to_vec(), b"..".to_vec()]);
         assert!(always.iter().all(|name| listed.contains_key(name)));
         assert_eq!((listed[&b"."[..]], listed[&b".."[..]]), (1, 2));
-        // Cookies are those of a listing in one go, from anywhere.
+        // The cookies equal those of a single call, and a readdir can resume at each.
         for entry in dir.read(0, usize::MAX).unwrap() {
             assert!(listed.get(&entry.name).is_none_or(|cookie| *cookie == entry.cookie));
             let next = dir.read(entry.cookie - 1, 1).unwrap();

@@ -1,6 +1,6 @@
-//! Directories against a map of names, with the structure checked from scratch.
+//! Tests directories against a map of names, with an independent check of their structure.
 
-// Numbers that the tests themselves made, or cut on purpose.
+// The tests generate these numbers themselves, or truncate them on purpose.
 #![allow(clippy::cast_possible_truncation)]
 
 mod check;

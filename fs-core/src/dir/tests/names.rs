@@ -1,4 +1,4 @@
-//! Names, random ones and such that share a hash.
+//! Generates random names, and names with a given hash.
 
 use std::sync::OnceLock;
 
