@@ -1,4 +1,5 @@
-//! Commands to a mounted volume: df, freeze, thaw, remount, and whatever else arrives at the control socket.
+//! Tests the commands that a mounted volume serves: df, freeze, thaw and remount, and invalid input on the control
+//! socket.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs;
@@ -19,10 +20,10 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::io::Errno;
 use serde_json::Value;
 
-/// Longest time that something may take on a busy machine.
+/// The timeout of a step, sized for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A mounted volume, or nothing for the stand-in, which has no daemon.
+/// Makes and mounts a volume. Returns `None` when the suite runs on ext4, which has no daemon.
 fn mounted(scratch: &Scratch) -> Option<(Volume, Mount)> {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2"]);
@@ -48,13 +49,13 @@ fn remount(mount: &Mount, volume: &Volume, options: &str) -> Outcome {
     lunfs(["mount".as_ref(), "-o".as_ref(), options.as_ref(), volume.image().as_os_str(), mount.dir().as_os_str()])
 }
 
-/// The volume as `lunfs df --json` shows it.
+/// The volume as `lunfs df --json` reports it.
 fn shown(spec: &Path) -> Value {
     let text = lunfs(["df".as_ref(), "--json".as_ref(), spec.as_os_str()]).ok().text();
     serde_json::from_str::<Value>(&text).unwrap()["volumes"][0].clone()
 }
 
-/// A process that appends a line to a file. Gone when this is dropped.
+/// A process that appends a line to a file. Dropping this kills it.
 struct Writer(Child);
 
 impl Writer {
@@ -121,7 +122,7 @@ fn a_frozen_volume_can_be_copied_and_changes_wait() {
 
     let refused = on("umount", mount.dir()).status_is(&[32]).text();
     assert!(refused.contains("lunfs thaw"), "{refused}");
-    // By its device this time.
+    // This time the device names the volume, not the mount point.
     on("thaw", volume.image()).ok();
     writer.finish();
     assert_eq!(fs::read_to_string(mount.path("during")).unwrap(), "line\n");
@@ -161,7 +162,7 @@ fn a_mount_becomes_read_only_and_writable_again() {
     until("files are closed", PATIENCE, || remount(&mount, &volume, "ro").status_is(&[0, 32]).text().is_empty());
     assert_eq!(errno(fs::write(mount.path("new"), "")), Errno::ROFS.raw_os_error());
     assert_eq!(shown(mount.dir())["state"], "read-only");
-    // It is on disk, and the journal is clean, although it is mounted.
+    // The disk is consistent and the journal is clean, although the volume is still mounted.
     assert_fsck_clean(volume.image());
     remount(&mount, &volume, "rw,nosuid").ok();
     fs::write(mount.path("new"), "new").unwrap();
@@ -176,7 +177,7 @@ fn a_mount_becomes_read_only_and_writable_again() {
     mount.umount();
 }
 
-/// `mount -i` calls no helper, so nobody tells the daemon.
+/// Remounts with `mount -i`, which calls no helper, so the daemon receives no command.
 fn remount_behind_its_back(mount: &Mount, options: &str) {
     run("mount", ["-i".as_ref(), "-o".as_ref(), format!("remount,{options}").as_ref(), mount.dir().as_os_str()]).ok();
 }
@@ -198,7 +199,7 @@ fn a_volume_follows_remounts_that_the_daemon_is_not_told_of() {
     wait_for_state(&mount, "writable");
     fs::write(mount.path("new"), "new").unwrap();
 
-    // The flag of one mount of several is that mount's alone.
+    // A read-only bind mount affects neither the other mounts nor the volume.
     let other = scratch.path("other");
     fs::create_dir(&other).unwrap();
     run("mount", ["--bind".as_ref(), mount.dir().as_os_str(), other.as_os_str()]).ok();
@@ -208,7 +209,7 @@ fn a_volume_follows_remounts_that_the_daemon_is_not_told_of() {
     assert_eq!(shown(mount.dir())["state"], "writable");
     run("umount", ["-i".as_ref(), other.as_os_str()]).ok();
 
-    // While it is frozen it stays frozen; afterwards it is what it was told to be.
+    // A remount of a frozen volume takes effect only after the thaw.
     on("freeze", mount.dir()).ok();
     remount_behind_its_back(&mount, "ro");
     assert_eq!(shown(mount.dir())["state"], "frozen");
@@ -217,7 +218,7 @@ fn a_volume_follows_remounts_that_the_daemon_is_not_told_of() {
     mount.umount();
     volume.assert_clean();
 
-    // What cannot become writable does not look so.
+    // A volume that was mounted read-only cannot become writable, so the daemon restores the kernel's `ro` flag.
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,ro");
     remount_behind_its_back(&mount, "rw");
     let shows = || fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -286,7 +287,7 @@ fn who_is_not_root_can_look_and_change_nothing() {
     mount.umount();
 }
 
-/// Runs `work` on a thread that has no privileges.
+/// Runs `work` on a thread without privileges.
 fn as_nobody<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let nobody = rustix::process::Uid::from_raw(65534);
     let unprivileged = || {
@@ -328,17 +329,17 @@ fn the_socket_survives_what_is_sent_to_it() {
         assert_eq!(answer["error"]["errno"], wanted.raw_os_error(), "{line}: {answer}");
         assert_eq!(answer["version"], 1);
     }
-    // Several requests on one connection, and one that comes in pieces.
+    // A connection carries several requests, and a request may arrive in pieces.
     stream.write_all(br#"{"version":1,"comm"#).unwrap();
     assert!(exchange(&mut stream, r#"and":"volume"}"#)["result"]["frozen"] == false);
-    // A line without end: answered once, and hung up.
+    // An endless line gets one reply, and then the daemon closes the connection.
     let mut endless = UnixStream::connect(&path).unwrap();
     let flood = vec![b'x'; 1 << 20];
     endless.write_all(&flood).ok();
     let mut answer = Vec::new();
     endless.read_to_end(&mut answer).ok();
     assert!(answer.len() < 1 << 16);
-    // Many who only listen do not keep others away, and nobody who goes away half-way hurts.
+    // Idle connections do not lock other clients out, and a client that disconnects before its reply does no harm.
     let silent: Vec<UnixStream> = (0..200).map(|_| UnixStream::connect(&path).unwrap()).collect();
     drop(exchange(&mut UnixStream::connect(&path).unwrap(), r#"{"version":1,"command":"volume"}"#));
     drop(silent);
@@ -351,7 +352,7 @@ fn the_socket_survives_what_is_sent_to_it() {
     volume.assert_clean();
 }
 
-/// Users without privileges have a limited number of connections; root is not kept away by them.
+/// Unprivileged users have a limited number of connections, so they cannot lock root out.
 #[test]
 fn users_cannot_keep_root_from_the_socket() {
     let scratch = Scratch::new("control-crowd");

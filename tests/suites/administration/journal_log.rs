@@ -1,4 +1,4 @@
-//! What a daemon sends to the systemd journal.
+//! Tests the daemon's messages to the systemd journal, and that a stalled log reader does not block the daemon.
 #![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
 
 use std::os::unix::net::UnixDatagram;

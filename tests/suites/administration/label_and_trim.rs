@@ -1,4 +1,4 @@
-//! `lunfs label` and `lunfs trim`, on mounts and on devices, by those who may and those who may not.
+//! Tests `lunfs label` and `lunfs trim` on mounts and on devices, as root and as an unprivileged user.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::ffi::OsStr;
@@ -28,7 +28,7 @@ fn label(spec: &Path, words: &[&str]) -> Outcome {
     lunfs(["label".as_ref(), spec.as_os_str()].into_iter().chain(words.iter().map(OsStr::new)))
 }
 
-/// The label, as a program reads it.
+/// The label, from the JSON output of `lunfs label`.
 #[track_caller]
 fn label_of(spec: &Path) -> String {
     let said = label(spec, &["--json"]).ok().stdout;
@@ -37,7 +37,7 @@ fn label_of(spec: &Path) -> String {
     value["label"].as_str().unwrap().to_owned()
 }
 
-/// One line on standard error that says `words`.
+/// Asserts exit status 1 and a single line on standard error that contains each of `words`.
 #[track_caller]
 fn refused(said: &Outcome, words: &[&str]) {
     assert_eq!((said.status, said.stderr.lines().count()), (1, 1), "{}: {}", said.line, said.text());
@@ -69,7 +69,7 @@ fn a_label_is_shown_and_changed_on_mounts_and_on_devices() {
     let df = lunfs(["df".as_ref(), "--json".as_ref(), dir.as_os_str()]).ok().stdout;
     assert!(df.contains("\"by volume.img\""), "{df}");
     refused(&label(&dir, &[&"x".repeat(64)]), &["64 bytes", "at most 63"]);
-    // One rule, and the same words from all who give labels; the ioctl has an errno.
+    // `lunfs label` and mkfs refuse the same labels with the same message. The ioctl refuses them with EINVAL.
     for odd in ["two\nlines", "a/b", "a\"b", "a\\b", "x".repeat(64).as_str()] {
         let ours = label(&dir, &[odd]).stderr;
         let (_, words) = ours.trim().split_once(": ").unwrap();
@@ -93,7 +93,7 @@ except OSError as error: print(error.errno)";
     label(&image, &["ä label"]).ok();
     assert_eq!(label_of(&image), "ä label");
 
-    // On a block device, by its name, and where the device takes no write.
+    // A block device can be labelled too, unless it is read-only.
     let device = LoopDevice::attach(&image, &[]);
     label(device.path(), &["block"]).ok();
     drop(device);
@@ -104,7 +104,7 @@ except OSError as error: print(error.errno)";
     volume.assert_sound();
 }
 
-/// A journal that waits to be replayed does not mind, and has nothing to say about it.
+/// A dirty journal does not prevent a change of the label, and its replay does not undo the change.
 #[test]
 fn a_label_that_is_given_after_a_crash_stays() {
     needs();
@@ -144,14 +144,14 @@ fn labels_of_others_are_left_alone() {
     let volume = Volume::existing(gfs2);
     let mount = Mount::new(&volume, &dir, "single");
     refused(&label(&dir, &["mine"]), &["tunegfs2"]);
-    // What is mounted on top is somebody else's, and knows how to change its label, too.
+    // An ext4 mount covers the volume. It supports the label ioctl too, so the commands must not reach it.
     let top = Guard::new(Leftover::Mount(dir.clone()));
     run("mount", ["-o".as_ref(), "loop".as_ref(), ext4.as_os_str(), dir.as_os_str()]).ok();
     refused(&label(volume.image(), &["mine"]), &["tunegfs2"]);
     refused(&label(&dir, &["mine"]), &["not a mounted lunfs volume"]);
     lunfs(["trim".as_ref(), volume.image().as_os_str()]).ok();
     run("umount", [&dir]).ok();
-    // It would take the volume below away.
+    // Dropping the guard would unmount the lunfs volume underneath.
     forget(&Leftover::Mount(dir.clone()));
     std::mem::forget(top);
     assert_eq!(run("blkid", ["-p", "-s", "LABEL", "-o", "value", ext4.to_str().unwrap()]).stdout.trim(), "theirs");
@@ -167,7 +167,7 @@ fn who_may_not_is_told_so() {
     let (image, dir) = (scratch.path("volume.img"), scratch.path("mnt"));
     let volume = Volume::make(image.clone(), "64M", &["-j", "1", "-J", "8M", "-L", "first"]);
     std::fs::set_permissions(&image, PermissionsExt::from_mode(0o644)).unwrap();
-    // Where everybody may run it.
+    // A copy that any user can execute.
     std::fs::copy(need::lunfs(), scratch.path("lunfs")).unwrap();
     let as_user = |words: &str| {
         let line = format!("cd \"$1\"; setpriv --reuid=1000 --regid=1000 --clear-groups ./lunfs {words}");

@@ -115,8 +115,8 @@ impl Site {
         Mount::foreground(&self.volume, &self.scratch.path(node), &format!("node={node},{options}"))
     }
 
-    /// A node that the others take for another machine, so they cannot fence it. Dropping it is a power cut. It writes
-    /// the file `far`, and keeps its glock.
+    /// Mounts a node that appears to its peers as another machine, so they cannot fence it. Dropping the result acts as
+    /// a power cut. The node writes the file `far`, and keeps its glock.
     fn mount_far(&self, node: &str, port: u16) -> Background {
         const SCRIPT: &str = r#"set -e
             mount --bind "$2/machine-id" /etc/machine-id

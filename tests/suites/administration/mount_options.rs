@@ -1,5 +1,5 @@
-//! Options of a mount by what they do to programs: owners, what is durable at once, data that comes late, journals that
-//! nobody replays, and what the kernel is told.
+//! Tests the effects of mount options: `suiddir`, synchronous mounts, `commit=`, `data=writeback`, `norecovery`, atime,
+//! remounts, and the flags that go to the kernel.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::os::unix::fs::PermissionsExt;
@@ -23,12 +23,13 @@ fn small(scratch: &Scratch) -> Volume {
     Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"])
 }
 
-/// Longest time that something may take on a busy machine.
+/// The timeout of a step, sized for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 const BOTH: [&str; 2] = ["single", "single,transport=fuser"];
 
-/// What users 1000 and 2000 make in a setuid directory of 2000's, and what they may do with it.
+/// Users 1000 and 2000 create files in a setuid directory of user 2000. Prints which later writes succeed, and the
+/// owner and mode of each file.
 const SHARE: &str = r#"cd "$1"; chmod 755 .; rm -rf s; mkdir s; chown 2000:2000 s; chmod 4777 s
     as() { setpriv --reuid=$1 --regid=$1 --clear-groups bash -c "umask 022; cd s; $2"; }
     as 1000 'echo late > f; ln -s f link; mkdir d; python3 -c "import os; os.open(\"program\", os.O_CREAT, 0o755)"'
@@ -58,7 +59,7 @@ fn files_in_a_setuid_directory_are_its_owners() {
     }
 }
 
-/// What is asked to be synchronous is there after SIGKILL, and only that.
+/// The changes that `sync` or `dirsync` makes synchronous survive SIGKILL of the daemon. With `async` none does.
 #[test]
 fn a_synchronous_mount_keeps_what_it_has_said() {
     needs();
@@ -72,7 +73,8 @@ fn a_synchronous_mount_keeps_what_it_has_said() {
             ("dirsync", "./d 755\n./d/g 644\n./h 644\n"),
             ("sync", "./d 755\n./d/g 600\n./h 600\ntwo\nb"),
         ] {
-            // Where sync(2) cannot arrive, the idle commit may save what `async` would lose.
+            // Where sync(2) does not reach the daemon, the idle commit may save changes that `async` would otherwise
+            // lose.
             if option == "async" && (transport.contains("fuser") || need::linux() < (6, 18)) {
                 continue;
             }
@@ -84,7 +86,7 @@ fn a_synchronous_mount_keeps_what_it_has_said() {
             mount.kill();
             let mount = Mount::new(&volume, &dir, "single");
             let found = bash(&format!("set +e; {look}; exit 0"), [&dir]).ok().stdout;
-            // With dirsync only the names are promised.
+            // `dirsync` guarantees only the directory entries.
             let found = match option {
                 "dirsync" => found.get(..wanted.len()).unwrap_or(&found).replace(" 600", " 644"),
                 _ => found,
@@ -96,7 +98,7 @@ fn a_synchronous_mount_keeps_what_it_has_said() {
     }
 }
 
-/// What nobody syncs is on the disk by itself, soon after the interval that the mount was given.
+/// Changes become durable without a sync, soon after the `commit=` interval.
 #[test]
 fn what_nobody_syncs_becomes_durable_by_itself() {
     needs();
@@ -147,7 +149,7 @@ fn mount_lists_what_others_want_to_know_of_a_mount() {
     let scratch = Scratch::new("utab");
     let (volume, dir) = (small(&scratch), scratch.path("mnt"));
     let mount = Mount::new(&volume, &dir, "single,_netdev,nofail,x-test.of=lunfs,X-gone,noatime");
-    // The daemon enters it beside, and nobody waits for that.
+    // The daemon adds the entry in the background, and the mount does not wait for that.
     let listed = || bash("mount | grep -F \" $1 \"", [&dir]).ok().stdout;
     until("the table has the entry", PATIENCE, || listed().contains("uhelper=lunfs"));
     let shown = listed();
@@ -187,7 +189,7 @@ fn a_remount_refuses_what_it_cannot_change() {
     assert!(said.contains("'commit=5'") && said.contains("commit=30") && said.contains("unmount"), "{said}");
     let shown = || bash("grep -F \" $1 \" /proc/self/mounts", [&dir]).ok().stdout;
     assert!(!shown().contains("nosuid"), "refused, and done all the same: {}", shown());
-    // What stands in fstab may be named again.
+    // A remount may repeat the current values, as mount(8) does with the options in fstab.
     mount_lunfs(volume.image(), &dir, "remount,nosuid,single,commit=30,dirsync,quota=account,data=ordered,acl,_netdev")
         .ok();
     assert!(shown().contains("nosuid"), "{}", shown());
@@ -195,7 +197,8 @@ fn a_remount_refuses_what_it_cannot_change() {
     volume.assert_sound();
 }
 
-/// What a read that reaches the daemon makes of a time of last access that is older than the last change.
+/// Reads a file and a directory whose atime is older than their last change, and prints whether each atime moved. Both
+/// reads reach the daemon.
 const READ: &str = r#"cd "$1"; rm -rf d f; mkdir d; head -c 4096 /dev/zero > f; touch -a -d @1 f d
     dd if=f of=/dev/null iflag=direct status=none; ls d; set -- f d
     for name; do if [ "$(stat -c %X "$name")" = 1 ]; then echo -n 'kept '; else echo -n 'moved '; fi; done"#;
@@ -318,7 +321,7 @@ fn files(dir: &Path) -> String {
     run("ls", [dir]).ok().stdout
 }
 
-/// Mounting runs programs, which are looked for in the folders of PATH.
+/// A mount runs other programs, and the search for them visits each directory in PATH, here also the mount point.
 #[test]
 fn a_folder_of_path_can_be_mounted_on() {
     let _watchdog = Watchdog::minutes("a folder of PATH", 2);

@@ -1,5 +1,4 @@
-//! Both ways of speaking with the kernel: every operation over each, what only one of them can do, and what differs for a
-//! volume on a block device.
+//! Tests both FUSE transports: every operation over each, the features of the native one, and volumes on block devices.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{self, File};
@@ -18,10 +17,10 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// The two transports.
+/// The values of `transport=`.
 const TRANSPORTS: [&str; 2] = ["native", "fuser"];
 
-/// Starts a test; false if there is nothing to test.
+/// Starts a test. Returns `None` when the suite runs on ext4.
 fn needs(name: &'static str) -> Option<(Watchdog, Scratch)> {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "setpriv", "losetup"]);
@@ -36,7 +35,7 @@ fn volume(scratch: &Scratch, name: &str) -> Volume {
     Volume::make(scratch.path(name), "300M", &["-j", "1", "-J", "8M"])
 }
 
-/// Type with subtype of what is mounted at `dir`.
+/// The filesystem type and subtype of the topmost mount at `dir`.
 fn fstype(dir: &Path) -> String {
     mountinfo().into_iter().rfind(|line| line.dir == dir).expect("it is mounted").fstype
 }
@@ -61,7 +60,7 @@ fn every_operation_over_both() {
         let before = tree::read(&dir);
         mount.umount();
         volume.assert_clean();
-        // Read by the other one.
+        // Each transport reads the same tree.
         for reader in TRANSPORTS {
             let mount = Mount::new(&volume, &dir, &format!("single,transport={reader}"));
             tree::assert_same(&format!("written over {transport}, read over {reader}"), &before, &tree::read(&dir));
@@ -72,8 +71,8 @@ fn every_operation_over_both() {
     }
 }
 
-/// Times before 1970 with a fraction, and the first that there is (of which the kernel drops the fraction). Sets them, or
-/// finds them again.
+/// Checks extreme timestamps, after setting them if `set`: fractional ones before 1970, and the earliest and latest.
+/// Those two have no fraction, because the kernel would drop it.
 fn times(dir: &Path, set: bool) {
     for (index, (sec, nsec)) in
         [(-2, 500_000_000), (i64::MIN, 0), (i64::MIN + 1, 1), (-1, 999_999_999), (i64::MAX, 0)].into_iter().enumerate()
@@ -82,8 +81,8 @@ fn times(dir: &Path, set: bool) {
         if set {
             File::create(&path).unwrap();
             let time = Timespec { tv_sec: sec, tv_nsec: nsec };
-            let times = Timestamps { last_access: time, last_modification: time };
-            rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty()).unwrap();
+            let timestamps = Timestamps { last_access: time, last_modification: time };
+            rustix::fs::utimensat(CWD, &path, &timestamps, AtFlags::empty()).unwrap();
         }
         let meta = path.metadata().unwrap();
         assert_eq!((meta.mtime(), meta.mtime_nsec()), (sec, nsec));
@@ -91,7 +90,8 @@ fn times(dir: &Path, set: bool) {
     }
 }
 
-/// Reads and writes around the sizes at which buffers change hands, and larger than one request.
+/// Reads and writes around the sizes at which the transport passes a buffer on instead of copying it, and more than one
+/// request can carry.
 fn large_requests(dir: &Path) {
     let file = File::options().read(true).write(true).create(true).truncate(true).open(dir.join("large")).unwrap();
     for (round, len) in [131_071_usize, 131_072, 131_073, 1 << 20, (1 << 20) + 1, 5_000_000, 3].into_iter().enumerate()
@@ -102,7 +102,7 @@ fn large_requests(dir: &Path) {
         file.read_exact_at(&mut read, offset).unwrap();
         assert_eq!(data::first_difference(seed, 0, &read), None, "{len} bytes");
     }
-    // Not out of the page cache, too.
+    // Also read past the page cache.
     let direct = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).unwrap();
     let file = File::options().read(true).custom_flags(direct).open(dir.join("large")).unwrap();
     let mut buffer = block::device::IoBuf::zeroed(4 << 20);
@@ -111,7 +111,7 @@ fn large_requests(dir: &Path) {
     assert!(buffer[131_071..].iter().all(|byte| *byte == 0), "the hole between");
 }
 
-/// Names of all lengths, so that answers end at every place.
+/// Lists names of all lengths, so that READDIR replies end at every offset.
 fn long_listings(dir: &Path) {
     let many = dir.join("listing");
     fs::create_dir(&many).unwrap();
@@ -122,7 +122,7 @@ fn long_listings(dir: &Path) {
         fs::read_dir(&many).unwrap().map(|name| name.unwrap().file_name().to_str().unwrap().parse().unwrap()).collect();
     numbers.sort_unstable();
     assert!(numbers.into_iter().eq(0..3000));
-    // With attributes: what READDIRPLUS said is what GETATTR says.
+    // `ls -l` also needs the attributes, from READDIRPLUS or GETATTR.
     let said = run("ls", ["-lU".as_ref(), many.as_os_str()]).ok();
     assert_eq!(said.stdout.lines().count(), 3001);
 }
@@ -138,10 +138,10 @@ fn a_device_is_mounted_as_one_where_the_transport_can() {
         let mount = Mount::new(&volume, &dir, &options);
         assert_eq!(fstype(&dir), wanted);
         a_file(&dir, transport);
-        // A second mount is refused: the kernel would take it for the first one.
+        // A second mount is refused: the kernel would reuse the superblock of the first.
         let second = mount_lunfs(volume.image(), &scratch.path("mnt"), &options);
         assert!(second.status == 32 && second.stderr.contains("already mounted"), "{}", second.text());
-        // Nor does anybody else get the device.
+        // No other program can open the device exclusively either.
         let said = run("mkfs.ext4", ["-q".as_ref(), volume.image().as_os_str()]);
         assert_ne!(said.status, 0, "mkfs on a mounted device");
         mount.umount();
@@ -173,7 +173,7 @@ fn umount_of_a_device_waits_without_a_helper() {
         for index in 0..50 {
             fs::write(dir.join(format!("{round}.{index}")), data::bytes(index, 0, 100_000)).unwrap();
         }
-        // Not umount(8), which would look for our helper.
+        // Not umount(8), which would run the umount helper.
         rustix::mount::unmount(&dir, rustix::mount::UnmountFlags::empty()).unwrap();
         volume.assert_clean();
         until("the daemon has ended", SOON, || matches!(process_state(pid), None | Some('Z')));
@@ -181,7 +181,7 @@ fn umount_of_a_device_waits_without_a_helper() {
     }
 }
 
-/// FIBMAP, as `filefrag -B` asks: the blocks of a file are where the kernel is told.
+/// FIBMAP, which `filefrag -B` uses, returns the device blocks that contain the file's data.
 #[test]
 fn a_program_finds_the_blocks_of_a_file_on_a_device() {
     const SCRIPT: &str = r#"
@@ -243,7 +243,7 @@ fn a_dead_mount_that_is_still_in_use_does_not_stop_the_next_one() {
     rustix::fs::syncfs(File::open(&dir).unwrap()).unwrap();
     let open = File::open(dir.join("file")).unwrap();
     mount.kill();
-    // The kernel keeps the old filesystem, and the device with it, as long as something is open.
+    // The kernel keeps the old superblock, and its claim on the device, as long as a file is open.
     let mount = Mount::new(&volume, &dir, "single,transport=native");
     assert_eq!(fstype(&dir), fstype_without_device());
     assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "content");

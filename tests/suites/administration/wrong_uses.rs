@@ -1,5 +1,5 @@
-//! Each wrong use of mkfs, mount, umount and debug: one line that says what is wrong, the right exit status, and nothing
-//! changed.
+//! Tests invalid uses of mkfs, mount, umount and debug. Each prints one line that names the error, has the right exit
+//! status, and changes nothing.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -13,15 +13,15 @@ use lunfs_tests::tree::hash_file;
 use lunfs_tests::volume::{LoopDevice, Volume};
 use lunfs_tests::watchdog::Watchdog;
 
-/// A wrong use: the line of bash, its exit status, and words of its message.
+/// An invalid use: the bash command line, its exit status, and words that its message must contain.
 type Case = (&'static str, i32, &'static [&'static str]);
 
 const NOBODY: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
-/// A mount namespace of its own, in which there is no /dev/fuse.
+/// Runs a command in a private mount namespace without /dev/fuse.
 const NO_FUSE: &str =
     "unshare --mount sh -c 'mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3 && exec \"$@\"' sh";
 
-/// What stands in the folder in which the lines run: see `prepare`.
+/// `prepare` creates the files that these command lines name.
 const MOUNT: &[Case] = &[
     ("mount.lunfs good.img mnt -o defaults", 32, &["too small", "-o single"]),
     ("mount.lunfs good.img mnt", 32, &["too small", "-o single"]),
@@ -108,12 +108,12 @@ const DEBUG: &[Case] = &[
     ("lunfs", 2, &[]),
 ];
 
-/// Makes the folder that the lines run in.
+/// Fills the directory in which the command lines run.
 fn prepare(dir: &Path) {
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755)).unwrap();
     let bin = dir.join("bin");
     std::fs::create_dir(&bin).unwrap();
-    // Where everybody may run it: the folder of the build need not be open to all.
+    // A copy that any user can execute: the build directory may be private.
     std::fs::copy(need::lunfs(), bin.join("lunfs")).unwrap();
     for name in ["mkfs.lunfs", "mount.lunfs", "umount.lunfs"] {
         symlink("lunfs", bin.join(name)).unwrap();
@@ -156,7 +156,7 @@ fn check(dir: &Path, variables: &[(&str, &str)], (line, status, words): Case) ->
             wrong.push(format!("does not say \"{word}\""));
         }
     }
-    // Wrong command lines may print their usage; everything else is one line that names the program.
+    // A syntax error may print the usage. Every other error is a single line.
     let usage = message.contains("Usage:") || message.starts_with("error: ");
     if !usage && message.lines().count() != 1 {
         wrong.push(format!("says {} lines instead of one", message.lines().count()));
@@ -180,7 +180,7 @@ fn check_all(cases: &[Case]) {
     prepare(dir);
     let readonly = LoopDevice::attach(&dir.join("readonly.img"), &["--read-only"]);
     let ext4 = LoopDevice::attach(&dir.join("ext4mounted.img"), &[]);
-    // Declared after the loop device, so that it goes first.
+    // Declared after the loop device, so that it is dropped first.
     let ext4_mount = Guard::new(Leftover::Mount(dir.join("ext4mnt")));
     run("mount", [ext4.path(), &dir.join("ext4mnt")]).ok();
     let mounted = Mount::new(&Volume::existing(dir.join("mounted.img")), &dir.join("folder"), "single");

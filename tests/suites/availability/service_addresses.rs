@@ -91,7 +91,8 @@ fn connect(cluster: &ServiceCluster, ip: &str, owner: usize) -> TcpStream {
     connection.unwrap()
 }
 
-/// Opens idle connections to `owner`, more than one page of the feed holds, and waits until `heir` knows of them.
+/// Opens idle connections to `owner`, more than one page of the feed holds, and waits until `next_owner` has copied
+/// them.
 fn idle_clients(cluster: &mut ServiceCluster, owner: usize, heir: usize) -> Vec<TcpStream> {
     const EACH: usize = 20;
     let mount = cluster.take(heir);
@@ -106,7 +107,7 @@ fn idle_clients(cluster: &mut ServiceCluster, owner: usize, heir: usize) -> Vec<
     clients
 }
 
-/// Sends nothing, which would provoke a reset by itself.
+/// Waits until all `clients` are reset. It sends nothing, because any segment would itself provoke a reset.
 #[track_caller]
 fn await_resets(event: &str, clients: &[TcpStream]) {
     let is_reset = |client: &TcpStream| client.peer_addr().is_err();

@@ -54,7 +54,7 @@ impl Site {
         run(need::lunfs(), [command.as_ref(), self.cluster.dir(0).as_os_str(), node.as_ref()])
     }
 
-    /// What the programs have logged since the last call.
+    /// The lines that the programs have logged since the last call.
     fn log(&self) -> String {
         let text = std::fs::read_to_string(self.cluster.path("program.log")).unwrap_or_default();
         let lines: Vec<&str> = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).collect();
@@ -200,7 +200,7 @@ fn file_tools_neither_delete_nor_copy_nor_create_definitions() {
     let mut site = Site::new("service-file-tools", 1);
     site.apply(&site.table("db", ""), &[]).ok();
     let exported = site.export();
-    // A backup that 678aa35 has served contains the definitions.
+    // A backup taken from a mount of late 0.1.0 contains the definitions.
     let stored = r#"{"version":1,"revision":9,"services":[]}"#;
     let script = r#"cd "$2"; mkdir backup empty copy
         rsync -aHAX "$1/" copy/; test -z "$(getfattr -d -m - copy)"

@@ -17,7 +17,7 @@ use lunfs_tests::rng::seed;
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{Mode, OFlags};
 
-/// A stale entry may expire before a scenario looks at it, so detecting a mutant on a real mount is a search. Only the
+/// A stale entry may expire before a scenario reads it, so detecting a mutant on a real mount is a search. Only the
 /// soak does that. The mount simulation has a witness for each of these mutants.
 fn search_length() -> u64 {
     need::amounts(0, 10, 10)

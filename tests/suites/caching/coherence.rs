@@ -1,4 +1,5 @@
-//! Nodes that use the same names and files at the same time see one filesystem: no answer is stale, none is lost.
+//! Tests that concurrent operations of several nodes on the same names and files are linearizable: no result is stale,
+//! and no change is lost.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{File, Permissions};
@@ -50,7 +51,8 @@ fn eight_nodes_see_one_filesystem() {
     agree(8, 1);
 }
 
-/// Something that a node does in `dir`, where there is a file `name` of one byte, and what everybody has to see after that.
+/// A change that a node makes in `dir`, which has the one-byte file `name`, and a check that must pass on every node
+/// afterwards.
 type Change = (fn(&Path), fn(&Path) -> bool);
 
 const CHANGES: [Change; 5] = [
@@ -79,7 +81,8 @@ const CHANGES: [Change; 5] = [
     ),
 ];
 
-/// A listing lets the kernel believe names and attributes for a moment. What another node changes in that moment is seen all the same.
+/// After a readdir the kernel caches dentries and attributes for a short time. A peer's change within that time must
+/// still be visible.
 #[test]
 fn what_was_just_listed_is_not_believed_any_more() {
     let _watchdog = Watchdog::minutes("changes after a listing", need::amount(10, 60));
@@ -87,7 +90,7 @@ fn what_was_just_listed_is_not_believed_any_more() {
     for round in 0..need::amount(3, 100) {
         for (number, (change, is_seen)) in CHANGES.iter().enumerate() {
             let name = format!("dir{round}-{number}");
-            // Who lists may have made it, or not.
+            // The node that lists the directory has created it in some cases, and its peer in the others.
             let (lists, makes) = (nodes.dir(round % 2).join(&name), nodes.dir((round + number) % 2).join(&name));
             std::fs::create_dir(&makes).unwrap();
             std::fs::write(makes.join("name"), "1").unwrap();
@@ -101,7 +104,8 @@ fn what_was_just_listed_is_not_believed_any_more() {
     nodes.end();
 }
 
-/// As in a spool, into which files are moved by their names: the kernel takes what it believes of a name along.
+/// A node lists files and renames them into a spool directory. The kernel moves each cached dentry along with its
+/// timeout, so a peer's change of the new name must invalidate it.
 #[test]
 fn what_was_listed_and_moved_is_not_believed_any_more() {
     let _watchdog = Watchdog::minutes("changes after a move", need::amount(10, 60));

@@ -1,5 +1,5 @@
-//! What the daemon tells the kernel without being asked, and what the kernel tells the daemon in between: each notification
-//! against the real kernel, interruptions of waiting processes, and requests that are sent twice.
+//! Tests each FUSE notification against the running kernel, and also the interruption of waiting processes and the
+//! resending of requests.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation)] // Sizes here are small.
 
@@ -27,7 +27,7 @@ use shelf::{FILE, NAME, Shelf};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A mounted [`Shelf`].
+/// A mounted [`OneFileFs`].
 struct Mounted {
     shelf: Arc<Shelf>,
     notifier: Notifier,
@@ -70,7 +70,7 @@ impl Mounted {
         text
     }
 
-    /// Asserts that the kernel asks `counter` so many more times while `action` runs.
+    /// Asserts that `counter` counts exactly `times` requests while `action` runs.
     fn asks(&self, counter: &AtomicU64, times: u64, action: impl FnOnce()) {
         let before = counter.load(Ordering::SeqCst);
         action();
@@ -101,7 +101,7 @@ impl Drop for Mounted {
     }
 }
 
-/// Everything that one way is enough for: what is sent is the same over both transports.
+/// Runs `test` over both transports, which send the same notifications.
 fn over_both(test: impl Fn(&Mounted)) {
     for transport in [Transport::Native, Transport::Fuser] {
         test(&Mounted::new(transport));
@@ -112,7 +112,7 @@ fn errno(result: std::io::Result<()>) -> Errno {
     Errno::from_raw_os_error(result.unwrap_err().raw_os_error().unwrap())
 }
 
-/// The revision of the protocol that the kernel speaks, by the version of Linux that brought it.
+/// Whether the kernel is at least this version of Linux, and thus has the FUSE features that came with it.
 fn kernel_is_at_least(major: u32, minor: u32) -> bool {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
@@ -183,7 +183,7 @@ fn data_is_put_into_the_page_cache() {
         mounted.stat();
         mounted.notifier.store(FILE, 0, b"pushed over").unwrap();
         mounted.asks(&mounted.shelf.reads, 0, || assert_eq!(mounted.text(), "pushed over"));
-        // How long the file is, the daemon is asked.
+        // The kernel still asks the daemon for the file's size, so the stored data beyond it stays invisible.
         mounted.notifier.store(FILE, 7, b"past the end").unwrap();
         assert_eq!(mounted.text(), "pushed past");
         assert_eq!(errno(mounted.notifier.store(NodeId(99), 0, b"x")), Errno::NOENT);

@@ -1,4 +1,5 @@
-//! What a program that has a file open may do with it, and sees of it, once another node has changed it. Its kernel goes on from what it knew.
+//! Tests the permissions and data of an open file after a peer has changed it. The local kernel still has the old
+//! attributes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{File, OpenOptions, Permissions};
@@ -14,7 +15,7 @@ use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 
-/// A program that has a file open: see `open_files/held.py`.
+/// A process that keeps a file open and runs commands on it: see `open_files/held.py`.
 struct Holder {
     process: Child,
     says: Lines<BufReader<ChildStdout>>,
@@ -68,7 +69,8 @@ fn who_has_lost_a_file_to_somebody_else_cannot_change_whose_it_is_and_who_may_us
     assert_eq!(former.ask("touch"), "ok", "who has it open for writing may say so");
     let found = path(1).metadata().unwrap();
     assert_eq!((found.uid(), found.gid(), found.mode() & 0o7777), (0, 0, 0o600));
-    // It is his again, and in a group that he is not in. His kernel has to look first.
+    // The user owns the file again, with a group that the user is not in. The local kernel has to refresh the
+    // attributes first, which the fstat does.
     chown(path(1), Some(1000), Some(1001)).unwrap();
     assert_eq!(former.ask("size"), "7");
     assert_eq!(former.ask("mode 420"), "ok");
@@ -92,10 +94,11 @@ fn an_access_list_that_another_node_has_changed_counts_under_each_name() {
     bash("chmod 640 \"$1\"; setfacl -m u:1000:r \"$1\"", [nodes.dir(0).join("one")]).ok();
     let open = File::open(nodes.dir(0).join("one")).unwrap();
     assert!(may_read("one"));
-    // What a kernel believes without asking is over by then, but for the list.
+    // The cached dentry and attributes expire during the sleep. The cached ACL has no timeout.
     std::thread::sleep(std::time::Duration::from_secs(2));
     bash("setfacl -x u:1000 \"$1/one\"; ln \"$1/one\" \"$1/two\"", [nodes.dir(1)]).ok();
-    // So the node may answer for the file again. Its kernel has not looked at it since.
+    // The read makes this node acquire the glock again, but its kernel has not refreshed the attributes since the
+    // change.
     open.read_exact_at(&mut [0], 0).unwrap();
     assert!(!may_read("two"));
     drop(open);
@@ -113,13 +116,13 @@ fn asynchronous_reads_and_writes_know_what_others_have_appended() {
     let mut other = OpenOptions::new().append(true).open(path(1)).unwrap();
     other.write_all(&vec![2; 2 << 20]).unwrap();
     other.sync_all().unwrap();
-    // Its kernel answers that there is nothing, without asking, until it looks at the size: docs/semantics.md.
+    // Until the kernel refreshes the size, it ends such a read at the old EOF without a request; see docs/semantics.md.
     assert_eq!(writer.ask("size"), (3 << 20).to_string());
     assert_eq!(writer.ask("read 1048576 4096"), "4096");
 
     other.write_all(&vec![3; 1 << 20]).unwrap();
     other.sync_all().unwrap();
-    // Nothing is left for anybody.
+    // Fill the volume completely.
     let large = File::create(nodes.dir(1).join("large")).unwrap();
     let (mut at, mut piece) = (0, 64 << 20);
     while piece >= 4096 {
@@ -128,7 +131,7 @@ fn asynchronous_reads_and_writes_know_what_others_have_appended() {
             Err(_) => piece /= 2,
         }
     }
-    // When that fails, the kernel sets the size that it knows.
+    // After an extending direct write has failed, the kernel truncates the file to its cached size.
     assert_eq!(writer.ask("write 8388608 1048576"), "ENOSPC");
     let mut expected = vec![1; 1 << 20];
     expected.extend(vec![2; 2 << 20]);

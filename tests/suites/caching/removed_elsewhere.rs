@@ -1,4 +1,4 @@
-//! What one node removes or moves while another one uses it, remembers it, or wants its space.
+//! Tests removals and renames on one node while a peer has the file open or cached, or needs its space.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{File, Permissions};
@@ -22,7 +22,7 @@ fn what_is_open_elsewhere_outlives_its_name() {
     let mut open = File::open(two.join("file")).unwrap();
     std::fs::remove_file(one.join("file")).unwrap();
     assert_eq!(std::fs::read_dir(two).unwrap().count(), 0);
-    // Others take what is free.
+    // New files would reuse the file's blocks if they had been freed.
     for number in 0..50 {
         std::fs::write(one.join(format!("other{number}")), "something else").unwrap();
     }
@@ -36,7 +36,7 @@ fn what_is_open_elsewhere_outlives_its_name() {
     nodes.end();
 }
 
-/// What another node has only looked at does not keep its space.
+/// A removed file is freed although peers have it cached. Only an open file keeps its space.
 #[test]
 fn what_is_removed_gives_its_space_back_though_others_remember_it() {
     let _watchdog = Watchdog::minutes("space of removed files", 10);
@@ -55,13 +55,13 @@ fn what_is_removed_gives_its_space_back_though_others_remember_it() {
     names.iter().for_each(|name| std::fs::remove_file(nodes.mounts[0].path(name)).unwrap());
     until("the space of three is back", Duration::from_secs(60), || free(0) + 2148 > before);
     assert!(free(0) + 2000 < before, "the fourth is open");
-    // Who has closed it remembers it, and has been asked for it before.
+    // Node 1 still caches the inode after the close, and it has already received the demote request of the removal.
     drop(open);
     until("all space is back", Duration::from_secs(60), || free(0) + 100 > before);
     nodes.end();
 }
 
-/// Space that one node has just given back is there for the others.
+/// Space that one node has just freed is available to its peers at once.
 #[test]
 fn what_is_removed_is_there_for_the_next_one_who_asks() {
     let _watchdog = Watchdog::minutes("space for the next one", 10);
@@ -76,7 +76,7 @@ fn what_is_removed_is_there_for_the_next_one_who_asks() {
                 Err(error) => panic!("{error}"),
             }
         }
-        // What it has not counted on.
+        // Writes take the blocks that fallocate has left free.
         large.seek(SeekFrom::End(0)).unwrap();
         while large.write_all(&[1; 4096]).is_ok() {}
         drop(large);
@@ -88,8 +88,8 @@ fn what_is_removed_is_there_for_the_next_one_who_asks() {
     nodes.end();
 }
 
-/// A node that went on freeing files after it had given its locks back kept one of them for ever; and where each left a file to another one, it
-/// was never freed.
+/// Guards against two faults. A leaving node that frees files after it has demoted its glocks would keep one of them
+/// indefinitely. And if each node leaves a file for a peer to free, the file is never freed.
 #[test]
 fn all_can_leave_while_removed_files_are_freed() {
     let _watchdog = Watchdog::minutes("leaving after a removal", 10);
@@ -105,7 +105,7 @@ fn all_can_leave_while_removed_files_are_freed() {
             assert_eq!(files.map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>(), 1000);
         });
         let open: Vec<File> = (0..25).map(|number| File::open(tree(1).join(number.to_string())).unwrap()).collect();
-        // What one of them has not removed, another one has.
+        // A removal may fail because a peer has removed the same entry first.
         nodes.all(|_, dir| _ = std::fs::remove_dir_all(dir.join("tree")));
         assert!(!tree(0).exists());
         drop(open);
@@ -113,7 +113,8 @@ fn all_can_leave_while_removed_files_are_freed() {
     }
 }
 
-/// Its kernel has one place for each directory, and learns of another one only while nothing is renamed there.
+/// A kernel keeps one dentry for each directory. It can move that dentry to the directory's new path only while no
+/// local rename is in progress.
 #[test]
 fn a_directory_that_others_have_moved_can_be_moved_on() {
     let _watchdog = Watchdog::minutes("moving what others have moved", 5);
@@ -139,7 +140,8 @@ fn a_directory_that_others_have_moved_can_be_moved_on() {
     nodes.end();
 }
 
-/// Another node may find a name right before it goes, and has to notice when the inode behind it is that of something else by then.
+/// A node may look up a name just before a peer removes it. It must then detect that the inode's block has been reused
+/// for another file.
 #[test]
 fn who_changes_what_is_being_removed_changes_nothing_else() {
     let _watchdog = Watchdog::minutes("changing what is being removed", need::amount(10, 60));
@@ -174,15 +176,15 @@ fn who_changes_what_is_being_removed_changes_nothing_else() {
     nodes.end();
 }
 
-/// Who truncates may have to wait for blocks that another node's resource group describes, and did so without the file: what that node had
-/// written to it by then was gone in the end.
+/// A truncation may have to wait for a resource group that a peer holds, and it waits without the file's glock. It must
+/// not remove data that the peer appends meanwhile.
 #[test]
 fn what_another_node_appends_after_a_truncation_stays() {
     let _watchdog = Watchdog::minutes("appending after a truncation", need::amount(5, 20));
     let Some(nodes) = Mounts::new("nodes-truncate", 2) else { return };
     let [here, there] = [0, 1].map(|node| nodes.dir(node).join("file"));
     for round in 0..need::amounts(30, 100, 2000) {
-        // The end goes first, and is this node's.
+        // The truncating node allocates the end of the file, which the truncation frees first.
         std::fs::write(&there, vec![1; 1 << 20]).unwrap();
         File::options().append(true).open(&here).unwrap().write_all(&vec![2; 1 << 20]).unwrap();
         let mut file = File::options().append(true).open(&there).unwrap();
@@ -197,13 +199,13 @@ fn what_another_node_appends_after_a_truncation_stays() {
     nodes.end();
 }
 
-/// An exchange of two directories locked one after the other, a move between them the other way round, and somebody who removed something in
-/// one of them closed the circle.
+/// Guards against a wait-for cycle of three operations: an exchange of two directories locks them in one order, a
+/// rename between them locks them in the other, and an rmdir inside one of them closes the cycle.
 #[test]
 fn moves_of_and_between_the_same_directories_do_not_wait_for_each_other() {
     let _watchdog = Watchdog::minutes("moves in a circle", need::amount(5, 20));
     let Some(nodes) = Mounts::new("nodes-circle", 3) else { return };
-    // The lower one has the lowest number, and the one above it the highest.
+    // `lower` gets the lowest inode number, and its future parent `two` the highest.
     for path in ["lower", "one", "two"] {
         std::fs::create_dir(nodes.dir(0).join(path)).unwrap();
     }

@@ -1,5 +1,5 @@
-//! Very many files in one directory: created, listed (each name exactly once, also while others come and go), statted,
-//! removed, in bounded memory.
+//! Creates, lists, stats and removes very many files in one directory, in bounded memory. Readdir returns each name
+//! exactly once, also while other files are created and removed.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::collections::HashSet;
@@ -16,16 +16,16 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-/// The daemon's peak of memory.
+/// The limit of the daemon's peak memory, in bytes.
 const MEMORY_MAX: u64 = 600 << 20;
 
-/// Names of various lengths, in an order that has nothing to do with their hashes.
+/// A file name. The lengths vary, and the order of the indices is unrelated to that of the hashes.
 fn name(index: u64) -> String {
     let padding = "-".repeat((mix(index) % 20) as usize);
     format!("file{padding}{index:07}")
 }
 
-/// Does something with all indices in two threads, and says how long one took.
+/// Runs `act` for each index below `count` on two threads, and prints the time per call.
 fn each(what: &str, count: u64, act: impl Fn(u64) + Sync) {
     let _step = step(what);
     let started = Instant::now();
@@ -51,7 +51,7 @@ fn report(what: &str, count: u64, started: Instant) {
     println!("{what}: {count} in {:.1} s, {:.1} µs each", took.as_secs_f64(), took.as_secs_f64() * 1e6 / count as f64);
 }
 
-/// All names, each asserted to be listed once.
+/// Returns all names, and asserts that none is listed twice.
 fn list(dir: &Path) -> HashSet<String> {
     let mut seen = HashSet::new();
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -61,7 +61,7 @@ fn list(dir: &Path) -> HashSet<String> {
     seen
 }
 
-/// Lists while others are created and removed: what was there all the time is seen exactly once.
+/// Lists the directory while threads create and remove other files. Each permanent name must appear exactly once.
 fn list_while_others_come_and_go(dir: &Path, count: u64) {
     let _step = step("listing while others come and go");
     let done = AtomicBool::new(false);
@@ -91,7 +91,7 @@ fn list_while_others_come_and_go(dir: &Path, count: u64) {
             let mut seen = HashSet::new();
             for entry in std::fs::read_dir(dir).unwrap() {
                 let name = entry.unwrap().file_name().into_string().unwrap();
-                // A name that passes by may be removed and made anew while we read: only what stays is promised once.
+                // Readdir guarantees exactly one entry only for names that exist during the whole listing.
                 if !name.starts_with("passing-") {
                     assert!(seen.insert(name.clone()), "{name} is listed twice");
                 }
@@ -153,7 +153,7 @@ fn many_files_in_one_directory() {
     assert!(peak < MEMORY_MAX, "the daemon took {} MiB", peak >> 20);
 }
 
-/// The kernel must not give a listing that one program has begun to another one who begins later.
+/// The kernel must not serve a later readdir from the cached entries that an earlier, unfinished one has read.
 #[test]
 fn who_lists_sees_what_was_made_before() {
     let _watchdog = Watchdog::minutes("two listings", 10);

@@ -60,7 +60,7 @@ fn a_sparse_file_has_data_at_three_tebibytes() {
     let dir = scratch.path("mnt");
     let mount = site.mount();
     let path = dir.join("sparse");
-    // Where the data is: at the start, in the middle of nowhere, across a boundary of tree heights, at 3 TiB.
+    // The data lies at the start, inside a large hole, across a boundary between tree heights, and at 3 TiB.
     let pieces: [(u64, usize); 4] = [(0, 100), (5 << 30, 10_000), ((1 << 40) - 777, 2000), (3 << 40, 100_000)];
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
     for (at, len) in pieces.iter().rev() {
@@ -94,8 +94,7 @@ fn a_sparse_file_has_data_at_three_tebibytes() {
     site.umount(mount);
 }
 
-/// Fills the volume with files of all sizes from one thread, until nothing more fits. Gives (id, length) of what was
-/// written completely.
+/// Creates files of all sizes on one thread until the volume is full. Returns the ID and length of each complete file.
 fn fill(dir: &Path, thread: u64) -> Vec<(u64, u64)> {
     let mut rng = Rng::new(thread);
     let mut kept = Vec::new();
@@ -106,7 +105,7 @@ fn fill(dir: &Path, thread: u64) -> Vec<(u64, u64)> {
     }
     while refusals < 25 {
         let id = (thread << 32) | rng.below(1 << 31);
-        // Smaller and smaller ones, so that the last block goes, too.
+        // Later files are small, so that the last block is used too.
         let len = if refusals > 12 { rng.below(2000) } else { rng.within(1..4 << 20) };
         let path = own.join(format!("{id}"));
         let result = File::create_new(&path).and_then(|mut file| {
@@ -118,7 +117,7 @@ fn fill(dir: &Path, thread: u64) -> Vec<(u64, u64)> {
             Err(error) => {
                 assert_eq!(error.raw_os_error(), Some(28), "{}: only ENOSPC may happen, not {error}", path.display());
                 refusals += 1;
-                // What was written before space ran out has to be right.
+                // The data written before ENOSPC must be correct.
                 if let Ok(partial) = std::fs::read(&path) {
                     assert_eq!(data::first_difference(id, 0, &partial), None, "{} is damaged", path.display());
                 }
@@ -158,7 +157,7 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
     println!("{} files, {} KiB left of {} MiB", kept.len(), full.free >> 10, full.total >> 20);
     let left_max = if kind() == Kind::Ext4 { full.total / 10 } else { 256 << 10 };
     assert!(full.free <= left_max, "{} bytes are left although nothing more fits", full.free);
-    // Full, and everything else works: reading, removing, renaming.
+    // Reading and removing still work on the full volume.
     let check = || {
         for (id, len) in &kept {
             let path = dir.join(format!("w{}/{id}", id >> 32));

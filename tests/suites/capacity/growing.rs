@@ -41,7 +41,7 @@ fn a_volume_becomes_as_large_as_its_image() {
     let volume = Volume::make(image.clone(), "100M", &["-j", "1", "-J", "8M"]);
     let grow = |spec: &Path| number("grow", spec, &[], "added_bytes");
 
-    // While it is full.
+    // Grow a mounted, full volume.
     let mount = Mount::new(&volume, &dir, "single");
     assert_eq!(grow(&dir), 0);
     bash("! head -c 100M /dev/zero > \"$1/full\"", [&dir]).ok();
@@ -52,7 +52,7 @@ fn a_volume_becomes_as_large_as_its_image() {
     mount.umount();
     volume.assert_clean();
 
-    // And while it is not mounted.
+    // Grow an unmounted volume.
     enlarge(&image, 500 * MIB);
     assert!(grow(&image) > 190 * MIB);
     volume.assert_clean();
@@ -61,7 +61,7 @@ fn a_volume_becomes_as_large_as_its_image() {
     assert_eq!(number("journals", &image, &["add", "2"], "journals"), 3);
     volume.assert_clean();
 
-    // A block device that learns of it.
+    // A block device has the new size only after a rescan.
     let device = LoopDevice::attach(&image, &[]);
     let on_device = Volume::existing(device.path().to_owned());
     let mount = Mount::new(&on_device, &dir, "single");
@@ -91,7 +91,7 @@ fn grow_is_refused_until_every_node_has_rescanned() {
     });
     enlarge(&image, 400 * MIB);
     rescan(0);
-    // The flag covers only nodes that do not answer.
+    // The flag covers only nodes that do not reply.
     for flags in [&[][..], &["--assume-rescanned"]] {
         let refusal = lunfs("grow", first.dir(), flags).status_is(&[1]).stderr;
         assert!(refusal.contains(&format!("node second sees a device of {} bytes", 200 * MIB)), "{refusal}");
@@ -106,7 +106,8 @@ fn grow_is_refused_until_every_node_has_rescanned() {
     volume.assert_clean();
 }
 
-/// Two ways to one disk, as two machines have them: the other one's mount is seen on the disk only.
+/// Each node has its own device for the disk, as two machines would, so only the disk shows that the other node has the
+/// volume mounted.
 #[test]
 fn what_another_machine_has_mounted_is_left_alone() {
     need::root_and_fuse();

@@ -1,5 +1,5 @@
-//! Every kind of operation where there is no space: on a full volume, and by users and groups at their limits. The error is
-//! the right one, what was refused has changed nothing, what takes no space goes on, and space returns.
+//! Tests every kind of operation on a full volume, and at a user's or group's quota limit. The errno is right, a
+//! refused operation changes nothing, operations that allocate nothing succeed, and removals free the space again.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::Permissions;
@@ -20,7 +20,7 @@ use lunfs_tests::watchdog::{Watchdog, step};
 
 const BLOCK_BYTES: u64 = 4096;
 
-/// What there is too little of.
+/// The limit that the operations reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Limit {
     Volume,
@@ -34,7 +34,7 @@ impl Limit {
     }
 }
 
-/// A line of `grow.py`.
+/// One line of the output of `grow.py`: an operation, its result, and the changes that it made.
 struct Told {
     name: String,
     result: String,
@@ -50,7 +50,7 @@ impl Place {
     /// Runs `grow.py` as user and group 1000.
     #[track_caller]
     fn grow(&self, command: &str, more: &str) -> Vec<Told> {
-        // A python that an ordinary user can run as well.
+        // With this PATH, an ordinary user can run python3 too.
         let line = "export PATH=/usr/sbin:/usr/bin:/sbin:/bin; exec setpriv --reuid=1000 --regid=1000 --clear-groups -- python3 -B \"$1\" \"$2\" \"$3\" $4";
         let args = [self.script.as_os_str(), command.as_ref(), self.dir.as_os_str(), more.as_ref()];
         let said = bash(line, args).ok().stdout;
@@ -63,7 +63,7 @@ impl Place {
     }
 }
 
-/// Leaves `left` blocks to user and group 1000.
+/// Leaves exactly `left` blocks available to user and group 1000.
 #[track_caller]
 fn leave(limit: Limit, mount: &Mount, left: u64) {
     let whose = match limit {
@@ -75,13 +75,13 @@ fn leave(limit: Limit, mount: &Mount, left: u64) {
     quota(mount.dir(), &format!("set {whose} --limit {bytes}")).ok();
 }
 
-/// Takes all of the volume but `left` blocks.
+/// Allocates all free blocks of the volume except `left`.
 #[track_caller]
 fn fill(mount: &Mount, left: u64) {
     let free = || space(mount.dir()).free / BLOCK_BYTES;
     let ballast = mount.path("ballast");
     std::fs::create_dir(&ballast).unwrap();
-    // Pointers take some as well, but not those of few blocks; the last ones go to files that are all in their inodes.
+    // The two large files leave a margin for their indirect blocks. Empty files, of one block each, then take the rest.
     for (name, kept) in [("most", free() / 100 + 60), ("more", 60)] {
         let file = std::fs::File::create(ballast.join(name)).unwrap();
         rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, (free() - kept) * BLOCK_BYTES).unwrap();
@@ -95,7 +95,7 @@ fn fill(mount: &Mount, left: u64) {
     assert_eq!(free(), left);
 }
 
-/// May be done in part: what fits is done.
+/// The operations that may complete partially before they run out of space.
 const IN_PARTS: [&str; 4] = ["fallocate", "fallocate keep size", "zero range", "copy"];
 
 #[track_caller]
@@ -111,7 +111,7 @@ fn nothing_but_refusals(mode: Mode, limit: Limit, left: u64) {
     let place = Place { script, dir: mount.path("of a user") };
     std::fs::create_dir(&place.dir).unwrap();
     chown(&place.dir, Some(1000), Some(1000)).unwrap();
-    // The block of the quota file that has their numbers stays.
+    // Allocate the block of the quota file for ID 1000 now, because it is never freed.
     quota(mount.dir(), "set --user 1000 --limit 0").ok();
     quota(mount.dir(), "sync").ok();
     let free = space(mount.dir()).free;
@@ -140,7 +140,7 @@ fn nothing_but_refusals(mode: Mode, limit: Limit, left: u64) {
         assert!(name == "fsync" || name == "fallocate what is there" || !changes.is_empty(), "{name} has done nothing");
     }
 
-    // Space returns: the kernel lets go of inodes on its own time.
+    // The space is freed with a delay, when the kernel evicts the inodes.
     bash("rm -rf \"$1\"/* ; rm -rf \"$2\"", [place.dir.as_path(), &mount.path("ballast")]).ok();
     quota(mount.dir(), "set --user 1000 --limit 0").ok();
     quota(mount.dir(), "set --group 1000 --limit 0").ok();

@@ -1,5 +1,5 @@
-//! Quotas through a real mount: limits for every kind of growth, by the programs of ordinary users; `lunfs quota`, on
-//! mounts and on devices; daemons that are killed; what `gfs2_edit` and `fsck.gfs2` see afterwards.
+//! Tests user and group quotas on real mounts: limits on every kind of growth, `lunfs quota` on mounts and on devices,
+//! killed daemons, and the result as `gfs2_edit` and `fsck.gfs2` read it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::os::unix::fs::PermissionsExt;
@@ -15,7 +15,7 @@ use lunfs_tests::volume::{Kind, Volume, called, kind};
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
-/// What EDQUOT is called.
+/// The message of EDQUOT.
 const REFUSED: &str = "Disk quota exceeded";
 const BLOCK: u64 = 4096;
 
@@ -24,7 +24,7 @@ fn needs() {
     need::tools(&["fsck.gfs2", "gfs2_edit", "setpriv", "setfattr", "python3", "getent"]);
 }
 
-/// Runs a line of bash in `dir` as user and group 1000, who is in group 2000 as well.
+/// Runs a bash script in `dir` as user and group 1000, with the supplementary group 2000.
 #[track_caller]
 fn as_user(dir: &Path, script: &str) -> Outcome {
     let line = format!(
@@ -34,7 +34,7 @@ fn as_user(dir: &Path, script: &str) -> Outcome {
     bash(&line, [dir])
 }
 
-/// Programs say what the kernel told them, and end with an error.
+/// Asserts that the command failed and printed the message of EDQUOT.
 #[track_caller]
 fn assert_refused(said: &Outcome) {
     assert!(said.status != 0 && said.text().contains(REFUSED), "{}: {}, {}", said.line, said.status, said.text());
@@ -48,7 +48,7 @@ fn new_mount(scratch: &Scratch, options: &str) -> (Volume, Mount) {
     (volume, mount)
 }
 
-/// Unmounts; then the volume is sound, and the quota file says what there is.
+/// Unmounts, and asserts that the volume is consistent and that the quota file matches the real usage.
 #[track_caller]
 fn finish(volume: &Volume, mount: Mount) {
     mount.umount();
@@ -89,13 +89,13 @@ fn limits_hold_for_every_kind_of_growth() {
         "ln -s target own/link",
         "mkfifo own/fifo",
         "setfattr -n user.a -v 1 own/small",
-        // 3 KiB are in the inode, 5000 bytes in a block.
+        // A stuffed inode holds 3 KiB, but 5000 bytes need a data block.
         "truncate -s 5000 own/small",
         "dd if=/dev/zero of=own/large bs=4k count=1 seek=100000 conv=notrunc",
     ] {
         assert_refused(&as_user(dir, refused));
     }
-    // What takes no block goes on: other content, other names, holes.
+    // Changes that allocate no block still succeed: overwrites, renames and holes.
     as_user(dir, "dd if=/dev/zero of=own/large bs=4k count=10 conv=notrunc; mv own/large own/l; truncate -s 1T own/l")
         .ok();
     let mapped = "import mmap, os
@@ -110,7 +110,7 @@ except OSError:
     assert_eq!(as_user(dir, &format!("python3 -c \"\n{}\"", mapped.replace('"', "\\\""))).ok().stdout, "refused\n");
     assert_eq!(used(dir, "--user 1000"), 256);
 
-    // Giving away: to somebody who is full, not even by root.
+    // Not even root can give a file to an owner that is at its limit.
     std::fs::write(dir.join("of root"), [1; 5000]).unwrap();
     assert_refused(&bash("chown 1000 \"$1\"/'of root'", [dir]));
     assert_refused(&as_user(dir, "chgrp 2000 own/l"));
@@ -119,12 +119,12 @@ except OSError:
     assert_refused(&as_user(dir, "chgrp 2000 own"));
     bash("chown 5:2000 \"$1\"/own/small; chown 1000:2000 \"$1\"/own/small", [dir]).ok();
 
-    // Root goes beyond it, and that counts.
+    // Root may exceed the limit, and the blocks are charged.
     bash("head -c 100K /dev/zero >> \"$1\"/own/medium", [dir]).status_is(&[0]);
     assert!(used(dir, "--user 1000") > 256);
     quota(dir, "set --group 2000 --limit 0").ok();
 
-    // Space is there again after deletion: the kernel lets go of the inode on its own time.
+    // A removal frees the space with a delay, when the kernel evicts the inode.
     as_user(dir, "rm own/l").ok();
     until("the space is there again", Duration::from_secs(60), || {
         as_user(dir, "head -c 800K /dev/zero > own/again").status == 0
@@ -149,7 +149,7 @@ fn the_log_says_once_who_comes_near_and_who_comes_to_a_limit() {
         for _ in 0..3 {
             assert_refused(&as_user(dir, "head -c 1M /dev/zero >> a"));
         }
-        // The daemon writes it before it answers, but through a pipe.
+        // The daemon logs before it replies, but the log passes through a pipe.
         let count = |what: &str| mount.log().lines().filter(|line| line.contains(what)).count();
         until("the log has come", Duration::from_secs(30), || {
             count("quota warning: user 1000") >= lines && count("quota exceeded: user 1000") >= lines
@@ -166,7 +166,7 @@ fn everybody_sees_his_own_and_root_sets() {
     let scratch = Scratch::new("quota-users");
     let (volume, mount) = new_mount(&scratch, "quota=account");
     let dir = mount.dir();
-    // Where users can reach it.
+    // A copy that any user can execute.
     let lunfs = dir.join("lunfs");
     std::fs::copy(need::lunfs(), &lunfs).unwrap();
     quota(dir, "set --user 1000 --limit 4K").ok();
@@ -183,14 +183,14 @@ fn everybody_sees_his_own_and_root_sets() {
         let said = as_user(dir, &format!("./lunfs quota . {refused}")).status_is(&[1]);
         assert!(said.stderr.contains("only root"), "{}", said.stderr);
     }
-    // All of it, and in order.
+    // Root gets the complete report.
     let report: Value = serde_json::from_str(&quota(dir, "report --json").ok().stdout).unwrap();
     let all: Vec<_> = report["quotas"].as_array().unwrap().iter().map(|quota| quota["used_blocks"].as_u64()).collect();
     assert!(all.len() == 4 && all.iter().all(Option::is_some), "{report}");
     assert_eq!((report["output_version"].as_u64(), report["block_size"].as_u64()), (Some(1), Some(BLOCK)));
     let users = quota(dir, "report --user").ok().stdout;
     assert!(users.contains("36 KiB") && !users.contains("group"), "{users}");
-    // By the name of the image as well, while it is mounted.
+    // The image names the volume too, while it is mounted.
     assert_eq!(used(volume.image(), "--user 1000"), 9);
     let said = quota(volume.image(), "check").status_is(&[1]);
     assert!(said.stderr.contains("unmount it first"), "{}", said.stderr);
@@ -221,7 +221,7 @@ fn what_a_mount_without_quotas_leaves_behind_is_found_and_repaired() {
     let scratch = Scratch::new("quota-check");
     let (volume, mount) = new_mount(&scratch, "noquota");
     as_user(mount.dir(), "head -c 30000 /dev/zero > a").ok();
-    // Looked at and set all the same.
+    // Limits can be read and set although quotas are off.
     quota(mount.dir(), "set --user 1000 --limit 100M").ok();
     assert_eq!((used(mount.dir(), "--user 1000"), get(mount.dir(), "--user 1000")["mode"].as_str()), (0, Some("off")));
     mount.umount();
@@ -234,14 +234,14 @@ fn what_a_mount_without_quotas_leaves_behind_is_found_and_repaired() {
     assert_eq!(used(volume.image(), "--group 1000"), 9);
     assert_eq!(get(volume.image(), "--user 1000")["limit_blocks"], 25600);
 
-    // On the device, without a mount.
+    // Limits can be set on the device, without a mount.
     quota(volume.image(), "set --user 1000 --limit 10000 --warn 5000").ok();
     assert_eq!(get(volume.image(), "--user 1000")["limit_blocks"], 3, "whole blocks, rounded up");
     let mount = Mount::new(&volume, &scratch.path("mnt"), "single,quota");
     assert_refused(&as_user(mount.dir(), "echo b > b"));
     finish(&volume, mount);
 
-    // A journal that was not closed is somebody's business.
+    // `check` refuses a volume with a dirty journal.
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,quota=account");
     as_user(mount.dir(), "echo b > b; sync b").ok();
     mount.kill();
@@ -249,7 +249,7 @@ fn what_a_mount_without_quotas_leaves_behind_is_found_and_repaired() {
     let said = quota(volume.image(), "check").status_is(&[1]);
     assert!(said.stderr.contains("replayed"), "{}", said.stderr);
     assert_eq!(used(volume.image(), "--user 1000"), 10);
-    // Looking has replayed it, and left the rest to whoever may write.
+    // `get` has replayed the journal, but only a writing command such as `sync` moves the changes into the quota file.
     quota(volume.image(), "sync").ok();
     assert_counted(&volume);
 }
@@ -307,7 +307,8 @@ fn wrong_uses_say_what_is_wrong() {
     volume.assert_clean();
 }
 
-/// Nodes know of each other what is in the quota file: long before one alone could take what is left, it says what it has.
+/// Nodes learn each other's usage from the quota file. A node syncs its changes long before it alone could use up the
+/// remaining quota.
 #[test]
 fn a_limit_counts_on_all_nodes_together() {
     const LIMIT_BLOCKS: u64 = 2048;
@@ -339,7 +340,7 @@ fn a_limit_counts_on_all_nodes_together() {
     let full = all_say(&nodes);
     assert!((LIMIT_BLOCKS - 100..LIMIT_BLOCKS * 9 / 8).contains(&full), "{full} of {LIMIT_BLOCKS} blocks");
 
-    // What a dead node has noted is not lost.
+    // The quota changes of a dead node are not lost.
     as_user(nodes[2].dir(), "rm 0/1* 1/1*").ok();
     bash("sync \"$1/0\" \"$1/1\"", [nodes[2].dir()]).ok();
     nodes.remove(2).kill();
@@ -351,7 +352,7 @@ fn a_limit_counts_on_all_nodes_together() {
     until("the space is there again", Duration::from_secs(60), || all_say(&nodes) < full - 40);
     nodes.push(mount(2));
     as_user(nodes[0].dir(), "rm -r 0 1 2").ok();
-    // A kernel that remembers a name which was not there keeps the directory for it, until it looks for that again.
+    // A negative dentry pins its removed parent directory until the kernel looks that directory up again.
     for (node, name) in nodes.iter().flat_map(|node| ["0", "1", "2"].map(|name| (node, name))) {
         assert!(!node.path(name).exists());
     }

@@ -1,5 +1,5 @@
-//! Telling the device what is free: fstrim(8) and `-o discard`, on image files and block devices. What is free goes, what is
-//! in use stays.
+//! Tests fstrim(8) and `-o discard` on image files and block devices. Free blocks are discarded, and used blocks keep
+//! their data.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::os::unix::fs::MetadataExt;
@@ -18,12 +18,12 @@ fn needs() {
     need::tools(&["fsck.gfs2", "fstrim", "losetup", "setpriv", "sha256sum"]);
 }
 
-/// Space that the image takes on the disk, in bytes.
+/// The bytes that the host's filesystem has allocated to the image.
 fn taken(image: &Path) -> u64 {
     std::fs::metadata(image).unwrap().blocks() * 512
 }
 
-/// Bytes that fstrim says it has trimmed.
+/// Runs fstrim, and returns the number of bytes that it reports as trimmed.
 #[track_caller]
 fn fstrim(dir: &Path) -> u64 {
     let said = run("fstrim", ["-v".as_ref(), dir.as_os_str()]).ok().stdout;
@@ -84,7 +84,7 @@ fn a_mount_with_discard_gives_back_what_is_freed() {
         if gives_back {
             until("the image is smaller", Duration::from_secs(60), || taken(&image) < full - (50 << 20));
         }
-        // And what is freed and taken again keeps its content.
+        // A block that is freed and then allocated again keeps its new content.
         let churn =
             "cd \"$1\"; for i in $(seq $2); do cp kept copy; cmp kept copy || exit 1; rm copy; done; sha256sum kept";
         assert_eq!(bash(churn, [&*dir, need::amounts("4", "30", "30").as_ref()]).ok().stdout, sum);

@@ -1,4 +1,5 @@
-//! The ways in which a mount ends other than by umount and SIGKILL: a signal, by force, and by the device.
+//! Tests the ways in which a mount ends, other than umount and SIGKILL: a signal, a forced unmount, the shutdown ioctl
+//! and a failed device.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{self, File};
@@ -17,8 +18,8 @@ use lunfs_tests::watchdog::{Watchdog, step};
 
 const THREADS: u64 = 4;
 
-/// Ends a mount under load by `end`, several times: the daemon writes what it has, the journal is clean without another
-/// mount, and what fsync acknowledged is there.
+/// Ends a mount under load with `end`, several times. Each time the daemon writes back its changes and leaves a clean
+/// journal, and all data that fsync acknowledged survives.
 fn ends_clean_under_load(name: &str, end: impl Fn(&Mount)) {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2"]);
@@ -71,7 +72,7 @@ fn force_ends_a_busy_mount_clean() {
     });
 }
 
-/// A filesystem of its own for the image, which can be full.
+/// A tmpfs for the image, which a test can fill.
 struct Host<'a>(&'a Path);
 
 impl<'a> Host<'a> {
@@ -115,13 +116,13 @@ fn a_device_that_fails_makes_the_node_withdraw() {
     kept.write_all(b"acknowledged").unwrap();
     kept.sync_all().unwrap();
 
-    // The image finds no room: sooner or later a write of the device fails.
+    // The tmpfs runs out of space, so a write to the device eventually fails.
     let mut big = File::create(dir.join("big")).unwrap();
     let piece = vec![1; 1 << 20];
     let failed = (0..200).find_map(|_| big.write_all(&piece).and_then(|()| big.sync_data()).err());
     assert_eq!(failed.expect("200 MiB do not fit into 64 MiB").raw_os_error(), Some(5), "EIO");
 
-    // From now on nothing works but the end, and that tells why.
+    // After the withdrawal every call fails. Only the unmount works, and it reports the cause.
     assert_eq!(fs::write(dir.join("later"), "x").unwrap_err().raw_os_error(), Some(5));
     assert_eq!(fs::read_dir(&dir).and_then(|mut entries| entries.next().unwrap()).unwrap_err().raw_os_error(), Some(5));
     drop((kept, big));
@@ -134,7 +135,7 @@ fn a_device_that_fails_makes_the_node_withdraw() {
     assert_eq!(told.len(), 1, "one clear line:\n{log}");
     assert!(told[0].contains("No space left on device"), "{log}");
 
-    // With room the journal is replayed, and what was acknowledged is there.
+    // With free space, the next mount replays the journal and finds the acknowledged data.
     host.grow("512M");
     mount_lunfs(volume.image(), &dir, "single").ok();
     assert_eq!(fs::read(dir.join("kept")).unwrap(), b"acknowledged");
@@ -143,7 +144,7 @@ fn a_device_that_fails_makes_the_node_withdraw() {
     volume.assert_clean();
 }
 
-/// FS_IOC_SHUTDOWN, as `xfs_io -x -c shutdown` sends it.
+/// The script sends FS_IOC_SHUTDOWN, as `xfs_io -x -c shutdown` does.
 #[test]
 fn who_is_told_to_leave_the_volume_leaves_it_whole() {
     const SCRIPT: &str = "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, bytes(4))";
@@ -182,7 +183,7 @@ fn what_covers_a_mount_stays_and_what_is_out_of_sight_is_told_so() {
     let (dir, other) = (scratch.path("mnt"), scratch.path("other"));
     fs::create_dir(&other).unwrap();
 
-    // By its device, with something else on top.
+    // An unmount by device is refused while another filesystem covers the mount point.
     let mount = Mount::foreground(&volume, &dir, "single");
     let cover = Host::of_existing(&dir, "1M");
     fs::write(dir.join("precious"), "of somebody else").unwrap();
@@ -191,7 +192,7 @@ fn what_covers_a_mount_stays_and_what_is_out_of_sight_is_told_so() {
     assert!(dir.join("precious").exists());
     drop(cover);
 
-    // The image under a loop device is the same disk, whichever comes first.
+    // An image and its loop device count as the same disk, whichever is mounted first.
     let device = bash("losetup --find --show \"$1\"", [volume.image()]).ok().stdout.trim().to_owned();
     let said = mount_lunfs(Path::new(&device), &other, "single").status_is(&[32]);
     assert!(said.stderr.contains("in use"), "{}", said.stderr);
@@ -203,7 +204,7 @@ fn what_covers_a_mount_stays_and_what_is_out_of_sight_is_told_so() {
     run("losetup", ["-d", &device]).ok();
     volume.assert_clean();
 
-    // Out of the tree, and still in use: the message does not send to a place where nothing is.
+    // The mount is lazily unmounted but still in use. The message must not name a mount point where nothing is mounted.
     let mount = Mount::foreground(&volume, &dir, "single");
     let used = File::create(dir.join("used")).unwrap();
     run(called("umount.lunfs"), ["-l".as_ref(), dir.as_os_str()]).ok();
@@ -231,7 +232,7 @@ fn a_daemon_outlives_the_limits_of_the_shell_and_a_kill_is_seen_at_once() {
         let script = format!("{limits}; umask 777; exec \"$1\" \"$2\" \"$3\" -o single");
         bash(&script, [called("mount.lunfs").as_os_str(), volume.image().as_os_str(), dir.as_os_str()])
     };
-    // Without the right to lift it (which root lacks in some containers) there is no way but to refuse.
+    // The mount has to refuse if it may not raise the hard limit. In some containers even root may not.
     let said = limited("ulimit -f 64");
     if said.status == 0 {
         run(called("umount.lunfs"), [&dir]).ok();
@@ -242,7 +243,7 @@ fn a_daemon_outlives_the_limits_of_the_shell_and_a_kill_is_seen_at_once() {
     fs::write(dir.join("big"), vec![7; 30 << 20]).unwrap();
     File::open(dir.join("big")).unwrap().sync_all().unwrap();
     for _ in 0..need::amount(5, 50) {
-        // Killed, and mounted as soon as the mount is dead: the process may not be gone as a whole.
+        // Mount again as soon as the old mount is dead, when some threads of the killed daemon may still exist.
         scratch::kill(daemon_of(volume.image()).unwrap());
         until("the mount is dead", Duration::from_secs(30), || rustix::fs::statfs(&dir).is_err());
         mount_lunfs(volume.image(), &dir, "single").ok();

@@ -1,5 +1,5 @@
-//! What the kernel has of files when the daemon of a node dies or stands still: nobody sees it once other nodes have gone on, and the volume
-//! is mounted again by itself.
+//! Tests the guardian. When a daemon dies or hangs, its kernel serves no cached data after a peer has changed the
+//! files, and a new daemon takes over the mount automatically.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{File, FileTimes};
@@ -22,8 +22,8 @@ use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::volume::{Kind, LoopDevice, Volume, called, kind};
 use lunfs_tests::watchdog::Watchdog;
 
-/// Looks at a file that it has open, again and again. Once another node has changed it, what was there before is stale. Ends when it has
-/// seen often enough that this is not so, or when its mapping is gone.
+/// Reads an open file repeatedly. Once the file `over` signals a peer's change, the old value is stale and fails the
+/// script. It ends after 1000 reads that are not stale, or by SIGBUS when its mapping is invalidated.
 const READER: &str = r#"
 import mmap, os, sys
 how, path, over = sys.argv[1:]
@@ -49,7 +49,7 @@ while seen < 1000:
         if now == before: sys.exit(f"{how}: stale, the {seen}th time")
 "#;
 
-/// Changes all pages of a file, again and again.
+/// Stores to all pages of a mapped file, in an endless loop.
 const WRITER: &str = r#"
 import mmap, os, sys
 pages = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
@@ -97,7 +97,7 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
     mount_lunfs(volume.image(), &dir, "node=far").ok();
     for (round, signal) in ["KILL", "STOP"].into_iter().cycle().take(need::amounts(2, 4, 40)).enumerate() {
         let (file, over) = (format!("file{round}"), scratch.path(&format!("over{round}")));
-        // One that somebody changes by mmap is nobody else's.
+        // A separate file for the stores, because a writable mapping needs the glock exclusively.
         let changed = format!("changed{round}");
         write_durably(&dir.join(&file), "before");
         write_durably(&dir.join(&changed), "before and before");
@@ -105,7 +105,7 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
         let group = Cgroup::create();
         let start = |how, name| (how, reader(group.command("python3"), how, &dir.join(name), &over));
         let mut readers: Vec<(&str, Child)> = ["mapped", "read", "size"].map(|how| start(how, &file)).into();
-        // In every other round nothing has to be written back.
+        // Only half of the rounds have dirty pages to write back.
         if round % 4 > 1 {
             readers.push(start("changed", &changed));
         }
@@ -116,7 +116,7 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
         std::fs::write(&over, "").unwrap();
         for (how, mut reader) in readers {
             let ended = reader.wait().unwrap();
-            // SIGBUS: the page is gone, and nobody has it any more.
+            // SIGBUS is acceptable: the page is invalidated, and no daemon could supply it.
             let is_well = ended.success() || ended.signal() == Some(7);
             assert!(is_well, "round {round}, after SIG{signal}: {how}: {ended}");
         }
@@ -130,7 +130,8 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
     volume.assert_clean();
 }
 
-/// A thread of the daemon that tells the kernel something may wait for an answer of another one, and cannot exit.
+/// A daemon thread that sends a notification may block in the kernel until another thread replies to a request. It
+/// cannot exit meanwhile.
 #[test]
 fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
     let _watchdog = Watchdog::minutes("a daemon that dies while it takes pages back", 10);
@@ -151,7 +152,7 @@ fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
     for round in 0..need::amount(2, 40) {
         let file = dir.join(format!("file{round}"));
         std::fs::write(&file, vec![1; 1 << 20]).unwrap();
-        // Ends by SIGBUS or an error when the daemon is gone.
+        // The writer ends with SIGBUS or an error when the daemon dies.
         let group = Cgroup::create();
         let mut writer =
             group.command("python3").args(["-c", WRITER]).arg(&file).stderr(Stdio::null()).spawn().unwrap();
@@ -168,7 +169,7 @@ fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
     volume.assert_clean();
 }
 
-/// Who unmounts what has died does not find it mounted again.
+/// The guardian does not restore a dead mount that the operator has unmounted.
 #[test]
 fn what_was_unmounted_stays_unmounted() {
     let _watchdog = Watchdog::minutes("unmounting what has died", 10);
@@ -198,7 +199,7 @@ fn what_was_unmounted_stays_unmounted() {
     volume.assert_clean();
 }
 
-/// When disks come back they may have each other's names.
+/// Disks that reappear may have swapped their names.
 #[test]
 fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
     let _watchdog = Watchdog::minutes("another volume under the old name", 10);
@@ -223,7 +224,7 @@ fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
     mount_lunfs(&name, &dir, "node=one").ok();
     std::fs::write(dir.join("file"), "text").unwrap();
     File::open(dir.join("file")).unwrap().sync_all().unwrap();
-    // Whoever reads it from now on moves its time of last access.
+    // The next read of the other image updates its atime, which shows that a new daemon has examined it.
     call_disk(&other);
     let times = FileTimes::new().set_accessed(SystemTime::UNIX_EPOCH).set_modified(SystemTime::now());
     File::options().write(true).open(other.image()).unwrap().set_times(times).unwrap();
@@ -245,7 +246,7 @@ fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
 const PATIENCE: Duration = Duration::from_secs(60);
 const EIO: i32 = 5;
 
-/// A volume in a scratch folder.
+/// A volume in a scratch directory.
 struct Setup {
     volume: Volume,
     scratch: Scratch,
@@ -324,7 +325,7 @@ struct Contention {
 }
 
 impl Contention {
-    /// Runs them during `work`, and returns the number of calls that have failed.
+    /// Runs the threads during `work`, and returns the number of calls that have failed.
     fn during(readers: &Path, writer: &Path, work: impl FnOnce(&Self)) -> u64 {
         write_durably(&writer.join("busy"), vec![1; 1 << 20]);
         write_durably(&writer.join("quiet"), "quiet");
@@ -360,7 +361,7 @@ impl Contention {
         }
     }
 
-    /// Waits until the glock has changed hands many times.
+    /// Waits until the glock has moved between the nodes many times.
     fn makes_progress(&self) {
         let targets = [&self.reads, &self.writes].map(|count| (count, count.load(Ordering::Relaxed) + 20));
         until("readers and writer go on", PATIENCE, || {
@@ -581,7 +582,7 @@ fn nodes_unmount_or_shut_down_while_a_peer_keeps_the_volume_frozen() {
     let orphan = File::create(terminated.path("orphan")).unwrap();
     std::fs::remove_file(terminated.path("orphan")).unwrap();
     lunfs("freeze", freezer.dir()).ok();
-    // All metadata and log blocks. Heartbeats go on.
+    // All metadata and log blocks. The cluster area is left out, because heartbeats continue.
     let snapshot = || {
         let image = std::fs::read(setup.volume.image()).unwrap();
         image.chunks(4096).filter(|block| block.starts_with(&[1, 0x16, 0x19, 0x70])).collect::<Vec<_>>().concat()
@@ -651,7 +652,7 @@ fn the_guardian_confirms_although_the_kernel_has_evicted_an_inode() {
     node.umount();
 }
 
-/// Leaves a readahead to a stopped daemon, and unmounts when the guardian's invalidation waits for it.
+/// Starts a readahead that a stopped daemon cannot serve, and unmounts when the guardian's invalidation waits for it.
 const UNMOUNT_DURING_READAHEAD: &str = r#"
 import ctypes, glob, mmap, os, signal, sys, time
 mount, daemon = sys.argv[1], int(sys.argv[2])

@@ -1,4 +1,4 @@
-//! SIGKILL at random moments under mixed load: whatever fsync acknowledged is there afterwards, each time.
+//! Kills the daemon at random moments under a mixed load. All data that fsync has acknowledged must survive each kill.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
@@ -55,7 +55,7 @@ fn kill_under_load(mode: Mode, rounds: u64) {
         };
         let load = Load::start(histories, rng.next_u64(), &dir, u64::MAX);
         load.wait_for(target);
-        // Somewhere inside an operation rather than between two.
+        // Spin, so that the kill falls inside an operation and not between two.
         for _ in 0..rng.below(20_000) {
             std::hint::spin_loop();
         }
@@ -77,13 +77,13 @@ fn kill_under_load(mode: Mode, rounds: u64) {
         let copy =
             (survivor.is_none() && (round == 1 || rng.chance(50))).then(|| volume.copy(scratch.path("copy.img")));
         if round % 3 == 1 && volume.kind() == Kind::Lunfs {
-            // Killed once more, while it replays or soon after.
+            // Kill the next daemon too, during its replay or soon after.
             let again = Mount::start(&volume, &dir, mode.options());
             std::thread::sleep(std::time::Duration::from_micros(rng.below(40_000)));
             again.kill();
             twice += 1;
         }
-        // Half the time the next mount has to clear away what the killed daemon left.
+        // In half of the rounds, the next mount has to remove the dead mount of the killed daemon.
         if rng.chance(50) {
             detach(&dir);
         }

@@ -176,7 +176,7 @@ fn references_survive_a_crash_and_show_the_changes_of_peers() {
     writer.write_all_at(b" twice", 6).and_then(|()| writer.sync_all()).unwrap();
     assert_eq!(fs::read(pair.peer.path("log")).unwrap(), b"synced twice");
 
-    // The new daemon protects and recalls what it has inherited.
+    // The new daemon keeps inherited inodes from being freed, and invalidates their cached pages for a peer.
     writable(&pair.peer.path("mapped")).write_all_at(b"once more", 0).unwrap();
     fs::remove_file(pair.peer.path("open")).unwrap();
     assert_eq!((read(&reader).unwrap().as_str(), &mapping.bytes()[..]), ("AFTERALL", &b"once mor"[..]));
@@ -288,7 +288,9 @@ fn while_working(work: impl Fn(u64) + Sync, rounds: usize, disturb: impl Fn()) {
                 until("the workers go on", PATIENCE, || {
                     calls.load(Ordering::Relaxed) > target || workers.iter().any(|worker| worker.is_finished())
                 });
-                (round < rounds).then(&disturb);
+                if round < rounds {
+                    disturb();
+                }
             }
         }));
         is_done.store(true, Ordering::Relaxed);
@@ -418,7 +420,7 @@ fn references_survive_an_eviction() {
     nodes.end();
 }
 
-/// Waits for a lock, says so, and holds it until its input ends.
+/// Waits for a lock, creates the file `argv[3]` once it has it, and holds it until its input ends.
 const LOCKER: &str = r#"
 import fcntl, sys
 file = open(sys.argv[2], "r+")

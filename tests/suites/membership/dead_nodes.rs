@@ -1,5 +1,5 @@
-//! A node of another machine dies, and nothing proves that: whoever waits for it can be killed, is told what to do, and goes on once
-//! somebody has said that it is dead.
+//! Tests the failure of a node on another machine that cannot be fenced. Processes that wait for its locks can be
+//! killed, status names the remedy, and recovery starts once an operator confirms that the node is dead.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::ffi::OsStr;
@@ -16,7 +16,8 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
 
-/// Mounts the volume as another machine would, writes a file, and dies. To be killed from there, so that nothing here sees the end.
+/// Mounts the volume under another machine ID, writes a file, and kills the daemon. The kill happens inside that mount
+/// namespace, so that no peer on this host observes the exit.
 const FAR: &str = r#"
 set -e
 [ ! -e /etc/machine-id ] || mount --bind "$3" /etc/machine-id
@@ -74,7 +75,7 @@ fn somebody_says_that_a_node_is_dead() {
     until("it is unfenced", Duration::from_secs(60), || status(near.dir()).contains("unfenced"));
 
     for signal in [2, 15, 9] {
-        // Whatever the one who runs this test ignores.
+        // Restore the default action of any signal that the test's caller ignores.
         let mut waiting = Command::new("env").args(["--default-signal", "cat"]).arg(near.path("far")).spawn().unwrap();
         let pid = waiting.id().to_string();
         let is_its = |line: &str| line.split_whitespace().any(|word| word == pid);
@@ -99,7 +100,7 @@ fn somebody_says_that_a_node_is_dead() {
     });
     near.umount();
 
-    // The same where nobody is left.
+    // The same without a survivor.
     die_far_away(&scratch, &volume, "second", "2");
     let refused = mount_lunfs(volume.image(), &scratch.path("near"), "node=near").status_is(&[32]).text();
     assert!(refused.contains("far (") && refused.contains("further (") && refused.contains("lunfs evict"), "{refused}");
@@ -116,12 +117,13 @@ fn somebody_says_that_a_node_is_dead() {
     volume.assert_clean();
 }
 
-/// As systemd does when a machine is switched off, or a mount takes too long. To the others, who goes without a word may be alive.
+/// systemd sends this signal at shutdown, or when a mount takes too long. The peers of a node that exits without
+/// leaving cleanly must assume that it may still be alive.
 #[test]
 fn who_is_ended_while_it_mounts_says_that_it_goes() {
     let _watchdog = Watchdog::minutes("an end while mounting", need::amount(5, 15));
     let Some(nodes) = Mounts::new("ended-early", 1) else { return };
-    // Who mounts a frozen volume waits for a while, as one of its nodes.
+    // A node that mounts a frozen volume joins the cluster, and then waits for a while.
     lunfs(&[&"freeze", &nodes.dir(0)]).ok();
     let late = nodes.dir(0).with_file_name("late");
     std::fs::create_dir(&late).unwrap();
@@ -134,8 +136,8 @@ fn who_is_ended_while_it_mounts_says_that_it_goes() {
     nodes.end();
 }
 
-/// Mounts the volume as another machine would, stands still until `$6` is there, the daemon and its guardian alike, and reads from then on
-/// until there is something new: what was there before would be stale.
+/// Mounts the volume under another machine ID, and stops daemon and guardian until the file `$6` exists. It then reads
+/// until it sees the new content, and fails if it sees the old one.
 const FAR_RETURNS: &str = r#"
 set -e
 [ ! -e /etc/machine-id ] || mount --bind "$3" /etc/machine-id
@@ -163,7 +165,8 @@ echo again > "$4/again"
 "$1" umount "$4"
 "#;
 
-/// A node that was taken for dead, and lives, answers nothing from its earlier life, and mounts the volume again by itself.
+/// An evicted node that is still running serves nothing from its earlier incarnation, and mounts the volume again
+/// automatically.
 #[test]
 fn who_was_taken_for_dead_mounts_again_by_itself() {
     let _watchdog = Watchdog::minutes("a node that returns", need::amount(5, 15));
@@ -238,11 +241,11 @@ fn a_copy_of_a_mounted_volume_does_no_harm_to_the_original() {
     volume.assert_clean();
 }
 
-/// What a node counts of free space reaches the others after a while. If it dies before, they add that for it.
+/// A node's statfs changes reach its peers with a delay. If it dies first, a survivor adds them.
 #[test]
 fn what_dead_nodes_have_counted_is_added() {
     let _watchdog = Watchdog::minutes("counters of dead nodes", need::amount(5, 15));
-    // The journals of the others are made by this one.
+    // The first node creates the journals of its peers.
     let Some(mut nodes) = Mounts::new("nodes-counted", 1) else { return };
     nodes.mounts.extend([1, 2].map(|node| nodes.mount(node)));
     for dead in [2, 1, 3] {
@@ -266,7 +269,8 @@ fn what_dead_nodes_have_counted_is_added() {
     nodes.end();
 }
 
-/// The image is thin, and what it lies on is full when a node dies: there its changes cannot be put in their place until there is room.
+/// The image is sparse, and its backing filesystem is full when a node dies. The replay cannot write the node's blocks
+/// in place until space is freed.
 #[test]
 fn a_dead_node_is_recovered_when_the_disk_works_again() {
     let _watchdog = Watchdog::minutes("recovery on a disk that fails", 5);
@@ -281,7 +285,7 @@ fn a_dead_node_is_recovered_when_the_disk_works_again() {
     std::fs::create_dir(&below).unwrap();
     run("mount", ["-t", "tmpfs", "-o", "size=200M", "none", below.to_str().unwrap()]).ok();
     let volume = Volume::make(below.join("volume.img"), "1G", &["-j", "2", "-J", "8"]);
-    // Journals and slots; new directories are spread behind them.
+    // Preallocate the cluster area and the journals. New directories are allocated beyond them.
     bash("fallocate -l 64M \"$1\"", [volume.image()]).ok();
     let near = Mount::foreground(&volume, &scratch.path("near"), "node=near");
     let far = Mount::foreground(&volume, &scratch.path("far"), "node=far");
@@ -304,7 +308,8 @@ fn a_dead_node_is_recovered_when_the_disk_works_again() {
     detach(&below);
 }
 
-/// A machine of its own, as far as the nodes can tell: `$1` and `$2` are files that say which one, and which boot.
+/// Mounts as a node that appears to be a separate machine. The files `$1`, `$2` and `$3` hold its machine ID, boot ID
+/// and uptime.
 const MACHINE: &str = r#"
 set -e
 [ ! -e /etc/machine-id ] || mount --bind "$1" /etc/machine-id
@@ -313,7 +318,7 @@ mount --bind "$3" /proc/uptime
 exec "$4" mount -o "node=$5,foreground" "$6" "$7" 2>"$8"
 "#;
 
-/// All machines lose their power. They start again one after the other, and none of them is told to start what has started.
+/// All machines lose power and boot again one after the other. Each mounts once, and needs no operator.
 #[test]
 fn after_a_power_cut_all_come_back_though_not_at_once() {
     let _watchdog = Watchdog::minutes("a power cut", 10);

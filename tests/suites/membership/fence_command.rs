@@ -206,7 +206,7 @@ fn a_configured_agent_that_only_cuts_the_network_does_not_count_and_does_not_pre
     let _watchdog = Watchdog::minutes("a network agent", 5);
     let machines = Machines::new("fence-network", 1);
     let (program, agent) = install_agent(&machines.scratch);
-    // As an earlier release has stored it.
+    // Store the configuration as an earlier release would have, which accepted this agent.
     let image = machines.volume.image().display().to_string();
     machines.lunfs(0, &["fence", "set", &image, &agent]).ok();
     name_agent(&program, "fence_aws_vpc_net");

@@ -58,7 +58,7 @@ impl Site {
         self.runtime.block_on(self.area.keys()).unwrap()
     }
 
-    /// Whether the node `name` answers a TCP handshake of a peer with `keys`. The handshake is not completed.
+    /// Whether the node `name` replies to the TCP handshake of a peer with `keys`. The handshake is not completed.
     fn greets(&self, name: &str, keys: Keys) -> bool {
         let (seal, node) = (&self.area.header().seal, NodeId { slot: 999, generation: 1 });
         let credentials = Credentials { key: PreSharedKey(keys.current(seal)), volume: VolumeId(seal.cluster), node };

@@ -1,7 +1,7 @@
 //! Cluster membership: failed, partitioned and stalled nodes, fencing, keys, and copies of the disk.
 //!
-//! - `dead_nodes`: a node fails without proof of fencing, and the others wait for an operator's confirmation.
-//! - `nodes_apart`: a node loses its disk or its network for a while, and rejoins by itself.
+//! - `dead_nodes`: a node fails and cannot be fenced, so its peers wait for an operator's confirmation.
+//! - `nodes_apart`: a node loses its disk or its network for a while, and rejoins automatically.
 //! - `stalls`: a node pauses or its disk stalls, in a cluster without fencing.
 
 mod dead_nodes;

@@ -1,5 +1,5 @@
-//! Nodes that lose their disk or their network for a while: the others go on, nobody sees what is not true any more, and the node comes back
-//! by itself.
+//! Tests nodes that lose their disk or their network for a while. The peers continue, no node serves stale data, and
+//! the affected node rejoins automatically.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::ffi::OsStr;
@@ -57,7 +57,7 @@ fn a_node_that_is_cut_off_shows_nothing_old_and_comes_back() {
     assert_eq!(std::fs::read(lost.join("file")).unwrap(), b"before");
     let open = File::open(lost.join("file")).unwrap();
     nodes.hosts().cut(Cut::Node(0));
-    // The lock that the lost one has on it is free when the others have agreed to go on without it.
+    // The glock that the partitioned node holds on the file is granted once the peers have evicted that node.
     std::fs::write(other.join("file"), "AFTERWARDS").unwrap();
     let mut reader = Command::new("cat").stdin(open.try_clone().unwrap()).stdout(Stdio::piped()).spawn().unwrap();
     let waits_at = format!("/proc/{}/wchan", reader.id());
@@ -71,7 +71,8 @@ fn a_node_that_is_cut_off_shows_nothing_old_and_comes_back() {
     nodes.end();
 }
 
-/// A lock may be somebody else's by now, so nobody is told that he has it; but nobody has to wait for that either.
+/// Without a lease the node grants no file lock, because a peer may hold it by now. The requesting process waits, but
+/// can be killed.
 #[test]
 fn who_asks_for_a_lock_without_a_lease_can_be_killed() {
     let _watchdog = Watchdog::minutes("a lock without a lease", 5);
@@ -89,7 +90,7 @@ fn who_asks_for_a_lock_without_a_lease_can_be_killed() {
         .unwrap();
     BufReader::new(asks.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
     nodes.hosts()[0].disk().set(Io::Held);
-    // Nobody is there who could evict it: it stays like that.
+    // No peer exists that could evict the node, so it stays suspended.
     let status = || run(need::lunfs(), ["status".as_ref(), "--json".as_ref(), mount.dir().as_os_str()]).stdout;
     until("its lease is over", PATIENCE, || status().contains("\"state\":\"frozen\""));
     asks.stdin.take().unwrap().write_all(b"\n").unwrap();
@@ -105,7 +106,7 @@ fn who_asks_for_a_lock_without_a_lease_can_be_killed() {
     nodes.end();
 }
 
-/// The disk alone is not enough to take part, which a closed firewall would look like.
+/// Access to the disk is not enough to join. A closed firewall has the same effect as this empty network namespace.
 #[test]
 fn who_cannot_reach_the_others_is_told_so() {
     let _watchdog = Watchdog::minutes("a mount without a network", 5);
@@ -123,7 +124,7 @@ fn who_cannot_reach_the_others_is_told_so() {
     nodes.end();
 }
 
-/// Others can have the volume once the lease is over, of which the lost one need not hear.
+/// Peers may mount the volume once the lease has expired, and the node without a disk cannot learn of that.
 #[test]
 fn who_had_the_volume_alone_shows_nothing_old_without_its_disk() {
     let _watchdog = Watchdog::minutes("a lost disk that one node had alone", 5);
@@ -148,7 +149,7 @@ fn who_had_the_volume_alone_shows_nothing_old_without_its_disk() {
     until("it waits for an answer", PATIENCE, || std::fs::read(&waits_at).unwrap() == b"request_wait_answer");
     asks.kill().unwrap();
     asks.wait().unwrap();
-    // They wait for the disk, if they have nothing to say.
+    // These calls wait for the disk, unless the kernel still has a cached result.
     let content = std::thread::spawn(move || {
         let mut seen = [0; 6];
         open.read_exact_at(&mut seen, 0).map(|()| seen)
@@ -172,7 +173,7 @@ fn who_had_the_volume_alone_shows_nothing_old_without_its_disk() {
     nodes.end();
 }
 
-/// Nobody sees a machine that can only read the disk, so it has to look by itself.
+/// A node with a read-only disk is invisible to its peers, so it has to watch for their mounts itself.
 #[test]
 fn who_can_only_read_the_disk_shows_nothing_old_when_others_write() {
     let _watchdog = Watchdog::minutes("a disk that one node can only read", 5);

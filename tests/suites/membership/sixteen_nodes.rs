@@ -11,7 +11,7 @@ use lunfs_tests::watchdog::{Watchdog, step};
 
 const NODES: usize = 16;
 const ROUNDS: usize = 3;
-/// Twice a second, the slots of all members, its own again, and an eighth of the join requests.
+/// Twice a second, an idle node reads the slots of all members, its own slot again, and an eighth of the join requests.
 const IDLE_BYTES_PER_SECOND_MAX: u128 = 2 * (17 * 20 + 32) * 1024;
 
 fn content(node: usize, round: usize) -> Vec<u8> {

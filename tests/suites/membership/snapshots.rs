@@ -1,4 +1,4 @@
-//! A mount never takes a snapshot or a rolled-back disk for its volume, although both have the volume's UUID.
+//! A mount never mistakes a snapshot or a rolled-back disk for its volume, although both have the volume's UUID.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{self, File};
@@ -78,7 +78,7 @@ impl Array {
         mount_lunfs(device, &dir, options).status_is(&[32]).stderr
     }
 
-    /// A name of `device` that a later call gives to another one, as udev does.
+    /// Points one symlink at `device` and returns it. A later call redirects the same link, as udev does.
     fn link(&self, device: &LoopDevice) -> PathBuf {
         let link = self.scratch.path("by-label");
         bash(r#"ln -sfn "$1" "$2""#, [device.path(), &link]).ok();

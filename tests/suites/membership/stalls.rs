@@ -87,7 +87,7 @@ fn json(command: &str, dir: &Path) -> Value {
     serde_json::from_str(&run(need::lunfs(), [command.as_ref(), "--json".as_ref(), dir.as_os_str()]).stdout).unwrap()
 }
 
-/// The first object in `value` that is described by `is_it`.
+/// The first object in `value` for which `is_match` holds.
 fn find<'a>(value: &'a Value, is_it: &dyn Fn(&Value) -> bool) -> Option<&'a Value> {
     match value {
         Value::Object(_) if is_it(value) => Some(value),

@@ -1,4 +1,5 @@
-//! `lunfs adopt` and `lunfs release`: volumes of the kernel's GFS2 on all nodes, and back.
+//! Tests `lunfs adopt`, which makes a volume of kernel GFS2 mountable by several lunfs nodes, and `lunfs release`,
+//! which reverses that.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::ffi::OsStr;
@@ -49,7 +50,8 @@ fn a_volume_of_gfs2_is_shared_and_handed_back() {
         nodes.into_iter().for_each(Mount::umount);
         volume.assert_clean();
 
-        // A repair takes away what says where the nodes meet. Machines that did not notice each other then would damage the volume.
+        // `fsck.gfs2 -y` erases the pointer to the cluster area. Nodes that then failed to find each other would
+        // corrupt the volume.
         run("fsck.gfs2", ["-y".as_ref(), image.as_os_str()]);
         bash("dd if=/dev/zero of=\"$1\" bs=4096 count=16 conv=notrunc status=none", [&image]).ok();
         let nodes: Vec<Mount> = (0..2).map(|node| Mount::new(&volume, &dir(node), &format!("node=n{node}"))).collect();
@@ -74,8 +76,8 @@ fn a_volume_of_gfs2_is_shared_and_handed_back() {
     }
 }
 
-/// A disk that belonged to lunfs and was made anew for the kernel's GFS2 has two volumes' traces. Where the nodes of the old one met, the new
-/// one has its resource groups.
+/// A lunfs disk that `mkfs.gfs2` has reformatted keeps remnants of the old volume. The new volume has resource groups
+/// where the old cluster area was.
 #[test]
 fn what_an_earlier_volume_has_left_is_no_place_to_meet() {
     need::root_and_fuse();
@@ -84,7 +86,7 @@ fn what_an_earlier_volume_has_left_is_no_place_to_meet() {
     let scratch = Scratch::new("earlier");
     let (image, dir) = (scratch.path("volume.img"), scratch.path("mnt"));
     let volume = Volume::make(image.clone(), "400M", &["-j", "2", "-J", "8M"]);
-    // As on a striped disk that keeps what is not written.
+    // With stripe alignment and without discard, `mkfs.gfs2` leaves the start of the old cluster area intact.
     let make = "mkfs.gfs2 -O -K -o sunit=65536,swidth=1048576 -p lock_nolock -j 1 -J 8 \"$1\"";
     bash(make, [&image]).ok();
     let marks = "od -A n -c -j 131072 -N 4096 \"$1\" | grep -c '[a-z]'";
@@ -95,7 +97,7 @@ fn what_an_earlier_volume_has_left_is_no_place_to_meet() {
     volume.assert_clean();
 }
 
-/// The nodes' file has a name that somebody else may have given to his.
+/// A user may already have a file with the name of the file that holds the cluster area.
 #[test]
 fn a_file_of_the_same_name_is_left_alone() {
     need::root_and_fuse();

@@ -1,5 +1,5 @@
-//! The format, judged by other implementations: volumes of lunfs by `fsck.gfs2`, volumes of `mkfs.gfs2` by the parsers
-//! of lunfs, and both by each other.
+//! Checks the on-disk format against gfs2-utils: `fsck.gfs2` checks volumes of lunfs, the parsers of lunfs read volumes
+//! of `mkfs.gfs2`, and the two kinds are compared.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation)]
 
 mod compared;

@@ -1,5 +1,5 @@
-//! What programs show of a volume, and what `gfs2_edit` prints of the same volume afterwards: modes, owners, times, sizes,
-//! flags, attributes and access lists. (Quota files: suite `quotas`.)
+//! Compares the output of stat, lsattr and getfattr on a mount with the on-disk fields that `gfs2_edit` prints: modes,
+//! owners, times, sizes, flags, extended attributes and ACLs. The suite `quotas` covers the quota file.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::collections::BTreeMap;
@@ -13,8 +13,8 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{Volume, assert_fsck_clean};
 use lunfs_tests::watchdog::Watchdog;
 
-/// One inode of each kind, with all that it can have. No inode has two attributes: `gfs2_edit` prints only the first
-/// of a block, also of volumes that the kernel wrote.
+/// Creates an inode of each type, with each kind of metadata. No inode has two extended attributes, because `gfs2_edit`
+/// prints only the first of a block, even on volumes that the kernel wrote.
 const MAKE: &str = r#"cd "$1"; umask 022
 echo hello > file; chmod 640 file; chown 1000:2000 file; ln file other-name; touch -d '2021-02-03 04:05:06.123456789 UTC' file
 mkdir dir dir/{a,b,c}; chmod 3775 dir; chown 7:8 dir
@@ -33,8 +33,8 @@ touch listed; setfacl -m u:1001:rw,g:2001:r listed
 mkdir inherits; setfacl -d -m u:1001:rwx,g:2001:rx inherits
 chattr +i immutable; chattr +a append; chattr +A noatime; chattr +S sync; chattr +j jdata; chattr +T topdir"#;
 
-/// Letters of lsattr, and the flags of a dinode that they stand for: of a file, and of a directory (GFS2 on-disk format). `j` of
-/// a directory is what new files in it inherit.
+/// Each letter of lsattr, with its GFS2 dinode flag for a file and for a directory. On a directory, `j` is the flag
+/// that new files inherit.
 const FLAGS: [(char, u64, u64); 6] = [
     ('j', 0x1, 0x8000_0000),
     ('i', 0x20, 0x20),
@@ -43,10 +43,10 @@ const FLAGS: [(char, u64, u64); 6] = [
     ('S', 0x100, 0x100),
     ('T', 0, 0x400),
 ];
-/// Flags that say how a directory or its attributes are stored; lsattr shows the first as `I`.
+/// The flags for a hashed directory and for indirect attribute blocks. lsattr shows the first as `I`.
 const SHAPES: u64 = 0x2 | 0x8;
 
-/// `  name   decimal   0xhex` as numbers.
+/// Parses lines of the form `  name   decimal   0xhex` into numbers by name.
 fn fields(text: &str) -> BTreeMap<&str, u64> {
     let field = |line| {
         let (name, rest) = str::trim(line).split_once(' ')?;
@@ -65,7 +65,7 @@ fn print(volume: &Volume, block: u64) -> String {
     run("gfs2_edit", ["-p".as_ref(), block.to_string().as_ref(), volume.image().as_os_str()]).ok().stdout
 }
 
-/// What a program says of each file below `dir`, by its name.
+/// Groups the output lines of getfattr by file name.
 fn by_name(said: &str) -> BTreeMap<String, Vec<String>> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut name = String::new();
@@ -83,11 +83,11 @@ struct Shown {
     path: String,
     stat: std::fs::Metadata,
     letters: String,
-    /// Name, and length of the value.
+    /// The name of the extended attribute, and the length of its value.
     attribute: Option<(String, usize)>,
 }
 
-/// What stat, lsattr and getfattr show of everything.
+/// Collects the output of stat, lsattr and getfattr for the files below `dir`.
 #[track_caller]
 fn shown(dir: &Path) -> Vec<Shown> {
     let letters = bash("cd \"$1\"; lsattr -R -a . 2>/dev/null || true", [dir]).ok().stdout;
@@ -133,7 +133,7 @@ fn compare_inode(volume: &Volume, shown: &Shown) {
     same("di_major", rustix::fs::major(stat.rdev()).into());
     same("di_minor", rustix::fs::minor(stat.rdev()).into());
     let directory = stat.file_type().is_dir();
-    // lsattr cannot open other kinds.
+    // lsattr cannot open other file types.
     if directory || stat.file_type().is_file() {
         let mut wanted = 0;
         for letter in shown.letters.chars().filter(|letter| *letter != 'I') {
@@ -183,7 +183,7 @@ fn gfs2_edit_prints_what_programs_show() {
     let mount = Mount::foreground(&volume, &dir, "single,noatime");
     bash(MAKE, [mount.dir()]).ok();
     mount.umount();
-    // Read as a new mount shows it, which changes nothing.
+    // A new read-only mount shows the stored state, and changes nothing.
     let mount = Mount::foreground(&volume, &dir, "single,ro,noatime");
     let all = shown(mount.dir());
     mount.umount();

@@ -1,5 +1,5 @@
-//! Volumes written, and some of them crashed, by the Linux kernel's own driver: every one mounts, what was fsynced is
-//! there, the tree is the one that the kernel's own replay made, and the referee is content afterwards.
+//! Mounts volumes that kernel GFS2 wrote, some of them up to a crash. Each has all fsynced files and the same tree as
+//! after the kernel's own replay, and passes `fsck.gfs2` afterwards.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
 
-/// Below which folder the files of an acknowledgement list are.
+/// The directory to which the paths in a list of fsynced files are relative.
 fn acknowledged_below(list: &str) -> &'static str {
     match list {
         "pair-1.ack1" => "n1/k1",
@@ -26,8 +26,8 @@ fn unpack(packed: &Path, to: &Path) {
     bash("zstd -q -d -f --long=27 \"$1\" -o \"$2\"", [packed, to]).ok();
 }
 
-/// Unpacks a manifest. The kernel that wrote it forgets the numbers of device nodes that it reads from the disk (it sets
-/// them only on inodes that are new, and by then they are not); the two that it was given are put back.
+/// Unpacks a manifest and restores the numbers of its two device nodes. The kernel that wrote it reads them back from
+/// the disk as zero, because it sets them only on new inodes.
 fn unpack_manifest(packed: &Path, to: &Path) {
     unpack(packed, to);
     let chr = r#"/"path": "chr"/s/"rdev": \[0, 0\]/"rdev": [10, 229]/"#;
@@ -35,14 +35,14 @@ fn unpack_manifest(packed: &Path, to: &Path) {
     run("sed", ["-i".as_ref(), "-e".as_ref(), chr.as_ref(), "-e".as_ref(), blk.as_ref(), to.as_os_str()]).ok();
 }
 
-/// What the manifest of the volume says against what is mounted.
+/// Compares the tree in `dir` with the volume's manifest.
 fn compare(manifest: &Path, dir: &Path) -> Outcome {
     let script = need::repository().join("tests/manifest");
     let args = [script.as_os_str(), "--check".as_ref(), manifest.as_os_str(), dir.as_os_str()];
     run("python3", args)
 }
 
-/// Checks each `path sha256 size` of a list; gives how many there are.
+/// Checks each `path sha256 size` line of a list, and returns their number.
 fn acknowledged_files_are_there(list: &Path, base: &Path) -> usize {
     let text = std::fs::read_to_string(list).unwrap();
     let entries: Vec<Vec<&str>> = text.lines().map(|line| line.split(' ').collect()).collect();
@@ -106,7 +106,7 @@ fn volume(fixtures: &Path, packed: &Path, name: &str) {
     volume.assert_clean();
     println!("{name}: {}, {acknowledged} acknowledged files there", said.stdout.trim());
 
-    // And it goes on being a filesystem.
+    // The volume still supports every operation.
     let mount = Mount::new(&volume, &dir, "single");
     let new = dir.join("written-by-lunfs");
     std::fs::create_dir(&new).unwrap();

@@ -1,4 +1,5 @@
-//! `mkfs.lunfs` as it is typed: what it refuses, with which words and status, and what it must not touch.
+//! Tests the `mkfs.lunfs` command: its options, its refusals with their messages and exit statuses, and the data that
+//! it must not overwrite.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::ffi::OsString;
@@ -458,7 +459,7 @@ fn blkid_probes_block_devices_and_an_empty_partition_needs_no_force() {
 fn without_a_working_blkid_only_a_blank_device_is_formatted() {
     let scratch = Scratch::new("mkfs");
     let (file, program) = (scratch.path("file"), called("mkfs.lunfs"));
-    // Missing, BusyBox, unable to open the device, crashing.
+    // The stubs stand for a blkid that is missing, is BusyBox's, cannot open the device, or crashes.
     for stub in ["exit 127", "exit 0", "echo error >&2; exit 2", "kill -KILL $$"] {
         std::fs::write(scratch.path("stub"), format!("#!/bin/sh\n{stub}\n")).unwrap();
         bash("install $1/stub $1/blkid", [scratch.dir()]).ok();

@@ -1,7 +1,7 @@
-//! The repair engine on corrupt volumes in memory. `fsck_command` tests the program.
+//! Tests the repair engine on corrupt volumes in memory. `fsck_command` tests the program.
 //!
-//! `LUNFS_REPAIRED=500` runs so many random cases; `LUNFS_SEED=7` runs one.
-//! `LUNFS_COMPARED=100` compares so many cases with `fsck.gfs2 -y`.
+//! `LUNFS_REPAIRED=500` runs 500 random cases; `LUNFS_SEED=7` runs one. `LUNFS_COMPARED=100` compares 100 cases with
+//! `fsck.gfs2 -y`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
@@ -43,7 +43,8 @@ fn each_rule_of_the_checker_has_a_repair() {
         corrupt(&lab, &disk);
         let story = format!("case {number} {rules:?}");
         if rules == ["fs-format"] {
-            // Without a marker, nothing tells the format 1803 from a volume of a future release.
+            // Without a marker, a corrupt format number of 1803 cannot be distinguished from a volume of a future
+            // release.
             return assert!(matches!(oracle::repair(&disk), Err(fsck::Error::Undecided(_))), "{story}");
         }
         let repaired = subject.assert_repairs(&disk, &story);

@@ -150,7 +150,7 @@ const VALUE: usize = 48;
 enum Corruption {
     RandomBit,
     Zeroes,
-    /// Of the byte at this offset, with a valid checksum.
+    /// Flips a bit of the byte at this offset, and keeps the checksum valid.
     Field(usize),
 }
 
@@ -183,7 +183,7 @@ const CORRUPTIONS: [(bool, &[usize], Corruption); 22] = {
     ]
 };
 
-/// Returns the inode.
+/// Creates a file or directory with the blocks that [`CORRUPTIONS`] names, and returns its inode number.
 fn create_victim(path: &Path, is_directory: bool) -> u64 {
     if is_directory {
         fs::create_dir(path).unwrap();
@@ -196,7 +196,7 @@ fn create_victim(path: &Path, is_directory: bool) -> u64 {
     fs::metadata(path).unwrap().ino()
 }
 
-/// Returns the block.
+/// Follows `pointers` from the block `addr`, corrupts the block that they lead to, and returns its address.
 fn corrupt(image: &Path, mut addr: u64, pointers: &[usize], corruption: Corruption, rng: &mut Rng) -> u64 {
     let (image, mut block) = (File::options().read(true).write(true).open(image).unwrap(), [0; 4096]);
     image.read_exact_at(&mut block, addr * 4096).unwrap();

@@ -1,4 +1,5 @@
-//! File handles (NFS, `open_by_handle_at`): they outlive a mount, and what is gone stays gone.
+//! Tests file handles (NFS, `open_by_handle_at`). A handle outlives the mount, and the handle of a deleted file stays
+//! stale.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::ffi::OsStr;
@@ -45,7 +46,7 @@ fn a_handle_opens_the_same_file_after_the_next_mount() {
         for options in [options, "single,ro", options] {
             let mount = Mount::new(&mounted, &dir, options);
             assert_eq!(handles("open", &dir, &list).ok().stdout, made, "{options}");
-            // Whoever comes from below has not made the root another one.
+            // Opening by handle looks up parent directories, which must not create a second inode for the root.
             let root = bash("cd \"$1\"; cat file; stat -c %h .", [&dir]).ok();
             assert_eq!(root.stdout, "1\n3\n");
             mount.umount();
@@ -94,7 +95,8 @@ fn a_handle_of_what_is_gone_is_stale_also_when_its_block_is_used_again() {
     volume.assert_sound();
 }
 
-/// A crash takes the file back, and with it what is known of its number.
+/// A crash undoes the file's creation and every record of its inode number. The next file gets the same block, and must
+/// not match the old handle.
 #[test]
 fn a_handle_of_what_a_crash_has_undone_opens_nothing_else() {
     needs();
@@ -127,7 +129,8 @@ fn handles_that_nobody_gave_out_open_nothing() {
         let dir = scratch.path("mnt");
         let mount = Mount::new(&volume, &dir, options);
         bash("cd \"$1\"; echo 1 > file", [&dir]).ok();
-        // Each block of the volume and some behind its end, each with three generations. The root is always known.
+        // Tries each block of the volume and some beyond its end, each with three generations. The root's handle is
+        // always valid.
         let said = handles("forge", &dir, "6200").ok().stdout;
         let opened = said.split("'opened': [").nth(1).and_then(|rest| rest.split(']').next()).unwrap_or_default();
         let number = bash("stat -c %i \"$1/file\"", [&dir]).ok().stdout;

@@ -1,4 +1,4 @@
-//! Locks that programs take on files, by flock(2) and fcntl(2), across nodes.
+//! Tests flock(2) and fcntl(2) locks across nodes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
@@ -19,7 +19,7 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
-/// A program that takes a lock and says so, waits for a line, and ends.
+/// Takes a lock, prints `locked` or the errno, and exits after a line of input.
 const LOCKER: &str = r#"
 import fcntl, os, sys
 how, path, start, len = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
@@ -59,7 +59,7 @@ impl Locker {
         Self { process, said }
     }
 
-    /// What it says when it has an answer.
+    /// Waits for the result of the lock request.
     fn said(&self) -> String {
         self.said.recv().unwrap()
     }
@@ -89,7 +89,7 @@ fn locks_of_files_count_on_all_nodes() {
         let first = Locker::new(how, &path(0), 10, 10);
         assert_eq!(first.said(), "locked");
         let (second, third) = (Locker::new(how, &path(1), 15, 10), Locker::new(how, &path(1), 5, 10));
-        // Somebody else's refusal shows that the others have been heard of.
+        // While this later request gets its reply, the two requests above have time to arrive.
         let tried = Locker::new("try", &path(2), 12, 1);
         assert_eq!(tried.said(), if how == "flock" { "locked" } else { "11" });
         tried.end();
@@ -102,7 +102,7 @@ fn locks_of_files_count_on_all_nodes() {
             let listed = run(need::lunfs(), ["locks".as_ref(), nodes.dir(1).as_os_str()]).ok().stdout;
             listed.lines().filter(|line| line.contains(call) && line.trim_end().ends_with("yes")).count() == 2
         });
-        // Who waits can be killed.
+        // A waiting process can be killed.
         third.kill();
         first.end();
         assert_eq!(second.said(), "locked");
@@ -117,7 +117,7 @@ fn locks_of_files_count_on_all_nodes() {
     assert!(readers.iter().all(|reader| reader.said() == "locked"));
     readers.into_iter().for_each(Locker::end);
     left.end();
-    // The locks of a node that dies are free when it is recovered.
+    // The locks of a dead node are released by its recovery.
     let waiting = Locker::new("range", &path(2), 0, 100);
     let dead = nodes.mounts.remove(1);
     dead.kill();
@@ -128,7 +128,7 @@ fn locks_of_files_count_on_all_nodes() {
     nodes.end();
 }
 
-/// Whoever asks after a lock was given up, by unlocking or by closing the file, is not told that it is held.
+/// After a lock is released, by an unlock or a close, a non-blocking request on any node succeeds at once.
 #[test]
 fn what_was_given_up_is_there_for_who_asks_next() {
     let _watchdog = Watchdog::minutes("locks given up", 5);
@@ -145,7 +145,7 @@ fn what_was_given_up_is_there_for_who_asks_next() {
             drop(open(node));
         }
     }
-    // Nor who has shared it with nobody, and wants it for himself.
+    // So does the upgrade of a shared lock that has no other holder.
     for round in 0..need::amount(500, 20_000) {
         let file = &files[round % 3];
         for how in [FlockOperation::NonBlockingLockShared, FlockOperation::NonBlockingLockExclusive] {
@@ -157,7 +157,8 @@ fn what_was_given_up_is_there_for_who_asks_next() {
     nodes.end();
 }
 
-/// After `umount -l` programs go on, and the kernel does not wait until the last of them is known to have closed its files.
+/// After `umount -l`, processes keep using their files. The kernel ends the mount without waiting until the daemon has
+/// seen the last close.
 #[test]
 fn who_leaves_after_its_last_program_takes_no_lock_along() {
     let _watchdog = Watchdog::minutes("leaving with locks", 5);

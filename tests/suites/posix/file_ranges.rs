@@ -1,4 +1,5 @@
-//! Ranges of files: allocated, zeroed, punched, copied, through a real mount. What each call does says ext4 in the same run.
+//! Tests allocating, zeroing, punching and copying ranges of files on a real mount. The same calls on ext4 give the
+//! expected results.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +24,7 @@ fn script(name: &str) -> PathBuf {
     need::repository().join("tests/suites/posix/file_ranges").join(name)
 }
 
-/// Runs a script in a folder of volumes of several kinds, and of ext4. Gives what it says.
+/// Runs the script `name` on volumes of several kinds and on ext4, asserts equal output, and returns it.
 fn compared(name: &str) -> String {
     needs();
     let scratch = Scratch::new(name);
@@ -45,7 +46,7 @@ fn compared(name: &str) -> String {
     all
 }
 
-/// The process is told of a signal once it has its answer; one that kills it ends the request.
+/// A handled signal is delivered after the reply. A fatal signal interrupts the request.
 #[test]
 fn a_signal_does_not_end_fallocate_unless_it_ends_the_process() {
     needs();
@@ -53,7 +54,7 @@ fn a_signal_does_not_end_fallocate_unless_it_ends_the_process() {
     let scratch = Scratch::new("fallocate-signals");
     let volume = Volume::make(scratch.path("volume.img"), "4G", &["-j", "1"]);
     let mount = Mount::new(&volume, &scratch.path("mnt"), "single");
-    // Python itself would try again.
+    // The call goes through ctypes, because Python's own wrapper would retry after EINTR.
     let allocate = r#"
 import ctypes, os, signal, sys
 came = []
@@ -69,7 +70,7 @@ assert came, "no signal came in time: this shows nothing"
     let arguments = |bytes: &str| ["-c".into(), allocate.into(), mount.dir().join("f").into_os_string(), bytes.into()];
     run("python3", arguments("100000000")).ok();
     let mut killed = std::process::Command::new("python3").args(arguments("3000000000")).spawn().unwrap();
-    // The file itself can be looked at when it is done.
+    // Watch the image, because a stat of the file would wait until the call has ended.
     let on_disk = || volume.image().metadata().unwrap().blocks();
     let before = on_disk();
     until("it has begun", Duration::from_secs(60), || on_disk() > before + 100_000);
@@ -94,7 +95,7 @@ fn copy_file_range_does_what_it_does_on_ext4() {
     assert!(said.lines().count() > 250 && said.contains("# many"), "{said}");
 }
 
-/// What ext4 has besides, GFS2 has not.
+/// ext4 supports collapsing and inserting ranges, but GFS2 does not.
 #[test]
 fn ranges_are_neither_taken_out_nor_put_in() {
     needs();

@@ -1,4 +1,5 @@
-//! Flags of inodes (chattr, lsattr) and the label, through a real mount. What a flag forbids says ext4 in the same run.
+//! Tests inode flags (chattr, lsattr) and the label ioctls on a real mount. The same calls on ext4 show which
+//! operations a flag must forbid.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::path::Path;
@@ -20,7 +21,7 @@ fn small(scratch: &Scratch) -> Volume {
     Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"])
 }
 
-/// The letters of lsattr, without the places of those that are not set.
+/// The letters that lsattr prints, without the dashes of unset flags.
 #[track_caller]
 fn letters(path: &Path) -> String {
     let said = run("lsattr", ["-d".as_ref(), path.as_os_str()]).ok().stdout;
@@ -77,7 +78,7 @@ fn chattr_and_lsattr_work_and_flags_stay() {
         mount = Mount::new(&volume, &dir, if round == 0 { "single" } else { "single,transport=fuser" });
         check(&dir);
     }
-    // A directory that is hashed keeps its letter, and can have others.
+    // A hashed directory keeps its `I` when other flags are set.
     bash("chattr +A \"$1/many\"", [&dir]).ok();
     assert_eq!(letters(&dir.join("many")), "AI");
     for (options, name) in [("+c", "f"), ("+C", "f"), ("+T", "f"), ("+d", "d"), ("+i", "link")] {
@@ -90,7 +91,7 @@ fn chattr_and_lsattr_work_and_flags_stay() {
     volume.assert_sound();
 }
 
-/// What the kernel cannot know of an append-only file, the daemon refuses.
+/// The kernel does not know that the file is append-only, so the daemon has to refuse overwrites.
 #[test]
 fn an_append_only_file_keeps_its_content_whatever_way_it_is_written() {
     needs();
@@ -122,7 +123,7 @@ echo more >> log"#;
     volume.assert_sound();
 }
 
-/// What is asked to be synchronous is there after SIGKILL.
+/// Changes under the `S` flag survive SIGKILL of the daemon.
 #[test]
 fn what_is_synchronous_survives_the_daemon() {
     needs();
@@ -176,7 +177,7 @@ print(fcntl.ioctl(fd, 0x81009431, bytes(256)).rstrip(b"\0").decode())"#;
     assert_eq!(call(&[]), "second");
     mount.umount();
 
-    // The cluster's name of another implementation is left alone.
+    // On a volume of kernel GFS2 the label holds the cluster name, which must not change.
     let image = scratch.path("gfs2.img");
     make_by_gfs2(&image, "64M", &["-j", "1", "-J", "8M", "-t", "cluster:name"]);
     let volume = Volume::existing(image);

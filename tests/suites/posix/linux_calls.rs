@@ -199,7 +199,8 @@ fn a_lock_is_free_on_every_node_when_close_returns() {
     nodes.end();
 }
 
-/// The kernel would write swap pages past the glocks and the fencing, or to an anchor.
+/// The kernel would write swap pages past the glocks and the fencing, or to an anchor: the empty loop device that
+/// stands in for the disk of a `fuseblk` mount.
 #[test]
 fn swapon_refuses_a_file_of_a_default_mount() {
     need::root_and_fuse();

@@ -1,5 +1,5 @@
-//! Every operation once through a real mount, and real trees copied onto it: the same after a remount, and clean for the
-//! referee. On volumes of lunfs and of mkfs.gfs2, with every block size, and on .vhdx images.
+//! Runs every operation once on a real mount, and copies real trees onto it. The tree is the same after a remount, and
+//! the volume passes `fsck.gfs2`. Covers volumes of lunfs and of `mkfs.gfs2`, every block size, and .vhdx images.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ fn needs() {
     need::tools(&["fsck.gfs2", "mkfs.gfs2", "setpriv", "rsync", "qemu-img"]);
 }
 
-/// Operations, a look at the whole tree, a remount, the same look.
+/// Runs every operation, and asserts that the tree is the same after a remount.
 fn operations_on(site: &Site) {
     let dir = site.dir();
     let mount = site.mount();
@@ -63,20 +63,20 @@ fn made_by_gfs2(image: &Path, size: &str) -> Volume {
     Volume::existing(image.to_owned())
 }
 
-/// What is copied. The host's files differ between machines, so CI takes those of the repository.
+/// The trees to copy. The host's files differ between machines, so CI takes those of the repository.
 fn sources() -> Vec<PathBuf> {
     let part = ["/usr/share/doc", "/usr/share/perl", "/usr/share/zoneinfo"];
     let chosen = need::amounts::<&[&str]>(&["fs-core", "tests/fixtures"], &part, &["/usr"]);
     chosen.iter().map(|path| need::repository().join(path)).filter(|path| path.is_dir()).collect()
 }
 
-/// The same for the volumes of other makers, which need not take as long.
+/// Fewer trees, to shorten the tests on `mkfs.gfs2` volumes and .vhdx images.
 fn fewer_sources() -> Vec<PathBuf> {
     let all = sources();
     if need::full() { all } else { all.into_iter().skip(1).collect() }
 }
 
-/// Copies, compares, remounts, compares. `check` looks at the image once it is unmounted.
+/// Copies `sources`, and compares them before and after a remount. `check` examines the image after each unmount.
 fn copy_of_a_tree(site: &Site, sources: &[PathBuf], check: impl Fn()) {
     let dir = site.dir();
     let mount = site.mount();
@@ -140,7 +140,8 @@ fn a_copied_tree_on_fixed_and_dynamic_vhdx() {
             .ok();
         let volume = Volume::existing(image.clone());
         copy_of_a_tree(&Site::new(Mode::Single, &volume, &scratch), &fewer_sources(), || {
-            // The judge reads raw images, and what reads ours is not us.
+            // `fsck.gfs2` reads only raw images. `qemu-img` converts the file, and so also checks the VHDX
+            // independently.
             bash("qemu-img check -q \"$1\" && qemu-img convert -O raw \"$1\" \"$2\"", [&image, &raw]).ok();
             assert_fsck_clean(&raw);
             std::fs::remove_file(&raw).unwrap();

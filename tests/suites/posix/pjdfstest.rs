@@ -1,4 +1,4 @@
-//! pjdfstest: what POSIX says of each system call, asked of ext4 and of lunfs in the same run. What ext4 does, lunfs does.
+//! Runs the POSIX conformance suite pjdfstest on ext4 and on lunfs, and requires the same results.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::collections::BTreeMap;
@@ -23,11 +23,10 @@ allow_remount = REMOUNT
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
-/// Skipped on lunfs and not on ext4, and why.
+/// The tests that are skipped on lunfs but not on ext4, with the reason.
 const SKIPPED: [(&str, &str); 1] = [("link::link_count_max", "four billion links are too many to try")];
 
-/// Makes both filesystems, and a second one for what must not cross from one to another; then the tests, without
-/// remounts and with them.
+/// Mounts ext4, lunfs, and a tmpfs for the cross-device tests. Then runs pjdfstest without remounts and with them.
 const SCRIPT: &str = r#"
 chmod 755 .
 "$lunfs" install --prefix "$here/prefix"
@@ -52,7 +51,7 @@ umount mnt
 [[ $options == single* ]] || umount peer
 "#;
 
-/// `module::test   ok`, for each.
+/// Parses the lines `module::test   ok` into a result for each test.
 fn results(said: &str) -> BTreeMap<&str, &str> {
     let results = said.lines().filter_map(|line| {
         let mut words = line.split_whitespace();

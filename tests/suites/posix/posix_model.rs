@@ -1,8 +1,9 @@
-//! Random sequences by several users on a real mount, where the kernel checks permissions: the same answers, errors and
-//! trees as the model has. `LUNFS_TEST_FS=ext4` runs them on ext4, which is how the model itself is checked.
+//! Runs random sequences of operations by several users on a real mount, where the kernel checks permissions. Results,
+//! errors and the final tree must equal those of the POSIX model. `LUNFS_TEST_FS=ext4` runs them on ext4, which checks
+//! the model itself.
 //!
-//! `LUNFS_MOUNT_SEQUENCES` sets how many sequences are tried, `LUNFS_SEED` the first seed. A failure prints the line that
-//! repeats it, and the shortest sequence that was found to fail.
+//! `LUNFS_MOUNT_SEQUENCES` sets the number of sequences, and `LUNFS_SEED` the first seed. A failure prints the command
+//! that repeats it, and the shortest sequence that was found to fail.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 mod nodes;
@@ -26,7 +27,7 @@ use posix_model::tree::{self, Surface, Tree};
 use run::{Runner, same, same_stat};
 
 const STEPS: usize = 200;
-/// Everybody may make names in the directory of a sequence.
+/// Any user may create files in the directory of a sequence.
 const MODE: u32 = 0o777;
 const BLOCK_BYTES: u64 = 4096;
 
@@ -35,13 +36,13 @@ fn profile() -> Profile {
         block_bytes: BLOCK_BYTES,
         file_bytes_max: 30 * BLOCK_BYTES,
         write_bytes_max: 10 * BLOCK_BYTES,
-        // What ext4 has room for.
+        // Small enough for the attribute space of ext4.
         xattr_bytes_max: 50,
         users: true,
         syncs: 2,
         names_max: 60,
         single_blocks: false,
-        // Ext4 journals content only for who has CAP_SYS_RESOURCE, which root in a container has not.
+        // On ext4 the journaled-data flag needs CAP_SYS_RESOURCE, which root in a container lacks.
         flags: if kind() == Filesystem::Ext4 { Flags::ALL.without(Flags::JOURNALED) } else { Flags::ALL },
         favourites: &[],
     }
@@ -52,14 +53,15 @@ fn surface() -> Surface {
     Surface::Kernel { protected_hardlinks: setting.trim() == "1", knows_flags: kind() == Filesystem::Ext4 }
 }
 
-/// How often the kernel refused something.
+/// The number of calls that failed with EACCES (`access`) and with EPERM (`owner`).
 #[derive(Debug, Default)]
 struct Refused {
     access: u64,
     owner: u64,
 }
 
-/// Why the filesystem does not do what the model does, in a new directory that is below each of `dirs`: mounts of one volume.
+/// Runs `steps` in a new directory, and describes the first difference from the model. `dirs` are the mounts of one
+/// volume.
 fn differs(dirs: &[PathBuf], steps: &[Step], refused: &mut Refused) -> Option<String> {
     let root = dirs[0].join("w");
     std::fs::create_dir(&root).unwrap();
@@ -141,7 +143,7 @@ fn check(dirs: &[PathBuf], seed: u64, refused: &mut Refused) {
     );
 }
 
-/// Plays the sequences in a directory that all of `mounts` have.
+/// Runs the sequences on `mounts`, which share one volume.
 fn play(mounts: &[Mount], sequences: u64) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let first = lunfs_tests::rng::seed();
@@ -171,7 +173,7 @@ fn a_mount_answers_as_the_model_does() {
     volume.assert_clean();
 }
 
-/// Each step is done through one of three mounts of a volume, as if they were three machines.
+/// Each step runs on one of three mounts of a volume, as if they were three machines.
 #[test]
 fn three_nodes_answer_like_one() {
     need::root_and_fuse();

@@ -1,4 +1,4 @@
-//! Setuid, setgid and capabilities go when the content changes: when, says ext4 in the same run.
+//! Tests that a change of content clears setuid, setgid and file capabilities in the same cases as on ext4.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::Permissions;
@@ -19,7 +19,7 @@ fn privileges_go_when_they_go_on_ext4() {
     let scratch = Scratch::new("privileges");
     let ext4 = Ext4::new(&scratch);
     let script = need::repository().join("tests/suites/posix/privileges/privileges.py");
-    // Where others may have it as well, the kernel writes past its pages, and looks for less.
+    // On a shared mount, writes bypass the page cache, and the kernel does less of this clearing itself.
     for options in ["single", "single,transport=fuser", "node=one"] {
         let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);
         let mount = Mount::new(&volume, &scratch.path("mnt"), options);

@@ -1,4 +1,5 @@
-//! docs/semantics.md: each promise names a test that is there; and what no other suite holds.
+//! Checks that each guarantee in docs/semantics.md names an existing test, and tests the guarantees that no other suite
+//! covers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
@@ -12,7 +13,7 @@ use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
 
-/// The files of a suite: its own, and those of its folder.
+/// The source files of a suite: its own, and those in its folder.
 fn sources(suite: &str) -> Vec<PathBuf> {
     let mut roots = ["fs-core/tests", "fs-core/tests/operations", "fuse-mount/tests"]
         .map(|folder| need::repository().join(folder))
@@ -148,8 +149,8 @@ END"#;
     }
 }
 
-/// fcntl(2) by process and by open file, and flock(2), where one node has the volume: who has a lock keeps the others out, who waits can be
-/// killed, and the locks of a process end with it.
+/// Tests POSIX, OFD and flock(2) locks with one active node. A lock excludes other owners, a waiter can be killed, and
+/// the locks of a process end with it.
 #[test]
 fn locks_keep_others_out_on_one_node() {
     const SCRIPT: &str = r#"cd "$1"; python3 - <<'END'

@@ -1,5 +1,5 @@
-//! Extended attributes and access control lists through a real mount, by the programs that people use. Where ext4 can
-//! do the same, it is asked in the same run, and both have to say the same.
+//! Tests extended attributes and ACLs on a real mount, with the usual tools. Where ext4 has the same feature, the same
+//! commands run on it and must give the same output.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::path::{Path, PathBuf};
@@ -98,7 +98,7 @@ fn access_control_lists_are_those_of_ext4() {
     assert_same_lines("before and after a remount", &before, &list(&dir));
     site.umount(mount);
 
-    // Without the option, lists mean nothing and cannot be set, and what is stored stays.
+    // With `noacl`, ACLs have no effect and cannot be set, but stored ones are kept.
     let mount = site.mount_with("noacl");
     let denied = bash("cd \"$1/lists\"; touch x; setfacl -m u:5:r x", [&dir]).status_is(&[1]);
     assert!(denied.stderr.contains("Operation not supported"), "{}", denied.stderr);
@@ -111,7 +111,7 @@ fn access_control_lists_are_those_of_ext4() {
     site.umount(mount);
 }
 
-/// Attributes of many sizes and namespaces on files, directories and a link.
+/// Sets attributes of many sizes and namespaces on files, directories and a symlink.
 const FILL: &str = r#"
 cd "$1"; mkdir -p tree/sub; echo content > tree/file; echo more > tree/sub/file; ln -s file tree/link; ln tree/file tree/hard
 python3 - <<'END'
@@ -130,7 +130,8 @@ setfacl -m u:1001:rw tree/file; setfacl -d -m g:50:rx tree/sub; setfacl -m g:50:
 # rsync compares whole seconds: it leaves the time of a directory that it has just filled if that is in the source's second.
 find tree -exec touch -h -d '2001-02-03 04:05:06.789012345' {} +
 "#;
-/// What there is of them; not how many blocks they take, which depends on the order in which they were set.
+/// Lists the files and their attributes. It omits block counts, which depend on the order in which the attributes were
+/// set.
 const LIST: &str = r#"cd "$1"; getfattr -R -h -d -m - -e hex . | LC_ALL=C sort | sha256sum; getfacl -R -P -n . ; ls -lnR --time-style=full-iso . | grep -v ^total"#;
 
 #[test]
@@ -158,7 +159,7 @@ fn attributes_survive_remounts_and_copies() {
         for name in ["by-cp", "by-tar", "by-rsync"] {
             assert_same_lines(&format!("{name}, blocks of {size}"), &before, &list(name));
         }
-        // Everything goes again.
+        // Remove everything again, in two steps.
         bash(r#"cd "$1"; rm -r by-cp by-tar; setfattr -x user.many-7 tree/file; setfattr -n user.many-8 -v new tree/file"#, [&dir]).ok();
         site.umount(mount);
         let mount = site.mount();

@@ -1,4 +1,4 @@
-//! `tests/run` keeps each test from the host and from other tests.
+//! Tests that `tests/run` isolates each test from the host and from other tests.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! The harness for several nodes (`tests/src/nodes`) does what it says: hosts, cuts, faults of the disk, signals; and it
-//! leaves nothing behind.
+//! Tests the harness for several nodes (`tests/src/nodes`): its hosts, network cuts, disk faults and signals, and that
+//! it leaves nothing behind.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
@@ -18,7 +18,7 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::LoopDevice;
 use lunfs_tests::watchdog::Watchdog;
 
-/// Longest time that something may take on a busy machine.
+/// The timeout of a step, sized for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 const PORT: u16 = 7000;
 
@@ -29,7 +29,7 @@ fn image(scratch: &Scratch) -> PathBuf {
     image
 }
 
-/// Sectors with a number in each, read and written with O_DIRECT.
+/// Python functions that read and write one number in each sector, with O_DIRECT.
 const SECTORS: &str = "
 import mmap, os, sys, time
 disk = os.open(sys.argv[1], os.O_RDWR | os.O_DIRECT)
@@ -44,7 +44,7 @@ def say(*words):
     print(*words, flush=True)
 ";
 
-/// Counts up in a sector of its own, and says what came of each write.
+/// Increments the number in its own sector, and prints the result of each write.
 const COUNTER: &str = "
 sector, number = int(sys.argv[2]), 0
 while True:
@@ -58,7 +58,7 @@ while True:
     time.sleep(0.005)
 ";
 
-/// Two of them count up one sector in turns: each waits until it reads what the other one wrote.
+/// Two of these processes increment one sector in turns: each waits until it reads the other's write.
 const TURNS: &str = "
 me, number = int(sys.argv[2]), 0
 while number < 400:
@@ -78,7 +78,7 @@ fn counter(nodes: &Nodes, node: usize) -> Process {
     python(&nodes[node], COUNTER, nodes[node].disk().path(), node)
 }
 
-/// The number in a sector, as the test sees it beside the nodes.
+/// The number in a sector, read directly from the image.
 fn on_disk(image: &Path, sector: usize) -> u64 {
     let mut bytes = [0; 8];
     File::open(image).unwrap().read_exact_at(&mut bytes, sector as u64 * 512).unwrap();
@@ -89,7 +89,7 @@ fn listen(node: &Node) -> TcpListener {
     node.inside(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))).unwrap()
 }
 
-/// Connects; both ends, the caller's first.
+/// Opens a connection, and returns the client's end and the server's.
 fn connect(from: &Node, to: &Node, listener: &TcpListener) -> (TcpStream, TcpStream) {
     let caller = from.inside(|| TcpStream::connect_timeout(&(to.address(), PORT).into(), PATIENCE)).unwrap();
     let (called, address) = listener.accept().unwrap();
@@ -114,7 +114,7 @@ fn hosts_reach_each_other_except_where_it_is_cut() {
     let scratch = Scratch::new("hosts");
     let nodes = Nodes::new(5, &image(&scratch));
     let listeners: Vec<TcpListener> = nodes.iter().map(listen).collect();
-    // The same addresses once more, which are nobody's business here.
+    // A second set of hosts with the same addresses, which must not interfere.
     let others = Nodes::new(2, &image(&scratch));
     let _other = listen(&others[1]);
     for from in 0..5 {
@@ -125,7 +125,7 @@ fn hosts_reach_each_other_except_where_it_is_cut() {
         }
     }
 
-    // One direction of a connection that exists.
+    // Cut one direction of an established connection.
     let (one, two) = connect(&nodes[1], &nodes[2], &listeners[2]);
     nodes.cut(Cut::OneWay(1, 2));
     (&one).write_all(&[3]).unwrap();
@@ -139,7 +139,7 @@ fn hosts_reach_each_other_except_where_it_is_cut() {
     (&two).read_exact(&mut got).unwrap();
     assert_eq!(got, [3], "it arrives after the cut");
 
-    // Without any answer, not with an error: so it looks from both sides, and for no one else.
+    // A cut drops packets in both directions without an error, and affects no other host.
     let refuses = |from: usize, to: usize| {
         let address = (nodes[to].address(), PORT).into();
         let error =
@@ -185,7 +185,7 @@ fn each_node_has_its_own_faults() {
     let (mut one, other) = (counter(&nodes, 0), counter(&nodes, 1));
     let disk = nodes[0].disk();
     let count = |process: &Process| process.lines().len();
-    // Long enough for the first one to do something that it should not.
+    // Waits long enough that the first process could do something that it should not.
     let other_goes_on = || {
         let before = count(&other);
         other.wait_until("it has written ten times more", |lines| lines.len() >= before + 10);
@@ -223,7 +223,7 @@ fn each_node_has_its_own_faults() {
     one.resume();
     goes_on(&one);
 
-    // A write arrives after its node has died, and a new life of the node has begun. It blocks no other one.
+    // A write in flight reaches the disk after its process has died and the disk works again. It blocks no other write.
     let mut more = python(&nodes[0], COUNTER, disk.path(), 2);
     disk.set_writes(Io::Held);
     until("a write of each process is held", PATIENCE, || disk.waiting_writes() == 2);
@@ -240,7 +240,7 @@ fn each_node_has_its_own_faults() {
     goes_on(&counter(&nodes, 0));
 }
 
-/// What must be gone after a run.
+/// The resources of a run, which must be gone after it.
 struct Traces {
     folder: PathBuf,
     network: PathBuf,
@@ -248,8 +248,8 @@ struct Traces {
 }
 
 impl Traces {
-    /// Everything that a run can have at once: a process whose disk holds its write, one that hides in a session of its
-    /// own, a loop device, a cut.
+    /// Creates every kind of leftover at once: a process with a held write, a process in a session of its own, and a
+    /// network cut. The caller adds a loop device.
     fn leave(nodes: &Nodes) -> (Self, Vec<Process>) {
         let stuck = counter(nodes, 0);
         stuck.wait_for("wrote");
@@ -268,16 +268,16 @@ impl Traces {
         (traces, vec![stuck, parent])
     }
 
-    /// For a test process that is about to be killed.
+    /// Prints the resources, for a test process that is about to be killed.
     fn print(&self) {
         let pids: Vec<String> = self.pids.iter().map(u32::to_string).collect();
         println!("\nleft:{}:{}:{}:", self.folder.display(), self.network.display(), pids.join(","));
     }
 
-    /// What [`Traces::print`] has printed; none if that is not there yet.
+    /// Parses the output of `print`. `None` if the line is not complete yet.
     fn parse(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.split_once("\nleft:")?.1.split(':').collect();
-        // The name of a network has a colon in it.
+        // The name of a network namespace contains a colon.
         let [folder, kind, number, pids, _, ..] = &fields[..] else { return None };
         Some(Self {
             folder: folder.into(),
@@ -324,7 +324,7 @@ fn nothing_is_left_after_a_panic() {
 
 #[test]
 fn what_a_killed_run_has_left_is_cleared_by_the_next() {
-    /// Where this test is its own victim, the image that it uses.
+    /// Set when this test runs as its own victim. The value is the image to use.
     const VICTIM: &str = "LUNFS_NODES_VICTIM";
     let _watchdog = Watchdog::minutes("what_a_killed_run_has_left_is_cleared_by_the_next", 10);
     if let Some(image) = std::env::var_os(VICTIM) {

@@ -1,5 +1,5 @@
-//! Compatibility with the released commits: volumes that they wrote, mixed clusters, and an upgrade while mounted.
-//! The tests named `baseline_*` run other releases than the newest, and belong to the soak.
+//! Tests compatibility with earlier releases: volumes that they wrote, mixed clusters, and an upgrade while mounted.
+//! The tests named `baseline_*` run releases older than the newest, and belong to the soak.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
@@ -238,7 +238,7 @@ fn assert_recovers(victim: Mount, survivor: &Path, name: &str, operations: u64) 
     });
 }
 
-/// A baseline node observes no grace period, so a restart beside it must not depend on one.
+/// A node of early 0.1.0 observes no grace period, so a restart beside it must not depend on one.
 fn assert_restarts_only_without_locks(volume: &Volume, scratch: &Scratch) {
     let node = Detached::mount(volume.image(), scratch.path("restarted"), "node=restarted");
     let file = File::create(node.path("restarted")).unwrap();
@@ -302,7 +302,7 @@ fn baseline_is_kept_out_only_while_a_directory_quota_exists() {
     volume.assert_sound();
 }
 
-/// Each version is killed twice, after so many `operations`.
+/// Runs a release and the current code in one cluster. Each version is killed twice, after `operations` operations.
 fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(&Volume, &Scratch)) {
     Mode::Shared.need_writable_mappings();
     let _watchdog = Watchdog::minutes("mixed cluster", 15);
@@ -434,7 +434,7 @@ fn under_appends(nodes: &[Detached; 3], action: impl FnOnce() + Send) {
     }
 }
 
-/// The examples are the baseline's own users of its public items.
+/// The examples of early 0.1.0 are that release's own users of its public items.
 #[test]
 fn baseline_examples_compile_against_the_current_crates() {
     need::tools(&["git", "tar", "cargo"]);

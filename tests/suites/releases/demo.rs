@@ -1,4 +1,4 @@
-//! `lunfs demo` as its users see it: as root, as an ordinary user, and where io_uring is refused.
+//! Runs `lunfs demo` as root, as an ordinary user, and where io_uring is refused.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -14,7 +14,7 @@ use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
 
-/// Lets everybody open /dev/fuse until the guard is dropped.
+/// Allows all users to open /dev/fuse until the guard is dropped.
 fn fuse_for_everybody() -> Guard {
     let path = PathBuf::from("/dev/fuse");
     let guard = Guard::new(Leftover::Mode(path.clone(), path.metadata().unwrap().mode() & 0o7777));
@@ -24,7 +24,7 @@ fn fuse_for_everybody() -> Guard {
 
 /// Runs the demo and asserts that it was complete and left nothing behind.
 fn demo(scratch: &Scratch, before: &[&str]) -> Outcome {
-    // Where everybody may run it, and everybody may put files.
+    // A copy that any user can execute, and a directory in which any user can create files.
     let (binary, tmp) = (scratch.path("lunfs"), scratch.path("tmp"));
     std::fs::set_permissions(scratch.dir(), std::fs::Permissions::from_mode(0o755)).unwrap();
     std::fs::copy(need::lunfs(), &binary).unwrap();
@@ -65,7 +65,7 @@ fn needs() -> Watchdog {
     Watchdog::minutes("demo", 10)
 }
 
-/// The terminal is closed: the signal comes, and nobody reads what is said about it.
+/// As when the terminal is closed: the demo gets a signal, and its output has no reader any more.
 #[test]
 fn interrupted_and_unheard_it_ends_and_leaves_nothing() {
     let _watchdog = needs();
@@ -79,7 +79,7 @@ fn interrupted_and_unheard_it_ends_and_leaves_nothing() {
         let mut command = Command::new(&binary);
         command.arg("demo").env("TMPDIR", &tmp).env("NO_COLOR", "1").current_dir("/");
         let mut demo = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        // In the midst of a command that mounts, of making files, of copying to the volume, of writing to it.
+        // Interrupt the demo while it mounts, generates files, copies them to the volume, or writes to it.
         until(&format!("there is {made}"), Duration::from_secs(120), || {
             let folders = std::fs::read_dir(&tmp).unwrap().flatten();
             folders.map(|folder| folder.path().join(made)).any(|path| path.exists())
@@ -119,7 +119,7 @@ fn as_an_ordinary_user_who_may_not_open_the_device() {
     assert!(said.stderr.contains("/dev/fuse") && said.stderr.trim().lines().count() == 1, "{}", said.stderr);
 }
 
-/// And as root.
+/// This run also covers the demo as root.
 #[test]
 fn where_io_uring_is_refused() {
     let _watchdog = needs();

@@ -1,5 +1,5 @@
-//! `lunfs install`, and mount(8), umount(8) and fstab afterwards. Everything happens in a mount namespace of its own, over
-//! copies of the system's folders, so nothing of this machine changes.
+//! Tests `lunfs install`, and then mount(8), umount(8) and fstab. Each test runs in a private mount namespace over
+//! copies of the system's directories, so the host does not change.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use lunfs_tests::installed::in_a_copy_of_the_system;

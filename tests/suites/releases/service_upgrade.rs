@@ -1,4 +1,4 @@
-//! The services of commit 678aa35: definitions that it stored, and a cluster of it and the current code.
+//! Tests the services of late 0.1.0: definitions that it stored, and a cluster of it and the current code.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::ffi::OsStr;
@@ -93,7 +93,7 @@ fn invalid_definitions_are_reported_and_replaced_only_on_request() {
 
 #[test]
 fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
-    // Beside a node of 678aa35, a stall of almost one lease would stop the service.
+    // Beside a node of late 0.1.0, a stall of almost one lease would stop the service.
     const OPTIONS: &str = "services,lease=10";
     need::root_and_fuse();
     let (old, new) = (released::program(RELEASE), need::lunfs());
@@ -121,7 +121,7 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     cluster.await_owner("app", 1);
     await_start(1);
     cluster.mount(0, OPTIONS);
-    // A node of 678aa35 refuses a move to a member whose name it has not read yet.
+    // A node of late 0.1.0 refuses a move to a member whose name it has not read yet.
     until("the old nodes know the new one", PATIENCE, || {
         [1, 2]
             .iter()
@@ -146,7 +146,7 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     }
     service(new, "set", &cluster.dir(2), &["app", "--stop-timeout", "5"]).ok();
 
-    // A node that missed the upgrade says so, and is no candidate.
+    // A node that missed the upgrade reports that, and is no candidate for the service.
     cluster.take(1).umount();
     mount_old(&mut cluster, 1);
     until("the old node objects", PATIENCE, || {
@@ -157,7 +157,7 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     await_start(2);
     let log = std::fs::read_to_string(&log).unwrap().replace("node", "");
     let mut owners: Vec<&str> = log.lines().collect();
-    // A node of 678aa35 stops a service for any edit, and then competes for it.
+    // A node of late 0.1.0 stops a service for any edit, and then competes for it.
     owners.dedup();
     assert_eq!(owners.join(" "), "0 1 0 2 1 0 2");
     cluster.end();

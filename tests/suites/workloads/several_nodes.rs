@@ -1,5 +1,5 @@
-//! Several mounts of one volume, each with a daemon of its own, as if they were as many machines: what programs on different nodes may
-//! expect of one another when they use the same names at the same time.
+//! Tests the guarantees for programs on different nodes that use the same files concurrently. Each node is a mount of
+//! one volume with its own daemon, as on separate machines.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{File, OpenOptions};
@@ -83,7 +83,7 @@ fn appends_at_the_limits_of_size_and_segments_reach_the_daemon_whole() {
     nodes.end();
 }
 
-/// fsync(2) is about the file, not about who has written to it.
+/// fsync(2) covers all writes to the file, also those of another node.
 #[test]
 fn what_another_node_has_written_is_durable_after_fsync() {
     let _watchdog = Watchdog::minutes("fsync of what others write", 5);
@@ -99,7 +99,7 @@ fn what_another_node_has_written_is_durable_after_fsync() {
     nodes.end();
 }
 
-/// Whoever looks does not take the file from whoever writes it; what he sees is right all the same.
+/// A stat on a peer returns the current size and mtime, although it does not take the glock from the writer.
 #[test]
 fn a_file_that_grows_elsewhere_can_be_watched() {
     let _watchdog = Watchdog::minutes("a file that grows elsewhere", 10);
@@ -131,7 +131,7 @@ fn a_file_that_grows_elsewhere_can_be_watched() {
     nodes.end();
 }
 
-/// Whoever mounts the volume can give all of them another lease.
+/// A node that mounts with `lease=` sets the lease of all nodes.
 #[test]
 fn a_lease_counts_for_all_nodes() {
     let _watchdog = Watchdog::minutes("another lease", 10);
@@ -147,7 +147,7 @@ fn a_lease_counts_for_all_nodes() {
     nodes.end();
 }
 
-/// A counter in a file, changed only by who could make a lock file; and names that only one can make, move or take away.
+/// A lock file made with `O_EXCL` protects a counter. Of concurrent mkdirs or renames of one name, only one succeeds.
 #[test]
 fn names_have_one_winner() {
     let _watchdog = Watchdog::minutes("names with one winner", need::amount(10, 60));
@@ -183,7 +183,7 @@ fn names_have_one_winner() {
         assert_eq!(std::fs::read_to_string(mount.path("counter")).unwrap(), (3 * rounds).to_string());
         assert_eq!(names(mount.dir()), ["counter"]);
     }
-    // A directory that was moved away can be made again by the next one.
+    // Once a directory is renamed, another node can create its name again.
     let [made, moved, removed] = won.map(AtomicU64::into_inner);
     assert!(
         made >= rounds.into() && made == moved && moved == removed,
@@ -226,7 +226,7 @@ fn renames_of_a_linked_file_through_io_uring_have_one_winner() {
     nodes.end();
 }
 
-/// Whatever stands under a name is one version of it, whole: who replaces it writes a new file and renames it.
+/// Writers replace a file by renaming a new one over it, so each reader sees one complete version.
 #[test]
 fn a_file_that_is_replaced_is_always_one_of_its_versions() {
     let _watchdog = Watchdog::minutes("replacing files", need::amount(10, 60));
@@ -262,7 +262,7 @@ fn a_file_that_is_replaced_is_always_one_of_its_versions() {
     nodes.end();
 }
 
-/// Each node needs a journal. Who finds none that is free gets one made by the others.
+/// Each node needs a journal. If none is free, the mounted nodes create one for the joining node.
 #[test]
 fn there_are_as_many_journals_as_nodes() {
     let _watchdog = Watchdog::minutes("journals for all nodes", 10);
@@ -273,7 +273,7 @@ fn there_are_as_many_journals_as_nodes() {
         assert_eq!(std::fs::read_to_string(nodes.mounts[node].path("file")).unwrap(), "first");
         std::fs::write(nodes.mounts[node].path(&format!("by{node}")), "text").unwrap();
     }
-    // One that has died leaves its journal to the next one.
+    // The journal of a dead node is reused by the next node that mounts.
     nodes.mounts.remove(1).kill();
     detach(&nodes.dir(1));
     nodes.mounts.push(nodes.mount(1));
@@ -281,7 +281,7 @@ fn there_are_as_many_journals_as_nodes() {
         let said = run(need::lunfs(), ["journals".as_ref(), nodes.dir(0).as_os_str(), "--json".as_ref()]).ok().stdout;
         serde_json::from_str::<serde_json::Value>(&said).unwrap()["journals"].as_u64().unwrap()
     };
-    // It may have come back before its old journal was recovered.
+    // The node may have mounted again before its old journal was recovered.
     let before = count();
     assert!([4, 5].contains(&before), "{before}");
     run(need::lunfs(), ["journals".as_ref(), nodes.dir(3).as_os_str(), "add".as_ref(), "2".as_ref()]).ok();
@@ -289,7 +289,7 @@ fn there_are_as_many_journals_as_nodes() {
     nodes.end();
 }
 
-/// Lets writers end, also if a check fails.
+/// Stops the writers and thaws the volume when dropped, also after a failed check.
 struct Stop<'a>(&'a AtomicBool, &'a Path);
 
 impl Drop for Stop<'_> {
@@ -299,14 +299,15 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Whoever copies the disk of a frozen volume gets one that is whole, though several nodes were writing.
+/// A copy of a frozen volume's disk is consistent, although several nodes were writing.
 #[test]
 fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
     let _watchdog = Watchdog::minutes("freezing all nodes", 10);
     let Some(mut nodes) = Mounts::new("nodes-freeze", 3) else { return };
     let dirs = [0, 1, 2].map(|node| nodes.dir(node));
     let lunfs = |command: &str, node: usize| run(need::lunfs(), [command.as_ref(), dirs[node].as_os_str()]);
-    // Where somebody waits to make a file, the kernel lets nobody else look.
+    // The writers get their own directory: while a create is blocked, the kernel's lock also blocks readers of the
+    // directory.
     std::fs::create_dir(dirs[0].join("busy")).unwrap();
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let more = |than: u64| until("somebody writes", Duration::from_secs(60), || written.load(Ordering::Relaxed) > than);
@@ -332,7 +333,7 @@ fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
                 run("cp", [nodes.volume().image(), &copy]).ok();
                 copy
             });
-            // In front of the first resource group nodes go on saying that they live.
+            // Skip the cluster area before the first resource group, where heartbeats continue.
             let offset = "--ignore-initial=1M".as_ref();
             run("cmp", [offset, copies[0].as_os_str(), copies[1].as_os_str()]).ok();
             Volume::existing(copies[0].clone()).assert_clean();
@@ -345,7 +346,7 @@ fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
             more(written.load(Ordering::Relaxed) + 20);
             copies.iter().for_each(|copy| std::fs::remove_file(copy).unwrap());
         }
-        // Nobody is left who could thaw it.
+        // The freeze ends when the node that froze the volume dies.
         lunfs("freeze", 0).ok();
         let before = written.load(Ordering::Relaxed);
         nodes.mounts.remove(0).kill();
@@ -364,7 +365,7 @@ fn a_mount_is_not_covered_by_one_more_of_the_same_volume() {
     nodes.end();
 }
 
-/// As after an error of its disk: what it had locked is free at once, and what it had synced is there.
+/// A node withdraws, as after a disk error. Its peers get its locks at once, and find the data that it had synced.
 #[test]
 fn who_has_withdrawn_is_in_nobodys_way() {
     const SHUT_DOWN: &str =
@@ -376,13 +377,13 @@ fn who_has_withdrawn_is_in_nobodys_way() {
     std::fs::write(first.path("file"), "of the first").unwrap();
     File::open(first.path("file")).unwrap().sync_all().unwrap();
     run("python3", ["-c".as_ref(), SHUT_DOWN.as_ref(), first.dir().as_os_str()]).ok();
-    // The watchdog is all the patience that there is: nobody unmounts it, and nobody says that it is dead.
+    // No unmount and no operator confirmation are needed. If the peers block, the watchdog fails the test.
     nodes.all(|_, dir| {
         assert!(std::fs::read(dir.join("file")).unwrap().starts_with(b"of the first"));
         OpenOptions::new().append(true).open(dir.join("file")).unwrap().write_all(b", and more").unwrap();
     });
     assert_eq!(std::fs::read(nodes.mounts[0].path("file")).unwrap(), b"of the first, and more, and more");
-    // EIO; or its process has been ended by the others, who are on the same machine.
+    // The read fails with EIO, or because the peers on the same host have killed the daemon.
     assert!(std::fs::read(first.path("file")).is_err());
     run("umount", ["-l".as_ref(), first.dir().as_os_str()]);
     assert_ne!(first.wait_for_end().0, Some(0));
@@ -392,7 +393,7 @@ fn who_has_withdrawn_is_in_nobodys_way() {
     nodes.end();
 }
 
-/// Says so when it is dropped, also by a check that fails.
+/// Sets the flag when dropped, also after a failed check.
 struct Over<'a>(&'a AtomicBool);
 
 impl Drop for Over<'_> {
@@ -401,14 +402,14 @@ impl Drop for Over<'_> {
     }
 }
 
-/// Nobody but the one node is told.
+/// Only one node receives the command.
 #[test]
 fn a_volume_that_grows_on_one_node_has_grown_on_all() {
     let _watchdog = Watchdog::minutes("growing on one node", 5);
     let Some(nodes) = Mounts::new("nodes-grow", 3) else { return };
     let space = |node: usize| rustix::fs::statvfs(nodes.mounts[node].dir()).unwrap().f_blocks;
     let old = [0, 1, 2].map(space);
-    // In directories that all of them know, and on nodes that look there all the time.
+    // The files go into directories that all nodes have cached, and that two nodes keep scanning.
     nodes.all(|node, dir| std::fs::create_dir(dir.join(format!("of{node}"))).unwrap());
     OpenOptions::new().write(true).open(nodes.volume().image()).unwrap().set_len(1600 << 20).unwrap();
     let is_over = AtomicBool::new(false);
@@ -427,7 +428,7 @@ fn a_volume_that_grows_on_one_node_has_grown_on_all() {
         }
         let said = run(need::lunfs(), ["grow".as_ref(), nodes.mounts[0].dir().as_os_str()]).ok().stdout;
         assert!(said.contains("added bytes"), "{said}");
-        // More than there was before, from each of them.
+        // Together the three files need more space than the volume had before.
         nodes.all(|node, dir| {
             let content = vec![b"abc"[node]; 400 << 20];
             std::fs::write(dir.join(format!("of{node}/file")), content).unwrap();
@@ -466,7 +467,7 @@ fn all_nodes_mount_at_the_same_moment() {
     nodes.end();
 }
 
-/// One node dies while all write: the others go on, and have everything that was synced; then it takes part again.
+/// One node dies while all write. The survivors continue and find all synced files; then the node rejoins.
 #[test]
 fn the_others_go_on_when_a_node_is_killed() {
     let _watchdog = Watchdog::minutes("killing nodes", need::amount(10, 90));
@@ -474,7 +475,7 @@ fn the_others_go_on_when_a_node_is_killed() {
     kill_nodes(nodes, need::amount(3, 50));
 }
 
-/// Nothing but checksums is given up where `fsck.gfs2 -y` has wiped what says that they are true.
+/// When `fsck.gfs2 -y` has erased the marker that declares the checksums valid, only the checksums are lost.
 #[test]
 fn the_others_go_on_without_checksums() {
     let _watchdog = Watchdog::minutes("killing nodes without checksums", need::amount(10, 30));
@@ -532,7 +533,7 @@ fn kill_nodes(mut nodes: Mounts, rounds: usize) {
             writers.into_iter().for_each(|writer| writer.join().unwrap());
             nodes.dir(victim)
         });
-        // Before it comes back: what it had synced is the others' to recover.
+        // The node has not returned yet, so a survivor must have recovered its synced files.
         are_there(&nodes.mounts);
         detach(&dead);
         nodes.mounts.insert(victim, nodes.mount(victim));
@@ -541,7 +542,7 @@ fn kill_nodes(mut nodes: Mounts, rounds: usize) {
     nodes.end();
 }
 
-/// A node that has touched many files does not keep their locks, nor the memory that they take.
+/// A node that has touched many files does not keep their glocks, nor the memory that they take.
 #[test]
 fn locks_that_nobody_needs_are_given_back() {
     let _watchdog = Watchdog::minutes("locks that nobody needs", need::amount(10, 120));
@@ -563,9 +564,9 @@ fn locks_that_nobody_needs_are_given_back() {
     }
     let memory: Vec<Option<u64>> = nodes.mounts.iter().map(Mount::memory).collect();
     println!("{files} files touched: {} and {} locks, memory {memory:?}", held(0), held(1));
-    // The kernel keeps inodes as long as it has memory, and their nodes keep them from being freed.
+    // The kernel caches inodes as long as it has memory, and a node keeps a glock for each of them.
     nodes.mounts.iter().for_each(Mount::evict_unused);
-    // Those that are kept for the next use, and a few of the volume's own.
+    // The unused glocks that stay cached, and a few for the volume's system files.
     const KEPT_MAX: u64 = 16_384 + 1000;
     for node in [0, 1] {
         until("the locks are given back", Duration::from_secs(120), || held(node) <= KEPT_MAX);

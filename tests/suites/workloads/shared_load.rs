@@ -1,4 +1,4 @@
-//! Mixed load on several nodes at once, with and without nodes that die under it.
+//! Runs a mixed load on several nodes at once, with and without node failures.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
@@ -15,7 +15,7 @@ use lunfs_tests::watchdog::{Watchdog, step};
 const THREADS: u64 = 2;
 const RULES: Rules = Rules { unsynced_may_be_zero: false };
 
-/// A load on each node; its threads go on where `histories` end.
+/// Starts a load on each node. Its threads continue from the end of `histories`.
 fn start(nodes: &Mounts, histories: Vec<History>, rng: &mut Rng) -> Vec<Load> {
     let mut left = histories.into_iter();
     let mut load = |node: usize| {
@@ -25,7 +25,7 @@ fn start(nodes: &Mounts, histories: Vec<History>, rng: &mut Rng) -> Vec<Load> {
     (0..nodes.mounts.len()).map(&mut load).collect()
 }
 
-/// Ends it. What a node has acknowledged counts, unless it is the `victim`: there only what was synced does.
+/// Ends the loads. All acknowledged operations must persist, except on the `victim`, where only synced ones must.
 fn end(loads: Vec<Load>, victim: Option<usize>) -> Vec<History> {
     loads.iter().for_each(Load::expect_crash);
     let histories = loads.into_iter().enumerate().map(|(node, load)| (node, load.join()));
@@ -38,7 +38,7 @@ fn end(loads: Vec<Load>, victim: Option<usize>) -> Vec<History> {
     promised.flatten().collect()
 }
 
-/// All nodes show the same tree, in which everything is that was promised.
+/// Asserts that all nodes show the same tree, and that it has every change that `histories` guarantee.
 fn compare(nodes: &Mounts, histories: &mut [History]) {
     let first = read_found(nodes.mounts[0].dir());
     for mount in &nodes.mounts[1..] {
@@ -68,7 +68,7 @@ fn nodes_that_die_under_load_take_nothing_with_them_that_was_synced() {
         let victim = usize::try_from(rng.below(3)).unwrap();
         loads[victim].expect_crash();
         nodes.mounts.remove(victim).kill();
-        // Whoever waits for something that the dead node had goes on when its journal has been recovered.
+        // Operations that wait for a lock of the dead node resume once its journal is recovered.
         let killed = Instant::now();
         let survivors = || loads.iter().enumerate().filter(|(node, _)| *node != victim).map(|(_, load)| load);
         let goals: Vec<u64> = survivors().map(|load| load.counts().0 + 50).collect();
@@ -113,7 +113,7 @@ fn five_nodes_work_side_by_side() {
     nodes.end();
 }
 
-/// They want the same last free blocks, for files in the same directory.
+/// The nodes contend for the last free blocks, for files in the same directory.
 #[test]
 fn nodes_that_fill_a_volume_from_one_directory_go_on() {
     let _watchdog = Watchdog::minutes("a small volume", need::amount(10, 30));

@@ -1,4 +1,5 @@
-//! Programs that were written for one machine, on several nodes at once: what they lock by fcntl(2) or by names is locked for all.
+//! Runs programs written for one machine on several nodes at once. Their fcntl(2) locks and lock files apply on all
+//! nodes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
@@ -11,13 +12,13 @@ use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
 
-/// What a program says to the test, from a folder on some node.
+/// Runs a Python script with `args`.
 fn python(script: &str, args: &[&str]) -> Outcome {
     run("python3", ["-c", script].iter().chain(args))
 }
 
-/// Takes the lock of each byte of a ring before it gives back the one before, as ctdb's ping_pong does: who is behind somebody else waits for
-/// him. What stands in the ring is read and written under the lock, or changed in memory.
+/// Walks a ring of byte locks, taking each before it releases the previous one, as ctdb's ping_pong does. A process
+/// thus waits for the one ahead of it. Under each lock it increments a counter, by read and write or in a mapping.
 const PING_PONG: &str = r#"
 import fcntl, mmap, os, struct, sys
 path, places, rounds, is_mapped = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4] == "mapped"
@@ -41,7 +42,7 @@ for _ in range(rounds):
 fn ping_pong(count: usize, way: &str) {
     let _watchdog = Watchdog::minutes("ping_pong", need::amount(10, 30));
     let Some(nodes) = Mounts::new("ping-pong", count) else { return };
-    // One more than there are nodes, or all would wait in a circle.
+    // One more lock than nodes, or all processes would deadlock in a wait-for cycle.
     let (places, rounds) = (count + 1, need::amount(300, 20_000));
     std::fs::write(nodes.dir(0).join("ring"), vec![0; 8 * places]).unwrap();
     let started = Instant::now();
@@ -74,7 +75,7 @@ fn ping_pong_of_five_nodes() {
     ping_pong(5, "mapped");
 }
 
-/// Counts on each page of a mapping under a lock, and gives that back while the kernel is writing the pages.
+/// Increments a counter on each page of a mapping under a lock, and releases the lock while the pages are in writeback.
 const COUNT: &str = r#"
 import ctypes, fcntl, mmap, os, struct, sys
 path, pages, rounds = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
@@ -110,7 +111,7 @@ fn pages_that_are_being_written_are_there_for_the_next_one() {
     nodes.end();
 }
 
-/// Moves money between accounts, each time in a transaction; the sum stays.
+/// Moves money between accounts, one transaction each time. The sum must stay constant.
 const TRANSFERS: &str = r#"
 import random, sqlite3, sys
 path, node, rounds = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
@@ -167,7 +168,7 @@ fn git_on_all_nodes() {
     let rounds = need::amounts(2, 4, 100);
     let first = nodes.dir(0);
     git(&first, &["init", "-q", "--bare", "-b", "main", "shared"]).ok();
-    // Two that collect garbage at the same time would refuse each other.
+    // Two concurrent garbage collections would refuse each other.
     git(&first.join("shared"), &["config", "receive.autogc", "false"]).ok();
     git(&first, &["clone", "-q", "shared", "begin"]).ok();
     git(&first.join("begin"), &["commit", "-q", "--allow-empty", "-m", "begin"]).ok();
@@ -180,7 +181,7 @@ fn git_on_all_nodes() {
             std::fs::write(own.join(format!("{node}-{round}")), "x".repeat(round * 100)).unwrap();
             git(&own, &["add", "-A"]).ok();
             git(&own, &["commit", "-q", "-m", &format!("{node} {round}")]).ok();
-            // Whoever comes second is refused, and puts his commit on top of the other one.
+            // A push that loses the race is rejected, so rebase and retry.
             while git(&own, &["push", "-q", "origin", "HEAD:main"]).status != 0 {
                 git(&own, &["pull", "-q", "--rebase", "origin", "main"]).ok();
             }

@@ -150,7 +150,8 @@ fn df_answers_while_a_failed_node_holds_the_root_directory() {
 const ODD: &str = "<img src=x>\x1b[2J";
 const SHOWN: &str = r"<img src=x>\u{1b}[2J";
 
-/// Crashes the daemon under a process named [`ODD`] that writes to the file of that name, and lives on after its error.
+/// Crashes the daemon under a process named [`ODD`] that writes to the file of that name, and does not exit after its
+/// error.
 fn lose_changes(site: &Site, node: &Detached, group: &Cgroup) -> Background {
     const SCRIPT: &str = r#"printf %s "$2" > /proc/$$/comm; exec 3>> "$1/$2"; sync "$1"; echo 1 >&3; echo ready
         while echo data >&3; do :; done; kill -STOP $$"#;

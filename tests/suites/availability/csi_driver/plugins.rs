@@ -102,7 +102,7 @@ pub(super) struct Site {
     pub(super) controller: Plugin,
     pub(super) node: Plugin,
     targets: Targets,
-    /// That of the controller, and that of the node plugin.
+    /// The controller's mount, then the node plugin's.
     pub(super) mounts: Vec<Detached>,
     pub(super) volume: Volume,
     pub(super) scratch: Scratch,

@@ -1,5 +1,5 @@
-//! A filesystem with one file, in memory. It counts what the kernel asks, because that shows what the kernel believes.
-#![allow(unreachable_pub)] // A part of one test.
+//! An in-memory filesystem with one file. It counts the kernel's requests, which shows what the kernel has cached.
+#![allow(unreachable_pub)] // Only one suite uses this module.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 /// The file.
 pub const FILE: NodeId = NodeId(2);
-/// Its name.
+/// The file's name.
 pub const NAME: &[u8] = b"file";
 
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -25,21 +25,21 @@ const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The filesystem.
 #[derive(Default)]
 pub struct Shelf {
-    /// What the file contains; `None` if there is no such name.
+    /// The file's content; `None` if the file does not exist.
     pub content: Mutex<Option<Vec<u8>>>,
-    /// How often the file was looked up.
+    /// The number of LOOKUP requests for the file.
     pub lookups: AtomicU64,
-    /// How often its attributes were asked for.
+    /// The number of GETATTR requests for the file.
     pub getattrs: AtomicU64,
-    /// How often it was read.
+    /// The number of READ requests.
     pub reads: AtomicU64,
-    /// References on the file that were given back.
+    /// The number of references to the file that the kernel has dropped with FORGET.
     pub forgotten: AtomicU64,
-    /// How often somebody wanted to wait for a lock.
+    /// The number of blocking lock requests.
     pub locks: AtomicU64,
-    /// How often the waiting was interrupted.
+    /// The number of blocking lock requests that were interrupted.
     pub interrupted: AtomicU64,
-    /// Ends the waiting for locks.
+    /// Grants the lock requests that are waiting.
     pub unlock: Notify,
 }
 
@@ -121,7 +121,7 @@ impl Service for Shelf {
         Ok(Some(Lock { pid: 1, ..lock }))
     }
 
-    /// Every lock is held by somebody else, until the test lets go.
+    /// Every lock request conflicts. A blocking one waits until the test signals `unlock`.
     async fn setlk(&self, _node: NodeId, _handle: u64, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
         if lock.kind == LockKind::Unlock {
             return Ok(());

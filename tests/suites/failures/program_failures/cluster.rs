@@ -145,7 +145,7 @@ impl Cluster {
             if cluster.units.iter().any(|unit| unit.has_failed(&cluster.records)) {
                 before.clone_from(&now);
             }
-            // A server makes progress through its clients. One step may have been under way at the fault.
+            // A server makes progress through its clients. One step may have been in flight at the fault.
             let is_stuck =
                 |(index, unit): &(usize, &Unit)| unit.program.role != "serve" && now[*index] < before[*index] + 2;
             let stuck = cluster.units.iter().enumerate().filter(is_stuck);

@@ -32,7 +32,7 @@ impl Program {
 
 enum State {
     Running,
-    /// It has seen an error, and keeps trying until this time.
+    /// The program has seen an error, and keeps trying until this time.
     Failing(Instant),
     Stopping,
 }
@@ -90,7 +90,7 @@ impl Unit {
         }
     }
 
-    /// Has all of its processes killed.
+    /// Closes the program's input, upon which `main.py` kills all of its processes.
     pub(crate) fn stop(&mut self) {
         self.process.stdin = None;
     }

@@ -20,7 +20,7 @@ impl Pair {
         run(need::lunfs(), [command.as_ref(), "--json".as_ref(), self.node.dir().as_os_str()])
     }
 
-    /// What status shows of the node's loss, once `is_current` holds for that.
+    /// Waits until `is_current` accepts the node's loss as status shows it, and returns the loss.
     #[track_caller]
     fn loss(&self, is_current: impl Fn(&Value) -> bool) -> Value {
         let mut loss = Value::Null;
@@ -238,7 +238,9 @@ fn locks_that_no_peer_has_contested_and_completed_writes_survive_without_an_erro
         peer.gets("(1, 0, 10)", &["lock('ranges', fcntl.F_WRLCK, 0, 50, fcntl.F_GETLK)"]);
         peer.gets("(1, 90, 10)", &["lock('ranges', fcntl.F_WRLCK, 10, 100, fcntl.F_GETLK)"]);
         peer.succeeds(&["lock('closed', fcntl.F_WRLCK, 0, 0)"]);
-        (!is_last).then(|| pair.node.crash());
+        if !is_last {
+            pair.node.crash();
+        }
     }
     pair.loss(Value::is_null);
     drop(program);

@@ -76,7 +76,7 @@ fn the_index_of_a_log_never_outlives_a_checkpoint() {
     pair.fail_and_check(writer, survivor, "202000");
 }
 
-/// Each process has found the failed node's lock, and so takes the shared memory for valid.
+/// Each process has found the failed node's lock, and so assumes that the shared memory is valid.
 #[test]
 fn a_process_that_was_attaching_at_the_failure_cannot_use_the_memory() {
     need::linux_at_least((5, 14), "shared mappings");

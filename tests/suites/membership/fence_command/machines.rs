@@ -1,4 +1,4 @@
-//! Nodes that take each other for separate machines: each has its own machine ID, boot ID and fencing directory.
+//! Nodes that appear to each other as separate machines: each has its own machine ID, boot ID and fencing directory.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Volumes of `mkfs.gfs2` and of lunfs, read by the same parsers and held against each other.
+//! Reads volumes of `mkfs.gfs2` and of lunfs with the same parsers, and compares them.
 
 use std::io::Read;
 use std::path::Path;
@@ -21,7 +21,7 @@ fn make_gfs2(image: &Path, size: &str, block_bytes: u32, journals: u32) {
     run("mkfs.gfs2", args.iter().map(AsRef::as_ref).chain([image.as_os_str()])).ok();
 }
 
-/// Names of all system files of a volume with so many journals.
+/// The paths of all system files of a volume with `journals` journals.
 fn system_paths(journals: u32) -> Vec<String> {
     let mut paths: Vec<String> = ["", "/jindex", "/per_node", "/inum", "/statfs", "/rindex", "/quota"]
         .map(|name| format!("master{name}"))
@@ -61,7 +61,8 @@ fn our_volumes_are_parsed_to_the_last_block_and_every_block_is_sealed() {
     let image = scratch.path("lunfs");
     for block_bytes in [512, 1024, 2048, 4096] {
         for (journals, size) in [(1, 20 * MIB), (3, 200 * MIB), (60, GIB)] {
-            // Only with these does each shape of a directory occur: in its dinode, hashed, with a table in blocks.
+            // With 60 journals and 512-byte blocks every form of directory occurs: stuffed, hashed, and with its hash
+            // table in separate blocks.
             if journals == 60 && block_bytes != 512 {
                 continue;
             }
@@ -86,7 +87,7 @@ fn our_volumes_are_parsed_to_the_last_block_and_every_block_is_sealed() {
     }
 }
 
-/// The fields of a dinode that do not say where something is or when it was made.
+/// The fields of a dinode other than block addresses and timestamps.
 fn fields(found: &Found) -> Vec<(&'static str, u64)> {
     let raw = &found.raw;
     vec![

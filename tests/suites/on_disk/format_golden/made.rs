@@ -1,4 +1,4 @@
-//! Making volumes with the library.
+//! Makes volumes with the `mkfs` library.
 
 use std::fs::File;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub(crate) fn make(image: &Path, size_bytes: u64, options: &Options) -> Result<P
     Ok(plan)
 }
 
-/// Block size and journals; the rest as it comes.
+/// Default options with this block size and number of journals.
 pub(crate) fn options(block_bytes: u32, journals: u32) -> Options {
     Options { block_size: BlockSize::new(block_bytes).unwrap(), journals: Some(journals), ..Options::default() }
 }

@@ -1,4 +1,4 @@
-//! Volumes of lunfs before `fsck.gfs2`.
+//! Checks new lunfs volumes with `fsck.gfs2`.
 
 use lunfs_tests::command::run;
 use lunfs_tests::need;

@@ -16,7 +16,7 @@ use fs_core::format::superblock::{OFFSET_BYTES, SIZE_BYTES, Superblock};
 use fs_core::format::{indirect, log};
 use zerocopy::FromBytes;
 
-/// An entry of a directory, as it stands on disk.
+/// The on-disk fields of a directory entry, without its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Named {
     pub(crate) formal: u64,
@@ -25,20 +25,20 @@ pub(crate) struct Named {
     pub(crate) ino: InodeNo,
 }
 
-/// An inode and how it was reached.
+/// An inode that the walk has reached, with its entries if it is a directory.
 pub(crate) struct Found {
     pub(crate) dinode: Dinode,
     pub(crate) raw: RawDinode,
     pub(crate) entries: BTreeMap<String, Named>,
 }
 
-/// A volume that was read completely.
+/// The result of reading a whole volume.
 pub(crate) struct Walk {
     file: File,
     pub(crate) superblock: Superblock,
-    /// By path; the master directory is `master`, the root is `root`.
+    /// The inodes by path. The master directory is `master`, and the root is `root`.
     pub(crate) inodes: BTreeMap<String, Found>,
-    /// What each block in use was found to be.
+    /// The bitmap state that each block reached by the walk must have.
     used: BTreeMap<u64, BlockState>,
     pub(crate) log_headers: u64,
     pub(crate) stamped: u64,
@@ -48,7 +48,7 @@ pub(crate) struct Walk {
 }
 
 impl Walk {
-    /// Reads the volume in `image`; panics at the first broken rule.
+    /// Reads the volume in `image`. Panics at the first inconsistency.
     pub(crate) fn of(image: &Path) -> Self {
         let file = File::open(image).unwrap();
         let mut bytes = [0; SIZE_BYTES];
@@ -128,7 +128,7 @@ impl Walk {
         }
     }
 
-    /// Takes all blocks below `block` and collects the data blocks.
+    /// Marks all blocks below `block` as used, and collects the data blocks.
     fn tree(&mut self, block: &[u8], first: usize, height: u16, data: &mut Vec<BlockAddr>) {
         if height == 0 {
             return;
@@ -233,7 +233,7 @@ impl Walk {
         places
     }
 
-    /// Every block that the bitmaps call used was found, as what they call it, and no other was.
+    /// Asserts that the bitmaps mark exactly the blocks that the walk has reached, each with the right state.
     fn check_bitmaps(&mut self) {
         let mut claimed = BTreeMap::new();
         for place in self.rgrps() {

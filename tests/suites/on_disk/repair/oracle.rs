@@ -1,4 +1,4 @@
-//! Runs a repair and judges its result.
+//! Runs a repair and checks its result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -42,7 +42,7 @@ pub(crate) fn in_parallel(cases: Range<u64>, case: impl Fn(u64) + Sync) {
     assert_eq!(failed.into_inner(), [0_u64; 0], "failed cases");
 }
 
-/// Does what `fsck.lunfs -y` does.
+/// Repairs `device` as `fsck.lunfs -y` does.
 pub(crate) fn repair_device(
     device: Arc<dyn BlockDevice>,
     undo: Option<&mut UndoFile>,
@@ -106,7 +106,7 @@ pub(crate) fn sample_on_two_nodes(disk: &ForkDisk, number: u64) {
     nodes.into_iter().for_each(Mount::umount);
 }
 
-/// A consistent volume, and what is on it.
+/// A consistent volume, with its files and the owners of its blocks.
 pub(crate) struct Subject {
     pub(crate) disk: ForkDisk,
     pub(crate) files: Snapshot,

@@ -118,7 +118,7 @@ fn fsck_gfs2_saves_no_more_files() {
         let (subject, disk, story) = corrupt(seed);
         let results = [oracle::repair(&disk).unwrap().0, repaired_by_gfs2(&disk)].map(|disk| {
             let check = fsck::Volume::open(Arc::new(disk.fork()), &()).and_then(|volume| volume.check(&()));
-            // The cluster area is not fsck.gfs2's business.
+            // Only the filesystem counts here, because `fsck.gfs2` does not repair the cluster area.
             let is_consistent = check.is_ok_and(|check| check.report.is_clean());
             let (is_clean, saved) = (fsck_objects(&disk).is_none(), subject.files.saved_in(&Snapshot::of(&disk)));
             [usize::from(is_clean), usize::from(is_clean && is_consistent), saved.0, saved.1]

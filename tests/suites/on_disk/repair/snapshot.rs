@@ -1,4 +1,4 @@
-//! What a mount shows of a volume, however corrupt it is.
+//! Records the files that a mount can read from a volume, however corrupt it is.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -55,7 +55,7 @@ impl Snapshot {
         self.0.values().any(|own| own == file)
     }
 
-    /// The files outside directories that `later` has intact: under any path, and under their own.
+    /// Counts the files, other than directories, that are intact in `later`: under any path, and under their own.
     pub(crate) fn saved_in(&self, later: &Self) -> (usize, usize) {
         let files = self.0.iter().filter(|(_, file)| !file.is_directory);
         let anywhere = files.clone().filter(|(_, file)| later.has(file)).count();

@@ -1,10 +1,11 @@
-//! Which node does a step: each node has a mount of its own, and all have the same tree.
+//! Chooses the node that runs a step. Each node has its own mount of the same tree.
 
 use posix_model::op::{Op, Step, Target};
 use posix_model::rng::Rng;
 
-/// The file of a slot is open on one node. Everything else is done anywhere, but always there, so that a sequence can be shortened.
-/// `None`: the step needs files that are open on different nodes.
+/// The node for `step`. The file of each slot is open on one fixed node. Any other step gets a node from its own hash,
+/// so the choice stays the same when a sequence is shortened. `None`: the step needs files that are open on different
+/// nodes.
 pub(crate) fn node_of(step: &Step, nodes: usize) -> Option<usize> {
     let slots = match &step.op {
         Op::Copy { from, to, .. } => [slot(&from.target), slot(&to.target)],

@@ -1,5 +1,5 @@
-//! Executes steps by system calls, with the credentials of who asks. Names are looked up component by component, so that
-//! no symbolic link is followed.
+//! Executes steps as system calls, with the credentials of each step's user. Paths are resolved component by component,
+//! so that no symbolic link is followed.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -19,10 +19,11 @@ use rustix::fs::{
 };
 use rustix::fs::{CWD, fstat, openat, statat};
 
-/// A user of a directory on a mounted filesystem, with what is open.
+/// Runs steps below one directory of a mount, and keeps their open files.
 pub(crate) struct Runner {
     root: OwnedFd,
-    /// What `root` is in, and its name there: who may not search it can still be told what it is.
+    /// The parent of `root`; `name` is the name of `root` in it. Through them, a user without search permission on
+    /// `root` can still stat it.
     above: OwnedFd,
     name: String,
     slots: [Option<OwnedFd>; SLOTS],
@@ -44,7 +45,7 @@ impl From<Errno> for Failed {
 
 type Done<T> = Result<T, Failed>;
 
-/// The calling thread is somebody else, until this is dropped.
+/// Gives the calling thread the credentials of a user until it is dropped.
 struct As;
 
 impl As {
@@ -52,7 +53,7 @@ impl As {
         let (root, groups) = (Uid::ROOT, user.groups.iter().map(|gid| Gid::from_raw(*gid)).collect::<Vec<_>>());
         rustix::thread::set_thread_groups(&groups).unwrap();
         rustix::thread::set_thread_res_gid(Gid::ROOT, Gid::from_raw(user.gid), Gid::ROOT).unwrap();
-        // With the effective user 0 go all capabilities; the saved one brings them back.
+        // An effective UID other than 0 clears all effective capabilities. The saved UID lets `drop` restore them.
         rustix::thread::set_thread_res_uid(root, Uid::from_raw(user.uid), root).unwrap();
         rustix::process::umask(Mode::from_raw_mode(user.umask));
         Self
@@ -86,7 +87,7 @@ pub(crate) fn stat_of(stat: &rustix::fs::Stat) -> Stat {
     }
 }
 
-/// The answers are the same, as far as the model knows them.
+/// Whether the results are equal in all fields that the model tracks.
 pub(crate) fn same(expected: &Outcome, found: &Outcome) -> bool {
     match (expected, found) {
         (Ok(Answer::Stat(expected)), Ok(Answer::Stat(found))) => same_stat(expected, found),
@@ -108,13 +109,13 @@ fn allocation(how: Allocation) -> FallocateFlags {
     }
 }
 
-/// One of three goes past the page cache. The answers are the same.
+/// One call in three uses `O_DIRECT`, which must not change its result.
 fn direct(number: impl Into<u64>) -> OFlags {
-    // The stand-in wants whole sectors.
+    // Not on ext4, which requires sector alignment.
     if number.into().is_multiple_of(3) && kind() == Filesystem::Lunfs { OFlags::DIRECT } else { OFlags::empty() }
 }
 
-/// A name in a directory that is open.
+/// A name in an open directory.
 struct Place<'a> {
     dir: OwnedFd,
     name: &'a str,
@@ -125,12 +126,12 @@ impl Place<'_> {
         Ok(stat_of(&statat(&self.dir, self.name, AtFlags::SYMLINK_NOFOLLOW)?))
     }
 
-    /// A path for calls that take nothing else.
+    /// A path for the calls that take no directory descriptor.
     fn path(&self) -> String {
         format!("/proc/self/fd/{}/{}", self.dir.as_raw_fd(), self.name)
     }
 
-    /// Opens a regular file, and nothing else.
+    /// Opens a regular file, and fails for any other type.
     fn open(&self, flags: OFlags) -> Done<OwnedFd> {
         match self.stat()?.kind {
             Kind::File => Ok(openat(&self.dir, self.name, flags | FILE, Mode::empty())?),
@@ -141,7 +142,7 @@ impl Place<'_> {
 }
 
 impl Runner {
-    /// In the directory `root`.
+    /// A runner for the directory `root`.
     pub(crate) fn new(root: &FilePath) -> Self {
         let above = openat(CWD, root.parent().unwrap(), DIRECTORY, Mode::empty()).unwrap();
         let name = root.file_name().unwrap().to_str().unwrap().to_owned();
@@ -149,13 +150,13 @@ impl Runner {
         Self { root, above, name, slots: [const { None }; SLOTS] }
     }
 
-    /// Does what a step asks for, as who asks for it.
+    /// Runs `step` with the credentials of its user.
     pub(crate) fn run(&mut self, step: &Step) -> Outcome {
         let _as = As::new(step.user());
         self.step(step).map_err(|Failed(errno)| errno)
     }
 
-    /// What stands at a path: attributes, content or text, and all extended attributes; as root.
+    /// Reads the state of the file at `path`, as root.
     pub(crate) fn look(&mut self, path: &Path) -> Result<Look, Errno> {
         let _as = As::new(&USERS[0]);
         self.look_at(path).map_err(|Failed(errno)| errno)
@@ -265,7 +266,7 @@ impl Runner {
                 let (source, target) =
                     (self.open(&from.target, OFlags::RDONLY)?, self.open(&to.target, OFlags::WRONLY)?);
                 let (mut at, mut to_at, len) = (from.at, to.at, usize::try_from(*len).unwrap());
-                // The kernel copies up to the size that it knows, and asks for it in no other way.
+                // The kernel copies only up to its cached size, and copy_file_range(2) does not refresh that.
                 fstat(&source)?;
                 let done = rustix::fs::copy_file_range(source, Some(&mut at), target, Some(&mut to_at), len)?;
                 return Ok(Answer::Wrote(done));
@@ -323,7 +324,7 @@ impl Runner {
             Op::Fsync { target } => rustix::fs::fsync(self.open(target, OFlags::RDONLY)?)?,
             Op::Sync => {
                 let root = openat(&self.root, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
-                // Who may not read the directory has nothing to call it with.
+                // A user who may not read the directory cannot get a descriptor for syncfs(2).
                 if let Ok(root) = root {
                     rustix::fs::syncfs(root)?;
                 }
@@ -342,7 +343,7 @@ impl Runner {
         Ok(rustix::fs::ioctl_setflags(&file, IFlags::from_bits_retain(others | flags.0))?)
     }
 
-    /// Takes the flags away that forbid removing something, as root.
+    /// Clears, as root, all flags that would prevent removing the tree.
     pub(crate) fn release(&mut self) {
         let _as = As::new(&USERS[0]);
         let mut left = vec![Path::default()];
@@ -364,7 +365,7 @@ impl Runner {
         match acl {
             Some(acl) => rustix::fs::lsetxattr(place.path(), name, &acl.to_bytes(), XattrFlags::empty())?,
             None => match rustix::fs::lremovexattr(place.path(), name) {
-                // Some filesystems say that there was none.
+                // Some filesystems report that the ACL did not exist.
                 Err(rustix::io::Errno::NODATA) => {}
                 result => result?,
             },
@@ -388,7 +389,7 @@ impl Runner {
     }
 }
 
-/// Everything about what stands at a path.
+/// The state of a file: attributes, content or symlink target, extended attributes and flags.
 pub(crate) struct Look {
     pub(crate) stat: Stat,
     pub(crate) content: Vec<u8>,

@@ -1,4 +1,4 @@
-//! tar and rsync: trees with everything that they can carry, there and back.
+//! Copies trees with every kind of metadata onto the volume and back, with tar and rsync.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use lunfs_tests::watchdog::Watchdog;
 
 use super::place::Place;
 
-/// One of each kind, with attributes, lists, links, holes, times before 1970, and names of all sorts.
+/// Creates a file of each type, with extended attributes, ACLs, links, holes, times before 1970 and unusual names.
 const ODD_TREE: &str = r#"
 cd "$1"; mkdir -p tree/deep/er tree/empty; cd tree
 for i in $(seq 200); do printf '%*d' $((i * 37)) "$i" > "deep/file $i"; done
@@ -26,7 +26,7 @@ touch "$(printf 'new\nline')" "$(printf '\377')" "$(head -c 255 /dev/zero | tr '
 touch -h -d 2001-02-03 link; touch -d '2001-02-03 04:05:06.7' deep
 "#;
 
-/// All that can be seen of a tree but inode numbers, and the times that reading and changing it set.
+/// Describes all content and metadata of a tree, except inode numbers, atimes and ctimes.
 #[track_caller]
 fn seen(tree: &Path) -> String {
     bash(
@@ -51,7 +51,7 @@ fn tar_carries_everything() {
     bash(ODD_TREE, [ext4.dir()]).ok();
     let original = seen(&ext4.dir().join("tree"));
     assert!(original.contains("trusted.hidden") && original.contains("user:1234:rwx"), "{original}");
-    // From ext4 to lunfs, there once more, and back.
+    // From ext4 to lunfs, within lunfs, and back to ext4.
     for (source, target) in [
         (ext4.dir(), place.path("first")),
         (&place.path("first"), place.path("second")),
@@ -90,7 +90,7 @@ fn rsync(more: &[&str], source: &Path, target: &Path) -> Outcome {
     .ok()
 }
 
-/// Everything of `source` is in `target` and nothing else; contents are compared as well.
+/// Asserts that `target` has exactly the files of `source`, with the same contents.
 #[track_caller]
 fn assert_identical(source: &Path, target: &Path) {
     let said = rsync(&["--dry-run", "--checksum", "--itemize-changes"], source, target);
@@ -105,7 +105,7 @@ fn rsync_there_and_back() {
     assert!(source.is_dir(), "{} is what this test copies", source.display());
     let (there, again, back) = (place.path("there"), place.path("again"), place.scratch.path("back"));
     let mount = place.mount();
-    // The odd tree comes along.
+    // The copy also includes `ODD_TREE`.
     let odd = place.scratch.path("odd");
     std::fs::create_dir(&odd).unwrap();
     bash(ODD_TREE, [&odd]).ok();
@@ -123,7 +123,7 @@ fn rsync_there_and_back() {
         bash("diff -r --no-dereference \"$1\" \"$2\" -x odd -x '*socket*' -x fifo", [source, &back]).ok();
     };
     compare();
-    // What is the same stays; what changed, in place as well, comes over.
+    // A second pass with `--inplace` transfers the changes, and leaves the rest as it is.
     run("touch", [there.join("odd/tree/deep/file 12")]).ok();
     bash(
         "echo more >> \"$1/file 13\"; rm \"$1/file 14\"; mv \"$1/file 15\" \"$1/moved\"",

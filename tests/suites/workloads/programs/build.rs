@@ -1,4 +1,4 @@
-//! cargo: a workspace that is built, changed, built again, and run from the mount.
+//! Builds, changes, rebuilds and runs a cargo workspace on the mount.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,7 @@ use super::place::Place;
 fn cargo(dir: &Path, args: &[&str]) -> Outcome {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(args).arg("--offline").current_dir(dir).env("CARGO_TERM_COLOR", "never");
-    // Not those of the build that this test is part of.
+    // Do not inherit the settings of the build that runs this test.
     for name in ["CARGO_TARGET_DIR", "RUSTFLAGS", "CARGO_MANIFEST_DIR"] {
         command.env_remove(name);
     }
@@ -45,7 +45,7 @@ fn cargo_builds_on_it() {
     cargo(&dir, &["build", "--release"]);
     let says = |profile: &str| run(dir.join(format!("target/{profile}/sayer")), [] as [&str; 0]).ok().stdout;
     assert_eq!((says("debug").as_str(), says("release").as_str()), ("first\n", "first\n"));
-    // Nothing has changed: its times say so, also after a remount.
+    // The timestamps show cargo that nothing has changed, also after a remount.
     assert!(!cargo(&dir, &["build"]).stderr.contains("Compiling"), "nothing was to be built");
     place.umount(mount);
     let mount = place.mount();
@@ -59,7 +59,7 @@ fn cargo_builds_on_it() {
     place.umount(mount);
 }
 
-/// This project, from a clone on the mount. What is built there works.
+/// Builds lunfs from a clone on the mount, and runs the result.
 #[test]
 #[ignore = "only with --full"]
 fn cargo_builds_this_project() {

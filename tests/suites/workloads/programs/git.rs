@@ -1,5 +1,4 @@
-//! git: a repository that is made, cloned, packed and checked on the mount, and one that loses its disk in the midst of
-//! commits.
+//! Tests git on the mount: it creates, clones, packs and checks repositories, and the daemon is killed during commits.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -20,7 +19,7 @@ fn run(dir: &Path, args: &[&str]) -> Outcome {
     finish(git(dir, args)).ok()
 }
 
-/// Asserts that the repository is whole, and its files are those of the commit that is checked out.
+/// Asserts that `git fsck` finds no error, and that the work tree matches the current commit.
 #[track_caller]
 fn assert_sound(dir: &Path) {
     let said = run(dir, &["fsck", "--full", "--strict"]);
@@ -31,7 +30,7 @@ fn assert_sound(dir: &Path) {
     assert_eq!(said.stdout, "", "files of {} have changed", dir.display());
 }
 
-/// A tree of `count` files in nested folders, executables and links among them.
+/// Creates `count` files in nested directories, and symlinks to some of them.
 fn make_files(dir: &Path, count: u64) {
     for number in 0..count {
         let folder = dir.join(format!("{:x}/{:x}", mix(number) % 16, mix(number) / 16 % 8));
@@ -44,7 +43,7 @@ fn make_files(dir: &Path, count: u64) {
     }
 }
 
-/// Some hundred files; with `--full` those of Debian's package linux-source.
+/// Creates several hundred files; with `--full`, those of Debian's package linux-source.
 fn make_tree(dir: &Path) {
     std::fs::create_dir(dir).unwrap();
     if !need::full() {
@@ -67,12 +66,12 @@ fn git_finds_its_repositories_whole() {
     let [origin, linked, copied, last] = ["origin", "linked", "copied", "last"].map(|name| place.path(name));
     make_tree(&origin);
     run(&origin, &["init", "-q", "-b", "main"]);
-    // Who receives a push would begin to collect garbage in the background, and refuse it to the next one.
+    // After a push, git would collect garbage in the background, and the explicit `git gc` would then be refused.
     run(&origin, &["config", "receive.autogc", "false"]);
-    // With Debian's archive comes a list of files that git is to ignore: all of them.
+    // Debian's archive has an ignore list that covers all files.
     run(&origin, &["add", "-A", "-f"]);
     run(&origin, &["commit", "-q", "-m", "all of it"]);
-    // By hard links, and by the protocol.
+    // One clone uses hard links, and the other git's protocol.
     run(place.dir(), &["clone", "-q", "origin", "linked"]);
     run(place.dir(), &["clone", "-q", "--no-local", "origin", "copied"]);
     run(&copied, &["checkout", "-q", "-b", "other"]);
@@ -101,7 +100,7 @@ fn git_finds_its_repositories_whole() {
     place.umount(mount);
 }
 
-/// A line for each commit that git has made, for ever.
+/// Commits in an endless loop, and prints the number of each commit.
 const COMMITS: &str = r#"cd "$1"; shift
 for ((number = $1 + 1; ; number++)); do
   echo "$number" > number; echo "$number" >> "log$((number % 20))"
@@ -110,8 +109,8 @@ for ((number = $1 + 1; ; number++)); do
   echo "$number"
 done"#;
 
-/// With all that git can sync, the repository is whole after each kill of the daemon. Which commit is the last is git's
-/// business: it does not sync the folder of a reference, so the last ones may be missing, but nothing in between.
+/// With `core.fsync=all`, the repository is consistent after each kill of the daemon. git does not sync the directory
+/// of a reference, so the last commits may be missing, but none in between.
 #[test]
 fn git_survives_the_death_of_its_daemon() {
     let _watchdog = Watchdog::minutes("git_survives_the_death_of_its_daemon", need::amount(15, 60));
@@ -123,11 +122,11 @@ fn git_survives_the_death_of_its_daemon() {
     let mut mount = place.mount();
     let dir = place.path("repository");
     run(place.dir(), &["init", "-q", "-b", "main", "repository"]);
-    // What git does in the background after a commit would keep the mount busy.
+    // git's background maintenance after a commit would keep the mount busy.
     for setting in [["core.fsync", "all"], ["core.fsyncMethod", "fsync"], ["maintenance.auto", "false"]] {
         run(&dir, &["config", setting[0], setting[1]]);
     }
-    // Something durable to begin with.
+    // Start from a durable commit.
     run(&dir, &["commit", "-q", "--allow-empty", "-m", "1"]);
     place.umount(mount);
     mount = place.mount();
@@ -153,7 +152,7 @@ fn git_survives_the_death_of_its_daemon() {
         last = found[0];
         assert!(last <= acknowledged + 1, "commit {last} is there, and {acknowledged} were made");
         assert!(found.iter().copied().eq((1..=last).rev()), "these commits are there: {found:?}");
-        // What a killed git leaves is taken away by hand, as its message says.
+        // Remove the lock files of the killed git, as its error message tells a user to do.
         bash("find \"$1/.git\" -name '*.lock' -delete", [&dir]).ok();
         run(&dir, &["reset", "-q", "--hard"]);
         run(&dir, &["clean", "-q", "-f", "-d"]);

@@ -1,4 +1,4 @@
-//! fsx and fio: random reads and writes that check themselves, buffered, mapped, direct, and asynchronous.
+//! Runs fsx and fio: self-checking random reads and writes that are buffered, mapped, direct and asynchronous.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,7 +13,7 @@ use lunfs_tests::watchdog::{Watchdog, step};
 
 use super::place::Place;
 
-/// What fsx does how often, without mappings and with them.
+/// The weights of fsx's operations, without mappings and with them.
 const BUFFERED: &str = "flen = 1048576\nopsize.min = 1\nopsize.max = 65536\n[weights]\nclose_open = 0.2\ninvalidate = 0\nmapread = 0\n\
     mapwrite = 0\nread = 10\nwrite = 10\ntruncate = 4\nfsync = 0.3\nfdatasync = 0.3\nposix_fallocate = 1\npunch_hole = 2\n\
     sendfile = 1\nposix_fadvise = 1\ncopy_file_range = 2\n";
@@ -57,7 +57,7 @@ fn fsx_reads_what_it_wrote_in_single_node_mode() {
     fsx(Mode::Single, MAPPED, need::amount(1, 20));
 }
 
-/// Runs fio; what it wrote before when it only reads and compares (`--verify_only`) is given by the seed.
+/// Runs fio with a fixed seed, from which a later run with `--verify_only` derives the expected data.
 fn fio(dir: &Path, engine: &str, more: &[&str]) -> Outcome {
     let (directory, engine) = (format!("--directory={}", dir.display()), format!("--ioengine={engine}"));
     let size = need::amounts("--size=4m", "--size=16m", "--size=512m");
@@ -68,7 +68,8 @@ fn fio(dir: &Path, engine: &str, more: &[&str]) -> Outcome {
     run("fio", args.chain(more.iter().copied()))
 }
 
-/// Writes, reads all of it back; reads it back once more after a remount; and is not content with a wrong byte.
+/// Has fio write and verify its files, and verify them again after a remount. Then checks that fio detects a wrong
+/// byte.
 fn fio_here_and_after_a_remount(place: &Place, engine: &str, more: &[&str]) {
     let _step = step(&format!("fio with {engine} {more:?}"));
     let mount = place.mount();

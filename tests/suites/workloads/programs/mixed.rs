@@ -1,5 +1,5 @@
-//! Eight programs that go about their business side by side for a long time, each checking what it reads; the daemon's memory
-//! stays within its limit and does not grow.
+//! Runs eight programs concurrently for a long time, each checking the data that it reads. The daemon's memory stays
+//! within its limit and does not grow.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,7 @@ use lunfs_tests::watchdog::{Watchdog, step};
 use super::place::Place;
 use super::process::Process;
 
-/// What each does, again and again, in a folder of its own, on the files of `$2` where it needs some.
+/// The name and the script of each program. It repeats the script in its own directory; `$2` is a tree of input files.
 const PROGRAMS: [(&str, &str); 8] = [
     (
         "tar",
@@ -67,12 +67,12 @@ base.execute("VACUUM")' $RANDOM"#,
 ];
 
 const FSX: &str = "flen = 1048576\nopsize.min = 1\nopsize.max = 65536\n";
-/// What `cache=` allows.
+/// The value of `cache=`.
 const CACHE_BYTES: u64 = 64 << 20;
-/// The rest: program, threads, buffers of requests, and what fragmentation costs.
+/// The allowance for all other memory: code, threads, request buffers and fragmentation.
 const REST_BYTES: u64 = 192 << 20;
 
-/// A line for each time that the work is done.
+/// Starts a program that repeats `work`, and prints a line after each round.
 fn start(place: &Place, name: &str, work: &str, files: &Path, config: &Path) -> Process {
     let dir = place.path(name);
     std::fs::create_dir(&dir).unwrap();
@@ -108,12 +108,12 @@ fn eight_programs_side_by_side() {
         PROGRAMS.iter().map(|(name, work)| (*name, start(&place, name, work, &files, &config))).collect();
     let (started, work) = (Instant::now(), Duration::from_secs(need::amount(0, 3600)));
     let mut samples = Vec::new();
-    // At least so often, and in the long run for an hour.
+    // The minimum number of rounds. With `--full` the test also runs for at least an hour.
     let mut rounds = need::amount(1_u32, 10);
     while rounds > 0 || started.elapsed() < work {
         let targets: Vec<_> = programs.iter().map(|(_, program)| program.lines() + 1).collect();
         for ((name, program), target) in programs.iter_mut().zip(targets) {
-            // Nobody is stuck: each has done its work once more, or has ended with an error.
+            // No program is stuck: each completes another round, or exits and fails the test.
             let _step = step(&format!("{name} works"));
             program.wait_for_lines(target);
         }

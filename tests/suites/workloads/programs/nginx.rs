@@ -1,4 +1,4 @@
-//! nginx serves a tree while it changes: each answer is one version of a file, whole.
+//! Has nginx serve a tree while it changes. Each response is one complete version of a file.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -24,12 +24,12 @@ use super::process::Process;
 
 const FILES: u64 = 40;
 
-/// How long a version of a file is.
+/// The length of a version of a file, in bytes.
 fn len(version: u64) -> u64 {
     mix(version) % 300_000
 }
 
-/// What a server on a socket answers: the status line, and the body.
+/// Sends a GET request to the server at `socket`, and returns the status line and the body.
 fn get(socket: &Path, path: &str) -> std::io::Result<(String, Vec<u8>)> {
     let mut stream = UnixStream::connect(socket)?;
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n")?;
@@ -45,7 +45,7 @@ fn get(socket: &Path, path: &str) -> std::io::Result<(String, Vec<u8>)> {
     Ok((head.lines().next().unwrap_or_default().to_owned(), body))
 }
 
-/// The version is the file's first eight bytes; the rest follows from it.
+/// Replaces a file atomically. Its first eight bytes are the version, from which the rest is derived.
 fn write_version(dir: &Path, file: u64, version: u64) {
     let temporary = dir.join(format!(".new{file}"));
     write_data(&temporary, version, len(version), 65536).unwrap();
@@ -55,7 +55,7 @@ fn write_version(dir: &Path, file: u64, version: u64) {
     std::fs::rename(&temporary, dir.join(format!("file{file}"))).unwrap();
 }
 
-/// The version of a body, which is all of it.
+/// Asserts that `body` is one complete version, and returns its number.
 #[track_caller]
 fn version_of(body: &[u8]) -> u64 {
     let (head, rest) = body.split_at(8);
@@ -101,7 +101,7 @@ fn nginx_serves_whole_files_while_they_change() {
     let seed = seed();
     println!("repeat with LUNFS_SEED={seed}");
     let (done, answers) = (AtomicBool::new(false), AtomicU64::new(0));
-    // The youngest version that has surely been there: no later answer may be older.
+    // The newest version of each file whose rename has completed. No later response may be older.
     let newest: Vec<AtomicU64> = (0..FILES).map(|_| AtomicU64::new(1)).collect();
     std::thread::scope(|scope| {
         let readers: Vec<_> = (0..4_u64)

@@ -1,4 +1,4 @@
-//! Where a program works: a volume, and the folder at which it is mounted again and again.
+//! A volume for a test's programs, and the directory on which the test mounts it repeatedly.
 
 use std::path::{Path, PathBuf};
 
@@ -9,13 +9,13 @@ use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::Volume;
 
 pub(crate) struct Place {
-    // Dropped before the folder that holds it.
+    // Dropped before the scratch directory that holds it.
     site: Site,
     pub(crate) scratch: Scratch,
 }
 
 impl Place {
-    /// A new volume for `name`; `programs` are what the test runs.
+    /// Makes a new volume for the test `name`, which needs the tools `programs`.
     #[track_caller]
     pub(crate) fn new(name: &str, size: &str, programs: &[&str]) -> Self {
         Self::in_mode(Mode::usual(), name, size, programs)
@@ -33,7 +33,7 @@ impl Place {
         Self { site: Site::new(mode, &volume, &scratch), scratch }
     }
 
-    /// Mounts it, after a kill as well.
+    /// Mounts the volume, also after a kill.
     #[track_caller]
     pub(crate) fn mount(&self) -> Mount {
         self.mount_with("")
@@ -45,18 +45,18 @@ impl Place {
         self.site.mount_with(options)
     }
 
-    /// Unmounts, and asks the referee.
+    /// Unmounts, and checks the volume with `fsck.gfs2`.
     #[track_caller]
     pub(crate) fn umount(&self, mount: Mount) {
         self.site.umount(mount);
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub(crate) fn dir(&self) -> &Path {
         self.site.dir()
     }
 
-    /// A path in it.
+    /// A path below the mount point.
     pub(crate) fn path(&self, relative: &str) -> PathBuf {
         self.dir().join(relative)
     }

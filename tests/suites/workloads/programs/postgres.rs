@@ -1,4 +1,4 @@
-//! PostgreSQL: a bank of pgbench that loses its disk in the midst of transactions, and recovers each time.
+//! Runs pgbench on PostgreSQL while the daemon is killed or restarted. The database keeps every acknowledged commit.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,7 +17,7 @@ use super::place::Place;
 use super::process::Process;
 
 const CLIENTS: usize = 4;
-/// The transaction of pgbench, and a line of one's own for each that is committed.
+/// The transaction of pgbench, which in addition inserts a row that records the commit.
 const TRANSACTION: &str = "\
 \\set account random(1, 100000 * :scale)
 \\set teller random(1, 10 * :scale)
@@ -31,7 +31,7 @@ INSERT INTO done (client) VALUES (:client_id);
 COMMIT;
 ";
 
-/// A cluster in the folder `data`, reached over a socket in `run`, by the user `postgres` that the package makes.
+/// A database cluster in `data`, with its socket in `run`. It runs as the user `postgres` of Debian's package.
 struct Server {
     programs: PathBuf,
     data: PathBuf,
@@ -51,7 +51,7 @@ impl Server {
         finish(self.command(program, args)).ok()
     }
 
-    /// One value.
+    /// Runs a query that returns one value.
     #[track_caller]
     fn ask(&self, question: &str) -> String {
         self.run("psql", &["-XAtq", "-d", "postgres", "-c", question]).stdout.trim().to_owned()
@@ -61,7 +61,7 @@ impl Server {
         self.data.to_str().unwrap()
     }
 
-    /// Starts it, and waits until recovery is over.
+    /// Starts the server, and waits until its recovery has ended.
     #[track_caller]
     fn start(&self) -> Process {
         let mut server = Process::start(self.command("postgres", &["-D", self.data()]));
@@ -71,7 +71,7 @@ impl Server {
         server
     }
 
-    /// SIGKILL to all of its processes; they have lost their disk.
+    /// Sends SIGKILL to all processes of a server that has lost its filesystem.
     fn kill(server: Process) {
         let children = children_of(server.pid());
         server.kill();
@@ -92,7 +92,7 @@ fn children_of(parent: u32) -> Vec<u32> {
     all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_child).collect()
 }
 
-/// Where Debian puts the programs of the newest version.
+/// The directory in which Debian installs the programs of the newest version.
 fn programs() -> PathBuf {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let newest = versions.map(|entry| entry.path().join("bin")).filter(|bin| bin.join("initdb").is_file()).max();
@@ -147,10 +147,10 @@ fn postgresql_keeps_every_commit() {
             server.ask("SELECT count(*) FROM done").parse::<u64>().unwrap() >= target
         });
         mount.kill();
-        // It loses its connections, writes its log and ends.
+        // pgbench loses its connections, writes its log and exits.
         bench.wait();
         Server::kill(running);
-        // "client transaction microseconds script epoch microseconds" for each that has been acknowledged.
+        // The log has a line "client transaction microseconds script epoch microseconds" for each acknowledged commit.
         for entry in std::fs::read_dir(&server.run).unwrap().flatten() {
             if entry.file_name().to_str().unwrap().starts_with(&format!("round{round}.")) {
                 for line in std::fs::read_to_string(entry.path()).unwrap().lines() {

@@ -1,4 +1,4 @@
-//! A program that runs beside the test, tells what it has done line by line, and may be killed.
+//! A program that runs beside the test, reports its progress line by line, and may be killed.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use lunfs_tests::command::{Reader, reader, tail, until};
 use lunfs_tests::mount::process_state;
 use lunfs_tests::scratch::{Guard, Leftover};
 
-/// Longest time until a program has done what is waited for; a hang, not slowness, is what it ends.
+/// The timeout of each wait. It is long, so that it catches only a hang and not a slow machine.
 const LIMIT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Process {
@@ -31,17 +31,17 @@ impl Process {
         Self { child, said, complained, _guard: guard }
     }
 
-    /// How many whole lines it has said.
+    /// The number of complete lines that the program has printed.
     pub(crate) fn lines(&self) -> usize {
         lines(&self.said)
     }
 
-    /// Its number.
+    /// The process ID.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until it has said `count` lines; panics if it ends before.
+    /// Waits until the program has printed `count` lines. Panics if it exits first.
     #[track_caller]
     pub(crate) fn wait_for_lines(&mut self, count: usize) {
         let Self { child, said, complained, .. } = self;
@@ -54,14 +54,14 @@ impl Process {
         wait_until(&mut self.child, &self.complained, what, condition);
     }
 
-    /// SIGKILL, and all the lines that it said before.
+    /// Sends SIGKILL, and returns the program's output.
     #[track_caller]
     pub(crate) fn kill(mut self) -> String {
         let _ = self.child.kill();
         self.wait_for_end()
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the program exits, and returns its output.
     #[track_caller]
     pub(crate) fn wait(mut self) -> String {
         self.wait_for_end()
@@ -69,7 +69,7 @@ impl Process {
 
     #[track_caller]
     fn wait_for_end(&mut self) -> String {
-        // Nobody who waits in the kernel for a file may outlive SIGKILL, or the death of the daemon.
+        // A process that is blocked on the filesystem must not outlive SIGKILL, or the death of the daemon.
         let pid = self.child.id();
         until("the program has ended", LIMIT, || matches!(process_state(pid), None | Some('Z')));
         self.child.wait().unwrap();
@@ -85,7 +85,7 @@ fn lines(said: &Reader) -> usize {
 #[track_caller]
 fn wait_until(child: &mut Child, complained: &Reader, what: &str, condition: impl Fn() -> bool) {
     until(what, LIMIT, || {
-        // Asked first: what it said before its end counts.
+        // Check for the exit first, so that output from just before the exit still counts.
         let ended = child.try_wait().unwrap();
         let holds = condition();
         if let (Some(status), false) = (ended, holds) {

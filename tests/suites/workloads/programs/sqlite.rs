@@ -1,4 +1,4 @@
-//! SQLite, in all its journal modes: a commit that was acknowledged survives the kill of the program and of the daemon.
+//! Tests SQLite in all its journal modes: an acknowledged commit survives a kill of the program and of the daemon.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,15 +15,15 @@ use super::process::Process;
 const SCRIPT: &str = include_str!("sqlite.py");
 const WRITERS: usize = 2;
 
-/// How a transaction becomes valid, and the weakest setting with which a commit is durable when it returns. With
-/// `delete` that is EXTRA: with FULL nobody syncs the folder after the journal is gone, so a crash may bring it back.
+/// Each journal mode, with the weakest `synchronous` setting under which a commit is durable when it returns. For
+/// `delete` that is EXTRA: FULL does not sync the directory after unlinking the journal, so a crash may bring it back.
 const MODES: [(&str, &str); 4] = [("wal", "FULL"), ("truncate", "FULL"), ("persist", "FULL"), ("delete", "EXTRA")];
 
 struct Database<'a> {
     path: &'a Path,
     mode: &'static str,
     synchronous: &'static str,
-    /// For each writer, the last commit that is known to be there.
+    /// For each writer, the last commit that is known to be durable.
     known: [usize; WRITERS],
 }
 
@@ -43,16 +43,16 @@ impl Database<'_> {
         (0..WRITERS).map(|writer| Process::start(self.command("write", &[&writer.to_string()]))).collect()
     }
 
-    /// Takes the lines of a dead writer as promises.
+    /// Records the last commit that a dead writer has printed as acknowledged.
     fn promised(&mut self, writer: usize, lines: &str) {
-        // A last line without its end was not read by anybody.
+        // An incomplete last line does not count as an acknowledgement.
         let mut whole = lines.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         if let Some(last) = whole.next_back() {
             self.known[writer] = last.trim().parse().unwrap();
         }
     }
 
-    /// Asserts that the database is sound and has what was promised, and no more than one commit nobody heard of.
+    /// Asserts that the database is consistent, and has each writer's acknowledged commits and at most one more.
     #[track_caller]
     fn check(&mut self) {
         let found = self.run("check");
@@ -93,7 +93,7 @@ fn sqlite_keeps_every_commit() {
     for round in 0..rounds {
         for database in &mut databases {
             let _step = step(&format!("{} in round {round} of seed {seed}", database.mode));
-            // One of the two programs; the other goes on.
+            // Kill one of the two writers; the other continues.
             let mut writers = database.writers();
             for writer in &mut writers {
                 writer.wait_for_lines(1 + rng.below(40) as usize);
@@ -106,7 +106,7 @@ fn sqlite_keeps_every_commit() {
             database.promised(1, &lines);
             database.check();
 
-            // The daemon, under both of them.
+            // Kill the daemon while both writers run.
             let mut writers = database.writers();
             for writer in &mut writers {
                 writer.wait_for_lines(1 + rng.below(40) as usize);

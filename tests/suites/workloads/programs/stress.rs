@@ -1,4 +1,4 @@
-//! stress-ng: its stressors of filesystems, each on lunfs and on ext4. What ext4 does, lunfs does.
+//! Runs the filesystem stressors of stress-ng. Each one that passes on ext4 must pass on lunfs.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -9,20 +9,20 @@ use lunfs_tests::watchdog::{Watchdog, step};
 
 use super::place::Place;
 
-/// Not about the filesystem below the folder that they are given.
+/// Stressors that do not exercise the filesystem of their directory.
 const ELSEWHERE: [&str; 5] = ["bind-mount", "binderfs", "eventfd", "procfs", "dup"];
 
-/// What [`stress`] answers for a stressor that has not run.
+/// The status that [`stress`] returns for a stressor that has not run.
 const SKIPPED: i32 = -1;
 
-/// Two processes for some seconds.
+/// Runs `stressor` with two processes for five seconds.
 #[track_caller]
 fn stress(stressor: &str, dir: &Path) -> Outcome {
     let _step = step(&format!("{stressor} on {}", dir.display()));
     let workers = format!("--{stressor}");
     let args = [workers.as_str(), "2", "--timeout", "5", "--verify", "--oomable", "--temp-path"].map(OsStr::new);
     let mut said = run("stress-ng", args.into_iter().chain([dir.as_os_str()]));
-    // It ends with 0 where it has found that it cannot run.
+    // stress-ng also exits with 0 when it skips a stressor.
     if said.status == 0 && said.text().contains("skipping stress test") {
         said.status = SKIPPED;
     }
