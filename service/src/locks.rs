@@ -109,7 +109,11 @@ impl Locks {
                 let Some(request) = table.requests.get(lock) else { return false };
                 if let Some(responder) = request.responder.clone() {
                     drop(table);
-                    self.manager.submit(Input::Show { asker: *requester, glimpse: *glimpse, value: responder(*requester) });
+                    self.manager.submit(Input::Show {
+                        asker: *requester,
+                        glimpse: *glimpse,
+                        value: responder(*requester),
+                    });
                     return true;
                 }
                 match request.beacon {

@@ -1,7 +1,6 @@
 //! Tests fallocate: allocating, zeroing and punching ranges. It compares the content with a model in all block sizes,
 //! on a disk full of stale data, and checks which calls fail.
 
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

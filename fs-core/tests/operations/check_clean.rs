@@ -1,7 +1,6 @@
 //! Tests that the checker accepts consistent volumes: new ones of all shapes, and those that the Linux kernel wrote,
 //! some of them after a journal replay.
 
-
 use std::process::Command;
 use std::sync::Arc;
 

@@ -1,6 +1,5 @@
 //! Tests copy_file_range: content against a model, holes, errors, and the bound on the duration of one call.
 
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,7 +1,6 @@
 //! Tests volumes with one deliberate corruption at a known address: the error names the violated rule, and no operation
 //! hangs. Also tests withdrawal after internal failures, and the log headers and marker that a mount leaves.
 
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};

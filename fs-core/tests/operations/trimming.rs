@@ -1,7 +1,6 @@
 //! Tests FITRIM and `-o discard`: no block in use is discarded, a trimmed resource group is not trimmed again, and
 //! writers still find the free space.
 
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
