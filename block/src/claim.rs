@@ -20,12 +20,12 @@ use std::time::Duration;
 use rustix::fs::{FileType, FlockOperation, OFlags};
 use rustix::io::Errno;
 
-use crate::ofd::{Lock, Range, try_lock};
+use crate::ofd::{LockType, Range, try_lock};
 
 /// How often a shared claim checks whether a device is free of other kinds of users, and the pause between checks. Two
 /// claims that check at the same moment see each other as such a user, so one check is not enough.
-const LOOKS: u32 = 20;
-const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
+const CHECKS_MAX: u32 = 20;
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// How often a claim without `O_EXCL` tries to acquire it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often [`await_successor`] probes the device at most, and how many probes in a row must find it busy. The
@@ -72,7 +72,7 @@ pub enum ClaimError {
 #[derive(Debug)]
 pub struct Claim {
     /// Declared first: it uses `fd`, and must stop before that is closed.
-    standby: Option<Standby>,
+    opener: Option<ExclusiveOpener>,
     /// Carries the OFD lock that other lunfs processes respect.
     fd: OwnedFd,
     /// The backing file, if the disk is a loop device.
@@ -129,23 +129,23 @@ impl Claim {
     fn locked(path: &Path, sharing: Sharing) -> Result<Self, ClaimError> {
         let failed = |source| claim_failed(path, source);
         let (write, kind) = match sharing {
-            Sharing::Exclusive => (true, Lock::Exclusive),
-            Sharing::Shared => (false, Lock::Shared),
+            Sharing::Exclusive => (true, LockType::Exclusive),
+            Sharing::Shared => (false, LockType::Shared),
         };
         let fd = open(path, write, false).map_err(failed)?;
         try_lock(&fd, kind, Range::WHOLE).map_err(failed)?;
         let backing = match Backing::of(fd.as_fd()) {
             // The backing file may have been renamed, or be unreachable for this process. It is then not locked.
-            Some(below) => match open(&below.path, write, false) {
+            Some(backing_file) => match open(&backing_file.path, write, false) {
                 Ok(file) => {
-                    try_lock(&file, kind, below.range).map_err(failed)?;
+                    try_lock(&file, kind, backing_file.range).map_err(failed)?;
                     Some(file)
                 }
                 Err(_) => None,
             },
             None => None,
         };
-        Ok(Self { standby: None, fd, _backing: backing, exclusive: Arc::default(), path: path.to_owned() })
+        Ok(Self { opener: None, fd, _backing: backing, exclusive: Arc::default(), path: path.to_owned() })
     }
 
     /// Makes the kernel refuse mounts and other exclusive users of a device, until this claim is dropped or
@@ -155,7 +155,7 @@ impl Claim {
     /// `InUse`, `Io`.
     pub fn exclude_others(&mut self) -> Result<(), ClaimError> {
         let failed = |source| claim_failed(&self.path, source);
-        self.standby = None;
+        self.opener = None;
         if !self.excludes_others() && is_device(&self.path).map_err(failed)? {
             self.exclusive = Arc::new(open(&self.path, true, true).map_err(failed)?.into());
         }
@@ -167,9 +167,9 @@ impl Claim {
     pub fn keep_exclusive(&mut self) {
         let is_device = rustix::fs::fstat(&self.fd)
             .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::BlockDevice);
-        if is_device && self.standby.is_none() && !self.excludes_others() {
-            let started = Standby::start(self.fd.as_fd(), Arc::clone(&self.exclusive));
-            self.standby = started.inspect_err(|error| {
+        if is_device && self.opener.is_none() && !self.excludes_others() {
+            let started = ExclusiveOpener::start(self.fd.as_fd(), Arc::clone(&self.exclusive));
+            self.opener = started.inspect_err(|error| {
                 tracing::warn!(device = %self.path.display(), %error, "cannot start a thread; other programs may not see that the device is in use");
             }).ok();
         }
@@ -178,7 +178,7 @@ impl Claim {
     /// Releases `O_EXCL`, so that the kernel can take the device for the caller's mount. Other lunfs processes stay
     /// locked out.
     pub fn lend(&mut self) {
-        self.standby = None;
+        self.opener = None;
         self.exclusive = Arc::default();
     }
 
@@ -191,11 +191,11 @@ impl Claim {
         let lock_or_pause = |_| {
             let is_locked = lock();
             if !is_locked {
-                std::thread::sleep(BETWEEN_LOOKS);
+                std::thread::sleep(CHECK_INTERVAL);
             }
             is_locked
         };
-        if !self.excludes_others() || !(0..LOOKS).any(lock_or_pause) {
+        if !self.excludes_others() || !(0..CHECKS_MAX).any(lock_or_pause) {
             return None;
         }
         self.lend();
@@ -213,12 +213,12 @@ impl Claim {
 
 /// A thread that opens a device with `O_EXCL` once that is possible. The kernel has no notification for it.
 #[derive(Debug)]
-struct Standby {
+struct ExclusiveOpener {
     stop: mpsc::Sender<()>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Standby {
+impl ExclusiveOpener {
     fn start(device: BorrowedFd<'_>, exclusive: Arc<OnceLock<OwnedFd>>) -> io::Result<Self> {
         // The device's path may refer to another disk later.
         let path = PathBuf::from(format!("/proc/self/fd/{}", device.as_raw_fd()));
@@ -238,7 +238,7 @@ impl Standby {
     }
 }
 
-impl Drop for Standby {
+impl Drop for ExclusiveOpener {
     fn drop(&mut self) {
         self.stop.send(()).ok();
         if let Some(thread) = self.thread.take() {
@@ -287,7 +287,7 @@ fn open(path: &Path, write: bool, exclusive: bool) -> io::Result<OwnedFd> {
 
 /// Opens a device with `O_EXCL`. Returns `None` if it is busy and has a shared claim, which then accounts for the holder.
 fn open_unless_shared(path: &Path) -> io::Result<Option<OwnedFd>> {
-    for _ in 1..LOOKS {
+    for _ in 1..CHECKS_MAX {
         match open(path, false, true) {
             Err(error) if error.raw_os_error() == Some(Errno::BUSY.raw_os_error()) => {}
             opened => return opened.map(Some),
@@ -295,7 +295,7 @@ fn open_unless_shared(path: &Path) -> io::Result<Option<OwnedFd>> {
         if has_shared_claim(path) {
             return Ok(None);
         }
-        std::thread::sleep(BETWEEN_LOOKS);
+        std::thread::sleep(CHECK_INTERVAL);
     }
     open(path, false, true).map(Some)
 }
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loop_device_and_its_partitions_show_parts_of_a_file() {
+    fn loop_device_and_partition_map_to_ranges_of_the_backing_file() {
         let sysfs = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
             let path = sysfs.path().join(name);
@@ -373,13 +373,13 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_file_that_do_not_overlap_do_not_disturb_each_other() {
+    fn disjoint_ranges_of_a_file_do_not_conflict() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image");
         std::fs::write(&path, "x").unwrap();
         let locked = |start, len| {
             let fd = open(&path, true, false).unwrap();
-            try_lock(&fd, Lock::Exclusive, Range { start, len }).map(|()| fd)
+            try_lock(&fd, LockType::Exclusive, Range { start, len }).map(|()| fd)
         };
         let first = locked(0, 100).unwrap();
         let _second = locked(100, 100).unwrap();

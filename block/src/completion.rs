@@ -18,8 +18,8 @@ thread_local! {
 /// Returns `argument` if the thread is doing anything else, or has deferred work already.
 pub fn defer<T: 'static>(argument: T, work: fn(T)) -> Result<(), T> {
     DEFERRED.with_borrow_mut(|deferred| match deferred {
-        Some(place @ None) => {
-            *place = Some(Box::new(move || work(argument)));
+        Some(slot @ None) => {
+            *slot = Some(Box::new(move || work(argument)));
             Ok(())
         }
         _ => Err(argument),
@@ -27,7 +27,7 @@ pub fn defer<T: 'static>(argument: T, work: fn(T)) -> Result<(), T> {
 }
 
 /// Calls `wake`, and then the work that it has deferred.
-pub(crate) fn announce(wake: impl FnOnce()) {
+pub(crate) fn notify(wake: impl FnOnce()) {
     DEFERRED.set(Some(None));
     wake();
     if let Some(work) = DEFERRED.take().flatten() {
@@ -46,7 +46,7 @@ mod tests {
         let (sender, events) = mpsc::channel();
         let work: fn(Sender<bool>) = |sender| sender.send(defer((), drop).is_ok()).unwrap();
         assert!(defer(sender.clone(), work).is_err());
-        announce(|| {
+        notify(|| {
             assert!(defer(sender.clone(), work).is_ok() && defer(sender.clone(), work).is_err());
             assert!(events.try_recv().is_err());
         });

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::sync::Arc;
 
-use crate::memory::{self, Memory};
+use crate::memory::{self, BufferMemory};
 
 /// Alignment of every buffer, in bytes: enough for O_DIRECT on all sector sizes in use.
 pub const BUFFER_ALIGN_BYTES: usize = memory::ALIGN_BYTES;
@@ -21,7 +21,7 @@ pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, DeviceError>> +
 /// A request owns its buffer until it is complete, so a cancelled caller cannot free memory that the kernel still
 /// writes to. Clones share the memory until one of them is changed.
 #[derive(Debug, Clone)]
-pub struct IoBuf(Arc<Memory>);
+pub struct IoBuf(Arc<BufferMemory>);
 
 impl IoBuf {
     /// A buffer of `len_bytes` zeroes.
@@ -34,7 +34,7 @@ impl IoBuf {
     /// A buffer of `len_bytes` for [`BlockDevice::read`]. Until then it may contain the data of an earlier buffer.
     #[doc(hidden)]
     pub fn for_read(len_bytes: usize) -> Self {
-        let mut memory = Memory::reuse(len_bytes);
+        let mut memory = BufferMemory::reuse(len_bytes);
         memory.resize(len_bytes);
         Self(Arc::new(memory))
     }
@@ -48,7 +48,7 @@ impl IoBuf {
 
     /// An empty buffer with a capacity of `len_bytes`.
     pub fn with_capacity(len_bytes: usize) -> Self {
-        let mut memory = Memory::reuse(len_bytes);
+        let mut memory = BufferMemory::reuse(len_bytes);
         memory.0.clear();
         Self(Arc::new(memory))
     }
@@ -306,12 +306,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_disk_is_told_from_a_broken_one() {
-        let said = |number| {
+    fn reservation_conflict_has_its_own_message() {
+        let message = |number| {
             let source = std::io::Error::from_raw_os_error(number);
             DeviceError::Io { operation: Operation::Write, offset_bytes: 0, len_bytes: 512, source }.to_string()
         };
-        assert_eq!(said(5), "write of 512 bytes at byte 0 failed");
-        assert!(said(52).contains("the disk is reserved"));
+        assert_eq!(message(5), "write of 512 bytes at byte 0 failed");
+        assert!(message(52).contains("the disk is reserved"));
     }
 }

@@ -7,9 +7,12 @@ use parking_lot::Mutex;
 
 use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 
+#[doc(hidden)]
+pub use crate::compat::faulty::*;
+
 /// An error to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fault {
+pub struct InjectedFault {
     /// The kind of request that fails.
     pub operation: Operation,
     /// How many requests of this kind still succeed, counted from when the fault is set.
@@ -40,7 +43,7 @@ pub struct Count {
 
 /// Requests by kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Counts {
+pub struct DeviceRequestCounts {
     /// Reads.
     pub reads: Count,
     /// Writes, durable ones included.
@@ -53,7 +56,7 @@ pub struct Counts {
     pub discards: Count,
 }
 
-impl Counts {
+impl DeviceRequestCounts {
     /// The count of one kind.
     pub fn of(&self, operation: Operation) -> Count {
         match operation {
@@ -79,35 +82,35 @@ impl Counts {
 /// A request that fails does not reach the wrapped device.
 #[derive(Clone)]
 pub struct FaultyDevice {
-    below: Arc<dyn BlockDevice>,
+    inner: Arc<dyn BlockDevice>,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    faults: Vec<Fault>,
-    counts: Counts,
+    faults: Vec<InjectedFault>,
+    counts: DeviceRequestCounts,
 }
 
 impl FaultyDevice {
     /// A device that behaves like `inner` until a fault is set.
-    pub fn new(below: Arc<dyn BlockDevice>) -> Self {
-        Self { below, state: Arc::default() }
+    pub fn new(inner: Arc<dyn BlockDevice>) -> Self {
+        Self { inner, state: Arc::default() }
     }
 
     /// Adds a fault to the existing ones.
-    pub fn set(&self, fault: Fault) {
+    pub fn set(&self, fault: InjectedFault) {
         self.state.lock().faults.push(fault);
     }
 
     /// The `n`th request of this kind from now on fails, counted from 0, and no other.
     pub fn fail_nth(&self, operation: Operation, n: u64) {
-        self.set(Fault { operation, after: n, lasts: Lasts::Once });
+        self.set(InjectedFault { operation, after: n, lasts: Lasts::Once });
     }
 
     /// The `n`th request of this kind from now on fails, counted from 0, and all that follow.
     pub fn fail_from(&self, operation: Operation, n: u64) {
-        self.set(Fault { operation, after: n, lasts: Lasts::Forever });
+        self.set(InjectedFault { operation, after: n, lasts: Lasts::Forever });
     }
 
     /// Removes all faults.
@@ -116,13 +119,13 @@ impl FaultyDevice {
     }
 
     /// The request counts.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> DeviceRequestCounts {
         self.state.lock().counts
     }
 
     /// Resets the counts to zero.
     pub fn reset_counts(&self) {
-        self.state.lock().counts = Counts::default();
+        self.state.lock().counts = DeviceRequestCounts::default();
     }
 
     /// Counts a request, and returns an error if a fault applies to it.
@@ -155,13 +158,13 @@ impl FaultyDevice {
 
 impl BlockDevice for FaultyDevice {
     fn geometry(&self) -> Geometry {
-        self.below.geometry()
+        self.inner.geometry()
     }
 
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
             self.admit(Operation::Read, offset_bytes, buf.len() as u64)?;
-            self.below.read(offset_bytes, buf).await
+            self.inner.read(offset_bytes, buf).await
         })
     }
 
@@ -171,21 +174,21 @@ impl BlockDevice for FaultyDevice {
                 self.state.lock().counts.durable_writes += 1;
             }
             self.admit(Operation::Write, offset_bytes, data.len() as u64)?;
-            self.below.write(offset_bytes, data, durability).await
+            self.inner.write(offset_bytes, data, durability).await
         })
     }
 
     fn flush(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
             self.admit(Operation::Flush, 0, 0)?;
-            self.below.flush().await
+            self.inner.flush().await
         })
     }
 
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         Box::pin(async move {
             self.admit(Operation::Discard, offset_bytes, len_bytes)?;
-            self.below.discard(offset_bytes, len_bytes).await
+            self.inner.discard(offset_bytes, len_bytes).await
         })
     }
 }

@@ -10,6 +10,7 @@
 #[doc(hidden)]
 pub mod aio;
 pub mod claim;
+mod compat;
 pub mod completion;
 pub mod device;
 pub mod faulty;

@@ -91,8 +91,8 @@ impl BlockDevice for MemDevice {
             self.geometry.check(Operation::Discard, offset_bytes, len_bytes)?;
             let (first, end) = (offset_bytes.div_ceil(CHUNK_BYTES), (offset_bytes + len_bytes) / CHUNK_BYTES);
             let mut chunks = self.chunks.lock();
-            let gone: Vec<u64> = chunks.range(first..end.max(first)).map(|(index, _)| *index).collect();
-            for index in gone {
+            let discarded: Vec<u64> = chunks.range(first..end.max(first)).map(|(index, _)| *index).collect();
+            for index in discarded {
                 chunks.remove(&index);
             }
             Ok(())

@@ -9,28 +9,28 @@ use parking_lot::Mutex;
 pub(crate) const ALIGN_BYTES: usize = 4096;
 const BUFFER_MAX_BYTES: usize = 2 << 20;
 /// The limit of the free list. A node frees this much at once when it has flushed the device.
-const UNUSED_MAX_BYTES: usize = 16 << 20;
+const FREE_MAX_BYTES: usize = 16 << 20;
 
-type Bytes = AVec<u8, ConstAlign<ALIGN_BYTES>>;
+type AlignedBytes = AVec<u8, ConstAlign<ALIGN_BYTES>>;
 
-static UNUSED: Mutex<Unused> = Mutex::new(Unused { by_capacity: BTreeMap::new(), bytes: 0 });
+static FREE_BUFFERS: Mutex<FreeBuffers> = Mutex::new(FreeBuffers { by_capacity: BTreeMap::new(), bytes: 0 });
 
-struct Unused {
-    by_capacity: BTreeMap<usize, Vec<Bytes>>,
+struct FreeBuffers {
+    by_capacity: BTreeMap<usize, Vec<AlignedBytes>>,
     bytes: usize,
 }
 
-impl Unused {
-    fn take(&mut self, capacity: usize) -> Option<Bytes> {
+impl FreeBuffers {
+    fn take(&mut self, capacity: usize) -> Option<AlignedBytes> {
         let buffer = self.by_capacity.get_mut(&capacity)?.pop()?;
         self.bytes -= capacity;
         Some(buffer)
     }
 
     /// Adds a buffer to the free list. At the limit, buffers of other sizes are freed first.
-    fn put(&mut self, buffer: Bytes) {
+    fn put(&mut self, buffer: AlignedBytes) {
         let capacity = buffer.capacity();
-        while self.bytes + capacity > UNUSED_MAX_BYTES {
+        while self.bytes + capacity > FREE_MAX_BYTES {
             let other = self.by_capacity.iter().find(|(other, all)| **other != capacity && !all.is_empty());
             let Some((&other, _)) = other else { return };
             self.take(other);
@@ -49,13 +49,13 @@ fn size_class(len_bytes: usize) -> Option<usize> {
 
 /// Aligned bytes.
 #[derive(Debug, Clone)]
-pub(crate) struct Memory(pub(crate) Bytes);
+pub(crate) struct BufferMemory(pub(crate) AlignedBytes);
 
-impl Memory {
+impl BufferMemory {
     /// Returns memory with capacity for `len_bytes`. A reused buffer keeps its previous length and content.
     pub(crate) fn reuse(len_bytes: usize) -> Self {
         let class = size_class(len_bytes);
-        let unused = class.and_then(|capacity| UNUSED.lock().take(capacity));
+        let unused = class.and_then(|capacity| FREE_BUFFERS.lock().take(capacity));
         Self(unused.unwrap_or_else(|| AVec::with_capacity(ALIGN_BYTES, class.unwrap_or(len_bytes))))
     }
 
@@ -69,10 +69,10 @@ impl Memory {
     }
 }
 
-impl Drop for Memory {
+impl Drop for BufferMemory {
     fn drop(&mut self) {
         if size_class(self.0.capacity()) == Some(self.0.capacity()) {
-            UNUSED.lock().put(std::mem::replace(&mut self.0, AVec::new(ALIGN_BYTES)));
+            FREE_BUFFERS.lock().put(std::mem::replace(&mut self.0, AVec::new(ALIGN_BYTES)));
         }
     }
 }
@@ -83,22 +83,22 @@ mod tests {
     use crate::device::IoBuf;
 
     #[test]
-    fn a_full_pool_makes_room_for_another_size() {
-        let mut unused = Unused { by_capacity: BTreeMap::new(), bytes: 0 };
+    fn full_free_list_evicts_buffers_of_other_sizes() {
+        let mut unused = FreeBuffers { by_capacity: BTreeMap::new(), bytes: 0 };
         (0..20).for_each(|_| unused.put(AVec::with_capacity(ALIGN_BYTES, 1 << 20)));
-        assert_eq!(unused.bytes, UNUSED_MAX_BYTES);
+        assert_eq!(unused.bytes, FREE_MAX_BYTES);
         unused.put(AVec::with_capacity(ALIGN_BYTES, 4096));
-        assert!(unused.bytes <= UNUSED_MAX_BYTES && unused.take(4096).is_some() && unused.take(4096).is_none());
+        assert!(unused.bytes <= FREE_MAX_BYTES && unused.take(4096).is_some() && unused.take(4096).is_none());
     }
 
     #[test]
     fn reused_memory_does_not_show_in_a_new_buffer() {
-        let soil = || drop(IoBuf::copied_from(&[7; 9000]));
-        soil();
+        let free_dirty_buffer = || drop(IoBuf::copied_from(&[7; 9000]));
+        free_dirty_buffer();
         assert_eq!(*IoBuf::zeroed(8500), [0; 8500]);
-        soil();
+        free_dirty_buffer();
         assert!(IoBuf::with_capacity(9000).is_empty());
-        soil();
+        free_dirty_buffer();
         assert_eq!([8500, 9500].map(|len| IoBuf::for_read(len).len()), [8500, 9500]);
     }
 }

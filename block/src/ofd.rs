@@ -8,6 +8,9 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
+#[doc(hidden)]
+pub use crate::compat::ofd::*;
+
 /// A byte range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
@@ -24,7 +27,7 @@ impl Range {
 
 /// The type of an OFD lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lock {
+pub enum LockType {
     /// A read lock (`F_RDLCK`). The file must be open for reading.
     Shared,
     /// A write lock (`F_WRLCK`). The file must be open for writing.
@@ -35,19 +38,19 @@ pub enum Lock {
 ///
 /// # Errors
 /// `WouldBlock` if another open file description holds a conflicting lock; other errors of fcntl(2).
-pub fn try_lock(file: impl AsFd, lock: Lock, part: Range) -> io::Result<()> {
-    ask(&file, libc::F_OFD_SETLK, lock, part).map(drop)
+pub fn try_lock(file: impl AsFd, lock: LockType, part: Range) -> io::Result<()> {
+    fcntl_lock(&file, libc::F_OFD_SETLK, lock, part).map(drop)
 }
 
 /// Locks a whole file, and blocks until the lock is granted.
 ///
 /// # Errors
 /// Errors of fcntl(2).
-pub fn wait_for(file: impl AsFd, lock: Lock) -> io::Result<()> {
+pub fn wait_for(file: impl AsFd, lock: LockType) -> io::Result<()> {
     loop {
-        match ask(&file, libc::F_OFD_SETLKW, lock, Range::WHOLE) {
+        match fcntl_lock(&file, libc::F_OFD_SETLKW, lock, Range::WHOLE) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            answer => return answer.map(drop),
+            result => return result.map(drop),
         }
     }
 }
@@ -66,14 +69,14 @@ pub fn is_locked(file: impl AsFd) -> io::Result<bool> {
 /// Errors of fcntl(2).
 #[doc(hidden)]
 pub fn is_part_locked(file: impl AsFd, part: Range) -> io::Result<bool> {
-    let found = ask(&file, libc::F_OFD_GETLK, Lock::Shared, part)?;
-    Ok(i32::from(found.l_type) != libc::F_UNLCK)
+    let conflict = fcntl_lock(&file, libc::F_OFD_GETLK, LockType::Shared, part)?;
+    Ok(i32::from(conflict.l_type) != libc::F_UNLCK)
 }
 
-fn ask(file: &impl AsFd, command: libc::c_int, lock: Lock, part: Range) -> io::Result<libc::flock> {
+fn fcntl_lock(file: &impl AsFd, command: libc::c_int, lock: LockType, part: Range) -> io::Result<libc::flock> {
     let kind = match lock {
-        Lock::Shared => libc::F_RDLCK,
-        Lock::Exclusive => libc::F_WRLCK,
+        LockType::Shared => libc::F_RDLCK,
+        LockType::Exclusive => libc::F_WRLCK,
     };
     // SAFETY: all fields are integers, for which zero is valid.
     let mut range: libc::flock = unsafe { std::mem::zeroed() };
@@ -82,8 +85,8 @@ fn ask(file: &impl AsFd, command: libc::c_int, lock: Lock, part: Range) -> io::R
     range.l_start = part.start;
     range.l_len = part.len;
     // SAFETY: the command reads and writes one `flock`, which outlives the call.
-    let answer = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, &raw mut range) };
-    if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(range) }
+    let result = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, &raw mut range) };
+    if result == -1 { Err(io::Error::last_os_error()) } else { Ok(range) }
 }
 
 #[cfg(test)]
@@ -93,20 +96,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_cannot_write_locks_nobody_out_who_reads() {
+    fn read_only_descriptor_cannot_lock_out_readers() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         let owner = File::create(&path).unwrap();
         let (first, second) = (File::open(&path).unwrap(), File::open(&path).unwrap());
         assert!(!is_locked(&first).unwrap());
-        assert!(try_lock(&first, Lock::Exclusive, Range::WHOLE).is_err());
-        try_lock(&owner, Lock::Exclusive, Range::WHOLE).unwrap();
+        assert!(try_lock(&first, LockType::Exclusive, Range::WHOLE).is_err());
+        try_lock(&owner, LockType::Exclusive, Range::WHOLE).unwrap();
         assert!(is_locked(&first).unwrap());
-        let error = try_lock(&first, Lock::Shared, Range::WHOLE).unwrap_err();
+        let error = try_lock(&first, LockType::Shared, Range::WHOLE).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         drop(owner);
-        wait_for(&first, Lock::Shared).unwrap();
-        wait_for(&second, Lock::Shared).unwrap();
+        wait_for(&first, LockType::Shared).unwrap();
+        wait_for(&second, LockType::Shared).unwrap();
         assert!(!is_locked(&second).unwrap());
     }
 }

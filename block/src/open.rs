@@ -167,7 +167,7 @@ impl OpenError {
 /// # Errors
 /// One variant of [`OpenError`] for each reason.
 pub fn open(path: &Path, options: OpenOptions) -> Result<Arc<dyn BlockDevice>, OpenError> {
-    open_through(path, options, FileCache::Bypassed)
+    open_with_cache(path, options, FileCache::Bypassed)
 }
 
 /// As [`open`], but accesses an image file through the page cache. Its filesystem can then allocate space for many
@@ -177,7 +177,7 @@ pub fn open(path: &Path, options: OpenOptions) -> Result<Arc<dyn BlockDevice>, O
 /// # Errors
 /// As [`open`].
 pub fn open_to_fill(path: &Path, options: OpenOptions) -> Result<Arc<dyn BlockDevice>, OpenError> {
-    open_through(path, options, FileCache::Used)
+    open_with_cache(path, options, FileCache::Used)
 }
 
 /// Checks that the name of an image file is not that of a Hyper-V VHD Set.
@@ -203,7 +203,7 @@ enum FileCache {
     Used,
 }
 
-fn open_through(path: &Path, options: OpenOptions, cache: FileCache) -> Result<Arc<dyn BlockDevice>, OpenError> {
+fn open_with_cache(path: &Path, options: OpenOptions, cache: FileCache) -> Result<Arc<dyn BlockDevice>, OpenError> {
     let (fd, medium) = open_medium(path, options.read_only)?;
     match medium {
         Medium::Device => Ok(Arc::new(open_device(path, fd, options)?)),
@@ -273,8 +273,8 @@ fn open_failed(path: &Path, source: io::Error) -> OpenError {
     }
 }
 
-fn io_error(path: &Path, doing: &'static str, source: io::Error) -> OpenError {
-    OpenError::Io { path: path.to_owned(), doing, source }
+fn io_error(path: &Path, step: &'static str, source: io::Error) -> OpenError {
+    OpenError::Io { path: path.to_owned(), doing: step, source }
 }
 
 fn threads_error(path: &Path, source: io::Error) -> OpenError {
@@ -282,7 +282,7 @@ fn threads_error(path: &Path, source: io::Error) -> OpenError {
 }
 
 fn open_device(path: &Path, fd: OwnedFd, options: OpenOptions) -> Result<RawDevice, OpenError> {
-    let failed = |doing| move |errno: Errno| io_error(path, doing, errno.into());
+    let failed = |step| move |errno: Errno| io_error(path, step, errno.into());
     let protected = sys::device_is_read_only(&fd).map_err(failed("querying the read-only flag"))?;
     if protected && !options.read_only {
         return Err(OpenError::ReadOnlyMedium { path: path.to_owned() });
@@ -311,7 +311,7 @@ fn open_file(
     options: OpenOptions,
     cache: FileCache,
 ) -> Result<Arc<dyn BlockDevice>, OpenError> {
-    let failed = |doing| move |errno: Errno| io_error(path, doing, errno.into());
+    let failed = |step| move |errno: Errno| io_error(path, step, errno.into());
     refuse_vhd_set(path)?;
     let size = sys::file_size(&fd).map_err(failed("querying the size"))?;
     let size = whole_sectors(path, size, FILE_SECTOR_BYTES)?;
@@ -322,7 +322,7 @@ fn open_file(
         return Err(OpenError::NotVhdx { path: path.to_owned() });
     }
 
-    let is_cached = cache == FileCache::Used || !go_direct(&fd);
+    let is_cached = cache == FileCache::Used || !try_enable_direct_io(&fd);
     if cache == FileCache::Bypassed && is_cached {
         tracing::info!(path = %path.display(), "the image's filesystem does not support 512-byte direct I/O; using the page cache");
     }
@@ -338,11 +338,11 @@ fn open_file(
     let durable = (is_cached && !options.read_only).then(|| sys::open_again(&fd)).transpose();
     let durable = durable.map_err(failed("reopening"))?;
     let mut file = RawFile::new(fd, Medium::File, geometry);
-    if let Some(direct) = direct.filter(go_direct) {
-        file = file.write_long_through(direct);
+    if let Some(direct) = direct.filter(try_enable_direct_io) {
+        file = file.with_direct_fd(direct);
     }
     if let Some(durable) = durable {
-        file = file.write_durable_through(durable);
+        file = file.with_durable_fd(durable);
     }
     let raw = RawDevice::start(file, options.io_uring).map_err(|source| threads_error(path, source))?;
     if is_vhdx {
@@ -354,7 +354,7 @@ fn open_file(
 
 /// Enables direct I/O if it works for single sectors, and returns whether it does. Images have sectors of 512 bytes
 /// regardless of the underlying disk, so that they are portable between hosts.
-fn go_direct(fd: &OwnedFd) -> bool {
+fn try_enable_direct_io(fd: &OwnedFd) -> bool {
     match sys::direct_io(fd) {
         DirectIo::None => return false,
         DirectIo::AlignedTo(bytes) if bytes > FILE_SECTOR_BYTES => return false,

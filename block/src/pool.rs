@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::completion;
 
-type Job = Box<dyn FnOnce() + Send>;
+type BlockingJob = Box<dyn FnOnce() + Send>;
 
 thread_local! {
     /// The address of the pool whose queue this thread is about to check, because its job is done; otherwise 0. A job
@@ -25,7 +25,7 @@ thread_local! {
 }
 
 /// A bounded set of threads with one queue.
-pub(crate) struct Pool {
+pub(crate) struct ThreadPool {
     shared: Arc<Shared>,
     name: &'static str,
     max_threads: usize,
@@ -37,7 +37,7 @@ struct Shared {
 }
 
 struct State {
-    queue: VecDeque<Job>,
+    queue: VecDeque<BlockingJob>,
     /// The number of threads that wait for work and have not been notified.
     idle: usize,
     threads: Vec<JoinHandle<()>>,
@@ -46,9 +46,9 @@ struct State {
 
 /// The pool is closing, or the job panicked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Gone;
+pub(crate) struct PoolClosed;
 
-impl Pool {
+impl ThreadPool {
     /// Starts a pool with its first thread, so that a thread limit causes an error here and not at a write.
     pub(crate) fn start(name: &'static str, max_threads: usize) -> io::Result<Self> {
         let state = State { queue: VecDeque::new(), idle: 0, threads: Vec::new(), closing: false };
@@ -69,10 +69,10 @@ impl Pool {
     }
 
     /// Queues a job.
-    pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) -> Result<(), Gone> {
+    pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) -> Result<(), PoolClosed> {
         let mut state = self.shared.state.lock();
         if state.closing {
-            return Err(Gone);
+            return Err(PoolClosed);
         }
         state.queue.push_back(Box::new(job));
         if state.queue.len() == 1 && RETURNS_TO.take() == self.address() {
@@ -94,17 +94,20 @@ impl Pool {
     }
 
     /// Runs `job` on one of the threads and waits for its result.
-    pub(crate) async fn call<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, Gone> {
-        let (answer, answered) = oneshot::channel();
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PoolClosed> {
+        let (sender, receiver) = oneshot::channel();
         let address = self.address();
         self.run(move || {
             let result = job();
             RETURNS_TO.set(address);
             // The send fails if the caller has stopped waiting, which is harmless.
-            completion::announce(|| drop(answer.send(result)));
+            completion::notify(|| drop(sender.send(result)));
             RETURNS_TO.set(0);
         })?;
-        answered.await.map_err(|_| Gone)
+        receiver.await.map_err(|_| PoolClosed)
     }
 }
 
@@ -124,7 +127,7 @@ impl Shared {
     }
 }
 
-impl Pool {
+impl ThreadPool {
     /// Refuses further jobs, and returns when the accepted ones are done.
     pub(crate) fn close(&self) {
         let threads = {
@@ -139,7 +142,7 @@ impl Pool {
     }
 }
 
-impl Drop for Pool {
+impl Drop for ThreadPool {
     fn drop(&mut self) {
         self.close();
     }
@@ -162,7 +165,7 @@ mod tests {
     #[test]
     fn dropping_the_pool_runs_every_job_that_was_accepted() {
         let done = Arc::new(AtomicUsize::new(0));
-        let pool = Pool::start("test", 3).unwrap();
+        let pool = ThreadPool::start("test", 3).unwrap();
         for _ in 0..1000 {
             let done = Arc::clone(&done);
             pool.run(move || {
@@ -175,8 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn jobs_run_side_by_side_up_to_the_limit() {
-        let pool = Pool::start("test", 4).unwrap();
+    fn jobs_run_concurrently_up_to_the_limit() {
+        let pool = ThreadPool::start("test", 4).unwrap();
         // Each job waits for the other three, so the barrier opens only if four threads run concurrently.
         let barrier = Arc::new(std::sync::Barrier::new(4));
         for _ in 0..4 {

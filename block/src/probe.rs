@@ -88,7 +88,7 @@ pub fn blkid() -> Command {
 /// # Errors
 /// Read errors of the device.
 pub async fn content(path: &Path, device: &dyn BlockDevice) -> Result<Content, DeviceError> {
-    let sample = Sample::read(device).await?;
+    let sample = DiskSample::read(device).await?;
     if let Some(name) = image_format(&sample.head, &sample.tail) {
         return Ok(Content::Image(name));
     }
@@ -107,7 +107,7 @@ pub async fn content(path: &Path, device: &dyn BlockDevice) -> Result<Content, D
 /// Read errors of the device.
 #[doc(hidden)]
 pub async fn is_blank(device: &dyn BlockDevice) -> Result<bool, DeviceError> {
-    Ok(Sample::read(device).await?.is_blank())
+    Ok(DiskSample::read(device).await?.is_blank())
 }
 
 fn image_format(head: &[u8], tail: &[u8]) -> Option<&'static str> {
@@ -144,13 +144,13 @@ fn parse_blkid(output: &Output) -> Option<Content> {
 }
 
 /// The start and the end of a disk. They overlap on a small one.
-struct Sample {
+struct DiskSample {
     head: IoBuf,
     tail: IoBuf,
     tail_offset_bytes: u64,
 }
 
-impl Sample {
+impl DiskSample {
     async fn read(device: &dyn BlockDevice) -> Result<Self, DeviceError> {
         let size_bytes = device.geometry().size_bytes;
         let read = |offset, len: u64| device.read(offset, IoBuf::zeroed(usize::try_from(len).unwrap_or(0)));

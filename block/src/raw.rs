@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::aio::{self, Outcome};
+use crate::aio::{self, AioOutcome};
 use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation, write_zero_buffers};
-use crate::pool::{Gone, Pool};
+use crate::pool::{PoolClosed, ThreadPool};
 use crate::sys;
 use crate::uring::Ring;
 use crate::window::BlockingWindow;
@@ -42,7 +42,7 @@ pub(crate) enum Medium {
 pub struct RawDevice {
     file: Arc<RawFile>,
     reads: Reads,
-    writers: Arc<Pool>,
+    writers: Arc<ThreadPool>,
     write_window: Arc<BlockingWindow>,
     /// For the reads that bypass the ring.
     read_window: Arc<BlockingWindow>,
@@ -50,9 +50,9 @@ pub struct RawDevice {
 
 enum Reads {
     Ring(Ring),
-    Threads(Pool),
+    Threads(ThreadPool),
     /// The device is being dropped.
-    Ended,
+    Closed,
 }
 
 /// The descriptors and geometry of a device, shared with its I/O threads.
@@ -95,13 +95,13 @@ impl RawFile {
     }
 
     /// Sends long writes through `direct`, an `O_DIRECT` descriptor of the same file.
-    pub(crate) fn write_long_through(mut self, direct: OwnedFd) -> Self {
+    pub(crate) fn with_direct_fd(mut self, direct: OwnedFd) -> Self {
         self.direct = Some(Arc::new(direct));
         self
     }
 
     /// Sends durable writes through `durable`, another descriptor of the same file.
-    pub(crate) fn write_durable_through(mut self, durable: OwnedFd) -> Self {
+    pub(crate) fn with_durable_fd(mut self, durable: OwnedFd) -> Self {
         self.durable = Arc::new(durable);
         self
     }
@@ -138,7 +138,7 @@ impl RawFile {
     }
 
     /// The geometry with the last known size.
-    fn geometry_seen(&self) -> Geometry {
+    fn cached_geometry(&self) -> Geometry {
         Geometry {
             size_bytes: self.size_bytes.load(Ordering::Relaxed),
             discards: self.fixed.discards && !self.discard_refused.load(Ordering::Relaxed),
@@ -147,7 +147,7 @@ impl RawFile {
     }
 
     /// Queries the size again, because the medium may have grown, and returns the geometry.
-    fn geometry_now(&self) -> Geometry {
+    fn refresh_geometry(&self) -> Geometry {
         let size = match self.medium {
             Medium::Device => sys::device_size(&self.fd),
             Medium::File => sys::file_size(&self.fd),
@@ -156,18 +156,18 @@ impl RawFile {
             let sector = u64::from(self.fixed.logical_sector_bytes);
             self.size_bytes.store(size - size % sector, Ordering::Relaxed);
         }
-        self.geometry_seen()
+        self.cached_geometry()
     }
 
     fn check(&self, operation: Operation, offset_bytes: u64, len_bytes: u64) -> Result<(), DeviceError> {
-        match self.geometry_seen().check(operation, offset_bytes, len_bytes) {
-            Err(DeviceError::OutOfRange { .. }) => self.geometry_now().check(operation, offset_bytes, len_bytes),
+        match self.cached_geometry().check(operation, offset_bytes, len_bytes) {
+            Err(DeviceError::OutOfRange { .. }) => self.refresh_geometry().check(operation, offset_bytes, len_bytes),
             other => other,
         }
     }
 
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> Result<(), Errno> {
-        if len_bytes == 0 || !self.geometry_seen().discards {
+        if len_bytes == 0 || !self.cached_geometry().discards {
             return Ok(());
         }
         let discarded = match self.medium {
@@ -194,7 +194,7 @@ impl RawDevice {
     }
 
     fn start_shared(file: Arc<RawFile>, io_uring: bool) -> io::Result<Self> {
-        let writers = Arc::new(Pool::start("lunfs-writes", WRITERS_MAX)?);
+        let writers = Arc::new(ThreadPool::start("lunfs-writes", WRITERS_MAX)?);
         let ring =
             if io_uring { Ring::start(Arc::clone(&file.fd), Arc::clone(&writers)) } else { Err(Errno::NOSYS.into()) };
         let reads = match ring {
@@ -203,7 +203,7 @@ impl RawDevice {
                 if io_uring {
                     tracing::warn!(%error, "io_uring is unavailable; using a thread pool for reads, which is slower");
                 }
-                Reads::Threads(Pool::start("lunfs-reads", READERS_MAX)?)
+                Reads::Threads(ThreadPool::start("lunfs-reads", READERS_MAX)?)
             }
         };
         Ok(Self { file, reads, writers, write_window: Arc::default(), read_window: Arc::default() })
@@ -235,25 +235,25 @@ impl RawDevice {
     }
 
     /// The threads for synchronous calls.
-    pub(crate) fn writers(&self) -> &Arc<Pool> {
+    pub(crate) fn writers(&self) -> &Arc<ThreadPool> {
         &self.writers
     }
 
     /// An image file does not use AIO, because its filesystem may block the submission for the whole transfer.
-    async fn try_aio(&self, operation: Operation, offset_bytes: u64, buf: IoBuf) -> Outcome {
+    async fn try_aio(&self, operation: Operation, offset_bytes: u64, buf: IoBuf) -> AioOutcome {
         let window = if operation == Operation::Write { &self.write_window } else { &self.read_window };
         match self.file.medium {
             Medium::Device => aio::transfer(operation, (&self.file.fd, window), offset_bytes, buf).await,
-            Medium::File => Outcome::Declined(buf),
+            Medium::File => AioOutcome::Declined(buf),
         }
     }
 
     /// Fills `buf` without checking the size of the medium.
     pub(crate) async fn read_unchecked(&self, offset_bytes: u64, mut buf: IoBuf) -> Result<IoBuf, DeviceError> {
         let len_bytes = buf.len() as u64;
-        let answer = match &self.reads {
-            Reads::Ring(ring) => ring.read(offset_bytes, buf).await.map_err(|_| Gone),
-            Reads::Ended => Err(Gone),
+        let result = match &self.reads {
+            Reads::Ring(ring) => ring.read(offset_bytes, buf).await.map_err(|_| PoolClosed),
+            Reads::Closed => Err(PoolClosed),
             Reads::Threads(pool) => {
                 let (fd, window) = (Arc::clone(&self.file.fd), Arc::clone(&self.read_window));
                 let read = move || {
@@ -266,31 +266,31 @@ impl RawDevice {
                 pool.call(read).await
             }
         };
-        finish(answer, Operation::Read, offset_bytes, len_bytes)
+        finish(result, Operation::Read, offset_bytes, len_bytes)
     }
 }
 
 /// Converts the result of an I/O thread into the result of a device request.
 pub(crate) fn finish<T, E: Into<io::Error>>(
-    answer: Result<Result<T, E>, Gone>,
+    result: Result<Result<T, E>, PoolClosed>,
     operation: Operation,
     offset_bytes: u64,
     len_bytes: u64,
 ) -> Result<T, DeviceError> {
-    match answer {
+    match result {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) => Err(DeviceError::Io { operation, offset_bytes, len_bytes, source: error.into() }),
-        Err(Gone) => Err(DeviceError::Closed { operation }),
+        Err(PoolClosed) => Err(DeviceError::Closed { operation }),
     }
 }
 
 impl Drop for RawDevice {
     fn drop(&mut self) {
         // The ring passes unfinished reads to the writer threads, so it must stop first.
-        match std::mem::replace(&mut self.reads, Reads::Ended) {
+        match std::mem::replace(&mut self.reads, Reads::Closed) {
             Reads::Ring(ring) => drop(ring),
             Reads::Threads(pool) => drop(pool),
-            Reads::Ended => {}
+            Reads::Closed => {}
         }
         self.writers.close();
         self.read_window.drain();
@@ -300,7 +300,7 @@ impl Drop for RawDevice {
 
 impl BlockDevice for RawDevice {
     fn geometry(&self) -> Geometry {
-        self.file.geometry_now()
+        self.file.refresh_geometry()
     }
 
     fn priority_lane(&self) -> io::Result<Option<Arc<dyn BlockDevice>>> {
@@ -315,8 +315,8 @@ impl BlockDevice for RawDevice {
                 return Ok(buf);
             }
             match self.try_aio(Operation::Read, offset_bytes, buf).await {
-                Outcome::Ended(result) => finish(Ok(result), Operation::Read, offset_bytes, len_bytes),
-                Outcome::Declined(buf) => self.read_unchecked(offset_bytes, buf).await,
+                AioOutcome::Completed(result) => finish(Ok(result), Operation::Read, offset_bytes, len_bytes),
+                AioOutcome::Declined(buf) => self.read_unchecked(offset_bytes, buf).await,
             }
         })
     }
@@ -327,8 +327,10 @@ impl BlockDevice for RawDevice {
             self.file.check(Operation::Write, offset_bytes, len_bytes)?;
             if durability == Durability::Cached {
                 data = match self.try_aio(Operation::Write, offset_bytes, data).await {
-                    Outcome::Ended(result) => return finish(Ok(result), Operation::Write, offset_bytes, len_bytes),
-                    Outcome::Declined(data) => data,
+                    AioOutcome::Completed(result) => {
+                        return finish(Ok(result), Operation::Write, offset_bytes, len_bytes);
+                    }
+                    AioOutcome::Declined(data) => data,
                 };
             }
             let (file, window) = (Arc::clone(&self.file), Arc::clone(&self.write_window));
@@ -362,7 +364,7 @@ impl BlockDevice for RawDevice {
                 Ok(Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOTTY | Errno::INVAL | Errno::BUSY)) => {
                     write_zero_buffers(self, offset_bytes, len_bytes).await
                 }
-                answer => finish(answer, Operation::Write, offset_bytes, len_bytes),
+                result => finish(result, Operation::Write, offset_bytes, len_bytes),
             }
         })
     }

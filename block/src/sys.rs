@@ -150,8 +150,8 @@ pub(crate) fn device_size(fd: &OwnedFd) -> Result<u64, Errno> {
 /// Whether a block device refuses writes.
 pub(crate) fn device_is_read_only(fd: impl AsFd) -> Result<bool, Errno> {
     // SAFETY: BLKROGET writes one int.
-    let answer = unsafe { ioctl::ioctl(fd, Getter::<BLKROGET, i32>::new()) };
-    answer.map(|flag| flag != 0)
+    let result = unsafe { ioctl::ioctl(fd, Getter::<BLKROGET, i32>::new()) };
+    result.map(|flag| flag != 0)
 }
 
 /// Logical and physical sector size of a block device, in bytes.

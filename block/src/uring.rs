@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use crate::completion;
 use crate::device::IoBuf;
 use crate::plug::{self, Plugged};
-use crate::pool::{Pool, join_unless_self};
+use crate::pool::{ThreadPool, join_unless_self};
 use crate::sys;
 use crate::window::{Admission, Window};
 
@@ -47,7 +47,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(1);
 const ENTER_GETEVENTS: u32 = 1;
 
 /// The result of a read: on success, the filled buffer.
-pub(crate) type ReadAnswer = io::Result<IoBuf>;
+pub(crate) type ReadResult = io::Result<IoBuf>;
 
 /// A ring that reads one file.
 pub(crate) struct Ring {
@@ -60,14 +60,14 @@ struct Shared {
     fd: Arc<OwnedFd>,
     state: Mutex<State>,
     /// Finishes short reads and cancelled requests with synchronous calls.
-    pool: Arc<Pool>,
+    pool: Arc<ThreadPool>,
 }
 
 struct State {
-    slots: Vec<Option<(Request, Admission)>>,
+    slots: Vec<Option<(RingRead, Admission)>>,
     window: Window,
     free: Vec<usize>,
-    backlog: VecDeque<Request>,
+    backlog: VecDeque<RingRead>,
     in_flight: u32,
     /// How many of `in_flight` are queued, but not being submitted by any thread yet.
     held: u32,
@@ -75,20 +75,20 @@ struct State {
 }
 
 impl State {
-    fn has_room(&self, request: &Request) -> bool {
-        !self.free.is_empty() && self.window.has_room(request.buf.len())
+    fn can_admit(&self, request: &RingRead) -> bool {
+        !self.free.is_empty() && self.window.can_admit(request.buf.len())
     }
 }
 
-struct Request {
+struct RingRead {
     offset_bytes: u64,
     buf: IoBuf,
-    answer: oneshot::Sender<ReadAnswer>,
+    sender: oneshot::Sender<ReadResult>,
 }
 
 impl Ring {
     /// Creates a ring for `fd`. An error means that io_uring is unavailable.
-    pub(crate) fn start(fd: Arc<OwnedFd>, pool: Arc<Pool>) -> io::Result<Self> {
+    pub(crate) fn start(fd: Arc<OwnedFd>, pool: Arc<ThreadPool>) -> io::Result<Self> {
         let ring = new_ring()?;
         let slots: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| None).collect();
         let free = (0..slots.len()).rev().collect();
@@ -97,7 +97,7 @@ impl Ring {
         let shared = Arc::new(Shared { ring, fd, state: Mutex::new(state), pool });
         let thread = {
             let shared = Arc::clone(&shared);
-            std::thread::Builder::new().name("lunfs-reads".to_owned()).spawn(move || shared.complete())?
+            std::thread::Builder::new().name("lunfs-reads".to_owned()).spawn(move || shared.run_completions())?
         };
         Ok(Self { shared, thread: Some(thread) })
     }
@@ -108,11 +108,11 @@ impl Ring {
     }
 
     /// Submits a read that fills `buf`.
-    pub(crate) fn read(&self, offset_bytes: u64, buf: IoBuf) -> oneshot::Receiver<ReadAnswer> {
-        let (answer, answered) = oneshot::channel();
-        let request = Request { offset_bytes, buf, answer };
+    pub(crate) fn read(&self, offset_bytes: u64, buf: IoBuf) -> oneshot::Receiver<ReadResult> {
+        let (sender, receiver) = oneshot::channel();
+        let request = RingRead { offset_bytes, buf, sender };
         let mut state = self.shared.state.lock();
-        if !state.backlog.is_empty() || !state.has_room(&request) {
+        if !state.backlog.is_empty() || !state.can_admit(&request) {
             state.backlog.push_back(request);
         } else {
             self.shared.begin(&mut state, request);
@@ -122,7 +122,7 @@ impl Ring {
                 self.shared.submit(state);
             }
         }
-        answered
+        receiver
     }
 }
 
@@ -158,7 +158,7 @@ impl Drop for Ring {
 
 impl Shared {
     /// Puts a request into a slot and its entry into the submission queue. The caller has checked for a free slot.
-    fn begin(&self, state: &mut State, mut request: Request) {
+    fn begin(&self, state: &mut State, mut request: RingRead) {
         let Some(slot) = state.free.pop() else {
             state.backlog.push_front(request);
             return;
@@ -230,9 +230,9 @@ impl Shared {
     }
 
     /// The completion thread.
-    fn complete(self: &Arc<Self>) {
-        let mut ended: Vec<(u64, i32)> = Vec::new();
-        let mut answers: Vec<(Request, i32)> = Vec::new();
+    fn run_completions(self: &Arc<Self>) {
+        let mut events: Vec<(u64, i32)> = Vec::new();
+        let mut completed: Vec<(RingRead, i32)> = Vec::new();
         loop {
             // SAFETY: no argument is passed, so none has to be valid.
             let waited = unsafe { self.ring.submitter().enter::<()>(0, 1, ENTER_GETEVENTS, None) };
@@ -244,19 +244,19 @@ impl Shared {
             }
             // SAFETY: only this thread touches the completion queue.
             let completions = unsafe { self.ring.completion_shared() };
-            ended.extend(completions.map(|entry| (entry.user_data(), entry.result())));
+            events.extend(completions.map(|entry| (entry.user_data(), entry.result())));
 
             let mut state = self.state.lock();
-            for (user_data, result) in ended.drain(..) {
+            for (user_data, result) in events.drain(..) {
                 let slot = usize::try_from(user_data).unwrap_or(usize::MAX);
                 if let Some((request, admission)) = state.slots.get_mut(slot).and_then(Option::take) {
                     state.window.complete(admission, Instant::now());
                     state.free.push(slot);
                     state.in_flight -= 1;
-                    answers.push((request, result));
+                    completed.push((request, result));
                 }
             }
-            while state.backlog.front().is_some_and(|next| state.has_room(next))
+            while state.backlog.front().is_some_and(|next| state.can_admit(next))
                 && let Some(request) = state.backlog.pop_front()
             {
                 self.begin(&mut state, request);
@@ -267,7 +267,7 @@ impl Shared {
             } else {
                 drop(state);
             }
-            for (request, result) in answers.drain(..) {
+            for (request, result) in completed.drain(..) {
                 self.finish(request, result);
             }
             if finished {
@@ -276,20 +276,20 @@ impl Shared {
         }
     }
 
-    fn finish(self: &Arc<Self>, request: Request, result: i32) {
-        let Request { offset_bytes, mut buf, answer } = request;
+    fn finish(self: &Arc<Self>, request: RingRead, result: i32) {
+        let RingRead { offset_bytes, mut buf, sender } = request;
         let done = match usize::try_from(result) {
             Ok(done) if done >= buf.len() => {
                 // The send fails if the caller was cancelled, which is harmless.
                 let is_small = buf.len() <= CONTINUED_MAX_BYTES;
-                let send = || drop(answer.send(Ok(buf)));
-                return if is_small { completion::announce(send) } else { send() };
+                let send = || drop(sender.send(Ok(buf)));
+                return if is_small { completion::notify(send) } else { send() };
             }
             Ok(done) => done,
             // The kernel may cancel a request whose submitting thread has exited, although a task still waits for it.
             Err(_) if is_transient(result) => 0,
             Err(_) => {
-                let _ = answer.send(Err(io::Error::from_raw_os_error(result.wrapping_neg())));
+                let _ = sender.send(Err(io::Error::from_raw_os_error(result.wrapping_neg())));
                 return;
             }
         };
@@ -297,7 +297,7 @@ impl Shared {
         // If the pool is closed, the sender is dropped with the job, and the caller gets `DeviceError::Closed`.
         let _ = self.pool.run(move || {
             let rest = sys::read_full(&shared.fd, &mut buf[done..], offset_bytes.saturating_add(done as u64));
-            let _ = answer.send(rest.map(|()| buf).map_err(io::Error::from));
+            let _ = sender.send(rest.map(|()| buf).map_err(io::Error::from));
         });
     }
 }

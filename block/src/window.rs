@@ -44,7 +44,7 @@ impl Window {
         self.limit.get_or_insert(WINDOW_INITIAL_BYTES);
     }
 
-    pub(crate) fn has_room(&self, len: usize) -> bool {
+    pub(crate) fn can_admit(&self, len: usize) -> bool {
         self.in_flight == 0 || self.limit.is_none_or(|limit| self.in_flight + cost(len) <= limit)
     }
 
@@ -87,12 +87,12 @@ fn cost(len: usize) -> u64 {
 /// A window for threads that make synchronous calls. It admits them in order of arrival.
 #[derive(Debug, Default)]
 pub(crate) struct BlockingWindow {
-    queue: Mutex<Queue>,
+    queue: Mutex<TicketQueue>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct TicketQueue {
     window: Window,
     next_ticket: u64,
     serving: u64,
@@ -123,8 +123,8 @@ impl BlockingWindow {
 
     /// Admits a whole transfer, unless it would have to wait or to be split.
     pub(crate) fn try_admit(&self, len: usize) -> Option<Admission> {
-        let Queue { window, next_ticket, serving } = &mut *self.queue.lock();
-        let fits = serving == next_ticket && window.piece(len) == len && window.has_room(len);
+        let TicketQueue { window, next_ticket, serving } = &mut *self.queue.lock();
+        let fits = serving == next_ticket && window.piece(len) == len && window.can_admit(len);
         fits.then(|| window.admit(len, Instant::now()))
     }
 
@@ -142,7 +142,7 @@ impl BlockingWindow {
         let mut queue = self.queue.lock();
         let ticket = queue.next_ticket;
         queue.next_ticket += 1;
-        while queue.serving != ticket || !queue.window.has_room(queue.window.piece(len)) {
+        while queue.serving != ticket || !queue.window.can_admit(queue.window.piece(len)) {
             self.changed.wait(&mut queue);
         }
         queue.serving += 1;
@@ -178,15 +178,15 @@ mod tests {
         /// Returns the time that `total` bytes take, and the highest latency.
         fn write(&mut self, total: usize, bytes_per_second: usize, base: Duration) -> (Duration, Duration) {
             let (start, mut busy_until, mut worst) = (self.now, self.now, Duration::ZERO);
-            let (mut left, mut flying) = (total, VecDeque::new());
+            let (mut left, mut in_flight) = (total, VecDeque::new());
             loop {
                 let piece = self.window.piece(left.min(MIB));
-                if left > 0 && flying.len() < 16 && self.window.has_room(piece) {
+                if left > 0 && in_flight.len() < 16 && self.window.can_admit(piece) {
                     left -= piece;
                     let service = Duration::from_secs_f64(piece as f64 / bytes_per_second as f64);
                     busy_until = busy_until.max(self.now) + service;
-                    flying.push_back((busy_until + base, self.window.admit(piece, self.now)));
-                } else if let Some((due, admission)) = flying.pop_front() {
+                    in_flight.push_back((busy_until + base, self.window.admit(piece, self.now)));
+                } else if let Some((due, admission)) = in_flight.pop_front() {
                     self.now = due;
                     worst = worst.max(due - admission.at);
                     self.window.complete(admission, due);

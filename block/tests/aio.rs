@@ -10,7 +10,7 @@ use block::device::{BlockDevice, Durability, IoBuf};
 use block::{OpenOptions, open};
 use futures_util::future::join_all;
 
-use crate::common::{Loop, Scratch, assert_holds, block_on, work_at_random};
+use crate::common::{Loop, Scratch, assert_content, block_on, run_random_io};
 
 /// The write calls that the device's own threads have made, as the kernel counts them.
 fn writes_by_threads() -> u64 {
@@ -35,11 +35,11 @@ fn writes_use_threads(device: &dyn BlockDevice) -> bool {
 }
 
 #[test]
-fn small_writes_need_no_thread_once_allowed_and_end_even_if_unattended() {
+fn allowed_small_writes_need_no_thread_and_complete_without_polling() {
     let (scratch, mut model) = (Scratch::new(), vec![0; 2 << 20]);
     let Some(disk) = Loop::over(&scratch.image("image", 2 << 20), &[]) else { return };
     let device = open(disk.path(), OpenOptions::default()).unwrap();
-    aio::attend();
+    aio::register_thread();
     assert!(writes_use_threads(&*device));
     aio::allow_writes();
     assert!(!writes_use_threads(&*device));
@@ -56,6 +56,6 @@ fn small_writes_need_no_thread_once_allowed_and_end_even_if_unattended() {
     let blocks = model.chunks(4096).zip(0..);
     let writes = blocks.map(|(block, index)| device.write(index * 4096, IoBuf::copied_from(block), Durability::Cached));
     assert!(block_on(join_all(writes)).iter().all(Result::is_ok));
-    work_at_random(&*device, &mut model, 100, 256 << 10, 1);
-    assert_holds(&*device, &model);
+    run_random_io(&*device, &mut model, 100, 256 << 10, 1);
+    assert_content(&*device, &model);
 }

@@ -25,7 +25,7 @@ fn an_image_has_one_exclusive_user_or_many_that_share() {
 }
 
 #[test]
-fn a_claim_survives_that_the_process_opens_and_closes_the_image() {
+fn claim_survives_closing_another_descriptor_of_the_image() {
     let scratch = Scratch::new();
     let path = scratch.image("image", 4096);
     let _claim = Claim::take(&path, Sharing::Exclusive).unwrap();
@@ -52,7 +52,7 @@ fn a_block_device_has_one_exclusive_user_or_many_that_share() {
 }
 
 #[test]
-fn what_is_not_there_is_not_in_use() {
+fn missing_path_is_reported_as_not_found() {
     let scratch = Scratch::new();
     assert!(matches!(Claim::take(&scratch.path("missing"), Sharing::Exclusive), Err(ClaimError::NotFound { .. })));
 }

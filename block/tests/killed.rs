@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, Durability, IoBuf};
-use block::vhdx::{Kind, create};
+use block::vhdx::{VhdxKind, create};
 use block::{OpenOptions, open};
 
 use crate::common;
@@ -21,7 +21,7 @@ const DISK: &str = "LUNFS_TEST_KILLED_DISK";
 
 /// The offset of write `index`. The offsets are scattered, so each of the first writes allocates a block of a dynamic
 /// disk.
-fn place(index: u64) -> u64 {
+fn offset_of(index: u64) -> u64 {
     index * 37 % 128 * 2 * MIB + index / 128 * 4096
 }
 
@@ -33,7 +33,7 @@ fn write_until_killed(path: &Path) {
     let _claim = Claim::take(path, Sharing::Exclusive).unwrap();
     let device = open(path, OpenOptions::default()).unwrap();
     for index in 0..u64::MAX {
-        block_on(device.write(place(index % 8192), bytes(index % 8192), Durability::Durable)).unwrap();
+        block_on(device.write(offset_of(index % 8192), bytes(index % 8192), Durability::Durable)).unwrap();
         println!("\nwrote {index}");
     }
 }
@@ -41,7 +41,7 @@ fn write_until_killed(path: &Path) {
 /// Kills a process that writes to `path` after `wanted` writes. Returns how many writes it has acknowledged.
 fn write_and_kill(path: &Path, wanted: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "killed::a_killed_writers_disk_is_whole_and_free", "--nocapture"])
+        .args(["--exact", "killed::killed_writer_leaves_its_disk_consistent_and_unclaimed", "--nocapture"])
         .env(DISK, path)
         .stdout(Stdio::piped())
         .spawn()
@@ -61,27 +61,27 @@ fn write_and_kill(path: &Path, wanted: u64) -> u64 {
     done
 }
 
-fn holds_what_was_written(device: &dyn BlockDevice, done: u64) {
+fn assert_writes_are_present(device: &dyn BlockDevice, done: u64) {
     for index in 0..done {
-        let seen = block_on(device.read(place(index), IoBuf::zeroed(4096))).unwrap();
+        let seen = block_on(device.read(offset_of(index), IoBuf::zeroed(4096))).unwrap();
         assert!(seen[..] == bytes(index)[..], "write {index} of {done}");
     }
 }
 
 #[test]
-fn a_killed_writers_disk_is_whole_and_free() {
+fn killed_writer_leaves_its_disk_consistent_and_unclaimed() {
     if let Some(path) = std::env::var_os(DISK) {
         return write_until_killed(path.as_ref());
     }
     let scratch = Scratch::new();
     let vhdx = scratch.path("disk.vhdx");
-    create(&vhdx, SIZE, Kind::Dynamic, 512).unwrap();
+    create(&vhdx, SIZE, VhdxKind::Dynamic, 512).unwrap();
     for path in [vhdx.clone(), scratch.image("image", SIZE)] {
         for wanted in [1, 2, 17, 60] {
             let done = write_and_kill(&path, wanted);
             assert!(done >= wanted);
             drop(common::claim_when_free(&path, Sharing::Exclusive));
-            holds_what_was_written(&*open(&path, OpenOptions::default()).unwrap(), done);
+            assert_writes_are_present(&*open(&path, OpenOptions::default()).unwrap(), done);
         }
     }
     common::run("qemu-img", &["check", "-f", "vhdx", vhdx.to_str().unwrap()]);

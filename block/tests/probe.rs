@@ -14,15 +14,15 @@ fn a_small_disk_with_any_data_is_never_reported_as_empty() {
     let path = scratch.path("missing");
     let magics: [&[u8]; 5] = [b"", b"QFI\xfb", b"conectix", b"vhdxfile", b"koly"];
     for seed in 0..60 {
-        let mut numbers = Rng::new(seed);
-        let sectors = 1 + numbers.below(20);
+        let mut rng = Rng::new(seed);
+        let sectors = 1 + rng.below(20);
         let device = MemDevice::new(sectors * 512);
         assert_eq!(block_on(content(&path, &device)).unwrap(), Content::Nothing, "seed {seed}");
 
-        let magic = magics[usize::try_from(numbers.below(5)).unwrap()];
-        let mut sector = IoBuf::copied_from(&numbers.bytes(512));
+        let magic = magics[usize::try_from(rng.below(5)).unwrap()];
+        let mut sector = IoBuf::copied_from(&rng.bytes(512));
         sector[..magic.len()].copy_from_slice(magic);
-        let at = numbers.below(sectors);
+        let at = rng.below(sectors);
         block_on(device.write(at * 512, sector, Durability::Cached)).unwrap();
         let is_image = match magic {
             b"" => false,

@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::maybe_done;
 
 use crate::common;
-use crate::common::{Loop, Scratch, assert_holds, block_on, work_at_random};
+use crate::common::{Loop, Scratch, assert_content, block_on, run_random_io};
 
 const MIB: u64 = 1 << 20;
 const THREADS: OpenOptions = OpenOptions { read_only: false, io_uring: false };
@@ -24,9 +24,9 @@ const READ_ONLY: OpenOptions = OpenOptions { read_only: true, io_uring: true };
 fn works_like_an_array(path: &Path, options: OpenOptions, seed: u64) {
     let device = open(path, options).unwrap();
     let mut model = std::fs::read(path).unwrap();
-    work_at_random(&*device, &mut model, 400, 64 * 1024, seed);
+    run_random_io(&*device, &mut model, 400, 64 * 1024, seed);
     drop(device);
-    assert_holds(&*open(path, READ_ONLY).unwrap(), &model);
+    assert_content(&*open(path, READ_ONLY).unwrap(), &model);
     // Other programs see the same content through the page cache.
     assert!(std::fs::read(path).unwrap()[..model.len()] == model[..]);
 }
@@ -61,16 +61,16 @@ fn opening_a_large_image_changes_nothing() {
 
 /// Long writes bypass the page cache and short ones do not. Neither kind may undo the other.
 #[test]
-fn an_image_that_is_filled_by_short_and_long_writes_holds_all_of_them() {
+fn mixed_buffered_and_direct_writes_all_reach_the_image() {
     let scratch = Scratch::new();
     let path = scratch.image("image", 16 * MIB);
     let device = open_to_fill(&path, RING).unwrap();
     let mut model = std::fs::read(&path).unwrap();
     let page = 4096;
     // The ranges are adjacent or overlap, and some are shifted so that they must use the page cache.
-    let places =
+    let ranges =
         [(0, 16), (16, 256), (272, 2), (274, 512), (100, 1), (786, 256), (800, 3), (780, 512), (1290, 200), (512, 2)];
-    for (step, (first, pages)) in places.into_iter().cycle().take(60).enumerate() {
+    for (step, (first, pages)) in ranges.into_iter().cycle().take(60).enumerate() {
         let shift = if step % 7 == 6 { 512 } else { 0 };
         let (offset, len) = (first * page + shift, pages * page);
         let bytes = vec![u8::try_from(step).unwrap() + 1; len];
@@ -78,12 +78,12 @@ fn an_image_that_is_filled_by_short_and_long_writes_holds_all_of_them() {
         block_on(device.write(offset as u64, data, Durability::Cached)).unwrap();
         model[offset..offset + len].copy_from_slice(&bytes);
         if step % 5 == 0 {
-            assert_holds(&*device, &model);
+            assert_content(&*device, &model);
         }
     }
     block_on(device.flush()).unwrap();
     drop(device);
-    assert_holds(&*open(&path, READ_ONLY).unwrap(), &model);
+    assert_content(&*open(&path, READ_ONLY).unwrap(), &model);
     assert!(std::fs::read(&path).unwrap() == model);
 }
 
@@ -122,7 +122,7 @@ fn an_image_on_a_disk_with_large_sectors_still_has_small_ones() {
 }
 
 #[test]
-fn many_reads_at_once_are_all_answered_with_the_right_bytes() {
+fn concurrent_reads_return_the_right_bytes() {
     let scratch = Scratch::new();
     let path = scratch.image("image", 4 * MIB);
     let bytes: Vec<u8> = (0..4 * MIB / 4).flat_map(|word| u32::try_from(word).unwrap().to_le_bytes()).collect();
@@ -135,10 +135,10 @@ fn many_reads_at_once_are_all_answered_with_the_right_bytes() {
                 scope.spawn(move || {
                     // These reads exceed the device's limit of requests in flight.
                     let reads = (0..1024_usize).map(|index| device.read(index as u64 * 4096, IoBuf::zeroed(4096)));
-                    let answers = block_on(futures_util::future::join_all(reads));
-                    for (index, answer) in answers.into_iter().enumerate() {
+                    let results = block_on(futures_util::future::join_all(reads));
+                    for (index, result) in results.into_iter().enumerate() {
                         let expected = &bytes[index * 4096..][..4096];
-                        assert!(answer.unwrap()[..] == *expected, "thread {thread}, read {index}");
+                        assert!(result.unwrap()[..] == *expected, "thread {thread}, read {index}");
                     }
                 });
             }
@@ -147,7 +147,7 @@ fn many_reads_at_once_are_all_answered_with_the_right_bytes() {
 }
 
 #[test]
-fn plugged_reads_are_answered_whether_or_not_the_plug_is_released() {
+fn plugged_reads_complete_whether_or_not_the_plug_is_released() {
     let scratch = Scratch::new();
     let path = scratch.image("image", MIB);
     std::fs::write(&path, (0..=255_u8).flat_map(|byte| [byte; 4096]).collect::<Vec<u8>>()).unwrap();
@@ -168,7 +168,7 @@ fn plugged_reads_are_answered_whether_or_not_the_plug_is_released() {
 }
 
 #[test]
-fn a_caller_that_goes_away_takes_nothing_with_it() {
+fn cancelled_requests_still_complete() {
     let scratch = Scratch::new();
     let path = scratch.image("image", MIB);
     for options in [RING, THREADS] {
@@ -190,7 +190,7 @@ fn a_caller_that_goes_away_takes_nothing_with_it() {
 }
 
 #[test]
-fn reads_of_threads_that_have_ended_are_answered() {
+fn reads_of_exited_threads_complete() {
     let scratch = Scratch::new();
     let path = scratch.image("image", MIB);
     let device = open(&path, RING).unwrap();
@@ -200,11 +200,11 @@ fn reads_of_threads_that_have_ended_are_answered() {
             let begin = scope.spawn(|| read.as_mut().poll(&mut Context::from_waker(Waker::noop())));
             begin.join().unwrap()
         });
-        let answer = match begun {
-            Poll::Ready(answer) => answer,
+        let result = match begun {
+            Poll::Ready(result) => result,
             Poll::Pending => block_on(read),
         };
-        assert_eq!(answer.unwrap().len(), 65536);
+        assert_eq!(result.unwrap().len(), 65536);
     }
 }
 
@@ -270,7 +270,7 @@ fn a_discarded_range_of_an_image_takes_no_space() {
 }
 
 #[test]
-fn what_cannot_be_opened_says_why() {
+fn each_open_failure_has_a_specific_error() {
     let scratch = Scratch::new();
     let error = |path: &Path| open(path, RING).err().unwrap();
     assert!(matches!(error(&scratch.path("missing")), OpenError::NotFound { .. }));
@@ -285,7 +285,7 @@ fn what_cannot_be_opened_says_why() {
 }
 
 #[test]
-fn a_write_protected_device_is_told_from_one_that_the_user_may_not_write() {
+fn write_protected_device_is_reported_as_read_only_medium() {
     let scratch = Scratch::new();
     let image = scratch.image("image", MIB);
     let Some(disk) = Loop::over(&image, &["--read-only"]) else { return };

@@ -14,7 +14,7 @@ use block::open;
 use block::vhdx::VhdxError;
 use test_kit::Rng;
 
-use crate::common::{Scratch, assert_holds, block_on};
+use crate::common::{Scratch, assert_content, block_on};
 use crate::vhdx_disk::format::*;
 use crate::vhdx_disk::*;
 
@@ -26,10 +26,10 @@ fn a_dirty_log_is_replayed_wherever_it_begins_in_the_ring() {
         let (disk, content) = with_dirty_log(start);
         let path = built(&scratch, &disk);
         let device = open(&path, WRITE).unwrap();
-        assert_holds(&*device, &content);
+        assert_content(&*device, &content);
         drop(device);
         // The log is clean: the tables are correct without it, and `qemu-img` would refuse a dirty one.
-        assert_holds(&*open(&path, READ_ONLY).unwrap(), &content);
+        assert_content(&*open(&path, READ_ONLY).unwrap(), &content);
         assert!(converted_by_qemu(&scratch, &path).is_none_or(|seen| seen == content), "start {start}");
     }
 }
@@ -47,7 +47,7 @@ fn another_implementation_replays_the_same_log_to_the_same_disk() {
     };
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(converted_by_qemu(&scratch, &path).unwrap(), content);
-    assert_holds(&*open(&path, WRITE).unwrap(), &content);
+    assert_content(&*open(&path, WRITE).unwrap(), &content);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_dirty_log_of_a_file_that_is_read_only_is_replayed_in_memory() {
     let mut content = vec![0; 4 * mib];
     content[..mib].copy_from_slice(&disk.blocks[mib..]);
     content[2 * mib..3 * mib].copy_from_slice(&disk.blocks[..mib]);
-    assert_holds(&*open(&path, READ_ONLY).unwrap(), &content);
+    assert_content(&*open(&path, READ_ONLY).unwrap(), &content);
     assert!(std::fs::read(&path).unwrap() == before, "the file did not change");
     // A log that also changes payload blocks cannot be replayed in memory.
     let (disk, _) = with_dirty_log(0);
@@ -87,7 +87,7 @@ fn entries_before_the_tail_or_of_an_older_log_are_not_replayed() {
         header.sequence.set(99);
         header.tail_bytes.set(100 * 4096);
     });
-    assert_holds(&*open(&built(&scratch, &disk), WRITE).unwrap(), &content);
+    assert_content(&*open(&built(&scratch, &disk), WRITE).unwrap(), &content);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_torn_last_entry_does_not_count() {
 }
 
 #[test]
-fn a_log_extends_the_file_and_is_refused_when_the_file_was_cut_since() {
+fn log_extends_the_file_and_detects_a_truncated_one() {
     let scratch = Scratch::new();
     let mut disk = Disk::new(512);
     let table = [present(2), present(1), present(0), 0];
@@ -125,7 +125,7 @@ fn a_log_extends_the_file_and_is_refused_when_the_file_was_cut_since() {
         header.file_bytes.set(BLOCKS_AT + 3 * MIB);
     });
     let path = built(&scratch, &disk);
-    assert_holds(&*open(&path, WRITE).unwrap(), &disk.content());
+    assert_content(&*open(&path, WRITE).unwrap(), &disk.content());
     assert_eq!(std::fs::metadata(&path).unwrap().len(), BLOCKS_AT + 3 * MIB);
     let mut disk = Disk::new(512);
     disk.log_entry_of(0, &[], |header| {
@@ -136,7 +136,7 @@ fn a_log_extends_the_file_and_is_refused_when_the_file_was_cut_since() {
 }
 
 #[test]
-fn a_log_that_writes_where_none_may_is_refused_by_name() {
+fn log_with_an_invalid_target_is_refused() {
     let scratch = Scratch::new();
     let sector = Write::Sector(vec![0; LOG_SECTOR_BYTES]);
     for (offset, write) in [
@@ -181,29 +181,29 @@ fn an_entry_with_more_descriptors_than_one_sector_holds_is_replayed() {
 }
 
 #[test]
-fn no_damage_makes_opening_or_reading_panic_or_hang() {
+fn random_corruption_causes_no_panic_or_hang() {
     let scratch = Scratch::new();
     let (disk, _) = with_dirty_log(0);
     let path = built(&scratch, &disk);
     let whole = std::fs::read(&path).unwrap();
-    let mut numbers = Rng::new(11);
+    let mut rng = Rng::new(11);
     // The offset and length of each structure, in bytes. Corruption elsewhere only changes content.
     let structures =
         [(64 << 10, 80), (192 << 10, 96), (LOG_AT, 24576), (METADATA_AT, 192), (METADATA_AT + 65536, 40), (BAT_AT, 40)];
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     for round in 0..400 {
-        let (at, len) = structures[usize::try_from(numbers.below(6)).unwrap()];
-        let mut damaged = whole[..usize::try_from(BLOCKS_AT).unwrap()].to_vec();
-        for _ in 0..=numbers.below(3) {
-            let place = usize::try_from(at + numbers.below(len)).unwrap();
-            damaged[place] = numbers.next_u64().to_le_bytes()[0];
+        let (at, len) = structures[usize::try_from(rng.below(6)).unwrap()];
+        let mut corrupt = whole[..usize::try_from(BLOCKS_AT).unwrap()].to_vec();
+        for _ in 0..=rng.below(3) {
+            let offset_in_file = usize::try_from(at + rng.below(len)).unwrap();
+            corrupt[offset_in_file] = rng.next_u64().to_le_bytes()[0];
         }
         // A wrong checksum would skip all further validation, so most rounds repair it.
-        if numbers.below(4) != 0 {
-            repair_checksums(&mut damaged);
+        if rng.below(4) != 0 {
+            repair_checksums(&mut corrupt);
         }
         file.set_len(whole.len() as u64).unwrap();
-        file.write_all_at(&damaged, 0).unwrap();
+        file.write_all_at(&corrupt, 0).unwrap();
         if let Ok(device) = open(&path, if round % 2 == 0 { WRITE } else { READ_ONLY }) {
             let size = device.geometry().size_bytes.min(8 * MIB);
             for offset in (0..size / MIB).map(|mib| mib * MIB) {

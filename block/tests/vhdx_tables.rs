@@ -14,12 +14,12 @@ use block::open;
 use block::vhdx::VhdxError;
 use zerocopy::FromBytes;
 
-use crate::common::{Scratch, assert_holds, block_on, work_at_random};
+use crate::common::{Scratch, assert_content, block_on, run_random_io};
 use crate::vhdx_disk::format::*;
 use crate::vhdx_disk::*;
 
 #[test]
-fn both_sizes_of_sectors_are_read_and_written_right() {
+fn both_sector_sizes_are_read_and_written_correctly() {
     let scratch = Scratch::new();
     for sector in [512, 4096] {
         let disk = Disk::new(sector);
@@ -27,10 +27,10 @@ fn both_sizes_of_sectors_are_read_and_written_right() {
         let mut model = disk.content();
         let device = open(&path, WRITE).unwrap();
         assert_eq!(device.geometry().logical_sector_bytes, sector);
-        assert_holds(&*device, &model);
-        work_at_random(&*device, &mut model, 100, 2 * MIB, u64::from(sector));
+        assert_content(&*device, &model);
+        run_random_io(&*device, &mut model, 100, 2 * MIB, u64::from(sector));
         drop(device);
-        assert_holds(&*open(&path, READ_ONLY).unwrap(), &model);
+        assert_content(&*open(&path, READ_ONLY).unwrap(), &model);
         if sector == 512 {
             assert!(converted_by_qemu(&scratch, &path).is_none_or(|seen| seen == model));
         }
@@ -60,7 +60,7 @@ fn the_first_write_of_a_session_changes_the_identifiers_in_both_headers() {
 }
 
 #[test]
-fn a_block_gets_its_place_at_the_end_of_the_file() {
+fn new_block_is_allocated_at_the_end_of_the_file() {
     let scratch = Scratch::new();
     let path = built(&scratch, &Disk::new(512));
     let device = open(&path, WRITE).unwrap();
@@ -75,24 +75,24 @@ fn a_block_gets_its_place_at_the_end_of_the_file() {
 }
 
 #[test]
-fn one_damaged_header_or_region_table_is_made_up_for_by_the_other() {
+fn second_copy_replaces_a_corrupt_header_or_region_table() {
     let scratch = Scratch::new();
     let mut disk = Disk::new(512);
     let content = disk.content();
     disk.headers[0].checksum.set(1);
-    assert_holds(&*open(&built(&scratch, &disk), WRITE).unwrap(), &content);
+    assert_content(&*open(&built(&scratch, &disk), WRITE).unwrap(), &content);
     let mut disk = Disk::new(512);
     disk.headers[1].signature = *b"gone";
     let path = built(&scratch, &disk);
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     file.write_all_at(b"damage", REGION_TABLE_OFFSETS[0] + 100).unwrap();
-    assert_holds(&*open(&path, WRITE).unwrap(), &content);
+    assert_content(&*open(&path, WRITE).unwrap(), &content);
     file.write_all_at(b"damage", REGION_TABLE_OFFSETS[1] + 100).unwrap();
     assert!(matches!(refused_file(&path, WRITE), VhdxError::RegionTablesDamaged));
 }
 
 #[test]
-fn damaged_and_unknown_headers_are_refused_by_name() {
+fn corrupt_and_unsupported_headers_are_refused() {
     let scratch = Scratch::new();
     let mut disk = Disk::new(512);
     disk.headers.iter_mut().for_each(|header| header.checksum.set(1));
@@ -113,14 +113,14 @@ fn damaged_and_unknown_headers_are_refused_by_name() {
 }
 
 #[test]
-fn regions_that_are_unknown_missing_twice_or_misplaced_are_refused_by_name() {
+fn unknown_missing_duplicate_or_misplaced_regions_are_refused() {
     let scratch = Scratch::new();
     let unknown = region(Guid([3; 16]), 8 * MIB, MIB);
     let mut disk = Disk::new(512);
     disk.regions.push(unknown);
     assert_refused!(scratch, disk, VhdxError::RegionUnknown { .. });
     disk.regions[2].required.set(0);
-    assert_holds(&*open(&built(&scratch, &disk), WRITE).unwrap(), &disk.content());
+    assert_content(&*open(&built(&scratch, &disk), WRITE).unwrap(), &disk.content());
     for missing in 0..2 {
         let mut disk = Disk::new(512);
         disk.regions.remove(missing);
@@ -143,13 +143,13 @@ fn regions_that_are_unknown_missing_twice_or_misplaced_are_refused_by_name() {
 }
 
 #[test]
-fn metadata_that_are_unknown_missing_twice_or_impossible_are_refused_by_name() {
+fn unknown_missing_duplicate_or_invalid_metadata_is_refused() {
     let scratch = Scratch::new();
     let mut disk = Disk::new(512);
     disk.items.push(item(Guid([3; 16]), &[1]));
     assert_refused!(scratch, disk, VhdxError::MetadataUnknown { .. });
     disk.items[5].0.flags.set(0);
-    assert_holds(&*open(&built(&scratch, &disk), WRITE).unwrap(), &disk.content());
+    assert_content(&*open(&built(&scratch, &disk), WRITE).unwrap(), &disk.content());
     for missing in [0, 1, 3, 4] {
         let mut disk = Disk::new(512);
         disk.items.remove(missing);
@@ -187,18 +187,18 @@ fn metadata_that_are_unknown_missing_twice_or_impossible_are_refused_by_name() {
 }
 
 #[test]
-fn a_metadata_item_may_stand_across_two_sectors() {
+fn metadata_item_may_span_two_sectors() {
     let scratch = Scratch::new();
     let mut disk = Disk::new(512);
     disk.items[1].0.offset_bytes.set(TABLE_LEN + 4092);
     let path = built(&scratch, &disk);
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     file.write_all_at(&(4 * MIB).to_le_bytes(), METADATA_AT + TABLE_BYTES as u64 + 4092).unwrap();
-    assert_holds(&*open(&path, WRITE).unwrap(), &disk.content());
+    assert_content(&*open(&path, WRITE).unwrap(), &disk.content());
 }
 
 #[test]
-fn block_tables_that_contradict_the_file_are_refused_by_name() {
+fn block_tables_that_contradict_the_file_are_refused() {
     let scratch = Scratch::new();
     let with = |entry: u64| {
         let mut disk = Disk::new(512);
@@ -220,7 +220,7 @@ fn block_tables_that_contradict_the_file_are_refused_by_name() {
 }
 
 #[test]
-fn a_file_that_was_cut_anywhere_is_an_error_and_says_truncated() {
+fn file_truncated_anywhere_is_reported_as_truncated() {
     let scratch = Scratch::new();
     let whole = BLOCKS_AT + 2 * MIB;
     for len in (0..whole / MIB).map(|mib| mib * MIB + 512).chain([70_000, 140_000, 200_000, 300_000, whole - 512]) {
@@ -232,7 +232,7 @@ fn a_file_that_was_cut_anywhere_is_an_error_and_says_truncated() {
 }
 
 #[test]
-fn writers_that_meet_in_a_new_block_lose_nothing() {
+fn concurrent_writes_to_a_new_block_lose_nothing() {
     let scratch = Scratch::new();
     let path = built(&scratch, &Disk::new(512));
     let device = open(&path, WRITE).unwrap();
@@ -268,5 +268,5 @@ fn a_discarded_range_leaves_the_rest_as_it_was() {
     drop(device);
     let mut content = disk.content();
     content[512..usize::try_from(2 * MIB + 1024).unwrap()].fill(0);
-    assert_holds(&*open(&path, WRITE).unwrap(), &content);
+    assert_content(&*open(&path, WRITE).unwrap(), &content);
 }

@@ -35,7 +35,7 @@ pub(crate) fn explain_waits(spec: &Path) {
 }
 
 fn blocking_problem(daemon: &Daemon) -> Option<Problem> {
-    let place = escape(daemon.mounted_on().as_os_str().as_encoded_bytes());
-    let (problems, _) = assess(&place, daemon.device(), &ask(daemon).ok()?);
+    let mount_point = escape(daemon.mounted_on().as_os_str().as_encoded_bytes());
+    let (problems, _) = assess(&mount_point, daemon.device(), &ask(daemon).ok()?);
     problems.into_iter().find(|it| matches!(it.health, Health::Frozen | Health::Blocked | Health::Suspended))
 }

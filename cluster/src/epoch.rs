@@ -3,13 +3,16 @@
 use crate::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet};
 use crate::times::Lease;
 
+#[doc(hidden)]
+pub use crate::compat::epoch::*;
+
 /// The maximum number of members in an epoch. Victims have no such limit: an epoch can list one for each slot.
 pub const MEMBER_COUNT_MAX: usize = 64;
 
 /// The evidence that a victim cannot write to the disk any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Proof {
+pub enum FencingConfirmation {
     /// Its persistent reservation key was preempted: the disk rejects its writes, and those in flight were aborted or
     /// have drained.
     Reservation = 1,
@@ -33,7 +36,7 @@ pub enum Proof {
     DrainedInDoubt = 10,
 }
 
-impl Proof {
+impl FencingConfirmation {
     /// All variants.
     pub const ALL: [Self; 10] = [
         Self::Reservation,
@@ -49,7 +52,7 @@ impl Proof {
     ];
 }
 
-impl std::fmt::Display for Proof {
+impl std::fmt::Display for FencingConfirmation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Reservation => "its disk registration was preempted",
@@ -72,7 +75,7 @@ pub struct Victim {
     pub node: NodeId,
     /// Once it is fenced: the confirmation, and the slot of the member that recovers its journal. That member may have
     /// been evicted since; it stays the recoverer until it is fenced itself.
-    pub fenced: Option<(Proof, SlotNo)>,
+    pub fenced: Option<(FencingConfirmation, SlotNo)>,
 }
 
 /// One agreed state of the membership.
@@ -118,7 +121,7 @@ impl Epoch {
 
     /// The member with this nonce.
     #[must_use]
-    pub fn member_called(&self, nonce: Nonce) -> Option<NodeId> {
+    pub fn member_by_nonce(&self, nonce: Nonce) -> Option<NodeId> {
         self.members.iter().copied().find(|node| node.nonce == nonce)
     }
 
@@ -129,8 +132,8 @@ impl Epoch {
     }
 
     /// Whether a member or victim has this nonce.
-    pub(crate) fn names(&self, nonce: Nonce) -> bool {
-        self.member_called(nonce).is_some() || self.victims.iter().any(|victim| victim.node.nonce == nonce)
+    pub(crate) fn lists_nonce(&self, nonce: Nonce) -> bool {
+        self.member_by_nonce(nonce).is_some() || self.victims.iter().any(|victim| victim.node.nonce == nonce)
     }
 
     /// The victim that occupies `slot`.
@@ -167,14 +170,14 @@ impl Epoch {
     }
 
     /// Removes a member without making it a victim, as for a clean leave.
-    pub(crate) fn let_go(&mut self, node: NodeId) {
+    pub(crate) fn remove_member(&mut self, node: NodeId) {
         self.members.retain(|member| *member != node);
         self.leaving = self.leaving.and(self.slots());
     }
 
     /// Makes `node` a victim, whether or not it is a member.
     pub(crate) fn evict(&mut self, node: NodeId) {
-        self.let_go(node);
+        self.remove_member(node);
         self.note_generation(node.slot, node.generation);
         self.vacant.remove(node.slot);
         self.victims.push(Victim { node, fenced: None });
@@ -183,16 +186,16 @@ impl Epoch {
 
     /// Whether the epoch may be written: it is within the limits, is sorted and lists each slot once.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_consistent(&self) -> bool {
         self.members.len() <= MEMBER_COUNT_MAX
-            && is_rising(self.members.iter().map(|node| node.slot))
+            && is_ascending(self.members.iter().map(|node| node.slot))
             && self.leaving.without(self.slots()).is_empty()
-            && is_rising(self.victims.iter().map(|victim| victim.node.slot))
+            && is_ascending(self.victims.iter().map(|victim| victim.node.slot))
             && self.victims.iter().all(|victim| self.member(victim.node.slot).is_none())
     }
 }
 
-fn is_rising(mut slots: impl Iterator<Item = SlotNo>) -> bool {
+fn is_ascending(mut slots: impl Iterator<Item = SlotNo>) -> bool {
     let mut last = None;
     slots.all(|slot| last.replace(slot).is_none_or(|last| last < slot) && slot.index() < SLOT_COUNT_MAX)
 }

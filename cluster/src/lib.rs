@@ -17,6 +17,7 @@
 extern crate mutant;
 
 pub mod area;
+mod compat;
 pub mod engine;
 pub mod epoch;
 pub mod fence;

@@ -13,72 +13,76 @@ const STEPS_MAX: u32 = 20_000;
 /// The nodes of `alive` that stay: the largest fully connected group. In a tie, the group with the lowest slot wins.
 /// `receives_from(a)` gives the nodes whose datagrams reach `a`; a link counts only if it works in both directions.
 #[must_use]
-pub fn survivors(alive: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
-    survivors_preferring(alive, alive, hears)
+pub fn survivors(alive: SlotSet, receives_from: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
+    survivors_preferring(alive, alive, receives_from)
 }
 
 /// As [`survivors`], but among groups of equal size the one with more `preferred` members wins.
-pub(crate) fn survivors_preferring(alive: SlotSet, fit: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
+pub(crate) fn survivors_preferring(
+    alive: SlotSet,
+    preferred: SlotSet,
+    receives_from: impl Fn(SlotNo) -> SlotSet,
+) -> SlotSet {
     let slots: Vec<SlotNo> = alive.iter().collect();
-    let heard: Vec<SlotSet> = slots.iter().map(|slot| hears(*slot).and(alive)).collect();
+    let senders: Vec<SlotSet> = slots.iter().map(|slot| receives_from(*slot).and(alive)).collect();
     let mut links = vec![SlotSet::default(); 128];
-    for (slot, whom) in slots.iter().zip(&heard) {
-        for (other, back) in slots.iter().zip(&heard) {
+    for (slot, own_senders) in slots.iter().zip(&senders) {
+        for (other, other_senders) in slots.iter().zip(&senders) {
             if slot != other
-                && (whom.contains(*other) || mutant!(OneWayLinkCounts))
-                && back.contains(*slot)
+                && (own_senders.contains(*other) || mutant!(OneWayLinkCounts))
+                && other_senders.contains(*slot)
                 && let Some(link) = links.get_mut(slot.index())
             {
                 link.insert(*other);
             }
         }
     }
-    let mut search = Search { links, fit, best: SlotSet::default(), steps: 0 };
+    let mut search = CliqueSearch { links, preferred, best: SlotSet::default(), steps: 0 };
     search.extend(SlotSet::default(), alive, SlotSet::default());
     search.best
 }
 
-struct Search {
+struct CliqueSearch {
     links: Vec<SlotSet>,
-    fit: SlotSet,
+    preferred: SlotSet,
     best: SlotSet,
     steps: u32,
 }
 
-impl Search {
+impl CliqueSearch {
     fn links(&self, slot: SlotNo) -> SlotSet {
         self.links.get(slot.index()).copied().unwrap_or_default()
     }
 
     /// Bron and Kerbosch's enumeration of maximal cliques, with a pivot and a bound.
-    fn extend(&mut self, chosen: SlotSet, mut open: SlotSet, mut done: SlotSet) {
+    fn extend(&mut self, chosen: SlotSet, mut candidates: SlotSet, mut excluded: SlotSet) {
         self.steps += 1;
-        if open.is_empty() && done.is_empty() {
-            if rank(chosen, self.fit) > rank(self.best, self.fit) {
+        if candidates.is_empty() && excluded.is_empty() {
+            if rank(chosen, self.preferred) > rank(self.best, self.preferred) {
                 self.best = chosen;
             }
             return;
         }
-        if chosen.len() + open.len() < self.best.len() || self.steps > STEPS_MAX {
+        if chosen.len() + candidates.len() < self.best.len() || self.steps > STEPS_MAX {
             return;
         }
-        let either = SlotSet(open.0 | done.0);
-        let pivot = either.iter().max_by_key(|slot| self.links(*slot).and(open).len());
-        let around = pivot.map_or(SlotSet::default(), |slot| self.links(slot));
-        for slot in open.without(around).iter() {
-            let near = self.links(slot);
+        let either = SlotSet(candidates.0 | excluded.0);
+        let pivot = either.iter().max_by_key(|slot| self.links(*slot).and(candidates).len());
+        let pivot_links = pivot.map_or(SlotSet::default(), |slot| self.links(slot));
+        for slot in candidates.without(pivot_links).iter() {
+            let linked = self.links(slot);
             let mut with = chosen;
             with.insert(slot);
-            self.extend(with, open.and(near), done.and(near));
-            open.remove(slot);
-            done.insert(slot);
+            self.extend(with, candidates.and(linked), excluded.and(linked));
+            candidates.remove(slot);
+            excluded.insert(slot);
         }
     }
 }
 
 /// Orders groups by size, then by preferred members, then by lowest slot. The greatest wins.
-const fn rank(group: SlotSet, fit: SlotSet) -> (u32, u32, u128) {
-    (group.len(), group.and(fit).len(), group.0.reverse_bits())
+const fn rank(group: SlotSet, preferred: SlotSet) -> (u32, u32, u128) {
+    (group.len(), group.and(preferred).len(), group.0.reverse_bits())
 }
 
 #[cfg(test)]
@@ -90,7 +94,7 @@ mod tests {
         slots.iter().map(|slot| SlotNo(*slot)).collect()
     }
 
-    fn of(alive: &[u8], links: &[(u8, u8)]) -> SlotSet {
+    fn survivors_of(alive: &[u8], links: &[(u8, u8)]) -> SlotSet {
         survivors(set(alive), |slot| {
             links
                 .iter()
@@ -101,22 +105,22 @@ mod tests {
     }
 
     #[test]
-    fn the_larger_part_stays_and_among_equals_the_one_with_the_lowest_slot() {
-        assert_eq!(of(&[1, 2, 3, 4, 5], &[(1, 2), (3, 4), (3, 5), (4, 5)]), set(&[3, 4, 5]));
-        assert_eq!(of(&[1, 2, 3, 4], &[(1, 2), (3, 4)]), set(&[1, 2]));
-        assert_eq!(of(&[7, 9], &[]), set(&[7]));
-        assert_eq!(of(&[7], &[]), set(&[7]));
-        assert_eq!(of(&[], &[]), set(&[]));
-        assert_eq!(of(&[1, 2, 3], &[(1, 2), (2, 3)]), set(&[1, 2]), "a chain loses one end");
+    fn largest_group_survives_and_lowest_slot_breaks_ties() {
+        assert_eq!(survivors_of(&[1, 2, 3, 4, 5], &[(1, 2), (3, 4), (3, 5), (4, 5)]), set(&[3, 4, 5]));
+        assert_eq!(survivors_of(&[1, 2, 3, 4], &[(1, 2), (3, 4)]), set(&[1, 2]));
+        assert_eq!(survivors_of(&[7, 9], &[]), set(&[7]));
+        assert_eq!(survivors_of(&[7], &[]), set(&[7]));
+        assert_eq!(survivors_of(&[], &[]), set(&[]));
+        assert_eq!(survivors_of(&[1, 2, 3], &[(1, 2), (2, 3)]), set(&[1, 2]), "a chain loses one end");
     }
 
     #[test]
-    fn a_link_counts_both_ways_only() {
+    fn one_way_link_does_not_count() {
         assert_eq!(survivors(set(&[1, 2]), |slot| if slot.0 == 1 { set(&[2]) } else { set(&[]) }), set(&[1]));
     }
 
     #[test]
-    fn the_worst_graph_of_64_nodes_ends() {
+    fn search_terminates_on_worst_case_graph() {
         let alive: Vec<u8> = (0..63).collect();
         let all = survivors(set(&alive), |slot| {
             alive.iter().filter(|other| **other / 3 != slot.0 / 3).map(|s| SlotNo(*s)).collect()
@@ -126,9 +130,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nobody_could_be_added_and_no_group_is_larger(links in proptest::collection::vec((0_u8..9, 0_u8..9), 0..40)) {
+        fn survivors_are_the_best_ranked_clique(links in proptest::collection::vec((0_u8..9, 0_u8..9), 0..40)) {
             let alive: Vec<u8> = (0..9).collect();
-            let best = of(&alive, &links);
+            let best = survivors_of(&alive, &links);
             let linked = |a: u8, b: u8| links.contains(&(a, b)) || links.contains(&(b, a));
             let is_clique = |set: SlotSet| set.iter().all(|a| set.iter().all(|b| a == b || linked(a.0, b.0)));
             prop_assert!(is_clique(best));

@@ -18,17 +18,17 @@ mutant::declare! {
         /// The lease counts from the end of the heartbeat.
         LeaseFromTheEnd,
         /// A heartbeat that took too long renews the lease and pets the watchdog.
-        SlowBeatRenews,
+        SlowHeartbeatRenews,
         /// The wait for a watchdog omits the drain time of writes in the fabric.
         WatchdogWithoutDrain,
         /// A victim is recovered as soon as it is evicted.
         RecoveredBeforeFenced,
         /// A failed fencing method counts as successful.
-        FailedFenceBelieved,
+        FailedFenceAccepted,
         /// A recovered node is evicted again, because its heartbeat is still in the slot.
         RecoveredTwice,
         /// A member does not withdraw its join request, and old requests are granted.
-        OldClaimLetIn,
+        OldJoinRequestAdmitted,
         /// A node whose heartbeat write fails skips the read that would show its eviction.
         RefusedNodeDoesNotRead,
         /// A member gets a lease without signing its register.
@@ -36,19 +36,19 @@ mutant::declare! {
         /// A node continues as a member although the epoch omits it.
         EvictionIgnored,
         /// A node does not ask whether the processes of same-host peers have exited, so it cannot report that.
-        NeighboursNotVouchedFor,
+        SameHostExitsNotReported,
         /// An operator confirmation counts although the node has written a heartbeat since.
         OldConfirmationCounts,
         /// Another machine with the same identity counts as a new boot of the victim's machine.
-        TwinTakenForBoot,
+        TwinCountsAsReboot,
         /// Fencing does not wait for the writes that a victim sent before it was powered off.
         FencedWithoutDrain,
         /// A reservation confirms fencing while the victim still has a lease and may serve cached data.
         FencedWithLease,
         /// A register write that fails after the eviction is not reported.
-        DoubtForgotten,
+        FailedRegisterWriteNotReported,
         /// A slot is reused although a write of its register may still reach the disk.
-        SlotGivenAwayInDoubt,
+        SlotReusedInDoubt,
         /// A suspected node is fenced before its eviction is decided.
         FencedBeforeDecided,
         /// A victim is removed from the epoch as soon as its recovery has begun.
@@ -58,32 +58,32 @@ mutant::declare! {
         /// The next owner of a slot has the generation of the last one.
         GenerationKept,
         /// A heartbeat is checked against the slack of the next epoch's lease instead of the lease that it states.
-        BeatJudgedByNewLease,
+        HeartbeatCheckedByNewLease,
         /// A suspended node looks for its eviction only in the slots of members and victims.
-        ThawedAfterMembersOnly,
+        SuspendedNodeSkipsFullRead,
         /// A node writes its final heartbeat while a write of its register is in flight.
-        LastWordTooEarly,
+        FinalHeartbeatTooEarly,
         /// Missing heartbeats alone confirm fencing.
-        SilenceIsProof,
+        SilenceConfirmsFencing,
         /// An unclean leave is treated as clean.
-        DirtyLeaveTakenForClean,
+        UncleanLeaveCountsAsClean,
         /// A leaving node does not wait until it has transferred its lock state.
-        NothingHandedOver,
+        LockStateNotTransferred,
         /// Joining nodes get the last free slots while recovery is pending.
         NoSlotKept,
         /// A link that works in one direction counts as connected.
         OneWayLinkCounts,
         /// The same for a joining node.
-        OneWayClaimLetIn,
+        OneWayJoinAdmitted,
         /// A copy of the disk is accepted as the original.
         CopyAccepted,
         /// A bootstrapping node does not check whether a rival has taken its slot at the same time.
         SlotNotWatched,
         /// A joining node always writes before it reads, so two nodes that share a sector each see only their own
         /// request.
-        ClaimNeverLookedAt,
+        JoinRequestNotRechecked,
         /// A proposer assigns a slot on the basis of a read from before its machine was suspended.
-        OldLookCounts,
+        StaleSlotReadCounts,
         /// A node that has lost a slot to a failed write takes the next one at once.
         SlotsWasted,
         /// The watchdog is petted late, after the process was paused.
@@ -101,7 +101,7 @@ mutant::declare! {
         /// A joining node evicts the only member while that one is paused or stalled.
         BootstrapEvictsStalledNode,
         /// With `fence=lease`, missing disk heartbeats confirm the death of a reachable node.
-        HeardNodeCountsAsSilent,
+        ReachableNodeCountsAsSilent,
         /// A reservation confirms fencing while the victim's services may still run.
         ServicesNotAwaited,
         /// A node takes over sooner than its reply to a probe guaranteed.

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_nobody_contests_is_chosen_with_two_writes() {
+    fn uncontested_value_is_chosen_with_two_writes() {
         let (mut proposer, step) = Proposer::begin(3, 7, Register::empty(6), 0, 'a').unwrap();
         assert_eq!(step, Step::Write(rival(131, None)));
         assert_eq!(proposer.written(), Step::Read);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_value_of_the_highest_ballot_is_taken_over() {
+    fn proposer_adopts_value_of_highest_ballot() {
         let (mut proposer, _) = Proposer::begin(0, 7, rival(1, Some((1, 'x'))), 300, 'a').unwrap();
         proposer.written();
         let step = proposer.read([rival(200, Some((130, 'b'))), rival(300, Some((131, 'c')))].iter());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_ballot_or_a_later_instance_ends_it() {
+    fn higher_ballot_or_later_instance_ends_the_ballot() {
         let begin = || Proposer::begin(0, 7, Register::empty(7), 0, 'a').unwrap().0;
         let mut proposer = begin();
         proposer.written();

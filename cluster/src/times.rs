@@ -107,7 +107,7 @@ pub struct Times {
 impl Times {
     /// The interval of disk heartbeats: five per lease, so that four may be missed.
     #[must_use]
-    pub const fn beat(&self) -> Span {
+    pub const fn heartbeat(&self) -> Span {
         self.lease.part(1, 5)
     }
 
@@ -164,7 +164,7 @@ impl Times {
     /// How long a joining node observes unchanged heartbeats before it bootstraps the cluster.
     #[must_use]
     pub const fn cold_wait(&self) -> Span {
-        with_skew(self.lease).plus(self.beat().part(2, 1))
+        with_skew(self.lease).plus(self.heartbeat().part(2, 1))
     }
 
     /// How long a bootstrapping node waits before it rereads the slot that it has taken, to detect a rival that found
@@ -198,7 +198,7 @@ impl Times {
 
     /// How long a leaving node has to transfer its lock state. It suffices to evict a peer that fails meanwhile.
     #[must_use]
-    pub const fn hand_over(&self) -> Span {
+    pub const fn transfer_limit(&self) -> Span {
         self.lease.part(2, 1)
     }
 
@@ -212,7 +212,7 @@ impl Times {
     /// date.
     #[must_use]
     pub const fn gap(&self) -> Span {
-        self.beat().part(2, 1)
+        self.heartbeat().part(2, 1)
     }
 }
 
@@ -226,11 +226,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_document_has_the_times_of_the_code() {
+    fn documented_times_match_the_code() {
         let times = Lease::DEFAULT.times();
         let document = include_str!("../../docs/internals/membership.md");
         for (name, span) in [
-            ("beat", times.beat()),
+            ("heartbeat", times.heartbeat()),
             ("keepalive", times.keepalive()),
             ("net_silent", times.net_silent()),
             ("ack_slack", times.ack_slack()),
@@ -241,7 +241,7 @@ mod tests {
             ("cold_wait", times.cold_wait()),
             ("watchdog_dead", times.watchdog_dead(Span::ms(6000))),
             ("lease_dead", times.lease_dead()),
-            ("hand_over", times.hand_over()),
+            ("transfer_limit", times.transfer_limit()),
             ("answer", times.answer()),
         ] {
             let row = document.lines().find(|line| line.starts_with(&format!("| {name} |")));

@@ -19,7 +19,7 @@ const SEAL: Seal = Seal { cluster: [7; 16], key: [9; 32] };
 const FILE: Extent = Extent { offset_bytes: 77 << 20, len_bytes: 4 << 20 };
 
 /// Polls a future once. Requests to a disk in memory complete at once.
-fn now<T>(future: impl Future<Output = T>) -> T {
+fn poll_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
         Poll::Pending => panic!("it waits"),
@@ -27,11 +27,11 @@ fn now<T>(future: impl Future<Output = T>) -> T {
 }
 
 fn put(device: &Arc<MemDevice>, at: u64, bytes: &[u8]) {
-    now(device.write(at, IoBuf::copied_from(bytes), Durability::Durable)).unwrap();
+    poll_once(device.write(at, IoBuf::copied_from(bytes), Durability::Durable)).unwrap();
 }
 
 fn open(device: &Arc<MemDevice>) -> Result<Area, AreaError> {
-    now(Area::open(device.clone(), b"one"))
+    poll_once(Area::open(device.clone(), b"one"))
 }
 
 /// A volume with foreign data at its start and around the area's file.
@@ -40,7 +40,7 @@ fn adopted() -> (Arc<MemDevice>, Area) {
     for mib in [0, 76, 77, 78, 79, 80, 81, 129] {
         put(&device, mib << 20, &vec![0xa5; 1 << 20]);
     }
-    let area = now(Area::create_in(device.clone(), FILE, SEAL, Lease::DEFAULT, b"one")).unwrap();
+    let area = poll_once(Area::create_in(device.clone(), FILE, SEAL, Lease::DEFAULT, b"one")).unwrap();
     (device, area)
 }
 
@@ -49,10 +49,10 @@ fn the_area_is_found_and_nothing_else_is_touched() {
     let (device, made) = adopted();
     let found = open(&device).unwrap();
     assert_eq!((found.header(), found.header().layout), (made.header(), Layout::LARGE));
-    let place = found.header().layout.slot(SlotNo(127));
-    now(found.write(place, &[1; 4096])).unwrap();
-    assert_eq!(now(made.read(&[Piece::Slot(SlotNo(127))])).unwrap()[0][..4096], [1; 4096]);
-    assert!(now(found.write(Layout::LARGE.len, &[1; 4096])).is_err(), "behind the area");
+    let offset = found.header().layout.slot(SlotNo(127));
+    poll_once(found.write(offset, &[1; 4096])).unwrap();
+    assert_eq!(poll_once(made.read(&[Piece::Slot(SlotNo(127))])).unwrap()[0][..4096], [1; 4096]);
+    assert!(poll_once(found.write(Layout::LARGE.len, &[1; 4096])).is_err(), "behind the area");
 
     for (from, to) in [
         (0, POINTER_BYTES),
@@ -61,13 +61,13 @@ fn the_area_is_found_and_nothing_else_is_touched() {
         (FILE.offset_bytes + FILE.len_bytes, 82 << 20),
         (129 << 20, 130 << 20),
     ] {
-        let bytes = now(device.read(from, IoBuf::zeroed(usize::try_from(to - from).unwrap()))).unwrap();
+        let bytes = poll_once(device.read(from, IoBuf::zeroed(usize::try_from(to - from).unwrap()))).unwrap();
         assert!(bytes.iter().all(|byte| *byte == 0xa5), "{from} to {to}");
     }
 }
 
 #[test]
-fn an_area_that_is_not_there_any_more_is_not_mistaken() {
+fn overwritten_or_foreign_area_is_rejected() {
     let header = |result: Result<Area, AreaError>| match result {
         Err(AreaError::Header(flaw)) => flaw,
         other => panic!("{other:?}"),
@@ -80,7 +80,7 @@ fn an_area_that_is_not_there_any_more_is_not_mistaken() {
     for (seal, flaw) in
         [(Seal { cluster: [8; 16], ..SEAL }, Flaw::Cluster), (Seal { key: [8; 32], ..SEAL }, Flaw::Forged)]
     {
-        now(Area::create_in(device.clone(), FILE, seal, Lease::DEFAULT, b"one")).unwrap();
+        poll_once(Area::create_in(device.clone(), FILE, seal, Lease::DEFAULT, b"one")).unwrap();
         put(&device, POINTER_BYTES, &pointer::encode(FILE, &SEAL));
         assert_eq!(header(open(&device)), flaw);
     }
@@ -94,19 +94,19 @@ fn an_area_that_is_not_there_any_more_is_not_mistaken() {
         let extent = Extent { offset_bytes, len_bytes };
         put(&device, POINTER_BYTES, &pointer::encode(extent, &SEAL));
         assert_eq!(header(open(&device)), Flaw::Field("location of the area"));
-        let made = now(Area::create_in(device.clone(), extent, SEAL, Lease::DEFAULT, b"one"));
+        let made = poll_once(Area::create_in(device.clone(), extent, SEAL, Lease::DEFAULT, b"one"));
         assert!(matches!(made, Err(AreaError::NoRoom)));
     }
-    assert!(matches!(now(Area::open(adopted().0, b"other")), Err(AreaError::Copied)));
+    assert!(matches!(poll_once(Area::open(adopted().0, b"other")), Err(AreaError::Copied)));
     drop(area);
 }
 
 #[test]
-fn a_volume_that_is_made_anew_has_its_area_in_the_gap() {
+fn reformatted_volume_has_its_area_after_the_superblock() {
     let (device, _) = adopted();
-    let made = now(Area::create(device.clone(), SEAL, Lease::DEFAULT, b"one")).unwrap();
-    now(made.write(4096, &[1; 4096])).unwrap();
-    let found = now(device.read((128 << 10) + 4096, IoBuf::zeroed(4096))).unwrap();
+    let made = poll_once(Area::create(device.clone(), SEAL, Lease::DEFAULT, b"one")).unwrap();
+    poll_once(made.write(4096, &[1; 4096])).unwrap();
+    let found = poll_once(device.read((128 << 10) + 4096, IoBuf::zeroed(4096))).unwrap();
     assert_eq!(found[..], [1; 4096]);
     assert_eq!(open(&device).unwrap().header().layout, Layout::SMALL);
 }
@@ -118,10 +118,10 @@ fn events_of_all_rings_are_read() {
     for (slot, text) in [(0, "20 7 b\n40 7 d\nnonsense\n"), (63, "10 8 e\n30 7 c\n90 6 a\u{7}\n")] {
         let slot = SlotNo(slot);
         let entry = Entry { nonce: Nonce(1), slot, generation: Generation(1), sequence: 3, text: text.to_owned() };
-        let place = layout.ring_entry(slot, 3);
-        now(area.write(place, &entry.encode(&SEAL, place))).unwrap();
+        let offset = layout.ring_entry(slot, 3);
+        poll_once(area.write(offset, &entry.encode(&SEAL, offset))).unwrap();
     }
-    let events = now(area.events()).unwrap();
+    let events = poll_once(area.events()).unwrap();
     let texts: Vec<(u8, &str)> = events.iter().map(|event| (event.node.slot.0, event.text.as_str())).collect();
     assert_eq!(texts, [(63, "a"), (0, "b"), (63, "c"), (0, "d"), (63, "e")]);
 }

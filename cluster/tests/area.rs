@@ -2,14 +2,14 @@
 //! a panic.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation)] // a test
 
-use cluster::area::beat::{Beat, State};
-use cluster::area::claim::Claim;
+use cluster::area::descriptor::{Fences, HostProcess, NodeDescriptor, Protocols};
 use cluster::area::header::Header;
-use cluster::area::person::{Fences, Host, Person, Protocols};
-use cluster::area::register::Record;
+use cluster::area::heartbeat::{Heartbeat, State};
+use cluster::area::join_request::JoinRequest;
+use cluster::area::register::RegisterRecord;
 use cluster::area::ring::Entry;
 use cluster::area::{Flaw, Layout, Seal};
-use cluster::epoch::{Epoch, Proof, Victim};
+use cluster::epoch::{Epoch, FencingConfirmation, Victim};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo, SlotSet, Span};
 use cluster::paxos::Register;
 use cluster::times::Lease;
@@ -23,11 +23,11 @@ fn node(slot: u8, generation: u32, nonce: u64) -> NodeId {
     NodeId { slot: SlotNo(slot), generation: Generation(generation), nonce: Nonce(nonce) }
 }
 
-fn person() -> Person {
-    Person {
+fn descriptor() -> NodeDescriptor {
+    NodeDescriptor {
         name: "büro-1".to_owned(),
         addresses: vec!["[::ffff:10.0.0.1]:7000".parse().unwrap(), "[fe80::1]:7001".parse().unwrap()],
-        host: Host { machine: [1; 16], boot: [2; 16], namespaces: 3, start_time: 4, pid: 5 },
+        host: HostProcess { machine: [1; 16], boot: [2; 16], namespaces: 3, start_time: 4, pid: 5 },
         fences: Fences::RESERVATION.with(Fences::SAME_HOST),
         watchdog: Span::ms(6000),
         is_sole: false,
@@ -35,8 +35,8 @@ fn person() -> Person {
     }
 }
 
-fn beat() -> Beat {
-    Beat {
+fn heartbeat() -> Heartbeat {
+    Heartbeat {
         nonce: Nonce(0x1122_3344_5566_7788),
         generation: Generation(9),
         sequence: 1000,
@@ -45,12 +45,12 @@ fn beat() -> Beat {
         hears: [SlotNo(0), SlotNo(127)].into_iter().collect(),
         epoch: 77,
         latency: Span(1234),
-        person: person(),
+        person: descriptor(),
     }
 }
 
-fn claim() -> Claim {
-    Claim {
+fn join_request() -> JoinRequest {
+    JoinRequest {
         nonce: Nonce(5),
         sequence: 6,
         hears: SlotSet(7),
@@ -58,7 +58,7 @@ fn claim() -> Claim {
         withdrawn: true,
         drained: vec![node(1, 2, 3), node(4, 5, 6)],
         in_doubt: vec![true, false],
-        person: person(),
+        person: descriptor(),
     }
 }
 
@@ -67,7 +67,7 @@ fn epoch() -> Epoch {
     epoch.number = 41;
     epoch.members = vec![node(0, 3, 30), node(5, 1, 50)];
     epoch.victims = vec![
-        Victim { node: node(2, 7, 20), fenced: Some((Proof::Reservation, SlotNo(5))) },
+        Victim { node: node(2, 7, 20), fenced: Some((FencingConfirmation::Reservation, SlotNo(5))) },
         Victim { node: node(3, 1, 33), fenced: None },
     ];
     epoch.generations[127] = Generation(8);
@@ -75,9 +75,9 @@ fn epoch() -> Epoch {
     epoch
 }
 
-fn record() -> Record {
+fn record() -> RegisterRecord {
     let paxos = Register { instance: 42, promised: 300, accepted: Some((133, Epoch { number: 42, ..epoch() })) };
-    Record { sequence: 11, nonce: Nonce(50), person: person(), paxos, decided: epoch() }
+    RegisterRecord { sequence: 11, nonce: Nonce(50), person: descriptor(), paxos, decided: epoch() }
 }
 
 fn header() -> Header {
@@ -89,29 +89,29 @@ fn entry() -> Entry {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn records_round_trip() {
     let seal = seal();
-    assert_eq!(Beat::decode(&seal, 8192, &beat().encode(&seal, 8192)), Ok(beat()));
-    assert_eq!(Claim::decode(&seal, 8192, &claim().encode(&seal, 8192)), Ok(claim()));
-    assert_eq!(Record::decode(&seal, 8192, &record().encode(&seal, 8192)), Ok(record()));
+    assert_eq!(Heartbeat::decode(&seal, 8192, &heartbeat().encode(&seal, 8192)), Ok(heartbeat()));
+    assert_eq!(JoinRequest::decode(&seal, 8192, &join_request().encode(&seal, 8192)), Ok(join_request()));
+    assert_eq!(RegisterRecord::decode(&seal, 8192, &record().encode(&seal, 8192)), Ok(record()));
     assert_eq!(Header::decode(0, &header().encode(0)), Ok(header()));
     assert_eq!(Entry::decode(&seal, 8192, &entry().encode(&seal, 8192)), Ok(entry()));
 }
 
 /// Compares each record's MAC, which is at byte 40 and covers all of its bytes.
 #[test]
-fn the_bytes_do_not_change() {
+fn record_encoding_is_stable() {
     let hex = |record: &[u8]| record[40..56].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let seal = seal();
     let found = [
         hex(&header().encode(0)),
-        hex(&claim().encode(&seal, 4096)),
-        hex(&beat().encode(&seal, 65536)),
+        hex(&join_request().encode(&seal, 4096)),
+        hex(&heartbeat().encode(&seal, 65536)),
         hex(&record().encode(&seal, 65536 + 4096)),
         hex(&entry().encode(&seal, 557_056)),
     ];
     assert_eq!(found, GOLDEN, "a change of the format needs another version");
-    let bytes = beat().encode(&seal, 65536);
+    let bytes = heartbeat().encode(&seal, 65536);
     assert_eq!(&bytes[..8], &[0x4c, 0x55, 0x4e, 0x43, 0, 3, 0, 2], "magic, kind, version");
     assert_eq!(&bytes[8..24], b"0123456789abcdef", "cluster");
     assert_eq!(&bytes[24..32], &[0, 0, 0, 0, 0, 1, 0, 0], "place");
@@ -130,26 +130,27 @@ const GOLDEN: [&str; 5] = [
 ];
 
 #[test]
-fn who_is_about_to_leave_is_named_with_the_members() {
-    let leaving = Record { decided: Epoch { leaving: [SlotNo(5)].into_iter().collect(), ..epoch() }, ..record() };
-    assert_eq!(Record::decode(&seal(), 8192, &leaving.encode(&seal(), 8192)), Ok(leaving));
-    assert!(!Epoch { leaving: [SlotNo(6)].into_iter().collect(), ..epoch() }.is_sound(), "it is no member");
+fn leaving_slots_round_trip_and_must_be_members() {
+    let leaving =
+        RegisterRecord { decided: Epoch { leaving: [SlotNo(5)].into_iter().collect(), ..epoch() }, ..record() };
+    assert_eq!(RegisterRecord::decode(&seal(), 8192, &leaving.encode(&seal(), 8192)), Ok(leaving));
+    assert!(!Epoch { leaving: [SlotNo(6)].into_iter().collect(), ..epoch() }.is_consistent(), "it is no member");
 }
 
 #[test]
-fn a_record_counts_only_where_it_belongs_and_with_its_key() {
-    let (ours, bytes) = (seal(), beat().encode(&seal(), 8192));
-    let decode = |seal: &Seal, place, bytes: &[u8]| Beat::decode(seal, place, bytes).unwrap_err();
-    assert_eq!(decode(&ours, 4096, &bytes), Flaw::Misplaced);
-    assert_eq!(decode(&Seal { key: [0; 32], ..ours.clone() }, 8192, &bytes), Flaw::Forged);
-    assert_eq!(decode(&Seal { cluster: [0; 16], ..ours.clone() }, 8192, &bytes), Flaw::Cluster);
-    assert_eq!(decode(&ours, 8192, &[0; 4096]), Flaw::Empty);
-    assert_eq!(decode(&ours, 8192, &[1; 4096]), Flaw::Foreign);
-    assert_eq!(decode(&ours, 8192, &bytes[..40]), Flaw::Short);
-    assert_eq!(decode(&ours, 8192, &claim().encode(&ours, 8192)), Flaw::Kind);
+fn record_is_valid_only_at_its_offset_and_with_its_key() {
+    let (own_seal, bytes) = (seal(), heartbeat().encode(&seal(), 8192));
+    let decode = |seal: &Seal, offset, bytes: &[u8]| Heartbeat::decode(seal, offset, bytes).unwrap_err();
+    assert_eq!(decode(&own_seal, 4096, &bytes), Flaw::Misplaced);
+    assert_eq!(decode(&Seal { key: [0; 32], ..own_seal.clone() }, 8192, &bytes), Flaw::Forged);
+    assert_eq!(decode(&Seal { cluster: [0; 16], ..own_seal.clone() }, 8192, &bytes), Flaw::Cluster);
+    assert_eq!(decode(&own_seal, 8192, &[0; 4096]), Flaw::Empty);
+    assert_eq!(decode(&own_seal, 8192, &[1; 4096]), Flaw::Foreign);
+    assert_eq!(decode(&own_seal, 8192, &bytes[..40]), Flaw::Short);
+    assert_eq!(decode(&own_seal, 8192, &join_request().encode(&own_seal, 8192)), Flaw::Kind);
     let mut later = bytes;
     later[7] = 9;
-    assert_eq!(decode(&ours, 8192, &later), Flaw::Version(9));
+    assert_eq!(decode(&own_seal, 8192, &later), Flaw::Version(9));
 }
 
 #[test]
@@ -163,47 +164,48 @@ fn another_device_is_noticed() {
 
 #[test]
 fn a_torn_write_of_a_register_loses_nothing_that_was_acknowledged() {
-    let (seal, place) = (seal(), 65536);
+    let (seal, offset) = (seal(), 65536);
     let mut slot = vec![0; 20480];
-    let put = |slot: &mut Vec<u8>, record: &Record, len: usize| {
+    let put = |slot: &mut Vec<u8>, record: &RegisterRecord, len: usize| {
         let at = 4096 + 8192 * u64::from(record.copy());
-        slot[at as usize..at as usize + len].copy_from_slice(&record.encode(&seal, place + at)[..len]);
+        slot[at as usize..at as usize + len].copy_from_slice(&record.encode(&seal, offset + at)[..len]);
     };
-    assert_eq!(Record::of_slot(&seal, place, &slot), Ok(Record::empty()));
-    put(&mut slot, &Record { sequence: 1, ..record() }, 4096);
-    assert_eq!(Record::of_slot(&seal, place, &slot), Ok(Record::empty()), "the first write was torn");
-    put(&mut slot, &Record { sequence: 1, ..record() }, 8192);
+    assert_eq!(RegisterRecord::of_slot(&seal, offset, &slot), Ok(RegisterRecord::empty()));
+    put(&mut slot, &RegisterRecord { sequence: 1, ..record() }, 4096);
+    assert_eq!(RegisterRecord::of_slot(&seal, offset, &slot), Ok(RegisterRecord::empty()), "the first write was torn");
+    put(&mut slot, &RegisterRecord { sequence: 1, ..record() }, 8192);
     for sequence in 2..10 {
         for torn in (0..8192).step_by(512) {
             let mut torn_slot = slot.clone();
-            put(&mut torn_slot, &Record { sequence, nonce: Nonce(99), ..record() }, torn);
-            let read = Record::of_slot(&seal, place, &torn_slot).unwrap();
+            put(&mut torn_slot, &RegisterRecord { sequence, nonce: Nonce(99), ..record() }, torn);
+            let read = RegisterRecord::of_slot(&seal, offset, &torn_slot).unwrap();
             // Both records end with the same bytes, so a partial write may equal a complete one.
             assert!([sequence - 1, sequence].contains(&read.sequence), "{sequence} {torn}: {}", read.sequence);
         }
-        put(&mut slot, &Record { sequence, nonce: Nonce(99), ..record() }, 8192);
-        assert_eq!(Record::of_slot(&seal, place, &slot).unwrap().sequence, sequence);
+        put(&mut slot, &RegisterRecord { sequence, nonce: Nonce(99), ..record() }, 8192);
+        assert_eq!(RegisterRecord::of_slot(&seal, offset, &slot).unwrap().sequence, sequence);
     }
     slot[4096..20480].fill(1);
-    assert!(Record::of_slot(&seal, place, &slot).is_err(), "not the same as one that was never written");
+    assert!(RegisterRecord::of_slot(&seal, offset, &slot).is_err(), "not the same as one that was never written");
 }
 
 #[test]
-fn what_a_node_says_about_itself_is_read_back_but_for_a_name_that_is_too_long() {
-    let long = Person { name: "ä".repeat(40), ..person() };
-    let read = Beat::decode(&seal(), 0, &Beat { person: long, ..beat() }.encode(&seal(), 0)).unwrap();
+fn descriptor_round_trips_and_long_name_is_truncated() {
+    let long = NodeDescriptor { name: "ä".repeat(40), ..descriptor() };
+    let read = Heartbeat::decode(&seal(), 0, &Heartbeat { person: long, ..heartbeat() }.encode(&seal(), 0)).unwrap();
     assert_eq!(read.person.name, "ä".repeat(32));
-    let sole = Person { is_sole: true, protocols: Protocols { oldest: 1, newest: 2 }, ..person() };
-    let read = Beat::decode(&seal(), 0, &Beat { person: sole.clone(), ..beat() }.encode(&seal(), 0)).unwrap();
-    assert_eq!(read.person, sole);
+    let single = NodeDescriptor { is_sole: true, protocols: Protocols { oldest: 1, newest: 2 }, ..descriptor() };
+    let read =
+        Heartbeat::decode(&seal(), 0, &Heartbeat { person: single.clone(), ..heartbeat() }.encode(&seal(), 0)).unwrap();
+    assert_eq!(read.person, single);
 }
 
 proptest! {
     #[test]
-    fn no_bytes_do_harm(mut bytes in proptest::collection::vec(any::<u8>(), 0..9000), kind in 1_u16..6) {
+    fn arbitrary_bytes_cause_no_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..9000), kind in 1_u16..6) {
         let seal = seal();
-        let _ = Beat::decode(&seal, 0, &bytes);
-        let _ = Record::of_slot(&seal, 0, &bytes);
+        let _ = Heartbeat::decode(&seal, 0, &bytes);
+        let _ = RegisterRecord::of_slot(&seal, 0, &bytes);
         let _ = Header::decode(0, &bytes);
         // Repeat with a valid seal, as a peer that has the key could write it.
         let kinds = [
@@ -214,12 +216,12 @@ proptest! {
             cluster::area::seal::Kind::Ring,
         ];
         seal.close(kinds[usize::from(kind) - 1], 0, &mut bytes);
-        let _ = Beat::decode(&seal, 0, &bytes);
-        let _ = Claim::decode(&seal, 0, &bytes);
+        let _ = Heartbeat::decode(&seal, 0, &bytes);
+        let _ = JoinRequest::decode(&seal, 0, &bytes);
         let _ = Header::decode(0, &bytes);
         let _ = Entry::decode(&seal, 0, &bytes);
-        if let Ok(record) = Record::decode(&seal, 0, &bytes) {
-            prop_assert!(record.decided.is_sound());
+        if let Ok(record) = RegisterRecord::decode(&seal, 0, &bytes) {
+            prop_assert!(record.decided.is_consistent());
         }
     }
 
@@ -227,6 +229,6 @@ proptest! {
     fn every_changed_byte_is_noticed(at in 0_usize..8192, change in 1_u8..) {
         let mut bytes = record().encode(&seal(), 4096);
         bytes[at] ^= change;
-        prop_assert!(Record::decode(&seal(), 4096, &bytes).is_err());
+        prop_assert!(RegisterRecord::decode(&seal(), 4096, &bytes).is_err());
     }
 }

@@ -6,9 +6,9 @@ use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::models::agreement::{Agreement, Variant};
 use crate::models::holds;
-use crate::models::recovery::{Mistake, Recovery};
+use crate::models::recovery::{Recovery, RecoveryMutant};
+use crate::models::resume::{Order, ResumeRace};
 use crate::models::takeover::{Method, Takeover};
-use crate::models::thaw::{Order, Thaw};
 
 fn agreement(ballots: u8, restarts: u8, variant: Variant) -> bool {
     let (holds, states) = holds(Agreement { processes: 2, ballots, restarts, variant }, "agreement");
@@ -44,7 +44,7 @@ fn disk_paxos_agrees_among_three() {
 #[test]
 fn shortcuts_of_disk_paxos_break_it() {
     for variant in
-        [Variant::ForgetsOnRaising, Variant::ForgetsOnRestart, Variant::DoesNotConfirm, Variant::SlotGivenAwayInDoubt]
+        [Variant::ForgetsOnRaising, Variant::ForgetsOnRestart, Variant::DoesNotConfirm, Variant::SlotReusedInDoubt]
     {
         assert!(!agreement(2, 1, variant), "{variant:?}");
     }
@@ -52,7 +52,7 @@ fn shortcuts_of_disk_paxos_break_it() {
 }
 
 #[test]
-fn a_takeover_is_safe_with_the_methods_that_prove_something() {
+fn takeover_with_a_fencing_confirmation_is_safe() {
     for method in Method::SAFE {
         let (holds, states) = holds(Takeover(method), "no late write");
         println!("{method:?}: {holds}, {states} states");
@@ -61,7 +61,7 @@ fn a_takeover_is_safe_with_the_methods_that_prove_something() {
 }
 
 #[test]
-fn a_takeover_without_proof_is_not() {
+fn takeover_without_a_fencing_confirmation_is_unsafe() {
     for method in Method::UNSAFE {
         let (holds, states) = holds(Takeover(method), "no late write");
         println!("{method:?}: {holds}, {states} states");
@@ -70,47 +70,47 @@ fn a_takeover_without_proof_is_not() {
 }
 
 #[test]
-fn locks_of_the_dead_are_granted_when_nothing_depends_on_them_any_more() {
+fn victim_locks_are_granted_only_when_recovery_permits() {
     let (_, property) = recovery(None);
     assert_eq!(property, None);
-    for (mistake, broken) in [
-        (Mistake::FreedByTheEpoch, "one holder"),
-        (Mistake::FreedByTheFence, "replayed first"),
-        (Mistake::JournalIgnored, "replayed first"),
-        (Mistake::ReportNotAwaited, "one holder"),
-        (Mistake::NotAskedAgain, "everybody is answered"),
+    for (mutant, broken) in [
+        (RecoveryMutant::FreedByTheEpoch, "one holder"),
+        (RecoveryMutant::FreedByTheFence, "replayed first"),
+        (RecoveryMutant::JournalIgnored, "replayed first"),
+        (RecoveryMutant::ReportNotAwaited, "one holder"),
+        (RecoveryMutant::NotAskedAgain, "everybody is answered"),
     ] {
-        assert_eq!(recovery(Some(mistake)).1, Some(broken), "{mistake:?}");
+        assert_eq!(recovery(Some(mutant)).1, Some(broken), "{mutant:?}");
     }
 }
 
 /// Returns the number of states, and the violated property, if any.
-fn recovery(mistake: Option<Mistake>) -> (usize, Option<&'static str>) {
-    let checker = Recovery(mistake).checker().threads(2);
+fn recovery(mutant: Option<RecoveryMutant>) -> (usize, Option<&'static str>) {
+    let checker = Recovery(mutant).checker().threads(2);
     // One counterexample is enough.
-    let checker = if mistake.is_some() { checker.finish_when(HasDiscoveries::AnyFailures) } else { checker };
+    let checker = if mutant.is_some() { checker.finish_when(HasDiscoveries::AnyFailures) } else { checker };
     let checker = checker.spawn_bfs().join();
-    let laws = ["one holder", "replayed first", "everybody is answered"];
-    let broken = laws.into_iter().find(|law| checker.discovery(law).is_some());
-    println!("recovery with {mistake:?}: {broken:?}, {} states", checker.unique_state_count());
-    assert!(mistake.is_some() || checker.discovery("the others go on").is_some());
+    let invariants = ["one holder", "replayed first", "everybody is answered"];
+    let broken = invariants.into_iter().find(|invariant| checker.discovery(invariant).is_some());
+    println!("recovery with {mutant:?}: {broken:?}, {} states", checker.unique_state_count());
+    assert!(mutant.is_some() || checker.discovery("the others go on").is_some());
     (checker.unique_state_count(), broken)
 }
 
 #[test]
-fn who_writes_first_and_then_looks_does_not_thaw_unseen() {
+fn writing_before_reading_keeps_resume_and_recovery_exclusive() {
     for (order, is_right) in [
         (Order::Right, true),
         (Order::ProofFromBefore, false),
         (Order::LooksBeforeItsBeat, false),
         (Order::LooksAtMembersOnly, false),
     ] {
-        let (holds, states) = holds(Thaw(order), "one of them");
+        let (holds, states) = holds(ResumeRace(order), "one of them");
         println!("{order:?}: {holds}, {states} states");
         assert_eq!(holds, is_right, "{order:?}");
     }
     assert!(
-        !holds(Thaw(Order::Right), "it thaws").0 && !holds(Thaw(Order::Right), "it is recovered").0,
+        !holds(ResumeRace(Order::Right), "it thaws").0 && !holds(ResumeRace(Order::Right), "it is recovered").0,
         "it can be both"
     );
 }

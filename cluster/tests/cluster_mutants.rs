@@ -7,10 +7,10 @@ use stateright::Model;
 use test_kit::witnesses::{Detector, seed_of};
 
 use crate::models::agreement::{Agreement, Variant};
-use crate::world::Mode;
-use crate::world::faults::Fault;
-use crate::world::run::{Focus, play_in};
-use crate::world::stalls::Release;
+use crate::simulation::FenceMode;
+use crate::simulation::faults::Fault;
+use crate::simulation::run::{Focus, run_focused};
+use crate::simulation::stalls::Release;
 use crate::{script, scsi};
 
 const SEEDS_MAX: u64 = 1000;
@@ -19,36 +19,39 @@ const SEEDS_MAX: u64 = 1000;
 fn focus(mutant: &str) -> Focus {
     use Fault::*;
     let (mode, faults): (_, &[Fault]) = match mutant {
-        "RegisterNotRead" | "NotSigned" => (Some(Mode::Nothing), &[Pause, Isolate, MendNetwork, Start]),
-        "OneCopyOfTheRegister" => (Some(Mode::Nothing), &[TearRegister, TearRegister, Start, Leave, LeaveDirty]),
-        "FailedRegisterWrittenAgain" => (Some(Mode::Reservation), &[FailingRegister, Leave, Start, Isolate]),
-        "WatchdogWithoutDrain" | "LatePet" => (Some(Mode::Watchdog), &[Pause, HangingWrite, Start]),
-        "SlowBeatRenews" => (Some(Mode::Watchdog), &[SlowDisk, Start]),
-        "BeatJudgedByNewLease" => (Some(Mode::Watchdog), &[SlowDisk, ChangeLease, ChangeLease, Start]),
-        "FencedWithoutDrain" => (Some(Mode::Agent), &[Pause, HangingWrite, Start]),
-        "FailedFenceBelieved" => (Some(Mode::Reservation), &[Pause, HangingWrite, Start]),
-        "SilenceIsProof" => (Some(Mode::Nothing), &[Pause, HangingWrite, Start]),
-        "OldConfirmationCounts" => (Some(Mode::Nothing), &[ConfirmWrongly, Pause]),
-        "TwinTakenForBoot" => (Some(Mode::Nothing), &[Pause, HangingWrite]),
-        "DoubtForgotten" | "SlotGivenAwayInDoubt" => {
-            (Some(Mode::Nothing), &[FailingRegister, FailingRegister, Leave, LeaveDirty, Start, Isolate, MendNetwork])
+        "RegisterNotRead" | "NotSigned" => (Some(FenceMode::Nothing), &[Pause, Isolate, MendNetwork, Start]),
+        "OneCopyOfTheRegister" => (Some(FenceMode::Nothing), &[TearRegister, TearRegister, Start, Leave, LeaveDirty]),
+        "FailedRegisterWrittenAgain" => (Some(FenceMode::Reservation), &[FailingRegister, Leave, Start, Isolate]),
+        "WatchdogWithoutDrain" | "LatePet" => (Some(FenceMode::Watchdog), &[Pause, HangingWrite, Start]),
+        "SlowHeartbeatRenews" => (Some(FenceMode::Watchdog), &[SlowDisk, Start]),
+        "HeartbeatCheckedByNewLease" => (Some(FenceMode::Watchdog), &[SlowDisk, ChangeLease, ChangeLease, Start]),
+        "FencedWithoutDrain" => (Some(FenceMode::Agent), &[Pause, HangingWrite, Start]),
+        "FailedFenceAccepted" => (Some(FenceMode::Reservation), &[Pause, HangingWrite, Start]),
+        "SilenceConfirmsFencing" => (Some(FenceMode::Nothing), &[Pause, HangingWrite, Start]),
+        "OldConfirmationCounts" => (Some(FenceMode::Nothing), &[ConfirmWrongly, Pause]),
+        "TwinCountsAsReboot" => (Some(FenceMode::Nothing), &[Pause, HangingWrite]),
+        "FailedRegisterWriteNotReported" | "SlotReusedInDoubt" => (
+            Some(FenceMode::Nothing),
+            &[FailingRegister, FailingRegister, Leave, LeaveDirty, Start, Isolate, MendNetwork],
+        ),
+        "FinalHeartbeatTooEarly" => {
+            (Some(FenceMode::Nothing), &[HangingRegister, HangingRegister, Leave, LeaveDirty, Start])
         }
-        "LastWordTooEarly" => (Some(Mode::Nothing), &[HangingRegister, HangingRegister, Leave, LeaveDirty, Start]),
-        "OldClaimLetIn" => (None, &[Leave, LeaveDirty, Start, Start]),
+        "OldJoinRequestAdmitted" => (None, &[Leave, LeaveDirty, Start, Start]),
         "CopyAccepted" => (None, &[CopyDisk, Start]),
-        "DirtyLeaveTakenForClean" => (None, &[LeaveDirty, Start]),
+        "UncleanLeaveCountsAsClean" => (None, &[LeaveDirty, Start]),
         "NoSlotKept" => (None, &[Everybody; 6]),
-        "NothingHandedOver" => (None, &[Leave, Start, Start]),
-        "NeighboursNotVouchedFor" => (Some(Mode::Nothing), &[Everybody, Kill, Start]),
-        "OneWayLinkCounts" | "OneWayClaimLetIn" => (None, &[CutLink, MendNetwork]),
-        "RefusedNodeDoesNotRead" => (Some(Mode::Reservation), &[Pause, Isolate, MendNetwork, Start]),
-        "RecovererReplacedBeforeFenced" => (Some(Mode::Agent), &[Pause, Pause, Reset, Start]),
+        "LockStateNotTransferred" => (None, &[Leave, Start, Start]),
+        "SameHostExitsNotReported" => (Some(FenceMode::Nothing), &[Everybody, Kill, Start]),
+        "OneWayLinkCounts" | "OneWayJoinAdmitted" => (None, &[CutLink, MendNetwork]),
+        "RefusedNodeDoesNotRead" => (Some(FenceMode::Reservation), &[Pause, Isolate, MendNetwork, Start]),
+        "RecovererReplacedBeforeFenced" => (Some(FenceMode::Agent), &[Pause, Pause, Reset, Start]),
         "EvictedAfterTheLease" | "DiskStallNotTolerated" | "NetworkBlipEndsStall" => (None, &[Start]),
-        "ResumedAfterFencing" => (Some(Mode::Reservation), &[Pause, Pause, Suspend]),
+        "ResumedAfterFencing" => (Some(FenceMode::Reservation), &[Pause, Pause, Suspend]),
         _ => (None, &[]),
     };
-    let has_twins = mutant == "TwinTakenForBoot";
-    let has_split = matches!(mutant, "OneWayLinkCounts" | "OneWayClaimLetIn");
+    let has_twins = mutant == "TwinCountsAsReboot";
+    let has_split = matches!(mutant, "OneWayLinkCounts" | "OneWayJoinAdmitted");
     let release = if MEMBERSHIP.contains(&mutant) { Release::First } else { Release::Current };
     Focus { mode, faults, has_twins, has_split, release }
 }
@@ -57,11 +60,11 @@ fn focus(mutant: &str) -> Focus {
 type Script = (&'static str, fn() -> bool);
 
 const SCRIPTS: [Script; 6] = [
-    ("the sleeper", script::thaw::serves_after_eviction),
-    ("the two founders", script::founders::are_split),
-    ("the two claimants", script::claims::hide_each_other),
+    ("the sleeper", script::missed_eviction::has_lease_after_eviction),
+    ("the two founders", script::bootstrap::are_split),
+    ("the two claimants", script::join_requests::hide_each_other),
     ("the failing disk", script::slots::are_wasted),
-    ("the suspended member", script::suspended::gives_a_slot_away_twice),
+    ("the suspended member", script::suspended::assigns_a_slot_twice),
     ("the model of agreement", can_disagree),
 ];
 
@@ -99,7 +102,7 @@ fn candidates(mutant: &str) -> Vec<String> {
 
 fn run(mutant: &str, candidate: &str) -> Option<String> {
     if let Some(seed) = seed_of(candidate, "seed") {
-        return play_in(seed, &focus(mutant), false).failure;
+        return run_focused(seed, &focus(mutant), false).failure;
     }
     if let Some((_, assert_rule)) = scsi::rules::ALL.iter().find(|(name, _)| *name == candidate) {
         assert_rule();

@@ -13,18 +13,18 @@
 
 use test_kit::seeds::{self, setting};
 
-use crate::world::Mode;
-use crate::world::faults::Fault;
-use crate::world::run::{Focus, play, play_in};
-use crate::world::stalls::Release;
+use crate::simulation::FenceMode;
+use crate::simulation::faults::Fault;
+use crate::simulation::run::{Focus, run_focused, run_seed};
+use crate::simulation::stalls::Release;
 
 #[test]
-fn the_cluster_survives_bad_days() {
+fn the_cluster_survives_random_faults() {
     let seeds = seeds::from_env("LUNFS_CLUSTER", 200);
     let (first, count) = (seeds.start, seeds.end - seeds.start);
     let totals = std::sync::Mutex::new([0_u64; 5]);
     let failure = seeds::first_failure(seeds, |seed| {
-        let outcome = play(seed, false);
+        let outcome = run_seed(seed, false);
         let mut totals = totals.lock().unwrap();
         let counts = [outcome.epochs, outcome.takeovers, outcome.resumed, outcome.stalls, outcome.steady_reads];
         *totals = std::array::from_fn(|index| totals[index] + counts[index]);
@@ -32,7 +32,7 @@ fn the_cluster_survives_bad_days() {
     });
     if let Some((seed, text)) = failure {
         println!("seed {seed}: {text}");
-        let outcome = play(seed, true);
+        let outcome = run_seed(seed, true);
         let tail = outcome.timeline.len().saturating_sub(setting("LUNFS_CLUSTER_LINES", 150) as usize);
         for line in &outcome.timeline[tail..] {
             println!("{line}");
@@ -48,19 +48,19 @@ fn the_cluster_survives_bad_days() {
 }
 
 #[test]
-fn machines_with_one_identity_are_told_apart() {
+fn machines_with_the_same_identity_are_distinguished() {
     let faults = &[Fault::Pause, Fault::HangingWrite];
     let focus =
-        Focus { mode: Some(Mode::Nothing), faults, has_twins: true, has_split: false, release: Release::Current };
+        Focus { mode: Some(FenceMode::Nothing), faults, has_twins: true, has_split: false, release: Release::Current };
     for seed in 1..=20 {
-        assert_eq!(play_in(seed, &focus, false).failure, None, "seed {seed}");
+        assert_eq!(run_focused(seed, &focus, false).failure, None, "seed {seed}");
     }
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn same_seed_gives_the_same_run() {
     for seed in [3, 17] {
-        let (once, again) = (play(seed, false), play(seed, true));
+        let (once, again) = (run_seed(seed, false), run_seed(seed, true));
         assert_eq!(once.digest, again.digest, "seed {seed}");
     }
 }

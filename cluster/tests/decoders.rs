@@ -4,16 +4,16 @@
 //! value. `LUNFS_CLUSTER_INPUTS` is the number of inputs, and `LUNFS_CLUSTER_INPUT` the first one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub)] // a test
 
-use cluster::area::beat::{Beat, State};
-use cluster::area::claim::{Claim, DRAINED_COUNT_MAX};
+use cluster::area::descriptor::{ADDRESS_COUNT_MAX, Fences, HostProcess, NAME_BYTES_MAX, NodeDescriptor, Protocols};
 use cluster::area::header::{DEVICE_BYTES_MAX, Header};
-use cluster::area::person::{ADDRESS_COUNT_MAX, Fences, Host, NAME_BYTES_MAX, Person, Protocols};
+use cluster::area::heartbeat::{Heartbeat, State};
+use cluster::area::join_request::{DRAINED_COUNT_MAX, JoinRequest};
 use cluster::area::pointer;
-use cluster::area::register::Record;
+use cluster::area::register::RegisterRecord;
 use cluster::area::ring::{Entry, TEXT_BYTES_MAX};
 use cluster::area::seal::{Kind, SEAL_BYTES};
 use cluster::area::{Extent, Layout, Seal};
-use cluster::epoch::{Epoch, MEMBER_COUNT_MAX, Proof, Victim};
+use cluster::epoch::{Epoch, FencingConfirmation, MEMBER_COUNT_MAX, Victim};
 use cluster::fence::reservation::Reservations;
 use cluster::fence::{nvme, scsi};
 use cluster::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet, Span};
@@ -22,17 +22,17 @@ use cluster::times::Lease;
 use test_kit::Rng;
 
 const SEAL: Seal = Seal { cluster: [7; 16], key: [9; 32] };
-const PLACE: u64 = 4096;
+const OFFSET: u64 = 4096;
 
 fn node(slot: u8) -> NodeId {
     NodeId { slot: SlotNo(slot), generation: Generation(3), nonce: Nonce(u64::from(slot) + 100) }
 }
 
-fn person() -> Person {
-    Person {
+fn descriptor() -> NodeDescriptor {
+    NodeDescriptor {
         name: "büro-1".to_owned(),
         addresses: vec!["[::ffff:10.0.0.1]:7000".parse().unwrap()],
-        host: Host { machine: [1; 16], boot: [2; 16], namespaces: 3, start_time: 4, pid: 5 },
+        host: HostProcess { machine: [1; 16], boot: [2; 16], namespaces: 3, start_time: 4, pid: 5 },
         fences: Fences::RESERVATION,
         watchdog: Span::ms(6000),
         is_sole: false,
@@ -45,10 +45,11 @@ fn records() -> [(Kind, Vec<u8>); 6] {
     let mut epoch = Epoch::none(Lease::DEFAULT);
     epoch.number = 41;
     epoch.members = (0..3).map(node).collect();
-    epoch.victims = (5..8).map(|slot| Victim { node: node(slot), fenced: Some((Proof::Agent, SlotNo(1))) }).collect();
+    epoch.victims =
+        (5..8).map(|slot| Victim { node: node(slot), fenced: Some((FencingConfirmation::Agent, SlotNo(1))) }).collect();
     let accepted = Some((133, Epoch { number: 42, ..epoch.clone() }));
     let paxos = Register { instance: 42, promised: 300, accepted };
-    let beat = Beat {
+    let heartbeat = Heartbeat {
         nonce: Nonce(1),
         generation: Generation(9),
         sequence: 1000,
@@ -57,9 +58,9 @@ fn records() -> [(Kind, Vec<u8>); 6] {
         hears: SlotSet(7),
         epoch: 77,
         latency: Span(1234),
-        person: person(),
+        person: descriptor(),
     };
-    let claim = Claim {
+    let request = JoinRequest {
         nonce: Nonce(5),
         sequence: 6,
         hears: SlotSet(7),
@@ -67,26 +68,27 @@ fn records() -> [(Kind, Vec<u8>); 6] {
         withdrawn: false,
         drained: vec![node(1), node(2)],
         in_doubt: vec![false, true],
-        person: person(),
+        person: descriptor(),
     };
     let header = Header { seal: SEAL, layout: Layout::SMALL, lease: Lease::DEFAULT, device: b"naa.5000".to_vec() };
     let text = "last words\n".to_owned();
     let entry = Entry { nonce: Nonce(1), slot: SlotNo(2), generation: Generation(3), sequence: 4, text };
     [
-        (Kind::Header, header.encode(PLACE)),
-        (Kind::Claim, claim.encode(&SEAL, PLACE)),
-        (Kind::Beat, beat.encode(&SEAL, PLACE)),
+        (Kind::Header, header.encode(OFFSET)),
+        (Kind::Claim, request.encode(&SEAL, OFFSET)),
+        (Kind::Beat, heartbeat.encode(&SEAL, OFFSET)),
         (
             Kind::Register,
-            Record { sequence: 11, nonce: Nonce(50), person: person(), paxos, decided: epoch }.encode(&SEAL, PLACE),
+            RegisterRecord { sequence: 11, nonce: Nonce(50), person: descriptor(), paxos, decided: epoch }
+                .encode(&SEAL, OFFSET),
         ),
-        (Kind::Ring, entry.encode(&SEAL, PLACE)),
+        (Kind::Ring, entry.encode(&SEAL, OFFSET)),
         (Kind::Pointer, pointer::encode(Extent { offset_bytes: 1 << 30, len_bytes: 4 << 20 }, &SEAL)),
     ]
 }
 
 /// Writes extreme and random values at some offsets, mostly near the start, where the fields are.
-fn damage(bytes: &mut Vec<u8>, rng: &mut Rng) {
+fn corrupt(bytes: &mut Vec<u8>, rng: &mut Rng) {
     for _ in 0..rng.within(1..6) {
         let end = if rng.permille(700) { 1100 } else { bytes.len() as u64 };
         let at = rng.within(SEAL_BYTES as u64..end.min(bytes.len() as u64)) as usize;
@@ -101,41 +103,41 @@ fn damage(bytes: &mut Vec<u8>, rng: &mut Rng) {
     }
 }
 
-fn is_small(person: &Person) -> bool {
-    person.name.len() <= NAME_BYTES_MAX && person.addresses.len() <= ADDRESS_COUNT_MAX
+fn is_within_limits(descriptor: &NodeDescriptor) -> bool {
+    descriptor.name.len() <= NAME_BYTES_MAX && descriptor.addresses.len() <= ADDRESS_COUNT_MAX
 }
 
-fn is_sound(epoch: &Epoch) -> bool {
-    epoch.is_sound() && epoch.members.len() <= MEMBER_COUNT_MAX && epoch.victims.len() <= SLOT_COUNT_MAX
+fn is_consistent(epoch: &Epoch) -> bool {
+    epoch.is_consistent() && epoch.members.len() <= MEMBER_COUNT_MAX && epoch.victims.len() <= SLOT_COUNT_MAX
 }
 
 /// Returns whether the decoder accepts `bytes`. Asserts that an accepted record is within its limits and round-trips.
 fn decode(kind: Kind, bytes: &[u8]) -> bool {
     match kind {
-        Kind::Header => Header::decode(PLACE, bytes).is_ok_and(|header| {
+        Kind::Header => Header::decode(OFFSET, bytes).is_ok_and(|header| {
             assert!(header.device.len() <= DEVICE_BYTES_MAX);
-            assert_eq!(Header::decode(PLACE, &header.encode(PLACE)), Ok(header));
+            assert_eq!(Header::decode(OFFSET, &header.encode(OFFSET)), Ok(header));
             true
         }),
-        Kind::Claim => Claim::decode(&SEAL, PLACE, bytes).is_ok_and(|claim| {
-            assert!(is_small(&claim.person) && claim.drained.len() <= DRAINED_COUNT_MAX);
-            assert_eq!(Claim::decode(&SEAL, PLACE, &claim.encode(&SEAL, PLACE)), Ok(claim));
+        Kind::Claim => JoinRequest::decode(&SEAL, OFFSET, bytes).is_ok_and(|request| {
+            assert!(is_within_limits(&request.person) && request.drained.len() <= DRAINED_COUNT_MAX);
+            assert_eq!(JoinRequest::decode(&SEAL, OFFSET, &request.encode(&SEAL, OFFSET)), Ok(request));
             true
         }),
-        Kind::Beat => Beat::decode(&SEAL, PLACE, bytes).is_ok_and(|beat| {
-            assert!(is_small(&beat.person));
-            assert_eq!(Beat::decode(&SEAL, PLACE, &beat.encode(&SEAL, PLACE)), Ok(beat));
+        Kind::Beat => Heartbeat::decode(&SEAL, OFFSET, bytes).is_ok_and(|heartbeat| {
+            assert!(is_within_limits(&heartbeat.person));
+            assert_eq!(Heartbeat::decode(&SEAL, OFFSET, &heartbeat.encode(&SEAL, OFFSET)), Ok(heartbeat));
             true
         }),
-        Kind::Register => Record::decode(&SEAL, PLACE, bytes).is_ok_and(|record| {
-            assert!(is_sound(&record.decided));
-            assert!(record.paxos.accepted.as_ref().is_none_or(|(_, epoch)| is_sound(epoch)));
-            assert_eq!(Record::decode(&SEAL, PLACE, &record.encode(&SEAL, PLACE)), Ok(record));
+        Kind::Register => RegisterRecord::decode(&SEAL, OFFSET, bytes).is_ok_and(|record| {
+            assert!(is_consistent(&record.decided));
+            assert!(record.paxos.accepted.as_ref().is_none_or(|(_, epoch)| is_consistent(epoch)));
+            assert_eq!(RegisterRecord::decode(&SEAL, OFFSET, &record.encode(&SEAL, OFFSET)), Ok(record));
             true
         }),
-        Kind::Ring => Entry::decode(&SEAL, PLACE, bytes).is_ok_and(|entry| {
+        Kind::Ring => Entry::decode(&SEAL, OFFSET, bytes).is_ok_and(|entry| {
             assert!(entry.text.len() <= TEXT_BYTES_MAX);
-            assert_eq!(Entry::decode(&SEAL, PLACE, &entry.encode(&SEAL, PLACE)), Ok(entry));
+            assert_eq!(Entry::decode(&SEAL, OFFSET, &entry.encode(&SEAL, OFFSET)), Ok(entry));
             true
         }),
         Kind::Pointer => pointer::decode(bytes).is_ok_and(|extent| {
@@ -149,45 +151,45 @@ fn decode(kind: Kind, bytes: &[u8]) -> bool {
 }
 
 /// A disk that returns random replies.
-struct Liar(Rng);
+struct RandomDisk(Rng);
 
-impl Liar {
-    fn lie(&mut self, answer: &mut [u8]) -> usize {
-        let len = if self.0.permille(500) { self.0.index(64) } else { self.0.index(answer.len() + 1) };
-        for byte in answer.iter_mut().take(len) {
+impl RandomDisk {
+    fn fill_reply(&mut self, reply: &mut [u8]) -> usize {
+        let len = if self.0.permille(500) { self.0.index(64) } else { self.0.index(reply.len() + 1) };
+        for byte in reply.iter_mut().take(len) {
             *byte = if self.0.permille(600) { 0 } else { self.0.next_u64() as u8 };
         }
         len
     }
 }
 
-impl scsi::Carrier for Liar {
+impl scsi::Carrier for RandomDisk {
     fn send(&mut self, _: &[u8], _: &[u8]) -> std::io::Result<()> {
         Ok(())
     }
 
-    fn fetch(&mut self, _: &[u8], answer: &mut [u8]) -> std::io::Result<usize> {
-        Ok(self.lie(answer))
+    fn fetch(&mut self, _: &[u8], reply: &mut [u8]) -> std::io::Result<usize> {
+        Ok(self.fill_reply(reply))
     }
 }
 
-impl nvme::Carrier for Liar {
+impl nvme::Carrier for RandomDisk {
     fn run(&mut self, _: nvme::Command, data: &mut [u8]) -> std::io::Result<()> {
-        self.lie(data);
+        self.fill_reply(data);
         Ok(())
     }
 }
 
 /// Queries the keys and the reservation, and returns whether the latter query succeeds. Asserts that there are no more
 /// keys than fit into a reply.
-fn ask(disk: &mut dyn Reservations) -> bool {
+fn query(disk: &mut dyn Reservations) -> bool {
     let keys = disk.keys();
     assert!(keys.as_ref().is_ok_and(|keys| keys.len() <= 1024) || keys.is_err());
     disk.is_reserved().is_ok()
 }
 
 #[test]
-fn no_input_does_harm() {
+fn no_input_causes_a_panic_or_exceeds_limits() {
     let setting = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (first, count) =
         (setting("LUNFS_CLUSTER_INPUT", test_kit::seeds::first()), setting("LUNFS_CLUSTER_INPUTS", 20_000_u64));
@@ -196,17 +198,17 @@ fn no_input_does_harm() {
         let mut rng = Rng::from_state(input);
         let choice = input as usize % 8;
         let is_accepted = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| match records.get(choice) {
-            Some((kind, whole)) => {
-                let mut bytes = whole.clone();
-                damage(&mut bytes, &mut rng);
+            Some((kind, valid)) => {
+                let mut bytes = valid.clone();
+                corrupt(&mut bytes, &mut rng);
                 // The header contains the key that seals it.
                 let key = bytes.get(SEAL_BYTES..SEAL_BYTES + 32).filter(|_| *kind == Kind::Header);
                 let key = key.map_or(SEAL.key, |key| key.try_into().unwrap());
-                Seal { key, ..SEAL }.close(*kind, PLACE, &mut bytes);
+                Seal { key, ..SEAL }.close(*kind, OFFSET, &mut bytes);
                 decode(*kind, &bytes)
             }
-            None if choice == 6 => ask(&mut scsi::Scsi(Liar(rng))),
-            None => ask(&mut nvme::Nvme(Liar(rng))),
+            None if choice == 6 => query(&mut scsi::Scsi(RandomDisk(rng))),
+            None => query(&mut nvme::Nvme(RandomDisk(rng))),
         }));
         let again = format!("repeat: LUNFS_CLUSTER_INPUT={input} LUNFS_CLUSTER_INPUTS=1");
         accepted[choice] += u64::from(is_accepted.unwrap_or_else(|_| panic!("{again}")));

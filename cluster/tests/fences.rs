@@ -5,16 +5,16 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use cluster::area::person::{Host, Person};
+use cluster::area::descriptor::{HostProcess, NodeDescriptor};
 use cluster::fence::agent::{AgentFence, AgentSet};
 use cluster::fence::same_host::{SameHostFence, host_of};
 use cluster::fence::{FenceError, FenceMethod, Target};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo};
 
-fn target(nonce: u64, name: &str, host: Host) -> Target {
+fn target(nonce: u64, name: &str, host: HostProcess) -> Target {
     Target {
         node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(nonce) },
-        person: Person { name: name.to_owned(), host, ..Person::default() },
+        person: NodeDescriptor { name: name.to_owned(), host, ..NodeDescriptor::default() },
     }
 }
 
@@ -38,7 +38,7 @@ fn agent(script: &str) -> (tempfile::TempDir, AgentFence) {
     (dir, agent)
 }
 
-const HONEST: &str = r#"#!/bin/sh
+const WORKING_AGENT: &str = r#"#!/bin/sh
 while IFS='=' read -r name value; do
   case $name in action) action=$value ;; plug) plug=$value ;; ip) ip=$value ;; esac
 done
@@ -53,29 +53,32 @@ esac
 "#;
 
 #[test]
-fn an_agent_switches_a_machine_off_and_is_asked_whether_it_is() {
-    let (dir, mut agent) = agent(HONEST);
+fn agent_powers_a_machine_off_and_its_status_is_verified() {
+    let (dir, mut agent) = agent(WORKING_AGENT);
     agent.probe().unwrap();
-    agent.fence(&target(1, "web", Host::default())).unwrap();
-    let stands = |name: &str| dir.path().join(name).exists();
-    assert!(stands("outlet-3.off") && !stands("outlet-3.on"));
-    agent.switch_on(&target(1, "web", Host::default())).unwrap();
-    assert!(stands("outlet-3.on"));
-    agent.fence(&target(1, "other", Host::default())).unwrap();
+    agent.fence(&target(1, "web", HostProcess::default())).unwrap();
+    let exists = |name: &str| dir.path().join(name).exists();
+    assert!(exists("outlet-3.off") && !exists("outlet-3.on"));
+    agent.switch_on(&target(1, "web", HostProcess::default())).unwrap();
+    assert!(exists("outlet-3.on"));
+    agent.fence(&target(1, "other", HostProcess::default())).unwrap();
     assert!(dir.path().join("other.off").exists(), "a node that is not listed goes by its name");
-    let twisted = target(1, "a\naction=on", Host::default());
-    assert!(matches!(agent.fence(&twisted), Err(FenceError::Unusable { .. })));
+    let injected = target(1, "a\naction=on", HostProcess::default());
+    assert!(matches!(agent.fence(&injected), Err(FenceError::Unusable { .. })));
 }
 
 #[test]
-fn an_agent_is_not_believed_without_proof() {
-    let (_dir, mut liar) = agent("#!/bin/sh\ncat >/dev/null\nexit 0\n");
-    assert!(matches!(liar.fence(&target(1, "web", Host::default())), Err(FenceError::NotProven { .. })));
+fn agent_without_a_verified_power_off_confirms_nothing() {
+    let (_dir, mut always_succeeding) = agent("#!/bin/sh\ncat >/dev/null\nexit 0\n");
+    assert!(matches!(
+        always_succeeding.fence(&target(1, "web", HostProcess::default())),
+        Err(FenceError::NotProven { .. })
+    ));
     let (_dir, mut failing) = agent("#!/bin/sh\nexit 1\n");
-    assert!(failing.probe().is_err() && failing.fence(&target(1, "web", Host::default())).is_err());
+    assert!(failing.probe().is_err() && failing.fence(&target(1, "web", HostProcess::default())).is_err());
     let (_dir, mut hanging) = agent("#!/bin/sh\nexec sleep 1000\n");
     hanging.timeout = Duration::from_millis(50);
-    assert!(matches!(hanging.fence(&target(1, "web", Host::default())), Err(FenceError::NotProven { .. })));
+    assert!(matches!(hanging.fence(&target(1, "web", HostProcess::default())), Err(FenceError::NotProven { .. })));
     let (_dir, mut missing) = agent("");
     missing.program = "/nonexistent/fence_agent".into();
     assert!(matches!(missing.probe(), Err(FenceError::Io { .. })));
@@ -108,8 +111,8 @@ fn each_node_is_fenced_with_its_own_options_and_an_unlisted_one_is_not() {
     let (dir, set) = described_agent(CONTROLLER, POWER, &[("a", "ip=bmc-a"), ("b", "ip=bmc-b")]);
     let agents = set.check().unwrap();
     agents.probe(Duration::MAX).unwrap();
-    agents.fence(&target(1, "b", Host::default())).unwrap();
-    assert!(agents.fence(&target(2, "c", Host::default())).is_err());
+    agents.fence(&target(1, "b", HostProcess::default())).unwrap();
+    assert!(agents.fence(&target(2, "c", HostProcess::default())).is_err());
     assert_eq!(std::fs::read_to_string(dir.path().join("off")).unwrap(), "bmc-b b\n");
 }
 
@@ -175,7 +178,7 @@ fn the_error_of_an_agent_has_its_bounded_output_without_secrets() {
 }
 
 /// Starts a process, and waits until it has reported that it runs.
-fn victim() -> (Child, Host) {
+fn victim() -> (Child, HostProcess) {
     let mut child = Command::new("/bin/sh")
         .args(["-c", "echo here; read forever"])
         .stdin(Stdio::piped())
@@ -184,18 +187,18 @@ fn victim() -> (Child, Host) {
         .unwrap();
     BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     let mut host = host_of(child.id()).unwrap();
-    known(&mut host);
+    set_machine_id(&mut host);
     (child, host)
 }
 
 /// Sets a machine ID, because not every container has one.
-fn known(host: &mut Host) {
+fn set_machine_id(host: &mut HostProcess) {
     host.machine = [1; 16];
 }
 
 fn same_host() -> SameHostFence {
     let mut own = host_of(std::process::id()).unwrap();
-    known(&mut own);
+    set_machine_id(&mut own);
     let executable = std::fs::canonicalize("/bin/sh").unwrap();
     SameHostFence { own, executable, timeout: Duration::from_secs(60) }
 }
@@ -222,7 +225,7 @@ fn a_stopped_process_is_killed_as_well() {
 }
 
 #[test]
-fn a_process_whose_program_was_replaced_is_killed_as_well() {
+fn process_with_a_replaced_executable_is_killed() {
     let folder = tempfile::tempdir().unwrap();
     let program = std::fs::canonicalize(folder.path()).unwrap().join("program");
     std::fs::copy("/bin/sleep", &program).unwrap();
@@ -233,7 +236,7 @@ fn a_process_whose_program_was_replaced_is_killed_as_well() {
     }
     std::fs::remove_file(&program).unwrap();
     let mut host = host_of(child.id()).unwrap();
-    known(&mut host);
+    set_machine_id(&mut host);
     let mut method = SameHostFence { executable: program, ..same_host() };
     method.fence(&target(1, "child", host)).unwrap();
     assert!(!child.wait().unwrap().success());
@@ -241,7 +244,7 @@ fn a_process_whose_program_was_replaced_is_killed_as_well() {
 
 /// Runs itself again in other namespaces, and prints there how it would identify them.
 #[test]
-fn a_process_with_other_numbers_or_clocks_is_not_known() {
+fn a_process_with_other_pid_or_time_namespace_is_distinguished() {
     const ELSEWHERE: &str = "LUNFS_ELSEWHERE";
     if std::env::var_os(ELSEWHERE).is_some() {
         println!("\nnamespaces {}", host_of(std::process::id()).unwrap().namespaces);
@@ -249,7 +252,7 @@ fn a_process_with_other_numbers_or_clocks_is_not_known() {
     }
     let own = same_host().own.namespaces;
     assert_ne!(own, 0);
-    for (namespace, known) in [("--pid", Some(0)), ("--time", None)] {
+    for (namespace, expected) in [("--pid", Some(0)), ("--time", None)] {
         let output = Command::new("unshare")
             .args([namespace, "--fork"])
             .arg(std::env::current_exe().unwrap())
@@ -259,23 +262,23 @@ fn a_process_with_other_numbers_or_clocks_is_not_known() {
             .unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         let there: u64 = text.lines().find_map(|line| line.strip_prefix("namespaces ")?.parse().ok()).expect(&text);
-        assert!(there != own && known.is_none_or(|known| there == known), "{namespace}: {there}");
+        assert!(there != own && expected.is_none_or(|expected| there == expected), "{namespace}: {there}");
     }
 }
 
 #[test]
-fn others_are_left_alone() {
+fn unrelated_processes_are_not_killed() {
     let (mut child, host) = victim();
     let mut method = same_host();
-    let refused = |method: &mut SameHostFence, host: Host| {
+    let refused = |method: &mut SameHostFence, host: HostProcess| {
         assert!(matches!(method.fence(&target(1, "child", host)), Err(FenceError::Unusable { .. })));
     };
-    refused(&mut method, Host { boot: [9; 16], ..host });
-    refused(&mut method, Host { namespaces: 1, ..host });
+    refused(&mut method, HostProcess { boot: [9; 16], ..host });
+    refused(&mut method, HostProcess { namespaces: 1, ..host });
     refused(&mut method.clone(), method.own);
     refused(&mut SameHostFence { executable: "/bin/other".into(), ..method.clone() }, host);
     // The PID has been reused: the target has exited, and the new process must not be killed.
-    method.fence(&target(1, "child", Host { start_time: host.start_time + 1, ..host })).unwrap();
+    method.fence(&target(1, "child", HostProcess { start_time: host.start_time + 1, ..host })).unwrap();
     assert!(child.try_wait().unwrap().is_none());
     child.kill().unwrap();
     child.wait().unwrap();

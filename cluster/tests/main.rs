@@ -8,7 +8,7 @@
 mod models;
 mod script;
 mod scsi;
-mod world;
+mod simulation;
 
 mod adopted;
 mod area;

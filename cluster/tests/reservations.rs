@@ -62,11 +62,11 @@ fn a_failed_path_does_not_prevent_joining_fencing_or_leaving() {
     let mut two = disk.join(&[3, 4], 22);
     disk.unit().failed_paths = [1, 3].into();
     let mut one = disk.join(&[1, 2], 11);
-    two.give_up().unwrap();
+    two.unregister().unwrap();
     assert_eq!(disk.writers(), [2], "the key of the failed path is removed too");
     disk.join(&[3, 4], 33);
     one.fence(&target(33)).unwrap();
-    one.give_up().unwrap();
+    one.unregister().unwrap();
     assert!(disk.unit().registered.is_empty());
     assert_eq!(disk.writers(), [1, 2, 3, 4]);
 }
@@ -84,7 +84,7 @@ fn a_member_registers_a_new_path_and_loses_it_when_fenced() {
 }
 
 #[test]
-fn a_replaced_key_is_reported_by_its_owner_and_by_the_others() {
+fn a_replaced_key_is_reported_by_its_owner_and_by_its_peers() {
     let (disk, members) = (Disk::default(), [member(11), member(22), member(33)]);
     let (mut one, mut two) = (disk.join(&[1], 11), disk.join(&[2], 22));
     assert_eq!(disk.node(&[3], 33).shared_initiator(&[11, 22]), None);
@@ -108,7 +108,7 @@ fn a_guest_that_migrates_to_the_host_of_a_peer_removes_its_own_key() {
 fn aptpl_stays_set_after_an_unmount_and_after_a_path_error() {
     let disk = Disk::default();
     let (mut one, mut two) = (disk.join(&[1], 11), disk.join(&[2], 22));
-    two.give_up().unwrap();
+    two.unregister().unwrap();
     assert!(disk.unit().persists);
     disk.unit().path_errors = 1;
     one.unregistered_paths();
@@ -120,7 +120,7 @@ fn a_target_that_requires_all_tg_pt_gets_it() {
     let disk = Disk::with(Unit { required_flags: ALL_TG_PT, ..Unit::default() });
     let mut one = disk.join(&[1, 2], 11);
     assert!(disk.unit().persists);
-    one.give_up().unwrap();
+    one.unregister().unwrap();
     assert!(disk.unit().registered.is_empty());
 }
 

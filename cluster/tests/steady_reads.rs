@@ -2,14 +2,14 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
 
 use cluster::area::Layout;
-use cluster::area::beat::{Beat, State};
+use cluster::area::descriptor::Fences;
+use cluster::area::heartbeat::{Heartbeat, State};
 use cluster::area::layout::SLOT_BYTES;
-use cluster::area::person::Fences;
 use cluster::engine::io::{Config, Input, IoFailed};
 use cluster::id::{Generation, Nonce, SlotNo, Span};
 
 use crate::script;
-use crate::script::{Fate, Kind, Script, Traffic, config, member, seal, stalls, steady};
+use crate::script::{Script, Traffic, WriteKind, WriteOutcome, config, member, seal, stalls, steady};
 
 /// The daemon also reads the fencing policy: three sectors every five seconds.
 const POLICY_BYTES_PER_SECOND: u64 = (3 * 4096_u64).div_ceil(5);
@@ -20,7 +20,7 @@ const fn idle_bytes_per_second(members: u64) -> u64 {
 
 fn join(script: &mut Script, config: Config) -> usize {
     let node = stalls::add(script, Config { layout: script.layout, ..config });
-    script.until("a node joins", |script| script.serves(node));
+    script.run_until("a node joins", |script| script.has_lease(node));
     node
 }
 
@@ -46,7 +46,7 @@ fn assert_idle(script: &mut Script, read_bytes_per_second_max: u64) {
 }
 
 #[test]
-fn an_idle_member_reads_neighbouring_heartbeats_with_one_request() {
+fn an_idle_member_reads_adjacent_heartbeats_with_one_request() {
     for (count, requests) in [(1, 1), (2, 1), (5, 1), (8, 1), (16, 2)] {
         let mut script = large_cluster(count);
         assert_idle(&mut script, idle_bytes_per_second(count.into()));
@@ -58,14 +58,14 @@ fn an_idle_member_reads_neighbouring_heartbeats_with_one_request() {
 #[test]
 fn reads_are_steady_again_after_a_leave_and_a_takeover() {
     let mut script = large_cluster(4);
-    script.tell(3, Input::Leave { clean: true });
-    script.until("it leaves", |script| script.nodes[3].engine.next_deadline().is_none());
+    script.handle(3, Input::Leave { clean: true });
+    script.run_until("it leaves", |script| script.nodes[3].engine.next_deadline().is_none());
     let victim = member(&script, 2);
     (script.nodes[2].is_stopped, script.nodes[3].is_stopped) = (true, true);
-    script.until("it is evicted", |script| stalls::is_victim(script, 0, victim));
-    script.tell(0, Input::ConfirmDead { slot: victim.slot, generation: victim.generation });
-    script.until("it is recovered", |script| script::recovers(script, 0, victim));
-    script.tell(0, Input::Recovered { victim });
+    script.run_until("it is evicted", |script| stalls::is_victim(script, 0, victim));
+    script.handle(0, Input::ConfirmDead { slot: victim.slot, generation: victim.generation });
+    script.run_until("it is recovered", |script| script::recovers(script, 0, victim));
+    script.handle(0, Input::Recovered { victim });
     script.run(7000);
     assert_idle(&mut script, idle_bytes_per_second(2));
 }
@@ -74,7 +74,7 @@ fn reads_are_steady_again_after_a_leave_and_a_takeover() {
 fn a_member_stays_steady_beside_one_with_ordinary_reads() {
     let mut script = steady::cluster(1);
     let old = script.add(config(1, Fences::default()));
-    script.until("it joins", |script| script.serves(old));
+    script.run_until("it joins", |script| script.has_lease(old));
     script.run(20_000);
     assert!(script.nodes[0].steady_reads_in_a_row > 20);
     assert_eq!(script.nodes[old].steady_reads_in_a_row, 0);
@@ -93,10 +93,10 @@ fn a_join_request_without_datagrams_is_seen_within_four_seconds() {
     let mut script = large_cluster(2);
     for seed in 10..18 {
         let node = script.add(Config { seed, layout: Layout::LARGE, ..config(2, Fences::default()) });
-        script.nodes[node].is_alone = true;
+        script.nodes[node].is_isolated = true;
         script.run(4010);
         let nonce = script.nodes[node].engine.nonce();
-        assert!(script.nodes[..2].iter().all(|member| member.engine.person(nonce).is_some()), "seed {seed}");
+        assert!(script.nodes[..2].iter().all(|member| member.engine.descriptor(nonce).is_some()), "seed {seed}");
         script.nodes[node].is_stopped = true;
         steady::settle(&mut script);
     }
@@ -107,9 +107,14 @@ fn the_slot_of_a_dead_bootstrapping_node_is_found_without_a_join_request() {
     let mut script = steady::cluster(1);
     let own = member(&script, 0).slot;
     let slot = SlotNo(u8::from(own.0 == 0));
-    let beat = Beat { nonce: Nonce(5), generation: Generation(1), state: State::Founding, ..script.beat(own).unwrap() };
-    let place = script.layout.slot(slot);
-    script.disk[place as usize..][..4096].copy_from_slice(&beat.encode(&seal(), place));
+    let heartbeat = Heartbeat {
+        nonce: Nonce(5),
+        generation: Generation(1),
+        state: State::Founding,
+        ..script.heartbeat(own).unwrap()
+    };
+    let offset = script.layout.slot(slot);
+    script.disk[offset as usize..][..4096].copy_from_slice(&heartbeat.encode(&seal(), offset));
     // One slot per four seconds, and four leases of observation.
     script.run(u64::from(script.layout.slot_count) * 4000 + 15_000);
     assert_eq!(script.nodes[0].engine.epoch().generation(slot), Generation(1));
@@ -118,17 +123,21 @@ fn the_slot_of_a_dead_bootstrapping_node_is_found_without_a_join_request() {
 #[test]
 fn a_slow_heartbeat_is_followed_by_an_ordinary_read() {
     let mut script = steady::cluster(1);
-    script.judge(0, |kind, _| if kind == Kind::Beat { Fate::Hangs } else { Fate::Lands });
-    script.until("it writes", |script| !script.nodes[0].hanging.is_empty());
+    script.set_write_policy(
+        0,
+        |kind, _| if kind == WriteKind::Heartbeat { WriteOutcome::Hangs } else { WriteOutcome::Succeeds },
+    );
+    script.run_until("it writes", |script| !script.nodes[0].hanging.is_empty());
     script.run(600);
-    script.judge(0, |_, _| Fate::Lands);
-    script.release(0, Ok::<(), IoFailed>(()));
+    script.set_write_policy(0, |_, _| WriteOutcome::Succeeds);
+    script.complete_writes(0, Ok::<(), IoFailed>(()));
     assert_eq!(script.nodes[0].steady_reads_in_a_row, 0);
-    assert!(script.serves(0));
+    assert!(script.has_lease(0));
 }
 
 #[test]
-fn no_scenario_goes_wrong() {
-    let wrong: Vec<&str> = steady::ALL.iter().filter(|(_, goes_wrong)| goes_wrong()).map(|(name, _)| *name).collect();
-    assert!(wrong.is_empty(), "{wrong:?}");
+fn no_scenario_violates_its_rule() {
+    let violated: Vec<&str> =
+        steady::ALL.iter().filter(|(_, is_violated)| is_violated()).map(|(name, _)| *name).collect();
+    assert!(violated.is_empty(), "{violated:?}");
 }

@@ -27,15 +27,19 @@ use std::path::PathBuf;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::mount::peers::Unreported;
-pub use node::status::{Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
+pub use node::status::{
+    ErrorReply, Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 #[doc(hidden)]
 pub use self::client::Client;
+pub use compat::*;
 
 pub mod activity;
 mod client;
+mod compat;
 #[doc(hidden)]
 pub mod faults;
 pub mod fence;
@@ -314,7 +318,7 @@ pub enum Outcome {
     /// The command has succeeded. The type of the value depends on the command.
     Result(Value),
     /// The command has failed or was refused.
-    Error(Refusal),
+    Error(ErrorReply),
 }
 
 /// A mounted volume.

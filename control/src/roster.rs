@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::area::roster::Absent;
+use cluster::area::roster::AbsentNode;
 use serde::{Deserialize, Serialize};
 
 use super::ExtendedCommand;
@@ -45,8 +45,8 @@ impl Offline {
     }
 }
 
-impl From<Absent> for Offline {
-    fn from(Absent { name, has_failed, since_s, version, .. }: Absent) -> Self {
+impl From<AbsentNode> for Offline {
+    fn from(AbsentNode { name, has_failed, since_s, version, .. }: AbsentNode) -> Self {
         Self { name, has_failed, since_s, version: version.to_string() }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn is_stale(target: &Path) -> bool {
 }
 
 /// A file that exists while the node has left the pool because it is drained.
-pub(crate) fn has_left(point: &Path) -> PathBuf {
+pub(crate) fn left_marker(point: &Path) -> PathBuf {
     point.with_added_extension("left")
 }
 

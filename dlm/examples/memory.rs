@@ -4,7 +4,7 @@
 
 use std::error::Error;
 
-use dlm::{Class, Epoch, EpochRecord, Input, LockId, Lockspace, Manner, Mode, NodeId, Output, ResourceName};
+use dlm::{Class, Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, Output, RequestFlags, ResourceName};
 
 fn resident_bytes() -> Result<u64, Box<dyn Error>> {
     let status = std::fs::read_to_string("/proc/self/status")?;
@@ -22,11 +22,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     run(&mut nodes)?;
     let name = |number| ResourceName { class: Class(2), number, generation: 1 };
-    let manner = Manner::default();
+    let flags = RequestFlags::default();
     let before = resident_bytes()?;
     for number in 0..locks {
         let lock = LockId(number + 1);
-        nodes[0].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, manner })?;
+        nodes[0].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, manner: flags })?;
         if number % 1024 == 0 {
             run(&mut nodes)?;
         }
@@ -37,7 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("  {} bytes each, with their records at the home", (one - before) / locks);
     for number in 0..locks {
         let lock = LockId(number + 1);
-        nodes[1].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, manner })?;
+        nodes[1].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, manner: flags })?;
         if number % 1024 == 0 {
             run(&mut nodes)?;
         }

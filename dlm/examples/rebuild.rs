@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::Duration;
 
-use dlm::{Class, Epoch, EpochRecord, Input, LockId, Lockspace, Manner, Mode, NodeId, Output, ResourceName, Subjects};
+use dlm::{
+    Class, Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, Output, RequestFlags, ResourceName, Subjects,
+};
 
 /// The CPU time of this thread.
 fn processor_time() -> Result<Duration, Box<dyn Error>> {
@@ -26,7 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         node.handle(Input::Epoch(record))?;
     }
     run(&mut nodes, 0)?;
-    let manner = Manner::default();
+    let flags = RequestFlags::default();
     // The first node creates all resources, so it is their master.
     for number in 0..locks {
         let name = ResourceName { class: Class(2), number, generation: 1 };
@@ -39,7 +41,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     for number in 0..locks {
         let name = ResourceName { class: Class(2), number, generation: 1 };
         let node = if number % 2 == 0 { 1 } else { 2 };
-        nodes[node].handle(Input::Request { lock: LockId(number + 1), name, mode: Mode::ProtectedRead, manner })?;
+        nodes[node].handle(Input::Request {
+            lock: LockId(number + 1),
+            name,
+            mode: Mode::ProtectedRead,
+            manner: flags,
+        })?;
         if number % 1024 == 0 {
             run(&mut nodes, 0)?;
         }

@@ -4,7 +4,7 @@
 //! request. As flock(2) specifies, a conversion takes two steps: the old lock is released first, and is lost if the new
 //! one is not granted. Two shared holders that both request an exclusive lock therefore do not deadlock.
 
-use crate::lockspace::{Input, Manner};
+use crate::lockspace::{Input, RequestFlags};
 use crate::mode::Mode;
 use crate::name::{LockId, ResourceName};
 
@@ -37,14 +37,20 @@ impl Flock {
 /// `LOCK_NB`. If the last input is a request, its reply is the result of the call: success, `EWOULDBLOCK`
 /// ([`crate::Refusal::WouldWait`]) or `EINTR` ([`crate::Refusal::Cancelled`]).
 #[must_use]
-pub fn steps(name: ResourceName, held: Option<(LockId, Mode)>, wanted: Flock, fresh: LockId, now: bool) -> Vec<Input> {
+pub fn steps(
+    name: ResourceName,
+    held: Option<(LockId, Mode)>,
+    wanted: Flock,
+    new_id: LockId,
+    nonblocking: bool,
+) -> Vec<Input> {
     let mode = wanted.mode();
     if held.map(|(_, held)| held) == mode {
         return Vec::new();
     }
     let unlock = held.map(|(lock, _)| Input::Unlock { lock, value: None });
-    let manner = Manner { try_only: now, alternate: None };
-    let request = mode.map(|mode| Input::Request { lock: fresh, name, mode, manner });
+    let flags = RequestFlags { try_only: nonblocking, alternate: None };
+    let request = mode.map(|mode| Input::Request { lock: new_id, name, mode, manner: flags });
     unlock.into_iter().chain(request).collect()
 }
 
@@ -57,7 +63,7 @@ mod tests {
 
     const NAME: ResourceName = ResourceName { class: Class(6), number: 1, generation: 1 };
 
-    fn answers(space: &mut Lockspace, steps: Vec<Input>) -> Vec<Output> {
+    fn outputs_of(space: &mut Lockspace, steps: Vec<Input>) -> Vec<Output> {
         for step in steps {
             space.handle(step).unwrap();
         }
@@ -65,28 +71,28 @@ mod tests {
     }
 
     #[test]
-    fn what_flock_does() {
+    fn conversion_releases_the_old_lock_first() {
         let me = NodeId { slot: 0, generation: 1 };
         let mut space = Lockspace::new(me);
         let record = EpochRecord { epoch: Epoch(1), members: vec![me], ..EpochRecord::default() };
         space.handle(Input::Epoch(record)).unwrap();
         let granted = |lock, mode| vec![Output::Granted { lock: LockId(lock), mode, value: None }];
         let (shared, exclusive) = (Mode::ProtectedRead, Mode::Exclusive);
-        let ask = |held: Option<(u64, Mode)>, wanted, fresh, now| {
-            steps(NAME, held.map(|(lock, mode)| (LockId(lock), mode)), wanted, LockId(fresh), now)
+        let flock = |held: Option<(u64, Mode)>, wanted, new_id, nonblocking| {
+            steps(NAME, held.map(|(lock, mode)| (LockId(lock), mode)), wanted, LockId(new_id), nonblocking)
         };
-        assert_eq!(answers(&mut space, ask(None, Flock::Shared, 1, false)), granted(1, shared));
-        assert_eq!(answers(&mut space, ask(None, Flock::Shared, 2, false)), granted(2, shared));
-        assert_eq!(answers(&mut space, ask(Some((1, shared)), Flock::Shared, 3, false)), []);
+        assert_eq!(outputs_of(&mut space, flock(None, Flock::Shared, 1, false)), granted(1, shared));
+        assert_eq!(outputs_of(&mut space, flock(None, Flock::Shared, 2, false)), granted(2, shared));
+        assert_eq!(outputs_of(&mut space, flock(Some((1, shared)), Flock::Shared, 3, false)), []);
         // The first owner loses its shared lock by converting, and waits. Then the second loses its own, which unblocks
         // the first.
-        assert_eq!(answers(&mut space, ask(Some((1, shared)), Flock::Exclusive, 4, false)), []);
+        assert_eq!(outputs_of(&mut space, flock(Some((1, shared)), Flock::Exclusive, 4, false)), []);
         assert_eq!(
-            answers(&mut space, ask(Some((2, shared)), Flock::Exclusive, 5, true)),
+            outputs_of(&mut space, flock(Some((2, shared)), Flock::Exclusive, 5, true)),
             [granted(4, exclusive), vec![Output::Refused { lock: LockId(5), reason: Refusal::WouldWait, held: None }]]
                 .concat()
         );
-        assert_eq!(answers(&mut space, ask(Some((4, exclusive)), Flock::Unlock, 6, false)), []);
+        assert_eq!(outputs_of(&mut space, flock(Some((4, exclusive)), Flock::Unlock, 6, false)), []);
         assert_eq!(space.counts(), crate::Counts::default());
     }
 }

@@ -3,6 +3,7 @@
 #[macro_use(mutant)]
 extern crate mutant;
 
+mod compat;
 pub mod flock;
 pub mod lockspace;
 mod mode;
@@ -15,12 +16,13 @@ mod table;
 mod value;
 pub mod wire;
 
+pub use compat::*;
 pub use lockspace::{
-    Counts, EpochRecord, Fault, HOLDERS_MAX, Input, Lockspace, Manner, Misuse, Output, RangeInput, RangeListing,
-    Reclaiming, Subjects,
+    Counts, EpochRecord, Fault, HOLDERS_MAX, Input, Lockspace, Misuse, Output, RangeInput, RangeListing, Reclaiming,
+    RequestFlags, Subjects,
 };
 pub use mode::Mode;
 pub use name::{Class, Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName, Subject};
-pub use ranges::{ByteRange, RangeAnswer, RangeLock, RangeManner, RangeOwner};
-pub use value::{VALUE_BYTES_MAX, Value};
+pub use ranges::{ByteRange, RangeAnswer, RangeFlags, RangeLock, RangeOwner};
+pub use value::{LockValueBlock, VALUE_BYTES_MAX};
 pub use wire::Refusal;

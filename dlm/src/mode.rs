@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_go_round() {
+    fn mode_numbers_round_trip() {
         for mode in Mode::ALL {
             assert_eq!(Mode::from_number(mode.number()), Some(mode));
         }

@@ -6,20 +6,20 @@ mutant::declare! {
         /// A grant ignores the mode of one holder.
         OneHolderIgnored,
         /// Conversion deadlocks are not refused.
-        CirclesOverlooked,
+        ConversionCyclesIgnored,
         /// A demotion grants only one of the requests that it unblocks.
         OnlyOneGranted,
         /// A newly granted lock gets no blocking callback for the requests that still wait.
-        BlockersNotTold,
+        BlockersNotNotified,
         /// The master does not store the LVB that comes with a demotion.
         ValueNotStored,
         /// An LVB stays valid although a holder of PW or EX has failed.
-        ValueOfDeadBelieved,
+        VictimValueTrusted,
         /// A requester does not unlock a grant for a lock that it has already dropped.
         UnknownGrantKept,
         /// A directory node assigns masters for unrecorded names after a member was lost, before all members have
         /// reported.
-        LossIgnoredByHome,
+        LossIgnoredByDirectory,
         /// A directory node serves a bucket before all members have reported.
         MovedBucketServedEarly,
         /// Unrecorded names are granted before the victims' journals are scanned.
@@ -29,7 +29,7 @@ mutant::declare! {
         /// A directory node ignores the term of a bounced request.
         TermIgnored,
         /// Messages of an epoch that this node has not entered are handled at once.
-        EarlyMessagesBelieved,
+        EarlyMessagesHandled,
         /// A grant that was sent before the current epoch is dropped.
         LateGrantDropped,
         /// A down-conversion or unlock that was sent before the current epoch is dropped.
@@ -39,7 +39,7 @@ mutant::declare! {
         /// The read locks of unfenced victims are not retained.
         UnfencedReadersForgotten,
         /// The write locks of fenced victims are not retained until their journals are scanned.
-        GhostsForgotten,
+        WriteLocksNotRetained,
         /// A resource is granted before all members have reported their locks.
         GrantedWhileRebuilding,
         /// Unanswered requests are not resent.
@@ -53,7 +53,7 @@ mutant::declare! {
         /// A holder does not report its locks to a new master.
         LockNotReported,
         /// A report that follows its sender's `Reported` is accepted.
-        LateReportBelieved,
+        LateReportAccepted,
         /// A master answers a glimpse from its own copy although a holder may be changing the LVB.
         HolderNotAsked,
         /// Unanswered glimpses are not resent in the next epoch.
@@ -63,9 +63,9 @@ mutant::declare! {
         /// A node accepts a migration although the old master has not received all its requests and unlocks.
         TakenTooEarly,
         /// The old master does not report a migration to the directory node.
-        MoveNotTold,
+        MoveNotReported,
         /// A leaving master does not report its LVBs.
-        ValueTakenAway,
+        ValueLostOnLeave,
         /// A leaving master grants locks while its peers are already replacing it.
         GrantedWhileLeaving,
         /// A node that demotes a lock while there is no master does not report the LVB to the next one.
@@ -75,7 +75,7 @@ mutant::declare! {
         /// A master grants other owners a range that its owner still relies on holding exclusively.
         ExclusiveRangeTakenAway,
         /// A requester accepts the grant of a range that crossed the owner's release of it.
-        CrossedRangeBelieved,
+        CrossedRangeAccepted,
         /// The ranges of unfenced victims are dropped.
         RangesOfDeadForgotten,
         /// Ranges are granted although an unfenced victim may hold some that were lost with their master.
@@ -91,7 +91,7 @@ mutant::declare! {
         /// Nodes ignore their peers' Lamport clocks, and so the order in which requests began to wait.
         ProbeClockIgnored,
         /// Every process of a wait-for cycle detects it.
-        EveryProbeFindsCircles,
+        EveryProbeFindsCycles,
         /// No probe is started for a wait-for cycle that a grant closes.
         NewHoldersOverlooked,
         /// The footprint lacks the victim's directory records.
@@ -101,7 +101,7 @@ mutant::declare! {
         /// The footprint lacks a resource whose migration to the victim is reported after the eviction.
         LateMoveOmitted,
         /// A master frees a resource on which only a victim has a lock.
-        GhostResourceForgotten,
+        VictimResourceForgotten,
         /// A master frees a resource on which only a victim has ranges.
         VictimRangesForgotten,
         /// A victim's read lock does not block writers.

@@ -5,6 +5,9 @@
 
 use crate::name::{NodeId, ResourceName};
 
+#[doc(hidden)]
+pub use crate::compat::placement::*;
+
 /// The number of buckets. Part of the protocol.
 pub const BUCKETS: u16 = 1024;
 
@@ -33,7 +36,7 @@ pub fn bucket_of(name: ResourceName) -> Bucket {
 
 /// The directory node of a bucket, or `None` if there are no members.
 #[must_use]
-pub fn home_of(bucket: Bucket, members: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+pub fn directory_node_of(bucket: Bucket, members: impl Iterator<Item = NodeId>) -> Option<NodeId> {
     let weight = |node: &NodeId| (mix((u64::from(node.slot) << 16 | u64::from(bucket.0)).wrapping_add(1)), node.slot);
     members.max_by_key(weight)
 }
@@ -53,8 +56,8 @@ mod tests {
         let fewer: Vec<_> = all.iter().copied().filter(|node| node.slot != 2).collect();
         let mut counts = [0_u32; 5];
         for bucket in (0..BUCKETS).map(Bucket) {
-            let before = home_of(bucket, all.iter().copied()).unwrap();
-            let after = home_of(bucket, fewer.iter().copied()).unwrap();
+            let before = directory_node_of(bucket, all.iter().copied()).unwrap();
+            let after = directory_node_of(bucket, fewer.iter().copied()).unwrap();
             counts[usize::from(before.slot)] += 1;
             assert!(before == after || before.slot == 2);
         }

@@ -9,15 +9,18 @@
 //! As in `crate::table`, one structure serves both ends: the master's table has the locks of all nodes, and any other
 //! node's table only those of its own owners. `lockspace/ranges` has the protocol and deadlock detection.
 
-mod held;
+mod granted;
 mod intervals;
 mod table;
 
 use std::collections::BTreeSet;
 
 use crate::name::{NodeId, RangeId};
-use crate::wire::{Probe, Refusal};
+use crate::wire::{DeadlockProbe, Refusal};
 pub(crate) use table::RangeTable;
+
+#[doc(hidden)]
+pub use crate::compat::ranges::*;
 
 /// The most ranges of one file that the owners on one node may hold and wait for.
 pub const RANGES_MAX: usize = 10_000;
@@ -71,7 +74,7 @@ impl ByteRange {
     }
 
     /// The bytes that are in both ranges.
-    fn common(self, other: Self) -> Option<Self> {
+    fn intersection(self, other: Self) -> Option<Self> {
         Self::new(self.first.max(other.first), self.last.min(other.last))
     }
 }
@@ -99,7 +102,7 @@ impl RangeLock {
 /// Whether a byte-range request tests, tries or waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum RangeManner {
+pub enum RangeFlags {
     /// Only report whether the lock could be granted (`F_GETLK`).
     Test = 0,
     /// Refuse the request instead of letting it wait (`F_SETLK`).
@@ -108,7 +111,7 @@ pub enum RangeManner {
     Wait = 2,
 }
 
-impl RangeManner {
+impl RangeFlags {
     pub(crate) const fn from_number(number: u8) -> Option<Self> {
         Some(match number {
             0 => Self::Test,
@@ -135,32 +138,32 @@ pub enum RangeAnswer {
 
 /// A pending byte-range request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RangeWish {
+pub(crate) struct RangeLockRequest {
     pub(crate) id: RangeId,
     pub(crate) lock: RangeLock,
-    pub(crate) manner: RangeManner,
+    pub(crate) flags: RangeFlags,
     /// At the master: the Lamport time at which the request began to wait. `None` until a deadlock probe has started
     /// from it.
     pub(crate) since: Option<u64>,
     /// At the master: the deadlock probes that have passed through the request.
-    pub(crate) probes: BTreeSet<Probe>,
+    pub(crate) probes: BTreeSet<DeadlockProbe>,
     /// Rises when the owner releases any of these bytes, and when the request is resent. Requester and master both
     /// count, so a difference shows that a release crossed the grant.
     pub(crate) round: u64,
     /// At the requester: the value of `round` when the request was last sent.
-    pub(crate) asked: u64,
+    pub(crate) sent_round: u64,
     /// At the requester, if the master is remote: the request was refused locally, so its owner must not get a second
     /// reply.
     pub(crate) ended: bool,
 }
 
-impl RangeWish {
-    pub(crate) const fn new(id: RangeId, lock: RangeLock, manner: RangeManner) -> Self {
-        Self { id, lock, manner, since: None, probes: BTreeSet::new(), round: 0, asked: 0, ended: false }
+impl RangeLockRequest {
+    pub(crate) const fn new(id: RangeId, lock: RangeLock, flags: RangeFlags) -> Self {
+        Self { id, lock, flags, since: None, probes: BTreeSet::new(), round: 0, sent_round: 0, ended: false }
     }
 
     /// Whether a process is blocked on this request, as far as this node knows.
     pub(crate) fn blocks_a_process(&self) -> bool {
-        self.manner == RangeManner::Wait && self.lock.process != 0 && !self.ended
+        self.flags == RangeFlags::Wait && self.lock.process != 0 && !self.ended
     }
 }

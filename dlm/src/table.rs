@@ -9,11 +9,11 @@ use hashbrown::HashTable;
 use crate::mode::Mode;
 use crate::name::{LockId, ResourceName};
 use crate::placement::{hash_of, mix};
-use crate::value::Value;
+use crate::value::LockValueBlock;
 
 /// The position of a resource or lock in its arena.
-pub(crate) type Index = u32;
-const NONE: Index = Index::MAX;
+pub(crate) type ArenaIndex = u32;
+const NONE: ArenaIndex = ArenaIndex::MAX;
 
 /// The master of a resource, as this node knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,10 +33,10 @@ pub(crate) enum Master {
 pub(crate) struct Resource {
     pub(crate) name: ResourceName,
     /// The lock value block (LVB) at the master, and a cached copy on other nodes.
-    pub(crate) value: Option<Box<Value>>,
+    pub(crate) value: Option<Box<LockValueBlock>>,
     /// The number that the directory node gave to this node's mastership.
     pub(crate) term: u32,
-    first: Index,
+    first: ArenaIndex,
     pub(crate) master: Master,
     /// This node has reported its locks to `master`, which has not yet committed the reports.
     pub(crate) tentative: bool,
@@ -44,14 +44,14 @@ pub(crate) struct Resource {
     pub(crate) rebuilding: bool,
     /// The victims' locks on the resource are not on record, as after a rebuild. Until all victims are fenced, they
     /// count as holding `ceiling`.
-    pub(crate) unrecorded: bool,
+    pub(crate) awaits_fencing: bool,
     /// The strongest mode that was compatible with the survivors' locks when the resource was rebuilt.
     pub(crate) ceiling: Mode,
     /// A victim may have held the resource in a mode that writes, and no survivor's lock rules that out. No mode above
     /// NL is granted until all victims' journals are scanned.
-    pub(crate) unknown: bool,
+    pub(crate) awaits_scan: bool,
     /// The master retains locks of victims on the resource.
-    pub(crate) haunted: bool,
+    pub(crate) has_retained_locks: bool,
     /// The number of consecutive grants to a sole user, which triggers a migration.
     pub(crate) uses: u8,
     /// The slot of the node that was offered the mastership and has not replied.
@@ -59,15 +59,15 @@ pub(crate) struct Resource {
     /// This node created the resource, and the directory node has not confirmed its registration.
     pub(crate) unregistered: bool,
     /// During a rebuild: `value` comes from a holder whose mode guarantees that it is current.
-    pub(crate) value_sure: bool,
+    pub(crate) value_is_current: bool,
 }
 
 /// A lock that is granted, requested, or both (a conversion).
 #[derive(Debug)]
 pub(crate) struct Lock {
     pub(crate) id: LockId,
-    pub(crate) resource: Index,
-    next: Index,
+    pub(crate) resource: ArenaIndex,
+    next: ArenaIndex,
     /// The sequence number of its latest request or down-conversion.
     pub(crate) op: u32,
     /// The slot of the node that owns the lock.
@@ -76,7 +76,7 @@ pub(crate) struct Lock {
     pub(crate) wanted: Option<Mode>,
     pub(crate) alternate: Option<Mode>,
     /// At the master: the mode that the blocking callbacks to the owner have covered so far.
-    pub(crate) told: Option<Mode>,
+    pub(crate) notified: Option<Mode>,
     pub(crate) try_only: bool,
     /// At the owner: the master has queued the request.
     pub(crate) queued: bool,
@@ -86,60 +86,60 @@ pub(crate) struct Lock {
 
 #[derive(Debug)]
 struct Arena<T> {
-    places: Vec<Option<T>>,
-    free: Vec<Index>,
+    entries: Vec<Option<T>>,
+    free: Vec<ArenaIndex>,
 }
 
 impl<T> Default for Arena<T> {
     fn default() -> Self {
-        Self { places: Vec::new(), free: Vec::new() }
+        Self { entries: Vec::new(), free: Vec::new() }
     }
 }
 
 impl<T> Arena<T> {
-    fn insert(&mut self, item: T) -> Option<Index> {
+    fn insert(&mut self, item: T) -> Option<ArenaIndex> {
         if let Some(index) = self.free.pop() {
-            *self.places.get_mut(index as usize)? = Some(item);
+            *self.entries.get_mut(index as usize)? = Some(item);
             return Some(index);
         }
-        let index = Index::try_from(self.places.len()).ok().filter(|index| *index != NONE)?;
-        self.places.push(Some(item));
+        let index = ArenaIndex::try_from(self.entries.len()).ok().filter(|index| *index != NONE)?;
+        self.entries.push(Some(item));
         Some(index)
     }
 
-    fn get(&self, index: Index) -> Option<&T> {
-        self.places.get(index as usize)?.as_ref()
+    fn get(&self, index: ArenaIndex) -> Option<&T> {
+        self.entries.get(index as usize)?.as_ref()
     }
 
-    fn get_mut(&mut self, index: Index) -> Option<&mut T> {
-        self.places.get_mut(index as usize)?.as_mut()
+    fn get_mut(&mut self, index: ArenaIndex) -> Option<&mut T> {
+        self.entries.get_mut(index as usize)?.as_mut()
     }
 
-    fn remove(&mut self, index: Index) -> Option<T> {
-        let item = self.places.get_mut(index as usize)?.take()?;
+    fn remove(&mut self, index: ArenaIndex) -> Option<T> {
+        let item = self.entries.get_mut(index as usize)?.take()?;
         self.free.push(index);
         Some(item)
     }
 
     fn len(&self) -> usize {
-        self.places.len() - self.free.len()
+        self.entries.len() - self.free.len()
     }
 }
 
 /// The resources and locks that this node knows of.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
+pub(crate) struct ResourceTable {
     resources: Arena<Resource>,
-    by_name: HashTable<Index>,
+    by_name: HashTable<ArenaIndex>,
     locks: Arena<Lock>,
-    by_id: HashTable<Index>,
+    by_id: HashTable<ArenaIndex>,
 }
 
 fn hash_of_lock(owner: u16, id: LockId) -> u64 {
     mix(id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(owner))
 }
 
-impl Table {
+impl ResourceTable {
     pub(crate) fn resource_count(&self) -> usize {
         self.resources.len()
     }
@@ -149,13 +149,13 @@ impl Table {
     }
 
     /// The resource with this name, if it is known.
-    pub(crate) fn find(&self, name: ResourceName) -> Option<Index> {
-        let is_it = |index: &Index| self.resource(*index).is_some_and(|resource| resource.name == name);
-        self.by_name.find(hash_of(name), is_it).copied()
+    pub(crate) fn find(&self, name: ResourceName) -> Option<ArenaIndex> {
+        let is_match = |index: &ArenaIndex| self.resource(*index).is_some_and(|resource| resource.name == name);
+        self.by_name.find(hash_of(name), is_match).copied()
     }
 
     /// Finds or creates the resource with this name. Returns `None` if all four billion indexes are in use.
-    pub(crate) fn find_or_make(&mut self, name: ResourceName) -> Option<Index> {
+    pub(crate) fn find_or_insert(&mut self, name: ResourceName) -> Option<ArenaIndex> {
         if let Some(index) = self.find(name) {
             return Some(index);
         }
@@ -167,14 +167,14 @@ impl Table {
             master: Master::Unknown,
             tentative: false,
             rebuilding: false,
-            unrecorded: false,
+            awaits_fencing: false,
             ceiling: Mode::Exclusive,
-            unknown: false,
-            haunted: false,
+            awaits_scan: false,
+            has_retained_locks: false,
             uses: 0,
             offered: None,
             unregistered: false,
-            value_sure: false,
+            value_is_current: false,
         })?;
         let resources = &self.resources;
         self.by_name.insert_unique(hash_of(name), index, |index| {
@@ -183,16 +183,16 @@ impl Table {
         Some(index)
     }
 
-    pub(crate) fn resource(&self, index: Index) -> Option<&Resource> {
+    pub(crate) fn resource(&self, index: ArenaIndex) -> Option<&Resource> {
         self.resources.get(index)
     }
 
-    pub(crate) fn resource_mut(&mut self, index: Index) -> Option<&mut Resource> {
+    pub(crate) fn resource_mut(&mut self, index: ArenaIndex) -> Option<&mut Resource> {
         self.resources.get_mut(index)
     }
 
     /// Removes a resource that has no locks. Returns `None` if it has some.
-    pub(crate) fn remove_if_unused(&mut self, index: Index) -> Option<Resource> {
+    pub(crate) fn remove_if_unused(&mut self, index: ArenaIndex) -> Option<Resource> {
         if self.resource(index)?.first != NONE {
             return None;
         }
@@ -204,25 +204,25 @@ impl Table {
     }
 
     /// All indexes that resources have ever had. The caller must skip the vacant ones.
-    pub(crate) fn resource_indexes(&self) -> std::ops::Range<Index> {
-        0..Index::try_from(self.resources.places.len()).unwrap_or(NONE)
+    pub(crate) fn resource_indexes(&self) -> std::ops::Range<ArenaIndex> {
+        0..ArenaIndex::try_from(self.resources.entries.len()).unwrap_or(NONE)
     }
 
-    pub(crate) fn find_lock(&self, owner: u16, id: LockId) -> Option<Index> {
-        let is_it = |index: &Index| self.lock(*index).is_some_and(|lock| lock.id == id && lock.owner == owner);
-        self.by_id.find(hash_of_lock(owner, id), is_it).copied()
+    pub(crate) fn find_lock(&self, owner: u16, id: LockId) -> Option<ArenaIndex> {
+        let is_match = |index: &ArenaIndex| self.lock(*index).is_some_and(|lock| lock.id == id && lock.owner == owner);
+        self.by_id.find(hash_of_lock(owner, id), is_match).copied()
     }
 
-    pub(crate) fn lock(&self, index: Index) -> Option<&Lock> {
+    pub(crate) fn lock(&self, index: ArenaIndex) -> Option<&Lock> {
         self.locks.get(index)
     }
 
-    pub(crate) fn lock_mut(&mut self, index: Index) -> Option<&mut Lock> {
+    pub(crate) fn lock_mut(&mut self, index: ArenaIndex) -> Option<&mut Lock> {
         self.locks.get_mut(index)
     }
 
     /// Appends a lock to the resource's list, with no held or requested mode yet.
-    pub(crate) fn add_lock(&mut self, resource: Index, owner: u16, id: LockId) -> Option<Index> {
+    pub(crate) fn add_lock(&mut self, resource: ArenaIndex, owner: u16, id: LockId) -> Option<ArenaIndex> {
         self.resource(resource)?;
         let index = self.locks.insert(Lock {
             id,
@@ -233,7 +233,7 @@ impl Table {
             held: None,
             wanted: None,
             alternate: None,
-            told: None,
+            notified: None,
             try_only: false,
             queued: false,
             cancelled: false,
@@ -247,7 +247,7 @@ impl Table {
     }
 
     /// Removes a lock from its resource and from the table.
-    pub(crate) fn remove_lock(&mut self, index: Index) -> Option<Lock> {
+    pub(crate) fn remove_lock(&mut self, index: ArenaIndex) -> Option<Lock> {
         self.unlink(index)?;
         let lock = self.locks.remove(index)?;
         if let Ok(entry) = self.by_id.find_entry(hash_of_lock(lock.owner, lock.id), |found| *found == index) {
@@ -257,21 +257,21 @@ impl Table {
     }
 
     /// Moves a lock to the end of its resource's list. Waiting locks are served in list order.
-    pub(crate) fn move_last(&mut self, index: Index) {
+    pub(crate) fn move_last(&mut self, index: ArenaIndex) {
         if self.unlink(index).is_some() {
             self.link_last(index);
         }
     }
 
     /// The locks of a resource. The waiting ones are in order of arrival.
-    pub(crate) fn locks_of(&self, resource: Index) -> impl Iterator<Item = (Index, &Lock)> {
+    pub(crate) fn locks_of(&self, resource: ArenaIndex) -> impl Iterator<Item = (ArenaIndex, &Lock)> {
         let first = self.resource(resource).map_or(NONE, |resource| resource.first);
         std::iter::successors(self.lock(first).map(|lock| (first, lock)), |(_, lock)| {
             self.lock(lock.next).map(|next| (lock.next, next))
         })
     }
 
-    fn link_last(&mut self, index: Index) {
+    fn link_last(&mut self, index: ArenaIndex) {
         let Some(lock) = self.lock_mut(index) else { return };
         lock.next = NONE;
         let resource = lock.resource;
@@ -290,7 +290,7 @@ impl Table {
         }
     }
 
-    fn unlink(&mut self, index: Index) -> Option<()> {
+    fn unlink(&mut self, index: ArenaIndex) -> Option<()> {
         let (resource, next) = self.lock(index).map(|lock| (lock.resource, lock.next))?;
         let before = self.locks_of(resource).find(|(_, lock)| lock.next == index).map(|(before, _)| before);
         match before {

@@ -12,7 +12,7 @@ pub const VALUE_BYTES_MAX: usize = 96;
 
 /// A lock value block (LVB), as delivered with a grant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Value {
+pub struct LockValueBlock {
     /// How often the LVB has been set, which identifies the newer of two copies.
     pub sequence: u64,
     /// Whether `bytes` is the value that the last holder of PW or EX set.

@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 
-use dlm::placement::{bucket_of, home_of};
+use dlm::placement::{bucket_of, directory_node_of};
 use dlm::wire::Payload;
 use dlm::{
-    ByteRange, Class, Epoch, EpochRecord, Input, LockId, Lockspace, Manner, Mode, NodeId, Output, RangeAnswer, RangeId,
-    RangeInput, RangeManner, Refusal, ResourceName, Subjects,
+    ByteRange, Class, Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, Output, RangeAnswer, RangeFlags,
+    RangeId, RangeInput, Refusal, RequestFlags, ResourceName, Subjects,
 };
 
 /// Three nodes, and streams between them that can be held back.
@@ -17,7 +17,7 @@ struct Net {
     spaces: Vec<Lockspace>,
     /// Sender, receiver and the frames in flight.
     streams: Vec<(usize, usize, VecDeque<Vec<u8>>)>,
-    news: Vec<(usize, Output)>,
+    outputs: Vec<(usize, Output)>,
 }
 
 impl Net {
@@ -27,7 +27,7 @@ impl Net {
 
     fn of(space: impl Fn(NodeId) -> Lockspace) -> Self {
         let ids: Vec<NodeId> = (0..3).map(|slot| NodeId { slot, generation: 1 }).collect();
-        let mut net = Self { spaces: ids.iter().map(|id| space(*id)).collect(), streams: vec![], news: vec![] };
+        let mut net = Self { spaces: ids.iter().map(|id| space(*id)).collect(), streams: vec![], outputs: vec![] };
         for node in 0..ids.len() {
             let record = EpochRecord { epoch: Epoch(1), members: ids.clone(), ..EpochRecord::default() };
             net.input(node, Input::Epoch(record));
@@ -45,7 +45,7 @@ impl Net {
         self.spaces[node].handle_with_payload(input, payload).unwrap();
         while let Some(output) = self.spaces[node].poll_output() {
             let Output::Send { to, frame } = output else {
-                self.news.push((node, output));
+                self.outputs.push((node, output));
                 continue;
             };
             let to = usize::from(to.slot);
@@ -64,7 +64,7 @@ impl Net {
             let from = self.spaces[from].me();
             self.input(to, Input::Frame { from, bytes: frame });
         }
-        std::mem::take(&mut self.news)
+        std::mem::take(&mut self.outputs)
     }
 
     fn deliver_one(&mut self, from: usize, to: usize) {
@@ -73,28 +73,31 @@ impl Net {
         self.input(to, Input::Frame { from, bytes });
     }
 
-    fn ask(&mut self, node: usize, lock: u64, name: ResourceName, mode: Mode, try_only: bool) {
-        let manner = Manner { try_only, alternate: None };
-        self.input(node, Input::Request { lock: LockId(lock), name, mode, manner });
+    fn request(&mut self, node: usize, lock: u64, name: ResourceName, mode: Mode, try_only: bool) {
+        let flags = RequestFlags { try_only, alternate: None };
+        self.input(node, Input::Request { lock: LockId(lock), name, mode, manner: flags });
     }
 }
 
 #[test]
-fn a_late_refusal_of_an_earlier_master_does_not_make_it_the_master_again() {
+fn late_refusal_does_not_restore_former_master() {
     let mut net = Net::new();
     let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
     let at = |number| ResourceName { class: Class(1), number, generation: 1 };
-    let name = (0..).map(at).find(|name| home_of(bucket_of(*name), members.into_iter()) == Some(members[1])).unwrap();
+    let name = (0..)
+        .map(at)
+        .find(|name| directory_node_of(bucket_of(*name), members.into_iter()) == Some(members[1]))
+        .unwrap();
     // Node 1 is the master and refuses, but the refusal is delayed.
-    net.ask(1, 1, name, Mode::Exclusive, false);
+    net.request(1, 1, name, Mode::Exclusive, false);
     net.run(None);
-    net.ask(0, 1, name, Mode::Exclusive, true);
+    net.request(0, 1, name, Mode::Exclusive, true);
     net.run(Some((1, 0)));
     // The resource becomes unused. Then node 2 becomes the master, and grants node 0 another lock.
     net.input(1, Input::Unlock { lock: LockId(1), value: None });
-    net.ask(2, 1, name, Mode::ConcurrentRead, false);
+    net.request(2, 1, name, Mode::ConcurrentRead, false);
     net.run(Some((1, 0)));
-    net.ask(0, 2, name, Mode::Null, true);
+    net.request(0, 2, name, Mode::Null, true);
     let granted = Output::Granted { lock: LockId(2), mode: Mode::Null, value: None };
     assert_eq!(net.run(Some((1, 0))), [(0, granted)]);
     let refused = Output::Refused { lock: LockId(1), reason: Refusal::WouldWait, held: None };
@@ -108,20 +111,23 @@ fn a_late_refusal_of_an_earlier_master_does_not_make_it_the_master_again() {
 }
 
 #[test]
-fn a_home_that_takes_its_own_wish_back_keeps_those_of_others() {
+fn directory_node_cancelling_its_request_keeps_peer_requests() {
     let mut net = Net::new();
     let (members, victim) = ([0, 1].map(|slot| NodeId { slot, generation: 1 }), NodeId { slot: 2, generation: 1 });
     let at = |number| ResourceName { class: Class(1), number, generation: 1 };
-    let name = (0..).map(at).find(|name| home_of(bucket_of(*name), members.into_iter()) == Some(members[0])).unwrap();
+    let name = (0..)
+        .map(at)
+        .find(|name| directory_node_of(bucket_of(*name), members.into_iter()) == Some(members[0]))
+        .unwrap();
     let record =
         EpochRecord { epoch: Epoch(2), members: members.to_vec(), victims: vec![victim], ..EpochRecord::default() };
     // Node 2 has failed. Until all reports have arrived, node 0 can answer neither the request of node 1 nor its own.
     net.input(1, Input::Epoch(record.clone()));
-    net.ask(1, 1, name, Mode::Exclusive, false);
+    net.request(1, 1, name, Mode::Exclusive, false);
     net.run(None);
     net.input(0, Input::Epoch(record));
     net.run(Some((0, 1)));
-    net.ask(0, 1, name, Mode::Exclusive, false);
+    net.request(0, 1, name, Mode::Exclusive, false);
     net.input(0, Input::Cancel { lock: LockId(1) });
     // The reports arrive. Node 2 may have held the resource, so it is not granted before node 2 is recovered.
     let refused = Output::Refused { lock: LockId(1), reason: Refusal::Cancelled, held: None };
@@ -133,24 +139,24 @@ fn a_home_that_takes_its_own_wish_back_keeps_those_of_others() {
 }
 
 #[test]
-fn a_wish_that_is_taken_back_while_its_master_leaves_may_have_been_granted() {
+fn request_cancelled_while_master_leaves_may_be_granted() {
     let mut net = Net::new();
     let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
     let at = |number| ResourceName { class: Class(1), number, generation: 1 };
-    let homes = |name: &ResourceName| {
-        let home = |nodes: &[NodeId]| home_of(bucket_of(*name), nodes.iter().copied());
-        home(&members) == Some(members[0]) && home(&members[1..]) == Some(members[1])
+    let has_directory_nodes = |name: &ResourceName| {
+        let directory_node = |nodes: &[NodeId]| directory_node_of(bucket_of(*name), nodes.iter().copied());
+        directory_node(&members) == Some(members[0]) && directory_node(&members[1..]) == Some(members[1])
     };
-    let name = (0..).map(at).find(homes).unwrap();
+    let name = (0..).map(at).find(has_directory_nodes).unwrap();
     // Node 0 is the master. Node 2 sets the LVB and keeps NL.
-    net.ask(0, 1, name, Mode::Null, false);
-    net.ask(2, 1, name, Mode::ProtectedWrite, false);
+    net.request(0, 1, name, Mode::Null, false);
+    net.request(2, 1, name, Mode::ProtectedWrite, false);
     net.run(None);
-    let (manner, value) = (Manner::default(), Some(b"new".to_vec()));
-    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Null, manner, value });
+    let (flags, value) = (RequestFlags::default(), Some(b"new".to_vec()));
+    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Null, manner: flags, value });
     net.run(None);
     // Node 1 is granted EX, but becomes the master itself before the grant arrives.
-    net.ask(1, 1, name, Mode::Exclusive, false);
+    net.request(1, 1, name, Mode::Exclusive, false);
     net.run(Some((0, 1)));
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
     let (leaving, left) = (vec![members[0]], vec![]);
@@ -160,19 +166,22 @@ fn a_wish_that_is_taken_back_while_its_master_leaves_may_have_been_granted() {
     }
     net.run(Some((0, 1)));
     net.input(1, Input::Cancel { lock: LockId(1) });
-    let told = net.run(None);
-    assert!(matches!(&told[..], [(1, Output::Granted { lock: LockId(1), mode: Mode::Exclusive, .. })]), "{told:?}");
+    let outputs = net.run(None);
+    assert!(
+        matches!(&outputs[..], [(1, Output::Granted { lock: LockId(1), mode: Mode::Exclusive, .. })]),
+        "{outputs:?}"
+    );
     assert!(net.spaces[0].may_leave());
     // The next holder receives the LVB.
     net.input(1, Input::Unlock { lock: LockId(1), value: None });
-    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
-    let told = net.run(None);
-    let [(2, Output::Granted { value: Some(value), .. })] = &told[..] else { panic!("{told:?}") };
+    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+    let outputs = net.run(None);
+    let [(2, Output::Granted { value: Some(value), .. })] = &outputs[..] else { panic!("{outputs:?}") };
     assert!(value.valid && value.bytes[..] == *b"new", "{value:?}");
 }
 
 #[test]
-fn a_master_that_leaves_may_hear_a_conversion_twice() {
+fn leaving_master_tolerates_duplicate_conversion() {
     let mut net = Net::new();
     let members = [0, 1].map(|slot| NodeId { slot, generation: 1 });
     let epoch = |epoch| {
@@ -186,12 +195,12 @@ fn a_master_that_leaves_may_hear_a_conversion_twice() {
         })
     };
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
-    net.ask(0, 1, name, Mode::Null, false);
-    net.ask(1, 1, name, Mode::Null, false);
+    net.request(0, 1, name, Mode::Null, false);
+    net.request(1, 1, name, Mode::Null, false);
     net.run(None);
     // All members are leaving, so node 0 goes last: it is both the old master and the next one.
-    let manner = Manner::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
+    let flags = RequestFlags::default();
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
     net.input(0, epoch(2));
     net.input(1, epoch(2));
     net.run(Some((1, 0)));
@@ -202,74 +211,77 @@ fn a_master_that_leaves_may_hear_a_conversion_twice() {
 }
 
 #[test]
-fn a_resource_moves_to_who_uses_it_alone() {
+fn resource_migrates_to_its_sole_user() {
     let mut net = Net::new();
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
-    let manner = Manner::default();
+    let flags = RequestFlags::default();
     // Node 0 requests first, so it is the master. Then only node 1 uses the resource.
-    net.ask(0, 1, name, Mode::Null, false);
+    net.request(0, 1, name, Mode::Null, false);
     net.run(None);
-    net.ask(1, 1, name, Mode::Null, false);
+    net.request(1, 1, name, Mode::Null, false);
     net.run(None);
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
     net.run(None);
     for round in 0..4_u8 {
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
         net.run(None);
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, manner, value: Some(vec![round]) });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, manner: flags, value: Some(vec![round]) });
         net.run(None);
     }
     // From here on, node 1 is granted without a message.
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
-    let told = std::mem::take(&mut net.news);
-    assert!(matches!(&told[..], [(1, Output::Granted { mode: Mode::Exclusive, .. })]), "{told:?}");
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+    let outputs = std::mem::take(&mut net.outputs);
+    assert!(matches!(&outputs[..], [(1, Output::Granted { mode: Mode::Exclusive, .. })]), "{outputs:?}");
     assert_eq!(net.spaces[0].counts().resources, 0);
     // Another node finds the new master.
-    net.ask(2, 1, name, Mode::ProtectedRead, false);
+    net.request(2, 1, name, Mode::ProtectedRead, false);
     assert_eq!(net.run(None), [(1, Output::Blocking { lock: LockId(1), wanted: Mode::ProtectedRead })]);
     net.input(1, Input::Unlock { lock: LockId(1), value: Some(vec![9]) });
-    let told = net.run(None);
-    let [(2, Output::Granted { value: Some(value), .. })] = &told[..] else { panic!("{told:?}") };
+    let outputs = net.run(None);
+    let [(2, Output::Granted { value: Some(value), .. })] = &outputs[..] else { panic!("{outputs:?}") };
     assert!(value.valid && value.bytes[..] == [9], "{value:?}");
 }
 
 /// Node 1 is the sole user of the ranges of a resource that node 0 masters. Two of its threads make requests that have
 /// to wait, and a third releases a range. These messages and the migration offer all cross.
 #[test]
-fn wishes_for_ranges_move_with_their_master() {
+fn range_requests_survive_migration() {
     let mut net = Net::new();
     let name = ResourceName { class: Class(3), number: 1, generation: 1 };
-    net.ask(0, 1, name, Mode::Null, false);
+    net.request(0, 1, name, Mode::Null, false);
     net.run(None);
-    net.ask(1, 1, name, Mode::Null, false);
+    net.request(1, 1, name, Mode::Null, false);
     net.run(None);
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
     net.run(None);
-    let ask = |net: &mut Net, wish, owner, (first, last), exclusive| {
+    let request = |net: &mut Net, id, owner, (first, last), exclusive| {
         let range = ByteRange::new(first, last).unwrap();
-        let (wish, manner) = (RangeId(wish), RangeManner::Wait);
-        net.input(1, Input::Range(RangeInput::Lock { wish, name, owner, process: 7, range, exclusive, manner }));
+        let (id, flags) = (RangeId(id), RangeFlags::Wait);
+        net.input(
+            1,
+            Input::Range(RangeInput::Lock { wish: id, name, owner, process: 7, range, exclusive, manner: flags }),
+        );
     };
-    let granted = |wish| (1, Output::Range { wish: RangeId(wish), answer: RangeAnswer::Granted });
-    ask(&mut net, 1, 1, (0, 9), false);
-    ask(&mut net, 2, 2, (5, 9), false);
+    let granted = |id| (1, Output::Range { wish: RangeId(id), answer: RangeAnswer::Granted });
+    request(&mut net, 1, 1, (0, 9), false);
+    request(&mut net, 2, 2, (5, 9), false);
     assert_eq!(net.run(None), [granted(1), granted(2)]);
-    ask(&mut net, 3, 1, (0, 9), true);
-    ask(&mut net, 4, 1, (0, 4), true);
+    request(&mut net, 3, 1, (0, 9), true);
+    request(&mut net, 4, 1, (0, 4), true);
     net.input(1, Input::Range(RangeInput::Unlock { name, owner: 1, range: ByteRange::new(0, 0).unwrap() }));
-    ask(&mut net, 5, 3, (0, 9), false);
+    request(&mut net, 5, 3, (0, 9), false);
     net.run(Some((0, 1)));
     assert_eq!(net.run(None), [granted(4)]);
     assert_eq!(net.spaces[0].counts().resources, 0, "it has moved");
     // The rest needs no message.
     net.input(1, Input::Range(RangeInput::Release { name, owner: 2 }));
-    assert_eq!(std::mem::take(&mut net.news), [granted(3)]);
+    assert_eq!(std::mem::take(&mut net.outputs), [granted(3)]);
     net.input(1, Input::Range(RangeInput::Release { name, owner: 1 }));
-    assert_eq!(std::mem::take(&mut net.news), [granted(5)]);
+    assert_eq!(std::mem::take(&mut net.outputs), [granted(5)]);
 }
 
 #[test]
-fn the_journal_of_somebody_who_is_recovered_blocks_nobody() {
+fn late_scan_of_recovered_victim_blocks_nothing() {
     let (me, victim) = (NodeId { slot: 0, generation: 1 }, NodeId { slot: 1, generation: 1 });
     let mut space = Lockspace::new(me);
     // A joining node receives the recovery events late, and the last step first.
@@ -277,58 +289,58 @@ fn the_journal_of_somebody_who_is_recovered_blocks_nobody() {
     let record = EpochRecord { epoch: Epoch(9), members: vec![me], ..EpochRecord::default() };
     space.handle(Input::Epoch(record)).unwrap();
     space.handle(Input::Scanned { victim, subjects: Subjects::All }).unwrap();
-    let (name, manner) = (ResourceName { class: Class(1), number: 1, generation: 1 }, Manner::default());
-    space.handle(Input::Request { lock: LockId(1), name, mode: Mode::Exclusive, manner }).unwrap();
+    let (name, flags) = (ResourceName { class: Class(1), number: 1, generation: 1 }, RequestFlags::default());
+    space.handle(Input::Request { lock: LockId(1), name, mode: Mode::Exclusive, manner: flags }).unwrap();
     let granted = Output::Granted { lock: LockId(1), mode: Mode::Exclusive, value: None };
     assert_eq!(space.poll_output(), Some(granted));
 }
 
 /// Sets up a resource that node 0 masters and only node 1 has locks on, in NL. The next grant triggers a migration
 /// offer.
-fn about_to_move(net: &mut Net, name: ResourceName, locks: u64) {
-    let manner = Manner::default();
-    net.ask(0, 1, name, Mode::Null, false);
+fn prepare_migration(net: &mut Net, name: ResourceName, locks: u64) {
+    let flags = RequestFlags::default();
+    net.request(0, 1, name, Mode::Null, false);
     net.run(None);
     for lock in 1..=locks {
-        net.ask(1, lock, name, Mode::Null, false);
+        net.request(1, lock, name, Mode::Null, false);
     }
     net.run(None);
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
     net.run(None);
     for _ in 0..3 {
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
         net.run(None);
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, manner, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, manner: flags, value: None });
         net.run(None);
     }
 }
 
 #[test]
-fn who_waits_for_the_old_master_is_not_the_new_one() {
+fn node_with_pending_request_declines_migration() {
     let mut net = Net::new();
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
-    about_to_move(&mut net, name, 2);
-    let manner = Manner::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, manner, value: None });
+    prepare_migration(&mut net, name, 2);
+    let flags = RequestFlags::default();
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, manner: flags, value: None });
     net.run(Some((0, 1)));
-    net.input(1, Input::Convert { lock: LockId(2), mode: Mode::ConcurrentRead, manner, value: None });
+    net.input(1, Input::Convert { lock: LockId(2), mode: Mode::ConcurrentRead, manner: flags, value: None });
     let granted = |lock| (1, Output::Granted { lock: LockId(lock), mode: Mode::ConcurrentRead, value: None });
     assert_eq!(net.run(None), [granted(1), granted(2)]);
 }
 
 #[test]
-fn who_dies_with_an_offer_may_have_held_anything() {
+fn resource_offered_to_victim_is_blocked_until_recovery() {
     let mut net = Net::new();
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
-    about_to_move(&mut net, name, 1);
+    prepare_migration(&mut net, name, 1);
     // Node 1 becomes the master and takes EX, but node 0 learns of neither.
-    let manner = Manner::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, manner, value: None });
+    let flags = RequestFlags::default();
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, manner: flags, value: None });
     net.deliver_one(1, 0);
     net.run(Some((1, 0)));
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner, value: None });
-    assert!(matches!(net.news.pop(), Some((1, Output::Granted { mode: Mode::Exclusive, .. }))));
-    net.ask(0, 2, name, Mode::ProtectedRead, false);
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+    assert!(matches!(net.outputs.pop(), Some((1, Output::Granted { mode: Mode::Exclusive, .. }))));
+    net.request(0, 2, name, Mode::ProtectedRead, false);
     net.streams.clear();
     let victim = NodeId { slot: 1, generation: 1 };
     let members = [0, 2].map(|slot| NodeId { slot, generation: 1 }).to_vec();
@@ -348,25 +360,28 @@ fn who_dies_with_an_offer_may_have_held_anything() {
 }
 
 #[test]
-fn what_a_dead_node_has_created_and_others_have_found_since_is_no_fault_of_it() {
+fn late_registration_from_fenced_node_is_not_a_fault() {
     let mut net = Net::new();
     let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
     let at = |number| ResourceName { class: Class(1), number, generation: 1 };
-    let name = (0..).map(at).find(|name| home_of(bucket_of(*name), members.into_iter()) == Some(members[0])).unwrap();
+    let name = (0..)
+        .map(at)
+        .find(|name| directory_node_of(bucket_of(*name), members.into_iter()) == Some(members[0]))
+        .unwrap();
     // Node 1 registers a resource that it has created, and fails. Its journal is replayed, so its peers find the object
     // on the disk.
     net.input(1, Input::Create { lock: LockId(1), name, mode: Mode::Exclusive });
     net.run(Some((1, 0)));
     net.input(0, Input::Fenced { victim: members[1] });
     net.input(0, Input::Recovered { victim: members[1] });
-    net.ask(0, 1, name, Mode::Exclusive, false);
+    net.request(0, 1, name, Mode::Exclusive, false);
     assert_eq!(net.run(Some((1, 0))), [(0, Output::Granted { lock: LockId(1), mode: Mode::Exclusive, value: None })]);
     // The registration finally reaches the directory node.
     assert_eq!(net.run(None), []);
 }
 
 #[test]
-fn a_journal_that_is_heard_of_before_its_node_is_not_taken_for_replayed() {
+fn scan_before_victims_epoch_still_blocks() {
     let mut net = Net::new();
     let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 }).to_vec();
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
@@ -384,7 +399,7 @@ fn a_journal_that_is_heard_of_before_its_node_is_not_taken_for_replayed() {
         }
         net.run(None);
     }
-    net.ask(0, 1, name, Mode::Exclusive, false);
+    net.request(0, 1, name, Mode::Exclusive, false);
     assert_eq!(net.run(None), []);
     // Only the next epoch shows that the journal has been replayed.
     let latest = vec![victim];
@@ -399,39 +414,42 @@ fn a_journal_that_is_heard_of_before_its_node_is_not_taken_for_replayed() {
 fn a_request_that_overtakes_waits_only_for_holders() {
     let (mut net, name) = (Net::new(), ResourceName { class: Class(6), number: 1, generation: 0 });
     for (node, mode) in [(0, Mode::ProtectedRead), (1, Mode::Exclusive)] {
-        net.ask(node, 1, name, mode, false);
+        net.request(node, 1, name, mode, false);
         net.run(None);
     }
-    let mut is_granted = |lock, mode, manner| {
-        net.input(2, Input::Request { lock: LockId(lock), name, mode, manner });
+    let mut is_granted = |lock, mode, flags| {
+        net.input(2, Input::Request { lock: LockId(lock), name, mode, manner: flags });
         net.run(None).iter().any(|(_, output)| matches!(output, Output::Granted { .. }))
     };
-    assert!(!is_granted(1, Mode::ProtectedRead, Manner { try_only: true, alternate: None }));
-    assert!(is_granted(2, Mode::ProtectedRead, Manner::overtaking(Mode::ProtectedRead, true)));
-    assert!(!is_granted(3, Mode::Exclusive, Manner::overtaking(Mode::Exclusive, true)));
+    assert!(!is_granted(1, Mode::ProtectedRead, RequestFlags { try_only: true, alternate: None }));
+    assert!(is_granted(2, Mode::ProtectedRead, RequestFlags::overtaking(Mode::ProtectedRead, true)));
+    assert!(!is_granted(3, Mode::Exclusive, RequestFlags::overtaking(Mode::Exclusive, true)));
 }
 
 #[test]
-fn a_reader_yields_until_the_writer_withdraws() {
+fn reader_yields_until_the_writer_cancels() {
     for writer in [0, 1] {
         let (mut net, name) = (Net::new(), ResourceName { class: Class(7), number: 1, generation: 0 });
         for node in 0..3 {
-            net.ask(node, 1, name, Mode::Null, false);
+            net.request(node, 1, name, Mode::Null, false);
             net.run(None);
         }
-        let ask = |net: &mut Net, node, wish, process: u32, manner| {
+        let request = |net: &mut Net, node, id, process: u32, flags| {
             let (owner, range, exclusive) = (process.into(), ByteRange::WHOLE, node == writer);
-            net.input(node, Input::Range(RangeInput::Lock { wish, name, owner, process, range, exclusive, manner }));
+            net.input(
+                node,
+                Input::Range(RangeInput::Lock { wish: id, name, owner, process, range, exclusive, manner: flags }),
+            );
             net.run(None).pop().map(|(_, output)| output)
         };
-        let granted = |wish| Output::Range { wish, answer: RangeAnswer::Granted };
+        let granted = |id| Output::Range { wish: id, answer: RangeAnswer::Granted };
         let [holder, write, tried, again, waiting] = [1, 2, 3, 4, 5].map(|number| RangeId::with_flag(number, true));
-        assert_eq!(ask(&mut net, 2, holder, 1, RangeManner::Wait), Some(granted(holder)));
-        assert_eq!(ask(&mut net, writer, write, 2, RangeManner::Wait), None);
-        let answer = ask(&mut net, 2, tried, 3, RangeManner::Try);
+        assert_eq!(request(&mut net, 2, holder, 1, RangeFlags::Wait), Some(granted(holder)));
+        assert_eq!(request(&mut net, writer, write, 2, RangeFlags::Wait), None);
+        let answer = request(&mut net, 2, tried, 3, RangeFlags::Try);
         assert!(matches!(answer, Some(Output::Range { answer: RangeAnswer::InTheWay(lock), .. }) if lock.exclusive));
-        assert_eq!(ask(&mut net, 2, again, 1, RangeManner::Wait), Some(granted(again)));
-        assert_eq!(ask(&mut net, 2, waiting, 3, RangeManner::Wait), None);
+        assert_eq!(request(&mut net, 2, again, 1, RangeFlags::Wait), Some(granted(again)));
+        assert_eq!(request(&mut net, 2, waiting, 3, RangeFlags::Wait), None);
         net.input(writer, Input::Range(RangeInput::Cancel { wish: write }));
         assert!(net.run(None).contains(&(2, granted(waiting))));
     }
@@ -443,20 +461,20 @@ fn payload_receivers(master: usize, without_support: Option<u16>, held: Mode, is
     let mut net = Net::of(|id| if has_support(id) { Lockspace::new(id).with_payloads() } else { Lockspace::new(id) });
     assert_eq!(net.spaces[0].all_take_payloads(), without_support.is_none());
     let (name, lock) = (ResourceName { class: Class(2), number: 7, generation: 0 }, LockId(2));
-    let ask = |net: &mut Net, node, lock, mode| {
-        net.ask(node, lock, name, mode, false);
+    let request = |net: &mut Net, node, lock, mode| {
+        net.request(node, lock, name, mode, false);
         net.run(None);
     };
     let release = |net: &mut Net, node, payload| {
         net.input_with(node, Input::Unlock { lock, value: None }, payload);
         net.run(None);
     };
-    ask(&mut net, master, 1, Mode::Null);
-    ask(&mut net, 0, 2, held);
+    request(&mut net, master, 1, Mode::Null);
+    request(&mut net, 0, 2, held);
     if is_late {
         release(&mut net, 0, Payload::new(b"blocks"));
     }
-    (1..3).for_each(|node| ask(&mut net, node, 2, Mode::Exclusive));
+    (1..3).for_each(|node| request(&mut net, node, 2, Mode::Exclusive));
     if !is_late {
         release(&mut net, 0, Payload::new(b"blocks"));
     }

@@ -10,7 +10,7 @@ use std::panic::AssertUnwindSafe;
 use dlm::wire::{AnyMessage, FRAME_BYTES_MAX, Frames, VERSION, decode_any};
 use test_kit::{Rng, heap};
 
-use crate::simulation::nonsense::{EXTENSION_KINDS, KINDS, Nonsense};
+use crate::simulation::random_messages::{EXTENSION_KINDS, KINDS, MessageGenerator};
 
 fn frame_of(messages: &[AnyMessage]) -> Vec<u8> {
     let mut frames = Frames::default();
@@ -41,14 +41,14 @@ fn input(rng: &mut Rng) -> Vec<u8> {
         }
         return bytes;
     }
-    let nonsense = Nonsense { names: &[], nodes: &[], lock_first: 0 };
+    let generator = MessageGenerator { names: &[], nodes: &[], lock_first: 0 };
     let messages: Vec<AnyMessage> = (0..=rng.below(6))
         .map(|_| {
             let kind = u8::try_from(rng.below(u64::from(KINDS + EXTENSION_KINDS))).unwrap();
             if kind < KINDS {
-                AnyMessage::Base(nonsense.message(rng, kind))
+                AnyMessage::Base(generator.message(rng, kind))
             } else {
-                AnyMessage::Extension(nonsense.extension(rng, kind - KINDS))
+                AnyMessage::Extension(generator.extension(rng, kind - KINDS))
             }
         })
         .collect();
@@ -65,15 +65,15 @@ fn input(rng: &mut Rng) -> Vec<u8> {
                 let other = frame.clone();
                 frame.extend(other.get(at..).unwrap_or_default());
             }
-            5..7 => frame.iter_mut().skip(at).take(1).for_each(|place| *place = byte(rng)),
-            _ => frame.iter_mut().skip(at).take(1).for_each(|place| *place ^= 1_u8 << rng.below(8)),
+            5..7 => frame.iter_mut().skip(at).take(1).for_each(|target| *target = byte(rng)),
+            _ => frame.iter_mut().skip(at).take(1).for_each(|target| *target ^= 1_u8 << rng.below(8)),
         }
     }
     frame
 }
 
 #[test]
-fn any_input_is_read_or_refused() {
+fn any_input_is_decoded_or_rejected() {
     let setting = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = setting("LUNFS_LOCK_SEED").unwrap_or_else(test_kit::seeds::first);
     let inputs = setting("LUNFS_LOCK_FRAMES").unwrap_or(300_000);

@@ -7,7 +7,7 @@ use crate::simulation::{self, Run};
 type Kind = (&'static str, fn(u64, bool) -> Run);
 
 const KINDS: [Kind; 3] =
-    [("seed", simulation::run), ("extended", simulation::run_extended), ("liar", simulation::run_with_liar)];
+    [("seed", simulation::run), ("extended", simulation::run_extended), ("liar", simulation::run_with_faulty_member)];
 const SEEDS_MAX: u64 = 4000;
 /// In this run, the user requests a lock before it has noticed that the reclaim failed. Few runs reach that.
 const FAILED_RECLAIM: u64 = 14_673_626_398_495_994_007;

@@ -9,13 +9,18 @@ use test_kit::seeds::{self, setting};
 use crate::simulation;
 
 /// Runs the selected seeds, and panics with the end of the timeline of the first one that violates an invariant.
-fn play(test: &str, seeds: u64, run: impl Fn(u64, bool) -> simulation::Run, mut seen: impl FnMut(&simulation::Run)) {
+fn run_seeds(
+    test: &str,
+    seeds: u64,
+    run: impl Fn(u64, bool) -> simulation::Run,
+    mut seen: impl FnMut(&simulation::Run),
+) {
     for seed in seeds::from_env("LUNFS_LOCK", seeds) {
         let one = run(seed, false);
         seen(&one);
         if let Some(violation) = one.violation {
-            let told = run(seed, true);
-            let lines: Vec<&str> = told.timeline.lines().collect();
+            let traced = run(seed, true);
+            let lines: Vec<&str> = traced.timeline.lines().collect();
             let end = lines[lines.len().saturating_sub(usize::try_from(setting("LUNFS_LOCK_LINES", 60)).unwrap())..]
                 .join("\n");
             panic!(
@@ -27,44 +32,44 @@ fn play(test: &str, seeds: u64, run: impl Fn(u64, bool) -> simulation::Run, mut 
 }
 
 #[test]
-fn all_laws_hold_in_all_worlds() {
-    let (mut worlds, mut grants, mut glimpses, mut ranges) = (0, 0, 0, [0; 3]);
-    play("all_laws", 1000, simulation::run, |run| {
-        worlds += 1;
+fn all_invariants_hold_under_faults() {
+    let (mut runs, mut grants, mut glimpses, mut ranges) = (0, 0, 0, [0; 3]);
+    run_seeds("all_invariants_hold_under", 1000, simulation::run, |run| {
+        runs += 1;
         grants += run.grants;
-        glimpses += run.glimpses_told;
+        glimpses += run.glimpsed_values;
         ranges = std::array::from_fn(|answer| ranges[answer] + run.range_answers[answer]);
     });
-    println!("{worlds} worlds, {grants} grants, {glimpses} glimpses that told a value");
+    println!("{runs} worlds, {grants} grants, {glimpses} glimpses that told a value");
     println!("ranges: {} granted, {} refused because of a circle, {} other answers", ranges[0], ranges[1], ranges[2]);
 }
 
 #[test]
 fn all_invariants_hold_with_footprints_and_successors() {
-    let (mut worlds, mut resumed) = (0, 0);
-    play("successors", 1000, simulation::run_extended, |run| {
-        worlds += 1;
+    let (mut runs, mut resumed) = (0, 0);
+    run_seeds("all_invariants_hold_with", 1000, simulation::run_extended, |run| {
+        runs += 1;
         resumed += run.resumed;
     });
-    assert!(worlds < 100 || resumed > worlds / 10, "{resumed} reclaims succeeded in {worlds} runs");
-    println!("{resumed} reclaims succeeded in {worlds} runs");
+    assert!(runs < 100 || resumed > runs / 10, "{resumed} reclaims succeeded in {runs} runs");
+    println!("{resumed} reclaims succeeded in {runs} runs");
 }
 
 /// A member that also sends invalid messages is reported, and all invariants still hold.
 #[test]
-fn nonsense_of_a_member_is_named_and_harms_nobody() {
-    let (mut worlds, mut named) = (0, 0);
-    play("nonsense", 500, simulation::run_with_liar, |run| {
-        worlds += 1;
-        named += u64::from(run.liar_named);
+fn protocol_violations_are_reported_and_harmless() {
+    let (mut runs, mut reported) = (0, 0);
+    run_seeds("protocol_violations", 500, simulation::run_with_faulty_member, |run| {
+        runs += 1;
+        reported += u64::from(run.faulty_member_reported);
     });
     // It is not reported if it fails, or is the only member, before it has sent such a message.
-    assert!(worlds < 100 || named > worlds / 2, "named in {named} of {worlds} worlds");
-    println!("named in {named} of {worlds} worlds");
+    assert!(runs < 100 || reported > runs / 2, "named in {reported} of {runs} worlds");
+    println!("named in {reported} of {runs} worlds");
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn same_seed_gives_same_digest() {
     for seed in 1..20 {
         assert_eq!(simulation::run(seed, false).digest, simulation::run(seed, true).digest, "seed {seed}");
     }

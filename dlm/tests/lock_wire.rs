@@ -2,10 +2,10 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
-use dlm::wire::{FRAME_BYTES_MAX, FrameError, Frames, Message, Probe, Refusal, VERSION, Wish, decode};
+use dlm::wire::{DeadlockProbe, FRAME_BYTES_MAX, FrameError, Frames, LockRequest, Message, Refusal, VERSION, decode};
 use dlm::{
-    ByteRange, Class, Epoch, EpochRecord, GlimpseId, Input, LockId, Lockspace, Mode, NodeId, Output, RangeAnswer,
-    RangeId, RangeLock, RangeManner, RangeOwner, ResourceName, Value,
+    ByteRange, Class, Epoch, EpochRecord, GlimpseId, Input, LockId, LockValueBlock, Lockspace, Mode, NodeId, Output,
+    RangeAnswer, RangeFlags, RangeId, RangeLock, RangeOwner, ResourceName,
 };
 use proptest::prelude::*;
 
@@ -25,14 +25,15 @@ fn name() -> impl Strategy<Value = ResourceName> {
     })
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
-    (any::<u64>(), any::<u32>(), mode(), proptest::option::of(mode()), any::<bool>())
-        .prop_map(|(lock, op, mode, alternate, try_only)| Wish { lock: LockId(lock), op, mode, alternate, try_only })
+fn request() -> impl Strategy<Value = LockRequest> {
+    (any::<u64>(), any::<u32>(), mode(), proptest::option::of(mode()), any::<bool>()).prop_map(
+        |(lock, op, mode, alternate, try_only)| LockRequest { lock: LockId(lock), op, mode, alternate, try_only },
+    )
 }
 
-fn value() -> impl Strategy<Value = Option<Value>> {
+fn value() -> impl Strategy<Value = Option<LockValueBlock>> {
     let some = (any::<u64>(), any::<bool>(), proptest::collection::vec(any::<u8>(), 0..=64))
-        .prop_map(|(sequence, valid, bytes)| Value { sequence, valid, bytes: bytes.into() });
+        .prop_map(|(sequence, valid, bytes)| LockValueBlock { sequence, valid, bytes: bytes.into() });
     proptest::option::of(some)
 }
 
@@ -48,20 +49,28 @@ fn range_lock() -> impl Strategy<Value = RangeLock> {
 
 fn range_message() -> impl Strategy<Value = Message> {
     let id = || any::<u64>().prop_map(RangeId);
-    let manner = prop_oneof![Just(RangeManner::Test), Just(RangeManner::Try), Just(RangeManner::Wait)];
+    let flags = prop_oneof![Just(RangeFlags::Test), Just(RangeFlags::Try), Just(RangeFlags::Wait)];
     let answer = prop_oneof![
         Just(RangeAnswer::Granted),
         Just(RangeAnswer::Refused(Refusal::Deadlock)),
         Just(RangeAnswer::Free),
         range_lock().prop_map(RangeAnswer::InTheWay)
     ];
-    let probe = || (any::<u64>(), node(), id()).prop_map(|(since, node, wish)| Probe { since, node, wish });
+    let probe =
+        || (any::<u64>(), node(), id()).prop_map(|(since, node, request)| DeadlockProbe { since, node, wish: request });
     prop_oneof![
-        (name(), id(), range_lock(), manner, any::<(u64, u64)>()).prop_map(
-            |(name, wish, lock, manner, (round, clock))| Message::RangeAsk { name, wish, lock, manner, round, clock }
+        (name(), id(), range_lock(), flags, any::<(u64, u64)>()).prop_map(
+            |(name, request, lock, flags, (round, clock))| Message::RangeAsk {
+                name,
+                wish: request,
+                lock,
+                manner: flags,
+                round,
+                clock
+            }
         ),
-        (id(), answer, any::<u64>(), any::<u64>()).prop_map(|(wish, answer, round, clock)| Message::RangeAnswered {
-            wish,
+        (id(), answer, any::<u64>(), any::<u64>()).prop_map(|(request, answer, round, clock)| Message::RangeAnswered {
+            wish: request,
             answer,
             round,
             clock
@@ -72,11 +81,15 @@ fn range_message() -> impl Strategy<Value = Message> {
             range,
             shared
         }),
-        (name(), id()).prop_map(|(name, wish)| Message::RangeCancel { name, wish }),
+        (name(), id()).prop_map(|(name, request)| Message::RangeCancel { name, wish: request }),
         (name(), range_lock()).prop_map(|(name, lock)| Message::HoldsRange { name, lock }),
-        (probe(), name(), id()).prop_map(|(probe, name, wish)| Message::ProbeWish { probe, name, wish }),
+        (probe(), name(), id()).prop_map(|(probe, name, request)| Message::ProbeWish { probe, name, wish: request }),
         (probe(), name(), range_lock()).prop_map(|(probe, name, wanted)| Message::ProbeHolders { probe, name, wanted }),
-        (name(), id(), any::<u64>()).prop_map(|(name, wish, clock)| Message::ProbeAnew { name, wish, clock }),
+        (name(), id(), any::<u64>()).prop_map(|(name, request, clock)| Message::ProbeAnew {
+            name,
+            wish: request,
+            clock
+        }),
     ]
 }
 
@@ -85,25 +98,25 @@ fn message() -> impl Strategy<Value = Message> {
     let op = any::<u32>;
     prop_oneof![
         any::<u64>().prop_map(|epoch| Message::Marker { epoch: Epoch(epoch) }),
-        (name(), wish()).prop_map(|(name, wish)| Message::Request { name, wish }),
-        (node(), op(), name(), wish()).prop_map(|(asker, term, name, wish)| Message::Forward {
-            asker,
+        (name(), request()).prop_map(|(name, request)| Message::Request { name, wish: request }),
+        (node(), op(), name(), request()).prop_map(|(requester, term, name, request)| Message::Forward {
+            asker: requester,
             term,
             name,
-            wish
+            wish: request
         }),
-        (node(), op(), name(), wish()).prop_map(|(asker, term, name, wish)| Message::Bounce {
-            asker,
+        (node(), op(), name(), request()).prop_map(|(requester, term, name, request)| Message::Bounce {
+            asker: requester,
             term,
             name,
-            wish
+            wish: request
         }),
         (lock(), op(), name()).prop_map(|(lock, term, name)| Message::BeMaster { lock, term, name }),
         (lock(), op(), mode(), value()).prop_map(|(lock, op, mode, value)| Message::Granted { lock, op, mode, value }),
         (lock(), op()).prop_map(|(lock, op)| Message::Queued { lock, op }),
         (lock(), op()).prop_map(|(lock, op)| Message::Refused { lock, op, reason: Refusal::Deadlock }),
         (lock(), mode()).prop_map(|(lock, mode)| Message::Blocking { lock, mode }),
-        wish().prop_map(|wish| Message::Convert { wish }),
+        request().prop_map(|request| Message::Convert { wish: request }),
         (lock(), op(), mode(), value()).prop_map(|(lock, op, mode, value)| Message::Down { lock, op, mode, value }),
         (lock(), value()).prop_map(|(lock, value)| Message::Unlock { lock, value }),
         (lock(), op()).prop_map(|(lock, op)| Message::Cancel { lock, op }),
@@ -119,14 +132,14 @@ fn message() -> impl Strategy<Value = Message> {
             value
         }),
         (name(), value()).prop_map(|(name, value)| Message::HoldsValue { name, value }),
-        (node(), any::<u64>(), name(), any::<bool>()).prop_map(|(asker, glimpse, name, holders)| Message::Look {
-            asker,
+        (node(), any::<u64>(), name(), any::<bool>()).prop_map(|(requester, glimpse, name, holders)| Message::Look {
+            asker: requester,
             glimpse: GlimpseId(glimpse),
             name,
             holders
         }),
-        (node(), any::<u64>(), lock()).prop_map(|(asker, glimpse, lock)| Message::Show {
-            asker,
+        (node(), any::<u64>(), lock()).prop_map(|(requester, glimpse, lock)| Message::Show {
+            asker: requester,
             glimpse: GlimpseId(glimpse),
             lock
         }),
@@ -163,7 +176,12 @@ fn member() -> Lockspace {
     space.handle(Input::Create { lock: LockId(1), name, mode: Mode::Exclusive }).unwrap();
     let other = ResourceName { number: 2, ..name };
     space
-        .handle(Input::Request { lock: LockId(2), name: other, mode: Mode::Exclusive, manner: dlm::Manner::default() })
+        .handle(Input::Request {
+            lock: LockId(2),
+            name: other,
+            mode: Mode::Exclusive,
+            manner: dlm::RequestFlags::default(),
+        })
         .unwrap();
     while space.poll_output().is_some() {}
     space
@@ -173,12 +191,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn messages_come_back(messages in proptest::collection::vec(message(), 0..40)) {
+    fn messages_round_trip(messages in proptest::collection::vec(message(), 0..40)) {
         prop_assert_eq!(decode(&frame_of(&messages)), Ok(messages));
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..400), count in any::<u16>()) {
+    fn any_bytes_are_decoded_or_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..400), count in any::<u16>()) {
         let _ = decode(&bytes);
         let [low, high] = count.to_le_bytes();
         let mut frame = vec![VERSION, 0, low, high];
@@ -191,7 +209,7 @@ proptest! {
 
     /// A truncated frame is rejected. A frame with a changed byte is rejected or decodes to different messages.
     #[test]
-    fn damaged_frames_are_not_taken_for_whole(
+    fn corrupt_frame_never_decodes_to_original_messages(
         messages in proptest::collection::vec(message(), 1..10), at in any::<prop::sample::Index>(), byte in any::<u8>()
     ) {
         let frame = frame_of(&messages);
@@ -207,7 +225,7 @@ proptest! {
 
     /// Arbitrary messages from a member cause no panic, no endless loop and no unbounded growth of the lock table.
     #[test]
-    fn nonsense_of_a_member_does_no_harm(messages in proptest::collection::vec(message(), 0..60), epoch in 0..3_u64) {
+    fn arbitrary_messages_from_a_member_are_harmless(messages in proptest::collection::vec(message(), 0..60), epoch in 0..3_u64) {
         let mut space = member();
         let from = NodeId { slot: 1, generation: 1 };
         let mut all = vec![Message::Marker { epoch: Epoch(epoch) }];
@@ -230,7 +248,7 @@ fn a_frame_that_is_too_long_is_refused() {
 }
 
 #[test]
-fn what_cannot_be_read_is_reported_with_its_sender() {
+fn undecodable_frame_is_reported_with_its_sender() {
     let mut space = member();
     let from = NodeId { slot: 1, generation: 1 };
     space.handle(Input::Frame { from, bytes: vec![9, 0, 0, 0] }).unwrap();
@@ -240,12 +258,12 @@ fn what_cannot_be_read_is_reported_with_its_sender() {
 
 /// Pins the encoding of three representative messages. Changing these bytes requires a new protocol version.
 #[test]
-fn bytes_are_those_of_version_1() {
+fn encoding_matches_version_1() {
     let name = ResourceName { class: Class(2), number: 0x0102, generation: 3 };
-    let wish = Wish { lock: LockId(7), op: 1, mode: Mode::ProtectedRead, alternate: None, try_only: true };
-    let value = Some(Value { sequence: 5, valid: true, bytes: b"ab".as_slice().into() });
+    let request = LockRequest { lock: LockId(7), op: 1, mode: Mode::ProtectedRead, alternate: None, try_only: true };
+    let value = Some(LockValueBlock { sequence: 5, valid: true, bytes: b"ab".as_slice().into() });
     let messages = [
-        Message::Request { name, wish },
+        Message::Request { name, wish: request },
         Message::Unlock { lock: LockId(7), value },
         Message::Marker { epoch: Epoch(9) },
     ];

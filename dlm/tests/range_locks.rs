@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dlm::ranges::RANGES_MAX;
 use dlm::{
-    ByteRange, Class, Epoch, EpochRecord, Input, LockId, Lockspace, Manner, Misuse, Mode, NodeId, Output, RangeAnswer,
-    RangeId, RangeInput, RangeLock, RangeManner, RangeOwner, Refusal, ResourceName,
+    ByteRange, Class, Epoch, EpochRecord, Input, LockId, Lockspace, Misuse, Mode, NodeId, Output, RangeAnswer,
+    RangeFlags, RangeId, RangeInput, RangeLock, RangeOwner, Refusal, RequestFlags, ResourceName,
 };
 use proptest::prelude::*;
 
@@ -23,15 +23,15 @@ fn file(number: u64) -> ResourceName {
 struct Nodes {
     spaces: Vec<Lockspace>,
     lock_next: u64,
-    wish_next: u64,
-    news: BTreeMap<RangeId, RangeAnswer>,
+    request_next: u64,
+    replies: BTreeMap<RangeId, RangeAnswer>,
 }
 
 impl Nodes {
     fn new(count: u16, files: u64) -> Self {
         let ids: Vec<NodeId> = (0..count).map(|slot| NodeId { slot, generation: 1 }).collect();
         let spaces = ids.iter().map(|id| Lockspace::new(*id)).collect();
-        let mut nodes = Self { spaces, lock_next: 0, wish_next: 0, news: BTreeMap::new() };
+        let mut nodes = Self { spaces, lock_next: 0, request_next: 0, replies: BTreeMap::new() };
         for node in &mut nodes.spaces {
             let members = ids.clone();
             let record = EpochRecord { epoch: Epoch(1), members, ..EpochRecord::default() };
@@ -55,7 +55,7 @@ impl Nodes {
                     let from = self.spaces[at].me();
                     self.spaces[usize::from(to.slot)].handle(Input::Frame { from, bytes: frame }).unwrap();
                 }
-                Output::Range { wish, answer } => assert_eq!(self.news.insert(wish, answer), None),
+                Output::Range { wish: id, answer } => assert_eq!(self.replies.insert(id, answer), None),
                 Output::Granted { .. } => (),
                 other => panic!("{other:?}"),
             }
@@ -65,7 +65,7 @@ impl Nodes {
     fn open(&mut self, node: u16, name: ResourceName) -> LockId {
         self.lock_next += 1;
         let lock = LockId(self.lock_next);
-        self.input(node, Input::Request { lock, name, mode: Mode::Null, manner: Manner::default() }).unwrap();
+        self.input(node, Input::Request { lock, name, mode: Mode::Null, manner: RequestFlags::default() }).unwrap();
         lock
     }
 
@@ -75,18 +75,18 @@ impl Nodes {
         result
     }
 
-    fn ask(&mut self, name: ResourceName, lock: RangeLock, manner: RangeManner) -> Result<RangeId, Misuse> {
-        self.wish_next += 1;
-        let (wish, RangeLock { range, owner: RangeOwner { node, owner }, exclusive, process }) =
-            (RangeId(self.wish_next), lock);
-        let input = RangeInput::Lock { wish, name, owner, process, range, exclusive, manner };
-        self.input(node.slot, Input::Range(input)).map(|()| wish)
+    fn request(&mut self, name: ResourceName, lock: RangeLock, flags: RangeFlags) -> Result<RangeId, Misuse> {
+        self.request_next += 1;
+        let (id, RangeLock { range, owner: RangeOwner { node, owner }, exclusive, process }) =
+            (RangeId(self.request_next), lock);
+        let input = RangeInput::Lock { wish: id, name, owner, process, range, exclusive, manner: flags };
+        self.input(node.slot, Input::Range(input)).map(|()| id)
     }
 
     /// Requests a range and returns the reply, or `None` if the request waits.
-    fn lock(&mut self, name: ResourceName, lock: RangeLock, manner: RangeManner) -> Option<RangeAnswer> {
-        let wish = self.ask(name, lock, manner).unwrap();
-        self.news.remove(&wish)
+    fn lock(&mut self, name: ResourceName, lock: RangeLock, flags: RangeFlags) -> Option<RangeAnswer> {
+        let id = self.request(name, lock, flags).unwrap();
+        self.replies.remove(&id)
     }
 
     fn unlock(&mut self, name: ResourceName, owner: RangeOwner, range: ByteRange) {
@@ -101,7 +101,7 @@ impl Nodes {
     }
 
     /// The granted ranges of a file according to their owners' nodes.
-    fn believed(&self, name: ResourceName) -> Vec<RangeLock> {
+    fn held_by_owners(&self, name: ResourceName) -> Vec<RangeLock> {
         let own = |space: &Lockspace| {
             let me = space.me();
             let listings: Vec<_> = space.ranges().filter(|listing| listing.name == name).collect();
@@ -115,7 +115,7 @@ impl Nodes {
 
 #[derive(Debug, Clone)]
 enum Op {
-    Lock { lock: RangeLock, manner: RangeManner },
+    Lock { lock: RangeLock, flags: RangeFlags },
     Unlock { owner: RangeOwner, range: ByteRange },
     Cancel { owner: RangeOwner },
     Release { owner: RangeOwner },
@@ -135,12 +135,12 @@ fn range() -> impl Strategy<Value = ByteRange> {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let manner = prop_oneof![
-        1 => Just(RangeManner::Test), 2 => Just(RangeManner::Try), 4 => Just(RangeManner::Wait)
+    let flags = prop_oneof![
+        1 => Just(RangeFlags::Test), 2 => Just(RangeFlags::Try), 4 => Just(RangeFlags::Wait)
     ];
     prop_oneof![
-        8 => (owner(), range(), any::<bool>(), manner).prop_map(|(owner, range, exclusive, manner)| {
-            Op::Lock { lock: RangeLock { range, owner, exclusive, process: 7 }, manner }
+        8 => (owner(), range(), any::<bool>(), flags).prop_map(|(owner, range, exclusive, flags)| {
+            Op::Lock { lock: RangeLock { range, owner, exclusive, process: 7 }, flags }
         }),
         4 => (owner(), range()).prop_map(|(owner, range)| Op::Unlock { owner, range }),
         1 => owner().prop_map(|owner| Op::Cancel { owner }),
@@ -165,36 +165,36 @@ impl Model {
 
     /// Whether `owner` waits for `end`, directly or through other owners.
     fn leads_to(&self, owner: RangeOwner, end: RangeOwner, depth: u32) -> bool {
-        let wishes = self.waiting.iter().filter(|(_, lock)| lock.owner == owner);
-        let next: BTreeSet<RangeOwner> = wishes.flat_map(|(_, lock)| self.blockers(lock)).collect();
+        let requests = self.waiting.iter().filter(|(_, lock)| lock.owner == owner);
+        let next: BTreeSet<RangeOwner> = requests.flat_map(|(_, lock)| self.blockers(lock)).collect();
         depth > 0 && next.into_iter().any(|next| next == end || self.leads_to(next, end, depth - 1))
     }
 
     fn grant(&mut self) -> BTreeMap<RangeId, RangeAnswer> {
         let mut granted = BTreeMap::new();
         while let Some(at) = (0..self.waiting.len()).find(|at| self.blockers(&self.waiting[*at].1).is_empty()) {
-            let (wish, lock) = self.waiting.remove(at);
+            let (id, lock) = self.waiting.remove(at);
             for byte in lock.range.first()..=lock.range.last() {
                 self.bytes.insert((byte, lock.owner), lock.exclusive);
             }
-            granted.insert(wish, RangeAnswer::Granted);
+            granted.insert(id, RangeAnswer::Granted);
         }
         granted
     }
 
-    fn lock(&mut self, lock: RangeLock, manner: RangeManner, wish: RangeId) -> BTreeMap<RangeId, RangeAnswer> {
+    fn lock(&mut self, lock: RangeLock, flags: RangeFlags, id: RangeId) -> BTreeMap<RangeId, RangeAnswer> {
         let blockers = self.blockers(&lock);
-        let answer = match manner {
-            RangeManner::Test if blockers.is_empty() => RangeAnswer::Free,
-            RangeManner::Try if !blockers.is_empty() => RangeAnswer::Refused(Refusal::WouldWait),
-            RangeManner::Wait if blockers.iter().any(|blocker| self.leads_to(*blocker, lock.owner, 5)) => DEADLOCK,
-            RangeManner::Test => return BTreeMap::new(),
+        let answer = match flags {
+            RangeFlags::Test if blockers.is_empty() => RangeAnswer::Free,
+            RangeFlags::Try if !blockers.is_empty() => RangeAnswer::Refused(Refusal::WouldWait),
+            RangeFlags::Wait if blockers.iter().any(|blocker| self.leads_to(*blocker, lock.owner, 5)) => DEADLOCK,
+            RangeFlags::Test => return BTreeMap::new(),
             _ => {
-                self.waiting.push((wish, lock));
+                self.waiting.push((id, lock));
                 return self.grant();
             }
         };
-        BTreeMap::from([(wish, answer)])
+        BTreeMap::from([(id, answer)])
     }
 }
 
@@ -209,7 +209,7 @@ fn check(nodes: &Nodes, model: &Model) {
         }
     }
     assert_eq!(bytes, model.bytes);
-    assert_eq!(held, nodes.believed(file(0)));
+    assert_eq!(held, nodes.held_by_owners(file(0)));
     for (at, one) in held.iter().enumerate() {
         for other in &held[at + 1..] {
             let joined = one.owner == other.owner && one.exclusive == other.exclusive;
@@ -222,21 +222,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn ranges_are_those_of_the_model(ops in proptest::collection::vec(op(), 1..40)) {
+    fn ranges_match_the_model(ops in proptest::collection::vec(op(), 1..40)) {
         let (mut nodes, mut model) = (Nodes::new(2, 0), Model::default());
         let mut open = [0, 1].map(|slot| nodes.open(slot, file(0)));
         for op in ops {
             let mut expected = BTreeMap::new();
             match op {
-                Op::Lock { lock, manner } => {
+                Op::Lock { lock, flags } => {
                     // A waiting owner makes no further request.
                     if model.waiting.iter().any(|(_, waiting)| waiting.owner == lock.owner) {
                         continue;
                     }
-                    let wish = nodes.ask(file(0), lock, manner).unwrap();
-                    expected = model.lock(lock, manner, wish);
-                    if manner == RangeManner::Test && expected.is_empty() {
-                        let Some(RangeAnswer::InTheWay(found)) = nodes.news.remove(&wish) else { panic!("no answer") };
+                    let id = nodes.request(file(0), lock, flags).unwrap();
+                    expected = model.lock(lock, flags, id);
+                    if flags == RangeFlags::Test && expected.is_empty() {
+                        let Some(RangeAnswer::InTheWay(found)) = nodes.replies.remove(&id) else { panic!("no answer") };
                         prop_assert!(model.blockers(&lock).contains(&found.owner));
                     }
                 }
@@ -248,10 +248,10 @@ proptest! {
                 }
                 Op::Cancel { owner } => {
                     let Some(at) = model.waiting.iter().position(|(_, lock)| lock.owner == owner) else { continue };
-                    let (wish, _) = model.waiting.remove(at);
-                    expected.insert(wish, RangeAnswer::Refused(Refusal::Cancelled));
+                    let (id, _) = model.waiting.remove(at);
+                    expected.insert(id, RangeAnswer::Refused(Refusal::Cancelled));
                     for _ in 0..2 {
-                        nodes.input(owner.node.slot, Input::Range(RangeInput::Cancel { wish })).unwrap();
+                        nodes.input(owner.node.slot, Input::Range(RangeInput::Cancel { wish: id })).unwrap();
                     }
                 }
                 Op::Release { owner } => {
@@ -260,7 +260,7 @@ proptest! {
                     let (gone, stay) = model.waiting.into_iter().partition(|(_, lock)| lock.owner == owner);
                     model.waiting = stay;
                     let gone: Vec<(RangeId, RangeLock)> = gone;
-                    expected.extend(gone.into_iter().map(|(wish, _)| (wish, RangeAnswer::Refused(Refusal::Cancelled))));
+                    expected.extend(gone.into_iter().map(|(id, _)| (id, RangeAnswer::Refused(Refusal::Cancelled))));
                     model.bytes.retain(|(_, holder), _| *holder != owner);
                 }
                 Op::NodeGone { node: slot } => {
@@ -270,7 +270,7 @@ proptest! {
                     let (gone, stay) = model.waiting.into_iter().partition(|(_, lock)| lock.owner.node == node(slot));
                     model.waiting = stay;
                     let gone: Vec<(RangeId, RangeLock)> = gone;
-                    expected.extend(gone.into_iter().map(|(wish, _)| (wish, RangeAnswer::Refused(Refusal::Cancelled))));
+                    expected.extend(gone.into_iter().map(|(id, _)| (id, RangeAnswer::Refused(Refusal::Cancelled))));
                     // The node releases its owners' ranges one owner at a time.
                     for gone in [0, 1].map(|owner| RangeOwner { node: node(slot), owner }) {
                         model.bytes.retain(|(_, owner), _| *owner != gone);
@@ -279,7 +279,7 @@ proptest! {
                 }
             }
             expected.extend(model.grant());
-            prop_assert_eq!(std::mem::take(&mut nodes.news), expected);
+            prop_assert_eq!(std::mem::take(&mut nodes.replies), expected);
             check(&nodes, &model);
         }
     }
@@ -294,21 +294,21 @@ fn exclusive(owner: RangeOwner, range: ByteRange) -> RangeLock {
 }
 
 #[test]
-fn the_ends_of_files_are_ends() {
+fn ranges_split_and_merge_at_offset_limits() {
     let mut nodes = Nodes::new(2, 1);
     let range = |first, last| ByteRange::new(first, last).unwrap();
     for owner in [process(0, 1), process(1, 1)] {
         let lock = |first, last, exclusive| RangeLock { range: range(first, last), owner, exclusive, process: 7 };
-        let mut put = |lock| assert_eq!(nodes.lock(file(0), lock, RangeManner::Try), Some(RangeAnswer::Granted));
+        let mut put = |lock| assert_eq!(nodes.lock(file(0), lock, RangeFlags::Try), Some(RangeAnswer::Granted));
         put(lock(0, u64::MAX, true));
         put(lock(10, 19, false));
         assert_eq!(nodes.held(file(0)), [lock(0, 9, true), lock(10, 19, false), lock(20, u64::MAX, true)]);
         nodes.unlock(file(0), owner, range(u64::MAX, u64::MAX));
         nodes.unlock(file(0), owner, range(0, 0));
         assert_eq!(nodes.held(file(0)), [lock(1, 9, true), lock(10, 19, false), lock(20, u64::MAX - 1, true)]);
-        assert_eq!(nodes.lock(file(0), lock(5, 25, true), RangeManner::Try), Some(RangeAnswer::Granted));
+        assert_eq!(nodes.lock(file(0), lock(5, 25, true), RangeFlags::Try), Some(RangeAnswer::Granted));
         assert_eq!(nodes.held(file(0)), [lock(1, u64::MAX - 1, true)]);
-        assert_eq!(nodes.held(file(0)), nodes.believed(file(0)));
+        assert_eq!(nodes.held(file(0)), nodes.held_by_owners(file(0)));
         nodes.unlock(file(0), owner, ByteRange::WHOLE);
     }
     assert_eq!(ByteRange::new(2, 1), None);
@@ -316,69 +316,69 @@ fn the_ends_of_files_are_ends() {
 
 /// Each process holds one file and requests the next. The processes are on different nodes, and so are the masters.
 #[test]
-fn who_closes_a_circle_is_refused_and_nobody_else() {
+fn only_the_request_that_closes_a_cycle_is_refused() {
     let mut nodes = Nodes::new(5, 5);
     let whole = |slot| exclusive(process(slot, 1), ByteRange::WHOLE);
     for slot in 0..5 {
-        assert_eq!(nodes.lock(file(slot.into()), whole(slot), RangeManner::Wait), Some(RangeAnswer::Granted));
+        assert_eq!(nodes.lock(file(slot.into()), whole(slot), RangeFlags::Wait), Some(RangeAnswer::Granted));
     }
     // The requests are not made in the order of the cycle.
     for slot in [3, 0, 2, 4] {
-        assert_eq!(nodes.lock(file((u64::from(slot) + 1) % 5), whole(slot), RangeManner::Wait), None);
+        assert_eq!(nodes.lock(file((u64::from(slot) + 1) % 5), whole(slot), RangeFlags::Wait), None);
     }
-    assert_eq!(nodes.lock(file(2), whole(1), RangeManner::Wait), Some(DEADLOCK));
-    assert_eq!(nodes.news, BTreeMap::new());
+    assert_eq!(nodes.lock(file(2), whole(1), RangeFlags::Wait), Some(DEADLOCK));
+    assert_eq!(nodes.replies, BTreeMap::new());
     // The refused process keeps its lock. Once it unlocks, the other requests are granted one after another.
     for slot in [1, 0, 4, 3] {
         nodes.unlock(file(slot.into()), process(slot, 1), ByteRange::WHOLE);
-        assert_eq!(std::mem::take(&mut nodes.news).into_values().collect::<Vec<_>>(), [RangeAnswer::Granted]);
+        assert_eq!(std::mem::take(&mut nodes.replies).into_values().collect::<Vec<_>>(), [RangeAnswer::Granted]);
     }
 }
 
 #[test]
-fn open_file_descriptions_are_in_no_circle() {
+fn ofd_locks_are_exempt_from_deadlock_detection() {
     let mut nodes = Nodes::new(2, 2);
     let of = |slot, process| RangeLock { process, ..exclusive(self::process(slot, 1), ByteRange::WHOLE) };
     for (one, other) in [(0, 7), (7, 0), (0, 0)] {
-        assert_eq!(nodes.lock(file(0), of(0, one), RangeManner::Wait), Some(RangeAnswer::Granted));
-        assert_eq!(nodes.lock(file(1), of(1, other), RangeManner::Wait), Some(RangeAnswer::Granted));
-        assert_eq!(nodes.lock(file(1), of(0, one), RangeManner::Wait), None);
-        assert_eq!(nodes.lock(file(0), of(1, other), RangeManner::Wait), None);
+        assert_eq!(nodes.lock(file(0), of(0, one), RangeFlags::Wait), Some(RangeAnswer::Granted));
+        assert_eq!(nodes.lock(file(1), of(1, other), RangeFlags::Wait), Some(RangeAnswer::Granted));
+        assert_eq!(nodes.lock(file(1), of(0, one), RangeFlags::Wait), None);
+        assert_eq!(nodes.lock(file(0), of(1, other), RangeFlags::Wait), None);
         for (slot, name) in [(0, file(0)), (0, file(1)), (1, file(0)), (1, file(1))] {
             nodes.input(slot, Input::Range(RangeInput::Release { name, owner: 1 })).unwrap();
         }
-        nodes.news.clear();
+        nodes.replies.clear();
     }
 }
 
 /// One thread of a process waits for a holder, while another thread is granted a range that this holder waits for.
 #[test]
-fn a_grant_can_close_a_circle() {
+fn cycle_closed_by_a_grant_is_detected() {
     let mut nodes = Nodes::new(3, 3);
     let [a, b, c] = [0, 1, 2].map(|slot| exclusive(process(slot, 1), ByteRange::WHOLE));
-    nodes.lock(file(0), a, RangeManner::Wait);
-    nodes.lock(file(1), b, RangeManner::Wait);
+    nodes.lock(file(0), a, RangeFlags::Wait);
+    nodes.lock(file(1), b, RangeFlags::Wait);
     // Both c and a request the file of b, with c first. Then c also requests the file of a.
-    assert_eq!(nodes.lock(file(1), c, RangeManner::Wait), None);
-    assert_eq!(nodes.lock(file(1), a, RangeManner::Wait), None);
-    assert_eq!(nodes.lock(file(0), c, RangeManner::Wait), None);
+    assert_eq!(nodes.lock(file(1), c, RangeFlags::Wait), None);
+    assert_eq!(nodes.lock(file(1), a, RangeFlags::Wait), None);
+    assert_eq!(nodes.lock(file(0), c, RangeFlags::Wait), None);
     nodes.unlock(file(1), b.owner, ByteRange::WHOLE);
-    let answers: Vec<RangeAnswer> = nodes.news.values().copied().collect();
+    let answers: Vec<RangeAnswer> = nodes.replies.values().copied().collect();
     assert_eq!(answers, [RangeAnswer::Granted, DEADLOCK]);
 }
 
 #[test]
-fn a_file_has_no_more_ranges_than_it_may() {
+fn request_beyond_range_limit_is_rejected() {
     let mut nodes = Nodes::new(2, 1);
     for owner in [process(0, 1), process(1, 1)] {
         let one = |at: usize| ByteRange::new(2 * at as u64, 2 * at as u64).unwrap();
         for at in 0..RANGES_MAX {
-            nodes.ask(file(0), exclusive(owner, one(at)), RangeManner::Try).unwrap();
+            nodes.request(file(0), exclusive(owner, one(at)), RangeFlags::Try).unwrap();
         }
-        let more = nodes.ask(file(0), exclusive(owner, one(RANGES_MAX)), RangeManner::Try);
+        let more = nodes.request(file(0), exclusive(owner, one(RANGES_MAX)), RangeFlags::Try);
         assert_eq!(more, Err(Misuse::TooMany));
         nodes.unlock(file(0), owner, ByteRange::WHOLE);
-        nodes.ask(file(0), exclusive(owner, ByteRange::WHOLE), RangeManner::Try).unwrap();
+        nodes.request(file(0), exclusive(owner, ByteRange::WHOLE), RangeFlags::Try).unwrap();
         nodes.unlock(file(0), owner, ByteRange::WHOLE);
     }
 }

@@ -7,6 +7,9 @@
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 
+#[doc(hidden)]
+pub use crate::compat::acl::*;
+
 /// Attribute name of the access ACL, without the prefix `system.`.
 pub const ACCESS: &[u8] = b"posix_acl_access";
 /// Attribute name of the default ACL, which new inodes in a directory inherit, without the prefix `system.`.
@@ -23,7 +26,7 @@ const ALL: u16 = 7;
 
 /// The user or group to which an ACL entry applies: its tag and qualifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub enum AclSubject {
     /// The file's owner.
     Owner,
     /// The user with this UID.
@@ -38,7 +41,7 @@ pub enum Subject {
     Other,
 }
 
-impl Subject {
+impl AclSubject {
     const fn from_tag(tag: u16, id: u32) -> Option<Self> {
         Some(match tag {
             0x01 => Self::Owner,
@@ -78,8 +81,8 @@ impl Subject {
 
 /// One entry of an ACL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Entry {
-    subject: Subject,
+struct AclEntry {
+    subject: AclSubject,
     /// Read 4, write 2, execute 1.
     permissions: u16,
 }
@@ -87,7 +90,7 @@ struct Entry {
 /// A validated ACL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acl {
-    entries: Vec<Entry>,
+    entries: Vec<AclEntry>,
 }
 
 /// The largest number of entries in an ACL, as in kernel GFS2.
@@ -102,29 +105,29 @@ impl Acl {
     /// # Errors
     /// `Unsupported` for another version, `Invalid` for any other defect.
     pub fn parse(bytes: &[u8]) -> Result<Option<Self>, FsError> {
-        const WRONG: FsError = FsError::Invalid("malformed ACL");
+        const MALFORMED: FsError = FsError::Invalid("malformed ACL");
         if bytes.is_empty() {
             return Ok(None);
         }
-        let (version, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(WRONG)?;
+        let (version, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(MALFORMED)?;
         if u32::from_le_bytes(*version) != VERSION {
             return Err(FsError::Unsupported("this ACL version"));
         }
-        let (chunks, []) = rest.as_chunks::<8>() else { return Err(WRONG) };
-        let entries: Option<Vec<Entry>> = chunks.iter().map(Self::entry).collect();
-        let acl = Self { entries: entries.ok_or(WRONG)? };
+        let (chunks, []) = rest.as_chunks::<8>() else { return Err(MALFORMED) };
+        let entries: Option<Vec<AclEntry>> = chunks.iter().map(Self::entry).collect();
+        let acl = Self { entries: entries.ok_or(MALFORMED)? };
         match acl.entries.is_empty() {
             true => Ok(None),
             false if acl.is_valid() => Ok(Some(acl)),
-            false => Err(WRONG),
+            false => Err(MALFORMED),
         }
     }
 
-    fn entry(bytes: &[u8; 8]) -> Option<Entry> {
+    fn entry(bytes: &[u8; 8]) -> Option<AclEntry> {
         let [a, b, c, d, id @ ..] = *bytes;
         let permissions = u16::from_le_bytes([c, d]);
-        let subject = Subject::from_tag(u16::from_le_bytes([a, b]), u32::from_le_bytes(id))?;
-        (permissions <= ALL).then_some(Entry { subject, permissions })
+        let subject = AclSubject::from_tag(u16::from_le_bytes([a, b]), u32::from_le_bytes(id))?;
+        (permissions <= ALL).then_some(AclEntry { subject, permissions })
     }
 
     /// Requires sorted entries, exactly one each for owner, owning group and other, and at most one mask. The mask is
@@ -141,7 +144,7 @@ impl Acl {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
-        for Entry { subject, permissions } in &self.entries {
+        for AclEntry { subject, permissions } in &self.entries {
             let (tag, id) = subject.tag();
             bytes.extend_from_slice(&tag.to_le_bytes());
             bytes.extend_from_slice(&permissions.to_le_bytes());
@@ -162,20 +165,20 @@ impl Acl {
         self.entries.is_empty()
     }
 
-    fn permissions(&self, subject: Subject) -> Option<u32> {
+    fn permissions(&self, subject: AclSubject) -> Option<u32> {
         self.entries.iter().find(|entry| entry.subject == subject).map(|entry| u32::from(entry.permissions))
     }
 
     /// The entry that the group's three bits of the mode stand for.
-    fn group_class(&self) -> Subject {
-        if self.permissions(Subject::Mask).is_some() { Subject::Mask } else { Subject::OwningGroup }
+    fn group_class(&self) -> AclSubject {
+        if self.permissions(AclSubject::Mask).is_some() { AclSubject::Mask } else { AclSubject::OwningGroup }
     }
 
     /// The nine permission bits that correspond to the ACL.
     #[must_use]
     pub fn mode(&self) -> u32 {
         let bits = |subject| self.permissions(subject).unwrap_or(0);
-        bits(Subject::Owner) << 6 | bits(self.group_class()) << 3 | bits(Subject::Other)
+        bits(AclSubject::Owner) << 6 | bits(self.group_class()) << 3 | bits(AclSubject::Other)
     }
 
     /// Whether the nine permission bits express the whole ACL.
@@ -184,24 +187,24 @@ impl Acl {
         self.entries.len() == 3
     }
 
-    fn limit(&mut self, mode: u32, keep: bool) {
+    fn apply_mode(&mut self, mode: u32, intersect: bool) {
         let group_class = self.group_class();
         for entry in &mut self.entries {
             let shift = match entry.subject {
-                Subject::Owner => 6,
-                Subject::Other => 0,
+                AclSubject::Owner => 6,
+                AclSubject::Other => 0,
                 subject if subject == group_class => 3,
                 _ => continue,
             };
             let bits = u16::try_from((mode >> shift) & 7).unwrap_or(0);
-            entry.permissions = if keep { entry.permissions & bits } else { bits };
+            entry.permissions = if intersect { entry.permissions & bits } else { bits };
         }
     }
 
     /// Updates the ACL after a change of the nine permission bits (acl(5), "Correspondence between ACL entries and file
     /// permission bits").
     pub fn set_mode(&mut self, mode: u32) {
-        self.limit(mode, false);
+        self.apply_mode(mode, false);
     }
 
     /// The access ACL of an inode that is created with `mode` in a directory with this default ACL. Its [`Acl::mode`]
@@ -209,7 +212,7 @@ impl Acl {
     #[must_use]
     pub fn inherited(&self, mode: u32) -> Self {
         let mut acl = self.clone();
-        acl.limit(mode, true);
+        acl.apply_mode(mode, true);
         acl
     }
 }
@@ -233,7 +236,7 @@ mod tests {
         [(1, 7, NO_ID), (2, 6, 1000), (4, 5, NO_ID), (8, 7, 50), (16, 7, NO_ID), (32, 1, NO_ID)];
 
     #[test]
-    fn lists_survive_the_way_there_and_back() {
+    fn acl_round_trips() {
         for entries in [&PLAIN[..], &FULL] {
             let acl = Acl::parse(&bytes(entries)).unwrap().unwrap();
             assert_eq!(acl.to_bytes(), bytes(entries));
@@ -243,23 +246,23 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
-        let mut wrong: Vec<Vec<(u16, u16, u32)>> = Vec::new();
+    fn malformed_acl_is_refused() {
+        let mut malformed: Vec<Vec<(u16, u16, u32)>> = Vec::new();
         for missing in 0..3 {
             let mut entries = PLAIN.to_vec();
             entries.remove(missing);
-            wrong.push(entries);
+            malformed.push(entries);
         }
-        wrong.push([&PLAIN[..], &PLAIN].concat());
-        wrong.push(PLAIN.iter().rev().copied().collect());
+        malformed.push([&PLAIN[..], &PLAIN].concat());
+        malformed.push(PLAIN.iter().rev().copied().collect());
         for (index, entry) in [(0, (1, 8, NO_ID)), (0, (64, 7, NO_ID)), (1, (2, 6, NO_ID)), (4, (32, 7, NO_ID))] {
             let mut entries = FULL.to_vec();
             entries[index] = entry;
-            wrong.push(entries);
+            malformed.push(entries);
         }
         // Named entries without a mask.
-        wrong.push(FULL.into_iter().filter(|entry| entry.0 != 16).collect());
-        for entries in wrong {
+        malformed.push(FULL.into_iter().filter(|entry| entry.0 != 16).collect());
+        for entries in malformed {
             assert!(matches!(Acl::parse(&bytes(&entries)), Err(FsError::Invalid(_))), "{entries:?}");
         }
         for len in [1, 3, 5, 11, 13, 27] {
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn mode_and_list_follow_each_other() {
+    fn acl_and_mode_bits_stay_in_sync() {
         let mut plain = Acl::parse(&bytes(&PLAIN)).unwrap().unwrap();
         assert!(plain.is_mode());
         assert_eq!(plain.mode(), 0o640);
@@ -281,22 +284,22 @@ mod tests {
         full.set_mode(0o604);
         assert_eq!(full.mode(), 0o604);
         // The change applies to the mask; the owning group keeps its permissions.
-        assert_eq!(full.permissions(Subject::OwningGroup), Some(5));
-        assert_eq!(full.permissions(Subject::User(1000)), Some(6));
+        assert_eq!(full.permissions(AclSubject::OwningGroup), Some(5));
+        assert_eq!(full.permissions(AclSubject::User(1000)), Some(6));
     }
 
     #[test]
-    fn a_new_inode_gets_what_list_and_mode_both_allow() {
+    fn inherited_acl_is_the_intersection_of_default_acl_and_mode() {
         let plain = Acl::parse(&bytes(&PLAIN)).unwrap().unwrap();
         assert_eq!(plain.inherited(0o666).mode(), 0o640);
         assert!(plain.inherited(0o666).is_mode());
         let full = Acl::parse(&bytes(&FULL)).unwrap().unwrap();
         assert_eq!(full.inherited(0o666).mode(), 0o660);
-        assert_eq!(full.inherited(0o700).permissions(Subject::Mask), Some(0));
+        assert_eq!(full.inherited(0o700).permissions(AclSubject::Mask), Some(0));
     }
 
     #[test]
-    fn as_many_entries_as_the_driver_of_the_kernel_accepts() {
+    fn entry_limit_matches_kernel_gfs2() {
         assert_eq!(entries_max(BlockSize::MAX), 300);
         assert_eq!(entries_max(BlockSize::MIN), 37);
     }

@@ -32,20 +32,20 @@ impl Current {
     /// Starts with `times`.
     #[must_use]
     pub const fn new(times: AccessTimes) -> Self {
-        Self { files: AtomicU8::new(number(times.files)), directories: AtomicU8::new(number(times.directories)) }
+        Self { files: AtomicU8::new(encode(times.files)), directories: AtomicU8::new(encode(times.directories)) }
     }
 
     /// Changes the policies for every read that begins later.
     pub fn set(&self, times: AccessTimes) {
-        self.files.store(number(times.files), Ordering::Relaxed);
-        self.directories.store(number(times.directories), Ordering::Relaxed);
+        self.files.store(encode(times.files), Ordering::Relaxed);
+        self.directories.store(encode(times.directories), Ordering::Relaxed);
     }
 
     /// The policy in effect for an inode.
     #[must_use]
     pub fn policy(&self, is_directory: bool) -> AtimePolicy {
-        let of = if is_directory { &self.directories } else { &self.files };
-        match of.load(Ordering::Relaxed) {
+        let encoded = if is_directory { &self.directories } else { &self.files };
+        match encoded.load(Ordering::Relaxed) {
             NOATIME => AtimePolicy::Noatime,
             STRICTATIME => AtimePolicy::Strictatime,
             _ => AtimePolicy::Relatime,
@@ -57,7 +57,7 @@ const RELATIME: u8 = 0;
 const NOATIME: u8 = 1;
 const STRICTATIME: u8 = 2;
 
-const fn number(policy: AtimePolicy) -> u8 {
+const fn encode(policy: AtimePolicy) -> u8 {
     match policy {
         AtimePolicy::Relatime => RELATIME,
         AtimePolicy::Noatime => NOATIME,
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_set_is_what_holds() {
+    fn policy_returns_the_last_setting() {
         let policies = [AtimePolicy::Relatime, AtimePolicy::Noatime, AtimePolicy::Strictatime];
         let current = Current::new(AccessTimes::new(AtimePolicy::Relatime, false));
         for policy in policies {

@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::age::{Age, Ages};
 use crate::blocks::{BlockImage, Blocks};
 use crate::bounded::BoundedMap;
 use crate::disk::Disk;
@@ -29,14 +28,18 @@ use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::{self, BlockKind};
+use crate::grant_seq::{GrantCounter, GrantSeq};
 use crate::types::{BlockAddr, InodeNo};
+
+#[doc(hidden)]
+pub use crate::compat::cache::*;
 
 /// The number of shards, each of which has its own mutex.
 const SHARDS: usize = 16;
 /// The bytes that a dinode header and the other records of its inode take from the limit of the cache.
 const HEADER_COST_BYTES: usize = 1280;
 /// The entries that one insertion examines to free memory for dinode headers. Many may be pinned.
-const HEADER_LOOKS_MAX: usize = 8;
+const HEADER_EVICTION_STEPS_MAX: usize = 8;
 
 /// Hashes block numbers with one multiplication. That suffices because they are dense and no attacker chooses them.
 #[derive(Default)]
@@ -58,17 +61,17 @@ impl Hasher for AddrHasher {
 
 pub(crate) type AddrMap<K, V> = HashMap<K, V, BuildHasherDefault<AddrHasher>>;
 
-struct Entry {
+struct CacheEntry {
     image: BlockImage,
     /// The image is at least as new as this grant sequence number.
-    age: Age,
+    age: GrantSeq,
     pins: u32,
     /// Used since the clock hand passed.
     recent: bool,
 }
 
-impl Entry {
-    fn counts(&self, since: Age) -> bool {
+impl CacheEntry {
+    fn is_valid_since(&self, since: GrantSeq) -> bool {
         self.pins > 0 || self.age >= since
     }
 }
@@ -76,22 +79,22 @@ impl Entry {
 /// The part of an evicted dinode that a stat needs.
 struct DinodeHeader {
     bytes: [u8; dinode::HEADER_BYTES],
-    age: Age,
+    age: GrantSeq,
 }
 
 /// A prefetch of a block that is in flight. The reader need not hold the block's glock.
-struct AheadRead {
-    begun: Age,
+struct PendingPrefetch {
+    begun: GrantSeq,
     /// The block was cached and dropped during the read, so the disk may have changed since.
     outdated: bool,
 }
 
 #[derive(Default)]
 struct Shard {
-    entries: AddrMap<BlockAddr, Entry>,
+    entries: AddrMap<BlockAddr, CacheEntry>,
     /// The clock order. It may list blocks that have been dropped.
     clock: VecDeque<BlockAddr>,
-    read_ahead: AddrMap<BlockAddr, AheadRead>,
+    pending_prefetches: AddrMap<BlockAddr, PendingPrefetch>,
     /// Headers of evicted dinodes; none of these blocks is in `entries`.
     headers: BoundedMap<BlockAddr, DinodeHeader>,
 }
@@ -99,7 +102,7 @@ struct Shard {
 impl Shard {
     fn remove(&mut self, addr: BlockAddr) {
         self.entries.remove(&addr);
-        if let Some(read) = self.read_ahead.get_mut(&addr) {
+        if let Some(read) = self.pending_prefetches.get_mut(&addr) {
             read.outdated = true;
         }
     }
@@ -119,7 +122,7 @@ impl Shard {
 /// The block cache of a volume.
 pub struct Cache {
     disk: Arc<Disk>,
-    ages: Arc<Ages>,
+    ages: Arc<GrantCounter>,
     shards: [Mutex<Shard>; SHARDS],
     shard_entries_max: usize,
     /// Signalled when a prefetch request ends.
@@ -150,14 +153,14 @@ impl Cache {
 
     /// The counter of grants, with which glocks tell stale blocks from valid ones.
     #[must_use]
-    pub const fn ages(&self) -> &Arc<Ages> {
+    pub const fn ages(&self) -> &Arc<GrantCounter> {
         &self.ages
     }
 
     /// The view for the holder of a glock that was granted at `since`.
     #[must_use]
-    pub const fn since(&self, since: Age) -> Since<'_> {
-        Since { cache: self, since, inode: None }
+    pub const fn since(&self, since: GrantSeq) -> CacheView<'_> {
+        CacheView { cache: self, since, inode: None }
     }
 
     fn shard(&self, addr: BlockAddr) -> &Mutex<Shard> {
@@ -176,7 +179,7 @@ impl Cache {
     /// The block, if it is in memory.
     #[must_use]
     pub fn get(&self, addr: BlockAddr) -> Option<BlockImage> {
-        self.since(Age::START).get(addr)
+        self.since(GrantSeq::START).get(addr)
     }
 
     /// The block and its number of pins, if it has any.
@@ -241,19 +244,19 @@ impl Cache {
         }
     }
 
-    fn insert(&self, shard: &mut Shard, addr: BlockAddr, image: BlockImage, age: Age, pins: u32) {
+    fn insert(&self, shard: &mut Shard, addr: BlockAddr, image: BlockImage, age: GrantSeq, pins: u32) {
         shard.headers.remove(addr);
-        shard.entries.insert(addr, Entry { image, age, pins, recent: pins > 0 });
+        shard.entries.insert(addr, CacheEntry { image, age, pins, recent: pins > 0 });
         shard.clock.push_back(addr);
         // Each turn of the hand gives an entry one more chance, so two turns find a victim if there is any.
-        let mut looks = shard.clock.len() * 2;
+        let mut steps_left = shard.clock.len() * 2;
         let header_blocks = shard.headers.len() * HEADER_COST_BYTES / self.block_size().bytes();
         let entries_max = self.shard_entries_max - header_blocks.min(self.shard_entries_max * 2 / 3);
-        let last_for_headers = looks.saturating_sub(HEADER_LOOKS_MAX);
-        while shard.entries.len() > if looks > last_for_headers { entries_max } else { self.shard_entries_max }
-            && looks > 0
+        let last_for_headers = steps_left.saturating_sub(HEADER_EVICTION_STEPS_MAX);
+        while shard.entries.len() > if steps_left > last_for_headers { entries_max } else { self.shard_entries_max }
+            && steps_left > 0
         {
-            looks -= 1;
+            steps_left -= 1;
             let Some(victim) = shard.clock.pop_front() else { break };
             match shard.entries.get_mut(&victim) {
                 None => {}
@@ -270,7 +273,7 @@ impl Cache {
         if shard.clock.len() > shard.entries.len() * 2 + 64 {
             let Shard { entries, clock, .. } = shard;
             let mut seen = AddrMap::<BlockAddr, ()>::default();
-            clock.retain(|name| entries.contains_key(name) && seen.insert(*name, ()).is_none());
+            clock.retain(|cached| entries.contains_key(cached) && seen.insert(*cached, ()).is_none());
         }
     }
 
@@ -291,25 +294,25 @@ impl Blocks for Cache {
     }
 
     async fn meta(&self, addr: BlockAddr, kind: BlockKind) -> Result<BlockImage, FsError> {
-        self.since(Age::START).meta(addr, kind).await
+        self.since(GrantSeq::START).meta(addr, kind).await
     }
 
     async fn data(&self, addr: BlockAddr) -> Result<BlockImage, FsError> {
-        self.since(Age::START).data(addr).await
+        self.since(GrantSeq::START).data(addr).await
     }
 }
 
 /// The cache as the holder of a glock sees it: unpinned blocks that were cached before the grant count as absent.
 #[derive(Clone, Copy)]
-pub struct Since<'a> {
+pub struct CacheView<'a> {
     cache: &'a Cache,
-    since: Age,
+    since: GrantSeq,
     /// The owner of the blocks, for the record of unreadable ones.
     inode: Option<InodeNo>,
 }
 
-impl Since<'_> {
-    pub(crate) const fn of(self, inode: InodeNo) -> Self {
+impl CacheView<'_> {
+    pub(crate) const fn for_inode(self, inode: InodeNo) -> Self {
         Self { inode: Some(inode), ..self }
     }
 
@@ -317,7 +320,7 @@ impl Since<'_> {
     #[must_use]
     pub fn get(&self, addr: BlockAddr) -> Option<BlockImage> {
         let mut shard = self.cache.shard(addr).lock();
-        let entry = shard.entries.get_mut(&addr).filter(|entry| entry.counts(self.since))?;
+        let entry = shard.entries.get_mut(&addr).filter(|entry| entry.is_valid_since(self.since))?;
         entry.recent = true;
         Some(Arc::clone(&entry.image))
     }
@@ -341,20 +344,20 @@ impl Since<'_> {
         let (disk, Some((first, dinode))) = (&self.cache.disk, blocks.first()) else { return false };
         let is_valid = *first == ino.addr() && disk.check_meta(*first, dinode, BlockKind::DINODE).is_ok();
         for (addr, image) in blocks.iter().filter(|(addr, _)| is_valid && disk.check_pointer(*addr).is_ok()) {
-            self.keep(*addr, Arc::clone(image), self.since);
+            self.insert_or_get(*addr, Arc::clone(image), self.since);
         }
         is_valid
     }
 
     /// Caches a block whose read began at `begun`, unless a valid image is cached already. Returns the cached image.
-    fn keep(&self, addr: BlockAddr, image: BlockImage, begun: Age) -> BlockImage {
+    fn insert_or_get(&self, addr: BlockAddr, image: BlockImage, begun: GrantSeq) -> BlockImage {
         let cache = self.cache;
         let mut shard = cache.shard(addr).lock();
         let Some(entry) = shard.entries.get_mut(&addr) else {
             cache.insert(&mut shard, addr, Arc::clone(&image), begun, 0);
             return image;
         };
-        if !entry.counts(self.since) {
+        if !entry.is_valid_since(self.since) {
             entry.image = image;
             entry.age = begun;
         }
@@ -362,7 +365,7 @@ impl Since<'_> {
     }
 }
 
-impl Blocks for Since<'_> {
+impl Blocks for CacheView<'_> {
     fn block_size(&self) -> BlockSize {
         self.cache.disk.block_size()
     }
@@ -380,7 +383,7 @@ impl Blocks for Since<'_> {
         }
         let begun = self.cache.ages.now();
         let image = Box::pin(disk.read_meta_for(self.inode, addr, kind)).await?;
-        Ok(self.keep(addr, image, begun))
+        Ok(self.insert_or_get(addr, image, begun))
     }
 
     async fn data(&self, addr: BlockAddr) -> Result<BlockImage, FsError> {
@@ -392,7 +395,7 @@ impl Blocks for Since<'_> {
         disk.check_pointer(addr)?;
         let begun = self.cache.ages.now();
         let block = Box::pin(disk.read_for(self.inode, addr, 1, |_| true)).await?;
-        Ok(self.keep(addr, Arc::from(&block[..]), begun))
+        Ok(self.insert_or_get(addr, Arc::from(&block[..]), begun))
     }
 }
 
@@ -411,36 +414,36 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_without_a_lock_never_hides_a_later_change() {
+    fn prefetched_block_never_hides_a_later_change() {
         let (cache, addr) = (cache(), BlockAddr(1000));
-        assert!(cache.since(Age::START).begin_read_ahead(addr));
-        assert!(!cache.since(Age::START).begin_read_ahead(addr));
+        assert!(cache.since(GrantSeq::START).begin_read_ahead(addr));
+        assert!(!cache.since(GrantSeq::START).begin_read_ahead(addr));
         // Another operation reads, changes and writes the block, and it is evicted, before the first read returns.
         cache.replace(addr, image(2), false);
         cache.forget(addr);
         cache.end_read_ahead(addr, Some(image(1)));
         assert!(cache.get(addr).is_none());
-        assert!(cache.since(Age::START).begin_read_ahead(addr));
+        assert!(cache.since(GrantSeq::START).begin_read_ahead(addr));
         cache.replace(addr, image(2), false);
         cache.end_read_ahead(addr, Some(image(1)));
         assert_eq!(cache.get(addr), Some(image(2)));
         // Without a concurrent change, the block is cached.
-        assert!(cache.since(Age::START).begin_read_ahead(BlockAddr(7)));
+        assert!(cache.since(GrantSeq::START).begin_read_ahead(BlockAddr(7)));
         cache.end_read_ahead(BlockAddr(7), Some(image(3)));
         assert_eq!(cache.get(BlockAddr(7)), Some(image(3)));
     }
 
     #[test]
-    fn what_is_older_than_its_lock_is_read_again() {
+    fn block_cached_before_the_grant_is_stale_unless_pinned() {
         let (cache, addr) = (cache(), BlockAddr(1000));
         let before = cache.since(cache.ages().next());
-        before.keep(addr, image(1), cache.ages().now());
-        assert!(cache.since(Age::START).begin_read_ahead(BlockAddr(7)));
+        before.insert_or_get(addr, image(1), cache.ages().now());
+        assert!(cache.since(GrantSeq::START).begin_read_ahead(BlockAddr(7)));
         // A peer holds the glock in between.
         let after = cache.since(cache.ages().next());
         cache.end_read_ahead(BlockAddr(7), Some(image(1)));
         assert_eq!((after.get(addr), after.get(BlockAddr(7))), (None, None));
-        assert_eq!(after.keep(addr, image(2), cache.ages().now()), image(2));
+        assert_eq!(after.insert_or_get(addr, image(2), cache.ages().now()), image(2));
         assert_eq!(after.get(addr), Some(image(2)));
         // A pinned change was made under the glock and stays valid.
         cache.replace(addr, image(3), true);
@@ -454,7 +457,7 @@ mod tests {
             let mut block = vec![byte; 4096];
             meta::start(&mut block, BlockKind::DINODE);
             cache.replace(addr, Arc::from(block), false);
-            assert_eq!(cache.since(Age::START).dinode_header(addr), None, "the block has replaced the header");
+            assert_eq!(cache.since(GrantSeq::START).dinode_header(addr), None, "the block has replaced the header");
             (1000..3000).for_each(|other| cache.replace(BlockAddr(other), image(0), false));
             assert_eq!(cache.get(addr), None);
         };
@@ -470,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_at_equal_distances_are_spread() {
+    fn evenly_spaced_blocks_are_spread_over_the_shards() {
         let cache = cache();
         for distance in [32_768, 50_000, 524_288] {
             let shards: Vec<_> =
@@ -481,13 +484,13 @@ mod tests {
     }
 
     #[test]
-    fn pinned_blocks_stay_and_others_make_room() {
+    fn only_unpinned_blocks_are_evicted() {
         let cache = cache();
         cache.keep_pinned(BlockAddr(0), image(1));
         // The cached image takes precedence.
         cache.keep_pinned(BlockAddr(0), image(9));
         for addr in 1..10_000 {
-            cache.since(Age::START).keep(BlockAddr(addr), image(0), Age::START);
+            cache.since(GrantSeq::START).insert_or_get(BlockAddr(addr), image(0), GrantSeq::START);
         }
         assert_eq!(cache.get(BlockAddr(0)), Some(image(1)));
         let kept = (0..10_000).filter(|addr| cache.get(BlockAddr(*addr)).is_some()).count();

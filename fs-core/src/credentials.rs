@@ -3,7 +3,7 @@
 use crate::types::{InodeNo, Ownership};
 
 /// Checks permissions for the operation that is being polled. That holds glocks, so no method may wait for the volume.
-pub trait Credentials: std::fmt::Debug + Send + Sync {
+pub trait CallerCredentials: std::fmt::Debug + Send + Sync {
     /// Whether the process is in the group of a file that it changes.
     fn is_in_group(&self, gid: u32) -> bool;
     /// Whether it may remove an entry of a sticky `directory`. `owners` are those of the directory and of the entry.

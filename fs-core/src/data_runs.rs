@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use parking_lot::Mutex;
 
-use crate::age::Age;
+use crate::grant_seq::GrantSeq;
 use crate::types::InodeNo;
 
 /// Beyond this many files, all runs are dropped.
@@ -16,18 +16,18 @@ const BLOCKS_MIN: u64 = 1024;
 
 /// For each file, the run that was found last, and the grant of the inode glock under which it was found.
 #[derive(Debug, Default)]
-pub(crate) struct DataRuns(Mutex<HashMap<InodeNo, (Age, Range<u64>)>>);
+pub(crate) struct DataRuns(Mutex<HashMap<InodeNo, (GrantSeq, Range<u64>)>>);
 
 impl DataRuns {
     /// The known run that contains `block` or ends there, or else an empty one at `block`.
-    pub(crate) fn around(&self, ino: InodeNo, grant: Age, block: u64) -> Range<u64> {
+    pub(crate) fn around(&self, ino: InodeNo, grant: GrantSeq, block: u64) -> Range<u64> {
         match self.0.lock().get(&ino) {
             Some((age, run)) if *age == grant && (run.start..=run.end).contains(&block) => run.clone(),
             _ => block..block,
         }
     }
 
-    pub(crate) fn record(&self, ino: InodeNo, grant: Age, run: Range<u64>) {
+    pub(crate) fn record(&self, ino: InodeNo, grant: GrantSeq, run: Range<u64>) {
         if run.end - run.start < BLOCKS_MIN {
             return;
         }

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::blocks::BlockImage;
-use crate::credentials::Credentials;
+use crate::credentials::CallerCredentials;
 use crate::data_runs::DataRuns;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
@@ -22,7 +22,7 @@ use crate::patterns::Patterns;
 use crate::ranges::RangeLocks;
 use crate::stats::Meter;
 use crate::types::{BlockAddr, InodeNo};
-use crate::unreadable::Unreadable;
+use crate::unreadable::UnreadableBlocks;
 
 /// Largest transfer, in bytes.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
@@ -41,7 +41,7 @@ pub struct Disk {
     device: Arc<dyn BlockDevice>,
     block_size: BlockSize,
     /// The size of the device in whole blocks, as last queried.
-    blocks_seen: AtomicU64,
+    cached_block_count: AtomicU64,
     /// Whether this node has withdrawn from the volume.
     pub health: Health,
     /// Block checksums are written and verified.
@@ -49,13 +49,13 @@ pub struct Disk {
     /// The highest block version that this node has seen; the next write uses one above it.
     version: AtomicU32,
     pub(crate) meter: Meter,
-    pub(crate) unreadable: Unreadable,
+    pub(crate) unreadable: UnreadableBlocks,
     /// Orders the transfers of file data that bypass the block cache.
     pub(crate) ranges: RangeLocks,
     pub(crate) data_runs: DataRuns,
     /// The latest ctime in any attributes that an operation has returned, in milliseconds.
     pub(crate) ctime_reported_ms: AtomicI64,
-    pub(crate) credentials: OnceLock<Box<dyn Credentials>>,
+    pub(crate) credentials: OnceLock<Box<dyn CallerCredentials>>,
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
     prefetch_budget: Semaphore,
@@ -69,16 +69,16 @@ impl Disk {
     /// The device of a volume with blocks of `block_size`.
     #[must_use]
     pub fn new(device: Arc<dyn BlockDevice>, block_size: BlockSize) -> Self {
-        let blocks_seen = AtomicU64::new(device.geometry().size_bytes >> block_size.shift());
+        let cached_block_count = AtomicU64::new(device.geometry().size_bytes >> block_size.shift());
         Self {
             device,
             block_size,
-            blocks_seen,
+            cached_block_count,
             health: Health::default(),
             checksums: AtomicBool::new(false),
             version: AtomicU32::new(0),
             meter: Meter::default(),
-            unreadable: Unreadable::default(),
+            unreadable: UnreadableBlocks::default(),
             ranges: RangeLocks::default(),
             data_runs: DataRuns::default(),
             ctime_reported_ms: AtomicI64::new(i64::MIN),
@@ -113,7 +113,7 @@ impl Disk {
     #[must_use]
     pub fn block_count(&self) -> u64 {
         let now = self.device.geometry().size_bytes >> self.block_size.shift();
-        self.blocks_seen.store(now, Ordering::Relaxed);
+        self.cached_block_count.store(now, Ordering::Relaxed);
         now
     }
 
@@ -143,7 +143,7 @@ impl Disk {
         }
     }
 
-    fn saw_version(&self, version: u32) {
+    fn observe_version(&self, version: u32) {
         let newer = |current: u32| {
             let ahead = version.wrapping_sub(current);
             ahead != 0 && ahead < 1 << 31
@@ -159,7 +159,7 @@ impl Disk {
     /// # Errors
     /// `PointerRange`.
     pub fn check_pointer(&self, addr: BlockAddr) -> Result<(), FsError> {
-        let is_inside = || addr.0 < self.blocks_seen.load(Ordering::Relaxed) || addr.0 < self.block_count();
+        let is_inside = || addr.0 < self.cached_block_count.load(Ordering::Relaxed) || addr.0 < self.block_count();
         if addr > Superblock::addr(self.block_size) && is_inside() {
             Ok(())
         } else {
@@ -172,7 +172,7 @@ impl Disk {
         addr.0.saturating_mul(self.block_size.bytes_u64())
     }
 
-    fn fail(&self, error: DeviceError) -> FsError {
+    fn withdraw(&self, error: DeviceError) -> FsError {
         let error = FsError::from(error);
         self.health.withdraw(&error);
         error
@@ -284,7 +284,7 @@ impl Disk {
         meta::check(addr, block, kind)?;
         if self.checksums() {
             meta::verify(addr, block)?;
-            self.saw_version(meta::header(block).map_or(0, |header| header.version.get()));
+            self.observe_version(meta::header(block).map_or(0, |header| header.version.get()));
         }
         Ok(())
     }
@@ -297,7 +297,7 @@ impl Disk {
         self.health.check()?;
         let len_bytes = data.len();
         let write = self.device.write(self.offset(addr), data, durability);
-        self.meter.measure(&self.meter.writes, len_bytes, write).await.map_err(|error| self.fail(error))?;
+        self.meter.measure(&self.meter.writes, len_bytes, write).await.map_err(|error| self.withdraw(error))?;
         self.unreadable.remove(addr, (len_bytes / self.block_size.bytes()) as u64);
         Ok(())
     }
@@ -307,7 +307,7 @@ impl Disk {
         self.health.check()?;
         let write =
             self.meter.measure(&self.meter.writes, data.len(), self.device.write_expendable(self.offset(addr), data));
-        write.await.map(drop).map_err(|error| self.fail(error))
+        write.await.map(drop).map_err(|error| self.withdraw(error))
     }
 
     /// See [`BlockDevice::write_commit`].
@@ -320,7 +320,7 @@ impl Disk {
         self.health.check()?;
         let len_bytes = header.len();
         let write = self.device.write_commit(self.offset(addr), header, closes_journal);
-        self.meter.measure(&self.meter.writes, len_bytes, write).await.map_err(|error| self.fail(error))?;
+        self.meter.measure(&self.meter.writes, len_bytes, write).await.map_err(|error| self.withdraw(error))?;
         self.unreadable.remove(addr, 1);
         Ok(())
     }
@@ -345,7 +345,7 @@ impl Disk {
         let len_bytes = count.saturating_mul(self.block_size.bytes_u64());
         let write = self.device.write_zeroes(self.offset(addr), len_bytes);
         let written = self.meter.measure(&self.meter.writes, usize::try_from(len_bytes).unwrap_or(usize::MAX), write);
-        written.await.map_err(|error| self.fail(error))?;
+        written.await.map_err(|error| self.withdraw(error))?;
         self.unreadable.remove(addr, count);
         Ok(())
     }
@@ -357,7 +357,7 @@ impl Disk {
     pub async fn flush(&self) -> Result<(), FsError> {
         self.health.check()?;
         let staged = self.staged_written.load(Ordering::Acquire);
-        self.meter.measure(&self.meter.flushes, 0, self.device.flush()).await.map_err(|error| self.fail(error))?;
+        self.meter.measure(&self.meter.flushes, 0, self.device.flush()).await.map_err(|error| self.withdraw(error))?;
         self.staged_flushed.fetch_max(staged, Ordering::AcqRel);
         Ok(())
     }

@@ -5,33 +5,33 @@ use std::time::Duration;
 use futures_util::StreamExt;
 
 use crate::error::FsError;
-use crate::gate::Closing;
-use crate::glock::Outside;
+use crate::freeze_barrier::Closing;
+use crate::glock::PageFreezeGuard;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{patiently, unless_interrupted};
-use crate::mount::{clean, survey};
+use crate::interrupt::{unless_interrupted, with_lock_timeout};
+use crate::mount::{clean, orphan_scan};
 use crate::ops::journals;
 use crate::volume::Volume;
 
 /// How long a node may take to stop its changes and write them back.
-const STOP_MAX: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most peers whose node glocks are requested concurrently.
-const ASKED_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 
 /// While this exists, no change is in progress on this node and none begins.
-pub(crate) struct Stopped<'v> {
+pub(crate) struct StoppedChanges<'v> {
     closing: Closing<'v>,
-    outside: Outside<'v>,
+    page_freeze: PageFreezeGuard<'v>,
 }
 
-impl Stopped<'_> {
+impl StoppedChanges<'_> {
     /// Keeps changes stopped until [`resume_changes`].
     ///
     /// # Errors
     /// `Unmounting`.
     pub(crate) fn keep(self) -> Result<(), FsError> {
         self.closing.keep()?;
-        self.outside.keep();
+        self.page_freeze.keep();
         Ok(())
     }
 }
@@ -40,17 +40,17 @@ impl Stopped<'_> {
 ///
 /// # Errors
 /// `Frozen`, `Unmounting`; device errors, `Corrupt`, `Withdrawn`. Changes then resume.
-pub(crate) async fn stop_changes(volume: &Volume) -> Result<Stopped<'_>, FsError> {
+pub(crate) async fn stop_changes(volume: &Volume) -> Result<StoppedChanges<'_>, FsError> {
     if volume.gate.is_closed() {
         return Err(FsError::Frozen);
     }
     // Complete a pending orphan scan first. It changes the volume without a permit from the barrier.
-    survey::survey(volume).await?;
-    let outside = unless_interrupted(volume.glocks.freeze()).await?;
-    let stopped = Stopped { closing: volume.gate.close().await?, outside };
+    orphan_scan::run(volume).await?;
+    let page_freeze = unless_interrupted(volume.glocks.freeze()).await?;
+    let stopped = StoppedChanges { closing: volume.gate.close().await?, page_freeze };
     if !volume.options.read_only {
-        crate::peers::deferred::release_all(volume).await?;
-        clean::settle(volume).await?;
+        crate::peers::deferred::demote_all(volume).await?;
+        clean::make_clean(volume).await?;
     }
     Ok(stopped)
 }
@@ -60,12 +60,12 @@ pub(crate) async fn stop_changes(volume: &Volume) -> Result<Stopped<'_>, FsError
 ///
 /// # Errors
 /// `Unanswered` on the timeout; otherwise as [`stop_changes`].
-pub(crate) async fn stop_in_time(volume: &Volume) -> Result<Stopped<'_>, FsError> {
-    patiently(&volume.env, STOP_MAX, stop_changes(volume)).await?.ok_or(FsError::Unanswered)
+pub(crate) async fn stop_changes_with_timeout(volume: &Volume) -> Result<StoppedChanges<'_>, FsError> {
+    with_lock_timeout(&volume.env, STOP_TIMEOUT, stop_changes(volume)).await?.ok_or(FsError::Unanswered)
 }
 
 /// Allows changes again. Returns whether they were stopped.
-pub(crate) fn go_on(volume: &Volume) -> bool {
+pub(crate) fn resume_changes(volume: &Volume) -> bool {
     let were_stopped = volume.gate.open();
     if were_stopped {
         volume.glocks.thaw();
@@ -90,25 +90,27 @@ pub(crate) async fn freeze(volume: &Volume) -> Result<(), FsError> {
         // The mount glock keeps other nodes from mounting or freezing meanwhile.
         let lock = async |name| {
             let lock = volume.glocks.lock(name, Mode::Exclusive);
-            patiently(&volume.env, STOP_MAX, lock).await?.ok_or(FsError::Unanswered)
+            with_lock_timeout(&volume.env, STOP_TIMEOUT, lock).await?.ok_or(FsError::Unanswered)
         };
         let _mounting = lock(Name::MOUNT).await?;
         if volume.is_frozen() {
             return Err(FsError::Frozen);
         }
         journals = if volume.glocks.is_shared() { journals::count(volume).await? } else { 0 };
-        let ask = |jid| lock(Name::node(jid));
-        let asked = futures_util::stream::iter(others(volume, journals)).map(ask).buffer_unordered(ASKED_AT_ONCE);
+        let lock_node = |jid| lock(Name::node(jid));
+        let requests = futures_util::stream::iter(other_journals(volume, journals))
+            .map(lock_node)
+            .buffer_unordered(CONCURRENT_REQUESTS_MAX);
         // Await all requests, even if one fails. The guards keep the peers from regaining their glocks before this node
         // has stopped too.
-        let answers: Vec<_> = asked.collect().await;
-        let _locks = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let _turn = volume.settling.lock().await;
-        stop_in_time(volume).await?.keep()
+        let results: Vec<_> = requests.collect().await;
+        let _locks = results.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let _guard = volume.settling.lock().await;
+        stop_changes_with_timeout(volume).await?.keep()
     };
     let stopped = stopped.await;
     if stopped.is_err() {
-        release(volume, journals);
+        demote_node_glocks(volume, journals);
     } else {
         *volume.frozen_journals.lock() = journals;
     }
@@ -117,19 +119,19 @@ pub(crate) async fn freeze(volume: &Volume) -> Result<(), FsError> {
 
 /// Undoes [`freeze`]. Returns whether this node had frozen the volume.
 pub(crate) fn thaw(volume: &Volume) -> bool {
-    let was_frozen = !*volume.frozen_elsewhere.borrow() && go_on(volume);
+    let was_frozen = !*volume.frozen_elsewhere.borrow() && resume_changes(volume);
     if was_frozen {
-        release(volume, std::mem::take(&mut *volume.frozen_journals.lock()));
+        demote_node_glocks(volume, std::mem::take(&mut *volume.frozen_journals.lock()));
     }
     was_frozen
 }
 
 /// The numbers of all journals except this node's, whether or not a peer uses them.
-fn others(volume: &Volume, journals: u32) -> impl Iterator<Item = u32> + use<> {
+fn other_journals(volume: &Volume, journals: u32) -> impl Iterator<Item = u32> + use<> {
     let own = volume.journal.jid();
     (0..journals).filter(move |jid| *jid != own)
 }
 
-fn release(volume: &Volume, journals: u32) {
-    others(volume, journals).for_each(|jid| volume.glocks.demands().add(Name::node(jid), Mode::Unlocked));
+fn demote_node_glocks(volume: &Volume, journals: u32) {
+    other_journals(volume, journals).for_each(|jid| volume.glocks.demote_queue().add(Name::node(jid), Mode::Unlocked));
 }

@@ -22,9 +22,9 @@ use crate::ops::create::New;
 use crate::ops::data::Written;
 #[doc(hidden)]
 pub use crate::ops::directory_quota::query::DirectoryQuota;
-use crate::ops::rename::Place;
-use crate::ops::shortage::Shortage;
-use crate::peers::{asked, demote};
+use crate::ops::rename::EntryLocation;
+use crate::ops::space_retry::SpaceRetry;
+use crate::peers::{demote, node_glock};
 use crate::types::fast::boxed;
 pub use crate::types::options::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
 pub use crate::types::read_data::ReadData;
@@ -61,9 +61,9 @@ pub struct Fs {
     /// Ends the background work.
     stopped: watch::Sender<bool>,
     /// Held by the background work.
-    works: tokio::sync::Mutex<()>,
+    background_running: tokio::sync::Mutex<()>,
     /// Ends [`Fs::share`].
-    left: tokio::sync::Notify,
+    stop_demoting: tokio::sync::Notify,
 }
 
 impl Fs {
@@ -93,8 +93,8 @@ impl Fs {
             Ok(Arc::new(Self {
                 volume: mount::mount(device, options, env, locks).await?,
                 stopped: watch::Sender::new(false),
-                works: tokio::sync::Mutex::default(),
-                left: tokio::sync::Notify::new(),
+                background_running: tokio::sync::Mutex::default(),
+                stop_demoting: tokio::sync::Notify::new(),
             }))
         })
     }
@@ -102,44 +102,44 @@ impl Fs {
     /// Handles the errors of an operation, and returns its result once this node's lease is valid. Without a lease, a
     /// peer may have been granted the glocks under which the result was read.
     async fn checked<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
-        self.note(&result);
-        self.volume.glocks.in_force().await?;
+        self.handle_error(&result);
+        self.volume.glocks.wait_for_lease().await?;
         result
     }
 
     /// Corruption and device errors other than failed reads make the node withdraw, whichever operation met them.
-    fn note<T>(&self, result: &Result<T, FsError>) {
+    fn handle_error<T>(&self, result: &Result<T, FsError>) {
         match result {
             // Such a mount writes nothing, so it cannot spread corruption. Without a replay, the block may also just be
             // stale.
             Err(FsError::Corrupt { .. }) if self.volume.options.replay == Replay::Never => {}
             Err(error) if error.is_unreadable() => {}
             Err(error @ (FsError::Corrupt { .. } | FsError::Device(_))) => self.volume.disk.health.withdraw(error),
-            Err(FsError::QuotaExceeded { id }) => self.volume.quotas.refused(*id),
+            Err(FsError::QuotaExceeded { id }) => self.volume.quotas.log_exceeded(*id),
             _ => {}
         }
     }
 
     /// Runs an operation that changes the volume and allocates blocks. Retries it after contention, and after
     /// reclaiming space if it fails for lack of space.
-    async fn with_room<T, F: Future<Output = Result<T, FsError>>>(
+    async fn with_space_retry<T, F: Future<Output = Result<T, FsError>>>(
         &self,
         operation: impl Fn() -> F,
     ) -> Result<T, FsError> {
         let _passage = self.volume.gate.pass().await?;
-        let mut shortage = Shortage::new(&self.volume);
+        let mut retry = SpaceRetry::new(&self.volume);
         let mut races = 0;
         loop {
             match operation().await {
-                Ok(done) => return self.settled(done).await,
+                Ok(done) => return self.sync_if_required(done).await,
                 Err(error) if self.volume.may_have_raced(&error, races) => races += 1,
-                Err(error) => shortage.relieve(error, &mut 1).await?,
+                Err(error) => retry.prepare(error, &mut 1).await?,
             }
         }
     }
 
     /// Runs an operation, and retries it after lock contention or a race with a peer.
-    async fn with_others<T, F: Future<Output = Result<T, FsError>>>(
+    async fn with_contention_retry<T, F: Future<Output = Result<T, FsError>>>(
         &self,
         operation: impl Fn() -> F,
     ) -> Result<T, FsError> {
@@ -155,7 +155,7 @@ impl Fs {
 
     /// Returns the result `done` of a change. Makes the change durable first on a `sync` mount, or if peers may be
     /// about to evict this node.
-    async fn settled<T>(&self, done: T) -> Result<T, FsError> {
+    async fn sync_if_required<T>(&self, done: T) -> Result<T, FsError> {
         if self.volume.options.synchronous == Synchronous::Everything || self.volume.glocks.is_cut_off() {
             self.volume.journal.sync().await?;
         }
@@ -163,19 +163,19 @@ impl Fs {
     }
 
     /// Runs an operation that changes the volume, without ENOSPC retries.
-    async fn changing<T, F: Future<Output = Result<T, FsError>>>(
+    async fn run_change<T, F: Future<Output = Result<T, FsError>>>(
         &self,
         operation: impl Fn() -> F,
     ) -> Result<T, FsError> {
         let _passage = self.volume.gate.pass().await?;
-        self.checked(self.changed(operation).await).await
+        self.checked(self.retry_and_sync(operation).await).await
     }
 
-    async fn changed<T, F: Future<Output = Result<T, FsError>>>(
+    async fn retry_and_sync<T, F: Future<Output = Result<T, FsError>>>(
         &self,
         operation: impl Fn() -> F,
     ) -> Result<T, FsError> {
-        self.settled(self.with_others(operation).await?).await
+        self.sync_if_required(self.with_contention_retry(operation).await?).await
     }
 
     /// Whether other nodes may have the volume mounted as well.
@@ -188,8 +188,8 @@ impl Fs {
     pub fn share(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         boxed(move || async move {
             let share = async {
-                let serve = pin!(demote::serve(&self.volume, self.left.notified()));
-                let resume = pin!(asked::resume(&self.volume));
+                let serve = pin!(demote::serve(&self.volume, self.stop_demoting.notified()));
+                let resume = pin!(node_glock::reacquire(&self.volume));
                 if let Either::Right(((), serve)) = select(serve, resume).await {
                     serve.await;
                 }
@@ -211,31 +211,31 @@ impl Fs {
             if self.seal_if_frozen_elsewhere().await {
                 // The freeze has written everything and closed the journal. Orphans are left to the other nodes.
                 self.checked(Ok(())).await?;
-                self.left.notify_one();
-                self.volume.glocks.give_all_back();
+                self.stop_demoting.notify_one();
+                self.volume.glocks.demote_all();
                 return Ok(());
             }
             self.end_freezing();
             self.stopped.send_replace(true);
             if self.is_shared() && !self.volume.is_read_only() {
                 // The remaining steps can wait for peers until those evict this node. They also report an error.
-                self.note(&self.commit().await);
+                self.handle_error(&self.commit().await);
             }
             // Administrative commands are not kernel requests, so the host has not waited for them.
-            self.volume.gate.all_have_ended().await;
+            self.volume.gate.wait_for_changes().await;
             // Background work that continued after the glocks are demoted would acquire one and never demote it.
-            let _at_rest = self.works.lock().await;
-            let _turn = self.volume.settling.lock().await;
+            let _background = self.background_running.lock().await;
+            let _settling = self.volume.settling.lock().await;
             let unmounted = mount::unmount(&self.volume).await;
             // A read-only mount has written nothing, so it needs no valid lease to unmount.
             if self.volume.is_read_only() {
-                self.note(&unmounted);
+                self.handle_error(&unmounted);
                 unmounted?;
             } else {
                 self.checked(unmounted).await?;
             }
-            self.left.notify_one();
-            self.volume.glocks.give_all_back();
+            self.stop_demoting.notify_one();
+            self.volume.glocks.demote_all();
             Ok(())
         })
     }
@@ -247,8 +247,8 @@ impl Fs {
             return self.volume.gate.is_sealed();
         }
         self.stopped.send_replace(true);
-        let _at_rest = self.works.lock().await;
-        let _turn = self.volume.settling.lock().await;
+        let _background = self.background_running.lock().await;
+        let _settling = self.volume.settling.lock().await;
         *self.volume.frozen_elsewhere.borrow() && self.volume.gate.seal()
     }
 
@@ -281,7 +281,7 @@ impl Fs {
 
     /// Makes operations apply the permission rules that depend on `credentials`. Only the first call has an effect.
     #[doc(hidden)]
-    pub fn check_credentials(&self, credentials: Box<dyn crate::credentials::Credentials>) {
+    pub fn check_credentials(&self, credentials: Box<dyn crate::credentials::CallerCredentials>) {
         self.volume.disk.credentials.set(credentials).ok();
     }
 
@@ -325,7 +325,7 @@ impl Fs {
     /// Whether there are references to an inode.
     #[must_use]
     pub fn is_known(&self, ino: InodeNo) -> bool {
-        self.volume.refs.are_there(ino)
+        self.volume.refs.is_referenced(ino)
     }
 
     /// # Errors
@@ -338,7 +338,7 @@ impl Fs {
     /// As [`ops::attrs::setattr`].
     pub fn setattr<'a>(&'a self, ino: InodeNo, change: &'a SetAttr, caller: Caller) -> OpFuture<'a, Attr> {
         boxed(move || async move {
-            let result = self.with_room(|| ops::attrs::setattr(&self.volume, ino, change, caller)).await;
+            let result = self.with_space_retry(|| ops::attrs::setattr(&self.volume, ino, change, caller)).await;
             self.checked(result).await
         })
     }
@@ -358,7 +358,8 @@ impl Fs {
         new: New<'_>,
     ) -> Result<Attr, FsError> {
         self.throttle().await;
-        let result = self.with_room(|| ops::create::create(&self.volume, parent, name, permissions, caller, new)).await;
+        let result =
+            self.with_space_retry(|| ops::create::create(&self.volume, parent, name, permissions, caller, new)).await;
         self.checked(result).await
     }
 
@@ -409,7 +410,8 @@ impl Fs {
     /// As [`ops::create::tmpfile`].
     pub fn tmpfile(&self, parent: InodeNo, mode: u32, caller: Caller) -> OpFuture<'_, Attr> {
         boxed(move || async move {
-            let result = self.with_room(|| ops::create::tmpfile(&self.volume, parent, mode & 0o7777, caller)).await;
+            let result =
+                self.with_space_retry(|| ops::create::tmpfile(&self.volume, parent, mode & 0o7777, caller)).await;
             self.checked(result).await
         })
     }
@@ -418,7 +420,7 @@ impl Fs {
     /// As [`ops::create::link`].
     pub fn link<'a>(&'a self, ino: InodeNo, parent: InodeNo, name: &'a [u8], caller: Caller) -> OpFuture<'a, Attr> {
         boxed(move || async move {
-            let result = self.with_room(|| ops::create::link(&self.volume, ino, parent, name, caller)).await;
+            let result = self.with_space_retry(|| ops::create::link(&self.volume, ino, parent, name, caller)).await;
             self.checked(result).await
         })
     }
@@ -426,13 +428,13 @@ impl Fs {
     /// # Errors
     /// As [`ops::unlink::unlink`].
     pub fn unlink<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.changing(|| ops::unlink::unlink(&self.volume, parent, name)).await })
+        boxed(move || async move { self.run_change(|| ops::unlink::unlink(&self.volume, parent, name)).await })
     }
 
     /// # Errors
     /// As [`ops::unlink::rmdir`].
     pub fn rmdir<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.changing(|| ops::unlink::rmdir(&self.volume, parent, name)).await })
+        boxed(move || async move { self.run_change(|| ops::unlink::rmdir(&self.volume, parent, name)).await })
     }
 
     /// # Errors
@@ -447,8 +449,8 @@ impl Fs {
         caller: Caller,
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
-            let (from, to) = (Place { dir: parent, name }, Place { dir: new_parent, name: new_name });
-            let result = self.with_room(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;
+            let (from, to) = (EntryLocation { dir: parent, name }, EntryLocation { dir: new_parent, name: new_name });
+            let result = self.with_space_retry(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;
             self.checked(result).await
         })
     }
@@ -459,14 +461,14 @@ impl Fs {
     /// As [`ops::rename::rename_with_whiteout`].
     pub fn rename_with_whiteout<'a>(
         &'a self,
-        from: Place<'a>,
-        to: Place<'a>,
+        from: EntryLocation<'a>,
+        to: EntryLocation<'a>,
         mode: RenameMode,
         caller: Caller,
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
             let rename = || ops::rename::rename_with_whiteout(&self.volume, from, to, mode, caller);
-            self.checked(self.with_room(rename).await).await
+            self.checked(self.with_space_retry(rename).await).await
         })
     }
 
@@ -477,7 +479,7 @@ impl Fs {
     pub fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> OpFuture<'_, ()> {
         boxed(move || async move {
             let open = || ops::attrs::open(&self.volume, ino, flags, caller);
-            if flags.truncate { self.changing(open).await } else { self.checked(open().await).await }
+            if flags.truncate { self.run_change(open).await } else { self.checked(open().await).await }
         })
     }
 
@@ -517,7 +519,7 @@ impl Fs {
                 return Ok(self.write_back(ino, offset_bytes, data, flags).await?.len);
             }
             let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, caller);
-            Ok(self.changing(write).await?.len)
+            Ok(self.run_change(write).await?.len)
         })
     }
 
@@ -542,8 +544,9 @@ impl Fs {
             // The kernel sends one page at a time, so a node that peers may be about to evict commits only after the
             // last.
             let is_batched = self.volume.options.synchronous != Synchronous::Everything;
-            let written = if is_batched { self.with_others(write).await } else { self.changed(write).await };
-            self.note(&written);
+            let written =
+                if is_batched { self.with_contention_retry(write).await } else { self.retry_and_sync(write).await };
+            self.handle_error(&written);
             written
         })
     }
@@ -558,8 +561,10 @@ impl Fs {
     ///
     /// # Errors
     /// As `ops::data::device_offset`.
-    pub fn place(&self, ino: InodeNo, offset_bytes: u64) -> OpFuture<'_, Option<u64>> {
-        boxed(move || async move { self.checked(ops::data::place(&self.volume, ino, offset_bytes).await).await })
+    pub fn device_offset(&self, ino: InodeNo, offset_bytes: u64) -> OpFuture<'_, Option<u64>> {
+        boxed(
+            move || async move { self.checked(ops::data::device_offset(&self.volume, ino, offset_bytes).await).await },
+        )
     }
 
     /// Returns when all changes that any node made to the file or directory before the call are durable.
@@ -581,8 +586,8 @@ impl Fs {
     pub fn sync(&self) -> OpFuture<'_, ()> {
         boxed(move || async move {
             // A failure to update the free space must not prevent the commit.
-            self.goes_on(self.publish_free_space().await);
-            self.goes_on(self.if_open(crate::peers::deferred::release_all(&self.volume)).await);
+            self.handle_background_result(self.publish_free_space().await);
+            self.handle_background_result(self.if_writable(crate::peers::deferred::demote_all(&self.volume)).await);
             self.checked(self.volume.journal.sync().await).await
         })
     }
@@ -616,15 +621,15 @@ impl Fs {
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
             self.throttle().await;
-            let mut has_some = false;
+            let mut has_emitted = false;
             let mut emit = |entry: &DirEntry, attr: &Attr| {
                 let is_taken = emit(entry, attr);
-                has_some |= is_taken;
+                has_emitted |= is_taken;
                 is_taken
             };
             let listed = ops::list::readdirplus(&self.volume, ino, after, &mut emit).await;
             match self.checked(listed).await {
-                Err(error) if has_some && !matches!(error, FsError::Withdrawn) => {
+                Err(error) if has_emitted && !matches!(error, FsError::Withdrawn) => {
                     tracing::debug!(%error, "readdir ended early");
                     Ok(())
                 }
@@ -638,8 +643,8 @@ impl Fs {
     pub fn statfs(&self) -> OpFuture<'_, Statfs> {
         boxed(move || async move {
             self.volume.disk.health.check()?;
-            self.goes_on(self.free_queued_orphans().await);
-            self.checked(mount::counts::glance(&self.volume).await).await?;
+            self.handle_background_result(self.free_queued_orphans().await);
+            self.checked(mount::counts::refresh_with_timeout(&self.volume).await).await?;
             let counts = self.volume.counts();
             let number = |count: i64| u64::try_from(count).unwrap_or(0);
             Ok(Statfs {

@@ -5,6 +5,9 @@ use crate::format::block_size::BlockSize;
 use crate::format::rgrp::{self, BLOCKS_PER_BYTE};
 use crate::format::superblock;
 
+#[doc(hidden)]
+pub use crate::compat::geometry::*;
+
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 
@@ -24,7 +27,7 @@ pub const RGRP_BYTES_MIN: u64 = 32 * MIB;
 pub const RGRP_BYTES_MAX: u64 = 2048 * MIB;
 
 /// Size of one join request sector, in bytes.
-pub const CLAIM_BYTES: u64 = 4 * KIB;
+pub const JOIN_REQUEST_BYTES: u64 = 4 * KIB;
 /// Size of one slot, in bytes: a heartbeat sector and two copies of the Paxos register.
 pub const SLOT_BYTES: u64 = 20 * KIB;
 /// Size of one event log ring, in bytes.
@@ -99,16 +102,16 @@ impl ClusterArea {
     }
 }
 
-const fn is_sound(area: &ClusterArea) -> bool {
+const fn is_consistent(area: &ClusterArea) -> bool {
     area.header_a > superblock::OFFSET_BYTES
         && area.claims >= area.header_a + 4 * KIB
-        && area.slots >= area.claims + CLAIM_BYTES * area.claim_count as u64
+        && area.slots >= area.claims + JOIN_REQUEST_BYTES * area.claim_count as u64
         && area.rings >= area.slots + SLOT_BYTES * area.slot_count as u64
         && area.header_b >= area.rings + RING_BYTES * area.ring_count as u64
         && area.end >= area.header_b + 4 * KIB
 }
 
-const _: () = assert!(is_sound(&ClusterArea::LARGE) && is_sound(&ClusterArea::SMALL));
+const _: () = assert!(is_consistent(&ClusterArea::LARGE) && is_consistent(&ClusterArea::SMALL));
 
 /// The default size of a volume's resource groups, in bytes. On a small volume each journal's node gets several groups
 /// of its own; on a large one the number of groups stays small enough to search.
@@ -167,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_span_holds_what_it_was_computed_for_and_no_block_less_would() {
+    fn span_for_returns_the_smallest_sufficient_span() {
         for bytes in [512, 1024, 2048, 4096] {
             let block_size = BlockSize::new(bytes).unwrap();
             for data in [4, 8, 1536, 1540, 15_872, 15_876, 65_532, 262_144, 4_000_000] {

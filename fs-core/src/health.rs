@@ -14,12 +14,12 @@ use crate::error::{FsError, one_line, remedy};
 pub struct Health {
     cause: OnceLock<FsError>,
     /// Has no permits. Closing it on withdrawal wakes the waiters.
-    well: Semaphore,
+    withdrawal: Semaphore,
 }
 
 impl Default for Health {
     fn default() -> Self {
-        Self { cause: OnceLock::new(), well: Semaphore::const_new(0) }
+        Self { cause: OnceLock::new(), withdrawal: Semaphore::const_new(0) }
     }
 }
 
@@ -43,20 +43,20 @@ impl Health {
                 FsError::Device(cause) if matches!(**cause, block::device::DeviceError::Closed { .. }) => {
                     tracing::info!("withdrawn from the volume, because this node has stopped")
                 }
-                _ => tracing::error!("{}", farewell(error)),
+                _ => tracing::error!("{}", withdrawal_message(error)),
             }
-            self.well.close();
+            self.withdrawal.close();
         }
     }
 
     /// Ready when the node has withdrawn.
     pub async fn until_withdrawn(&self) {
-        self.well.acquire().await.ok();
+        self.withdrawal.acquire().await.ok();
     }
 }
 
 /// The message that is logged on withdrawal: the chain of causes down to the operating system's error, and the remedy.
-fn farewell(error: &FsError) -> String {
+fn withdrawal_message(error: &FsError) -> String {
     let (cause, remedy) = (one_line(error), remedy(error));
     format!("withdrawn from the volume: {cause}. This node has stopped writing; unmount the volume. Remedy: {remedy}")
 }
@@ -68,10 +68,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_tells_what_the_operating_system_said() {
+    fn withdrawal_message_includes_the_os_error() {
         let source = std::io::Error::from_raw_os_error(28);
         let error = DeviceError::Io { operation: Operation::Write, offset_bytes: 8192, len_bytes: 4096, source };
-        let line = farewell(&error.into());
+        let line = withdrawal_message(&error.into());
         assert!(line.contains("write of 4096 bytes at byte 8192 failed: No space left on device"), "{line}");
     }
 }

@@ -17,6 +17,9 @@ use futures_util::future::{Either, select};
 use crate::env::Env;
 use crate::error::FsError;
 
+#[doc(hidden)]
+pub use crate::compat::interrupt::*;
+
 /// A source of interruption for an operation, such as a signal to the calling process or a timeout.
 pub trait Interrupt: Send + Sync {
     /// Completes when the operation is to be interrupted.
@@ -28,9 +31,9 @@ pub trait Interrupt: Send + Sync {
 }
 
 /// Interrupts each wait after the given duration.
-struct After(Arc<dyn Env>, Duration);
+struct LockTimeout(Arc<dyn Env>, Duration);
 
-impl Interrupt for After {
+impl Interrupt for LockTimeout {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         self.0.sleep(self.1)
     }
@@ -42,25 +45,25 @@ impl Interrupt for Box<dyn Interrupt> {
     }
 }
 
-struct Running<I: ?Sized = dyn Interrupt> {
+struct InterruptScope<I: ?Sized = dyn Interrupt> {
     /// The operation has begun to change the volume.
-    is_bound: AtomicBool,
+    is_uninterruptible: AtomicBool,
     /// The operation of which this one is a part.
-    outer: Option<Arc<Running>>,
+    outer: Option<Arc<InterruptScope>>,
     interrupt: I,
 }
 
 thread_local! {
     /// The operation that this thread is polling.
-    static NOW: RefCell<Option<Arc<Running>>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<Arc<InterruptScope>>> = const { RefCell::new(None) };
 }
 
 /// Makes the previous operation the thread's current one again when it is dropped.
-struct Before(Option<Arc<Running>>);
+struct RestoreScope(Option<Arc<InterruptScope>>);
 
-impl Drop for Before {
+impl Drop for RestoreScope {
     fn drop(&mut self) {
-        NOW.set(self.0.take());
+        CURRENT.set(self.0.take());
     }
 }
 
@@ -68,7 +71,7 @@ impl Drop for Before {
 #[doc(hidden)]
 impl Interrupt for tokio::sync::watch::Receiver<bool> {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(async { drop(self.clone().wait_for(|has_come| *has_come).await) })
+        Box::pin(async { drop(self.clone().wait_for(|is_set| *is_set).await) })
     }
 }
 
@@ -83,10 +86,11 @@ pub fn interruptible_by<F: Future + Unpin>(
     interrupt: impl Interrupt + 'static,
     mut operation: F,
 ) -> impl Future<Output = F::Output> {
-    let outer = NOW.with_borrow(Clone::clone);
-    let running: Arc<Running> = Arc::new(Running { interrupt, outer, is_bound: AtomicBool::new(false) });
+    let outer = CURRENT.with_borrow(Clone::clone);
+    let scope: Arc<InterruptScope> =
+        Arc::new(InterruptScope { interrupt, outer, is_uninterruptible: AtomicBool::new(false) });
     std::future::poll_fn(move |context| {
-        let _before = Before(NOW.replace(Some(Arc::clone(&running))));
+        let _restore = RestoreScope(CURRENT.replace(Some(Arc::clone(&scope))));
         Pin::new(&mut operation).poll(context)
     })
 }
@@ -106,12 +110,12 @@ pub(crate) async fn yield_now() {
 ///
 /// # Errors
 /// Those of the operation.
-pub(crate) async fn patiently<T>(
+pub(crate) async fn with_lock_timeout<T>(
     env: &Arc<dyn Env>,
-    patience: Duration,
+    timeout: Duration,
     operation: impl Future<Output = Result<T, FsError>>,
 ) -> Result<Option<T>, FsError> {
-    match interruptible(Box::new(After(Arc::clone(env), patience)), operation).await {
+    match interruptible(Box::new(LockTimeout(Arc::clone(env), timeout)), operation).await {
         Ok(done) => Ok(Some(done)),
         Err(FsError::Interrupted) => Ok(None),
         Err(error) => Err(error),
@@ -119,44 +123,44 @@ pub(crate) async fn patiently<T>(
 }
 
 /// Makes the current operation uninterruptible, because it is about to change the volume.
-pub(crate) fn bind() {
-    set_bound(true);
-    NOW.with_borrow(|now| {
-        std::iter::successors(now.as_ref(), |running| running.outer.as_ref()).for_each(|it| it.interrupt.on_change());
+pub(crate) fn mark_uninterruptible() {
+    set_uninterruptible(true);
+    CURRENT.with_borrow(|current| {
+        std::iter::successors(current.as_ref(), |scope| scope.outer.as_ref()).for_each(|it| it.interrupt.on_change());
     });
 }
 
-fn set_bound(is_bound: bool) {
-    NOW.with_borrow(|now| {
-        if let Some(running) = now {
-            running.is_bound.store(is_bound, Ordering::Relaxed);
+fn set_uninterruptible(is_uninterruptible: bool) {
+    CURRENT.with_borrow(|current| {
+        if let Some(scope) = current {
+            scope.is_uninterruptible.store(is_uninterruptible, Ordering::Relaxed);
         }
     });
 }
 
 /// Makes an operation interruptible again between its steps, each of which leaves the volume consistent. It has no
 /// effect if the operation was uninterruptible before the first step.
-pub(crate) struct Steps {
-    was_bound: bool,
+pub(crate) struct InterruptibleSteps {
+    was_uninterruptible: bool,
 }
 
-impl Steps {
+impl InterruptibleSteps {
     pub(crate) fn begin() -> Self {
-        let is_bound = |running: &Arc<Running>| running.is_bound.load(Ordering::Relaxed);
-        Self { was_bound: NOW.with_borrow(|now| now.as_ref().is_some_and(is_bound)) }
+        let is_uninterruptible = |scope: &Arc<InterruptScope>| scope.is_uninterruptible.load(Ordering::Relaxed);
+        Self { was_uninterruptible: CURRENT.with_borrow(|current| current.as_ref().is_some_and(is_uninterruptible)) }
     }
 
     /// Ends a step.
     pub(crate) fn done(&self) {
-        set_bound(self.was_bound);
+        set_uninterruptible(self.was_uninterruptible);
     }
 }
 
 /// Completes when the current operation is interrupted. Never completes for an uninterruptible one.
-pub async fn came() {
-    let running = NOW.with_borrow(Clone::clone).filter(|running| !running.is_bound.load(Ordering::Relaxed));
-    match running {
-        Some(running) => running.interrupt.came().await,
+pub async fn wait_for_interrupt() {
+    let scope = CURRENT.with_borrow(Clone::clone).filter(|scope| !scope.is_uninterruptible.load(Ordering::Relaxed));
+    match scope {
+        Some(scope) => scope.interrupt.came().await,
         None => std::future::pending().await,
     }
 }
@@ -165,8 +169,8 @@ pub async fn came() {
 ///
 /// # Errors
 /// `Interrupted`.
-pub(crate) async fn unless_interrupted<T>(wanted: impl Future<Output = T>) -> Result<T, FsError> {
-    match select(pin!(wanted), pin!(came())).await {
+pub(crate) async fn unless_interrupted<T>(future: impl Future<Output = T>) -> Result<T, FsError> {
+    match select(pin!(future), pin!(wait_for_interrupt())).await {
         Either::Left((value, _)) => Ok(value),
         Either::Right(((), _)) => Err(FsError::Interrupted),
     }
@@ -178,40 +182,43 @@ mod tests {
 
     use super::*;
 
-    struct Now;
+    struct Immediate;
 
-    impl Interrupt for Now {
+    impl Interrupt for Immediate {
         fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
             Box::pin(std::future::ready(()))
         }
     }
 
     #[test]
-    fn an_operation_is_given_up_only_before_it_has_changed_something() {
+    fn operation_is_interruptible_only_before_a_change_or_between_steps() {
         let never = || std::future::pending::<()>();
         assert!(unless_interrupted(never()).now_or_never().is_none(), "nobody interrupts it");
-        let given_up = interruptible(Box::new(Now), unless_interrupted(never())).now_or_never();
-        assert!(matches!(given_up, Some(Err(FsError::Interrupted))));
-        let bound = interruptible(Box::new(Now), async {
-            bind();
+        let interrupted = interruptible(Box::new(Immediate), unless_interrupted(never())).now_or_never();
+        assert!(matches!(interrupted, Some(Err(FsError::Interrupted))));
+        let uninterruptible = interruptible(Box::new(Immediate), async {
+            mark_uninterruptible();
             unless_interrupted(never()).await
         });
-        assert!(bound.now_or_never().is_none());
-        let between_steps = interruptible(Box::new(Now), async {
-            let steps = Steps::begin();
-            bind();
+        assert!(uninterruptible.now_or_never().is_none());
+        let between_steps = interruptible(Box::new(Immediate), async {
+            let steps = InterruptibleSteps::begin();
+            mark_uninterruptible();
             steps.done();
             unless_interrupted(never()).await
         });
         assert!(matches!(between_steps.now_or_never(), Some(Err(FsError::Interrupted))));
-        let within_another = interruptible(Box::new(Now), async {
-            bind();
-            let steps = Steps::begin();
+        let within_another = interruptible(Box::new(Immediate), async {
+            mark_uninterruptible();
+            let steps = InterruptibleSteps::begin();
             steps.done();
             unless_interrupted(never()).await
         });
         assert!(within_another.now_or_never().is_none());
-        assert!(matches!(interruptible(Box::new(Now), unless_interrupted(async { 7 })).now_or_never(), Some(Ok(7))));
-        assert!(NOW.with_borrow(Option::is_none));
+        assert!(matches!(
+            interruptible(Box::new(Immediate), unless_interrupted(async { 7 })).now_or_never(),
+            Some(Ok(7))
+        ));
+        assert!(CURRENT.with_borrow(Option::is_none));
     }
 }

@@ -14,7 +14,6 @@
 extern crate mutant;
 
 pub mod acl;
-pub mod age;
 pub mod alloc;
 pub mod atime;
 pub mod blocks;
@@ -31,10 +30,11 @@ pub mod env;
 pub mod error;
 pub mod format;
 mod freeze;
+pub mod freeze_barrier;
 pub mod fs;
-pub mod gate;
 pub mod geometry;
 pub mod glock;
+pub mod grant_seq;
 pub mod health;
 pub mod inode;
 pub mod interrupt;

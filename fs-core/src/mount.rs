@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::alloc::rgrps::Rgrps;
-use crate::alloc::trim::Quiet;
+use crate::alloc::trim::TrimExclusion;
 use crate::atime::{self, AccessTimes};
 use crate::cache::Cache;
 use crate::dir::CookieKey;
@@ -24,11 +24,11 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::log::{StatfsDelta, Writer};
 use crate::format::meta::BlockKind;
 use crate::format::superblock::LOCK_PROTOCOL;
-use crate::gate::Gate;
+use crate::freeze_barrier::FreezeBarrier;
 use crate::glock::service::{LockService, Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
 use crate::inode::refs::Refs;
-use crate::interrupt::patiently;
+use crate::interrupt::with_lock_timeout;
 use crate::journal::extents::JournalMap;
 use crate::journal::head;
 use crate::journal::log::{Journal, NodeFiles, Start};
@@ -36,25 +36,28 @@ use crate::peers::demote;
 use crate::quota::{self, Quotas};
 use crate::types::FileKind;
 use crate::types::options::{MountOptions, Replay};
-use crate::volume::patience::Patience;
-use crate::volume::searched::LogEnd;
-pub use crate::volume::searched::Searched;
+use crate::volume::free_timeout::PeerFreeTimeout;
+use crate::volume::orphan_scan::LogEnd;
+pub use crate::volume::orphan_scan::OrphanScan;
 use crate::volume::walks::Walks;
 use crate::volume::{Volume, groups};
 
-mod ask;
 pub(crate) mod clean;
 pub mod counts;
 pub mod dead;
 pub(crate) mod jindex;
+mod journal_request;
 mod journals;
+pub(crate) mod orphan_scan;
 mod quotas;
-pub(crate) mod survey;
 pub(crate) mod system;
 
-pub use clean::{settle, unmount};
+pub use clean::{make_clean, unmount};
 pub use system::read_superblock;
-use system::{REPAIR, SystemFiles};
+use system::{REPAIR, SystemInodes};
+
+#[doc(hidden)]
+pub use crate::compat::mount::*;
 
 /// Keeps the public path of an option for growing a volume.
 pub mod peers {
@@ -63,16 +66,16 @@ pub mod peers {
 
 /// The most by which inode generations jump each time that a node acquires a resource group. File handles hold only 32
 /// bits of a generation.
-const GENERATIONS_AHEAD_MAX: u64 = 1 << 12;
+const GENERATION_JUMP_MAX: u64 = 1 << 12;
 /// A shared mount keeps the glock and the dinode header of one inode for each of these in `cache_bytes`. Together they
 /// take less than this, so that they at most double the memory that the option allows.
 const CACHE_BYTES_PER_INODE: u64 = 1024;
 /// How long a mount waits for the mount glock before it warns, and before it fails. Another node may need minutes to
 /// replay the journals of a large volume and recount its blocks.
-const MOUNTING_SAY_AFTER: Duration = Duration::from_secs(10);
-const MOUNTING_MAX: Duration = Duration::from_secs(600);
+const MOUNT_LOCK_WARN_AFTER: Duration = Duration::from_secs(10);
+const MOUNT_LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a mount waits for a volume that is frozen.
-const THAW_MAX: Duration = Duration::from_secs(10);
+const THAW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Mounts the volume on `device`.
 ///
@@ -87,7 +90,7 @@ pub async fn mount(
     // Without replay the quota files may be inconsistent too, and a read-only mount allocates nothing.
     let options = match options.replay {
         Replay::Always => options,
-        Replay::Never => MountOptions { read_only: true, quota: quota::Mode::Off, ..options },
+        Replay::Never => MountOptions { read_only: true, quota: quota::QuotaMode::Off, ..options },
     };
     let superblock = read_superblock(&*device).await?;
     if superblock.is_being_repaired() {
@@ -118,37 +121,38 @@ pub async fn mount(
     let inodes_max = usize::try_from(inodes_max).unwrap_or(usize::MAX);
     let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes).keeping_dinode_headers(inodes_max));
     let refs = Refs::default();
-    let (root, subscribe) = (superblock.root, refs.subscriber());
+    let (root, subscribe) = (superblock.root, refs.iopen_marker());
     let mounts_frozen = locks.mounts_frozen();
-    let glocks = Glocks::new(locks, Arc::clone(cache.ages())).receiving_into(Arc::clone(&cache));
-    let glocks = Arc::new(glocks.retaining(inodes_max, move |ino| ino == root || subscribe(ino)));
+    let glocks = Glocks::new(locks, Arc::clone(cache.ages())).with_payload_cache(Arc::clone(&cache));
+    let glocks = Arc::new(glocks.with_retention(inodes_max, move |ino| ino == root || subscribe(ino)));
     disk.meter.attach(&env);
     disk.unreadable.attach(refs.paths(root));
     glocks.contention().attach(&env, refs.paths(root));
     // No other node mounts meanwhile, so a journal that no peer holds is free.
-    let mounting = if glocks.is_shared() { Some(lock_mounting(&env, &glocks).await?) } else { None };
-    let neighbours = glocks.neighbours();
-    let me = neighbours.as_ref().map_or(Writer::ALONE, |neighbours| neighbours.me);
-    let others = neighbours.map(|neighbours| neighbours.others).unwrap_or_default();
+    let mounting = if glocks.is_shared() { Some(take_mount_glock(&env, &glocks).await?) } else { None };
+    let writers = glocks.journal_writers();
+    let me = writers.as_ref().map_or(Writer::SINGLE_NODE, |writers| writers.me);
+    let others = writers.map(|writers| writers.others).unwrap_or_default();
     let is_first = others.is_empty();
 
     // Blocks read before the replay may be stale or torn, so they bypass the mount's `Disk` and cache.
     let early = Disk::new(device, superblock.block_size);
-    let (journals, recovered, own) = journals::take(&early, &superblock, &glocks, (&*env, &options, &others)).await?;
+    let (journals, recovered, own) =
+        journals::recover_and_take(&early, &superblock, &glocks, (&*env, &options, &others)).await?;
     disk.set_checksums(recovered.checksums);
     let jid = u32::try_from(own).unwrap_or(u32::MAX);
-    let not_frozen = lock_own_node(&env, &glocks, jid, mounts_frozen).await?;
+    let node_glock = lock_own_node(&env, &glocks, jid, mounts_frozen).await?;
     let count = u32::try_from(journals.len()).unwrap_or(u32::MAX);
-    let files = SystemFiles::find(&cache, &superblock, (own, count), options.quota).await?;
+    let files = SystemInodes::find(&cache, &superblock, (own, count), options.quota).await?;
     groups::prefetch(&cache, &files.rindex).await?;
-    let places = groups::read(&*cache, &files.rindex, &disk).await?;
+    let locations = groups::read(&*cache, &files.rindex, &disk).await?;
     let rgrps = Arc::new(Rgrps::new(
         Arc::clone(&disk),
         Arc::clone(&cache),
         Arc::clone(&glocks),
-        places,
+        locations,
         options.cache_bytes / 4,
-        1 + u64::from(env.now().nsec) % GENERATIONS_AHEAD_MAX,
+        1 + u64::from(env.now().nsec) % GENERATION_JUMP_MAX,
     ));
 
     for journal in &journals {
@@ -196,16 +200,16 @@ pub async fn mount(
         rgrps,
         journal,
         env,
-        patience: Patience::default(),
+        patience: PeerFreeTimeout::default(),
         walks: Walks::default(),
         label: Mutex::new(superblock.lock_table.clone()),
         labelling: tokio::sync::Mutex::new(()),
-        trimming: Quiet::default(),
+        trimming: TrimExclusion::default(),
         cookies: CookieKey::new(&superblock.uuid),
         superblock,
         read_only: AtomicBool::new(options.read_only),
         access_times: atime::Current::new(AccessTimes::new(options.atime, options.nodiratime)),
-        gate: Gate::default(),
+        gate: FreezeBarrier::default(),
         options,
         refs,
         rindex: files.rindex.ino,
@@ -221,7 +225,7 @@ pub async fn mount(
         frozen_journals: Mutex::new(0),
         asked: tokio::sync::Notify::new(),
     };
-    if not_frozen.is_none() {
+    if node_glock.is_none() {
         volume.gate.close().await?.keep()?;
         glocks.freeze().await.keep();
         volume.frozen_elsewhere.send_replace(true);
@@ -242,40 +246,40 @@ pub async fn mount(
             && !volume.is_frozen()
         {
             // This node will scan. While the flag names the journal's last writer, each join makes its peers scan too.
-            completed = volume.journal.tell_of_orphans().await;
+            completed = volume.journal.record_orphans().await;
         }
         // From here on a peer can freeze this node.
-        drop(not_frozen);
+        drop(node_glock);
         // The next node may already be waiting for the mount glock. Release it before the demotion task below stops.
         drop(mounting);
         drop(done);
         completed
     };
     // Serve demote requests meanwhile: a peer may need a glock that this node holds, and hold one that this node needs.
-    let others_served = async {
+    let serve_peers = async {
         if glocks.is_shared() {
             demote::serve(&volume, ended.map(drop)).await;
         }
     };
-    futures_util::future::join(completed, others_served).await.0?;
+    futures_util::future::join(completed, serve_peers).await.0?;
     let others = ends.into_iter().filter(|(_, end)| end.leaves_orphans).collect();
     if recovered.orphans_likely && !volume.options.read_only {
-        *volume.survey_due.lock().await = Some(Searched { others, next_group: 0 });
+        *volume.survey_due.lock().await = Some(OrphanScan { journals: others, next_group: 0 });
     }
     Ok(volume)
 }
 
 /// Takes the mount glock. It keeps peers from mounting, and from changing the system files that a mount reads without
 /// their glocks.
-async fn lock_mounting<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks) -> Result<GlockGuard<'a>, FsError> {
+async fn take_mount_glock<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks) -> Result<GlockGuard<'a>, FsError> {
     let lock = || glocks.lock(Name::MOUNT, Mode::Exclusive);
-    if let Some(lock) = patiently(env, MOUNTING_SAY_AFTER, lock()).await? {
+    if let Some(lock) = with_lock_timeout(env, MOUNT_LOCK_WARN_AFTER, lock()).await? {
         return Ok(lock);
     }
     tracing::warn!(
         "waiting for the mount lock: another node is mounting or not responding; see 'lunfs status' on a mounted node"
     );
-    let lock = patiently(env, MOUNTING_MAX, lock()).await?;
+    let lock = with_lock_timeout(env, MOUNT_LOCK_TIMEOUT, lock()).await?;
     lock.ok_or_else(|| {
         FsError::NotMountable("timed out waiting for the mount lock: another node is not responding; see 'lunfs status' on a mounted node".into())
     })
@@ -289,9 +293,12 @@ async fn lock_own_node<'a>(
     jid: u32,
     mounts_frozen: bool,
 ) -> Result<Option<GlockGuard<'a>>, FsError> {
-    let waits = std::iter::repeat_n(THAW_MAX, (MOUNTING_MAX.as_secs() / THAW_MAX.as_secs()).try_into().unwrap_or(0));
-    for wait in mounts_frozen.then_some(THAW_MAX / 10).into_iter().chain(waits) {
-        if let Some(lock) = patiently(env, wait, glocks.lock(Name::node(jid), Mode::Exclusive)).await? {
+    let waits = std::iter::repeat_n(
+        THAW_TIMEOUT,
+        (MOUNT_LOCK_TIMEOUT.as_secs() / THAW_TIMEOUT.as_secs()).try_into().unwrap_or(0),
+    );
+    for wait in mounts_frozen.then_some(THAW_TIMEOUT / 10).into_iter().chain(waits) {
+        if let Some(lock) = with_lock_timeout(env, wait, glocks.lock(Name::node(jid), Mode::Exclusive)).await? {
             return Ok(Some(lock));
         }
         if glocks.is_held_by_live_peer(Name::node(jid)).await {
@@ -309,7 +316,7 @@ async fn lock_own_node<'a>(
 /// the volume mounted, and then says whether the statfs counters must be recomputed from the resource groups.
 async fn complete(
     volume: &Volume,
-    files: &SystemFiles,
+    files: &SystemInodes,
     local: StatfsDelta,
     own: usize,
     recount: Option<bool>,
@@ -317,11 +324,11 @@ async fn complete(
 ) -> Result<(), FsError> {
     if !volume.options.read_only {
         match recount {
-            Some(recount) => counts::settle(volume, local, files, own, recount).await?,
-            None if volume.is_frozen() => counts::look(volume).await?,
+            Some(recount) => counts::reconcile(volume, local, files, own, recount).await?,
+            None if volume.is_frozen() => counts::refresh(volume).await?,
             None => {
                 counts::fold(volume).await?;
-                counts::look(volume).await?;
+                counts::refresh(volume).await?;
             }
         }
     }

@@ -24,7 +24,7 @@ mutant::declare! {
         /// The next checkpoint still writes a freed block in place.
         FreedBlockCheckpointed,
         /// A freed block is allocated again while a checkpoint may still be writing it.
-        FreedBlockUnderWay,
+        FreedBlockInFlight,
         /// The tail moves past blocks that are not checkpointed.
         TailTooFar,
         /// Log space is used again before the header that moves the tail is durable.
@@ -42,7 +42,7 @@ mutant::declare! {
         /// fsync returns without a commit.
         FsyncBeforeCommit,
         /// fsync treats a transaction that is being written as durable.
-        FsyncOfFlushUnderWay,
+        FsyncOfFlushInFlight,
         /// fsync and syncfs do not flush file data out of the disk's cache.
         DataNotFlushed,
         /// Two writes of one block of file data can be in flight together.
@@ -78,7 +78,7 @@ mutant::declare! {
         /// Freed blocks can be allocated while they are being discarded.
         DiscardedLate,
         /// The blocks that a trim discards can be allocated meanwhile.
-        TrimWithinReach,
+        TrimLeavesAllocatable,
         /// Quotas change in a transaction of their own.
         QuotaInTwo,
         /// Journaled data is written in place before the header that commits it.

@@ -15,7 +15,7 @@ use crate::types::fast::HashMap;
 
 /// What a holder does with its range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum RangeAccess {
     Read,
     Write,
 }
@@ -23,29 +23,29 @@ pub(crate) enum Access {
 /// The range locks of all files.
 #[derive(Debug, Default)]
 pub(crate) struct RangeLocks {
-    files: Mutex<HashMap<InodeNo, File>>,
+    files: Mutex<HashMap<InodeNo, FileRanges>>,
 }
 
 #[derive(Debug, Default)]
-struct File {
+struct FileRanges {
     /// Holders and waiters, oldest first.
-    requests: VecDeque<Request>,
+    requests: VecDeque<BlockRangeRequest>,
     next_id: u64,
 }
 
 #[derive(Debug)]
-struct Request {
+struct BlockRangeRequest {
     id: u64,
     blocks: Range<u64>,
-    access: Access,
+    access: RangeAccess,
     /// The number of older requests that conflict with this one.
     blockers: usize,
     grant: Option<oneshot::Sender<()>>,
 }
 
-impl Request {
+impl BlockRangeRequest {
     fn conflicts_with(&self, other: &Self) -> bool {
-        (self.access == Access::Write || other.access == Access::Write)
+        (self.access == RangeAccess::Write || other.access == RangeAccess::Write)
             && self.blocks.start < other.blocks.end
             && other.blocks.start < self.blocks.end
     }
@@ -61,11 +61,11 @@ pub(crate) struct RangeGuard<'a> {
 
 impl RangeLocks {
     /// Locks logical blocks of `ino`, whose glock the caller holds.
-    pub(crate) async fn lock(&self, ino: InodeNo, blocks: Range<u64>, access: Access) -> RangeGuard<'_> {
+    pub(crate) async fn lock(&self, ino: InodeNo, blocks: Range<u64>, access: RangeAccess) -> RangeGuard<'_> {
         let (guard, granted) = {
             let mut files = self.files.lock();
             let file = files.entry(ino).or_default();
-            let mut request = Request { id: file.next_id, blocks, access, blockers: 0, grant: None };
+            let mut request = BlockRangeRequest { id: file.next_id, blocks, access, blockers: 0, grant: None };
             file.next_id += 1;
             request.blockers = file.requests.iter().filter(|older| older.conflicts_with(&request)).count();
             let (grant, granted) = (request.blockers > 0).then(oneshot::channel).unzip();
@@ -85,7 +85,7 @@ impl RangeLocks {
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
         let mut files = self.locks.files.lock();
-        let Some(File { requests, .. }) = files.get_mut(&self.ino) else { return };
+        let Some(FileRanges { requests, .. }) = files.get_mut(&self.ino) else { return };
         let Ok(index) = requests.binary_search_by_key(&self.id, |request| request.id) else { return };
         let Some(ended) = requests.remove(index) else { return };
         for younger in requests.range_mut(index..).filter(|younger| younger.conflicts_with(&ended)) {
@@ -110,13 +110,13 @@ mod tests {
     fn only_conflicting_requests_wait_and_none_is_overtaken() {
         let (locks, [file, other]) = (RangeLocks::default(), [7, 8].map(|number| InodeNo::new(number).unwrap()));
         let lock = |blocks, access| Box::pin(locks.lock(file, blocks, access));
-        let readers = [0..4, 2..6].map(|blocks| lock(blocks, Access::Read).now_or_never().unwrap());
-        drop(lock(6..8, Access::Write).now_or_never().unwrap());
-        drop(locks.lock(other, 0..8, Access::Write).now_or_never().unwrap());
-        let (mut writer, mut late_reader) = (lock(3..7, Access::Write), lock(6..7, Access::Read));
+        let readers = [0..4, 2..6].map(|blocks| lock(blocks, RangeAccess::Read).now_or_never().unwrap());
+        drop(lock(6..8, RangeAccess::Write).now_or_never().unwrap());
+        drop(locks.lock(other, 0..8, RangeAccess::Write).now_or_never().unwrap());
+        let (mut writer, mut late_reader) = (lock(3..7, RangeAccess::Write), lock(6..7, RangeAccess::Read));
         for reader in readers {
             assert!((&mut writer).now_or_never().is_none() && (&mut late_reader).now_or_never().is_none());
-            assert!(lock(0..8, Access::Write).now_or_never().is_none(), "this waiter gives up");
+            assert!(lock(0..8, RangeAccess::Write).now_or_never().is_none(), "this waiter gives up");
             drop(reader);
         }
         let writer = writer.now_or_never().unwrap();

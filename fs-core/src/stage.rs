@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::alloc::promise::{Promise, Purpose, Request};
+use crate::alloc::reservation::{AllocRequest, BlockReservation, Purpose};
 use crate::alloc::rgrps::{BitRun, GroupLock};
 use crate::alloc::runs::Runs;
 use crate::blocks::{BlockImage, Blocks, Edit};
-use crate::cache::Since;
+use crate::cache::CacheView;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::log::StatfsDelta;
@@ -20,8 +20,8 @@ use crate::format::meta::{self, BlockKind};
 use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
-use crate::quota::charge::{self, Charged, Postings};
-use crate::quota::reservation::Charge;
+use crate::quota::charge::{self, InodeCharge, Postings};
+use crate::quota::reservation::QuotaReservation;
 use crate::quota::{QuotaId, Record};
 use crate::types::{BlockAddr, Caller, InodeNo, Timestamp};
 use crate::volume::Volume;
@@ -33,7 +33,7 @@ pub struct Stage<'v> {
     /// The inode whose glock covers the next changes.
     owner: InodeNo,
     blocks: BTreeMap<BlockAddr, ChangedBlock>,
-    promises: Vec<Promise>,
+    reservations: Vec<BlockReservation>,
     /// The bitmap changes, for reserved blocks and for blocks that are already in use.
     bits: Runs,
     freed: BTreeSet<BlockAddr>,
@@ -46,7 +46,7 @@ pub struct Stage<'v> {
     /// The change of the statfs counters.
     delta: StatfsDelta,
     /// The quota charge of each changed dinode before this transaction.
-    charged: BTreeMap<BlockAddr, Option<Charged>>,
+    charged: BTreeMap<BlockAddr, Option<InodeCharge>>,
     /// Quota changes other than those that follow from `charged`.
     postings: Postings,
     /// The limits of user and group quotas apply.
@@ -69,7 +69,7 @@ impl<'v> Stage<'v> {
             now: volume.env.now(),
             owner,
             blocks: BTreeMap::new(),
-            promises: Vec::new(),
+            reservations: Vec::new(),
             bits: Runs::default(),
             freed: BTreeSet::new(),
             revokes: Vec::new(),
@@ -120,7 +120,7 @@ impl<'v> Stage<'v> {
     }
 
     /// Records the quota charge of a dinode before its first change.
-    fn note_charged(&mut self, addr: BlockAddr, charged: impl FnOnce() -> Option<Charged>) {
+    fn note_charged(&mut self, addr: BlockAddr, charged: impl FnOnce() -> Option<InodeCharge>) {
         let (quotas, charged) = (&self.volume.quotas, charged());
         // An inode gets a tag only once the node knows the serial number.
         if quotas.mode().accounts() || quotas.directories.known_serial().is_some() || has_tag(charged) {
@@ -132,7 +132,7 @@ impl<'v> Stage<'v> {
     pub(crate) fn postings(&mut self) -> Postings {
         let (mut postings, quotas) = (std::mem::take(&mut self.postings), &self.volume.quotas);
         for (addr, before) in std::mem::take(&mut self.charged) {
-            let after = self.blocks.get(&addr).and_then(|block| Charged::of(&block.image));
+            let after = self.blocks.get(&addr).and_then(|block| InodeCharge::of(&block.image));
             if quotas.mode().accounts() {
                 charge::post(&mut postings, before, after);
             }
@@ -219,7 +219,7 @@ impl<'v> Stage<'v> {
     }
 
     /// The committed blocks under the owner's glock.
-    fn committed(&self) -> Since<'v> {
+    fn committed(&self) -> CacheView<'v> {
         self.volume.blocks(self.owner)
     }
 
@@ -232,25 +232,25 @@ impl<'v> Stage<'v> {
     }
 
     /// Allocates contiguous blocks.
-    pub(crate) async fn take(&mut self, request: Request) -> Result<Promise, FsError> {
+    pub(crate) async fn allocate_blocks(&mut self, request: AllocRequest) -> Result<BlockReservation, FsError> {
         let new = self.new_blocks.start.saturating_add(self.new_taken.into());
         if self.new_blocks.contains(&new) {
             self.new_taken += 1;
             self.delta.free -= 1;
-            return Ok(Promise { addr: BlockAddr(new), group: usize::MAX, index: 0, len: 1, generation: 0 });
+            return Ok(BlockReservation { addr: BlockAddr(new), group: usize::MAX, index: 0, len: 1, generation: 0 });
         }
-        let (promise, guard) = self.volume.rgrps.reserve(request, &self.rgrp_locks).await?;
+        let (reservation, guard) = self.volume.rgrps.reserve(request, &self.rgrp_locks).await?;
         self.keep_lock(guard);
-        self.keep_promise(promise, request.purpose);
-        Ok(promise)
+        self.add_reservation(reservation, request.purpose);
+        Ok(reservation)
     }
 
     /// Makes the transaction mark reserved blocks as used.
-    fn keep_promise(&mut self, promise: Promise, purpose: Purpose) {
-        self.promises.push(promise);
+    fn add_reservation(&mut self, reservation: BlockReservation, purpose: Purpose) {
+        self.reservations.push(reservation);
         let to = if purpose == Purpose::Dinode { BlockState::Dinode } else { BlockState::Used };
-        self.add_bits(BitRun { group: promise.group, index: promise.index, len: promise.len, to });
-        self.delta.free -= i64::from(promise.len);
+        self.add_bits(BitRun { group: reservation.group, index: reservation.index, len: reservation.len, to });
+        self.delta.free -= i64::from(reservation.len);
         self.delta.dinodes += i64::from(purpose == Purpose::Dinode);
     }
 
@@ -269,11 +269,12 @@ impl<'v> Stage<'v> {
             return Ok(Vec::new());
         }
         let mut addrs = Vec::new();
-        let (promises, guard) = self.volume.rgrps.promise_together(goal, count, owner, &self.rgrp_locks).await?;
+        let (reservations, guard) =
+            self.volume.rgrps.reserve_in_one_group(goal, count, owner, &self.rgrp_locks).await?;
         self.keep_lock(guard);
-        for promise in promises {
-            self.keep_promise(promise, Purpose::Metadata);
-            addrs.extend((0..u64::from(promise.len)).map(|step| BlockAddr(promise.addr.0 + step)));
+        for reservation in reservations {
+            self.add_reservation(reservation, Purpose::Metadata);
+            addrs.extend((0..u64::from(reservation.len)).map(|step| BlockAddr(reservation.addr.0 + step)));
         }
         Ok(addrs)
     }
@@ -288,8 +289,8 @@ impl<'v> Stage<'v> {
         goal: BlockAddr,
         want: u32,
     ) -> Result<(BlockAddr, u32), FsError> {
-        let promise = self.take(Request::compact(goal, want, owner, Purpose::Data)).await?;
-        Ok((promise.addr, promise.len))
+        let reservation = self.allocate_blocks(AllocRequest::compact(goal, want, owner, Purpose::Data)).await?;
+        Ok((reservation.addr, reservation.len))
     }
 
     /// Allocates the block of a new inode. Returns the inode and its generation, which is its formal number as well.
@@ -298,9 +299,9 @@ impl<'v> Stage<'v> {
     /// `NoSpace`; errors from reading bitmaps.
     pub async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
         // The owner is a number that no file has. It is not the directory, whose window is for its leaves.
-        let promise = self.take(Request::compact(goal, 1, InodeNo::FIRST, Purpose::Dinode)).await?;
-        let ino = InodeNo::new(promise.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
-        Ok((ino, promise.generation))
+        let reservation = self.allocate_blocks(AllocRequest::compact(goal, 1, InodeNo::FIRST, Purpose::Dinode)).await?;
+        let ino = InodeNo::new(reservation.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
+        Ok((ino, reservation.generation))
     }
 
     /// Marks the inode that was just allocated as unlinked, so that recovery frees it.
@@ -318,7 +319,7 @@ impl<'v> Stage<'v> {
         self.add_bits(run);
         if to == BlockState::Free {
             let committed = self.volume.blocks(ino).meta(ino.addr(), BlockKind::DINODE).await?;
-            self.note_charged(ino.addr(), || Charged::of(&committed));
+            self.note_charged(ino.addr(), || InodeCharge::of(&committed));
             self.blocks.remove(&ino.addr());
             self.revokes.push(ino.addr());
             self.delta.free += 1;
@@ -390,13 +391,13 @@ impl<'v> Stage<'v> {
 
     /// For a mutant: the commit does not wait for the data.
     #[cfg(debug_assertions)]
-    pub(crate) fn forget_order(&mut self) {
+    pub(crate) fn clear_ordered(&mut self) {
         self.data.values_mut().for_each(|block| block.ordered = false);
     }
 
     /// For a mutant: older log images of freed blocks stay valid.
     #[cfg(debug_assertions)]
-    pub(crate) fn forget_revokes(&mut self) {
+    pub(crate) fn clear_revokes(&mut self) {
         self.revokes.clear();
     }
 
@@ -415,7 +416,7 @@ impl<'v> Stage<'v> {
     /// Whether the transaction changes the charge of a dinode that has a directory quota tag.
     pub(crate) fn changes_tagged(&self) -> bool {
         self.charged.iter().any(|(addr, before)| {
-            has_tag(*before) && *before != self.blocks.get(addr).and_then(|block| Charged::of(&block.image))
+            has_tag(*before) && *before != self.blocks.get(addr).and_then(|block| InodeCharge::of(&block.image))
         })
     }
 
@@ -425,8 +426,8 @@ impl<'v> Stage<'v> {
     }
 
     /// The last step of [`Stage::commit`]: reserves journal space, and applies the staged changes and `charge`.
-    pub(crate) async fn apply(&mut self, charge: Option<Charge<'v>>) -> Result<u64, FsError> {
-        crate::interrupt::bind();
+    pub(crate) async fn apply(&mut self, charge: Option<QuotaReservation<'v>>) -> Result<u64, FsError> {
+        crate::interrupt::mark_uninterruptible();
         let change = Change {
             blocks: std::mem::take(&mut self.blocks),
             bits: self.bits.list().to_vec(),
@@ -435,23 +436,23 @@ impl<'v> Stage<'v> {
             data: std::mem::take(&mut self.data).into_values().collect(),
             trimmed: std::mem::take(&mut self.trimmed),
             delta: self.delta,
-            quota: charge.as_ref().map(Charge::slots).unwrap_or_default(),
+            quota: charge.as_ref().map(QuotaReservation::slots).unwrap_or_default(),
             inodes: std::mem::take(&mut self.inodes),
         };
         #[cfg(debug_assertions)]
         self.check_glocks(&change);
         #[cfg(debug_assertions)]
-        let change = self.quota_apart(change).await?;
+        let change = self.commit_quota_separately(change).await?;
         let number = self.volume.journal.commit(change).await?;
-        charge.into_iter().for_each(Charge::applied);
+        charge.into_iter().for_each(QuotaReservation::mark_applied);
         // The journal has taken over the uses of the groups, so `drop` must not end them.
-        self.promises.clear();
+        self.reservations.clear();
         self.bits.clear();
         Ok(number)
     }
 }
 
-fn has_tag(charged: Option<Charged>) -> bool {
+fn has_tag(charged: Option<InodeCharge>) -> bool {
     charged.is_some_and(|charged| charged.directory.is_some())
 }
 
@@ -472,7 +473,7 @@ impl Stage<'_> {
         let owners = change.blocks.values().map(|block| block.owner);
         let owners = owners.chain(change.data.iter().map(|block| self.volume.owner(block.ino)));
         let inodes = owners.filter(|owner| owner.kind() == OwnerKind::INODE).map(|owner| (Kind::Inode, owner.number()));
-        let groups = change.bits.iter().filter_map(|run| Some((Kind::Rgrp, rgrps.place(run.group)?.addr)));
+        let groups = change.bits.iter().filter_map(|run| Some((Kind::Rgrp, rgrps.location(run.group)?.addr)));
         // Other glocks cover some system files. For example, a journal's glock covers the counters of its node.
         let is_user_file = |addr: BlockAddr| {
             let staged = change.blocks.get(&addr).map(|block| Arc::clone(&block.image));
@@ -493,7 +494,7 @@ impl Stage<'_> {
     }
 
     /// For a mutant: commits the quota changes in a transaction of their own. Returns the rest of `change`.
-    async fn quota_apart(&self, mut change: Change) -> Result<Change, FsError> {
+    async fn commit_quota_separately(&self, mut change: Change) -> Result<Change, FsError> {
         if mutant!(QuotaInTwo) && !change.quota.is_empty() {
             let quota = std::mem::take(&mut change.quota);
             self.volume.journal.commit(Change { quota, ..Change::default() }).await?;
@@ -504,19 +505,20 @@ impl Stage<'_> {
 
 impl Drop for Stage<'_> {
     fn drop(&mut self) {
-        for promise in &self.promises {
-            self.volume.rgrps.withdraw_promise(promise);
+        for reservation in &self.reservations {
+            self.volume.rgrps.cancel_reservation(reservation);
         }
         for run in self.bits.list() {
             // Cancelling a reservation has already ended its use of the group.
-            let is_promised = match run.to {
+            let is_reserved = match run.to {
                 BlockState::Free => false,
                 BlockState::Used => true,
-                BlockState::Dinode | BlockState::Unlinked => {
-                    self.promises.iter().any(|promise| (promise.group, promise.index) == (run.group, run.index))
-                }
+                BlockState::Dinode | BlockState::Unlinked => self
+                    .reservations
+                    .iter()
+                    .any(|reservation| (reservation.group, reservation.index) == (run.group, run.index)),
             };
-            if !is_promised {
+            if !is_reserved {
                 self.volume.rgrps.leave(run);
             }
         }
@@ -554,7 +556,7 @@ impl Edit for Stage<'_> {
         if !self.blocks.contains_key(&addr) {
             let image = self.committed().meta(addr, kind).await?;
             if kind == BlockKind::DINODE {
-                self.note_charged(addr, || Charged::of(&image));
+                self.note_charged(addr, || InodeCharge::of(&image));
             }
             self.put(addr, image, LogClass::Metadata);
         } else if let Some(block) = self.blocks.get(&addr) {
@@ -575,7 +577,7 @@ impl Edit for Stage<'_> {
     }
 
     async fn allocate(&mut self, owner: InodeNo, goal: BlockAddr) -> Result<BlockAddr, FsError> {
-        Ok(self.take(Request::compact(goal, 1, owner, Purpose::Metadata)).await?.addr)
+        Ok(self.allocate_blocks(AllocRequest::compact(goal, 1, owner, Purpose::Metadata)).await?.addr)
     }
 
     async fn allocate_in_window(&mut self, owner: InodeNo, goal: BlockAddr) -> Result<BlockAddr, FsError> {

@@ -32,11 +32,11 @@ pub struct UnreadableBlock {
     pub count: u64,
 }
 
-type PathOf = Box<dyn Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync>;
+type PathLookup = Box<dyn Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync>;
 
 #[derive(Default)]
-pub(crate) struct Unreadable {
-    path_of: OnceLock<PathOf>,
+pub(crate) struct UnreadableBlocks {
+    path_of: OnceLock<PathLookup>,
     /// Spares every successful request the lock.
     has_blocks: AtomicBool,
     state: Mutex<State>,
@@ -51,7 +51,7 @@ struct State {
     suppressed: u64,
 }
 
-impl Unreadable {
+impl UnreadableBlocks {
     /// Sets the function that finds an inode's path. It is called at the time of a failure, because an inode has a path
     /// only while it is referenced, which may end with the failed request.
     pub(crate) fn attach(&self, path_of: impl Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync + 'static) {

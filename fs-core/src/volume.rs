@@ -1,8 +1,8 @@
 //! Defines the state that all operations on a mounted volume share.
 
+pub(crate) mod free_timeout;
 pub(crate) mod groups;
-pub(crate) mod patience;
-pub(crate) mod searched;
+pub(crate) mod orphan_scan;
 pub(crate) mod walks;
 
 use std::sync::Arc;
@@ -11,12 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::{patience::Patience, searched::Searched, walks::Walks};
-use crate::age::Age;
+use self::{free_timeout::PeerFreeTimeout, orphan_scan::OrphanScan, walks::Walks};
 use crate::alloc::rgrps::Rgrps;
-use crate::alloc::trim::Quiet;
+use crate::alloc::trim::TrimExclusion;
 use crate::atime;
-use crate::cache::{Cache, Since};
+use crate::cache::{Cache, CacheView};
 use crate::dir::CookieKey;
 use crate::disk::Disk;
 use crate::env::Env;
@@ -25,14 +24,15 @@ use crate::format::block_size::BlockSize;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::log::StatfsDelta;
 use crate::format::superblock::Superblock;
-use crate::gate::Gate;
+use crate::freeze_barrier::FreezeBarrier;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
+use crate::grant_seq::GrantSeq;
 use crate::inode::refs::Refs;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
-use crate::patterns::Job;
-use crate::quota::state::{BRIEFLY, Quotas};
+use crate::patterns::PrefetchJob;
+use crate::quota::state::{QUOTAS_WITH_TIMEOUT, Quotas};
 use crate::stats::Stats;
 use crate::types::options::{MountOptions, Synchronous};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
@@ -55,7 +55,7 @@ pub struct Volume {
     /// The host's clock and timers.
     pub env: Arc<dyn Env>,
     /// How long an ENOSPC retry waits for peers that may be freeing space.
-    pub patience: Patience,
+    pub patience: PeerFreeTimeout,
     /// The detected directory walks, for statahead.
     pub walks: Walks,
     /// The superblock.
@@ -67,7 +67,7 @@ pub struct Volume {
     /// The current atime policy.
     pub access_times: atime::Current,
     /// The freeze barrier, which every change passes.
-    pub gate: Gate,
+    pub gate: FreezeBarrier,
     /// The references to inodes that the host and running operations hold.
     pub refs: Refs,
     /// The key for readdir cookies.
@@ -75,7 +75,7 @@ pub struct Volume {
     /// The inode of the resource group index.
     pub rindex: InodeNo,
     /// The sequence number of the grant of the index's glock under which this node last read the index.
-    pub groups_known: Mutex<Option<Age>>,
+    pub groups_known: Mutex<Option<GrantSeq>>,
     /// The inode of the statfs file.
     pub statfs_file: InodeNo,
     /// The content of the statfs file when this node last read or updated it. The journal has this node's changes since
@@ -88,13 +88,13 @@ pub struct Volume {
     /// Serializes changes of the label.
     pub labelling: tokio::sync::Mutex<()>,
     /// Excludes trim batches, which make free blocks unavailable, and ENOSPC retries from each other.
-    pub trimming: Quiet,
+    pub trimming: TrimExclusion,
     /// How often a change of content has cleared a setuid or setgid bit.
     pub privileges_dropped: AtomicU64,
     /// Held while orphans are being freed.
     pub deleting: tokio::sync::Mutex<()>,
     /// The pending scan for orphans, which a crash may have left.
-    pub survey_due: tokio::sync::Mutex<Option<Searched>>,
+    pub survey_due: tokio::sync::Mutex<Option<OrphanScan>>,
     /// Serializes unmounting, freezing, remounting, and the administrative changes that must not overlap with them.
     pub settling: tokio::sync::Mutex<()>,
     /// A peer has frozen the volume.
@@ -129,9 +129,9 @@ impl Volume {
 
     /// The cached view of the blocks under the glock of `ino`. The caller holds that glock.
     #[must_use]
-    pub fn blocks(&self, ino: InodeNo) -> Since<'_> {
+    pub fn blocks(&self, ino: InodeNo) -> CacheView<'_> {
         let lock = if self.quotas.is_file(ino) { Name::QUOTAS } else { Name::inode(ino) };
-        self.cache.since(self.glocks.since(lock)).of(ino)
+        self.cache.since(self.glocks.grant_seq(lock)).for_inode(ino)
     }
 
     /// The glock that covers `ino`, as the log identifies it.
@@ -150,7 +150,7 @@ impl Volume {
             return Err(FsError::Stale);
         }
         // The inode may point into resource groups that a peer has added.
-        groups::look(self).await?;
+        groups::refresh(self).await?;
         self.blocks(ino).dinode(ino).await
     }
 
@@ -173,7 +173,7 @@ impl Volume {
             self.walks.change(ino);
             let next = self.disk.patterns.listings.lock().change(ino, self.env.monotonic());
             if !next.is_empty() {
-                self.disk.patterns.submit(Job::Upgrade(next));
+                self.disk.patterns.submit(PrefetchJob::Upgrade(next));
             }
         }
     }
@@ -183,9 +183,9 @@ impl Volume {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn settle(&self, dinode: &Dinode) -> Result<(), FsError> {
-        let names = self.options.synchronous == Synchronous::Names && dinode.kind == FileKind::Directory;
-        if names || (dinode.flags & flags::SYNC != 0 && !mutant!(SynchronousFlagIgnored)) {
+    pub async fn sync_if_synchronous(&self, dinode: &Dinode) -> Result<(), FsError> {
+        let is_dirsync = self.options.synchronous == Synchronous::Names && dinode.kind == FileKind::Directory;
+        if is_dirsync || (dinode.flags & flags::SYNC != 0 && !mutant!(SynchronousFlagIgnored)) {
             self.journal.sync_inode(dinode.ino).await
         } else {
             Ok(())
@@ -253,8 +253,8 @@ impl Volume {
     /// `error` if it is not `Contended`; errors of the lock service.
     pub async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
         let FsError::Contended { lock } = error else { return Err(error) };
-        if lock == BRIEFLY {
-            Box::pin(self.quotas.wait_briefly(&self.env, &self.glocks)).await
+        if lock == QUOTAS_WITH_TIMEOUT {
+            Box::pin(self.quotas.wait_with_timeout(&self.env, &self.glocks)).await
         } else {
             self.glocks.until_free(lock).await
         }

@@ -22,7 +22,7 @@ use crate::common::{Maker, Rng, Step, checker, fixture, fsck, run};
 
 /// The results of the checker (`ours`) and of `fsck.gfs2` (`theirs`) for one variant.
 struct Verdict {
-    story: String,
+    context: String,
     /// The violated rules that the checker reported, each with one finding.
     ours: BTreeMap<String, String>,
     /// Exit status of `fsck.gfs2 -n`; `None` if it crashed or timed out.
@@ -67,8 +67,8 @@ impl Images {
         let base = &bases[index];
         let disk = base.disk.fork();
         let (how, _) = damage(&mut rng, base, &disk);
-        let story = format!("LUNFS_CHECKED_SEED={seed}: {}, {how}", base.name);
-        let _step = Step::new(story.clone());
+        let context = format!("LUNFS_CHECKED_SEED={seed}: {}, {how}", base.name);
+        let _step = Step::new(context.clone());
 
         let file = std::fs::OpenOptions::new().write(true).open(self.path(index)).unwrap();
         let changed = base.disk.differing(&disk);
@@ -83,19 +83,19 @@ impl Images {
             ours.entry(finding.rule.name()).or_insert_with(|| checker::line(finding));
         }
         if !report.complete {
-            assert!(!ours.is_empty(), "{story}: not examined to the end, and no reason");
+            assert!(!ours.is_empty(), "{context}: not examined to the end, and no reason");
         }
-        Verdict { story, ours, theirs, output }
+        Verdict { context, ours, theirs, output }
     }
 }
 
 impl Verdict {
     /// Describes the disagreement of the two programs; `None` if they agree or the difference is a known one.
-    fn objection(&self) -> Option<String> {
+    fn disagreement(&self) -> Option<String> {
         let rules: Vec<&str> = self.ours.keys().map(String::as_str).collect();
         match (self.theirs, self.ours.is_empty()) {
             (Some(0), false) if !is_only_ours(&rules) => {
-                Some(format!("{}\n  only ours: {:?}", self.story, self.ours.values().collect::<Vec<_>>()))
+                Some(format!("{}\n  only ours: {:?}", self.context, self.ours.values().collect::<Vec<_>>()))
             }
             (Some(status), true) if status != 0 && !is_only_theirs(&self.output) => {
                 let lines: Vec<&str> = self
@@ -103,7 +103,7 @@ impl Verdict {
                     .lines()
                     .filter(|line| !line.contains("ass") && !line.contains("Initializing"))
                     .collect();
-                Some(format!("{}\n  only theirs: status {status}\n    {}", self.story, lines.join("\n    ")))
+                Some(format!("{}\n  only theirs: status {status}\n    {}", self.context, lines.join("\n    ")))
             }
             _ => None,
         }
@@ -156,27 +156,27 @@ fn the_checker_reports_what_fsck_gfs2_reports() {
         }
     });
     let (verdicts, failed) = (verdicts.into_inner(), failed.into_inner());
-    let said = |ours: bool, theirs: bool| {
+    let count_reported = |ours: bool, theirs: bool| {
         verdicts.iter().filter(|v| v.ours.is_empty() != ours && (v.theirs != Some(0)) == theirs).count()
     };
     println!(
         "{count} variants: {} reported by both, {} by none, {} by the checker only, {} by fsck.gfs2 only; it crashed on {}",
-        said(true, true),
-        said(false, false),
-        said(true, false),
-        said(false, true),
+        count_reported(true, true),
+        count_reported(false, false),
+        count_reported(true, false),
+        count_reported(false, true),
         verdicts.iter().filter(|verdict| verdict.theirs.is_none()).count()
     );
-    let mut objections: Vec<String> = verdicts.iter().filter_map(Verdict::objection).collect();
-    objections.sort();
-    for objection in &objections {
-        println!("{objection}");
+    let mut disagreements: Vec<String> = verdicts.iter().filter_map(Verdict::disagreement).collect();
+    disagreements.sort();
+    for disagreement in &disagreements {
+        println!("{disagreement}");
     }
     if let [verdict] = verdicts.as_slice() {
-        println!("{}\n  ours: {:?}\n  theirs: {:?}\n{}", verdict.story, verdict.ours, verdict.theirs, verdict.output);
+        println!("{}\n  ours: {:?}\n  theirs: {:?}\n{}", verdict.context, verdict.ours, verdict.theirs, verdict.output);
     }
     assert!(failed.is_empty(), "panics: LUNFS_CHECKED_SEED={failed:?}");
-    assert!(objections.is_empty(), "{} disagreements", objections.len());
+    assert!(disagreements.is_empty(), "{} disagreements", disagreements.len());
     if count >= 40 {
         let rules: std::collections::BTreeSet<&String> = verdicts.iter().flat_map(|v| v.ours.keys()).collect();
         println!("rules that were broken: {rules:?}");

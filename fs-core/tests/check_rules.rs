@@ -56,16 +56,16 @@ fn declared() -> BTreeSet<String> {
 }
 
 #[test]
-fn each_damage_gives_its_findings_and_no_others() {
+fn each_corruption_yields_exactly_its_findings() {
     let lab = run(Lab::new());
     let (report, findings) = run(checker::findings(Arc::new(lab.disk.fork())));
     assert!(report.is_clean() && findings.is_empty(), "before: {findings:?}");
     assert!(report.inodes > 100 && report.directories >= 7 && report.blocks_used > 8000, "{report:?}");
     let mut missing = declared();
     let mut wrong = Vec::new();
-    for (number, (rules, damage)) in cases().into_iter().enumerate() {
+    for (number, (rules, corrupt)) in cases().into_iter().enumerate() {
         let disk = lab.disk.fork();
-        damage(&lab, &disk);
+        corrupt(&lab, &disk);
         let (report, findings) = run(checker::findings(Arc::new(disk)));
         let found: BTreeSet<&str> = report.rules.keys().map(String::as_str).collect();
         if found != rules.iter().copied().collect() {
@@ -86,7 +86,7 @@ fn each_damage_gives_its_findings_and_no_others() {
 }
 
 #[test]
-fn what_users_have_is_compared_when_that_is_asked_for() {
+fn quota_usage_is_checked_on_request() {
     let lab = run(Lab::new());
     let quotas = |ids_max| {
         let options = Options { quotas: true, quota_ids_max: ids_max, ..Options::default() };
@@ -106,11 +106,12 @@ fn what_users_have_is_compared_when_that_is_asked_for() {
 }
 
 #[test]
-fn a_block_that_cannot_be_read_is_a_finding_and_ends_nothing() {
+fn unreadable_block_is_a_finding_and_the_check_continues() {
     let lab = run(Lab::new());
     // The bad sector is in a directory leaf, which the checker reads in one request with many other blocks.
-    let hole = lab.leaf << lab.size.shift();
-    let (report, findings) = run(checker::findings(Arc::new(ScratchedDisk::new(lab.disk.write_protected(), [hole]))));
+    let bad_offset = lab.leaf << lab.size.shift();
+    let (report, findings) =
+        run(checker::findings(Arc::new(ScratchedDisk::new(lab.disk.write_protected(), [bad_offset]))));
     let unreadable: Vec<_> = findings.iter().filter(|finding| finding.rule.name() == "unreadable").collect();
     assert!(matches!(unreadable.as_slice(), [finding] if finding.block.0 == lab.leaf), "{findings:?}");
     // The only other consequence is that the inodes named in that leaf have no entry.
@@ -119,16 +120,16 @@ fn a_block_that_cannot_be_read_is_a_finding_and_ends_nothing() {
 }
 
 #[test]
-fn fsck_gfs2_objects_to_the_same_but_for_what_is_listed() {
+fn fsck_gfs2_objects_to_each_case_except_known_differences() {
     let lab = run(Lab::new());
     let wrong = parking_lot::Mutex::new(Vec::new());
     let (cases, next) = (cases(), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, |count| count.get().min(8)) {
             scope.spawn(|| {
-                while let Some((rules, damage)) = cases.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
+                while let Some((rules, corrupt)) = cases.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                     let disk = lab.disk.fork();
-                    damage(&lab, &disk);
+                    corrupt(&lab, &disk);
                     match fsck_objects(&disk) {
                         None if !is_only_ours(rules) => wrong.lock().push(format!("only ours: {rules:?}")),
                         Some(text) if rules.is_empty() => wrong.lock().push(format!("only theirs: {text}")),
@@ -145,9 +146,9 @@ fn fsck_gfs2_objects_to_the_same_but_for_what_is_listed() {
 #[test]
 fn an_orphan_is_a_note_though_fsck_gfs2_objects() {
     let lab = run(Lab::new());
-    let (_, damage) = files::CASES.iter().find(|(rules, _)| *rules == ["orphan"]).unwrap();
+    let (_, corrupt) = files::CASES.iter().find(|(rules, _)| *rules == ["orphan"]).unwrap();
     let disk = lab.disk.fork();
-    damage(&lab, &disk);
+    corrupt(&lab, &disk);
     assert!(fsck_objects(&disk).is_some_and(|text| text.contains("free blocks") || text.contains("bitmap")));
     let (report, _) = run(checker::findings(Arc::new(disk)));
     assert!(report.is_clean() && report.notes() == 1);
@@ -167,14 +168,14 @@ fn a_journal_that_ends_in_a_hole_is_refused_by_mounts_as_well() {
 /// Counts findings and cancellation polls, and cancels the check after `cancel_after` polls.
 struct Counter {
     findings: AtomicU64,
-    looks: AtomicU64,
-    end_after: u64,
+    polls: AtomicU64,
+    cancel_after: u64,
     progress: parking_lot::Mutex<Vec<Progress>>,
 }
 
 impl Counter {
-    fn new(end_after: u64) -> Self {
-        Self { findings: 0.into(), looks: 0.into(), end_after, progress: parking_lot::Mutex::default() }
+    fn new(cancel_after: u64) -> Self {
+        Self { findings: 0.into(), polls: 0.into(), cancel_after, progress: parking_lot::Mutex::default() }
     }
 }
 
@@ -186,12 +187,12 @@ impl Watch for Counter {
         self.progress.lock().push(progress);
     }
     fn cancelled(&self) -> bool {
-        self.looks.fetch_add(1, Ordering::Relaxed) >= self.end_after
+        self.polls.fetch_add(1, Ordering::Relaxed) >= self.cancel_after
     }
 }
 
 #[test]
-fn a_rule_is_shown_as_often_as_asked_and_counted_always() {
+fn findings_beyond_the_limit_are_counted_but_not_reported() {
     let lab = run(Lab::new());
     let disk = lab.disk.fork();
     for file in &lab.files[..30] {
@@ -212,12 +213,12 @@ fn a_check_can_be_cancelled_anywhere() {
     let counter = Counter::new(u64::MAX);
     let report = run(check(Arc::new(lab.disk.fork()), Options::default(), &counter));
     assert!(report.is_clean());
-    let looks = counter.looks.into_inner();
-    assert!(looks > 20, "only {looks} places");
-    for end_after in 0..looks {
-        let counter = Counter::new(end_after);
+    let polls = counter.polls.into_inner();
+    assert!(polls > 20, "only {polls} places");
+    for cancel_after in 0..polls {
+        let counter = Counter::new(cancel_after);
         let report = run(check(Arc::new(lab.disk.fork()), Options::default(), &counter));
         assert!(report.cancelled && !report.is_clean());
-        assert_eq!(report.rules, [].into(), "a check that was cut off after {end_after} looks finds damage");
+        assert_eq!(report.rules, [].into(), "a check that was cut off after {cancel_after} looks finds damage");
     }
 }

@@ -20,22 +20,22 @@ use test_kit::Rng;
 
 use crate::machine::clock::Clock;
 use crate::machine::disk::{Disk, Image};
-use crate::machine::judge::Judges;
 use crate::machine::medium::Medium;
+use crate::machine::oracle::Oracles;
 use crate::machine::plan::{Limits, Options, mount};
 use crate::machine::run::ROOT;
 use crate::machine::search::{Search, explain, search};
 use crate::machine::{checker, on_this_thread, setting, volume};
 
 #[test]
-fn power_cuts_lose_nothing_that_was_promised() {
+fn power_cuts_lose_no_durable_change() {
     let seed = setting("LUNFS_CRASH_SEED", test_kit::seeds::first());
     let images = setting("LUNFS_CRASH_IMAGES", 1000);
     let each = setting("LUNFS_CRASH_EACH", 50);
-    let judges = Judges { fsck_permille: if volume::has_fsck() { 20 } else { 0 } };
+    let oracles = Oracles { fsck_permille: if volume::has_fsck() { 20 } else { 0 } };
     let (tally, failure) = search(Search {
         limits: Limits { foreign: volume::has_fsck(), short_journals: false, steps: 250, focus: None },
-        judges,
+        oracles,
         seed,
         images,
         each,
@@ -44,7 +44,7 @@ fn power_cuts_lose_nothing_that_was_promised() {
         let seed = failure.plan.seed;
         panic!(
             "{}\nrepeat: LUNFS_CRASH_SEED={seed} LUNFS_CRASH_IMAGES={each} LUNFS_CRASH_EACH={each} tests/run crash",
-            explain(&failure, judges)
+            explain(&failure, oracles)
         );
     }
     println!("{tally:?}");
@@ -57,7 +57,7 @@ fn power_cuts_lose_nothing_that_was_promised() {
 }
 
 #[test]
-fn orphans_are_freed_after_a_mount_that_was_cut_off() {
+fn orphans_are_freed_after_a_second_crash_during_mount() {
     on_this_thread(async {
         let image = volume::make(4096, 1, 100, None).await;
         let clock = || Arc::new(Clock::new(u64::MAX / 2));

@@ -11,11 +11,11 @@ use posix_model::op::{Allocation, Kind, Op, Path, Target};
 use test_kit::seeds::{self, setting};
 use test_kit::witnesses::{Detector, seed_of};
 
-use crate::machine::judge::Judges;
+use crate::machine::oracle::Oracles;
 use crate::machine::plan::{Focus, Limits, Plan};
 use crate::machine::search::{Search, Tally, explain, search, try_plan};
 
-const JUDGES: Judges = Judges { fsck_permille: 0 };
+const ORACLES: Oracles = Oracles { fsck_permille: 0 };
 const SEEDS_MAX: u64 = 800;
 /// The number of power cuts in the workload of a witness, the seed that detects a mutant.
 const CUTS: u64 = 20;
@@ -62,29 +62,29 @@ fn fsync_without_commit(block_bytes: u64) -> Vec<Op> {
 fn focus(mutant: &str) -> Option<Focus> {
     use Favourite::SetFlags;
     let usual =
-        Focus { favourites: &[], flags: Flags::ALL, chores_permille: 0, returns: false, opening: |_| Vec::new() };
+        Focus { favourites: &[], flags: Flags::ALL, admin_permille: 0, extends_eof: false, opening: |_| Vec::new() };
     match mutant {
         "PunchNotRevoked" => Some(Focus { opening: punch_journaled_data, ..usual }),
         "DataNotFlushed" => Some(Focus { opening: fsync_without_commit, ..usual }),
         "JournaledTooEarly" | "UnjournaledTooEarly" => {
             Some(Focus { favourites: &[SetFlags], flags: Flags::JOURNALED, ..usual })
         }
-        "ZeroesInMemory" => Some(Focus { returns: true, ..usual }),
-        "TrimWithinReach" => Some(Focus { chores_permille: 300, ..usual }),
+        "ZeroesInMemory" => Some(Focus { extends_eof: true, ..usual }),
+        "TrimLeavesAllocatable" => Some(Focus { admin_permille: 300, ..usual }),
         _ => None,
     }
 }
 
 fn limits(focus: Option<Focus>) -> Limits {
     // A workload with two mounts needs a whole journal.
-    Limits { foreign: false, short_journals: !focus.is_some_and(|focus| focus.returns), steps: 250, focus }
+    Limits { foreign: false, short_journals: !focus.is_some_and(|focus| focus.extends_eof), steps: 250, focus }
 }
 
 fn assert_no_failure(focus: Option<Focus>, images: u64, each: u64) {
     let seed = setting("LUNFS_CRASH_SEED", seeds::first());
-    if let (_, Some(failure)) = search(Search { limits: limits(focus), judges: JUDGES, seed, images, each }) {
+    if let (_, Some(failure)) = search(Search { limits: limits(focus), oracles: ORACLES, seed, images, each }) {
         let seed = failure.plan.seed;
-        panic!("{}\nrepeat: LUNFS_CRASH_SEED={seed} tests/run crash_mutants", explain(&failure, JUDGES));
+        panic!("{}\nrepeat: LUNFS_CRASH_SEED={seed} tests/run crash_mutants", explain(&failure, ORACLES));
     }
 }
 
@@ -102,7 +102,7 @@ fn focused_workloads_pass_without_their_mutant() {
 
 fn run(mutant: &str, candidate: &str) -> Option<String> {
     let plan = Plan::new(seed_of(candidate, "seed")?, limits(focus(mutant)));
-    try_plan(&plan, JUDGES, &Vec::from_iter(0..CUTS), &mut Tally::default()).err().map(|failure| failure.reason)
+    try_plan(&plan, ORACLES, &Vec::from_iter(0..CUTS), &mut Tally::default()).err().map(|failure| failure.reason)
 }
 
 const DETECTOR: Detector =

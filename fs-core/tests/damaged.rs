@@ -23,7 +23,7 @@ use fs_core::attr::{
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
-use fs_core::ops::copy::Spot;
+use fs_core::ops::copy::FilePosition;
 use parking_lot::Mutex;
 
 use crate::common::damage::{ACL, Base, attribute, damage, make_bases};
@@ -37,7 +37,7 @@ const MEMORY_MAX: isize = 48 << 20;
 
 /// Asserts that `result` is permitted on a corrupt volume, and returns its value. Corruption must withdraw the node,
 /// and must never appear as a device error.
-fn judge<T>(fs: &Fs, what: &str, result: Result<T, FsError>) -> Option<T> {
+fn validate<T>(fs: &Fs, what: &str, result: Result<T, FsError>) -> Option<T> {
     match result {
         Ok(value) => return Some(value),
         Err(error @ FsError::Corrupt { .. }) => {
@@ -63,21 +63,21 @@ async fn walk(fs: &Fs, model: Option<&BTreeMap<Vec<u8>, Vec<u8>>>) {
             names.push(entry.name.clone());
             names.len() < 1000
         };
-        judge(fs, "readdir", fs.readdir(dir, 0, &mut emit).await);
+        validate(fs, "readdir", fs.readdir(dir, 0, &mut emit).await);
         let mut seen = 0;
         let mut emit = |_: &DirEntry, _: &Attr| {
             seen += 1;
             seen < 1000
         };
-        judge(fs, "readdirplus", fs.readdirplus(dir, 0, &mut emit).await);
+        validate(fs, "readdirplus", fs.readdirplus(dir, 0, &mut emit).await);
         for name in names.iter().filter(|name| *name != b"." && *name != b"..") {
             if budget == 0 {
                 return;
             }
             budget -= 1;
-            let Some(attr) = judge(fs, "lookup", fs.lookup(dir, name).await) else { continue };
+            let Some(attr) = validate(fs, "lookup", fs.lookup(dir, name).await) else { continue };
             let path = [&*path, b"/", name].concat();
-            look(fs, attr, model.and_then(|model| model.get(&path))).await;
+            read_inode(fs, attr, model.and_then(|model| model.get(&path))).await;
             if attr.kind == FileKind::Directory && path.len() < 200 {
                 todo.push_back((path, attr.ino));
             }
@@ -85,12 +85,12 @@ async fn walk(fs: &Fs, model: Option<&BTreeMap<Vec<u8>, Vec<u8>>>) {
     }
 }
 
-async fn look(fs: &Fs, attr: Attr, expected: Option<&Vec<u8>>) {
+async fn read_inode(fs: &Fs, attr: Attr, expected: Option<&Vec<u8>>) {
     let ino = attr.ino;
-    judge(fs, "getattr", fs.getattr(ino).await);
-    let list = judge(fs, "listxattr", fs.listxattr(ino, ROOT).await).unwrap_or_default();
+    validate(fs, "getattr", fs.getattr(ino).await);
+    let list = validate(fs, "listxattr", fs.listxattr(ino, ROOT).await).unwrap_or_default();
     for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        let Some(value) = judge(fs, "getxattr", fs.getxattr(ino, name).await) else { continue };
+        let Some(value) = validate(fs, "getxattr", fs.getxattr(ino, name).await) else { continue };
         if expected.is_some() && name.starts_with(b"user.") {
             let is_one = |index| {
                 (0..10).any(|number| {
@@ -100,25 +100,25 @@ async fn look(fs: &Fs, attr: Attr, expected: Option<&Vec<u8>>) {
             assert!((0..40).any(is_one), "a wrong attribute");
         }
     }
-    let is = |found: &[u8]| expected.is_none_or(|expected| expected == found);
+    let matches_model = |found: &[u8]| expected.is_none_or(|expected| expected == found);
     match attr.kind {
         FileKind::Symlink => {
-            if let Some(target) = judge(fs, "readlink", fs.readlink(ino).await) {
-                assert!(is(&target), "a wrong target");
+            if let Some(target) = validate(fs, "readlink", fs.readlink(ino).await) {
+                assert!(matches_model(&target), "a wrong target");
             }
         }
         FileKind::Regular if expected.is_some() && attr.size_bytes < 8 << 20 => {
-            if let Some(content) = judge(fs, "read", read_whole(fs, ino).await) {
-                assert!(is(&content), "wrong content");
+            if let Some(content) = validate(fs, "read", read_whole(fs, ino).await) {
+                assert!(matches_model(&content), "wrong content");
             }
         }
         FileKind::Regular => {
             for offset in [0, attr.size_bytes / 2, attr.size_bytes.saturating_sub(5000), attr.size_bytes, u64::MAX] {
-                judge(fs, "read", fs.read(ino, offset, 128 << 10).await);
+                validate(fs, "read", fs.read(ino, offset, 128 << 10).await);
             }
             for target in [SeekTarget::Data, SeekTarget::Hole] {
                 for offset in [0, attr.size_bytes / 3, attr.size_bytes.saturating_sub(1), u64::MAX] {
-                    judge(fs, "seek", fs.seek(ino, offset, target).await);
+                    validate(fs, "seek", fs.seek(ino, offset, target).await);
                 }
             }
         }
@@ -131,7 +131,7 @@ async fn change(fs: &Fs, rng: &mut Rng) {
     let root = fs.root();
     let mut known = vec![root];
     for name in [&b"file1"[..], b"file2", b"file3", b"file4", b"sparse", b"many", b"dir"] {
-        if let Some(attr) = judge(fs, "lookup", fs.lookup(root, name).await) {
+        if let Some(attr) = validate(fs, "lookup", fs.lookup(root, name).await) {
             known.push(attr.ino);
         }
     }
@@ -144,16 +144,16 @@ async fn change(fs: &Fs, rng: &mut Rng) {
                 let index = rng.below(50);
                 let (name, _) = attribute(0, index, 512);
                 let value = pattern(step, *rng.pick(&[0, 10, 300, 4000, 20_000]));
-                judge(fs, "setxattr", fs.setxattr(ino, &name, &value, &SetXattr::default(), ROOT).await);
-                let list = if rng.one_in(2) { ACCESS } else { DEFAULT };
-                judge(fs, "set a list", fs.setxattr(ino, list, ACL, &SetXattr::default(), ROOT).await);
+                validate(fs, "setxattr", fs.setxattr(ino, &name, &value, &SetXattr::default(), ROOT).await);
+                let acl_name = if rng.one_in(2) { ACCESS } else { DEFAULT };
+                validate(fs, "set a list", fs.setxattr(ino, acl_name, ACL, &SetXattr::default(), ROOT).await);
             }
             14 => {
                 let chmod = SetAttr { permissions: Some(0o640), ..SetAttr::default() };
-                judge(fs, "chmod", fs.setattr(ino, &chmod, ROOT).await);
+                validate(fs, "chmod", fs.setattr(ino, &chmod, ROOT).await);
                 for index in 0..5 {
                     let (name, _) = attribute(0, index, 512);
-                    judge(fs, "removexattr", fs.removexattr(ino, &name).await);
+                    validate(fs, "removexattr", fs.removexattr(ino, &name).await);
                 }
             }
             15 | 16 => {
@@ -162,55 +162,56 @@ async fn change(fs: &Fs, rng: &mut Rng) {
                 let keep_size = rng.one_in(2);
                 let modes = [Allocation::Punch, Allocation::Allocate { keep_size }, Allocation::Zero { keep_size }];
                 let how = *rng.pick(&modes);
-                judge(fs, "fallocate", fs.fallocate(ino, offset, len, how, ROOT, &|| true).await);
+                validate(fs, "fallocate", fs.fallocate(ino, offset, len, how, ROOT, &|| true).await);
             }
             18 => {
                 let flags = [InodeFlags::JOURNALED, InodeFlags::SYNC, InodeFlags::default()];
                 let wanted = *rng.pick(&flags);
-                judge(fs, "flags", fs.flags(ino).await);
-                judge(fs, "set", fs.set_flags(ino, wanted, InodeFlags::JOURNALED, ROOT, Capabilities::ALL).await);
+                validate(fs, "flags", fs.flags(ino).await);
+                validate(fs, "set", fs.set_flags(ino, wanted, InodeFlags::JOURNALED, ROOT, Capabilities::ALL).await);
             }
             19 => {
                 let (start, len) = (rng.below(20 << 20), rng.below(40 << 20));
                 // The minimum length is so large that nothing is discarded: a corrupt bitmap may mark any block as
                 // free.
-                judge(fs, "trim", fs.trim(start, len, 1 << 30, Capabilities::ALL, &|| true).await);
+                validate(fs, "trim", fs.trim(start, len, 1 << 30, Capabilities::ALL, &|| true).await);
             }
             17 => {
-                let [source, target] = [ino, dir].map(|ino| Spot { ino, offset: *rng.pick(&[0, 4000, 11 << 20]) });
+                let [source, target] =
+                    [ino, dir].map(|ino| FilePosition { ino, offset: *rng.pick(&[0, 4000, 11 << 20]) });
                 let len = *rng.pick(&[1, 5000, 1 << 20, u64::MAX]);
-                judge(fs, "copy", fs.copy_range(source, target, len, ROOT, &|| true).await);
+                validate(fs, "copy", fs.copy_range(source, target, len, ROOT, &|| true).await);
             }
-            0 => drop(judge(fs, "mknod", fs.mknod(dir, &new, 0o100_644, (0, 0), ROOT).await)),
-            1 => drop(judge(fs, "mkdir", fs.mkdir(dir, &new, 0o755, ROOT).await)),
+            0 => drop(validate(fs, "mknod", fs.mknod(dir, &new, 0o100_644, (0, 0), ROOT).await)),
+            1 => drop(validate(fs, "mkdir", fs.mkdir(dir, &new, 0o755, ROOT).await)),
             2 | 3 => {
                 let offset = *rng.pick(&[0, 100, 5000, 300_000, 11 << 20, 3 << 40, i64::MAX as u64 - 100]);
                 let data = pattern(step, *rng.pick(&[10, 4096, 60_000]));
-                judge(fs, "write", fs.write(ino, offset, data, WriteFlags::default(), ROOT).await);
+                validate(fs, "write", fs.write(ino, offset, data, WriteFlags::default(), ROOT).await);
             }
             4 | 5 => {
                 let size_bytes = Some(*rng.pick(&[0, 10, 5000, 100_000, 1 << 40, u64::MAX]));
-                judge(fs, "setattr", fs.setattr(ino, &SetAttr { size_bytes, ..SetAttr::default() }, ROOT).await);
+                validate(fs, "setattr", fs.setattr(ino, &SetAttr { size_bytes, ..SetAttr::default() }, ROOT).await);
             }
-            6 | 7 => drop(judge(fs, "unlink", fs.unlink(dir, name).await)),
-            8 => drop(judge(fs, "rmdir", fs.rmdir(dir, name).await)),
+            6 | 7 => drop(validate(fs, "unlink", fs.unlink(dir, name).await)),
+            8 => drop(validate(fs, "rmdir", fs.rmdir(dir, name).await)),
             9 => {
                 let mode = *rng.pick(&[RenameMode::Replace, RenameMode::Exchange, RenameMode::NoReplace]);
                 let to = if rng.one_in(2) { *rng.pick(&old) } else { &*new };
-                judge(fs, "rename", fs.rename(dir, name, *rng.pick(&known), to, mode, ROOT).await);
+                validate(fs, "rename", fs.rename(dir, name, *rng.pick(&known), to, mode, ROOT).await);
             }
-            10 => drop(judge(fs, "link", fs.link(ino, dir, &new, ROOT).await)),
+            10 => drop(validate(fs, "link", fs.link(ino, dir, &new, ROOT).await)),
             _ => {
                 let open = OpenFlags { write: true, truncate: true, append: false };
-                judge(fs, "open", fs.open(ino, open, ROOT).await);
-                judge(fs, "sync", fs.sync().await);
+                validate(fs, "open", fs.open(ino, open, ROOT).await);
+                validate(fs, "sync", fs.sync().await);
             }
         }
     }
     // Many names in one directory, so that leaves split.
     for index in 0..if rng.one_in(4) { 40 } else { 0 } {
         let name = format!("one more name in a directory that is damaged, {index}");
-        judge(fs, "mknod", fs.mknod(*rng.pick(&known), name.as_bytes(), 0o100_644, (0, 0), ROOT).await);
+        validate(fs, "mknod", fs.mknod(*rng.pick(&known), name.as_bytes(), 0o100_644, (0, 0), ROOT).await);
     }
 }
 
@@ -220,11 +221,11 @@ struct Outcome {
     mounted: bool,
     withdrawn: bool,
     /// The violated rule that the mount reported.
-    broken: Option<Discriminant<CorruptKind>>,
+    violated_rule: Option<Discriminant<CorruptKind>>,
     peak: isize,
 }
 
-fn broken(error: &FsError) -> Option<Discriminant<CorruptKind>> {
+fn violated_rule(error: &FsError) -> Option<Discriminant<CorruptKind>> {
     if let FsError::Corrupt { kind, .. } = error { Some(std::mem::discriminant(kind)) } else { None }
 }
 
@@ -233,16 +234,16 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
     let base = rng.pick(bases);
     let disk = Arc::new(base.disk.fork());
     let mut how = Vec::new();
-    let mut revealed = base.protected;
+    let mut detectable = base.protected;
     for _ in 0..*rng.pick(&[1, 1, 1, 1, 2, 4]) {
         let (what, by_checksum) = damage(&mut rng, base, &disk);
         how.push(what);
-        revealed &= by_checksum;
+        detectable &= by_checksum;
     }
-    let story = format!("variant {seed} of {}: {}", base.name, how.join("; "));
-    let _step = Step::new(story.clone());
+    let context = format!("variant {seed} of {}: {}", base.name, how.join("; "));
+    let _step = Step::new(context.clone());
     if std::env::var_os("LUNFS_DAMAGED_SEED").is_some() {
-        eprintln!("{story}");
+        eprintln!("{context}");
     }
     // A new generator, so that the workload does not depend on how many numbers the corruption drew.
     let mut rng = Rng::from_state(!seed);
@@ -251,7 +252,7 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
         None => disk,
     };
     let damaged = disk.fork();
-    let landmarks = base.landmarks(&disk);
+    let fixed_headers = base.fixed_headers(&disk);
     let peak = test_kit::heap::watch_peak();
     let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| {
         run(async {
@@ -263,13 +264,13 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
                 Ok(fs) => fs,
                 Err(error @ FsError::Corrupt { .. }) => {
                     assert!(error.to_string().starts_with("block "), "{error}");
-                    return Outcome { broken: broken(&error), ..Outcome::default() };
+                    return Outcome { violated_rule: violated_rule(&error), ..Outcome::default() };
                 }
                 Err(FsError::NotMountable(_)) => return Outcome::default(),
                 Err(error) => panic!("mount: {error:?}"),
             };
-            judge(&fs, "statfs", fs.statfs().await);
-            if revealed {
+            validate(&fs, "statfs", fs.statfs().await);
+            if detectable {
                 walk(&fs, Some(&base.model)).await;
                 change(&fs, &mut rng).await;
             } else if rng.one_in(2) {
@@ -279,30 +280,30 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
                 walk(&fs, None).await;
                 change(&fs, &mut rng).await;
             }
-            judge(&fs, "sync", fs.sync().await);
-            judge(&fs, "unmount", fs.unmount().await);
+            validate(&fs, "sync", fs.sync().await);
+            validate(&fs, "unmount", fs.unmount().await);
             let withdrawn = fs.withdrawn();
-            let broken = withdrawn.as_ref().and_then(broken);
-            Outcome { mounted: true, withdrawn: withdrawn.is_some(), broken, peak: 0 }
+            let violated_rule = withdrawn.as_ref().and_then(violated_rule);
+            Outcome { mounted: true, withdrawn: withdrawn.is_some(), violated_rule, peak: 0 }
         })
     }));
     let peak = peak();
     // A journal replay may overwrite the superblock and the resource groups, but a write through a file's pointer must
     // not.
-    let moved = landmarks != base.landmarks(&disk) && !base.name.ends_with("dirty");
+    let overwritten = fixed_headers != base.fixed_headers(&disk) && !base.name.ends_with("dirty");
     let complaint = match outcome {
-        Ok(_) if moved => "file data was written over the volume's skeleton".to_owned(),
+        Ok(_) if overwritten => "file data was written over the volume's skeleton".to_owned(),
         Ok(outcome) if peak <= MEMORY_MAX => return Outcome { peak, ..outcome },
         Ok(_) => format!("takes {peak} bytes"),
         Err(_) => "see above".to_owned(),
     };
     let image = std::env::temp_dir().join(format!("damaged-{seed}.img"));
     damaged.save(&image);
-    panic!("{story}: {complaint}; LUNFS_DAMAGED_SEED={seed} LUNFS_DAMAGED_IMAGE={}", image.display());
+    panic!("{context}: {complaint}; LUNFS_DAMAGED_SEED={seed} LUNFS_DAMAGED_IMAGE={}", image.display());
 }
 
 #[test]
-fn whatever_a_volume_says_there_is_an_error_that_names_it_and_nothing_worse() {
+fn corruption_causes_at_most_an_error_that_names_the_block() {
     let bases: Vec<Base> = run(async {
         let mut bases = Vec::new();
         for bytes in [512, 1024, 2048, 4096] {
@@ -335,7 +336,7 @@ fn whatever_a_volume_says_there_is_an_error_that_names_it_and_nothing_worse() {
                         Ok(outcome) => {
                             mounted.fetch_add(u64::from(outcome.mounted), Ordering::Relaxed);
                             withdrawn.fetch_add(u64::from(outcome.withdrawn), Ordering::Relaxed);
-                            rules.lock().extend(outcome.broken);
+                            rules.lock().extend(outcome.violated_rule);
                             let mut largest = largest.lock();
                             *largest = (*largest).max((outcome.peak >> 10, seed));
                         }

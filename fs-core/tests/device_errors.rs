@@ -17,7 +17,7 @@ use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::Fs;
-use fs_core::ops::copy::Spot;
+use fs_core::ops::copy::FilePosition;
 use test_kit::disk::ScratchedDisk;
 
 use crate::common;
@@ -31,10 +31,10 @@ const EIO: i32 = 5;
 
 /// The data that must survive: files in the root directory that are written once, and whose fsync has returned.
 #[derive(Clone, Default)]
-struct Promises {
+struct SyncedData {
     files: BTreeMap<String, Vec<u8>>,
     /// The old and the new name of a rename in progress. Either may exist afterwards.
-    moving: Option<(String, String)>,
+    renaming: Option<(String, String)>,
     /// The synced length of the file `LOG`, which grows.
     log: usize,
 }
@@ -46,7 +46,7 @@ fn log_content(len: usize) -> Vec<u8> {
 }
 
 /// The workload: a mix of operations, which asserts that each read returns the data written.
-async fn work(fs: &Fs, promises: &mut Promises) -> Result<(), FsError> {
+async fn work(fs: &Fs, synced: &mut SyncedData) -> Result<(), FsError> {
     let root = fs.root();
     let kept = fs.mkdir(root, b"kept", 0o755, ROOT).await?.ino;
     fs.fsync(kept).await?;
@@ -57,24 +57,24 @@ async fn work(fs: &Fs, promises: &mut Promises) -> Result<(), FsError> {
         let ino = fs.mknod(root, name.as_bytes(), 0o100_644, (0, 0), ROOT).await?.ino;
         write_all(fs, ino, 0, &content).await?;
         fs.fsync(ino).await?;
-        promises.files.insert(name, content.clone());
+        synced.files.insert(name, content.clone());
 
-        write_all(fs, log, promises.log as u64, &log_content(promises.log + 3000)[promises.log..]).await?;
+        write_all(fs, log, synced.log as u64, &log_content(synced.log + 3000)[synced.log..]).await?;
         fs.fsync(log).await?;
-        promises.log += 3000;
+        synced.log += 3000;
 
         churn(fs, kept, round).await?;
         assert!(read_whole(fs, ino).await? == content, "kept{round} is not what was written");
         fs.forget(ino, 1);
     }
-    promises.moving = Some(("kept3".into(), "moved3".into()));
+    synced.renaming = Some(("kept3".into(), "moved3".into()));
     fs.rename(root, b"kept3", root, b"moved3", RenameMode::Replace, ROOT).await?;
     fs.fsync(root).await?;
-    promises.moving = None;
-    let content = promises.files.remove("kept3").unwrap();
-    promises.files.insert("moved3".into(), content);
+    synced.renaming = None;
+    let content = synced.files.remove("kept3").unwrap();
+    synced.files.insert("moved3".into(), content);
     read_all_of(fs, kept).await?;
-    for (name, content) in &promises.files {
+    for (name, content) in &synced.files {
         let ino = fs.lookup(root, name.as_bytes()).await?.ino;
         assert!(read_whole(fs, ino).await? == *content, "{name} is not what was written");
         fs.forget(ino, 1);
@@ -111,7 +111,7 @@ async fn churn(fs: &Fs, dir: InodeNo, round: usize) -> Result<(), FsError> {
                 assert!(read_whole(fs, ino).await? == content, "{name} with a hole");
                 let copy =
                     fs.mknod(dir, format!("copy {round} {index}").as_bytes(), 0o100_644, (0, 0), ROOT).await?.ino;
-                let [source, target] = [ino, copy].map(|ino| Spot { ino, offset: 0 });
+                let [source, target] = [ino, copy].map(|ino| FilePosition { ino, offset: 0 });
                 fs.copy_range(source, target, 1 << 30, ROOT, &|| true).await?;
                 assert!(read_whole(fs, copy).await? == content, "{name} copied");
                 fs.forget(copy, 1);
@@ -158,15 +158,15 @@ async fn read_all_of(fs: &Fs, dir: InodeNo) -> Result<(), FsError> {
 struct Fault {
     operation: Operation,
     nth: u64,
-    for_ever: bool,
+    persistent: bool,
 }
 
 /// Mounts, runs the workload and unmounts with `fault` injected, and checks the node's reaction. Returns the synced
 /// data, and whether the fault was triggered.
-async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
+async fn run_with_fault(disk: &Arc<ForkDisk>, fault: &Fault) -> (SyncedData, bool) {
     let device = FaultyDevice::new(disk.clone());
-    let mut promises = Promises::default();
-    if fault.for_ever {
+    let mut synced = SyncedData::default();
+    if fault.persistent {
         device.fail_from(fault.operation, fault.nth);
     } else {
         device.fail_nth(fault.operation, fault.nth);
@@ -175,19 +175,19 @@ async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
         Ok(fs) => fs,
         Err(error) => {
             assert_eq!(error.errno(), EIO, "mount: {error}");
-            return (promises, true);
+            return (synced, true);
         }
     };
     let background = tokio::spawn(Arc::clone(&fs).background());
-    let met = |device: &FaultyDevice| device.counts().of(fault.operation).faults > 0;
-    let result = work(&fs, &mut promises).await;
+    let triggered = |device: &FaultyDevice| device.counts().of(fault.operation).faults > 0;
+    let result = work(&fs, &mut synced).await;
     if let Err(error) = &result {
-        assert!(met(&device), "without a fault: {error}");
+        assert!(triggered(&device), "without a fault: {error}");
         assert_eq!(error.errno(), EIO, "{error}");
     }
     if fault.operation == Operation::Read {
         // An unmount tolerates failed reads. After a single failed read, further operations succeed.
-        if !fault.for_ever && met(&device) {
+        if !fault.persistent && triggered(&device) {
             if let Ok(kept) = fs.lookup(fs.root(), b"kept").await {
                 churn(&fs, kept.ino, 100).await.unwrap();
                 read_all_of(&fs, kept.ino).await.unwrap();
@@ -196,7 +196,7 @@ async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
         }
         fs.unmount().await.unwrap();
         assert!(fs.withdrawn().is_none());
-    } else if met(&device) {
+    } else if triggered(&device) {
         assert!(fs.withdrawn().is_some(), "nobody was told of a device error");
         let before = device.counts();
         device.heal();
@@ -219,8 +219,8 @@ async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
         assert_eq!(device.counts(), before, "requests after a withdrawal");
     } else {
         let unmounted = fs.unmount().await;
-        assert_eq!(unmounted.is_err(), met(&device), "{unmounted:?}");
-        assert_eq!(fs.withdrawn().is_some(), met(&device));
+        assert_eq!(unmounted.is_err(), triggered(&device), "{unmounted:?}");
+        assert_eq!(fs.withdrawn().is_some(), triggered(&device));
         let before = device.counts();
         device.heal();
         if unmounted.is_err() {
@@ -229,16 +229,16 @@ async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
         }
     }
     background.await.unwrap();
-    (promises, met(&device))
+    (synced, triggered(&device))
 }
 
 /// Asserts that the device, without faults, has all synced data.
-async fn check(disk: Arc<ForkDisk>, promises: &Promises, fault: &str) {
+async fn check(disk: Arc<ForkDisk>, synced: &SyncedData, fault: &str) {
     let fs = mount(disk, 8 << 20, false).await.unwrap_or_else(|error| panic!("{fault}: {error}"));
     let find = async |name: &str| fs.lookup(fs.root(), name.as_bytes()).await;
-    for (name, content) in &promises.files {
+    for (name, content) in &synced.files {
         let mut found = find(name).await;
-        if let Some((from, to)) = &promises.moving
+        if let Some((from, to)) = &synced.renaming
             && from == name
             && found.is_err()
         {
@@ -247,11 +247,11 @@ async fn check(disk: Arc<ForkDisk>, promises: &Promises, fault: &str) {
         let ino = found.unwrap_or_else(|error| panic!("{fault}: {name}: {error}")).ino;
         assert!(read_whole(&fs, ino).await.unwrap() == *content, "{fault}: {name} has lost its content");
     }
-    if promises.log > 0 {
+    if synced.log > 0 {
         let ino = find(LOG).await.unwrap().ino;
         let content = read_whole(&fs, ino).await.unwrap();
-        assert!(content.len() >= promises.log, "{fault}: the log has lost its end");
-        assert!(content[..promises.log] == log_content(promises.log), "{fault}: the log has changed");
+        assert!(content.len() >= synced.log, "{fault}: the log has lost its end");
+        assert!(content[..synced.log] == log_content(synced.log), "{fault}: the log has changed");
     }
     // The unsynced files that survived must be readable.
     if let Ok(kept) = find("kept").await {
@@ -276,66 +276,66 @@ async fn all_faults_of(maker: Maker, bytes: u32, rounds: u64) {
     let healthy = Arc::new(clean.fork());
     let device = FaultyDevice::new(healthy.clone());
     let fs = mount(Arc::new(device.clone()), CACHE_BYTES, false).await.unwrap();
-    let mut promised = Promises::default();
-    work(&fs, &mut promised).await.unwrap();
-    let cut_off = Arc::new(healthy.fork());
+    let mut expected = SyncedData::default();
+    work(&fs, &mut expected).await.unwrap();
+    let crashed = Arc::new(healthy.fork());
     fs.unmount().await.unwrap();
     let counts = device.counts();
     assert!(counts.reads.requests > 100, "the cache is too large for this test");
-    check(Arc::new(cut_off.fork()), &promised, "no fault").await;
+    check(Arc::new(crashed.fork()), &expected, "no fault").await;
 
-    let (mut number, mut met) = (0, 0);
+    let (mut number, mut triggered) = (0, 0);
     for operation in [Operation::Read, Operation::Write, Operation::Flush] {
         for nth in spread(counts.of(operation).requests, rounds) {
-            let fault = Fault { operation, nth, for_ever: number % 2 == 0 };
-            let story = format!(
+            let fault = Fault { operation, nth, persistent: number % 2 == 0 };
+            let context = format!(
                 "{maker:?} {bytes}: {operation:?} {nth} fails{}",
-                if fault.for_ever { " for ever" } else { "" }
+                if fault.persistent { " for ever" } else { "" }
             );
-            let _step = Step::new(story.clone());
+            let _step = Step::new(context.clone());
             let disk = Arc::new(clean.fork());
-            let (promises, came_up) = fail(&disk, &fault).await;
-            met += u64::from(came_up);
-            check(disk.clone(), &promises, &story).await;
+            let (synced, was_triggered) = run_with_fault(&disk, &fault).await;
+            triggered += u64::from(was_triggered);
+            check(disk.clone(), &synced, &context).await;
             let errors = checker::errors(disk.clone()).await;
-            assert!(errors.is_empty(), "{story}: {errors:#?}");
+            assert!(errors.is_empty(), "{context}: {errors:#?}");
             if number % 10 == 0
-                && let Some(objections) = fsck_objects(&disk)
+                && let Some(complaint) = fsck_objects(&disk)
             {
-                panic!("{story}: {objections}");
+                panic!("{context}: {complaint}");
             }
             number += 1;
         }
     }
-    replay_fails(&cut_off, &promised).await;
-    println!("{maker:?} {bytes}: {met} faults of {number} came up");
-    assert!(met * 10 > number * 9, "{met} faults of {number} came up");
+    replay_fails(&crashed, &expected).await;
+    println!("{maker:?} {bytes}: {triggered} faults of {number} came up");
+    assert!(triggered * 10 > number * 9, "{triggered} faults of {number} came up");
 }
 
 /// Fails each device request of the mount of a crashed volume in turn, and asserts that the next mount still recovers
 /// it.
-async fn replay_fails(cut_off: &Arc<ForkDisk>, promised: &Promises) {
-    let device = FaultyDevice::new(Arc::new(cut_off.fork()));
+async fn replay_fails(crashed: &Arc<ForkDisk>, expected: &SyncedData) {
+    let device = FaultyDevice::new(Arc::new(crashed.fork()));
     drop(mount(Arc::new(device.clone()), CACHE_BYTES, false).await.unwrap());
     let counts = device.counts();
     for operation in [Operation::Read, Operation::Write, Operation::Flush] {
         for nth in 0..counts.of(operation).requests {
-            let story = format!("replay: {operation:?} {nth} fails");
-            let _step = Step::new(story.clone());
-            let disk = Arc::new(cut_off.fork());
+            let context = format!("replay: {operation:?} {nth} fails");
+            let _step = Step::new(context.clone());
+            let disk = Arc::new(crashed.fork());
             let device = FaultyDevice::new(disk.clone());
             device.fail_nth(operation, nth);
             if let Err(error) = mount(Arc::new(device.clone()), CACHE_BYTES, false).await {
-                assert_eq!(error.errno(), EIO, "{story}: {error}");
+                assert_eq!(error.errno(), EIO, "{context}: {error}");
             }
-            assert_eq!(device.counts().of(operation).faults, 1, "{story}: it did not come up");
-            check(disk.clone(), promised, &story).await;
+            assert_eq!(device.counts().of(operation).faults, 1, "{context}: it did not come up");
+            check(disk.clone(), expected, &context).await;
             let errors = checker::errors(disk.clone()).await;
-            assert!(errors.is_empty(), "{story}: {errors:#?}");
+            assert!(errors.is_empty(), "{context}: {errors:#?}");
             if nth % 10 == 0
-                && let Some(objections) = fsck_objects(&disk)
+                && let Some(complaint) = fsck_objects(&disk)
             {
-                panic!("{story}: {objections}");
+                panic!("{context}: {complaint}");
             }
         }
     }
@@ -348,7 +348,8 @@ fn an_unreadable_block_is_listed_until_it_is_overwritten_or_freed() {
         let (fs, content) = (mount(disk.clone(), CACHE_BYTES, false).await.unwrap(), pattern(1, 40 * 4096));
         let ino = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
         write_all(&fs, ino, 0, &content).await.unwrap();
-        let bad = [fs.place(ino, 5 * 4096).await, fs.place(ino, 30 * 4096).await].map(|at| at.unwrap().unwrap());
+        let bad = [fs.device_offset(ino, 5 * 4096).await, fs.device_offset(ino, 30 * 4096).await]
+            .map(|at| at.unwrap().unwrap());
         fs.unmount().await.unwrap();
         disk.bad.lock().extend(bad);
 

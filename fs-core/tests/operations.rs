@@ -3,12 +3,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
-mod access_lists;
+mod acls;
 mod allocation;
 mod attributes;
-mod behind_the_end;
+mod beyond_eof;
 mod check_clean;
 mod copying;
+mod corruption;
 mod demotion;
 mod directory_quota;
 mod flags;
@@ -20,12 +21,11 @@ mod joining;
 mod journals;
 mod mounting;
 mod orphan_scan;
-mod others;
 mod overwriting;
+mod peers;
 mod quota;
 mod requests;
 mod rescan;
-mod rules;
 mod scale;
 mod trimming;
 mod writeback;

@@ -31,8 +31,8 @@ use test_kit::Rng;
 
 use crate::machine::clock::Clock;
 use crate::machine::disk::{Disk, Image};
-use crate::machine::run::{ROOT, Runner, same};
-use crate::machine::{checker, on_this_thread, see, setting, volume};
+use crate::machine::run::{ROOT, Runner, outcomes_match};
+use crate::machine::{checker, on_this_thread, setting, view, volume};
 
 const STEPS: usize = 200;
 /// Permissions of the directory that a sequence is run in.
@@ -99,7 +99,7 @@ impl Answers {
 
 /// Runs a case, and returns the first difference between the volume and the model. `alter` changes each step for the
 /// volume only, so that a test can provoke a difference.
-async fn differs(base: &Image, case: &Case, twist: fn(Step) -> Step, answers: &mut Answers) -> Option<String> {
+async fn differs(base: &Image, case: &Case, alter: fn(Step) -> Step, answers: &mut Answers) -> Option<String> {
     let disk = Disk::plain(base.clone());
     let mut fs = mount(&disk).await;
     let root = fs.mkdir(fs.root(), b"w", MODE, ROOT).await.unwrap().ino;
@@ -107,16 +107,16 @@ async fn differs(base: &Image, case: &Case, twist: fn(Step) -> Step, answers: &m
     let mut tree = Tree::new(Surface::Filesystem, MODE);
     for (number, step) in case.steps.iter().enumerate() {
         let expected = tree.apply(step);
-        let found = match runner.run(&twist(step.clone())).await {
+        let found = match runner.run(&alter(step.clone())).await {
             Ok(found) => found,
             Err(error) => return Some(format!("step {number}, {step}: {error}")),
         };
         answers.count(step, &found);
-        if !same(&expected, &found) {
+        if !outcomes_match(&expected, &found) {
             return Some(format!("step {number}, {step}: answered {found:?} instead of {expected:?}"));
         }
         if number == case.remount_at {
-            if let Some(difference) = see::see(&fs, root).await.unwrap().differs(&tree) {
+            if let Some(difference) = view::read_tree(&fs, root).await.unwrap().differs(&tree) {
                 return Some(format!("after step {number}: {difference}"));
             }
             fs.unmount().await.unwrap();
@@ -125,7 +125,7 @@ async fn differs(base: &Image, case: &Case, twist: fn(Step) -> Step, answers: &m
             tree = tree.closed();
         }
     }
-    let view = match see::see(&fs, root).await {
+    let view = match view::read_tree(&fs, root).await {
         Ok(view) => view,
         Err(error) => return Some(format!("the tree cannot be read: {error}")),
     };
@@ -157,10 +157,10 @@ impl Case {
     }
 
     /// The shortest sequence that was found to differ.
-    fn shortened(&self, base: &Image, twist: fn(Step) -> Step) -> Self {
+    fn shortened(&self, base: &Image, alter: fn(Step) -> Step) -> Self {
         let with = |steps: &[Step]| Self { steps: steps.to_vec(), ..self.clone() };
         let mut ignored = Answers::default();
-        let differs = |steps: &[Step]| on_this_thread(differs(base, &with(steps), twist, &mut ignored)).is_some();
+        let differs = |steps: &[Step]| on_this_thread(differs(base, &with(steps), alter, &mut ignored)).is_some();
         with(&shrink(self.steps.clone(), 400, differs))
     }
 }
@@ -188,7 +188,7 @@ fn check(bases: &BTreeMap<u32, Image>, seed: u64, answers: &mut Answers) -> Resu
 }
 
 #[test]
-fn a_volume_answers_as_the_model_does() {
+fn volume_returns_the_same_results_as_the_model() {
     let first = setting("LUNFS_MODEL_SEED", test_kit::seeds::first());
     let sequences = setting("LUNFS_MODEL_SEQUENCES", 500);
     let next = AtomicU64::new(first);
@@ -225,7 +225,7 @@ fn a_volume_answers_as_the_model_does() {
 }
 
 #[test]
-fn what_can_only_be_added_to_keeps_its_mode() {
+fn append_only_file_refuses_changes_that_would_clear_setuid_or_setgid() {
     let bases = on_this_thread(bases());
     let path = Path(vec!["log".to_owned()]);
     let by = |user, op| Step { user, op };
@@ -233,7 +233,7 @@ fn what_can_only_be_added_to_keeps_its_mode() {
         let target = Target::Named(path.clone());
         by(user, Op::Write { target, at: None, len: 10, tag: 1, sync: false })
     };
-    let how = Allocation::Places { keep_size: true };
+    let how = Allocation::Blocks { keep_size: true };
     let allocate = by(1, Op::Allocate { target: Target::Open(0), how, at: 0, len: 9 });
     for mode in [0o4777, 0o2777, 0o777] {
         let steps = vec![
@@ -254,7 +254,7 @@ fn what_can_only_be_added_to_keeps_its_mode() {
 }
 
 #[test]
-fn a_wrong_answer_is_noticed_and_made_small() {
+fn wrong_result_is_detected_and_shrunk() {
     let bases = on_this_thread(bases());
     let longer = |step: Step| match step.op {
         Op::Truncate { target, size } => Step { op: Op::Truncate { target, size: size + 1 }, ..step },

@@ -10,12 +10,12 @@ use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::Fs;
-use fs_core::scrub::{Finding, Scrub};
+use fs_core::scrub::{Scrub, ScrubFinding};
 
 use crate::common::damage::{Base, damage, get, make_bases, put, seal};
 use crate::common::{ForkDisk, Maker, Rng, Step, checker, fixture, mount, run};
 
-async fn findings(fs: &Fs, reads_data: bool) -> Vec<Finding> {
+async fn findings(fs: &Fs, reads_data: bool) -> Vec<ScrubFinding> {
     let scrub = Scrub::new(reads_data, None);
     fs.scrub(&scrub).await.unwrap();
     assert!(fs.withdrawn().is_none());
@@ -51,10 +51,10 @@ fn a_finding_implies_an_error_of_the_checker() {
             let mut rng = Rng::from_state(seed);
             let base = rng.pick(&bases);
             let (disk, fs) = mounted(base).await;
-            let story = format!("seed {seed}, {}: {}", base.name, damage(&mut rng, base, &disk).0);
-            let _step = Step::new(story.clone());
+            let context = format!("seed {seed}, {}: {}", base.name, damage(&mut rng, base, &disk).0);
+            let _step = Step::new(context.clone());
             if let Some(finding) = findings(&fs, rng.one_in(8)).await.first() {
-                assert!(!checker::errors(disk).await.is_empty(), "{story}: {finding:?}");
+                assert!(!checker::errors(disk).await.is_empty(), "{context}: {finding:?}");
                 reported += 1;
             }
         }
@@ -98,10 +98,10 @@ fn an_indirect_block_that_points_to_itself_ends_with_a_finding() {
         let ino = fs.lookup(fs.root(), b"sparse").await.unwrap().ino.get();
         let mut dinode = disk.block(ino, base.size);
         let addr = get(&dinode, 232, 8);
-        let mut array = disk.block(addr, base.size);
-        (24..4096).step_by(8).for_each(|at| put(&mut array, at, 8, addr));
+        let mut indirect = disk.block(addr, base.size);
+        (24..4096).step_by(8).for_each(|at| put(&mut indirect, at, 8, addr));
         put(&mut dinode, 64, 8, u64::MAX);
-        for (addr, mut block) in [(addr, array), (ino, dinode)] {
+        for (addr, mut block) in [(addr, indirect), (ino, dinode)] {
             seal(addr, &mut block);
             disk.poke(addr * 4096, &block);
             let _step = Step::new(format!("block {addr}"));

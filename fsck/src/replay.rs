@@ -14,7 +14,7 @@ use zerocopy::FromBytes;
 
 use crate::disk::{Disk, payload};
 use crate::error::Result;
-use crate::locate::journal::Journal;
+use crate::locate::journal::LocatedJournal;
 use crate::report::{Action, Risk};
 
 /// Consecutive headers differ by one in their sequence numbers. This allows for a few destroyed ones between them.
@@ -28,7 +28,7 @@ pub(crate) struct Replay {
 }
 
 /// Replays `journal` into the overlay of `disk`, if it is dirty. `first` is the lowest block that a log may write.
-pub(crate) fn journal(disk: &Disk<'_>, journal: &Journal, first: u64, now: Timestamp) -> Result<Option<Replay>> {
+pub(crate) fn journal(disk: &Disk<'_>, journal: &LocatedJournal, first: u64, now: Timestamp) -> Result<Option<Replay>> {
     if journal.head.is_some_and(|head| head.header.is_clean()) {
         return Ok(None);
     }
@@ -62,7 +62,7 @@ pub(crate) fn journal(disk: &Disk<'_>, journal: &Journal, first: u64, now: Times
 }
 
 /// The valid headers, by position.
-fn headers(disk: &Disk<'_>, journal: &Journal) -> Vec<LogHeader> {
+fn headers(disk: &Disk<'_>, journal: &LocatedJournal) -> Vec<LogHeader> {
     let parse = |(addr, block): (u64, Image)| {
         let (raw, _) = RawLogHeader::ref_from_prefix(&block).ok()?;
         log::parse_header(&block, raw.blkno.get()).filter(|it| journal.map.addr(it.blkno) == Some(BlockAddr(addr)))
@@ -82,7 +82,7 @@ fn newest(headers: &[LogHeader]) -> Option<LogHeader> {
 }
 
 /// Where replay starts: at the tail that `last` records, but not before a clean header or a break in the sequence.
-fn start(headers: &[LogHeader], last: &LogHeader, journal: &Journal) -> u32 {
+fn start(headers: &[LogHeader], last: &LogHeader, journal: &LocatedJournal) -> u32 {
     let (before, after) = headers.split_at(headers.partition_point(|header| header.blkno < last.blkno));
     let mut earlier = before.iter().rev().chain(after.iter().rev()).filter(|it| it.sequence < last.sequence).peekable();
     let tails = [Some(last.tail), earlier.peek().map(|header| header.tail)];
@@ -105,7 +105,7 @@ fn start(headers: &[LogHeader], last: &LogHeader, journal: &Journal) -> u32 {
 
 /// Writes the valid images between the positions `from` and `to` that no later record replaces or revokes. Returns
 /// their number.
-fn salvage(disk: &Disk<'_>, journal: &Journal, from: u32, to: u32, bounds: Bounds) -> usize {
+fn salvage(disk: &Disk<'_>, journal: &LocatedJournal, from: u32, to: u32, bounds: Bounds) -> usize {
     let (map, length) = (&journal.map, journal.map.distance(from, to));
     let read = |step: u32| map.addr(map.advance(from, step)).filter(|_| step < length).and_then(|it| disk.read(it.0));
     let numbers = |bytes: &[u8]| bytes.as_chunks::<8>().0.iter().map(|it| u64::from_be_bytes(*it)).collect::<Vec<_>>();

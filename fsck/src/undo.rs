@@ -145,7 +145,7 @@ fn write_error(source: io::Error) -> Error {
 fn fingerprint(device: &Arc<dyn BlockDevice>, identity: &Identity, offsets: &[u64]) -> u32 {
     let disk = Disk::new(Arc::clone(device), identity.size, &());
     let files = SystemFiles::find(&disk, identity, &Candidates::default());
-    let heads = journal::all(&disk, &files.journals).into_iter().flatten().filter_map(|journal| journal.head);
+    let heads = journal::locate_all(&disk, &files.journals).into_iter().flatten().filter_map(|journal| journal.head);
     let crc = crc32c::crc32c(&identity.uuid.unwrap_or_default());
     let crc = heads.fold(crc, |crc, head| crc32c::crc32c_append(crc, &head.header.sequence.to_be_bytes()));
     let blocks = disk.scan(offsets.iter().map(|offset| offset >> identity.size.shift()));

@@ -48,21 +48,21 @@ impl Volume {
     /// # Errors
     /// `NoVolume`, `Undecided`, `Cancelled`, and failures of the device or the temporary file.
     pub fn open(device: Arc<dyn BlockDevice>, observer: &dyn Observer) -> Result<Self> {
-        let found = identify(&device)?;
+        let on_disk = identify(&device)?;
         let mut state = block_on(RepairState::read(&*device)).unwrap_or(RepairState::CORRUPT);
-        let replayed = Overlay::new(Arc::clone(&device), found.size);
+        let replayed = Overlay::new(Arc::clone(&device), on_disk.size);
         // The redo log is outdated if the volume could have been mounted since it was written.
-        state.log = state.log.filter(|_| found.is_being_repaired() || !found.has_signature());
+        state.log = state.log.filter(|_| on_disk.is_being_repaired() || !on_disk.has_signature());
         if let Some(log) = state.log {
             redo::load(&device, log, &replayed)?;
         }
         let view: Arc<dyn BlockDevice> = replayed.clone();
-        let mut identity = if replayed.is_empty() { found } else { identify(&view)? };
+        let mut identity = if replayed.is_empty() { on_disk } else { identify(&view)? };
 
         let mut disk = Disk::new(Arc::clone(&view), identity.size, observer);
         let files = locate::system_files(&disk, &identity)?;
-        let journals = journal::all(&disk, &files.journals);
-        disk.checksums = journal::checksums_hold(&identity, &journals);
+        let journals = journal::locate_all(&disk, &files.journals);
+        disk.checksums = journal::are_checksums_valid(&identity, &journals);
         let gap_end =
             identity.marker.map_or(0, |it| it.area_offset_bytes.get().saturating_add(it.area_len_bytes.get()));
         let first = disk.first().max(gap_end >> identity.size.shift());

@@ -16,8 +16,8 @@ use fs_core::attr::{
     Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
 };
 use fuse_mount::kernel::{
-    Attributes, Entry, Errno, Found, NodeId, Opened, Process, Reader, Service, Session, StatfsAnswer, Transport,
-    TransportOptions,
+    Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Service, Session, StatfsReply,
+    Transport, TransportOptions,
 };
 use fuse_mount::mount::options::Options;
 use fuse_mount::mount::syscall::{self, FsType, Source};
@@ -30,7 +30,7 @@ const NOT_FOUND: Errno = Errno(2);
 /// Inodes and directory entries. Inodes are never freed: a benchmark ends before that matters.
 struct Tree {
     inodes: HashMap<u64, Attr>,
-    names: HashMap<(u64, Vec<u8>), u64>,
+    entries: HashMap<(u64, Vec<u8>), u64>,
     next: u64,
 }
 
@@ -54,9 +54,9 @@ impl Deref for Zeroes {
 
 impl NullFs {
     fn new(options: &TransportOptions) -> Self {
-        let root = attr(NodeId::ROOT.0, FileKind::Directory, 0o755);
+        let root = attr(FuseNodeId::ROOT.0, FileKind::Directory, 0o755);
         let inodes = root.map(|root| (root.ino.get(), root)).into_iter().collect();
-        let tree = Tree { inodes, names: HashMap::new(), next: 2 };
+        let tree = Tree { inodes, entries: HashMap::new(), next: 2 };
         let zeroes = vec![0; usize::try_from(options.write_max_bytes).unwrap_or_default()].into();
         Self { tree: Mutex::new(tree), zeroes }
     }
@@ -65,32 +65,32 @@ impl NullFs {
         self.tree.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn make(&self, parent: NodeId, name: &[u8], kind: FileKind, mode: u32) -> Result<Entry, Errno> {
+    fn create_inode(&self, parent: FuseNodeId, name: &[u8], kind: FileKind, mode: u32) -> Result<Entry, Errno> {
         let mut tree = self.tree();
         let name = (parent.0, name.to_vec());
-        if tree.names.contains_key(&name) {
+        if tree.entries.contains_key(&name) {
             return Err(EXISTS);
         }
         let number = tree.next;
         let attr = attr(number, kind, mode & 0o7777).ok_or(Errno::IO)?;
         tree.next += 1;
         tree.inodes.insert(number, attr);
-        tree.names.insert(name, number);
+        tree.entries.insert(name, number);
         Ok(entry(attr))
     }
 
-    fn remove(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
-        self.tree().names.remove(&(parent.0, name.to_vec())).map(drop).ok_or(NOT_FOUND)
+    fn remove(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        self.tree().entries.remove(&(parent.0, name.to_vec())).map(drop).ok_or(NOT_FOUND)
     }
 
     /// The entries of `dir` above cookie `after`. The cookie is the inode number, so the order is stable under creates
     /// and removals.
-    fn names_of(&self, dir: NodeId, after: u64) -> Vec<(DirEntry, Attr)> {
+    fn entries_of(&self, dir: FuseNodeId, after: u64) -> Vec<(DirEntry, Attr)> {
         let tree = self.tree();
-        let mut names: Vec<_> =
-            tree.names.iter().filter(|((parent, _), number)| *parent == dir.0 && **number > after).collect();
-        names.sort_unstable_by_key(|(_, number)| **number);
-        let found = names.into_iter().filter_map(|((_, name), number)| {
+        let mut entries: Vec<_> =
+            tree.entries.iter().filter(|((parent, _), number)| *parent == dir.0 && **number > after).collect();
+        entries.sort_unstable_by_key(|(_, number)| **number);
+        let found = entries.into_iter().filter_map(|((_, name), number)| {
             let attr = *tree.inodes.get(number)?;
             Some((DirEntry { ino: attr.ino, kind: attr.kind, name: name.clone(), cookie: *number }, attr))
         });
@@ -121,26 +121,26 @@ fn attr(number: u64, kind: FileKind, permissions: u32) -> Option<Attr> {
 }
 
 fn entry(attr: Attr) -> Entry {
-    Entry { node: NodeId(attr.ino.get()), attr, valid: FOREVER, attr_valid: FOREVER }
+    Entry { node: FuseNodeId(attr.ino.get()), attr, valid: FOREVER, attr_valid: FOREVER }
 }
 
 impl Service for NullFs {
     type Data = Zeroes;
 
-    async fn lookup(&self, parent: NodeId, name: &[u8]) -> Result<Found, Errno> {
+    async fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         let tree = self.tree();
-        let found = tree.names.get(&(parent.0, name.to_vec())).and_then(|number| tree.inodes.get(number));
-        Ok(found.map_or(Found::Nothing { valid: FOREVER }, |attr| Found::Entry(entry(*attr))))
+        let found = tree.entries.get(&(parent.0, name.to_vec())).and_then(|number| tree.inodes.get(number));
+        Ok(found.map_or(LookupResult::Nothing { valid: FOREVER }, |attr| LookupResult::Entry(entry(*attr))))
     }
 
-    fn forget(&self, _node: NodeId, _count: u64) {}
+    fn forget(&self, _node: FuseNodeId, _count: u64) {}
 
-    async fn getattr(&self, node: NodeId) -> Result<Attributes, Errno> {
+    async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
         let attr = *self.tree().inodes.get(&node.0).ok_or(Errno::STALE)?;
         Ok(Attributes { attr, valid: FOREVER })
     }
 
-    async fn setattr(&self, node: NodeId, change: &SetAttr, _process: Process) -> Result<Attributes, Errno> {
+    async fn setattr(&self, node: FuseNodeId, change: &SetAttr, _process: Process) -> Result<Attributes, Errno> {
         let mut tree = self.tree();
         let attr = tree.inodes.get_mut(&node.0).ok_or(Errno::STALE)?;
         attr.permissions = change.permissions.unwrap_or(attr.permissions);
@@ -150,71 +150,86 @@ impl Service for NullFs {
         Ok(Attributes { attr: *attr, valid: FOREVER })
     }
 
-    async fn readlink(&self, _node: NodeId) -> Result<Vec<u8>, Errno> {
+    async fn readlink(&self, _node: FuseNodeId) -> Result<Vec<u8>, Errno> {
         Err(Errno::NOSYS)
     }
 
     async fn mknod(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         _rdev: (u32, u32),
         _caller: Caller,
     ) -> Result<Entry, Errno> {
-        self.make(parent, name, FileKind::from_mode(mode).unwrap_or(FileKind::Regular), mode)
+        self.create_inode(parent, name, FileKind::from_mode(mode).unwrap_or(FileKind::Regular), mode)
     }
 
     async fn create(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         _exclusive: bool,
         _flags: OpenFlags,
         _caller: Caller,
     ) -> Result<(Entry, Opened), Errno> {
-        Ok((self.make(parent, name, FileKind::Regular, mode)?, Opened { keep_cache: true, ..Opened::default() }))
+        Ok((
+            self.create_inode(parent, name, FileKind::Regular, mode)?,
+            Opened { keep_cache: true, ..Opened::default() },
+        ))
     }
 
-    async fn mkdir(&self, parent: NodeId, name: &[u8], mode: u32, _caller: Caller) -> Result<Entry, Errno> {
-        self.make(parent, name, FileKind::Directory, mode)
+    async fn mkdir(&self, parent: FuseNodeId, name: &[u8], mode: u32, _caller: Caller) -> Result<Entry, Errno> {
+        self.create_inode(parent, name, FileKind::Directory, mode)
     }
 
-    async fn symlink(&self, parent: NodeId, name: &[u8], _target: &[u8], _caller: Caller) -> Result<Entry, Errno> {
-        self.make(parent, name, FileKind::Symlink, 0o777)
+    async fn symlink(&self, parent: FuseNodeId, name: &[u8], _target: &[u8], _caller: Caller) -> Result<Entry, Errno> {
+        self.create_inode(parent, name, FileKind::Symlink, 0o777)
     }
 
-    async fn link(&self, _node: NodeId, _parent: NodeId, _name: &[u8], _caller: Caller) -> Result<Entry, Errno> {
+    async fn link(
+        &self,
+        _node: FuseNodeId,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _caller: Caller,
+    ) -> Result<Entry, Errno> {
         Err(Errno::NOSYS)
     }
 
-    async fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
+    async fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
         self.remove(parent, name)
     }
 
-    async fn rmdir(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
+    async fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
         self.remove(parent, name)
     }
 
     async fn rename(
         &self,
-        source: (NodeId, &[u8]),
-        target: (NodeId, &[u8]),
+        source: (FuseNodeId, &[u8]),
+        target: (FuseNodeId, &[u8]),
         _mode: RenameMode,
         _caller: Caller,
     ) -> Result<(), Errno> {
         let mut tree = self.tree();
-        let number = tree.names.remove(&(source.0.0, source.1.to_vec())).ok_or(NOT_FOUND)?;
-        tree.names.insert((target.0.0, target.1.to_vec()), number);
+        let number = tree.entries.remove(&(source.0.0, source.1.to_vec())).ok_or(NOT_FOUND)?;
+        tree.entries.insert((target.0.0, target.1.to_vec()), number);
         Ok(())
     }
 
-    async fn open(&self, _node: NodeId, _flags: OpenFlags, _caller: Caller) -> Result<Opened, Errno> {
+    async fn open(&self, _node: FuseNodeId, _flags: OpenFlags, _caller: Caller) -> Result<Opened, Errno> {
         Ok(Opened { keep_cache: true, ..Opened::default() })
     }
 
-    async fn read(&self, node: NodeId, offset_bytes: u64, len_bytes: u32, _reader: Reader) -> Result<Zeroes, Errno> {
+    async fn read(
+        &self,
+        node: FuseNodeId,
+        offset_bytes: u64,
+        len_bytes: u32,
+        _reader: Reader,
+    ) -> Result<Zeroes, Errno> {
         let size = self.tree().inodes.get(&node.0).map_or(0, |attr| attr.size_bytes);
         let left = size.saturating_sub(offset_bytes).min(len_bytes.into());
         Ok(Zeroes { all: Arc::clone(&self.zeroes), len: usize::try_from(left).unwrap_or_default() })
@@ -222,7 +237,7 @@ impl Service for NullFs {
 
     async fn write(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
         _flags: WriteFlags,
@@ -235,11 +250,11 @@ impl Service for NullFs {
         u32::try_from(data.len()).map_err(|_| Errno::INVAL)
     }
 
-    async fn seek(&self, _node: NodeId, _offset_bytes: i64, _target: SeekTarget) -> Result<i64, Errno> {
+    async fn seek(&self, _node: FuseNodeId, _offset_bytes: i64, _target: SeekTarget) -> Result<i64, Errno> {
         Err(Errno::NOSYS)
     }
 
-    async fn fsync(&self, _node: NodeId) -> Result<(), Errno> {
+    async fn fsync(&self, _node: FuseNodeId) -> Result<(), Errno> {
         Ok(())
     }
 
@@ -249,11 +264,11 @@ impl Service for NullFs {
 
     async fn readdir(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> Result<(), Errno> {
-        for (name, _) in self.names_of(node, after) {
+        for (name, _) in self.entries_of(node, after) {
             if !add(&name) {
                 break;
             }
@@ -263,12 +278,12 @@ impl Service for NullFs {
 
     async fn readdirplus(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         after: u64,
         _count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> Result<(), Errno> {
-        for (name, attr) in self.names_of(node, after) {
+        for (name, attr) in self.entries_of(node, after) {
             if !add(&name, &entry(attr)) {
                 break;
             }
@@ -276,9 +291,9 @@ impl Service for NullFs {
         Ok(())
     }
 
-    async fn statfs(&self) -> Result<StatfsAnswer, Errno> {
+    async fn statfs(&self) -> Result<StatfsReply, Errno> {
         let blocks = 1 << 30;
-        Ok(StatfsAnswer {
+        Ok(StatfsReply {
             block_size_bytes: BLOCK_BYTES,
             blocks_total: blocks,
             blocks_free: blocks,

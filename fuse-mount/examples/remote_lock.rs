@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use cluster::area::{Area, Seal};
 use cluster::engine::io as membership;
 use cluster::times::Lease;
-use dlm::{Class, Input, LockId, Manner, Mode, ResourceName};
+use dlm::{Class, Input, LockId, Mode, RequestFlags, ResourceName};
 use fuse_mount::member::{Client, Member, Settings};
 use node::io::Output;
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
-type Failed = Box<dyn Error>;
+type BoxError = Box<dyn Error>;
 
 /// Round trips in one round. Rounds are short, so that many of them pass undisturbed on a shared machine.
 const TRIPS: u64 = 200;
@@ -39,18 +39,18 @@ const SECONDS: u64 = 3;
 
 /// Receives grants and membership changes.
 #[derive(Default)]
-struct Ears {
-    answers: Mutex<BTreeMap<LockId, oneshot::Sender<()>>>,
+struct EventSink {
+    waiters: Mutex<BTreeMap<LockId, oneshot::Sender<()>>>,
     members: AtomicU64,
     changed: Notify,
 }
 
-impl Client for Ears {
-    fn hear(&self, _: &Member, news: Output) {
-        match news {
+impl Client for EventSink {
+    fn hear(&self, _: &Member, event: Output) {
+        match event {
             Output::Locks(dlm::Output::Granted { lock, .. }) => {
                 // The requester may have stopped waiting.
-                let _: Option<Result<(), ()>> = self.answers.lock().remove(&lock).map(|sender| sender.send(()));
+                let _: Option<Result<(), ()>> = self.waiters.lock().remove(&lock).map(|sender| sender.send(()));
             }
             Output::Membership(
                 membership::Output::Joined { epoch, .. } | membership::Output::EpochChanged { epoch },
@@ -65,7 +65,7 @@ impl Client for Ears {
 
 struct Node {
     member: Member,
-    ears: Arc<Ears>,
+    events: Arc<EventSink>,
 }
 
 fn name(number: u64) -> ResourceName {
@@ -73,63 +73,63 @@ fn name(number: u64) -> ResourceName {
 }
 
 impl Node {
-    async fn join(image: &Path, name: &str) -> Result<Self, Failed> {
+    async fn join(image: &Path, name: &str) -> Result<Self, BoxError> {
         let device = block::open(image, block::OpenOptions::default())?;
         let area = Area::open(device, &[]).await?;
-        let ears = Arc::new(Ears::default());
+        let events = Arc::new(EventSink::default());
         let settings =
             Settings { area, name: name.to_owned(), port: 0, addresses: vec![[127, 0, 0, 1].into()], is_sole: false };
-        let client: Arc<dyn Client> = Arc::<Ears>::clone(&ears);
-        Ok(Self { member: Member::join(settings, client)?, ears })
+        let client: Arc<dyn Client> = Arc::<EventSink>::clone(&events);
+        Ok(Self { member: Member::join(settings, client)?, events })
     }
 
     /// Waits until the cluster has at least `members` members and the lockspace has settled.
     async fn wait_for(&self, members: u64) {
         loop {
-            let changed = self.ears.changed.notified();
-            if self.ears.members.load(Ordering::SeqCst) >= members {
+            let changed = self.events.changed.notified();
+            if self.events.members.load(Ordering::SeqCst) >= members {
                 break;
             }
             changed.await;
         }
-        while !self.member.look(|node| node.locks().is_some_and(dlm::Lockspace::is_settled)) {
+        while !self.member.inspect(|node| node.locks().is_some_and(dlm::Lockspace::is_settled)) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
     /// Submits `input`, and waits until `lock` is granted.
-    async fn ask(&self, lock: LockId, input: Input) -> Result<(), Failed> {
-        let (sender, answer) = oneshot::channel();
-        self.ears.answers.lock().insert(lock, sender);
+    async fn submit(&self, lock: LockId, input: Input) -> Result<(), BoxError> {
+        let (sender, granted) = oneshot::channel();
+        self.events.waiters.lock().insert(lock, sender);
         self.member.lock(input)?;
-        Ok(answer.await?)
+        Ok(granted.await?)
     }
 
-    async fn take(&self, resource: u64, mode: Mode) -> Result<LockId, Failed> {
-        let (sender, answer) = oneshot::channel();
+    async fn acquire(&self, resource: u64, mode: Mode) -> Result<LockId, BoxError> {
+        let (sender, granted) = oneshot::channel();
         let mut taken = None;
         self.member.new_lock(|lock| {
             taken = Some(lock);
-            self.ears.answers.lock().insert(lock, sender);
-            Input::Request { lock, name: name(resource), mode, manner: Manner::default() }
+            self.events.waiters.lock().insert(lock, sender);
+            Input::Request { lock, name: name(resource), mode, manner: RequestFlags::default() }
         })?;
-        answer.await?;
+        granted.await?;
         Ok(taken.ok_or("no lock was asked for")?)
     }
 
     fn convert(lock: LockId, mode: Mode) -> Input {
-        Input::Convert { lock, mode, manner: Manner::default(), value: None }
+        Input::Convert { lock, mode, manner: RequestFlags::default(), value: None }
     }
 }
 
 /// Runs a peer process. Node 1 first masters some resources and echoes bare messages. Every node then measures its
 /// throughput.
-async fn serve(image: &Path, number: u64) -> Result<(), Failed> {
+async fn serve(image: &Path, number: u64) -> Result<(), BoxError> {
     let node = Node::join(image, &format!("node {number}")).await?;
     node.wait_for(1).await;
     if number == 1 {
         for resource in 0..RESOURCES {
-            node.take(resource, Mode::ConcurrentRead).await?;
+            node.acquire(resource, Mode::ConcurrentRead).await?;
         }
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         println!("{}", listener.local_addr()?);
@@ -140,17 +140,17 @@ async fn serve(image: &Path, number: u64) -> Result<(), Failed> {
             stream.write_all(&message).await?;
         }
     }
-    println!("{}", hammer(&node, number, 5).await?);
+    println!("{}", measure_throughput(&node, number, 5).await?);
     std::future::pending().await
 }
 
 /// Locks and unlocks uncontended resources, one at a time. Returns the locks per second.
-async fn hammer(node: &Node, number: u64, members: u64) -> Result<u64, Failed> {
+async fn measure_throughput(node: &Node, number: u64, members: u64) -> Result<u64, BoxError> {
     node.wait_for(members).await;
     let (started, mut count) = (Instant::now(), 0);
     while started.elapsed() < Duration::from_secs(SECONDS) {
         for _ in 0..100 {
-            let lock = node.take(((number + 1) << 32) + count, Mode::Exclusive).await?;
+            let lock = node.acquire(((number + 1) << 32) + count, Mode::Exclusive).await?;
             node.member.lock(Input::Unlock { lock, value: None })?;
             count += 1;
         }
@@ -161,7 +161,11 @@ async fn hammer(node: &Node, number: u64, members: u64) -> Result<u64, Failed> {
 
 /// Returns the mean times of bare round trips and of grants, which alternate. The peer grants each up-conversion. The
 /// down-conversion needs no reply, and reaches the peer before the next request.
-async fn trips(stream: &mut TcpStream, node: &Node, locks: &[LockId]) -> Result<(Duration, Duration), Failed> {
+async fn measure_round(
+    stream: &mut TcpStream,
+    node: &Node,
+    locks: &[LockId],
+) -> Result<(Duration, Duration), BoxError> {
     let mut message = [7; MESSAGE_BYTES];
     let (mut bare, mut granted) = (Duration::ZERO, Duration::ZERO);
     for lock in locks.iter().cycle().take(usize::try_from(TRIPS)?) {
@@ -170,15 +174,15 @@ async fn trips(stream: &mut TcpStream, node: &Node, locks: &[LockId]) -> Result<
         stream.read_exact(&mut message).await?;
         bare += started.elapsed();
         let started = Instant::now();
-        node.ask(*lock, Node::convert(*lock, Mode::ProtectedRead)).await?;
+        node.submit(*lock, Node::convert(*lock, Mode::ProtectedRead)).await?;
         granted += started.elapsed();
         node.member.lock(Node::convert(*lock, Mode::ConcurrentRead))?;
     }
-    let trips = u32::try_from(TRIPS)?;
-    Ok((bare / trips, granted / trips))
+    let count = u32::try_from(TRIPS)?;
+    Ok((bare / count, granted / count))
 }
 
-fn start(image: &Path, number: u64) -> Result<(Child, BufReader<std::process::ChildStdout>), Failed> {
+fn start(image: &Path, number: u64) -> Result<(Child, BufReader<std::process::ChildStdout>), BoxError> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("node")
         .arg(image)
@@ -189,20 +193,21 @@ fn start(image: &Path, number: u64) -> Result<(Child, BufReader<std::process::Ch
     Ok((child, lines))
 }
 
-fn line(lines: &mut impl BufRead) -> Result<String, Failed> {
+fn line(lines: &mut impl BufRead) -> Result<String, BoxError> {
     let mut line = String::new();
     lines.read_line(&mut line)?;
     Ok(line.trim().to_owned())
 }
 
-fn print(what: &str, part: usize, bare: &[Duration], locks: &[Duration]) -> Option<()> {
-    let microseconds = |times: &[Duration]| times.get(times.len() / part).map(|time| time.as_secs_f64() * 1e6);
+fn print(label: &str, quantile_divisor: usize, bare: &[Duration], locks: &[Duration]) -> Option<()> {
+    let microseconds =
+        |times: &[Duration]| times.get(times.len() / quantile_divisor).map(|time| time.as_secs_f64() * 1e6);
     let (bare, locks) = (microseconds(bare)?, microseconds(locks)?);
-    println!("{what}: bare TCP {bare:.1} µs, a lock {locks:.1} µs, ratio {:.2}", locks / bare);
+    println!("{label}: bare TCP {bare:.1} µs, a lock {locks:.1} µs, ratio {:.2}", locks / bare);
     Some(())
 }
 
-async fn measure(image: &Path, rounds: u64, children: &mut Vec<Child>) -> Result<(), Failed> {
+async fn measure(image: &Path, rounds: u64, children: &mut Vec<Child>) -> Result<(), BoxError> {
     let device = block::open(image, block::OpenOptions::default())?;
     let seal = Seal { cluster: *uuid::Uuid::new_v4().as_bytes(), key: [7; 32] };
     Area::create(device, seal, Lease::DEFAULT, &[]).await?;
@@ -216,12 +221,12 @@ async fn measure(image: &Path, rounds: u64, children: &mut Vec<Child>) -> Result
     stream.set_nodelay(true)?;
     let mut held = Vec::new();
     for resource in 0..RESOURCES {
-        held.push(node.take(resource, Mode::ConcurrentRead).await?);
+        held.push(node.acquire(resource, Mode::ConcurrentRead).await?);
     }
     let (mut bare, mut locks) = (Vec::new(), Vec::new());
     // The first round is a warm-up.
     for round in 0..=rounds {
-        let times = trips(&mut stream, &node, &held).await?;
+        let times = measure_round(&mut stream, &node, &held).await?;
         if round > 0 {
             bare.push(times.0);
             locks.push(times.1);
@@ -232,14 +237,14 @@ async fn measure(image: &Path, rounds: u64, children: &mut Vec<Child>) -> Result
     print("median", 2, &bare, &locks).and_then(|()| print("fastest tenth", 10, &bare, &locks)).ok_or("no round")?;
 
     drop(stream);
-    println!("one of two nodes, each lock on a new name: {} locks a second", hammer(&node, 0, 2).await?);
+    println!("one of two nodes, each lock on a new name: {} locks a second", measure_throughput(&node, 0, 2).await?);
     let mut all = vec![other];
     for number in 2..5 {
         let (child, lines) = start(image, number)?;
         children.push(child);
         all.push(lines);
     }
-    let mut sum = hammer(&node, 9, 5).await?;
+    let mut sum = measure_throughput(&node, 9, 5).await?;
     for mut lines in all {
         // A node that blocks its only thread loses its lease and is fenced.
         let line = tokio::task::spawn_blocking(move || line(&mut lines).map_err(|error| error.to_string()));
@@ -249,15 +254,15 @@ async fn measure(image: &Path, rounds: u64, children: &mut Vec<Child>) -> Result
     Ok(())
 }
 
-fn main() -> Result<(), Failed> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
+fn main() -> Result<(), BoxError> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    if let [command, image, number] = words.as_slice()
+    if let [command, image, number] = arguments.as_slice()
         && command == "node"
     {
         return runtime.block_on(serve(Path::new(image), number.parse()?));
     }
-    let rounds = words.first().map_or(Ok(100), |word| word.parse())?;
+    let rounds = arguments.first().map_or(Ok(100), |word| word.parse())?;
     let image = std::env::temp_dir().join(format!("lunfs-locks-{}", std::process::id()));
     std::fs::File::create(&image)?.set_len(256 << 20)?;
     let mut children = Vec::new();

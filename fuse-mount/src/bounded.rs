@@ -17,9 +17,9 @@ const WAIT_MAX: Duration = Duration::from_millis(1500);
 static RUNNING: Semaphore = Semaphore::const_new(64);
 
 /// Interrupts lock requests at an unmount, which must not wait for a failed node.
-pub(crate) struct Unmounting(pub(crate) Arc<Fs>);
+pub(crate) struct UnmountInterrupt(pub(crate) Arc<Fs>);
 
-impl Interrupt for Unmounting {
+impl Interrupt for UnmountInterrupt {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(self.0.until_unmounting())
     }
@@ -34,7 +34,7 @@ where
 {
     let Ok(runtime) = Handle::try_current() else { return query(Arc::clone(fs)).await.map(Some) };
     let Ok(permit) = RUNNING.try_acquire() else { return Ok(None) };
-    let query = interruptible(Box::new(Unmounting(Arc::clone(fs))), query(Arc::clone(fs)));
+    let query = interruptible(Box::new(UnmountInterrupt(Arc::clone(fs))), query(Arc::clone(fs)));
     let task = runtime.spawn(async move {
         let _permit = permit;
         query.await

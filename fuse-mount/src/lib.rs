@@ -23,10 +23,10 @@ mod coherence;
 mod compat;
 pub mod daemon;
 mod file_locks;
+mod frontend;
 mod guardian;
 pub mod handlers;
 pub mod kernel;
-mod kernel_host;
 pub mod mount;
 #[doc(hidden)]
 pub mod mutants;

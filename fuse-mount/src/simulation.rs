@@ -11,58 +11,58 @@ use fs_core::fs::Fs;
 use futures_util::future::BoxFuture;
 pub use mutant::{enable as enable_mutants, is_enabled};
 use node::runtime::platform::Clock;
-use node::runtime::{Gate, Sharing};
+use node::runtime::{ClusterNode, Gate};
 
-use crate::coherence::Mode;
+use crate::coherence::CacheMode;
 pub use crate::coherence::TIMEOUT_MAX;
 pub use crate::coherence::kernel::*;
 use crate::daemon::attach::{start_tracking, watch_peers};
 use crate::daemon::takeover::{inherit, reclaim};
 use crate::daemon::volume::is_superseded;
+use crate::frontend::FuseFrontend;
 use crate::handlers::Handlers;
-pub use crate::kernel::Protocol;
-use crate::kernel_host::KernelHost;
-pub use crate::programs::processes::{Device, Family, Mapped, Processes};
+pub use crate::kernel::FuseProtocol;
+pub use crate::programs::processes::{DeviceNumber, Mapped, ProcessInfo, ProcessTable};
 use crate::system::mountinfo::FsId;
-pub use crate::takeover::stepped::{Replies, Standby, State};
+pub use crate::takeover::stepped::{ReplySink, SimulatedLedger, Standby};
 use crate::takeover::{self, Tracker, stepped};
 
 pub mod guardian {
-    pub use crate::guardian::machine::{Action, Backoff, Ending, Event, Guardian};
+    pub use crate::guardian::machine::{Action, Backoff, Ending, Guardian, GuardianEvent};
 }
 
 pub mod lifecycle {
-    pub use crate::daemon::lifecycle::{Action, Event, Lifecycle};
+    pub use crate::daemon::lifecycle::{Action, DaemonEvent, Lifecycle};
 }
 
-pub type Session = stepped::Session<Handlers>;
+pub type Session = stepped::SteppedSession<Handlers>;
 
 const FS: FsId = FsId { major: 0, minor: 0 };
 
 /// The kernel-facing state of one simulated daemon: its caches and file locks.
-pub struct Host(Arc<KernelHost>);
+pub struct SimulatedFrontend(Arc<FuseFrontend>);
 
-impl Drop for Host {
+impl Drop for SimulatedFrontend {
     /// Breaks a reference cycle, which a real daemon ends by its exit.
     fn drop(&mut self) {
         let _locks = self.0.file_locks.lock().take();
     }
 }
 
-impl Host {
-    pub fn new(clock: Arc<dyn Clock>, processes: Arc<dyn Processes>) -> Self {
-        Self(Arc::new(KernelHost::on(takeover::Host { clock, processes })))
+impl SimulatedFrontend {
+    pub fn new(clock: Arc<dyn Clock>, processes: Arc<dyn ProcessTable>) -> Self {
+        Self(Arc::new(FuseFrontend::with_platform(takeover::TrackerHost { clock, processes })))
     }
 
     /// Prepares the daemon to continue the connection of `state`, if an earlier daemon has served it.
-    pub fn continues(&self, state: &State) {
+    pub fn prepare_takeover(&self, state: &SimulatedLedger) {
         if let Some(durable) = state.0.durable() {
             self.for_node().on_durable(durable);
         }
     }
 
-    pub fn for_node(&self) -> Arc<dyn node::runtime::Host> {
-        Arc::<KernelHost>::clone(&self.0)
+    pub fn for_node(&self) -> Arc<dyn node::runtime::Frontend> {
+        Arc::<FuseFrontend>::clone(&self.0)
     }
 
     pub fn membership(&self) -> Option<(Arc<Gate>, Epoch)> {
@@ -74,22 +74,22 @@ impl Host {
     pub async fn attach(
         &self,
         fs: Arc<Fs>,
-        node: &Sharing,
-        state: &State,
-        kernel: impl Kernel + Replies + Clone + 'static,
-        go: Option<BoxFuture<'_, io::Result<()>>>,
+        node: &ClusterNode,
+        state: &SimulatedLedger,
+        kernel: impl Kernel + ReplySink + Clone + 'static,
+        handover: Option<BoxFuture<'_, io::Result<()>>>,
     ) -> io::Result<(Session, BoxFuture<'static, ()>)> {
         let (host, ledger, is_superseded) = (&self.0, &state.0, is_superseded(Arc::clone(&fs), Some(node.lost())));
-        let mut handlers = Handlers::of_mount(Arc::clone(&fs), Mode::Cached, Some((node, host)), false);
+        let mut handlers = Handlers::of_mount(Arc::clone(&fs), CacheMode::Cached, Some((node, host)), false);
         handlers.coherence.caches_read_write = is_enabled("CacheReadWrite");
         let handlers = Arc::new(handlers);
-        let (tracker, inheritance) = if let Some(go) = go {
-            let (tracker, inheritance) = inherit(ledger, &fs, host, &handlers, is_superseded, go).await?;
+        let (tracker, inheritance) = if let Some(handover) = handover {
+            let (tracker, inheritance) = inherit(ledger, &fs, host, &handlers, is_superseded, handover).await?;
             (tracker, Some(inheritance))
         } else {
             host.record_in(ledger);
             let service = handlers.successor(ledger, is_superseded, Tick(0), HashSet::new());
-            (Arc::new(Tracker::new(Arc::clone(ledger), service, host.machine.clone())), None)
+            (Arc::new(Tracker::new(Arc::clone(ledger), service, host.platform.clone())), None)
         };
         if tracker.has_new_loss() {
             if is_enabled("ContinueOnLoss") { tracker.end_refusal() } else { tracker.enforce((FS.major, FS.minor)) }
@@ -104,6 +104,6 @@ impl Host {
 }
 
 /// Carries out [`lifecycle::Action::ReleaseLocks`].
-pub fn release_locks(state: &State) {
+pub fn release_locks(state: &SimulatedLedger) {
     reclaim::release_early(&state.0);
 }

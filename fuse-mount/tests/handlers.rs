@@ -13,14 +13,14 @@ use fs_core::format::dinode::RawDinode;
 use fs_core::fs::{Fs, MountOptions};
 use fuse_mount::daemon::clock::Clock;
 use fuse_mount::handlers::Handlers;
-use fuse_mount::kernel::{Entry, Errno, Found, NodeId, Process, Reader};
+use fuse_mount::kernel::{Entry, Errno, FuseNodeId, LookupResult, Process, Reader};
 
 const VOLUME_BYTES: u64 = 64 << 20;
-const ROOT: NodeId = NodeId::ROOT;
+const ROOT: FuseNodeId = FuseNodeId::ROOT;
 const USER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 const READ: OpenFlags = OpenFlags { write: false, truncate: false, append: false };
 
-const fn by(caller: Caller) -> Process {
+const fn process_of(caller: Caller) -> Process {
     Process { caller, pid: 0 }
 }
 
@@ -53,7 +53,7 @@ async fn create(handlers: &Handlers, name: &[u8]) -> Entry {
 }
 
 #[tokio::test]
-async fn the_root_is_node_one_and_shows_its_own_number() {
+async fn root_has_node_id_one_and_reports_its_inode_number() {
     let (fs, handlers) = volume().await;
     let root = handlers.getattr(ROOT).await.unwrap().attr;
     assert_eq!(root.ino, fs.root());
@@ -61,20 +61,20 @@ async fn the_root_is_node_one_and_shows_its_own_number() {
     assert_eq!(root.generation, 7);
     assert_eq!(root.kind, FileKind::Directory);
     let file = create(&handlers, b"file").await;
-    assert_eq!(file.node, NodeId(file.attr.ino.get()));
-    assert_eq!(handlers.getattr(NodeId(0)).await.unwrap_err(), Errno::STALE);
+    assert_eq!(file.node, FuseNodeId(file.attr.ino.get()));
+    assert_eq!(handlers.getattr(FuseNodeId(0)).await.unwrap_err(), Errno::STALE);
 }
 
 #[tokio::test]
-async fn a_node_that_only_a_handle_names_is_found_by_a_dot() {
+async fn lookup_of_dot_resolves_a_file_handle() {
     let (fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await;
     let found = |node, name: &'static [u8]| {
         let handlers = &handlers;
         async move {
             match handlers.lookup(node, name).await {
-                Ok(Found::Entry(entry)) => Ok((entry.node, entry.attr.generation)),
-                Ok(Found::Nothing { .. }) => panic!("something that may be remembered"),
+                Ok(LookupResult::Entry(entry)) => Ok((entry.node, entry.attr.generation)),
+                Ok(LookupResult::Nothing { .. }) => panic!("something that may be remembered"),
                 Err(errno) => Err(errno),
             }
         }
@@ -85,26 +85,26 @@ async fn a_node_that_only_a_handle_names_is_found_by_a_dot() {
         assert_eq!(found(node, name).await, Ok((ROOT, 0)), "the kernel knows no other root than generation 0");
     }
     for node in [0, 2, fs.root().get(), file.node.0 + 1, u64::MAX] {
-        assert_eq!(found(NodeId(node), b".").await, Err(Errno::STALE), "{node}");
+        assert_eq!(found(FuseNodeId(node), b".").await, Err(Errno::STALE), "{node}");
     }
 }
 
 #[tokio::test]
-async fn a_missing_name_is_an_answer_that_may_be_remembered() {
+async fn missing_entry_gets_a_cacheable_negative_reply() {
     let (_fs, handlers) = volume().await;
     match handlers.lookup(ROOT, b"nothing").await.unwrap() {
-        Found::Nothing { valid } => assert!(!valid.is_zero()),
-        Found::Entry(entry) => panic!("{entry:?}"),
+        LookupResult::Nothing { valid } => assert!(!valid.is_zero()),
+        LookupResult::Entry(entry) => panic!("{entry:?}"),
     }
     create(&handlers, b"nothing").await;
-    assert!(matches!(handlers.lookup(ROOT, b"nothing").await.unwrap(), Found::Entry(_)));
+    assert!(matches!(handlers.lookup(ROOT, b"nothing").await.unwrap(), LookupResult::Entry(_)));
 }
 
 #[tokio::test]
-async fn create_opens_what_somebody_else_has_made_unless_it_is_exclusive() {
+async fn create_opens_an_existing_file_unless_exclusive() {
     let (_fs, handlers) = volume().await;
     let first = create(&handlers, b"file").await;
-    handlers.write(first.node, 0, b"data".to_vec(), WriteFlags::default(), by(USER)).await.unwrap();
+    handlers.write(first.node, 0, b"data".to_vec(), WriteFlags::default(), process_of(USER)).await.unwrap();
     let truncating = OpenFlags { write: true, truncate: true, append: false };
     let (second, opened) = handlers.create(ROOT, b"file", 0o100_644, false, truncating, USER).await.unwrap();
     assert_eq!((second.node, second.attr.size_bytes), (first.node, 0));
@@ -117,7 +117,7 @@ async fn create_opens_what_somebody_else_has_made_unless_it_is_exclusive() {
 /// The kernel treats a file that CREATE opens as new, and checks nothing. If a check is needed, ESTALE makes it repeat
 /// the lookup.
 #[tokio::test]
-async fn create_sends_the_kernel_back_to_what_it_has_to_look_at() {
+async fn create_of_an_existing_entry_that_needs_checks_fails_with_estale() {
     let (_fs, handlers) = volume().await;
     handlers.mkdir(ROOT, b"directory", 0o755, USER).await.unwrap();
     handlers.symlink(ROOT, b"link", b"elsewhere", USER).await.unwrap();
@@ -130,17 +130,17 @@ async fn create_sends_the_kernel_back_to_what_it_has_to_look_at() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_full_is_continued_after_its_last_name() {
+async fn full_readdirplus_reply_continues_after_its_last_entry() {
     let (_fs, handlers) = volume().await;
     for number in 0..50 {
         create(&handlers, format!("file{number}").as_bytes()).await;
     }
     let (mut names, mut after) = (Vec::new(), 0);
     loop {
-        let (mut room, before, start) = (7, names.len(), after);
+        let (mut slots_left, before, start) = (7, names.len(), after);
         let mut add = |name: &fs_core::attr::DirEntry, entry: &Entry| {
-            room -= 1;
-            if room < 0 {
+            slots_left -= 1;
+            if slots_left < 0 {
                 return false;
             }
             assert_eq!(entry.attr.ino, name.ino);
@@ -160,10 +160,10 @@ async fn an_answer_that_is_full_is_continued_after_its_last_name() {
 }
 
 #[tokio::test]
-async fn data_holes_and_ends_are_found() {
+async fn seek_finds_data_and_holes_and_read_stops_at_eof() {
     let (_fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
-    let written = handlers.write(file, 1 << 20, vec![7; 10], WriteFlags::default(), by(USER)).await.unwrap();
+    let written = handlers.write(file, 1 << 20, vec![7; 10], WriteFlags::default(), process_of(USER)).await.unwrap();
     assert_eq!(written, 10);
     assert_eq!(handlers.seek(file, 0, SeekTarget::Hole).await.unwrap(), 0);
     assert!(handlers.seek(file, 0, SeekTarget::Data).await.unwrap() <= 1 << 20);
@@ -174,7 +174,7 @@ async fn data_holes_and_ends_are_found() {
 }
 
 #[tokio::test]
-async fn a_removed_file_lives_until_the_kernel_forgets_it() {
+async fn unlinked_file_exists_until_the_kernel_forgets_it() {
     let (fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
     handlers.rename((ROOT, b"file"), (ROOT, b"other"), RenameMode::NoReplace, Caller::default()).await.unwrap();
@@ -188,18 +188,18 @@ async fn a_removed_file_lives_until_the_kernel_forgets_it() {
 }
 
 #[tokio::test]
-async fn a_new_owner_takes_setuid_away_even_if_root_gives_it() {
+async fn chown_clears_setuid_even_for_root() {
     let (_fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
     let permissions = SetAttr { permissions: Some(0o6755), ..SetAttr::default() };
-    assert_eq!(handlers.setattr(file, &permissions, by(USER)).await.unwrap().attr.permissions, 0o6755);
+    assert_eq!(handlers.setattr(file, &permissions, process_of(USER)).await.unwrap().attr.permissions, 0o6755);
     let owner = SetAttr { uid: Some(13), ..SetAttr::default() };
-    let changed = handlers.setattr(file, &owner, by(Caller::default())).await.unwrap().attr;
+    let changed = handlers.setattr(file, &owner, process_of(Caller::default())).await.unwrap().attr;
     assert_eq!((changed.uid, changed.permissions), (13, 0o755));
 }
 
 #[tokio::test]
-async fn space_adds_up() {
+async fn statfs_counts_are_consistent() {
     let (_fs, handlers) = volume().await;
     let statfs = handlers.statfs().await.unwrap();
     assert!(statfs.blocks_free <= statfs.blocks_total);
@@ -209,18 +209,18 @@ async fn space_adds_up() {
 }
 
 #[tokio::test]
-async fn attributes_are_set_shown_and_refused_with_the_right_number() {
+async fn xattrs_are_set_listed_and_refused_with_the_right_errno() {
     let (_fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
     let how = SetXattr::default();
-    handlers.setxattr(file, b"user.a", b"value", &how, by(USER)).await.unwrap();
-    handlers.setxattr(file, b"trusted.b", b"", &how, by(USER)).await.unwrap();
+    handlers.setxattr(file, b"user.a", b"value", &how, process_of(USER)).await.unwrap();
+    handlers.setxattr(file, b"trusted.b", b"", &how, process_of(USER)).await.unwrap();
     assert_eq!(handlers.getxattr(file, b"user.a").await.unwrap(), b"value");
     assert_eq!(handlers.listxattr(file, USER).await.unwrap(), b"user.a\0");
     assert_eq!(handlers.listxattr(file, Caller::default()).await.unwrap(), b"user.a\0trusted.b\0");
     let create_only = SetXattr { mode: XattrMode::Create, ..how.clone() };
-    assert_eq!(handlers.setxattr(file, b"user.a", b"", &create_only, by(USER)).await.unwrap_err(), Errno(17));
-    assert_eq!(handlers.setxattr(file, b"what.a", b"", &how, by(USER)).await.unwrap_err(), Errno::OPNOTSUPP);
-    handlers.removexattr(file, b"user.a", by(USER)).await.unwrap();
+    assert_eq!(handlers.setxattr(file, b"user.a", b"", &create_only, process_of(USER)).await.unwrap_err(), Errno(17));
+    assert_eq!(handlers.setxattr(file, b"what.a", b"", &how, process_of(USER)).await.unwrap_err(), Errno::OPNOTSUPP);
+    handlers.removexattr(file, b"user.a", process_of(USER)).await.unwrap();
     assert_eq!(handlers.getxattr(file, b"user.a").await.unwrap_err(), Errno(61));
 }

@@ -143,12 +143,13 @@ impl Target {
     /// Whether a node on another machine did not unmount the volume.
     pub fn had_other_hosts(&self) -> bool {
         let own = host_of(std::process::id()).unwrap_or_default();
-        self.nodes.iter().map(|node| &node.person.host).any(|host| !host.same_boot(&own) && !host.rebooted(&own))
+        self.nodes.iter().map(|node| &node.descriptor.host).any(|host| !host.same_boot(&own) && !host.rebooted(&own))
     }
 
     fn names(&self, is_wanted: impl Fn(&Node) -> bool) -> Vec<String> {
-        let name =
-            |node: &Node| if node.person.name.is_empty() { node.id.to_string() } else { node.person.name.clone() };
+        let name = |node: &Node| {
+            if node.descriptor.name.is_empty() { node.id.to_string() } else { node.descriptor.name.clone() }
+        };
         self.nodes.iter().filter(|node| is_wanted(node)).map(name).collect()
     }
 
@@ -222,7 +223,8 @@ impl Target {
 
     fn exclude_with(&self, dead: &[String]) -> anyhow::Result<Access<'_>> {
         let Some(area) = self.area.area().filter(|_| self.area.is_joinable()) else {
-            let is_confirmed = |node: &Node| dead.contains(&node.person.name) || dead.contains(&node.id.to_string());
+            let is_confirmed =
+                |node: &Node| dead.contains(&node.descriptor.name) || dead.contains(&node.id.to_string());
             let unconfirmed = self.names(|node| node.presence == Presence::Unfenced && !is_confirmed(node));
             if !unconfirmed.is_empty() {
                 bail!(Busy::Unfenced(list(&unconfirmed)));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::device::BlockDevice;
-use cluster::area::person::Person;
+use cluster::area::descriptor::NodeDescriptor;
 use cluster::area::survey::Survey;
 use cluster::area::{Area, AreaError, Flaw};
 pub use node::linux::find_area as find;
@@ -39,8 +39,8 @@ pub fn corrupt_records(survey: &Survey) -> Vec<String> {
     for (copy, header) in survey.headers.iter().enumerate() {
         note(format!("header copy {copy}"), header.offset_bytes, header.record.as_ref().err().copied());
     }
-    for (index, claim) in survey.claims.iter().enumerate() {
-        note(format!("join request {index}"), claim.offset_bytes, claim.corruption());
+    for (index, request) in survey.claims.iter().enumerate() {
+        note(format!("join request {index}"), request.offset_bytes, request.corruption());
     }
     for slot in &survey.slots {
         let number = slot.number.0;
@@ -56,7 +56,7 @@ pub fn corrupt_records(survey: &Survey) -> Vec<String> {
 }
 
 /// The addresses that a node has published.
-pub fn addresses(person: &Person) -> Vec<String> {
-    let canonical = person.addresses.iter().map(|at| std::net::SocketAddr::new(at.ip().to_canonical(), at.port()));
+pub fn addresses(descriptor: &NodeDescriptor) -> Vec<String> {
+    let canonical = descriptor.addresses.iter().map(|at| std::net::SocketAddr::new(at.ip().to_canonical(), at.port()));
     canonical.map(|address| address.to_string()).collect()
 }

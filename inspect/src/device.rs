@@ -24,7 +24,7 @@ pub async fn user(path: &Path, opened: &Arc<dyn BlockDevice>) -> Option<String> 
     }
     let (_, nodes) = presence::observe(&cluster_area::find(opened).await.ok()?).await.ok()?;
     let live = nodes.iter().filter(|node| node.is_live());
-    let names: Vec<String> = live.map(|node| escape(node.person.name.as_bytes())).collect();
+    let names: Vec<String> = live.map(|node| escape(node.descriptor.name.as_bytes())).collect();
     (!names.is_empty()).then(|| format!("mounted on {}", names.join(", ")))
 }
 

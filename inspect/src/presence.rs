@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use cluster::area::Area;
-use cluster::area::beat::{Beat, State};
-use cluster::area::person::Person;
+use cluster::area::descriptor::NodeDescriptor;
+use cluster::area::heartbeat::{Heartbeat, State};
 use cluster::area::roster::Roster;
 use cluster::area::survey::{Slot, Survey};
 use cluster::epoch::Epoch;
@@ -34,7 +34,7 @@ pub enum Presence {
 pub struct Node {
     pub id: NodeId,
     /// Its node descriptor; empty if no valid record has it.
-    pub person: Person,
+    pub descriptor: NodeDescriptor,
     pub presence: Presence,
 }
 
@@ -53,8 +53,9 @@ pub fn live_ids(nodes: &[Node]) -> Vec<String> {
 /// Watches the heartbeats until each has advanced, or for one lease. Returns the last reading and the nodes in it.
 pub async fn observe(area: &Area) -> anyhow::Result<(Survey, Vec<Node>)> {
     let first = cluster_area::survey(area).await?;
-    let sequences: BTreeMap<Nonce, u64> = beats(&first).map(|beat| (beat.nonce, beat.sequence)).collect();
-    let times = beats(&first).map(|beat| beat.lease).max().unwrap_or(Lease::MIN).times();
+    let sequences: BTreeMap<Nonce, u64> =
+        heartbeats(&first).map(|heartbeat| (heartbeat.nonce, heartbeat.sequence)).collect();
+    let times = heartbeats(&first).map(|heartbeat| heartbeat.lease).max().unwrap_or(Lease::MIN).times();
     let deadline = Instant::now() + Duration::from_micros(times.disk_silent().0);
     let mut survey = first;
     loop {
@@ -62,7 +63,7 @@ pub async fn observe(area: &Area) -> anyhow::Result<(Survey, Vec<Node>)> {
         if Instant::now() >= deadline || nodes.iter().all(|node| node.presence != Presence::Unfenced) {
             return Ok((survey, nodes));
         }
-        tokio::time::sleep(Duration::from_micros(times.beat().0 / 2)).await;
+        tokio::time::sleep(Duration::from_micros(times.heartbeat().0 / 2)).await;
         survey = cluster_area::survey(area).await?;
     }
 }
@@ -75,7 +76,7 @@ pub async fn roster(area: &Area, survey: &Survey) -> anyhow::Result<Roster> {
     Ok(roster)
 }
 
-fn beats(survey: &Survey) -> impl Iterator<Item = &Beat> {
+fn heartbeats(survey: &Survey) -> impl Iterator<Item = &Heartbeat> {
     survey.slots.iter().filter_map(|slot| slot.beat.record.as_ref().ok())
 }
 
@@ -87,25 +88,29 @@ fn nodes(survey: &Survey, sequences: &BTreeMap<Nonce, u64>) -> Vec<Node> {
 }
 
 fn node(slot: &Slot, epoch: &Epoch, sequences: &BTreeMap<Nonce, u64>) -> Option<Node> {
-    let beat = slot.beat.record.as_ref().ok();
-    let id_of = |beat: &Beat| NodeId { slot: slot.number, generation: beat.generation, nonce: beat.nonce };
-    let running = beat.filter(|beat| matches!(beat.state, State::Founding | State::Member | State::Frozen));
-    if let Some(beat) = running.filter(|beat| sequences.get(&beat.nonce) != Some(&beat.sequence)) {
-        let presence = if beat.state == State::Frozen { Presence::Suspended } else { Presence::Mounted };
-        return Some(Node { id: id_of(beat), person: beat.person.clone(), presence });
+    let heartbeat = slot.beat.record.as_ref().ok();
+    let id_of =
+        |heartbeat: &Heartbeat| NodeId { slot: slot.number, generation: heartbeat.generation, nonce: heartbeat.nonce };
+    let running =
+        heartbeat.filter(|heartbeat| matches!(heartbeat.state, State::Founding | State::Member | State::Frozen));
+    if let Some(heartbeat) = running.filter(|heartbeat| sequences.get(&heartbeat.nonce) != Some(&heartbeat.sequence)) {
+        let presence = if heartbeat.state == State::Frozen { Presence::Suspended } else { Presence::Mounted };
+        return Some(Node { id: id_of(heartbeat), descriptor: heartbeat.person.clone(), presence });
     }
     let victim = epoch.victim(slot.number);
     // A node can be newer than the latest readable epoch. The heartbeat of a recovered node stays as it was.
-    let unlisted = running.filter(|beat| beat.generation > epoch.generation(slot.number)).map(id_of);
+    let unlisted = running.filter(|heartbeat| heartbeat.generation > epoch.generation(slot.number)).map(id_of);
     let id = victim.map(|victim| victim.node).or(epoch.member(slot.number)).or(unlisted)?;
-    let beat = beat.filter(|beat| beat.nonce == id.nonce);
-    let presence = match beat.map(|beat| beat.state) {
+    let heartbeat = heartbeat.filter(|heartbeat| heartbeat.nonce == id.nonce);
+    let presence = match heartbeat.map(|heartbeat| heartbeat.state) {
         Some(State::Clean) => return None,
         Some(State::Drained | State::DrainedInDoubt) => Presence::Fenced,
         _ if victim.is_some_and(|victim| victim.fenced.is_some()) => Presence::Fenced,
         _ => Presence::Unfenced,
     };
     let mut registers = slot.registers.iter().filter_map(|copy| copy.record.as_ref().ok());
-    let person = beat.map(|beat| &beat.person).or_else(|| Some(&registers.find(|copy| copy.nonce == id.nonce)?.person));
-    Some(Node { id, person: person.cloned().unwrap_or_default(), presence })
+    let descriptor = heartbeat
+        .map(|heartbeat| &heartbeat.person)
+        .or_else(|| Some(&registers.find(|copy| copy.nonce == id.nonce)?.person));
+    Some(Node { id, descriptor: descriptor.cloned().unwrap_or_default(), presence })
 }

@@ -7,7 +7,7 @@ use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::{FileKind, Timestamp};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::DIR_DEPTH_MAX;
-use fs_core::format::dirent::{self, Target};
+use fs_core::format::dirent::{self, DirentTarget};
 
 use crate::tree::Tree;
 
@@ -105,7 +105,8 @@ pub(crate) fn write_entries<'a>(area: &mut [u8], entries: impl ExactSizeIterator
         let name = entry.name.as_bytes();
         let rec_len =
             if number + 1 == count { area.len().saturating_sub(offset) } else { dirent::space_for(name.len()) };
-        let target = Target { ino: entry.ino, formal: entry.formal, hash: dirent::hash(name), kind: entry.kind, name };
+        let target =
+            DirentTarget { ino: entry.ino, formal: entry.formal, hash: dirent::hash(name), kind: entry.kind, name };
         dirent::write(area, offset, rec_len, target);
         offset += rec_len;
     }

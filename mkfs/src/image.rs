@@ -6,7 +6,7 @@ use fs_core::attr::{FileKind, Timestamp};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::{Dinode, RawDinode, flags};
 use fs_core::format::meta::{self, BlockKind, RawMetaHeader};
-use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpPlace};
+use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpLocation};
 use fs_core::format::superblock::{self, RawInum, RawSuperblock};
 use fs_core::format::{dinode, indirect};
 use zerocopy::FromBytes;
@@ -31,7 +31,7 @@ pub(crate) fn seal(addr: BlockAddr, block: &mut [u8]) {
 
 /// A regular system file.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct File<'a> {
+pub(crate) struct SystemFile<'a> {
     pub(crate) placed: Placed,
     pub(crate) tree: &'a Tree,
     pub(crate) size: u64,
@@ -45,7 +45,7 @@ fn inode(placed: Placed, kind: FileKind, now: Timestamp) -> Dinode {
     Dinode { generation: 0, flags: flags::SYSTEM, ..Dinode::of_root(placed.ino, placed.formal, kind, now) }
 }
 
-impl File<'_> {
+impl SystemFile<'_> {
     /// Fills `block` with the dinode.
     pub(crate) fn write_dinode(&self, block: &mut [u8], now: Timestamp) {
         let mut dinode = inode(self.placed, FileKind::Regular, now);
@@ -167,7 +167,7 @@ pub(crate) struct Run {
 
 /// A resource group of a new volume.
 pub(crate) struct Rgrp<'a> {
-    pub(crate) place: RgrpPlace,
+    pub(crate) place: RgrpLocation,
     /// The blocks in use, starting at the first data block. The rest is free.
     pub(crate) runs: &'a [Run],
     /// Distance to the next group, zero for the last.

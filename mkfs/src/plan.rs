@@ -52,12 +52,12 @@ pub struct Plan {
 
 /// The dimensions of a volume, which do not depend on the number of journals.
 #[derive(Clone, Copy)]
-struct Frame {
+struct Dimensions {
     size_bytes: u64,
     block_size: BlockSize,
 }
 
-impl Frame {
+impl Dimensions {
     /// The alignment of resource groups, in blocks.
     fn unit(self) -> u64 {
         (ALIGN_BYTES / self.block_size.bytes_u64()).max(1)
@@ -107,9 +107,9 @@ impl Plan {
     /// The options are invalid, or the volume does not fit.
     pub fn new(size_bytes: u64, geometry: &Geometry, options: &Options) -> Result<Self, PlanError> {
         check(geometry, options)?;
-        let frame = Frame { size_bytes, block_size: options.block_size };
-        let (journals, journal_bytes) = choose_journals(frame, options)?;
-        Self::lay_out(frame, journals, journal_bytes, None, options).ok_or(PlanError::TooManyRgrps { size_bytes })
+        let dimensions = Dimensions { size_bytes, block_size: options.block_size };
+        let (journals, journal_bytes) = choose_journals(dimensions, options)?;
+        Self::lay_out(dimensions, journals, journal_bytes, None, options).ok_or(PlanError::TooManyRgrps { size_bytes })
     }
 
     /// The same volume with its resource groups aligned to `stripe`; `None` if it is too small for that. `options` are
@@ -117,22 +117,22 @@ impl Plan {
     #[must_use]
     #[doc(hidden)]
     pub fn aligned(&self, stripe: Stripe, options: &Options) -> Option<Self> {
-        let frame = Frame { size_bytes: self.size_bytes, block_size: self.block_size };
-        Self::lay_out(frame, self.journals, self.journal_bytes(), Some(stripe), options)
+        let dimensions = Dimensions { size_bytes: self.size_bytes, block_size: self.block_size };
+        Self::lay_out(dimensions, self.journals, self.journal_bytes(), Some(stripe), options)
     }
 
     fn lay_out(
-        frame: Frame,
+        dimensions: Dimensions,
         journals: u32,
         journal_bytes: u64,
         stripe: Option<Stripe>,
         options: &Options,
     ) -> Option<Self> {
-        let block_size = frame.block_size;
-        let rgrp_bytes = options.rgrp_bytes.unwrap_or_else(|| rgrp_bytes_default(frame.size_bytes, journals));
+        let block_size = dimensions.block_size;
+        let rgrp_bytes = options.rgrp_bytes.unwrap_or_else(|| rgrp_bytes_default(dimensions.size_bytes, journals));
         let journal_blocks = journal_bytes / block_size.bytes_u64();
-        let mut rgrps = Rgrps::starting_at(frame.first_rgrp(), block_size);
-        let journal_span = frame.journal_span(journal_bytes);
+        let mut rgrps = Rgrps::starting_at(dimensions.first_rgrp(), block_size);
+        let journal_span = dimensions.journal_span(journal_bytes);
         match stripe {
             None => rgrps.append(u64::from(journals), journal_span)?,
             Some(stripe) => {
@@ -141,11 +141,11 @@ impl Plan {
                 }
             }
         }
-        let rest = frame.space().checked_sub(rgrps.end() - frame.first_rgrp())?;
+        let rest = dimensions.space().checked_sub(rgrps.end() - dimensions.first_rgrp())?;
         let target = rgrp_bytes / block_size.bytes_u64();
-        let system_span = |count| frame.system_span(journals, count);
+        let system_span = |count| dimensions.system_span(journals, count);
         let parts = match stripe {
-            None => divide(rest, target, frame.unit(), system_span)?,
+            None => divide(rest, target, dimensions.unit(), system_span)?,
             Some(stripe) => stripe.divide(rest, target, block_size, system_span)?,
         };
         for (count, span) in parts {
@@ -163,13 +163,13 @@ impl Plan {
             return None;
         }
         Some(Self {
-            size_bytes: frame.size_bytes,
+            size_bytes: dimensions.size_bytes,
             block_size,
             label: options.label.clone(),
             journals,
             journals_wanted: options.journals.unwrap_or(JOURNALS_DEFAULT),
             journal_blocks,
-            area: ClusterArea::of_volume(frame.size_bytes),
+            area: ClusterArea::of_volume(dimensions.size_bytes),
             nodes: nodes?,
             shared: SharedInodes::place(&shared_files, numbers, system_group.data0.0)?,
             shared_files,
@@ -235,34 +235,34 @@ fn check(geometry: &Geometry, options: &Options) -> Result<(), PlanError> {
 }
 
 /// Chooses the number of journals and the size of each, in bytes.
-fn choose_journals(frame: Frame, options: &Options) -> Result<(u32, u64), PlanError> {
+fn choose_journals(dimensions: Dimensions, options: &Options) -> Result<(u32, u64), PlanError> {
     let size_of = |journals: u32| {
         let chosen =
-            options.journal_bytes.unwrap_or_else(|| journal_bytes_default(frame.size_bytes / u64::from(journals)));
-        chosen - chosen % frame.block_size.bytes_u64()
+            options.journal_bytes.unwrap_or_else(|| journal_bytes_default(dimensions.size_bytes / u64::from(journals)));
+        chosen - chosen % dimensions.block_size.bytes_u64()
     };
-    let fits = |journals| frame.needed(journals, size_of(journals)) <= frame.space();
+    let fits = |journals| dimensions.needed(journals, size_of(journals)) <= dimensions.space();
     if !fits(1) {
-        let minimum_bytes = minimum_bytes(frame.block_size, size_of(1));
-        return Err(PlanError::TooSmall { size_bytes: frame.size_bytes, minimum_bytes });
+        let minimum_bytes = minimum_bytes(dimensions.block_size, size_of(1));
+        return Err(PlanError::TooSmall { size_bytes: dimensions.size_bytes, minimum_bytes });
     }
     if let Some(journals) = options.journals {
         if !fits(journals) {
             let journal_bytes = size_of(journals);
-            let fit = (1..journals).rev().find(|count| frame.needed(*count, journal_bytes) <= frame.space());
+            let fit = (1..journals).rev().find(|count| dimensions.needed(*count, journal_bytes) <= dimensions.space());
             return Err(PlanError::JournalsDoNotFit {
                 journals,
                 journal_bytes,
-                needed_bytes: frame.bytes(frame.first_rgrp() + frame.needed(journals, journal_bytes)),
-                size_bytes: frame.size_bytes,
+                needed_bytes: dimensions.bytes(dimensions.first_rgrp() + dimensions.needed(journals, journal_bytes)),
+                size_bytes: dimensions.size_bytes,
                 fit: fit.unwrap_or(0),
             });
         }
         return Ok((journals, size_of(journals)));
     }
     let modest = |journals: &u32| {
-        let taken = frame.journal_span(size_of(*journals)).saturating_mul(u64::from(*journals));
-        fits(*journals) && taken <= frame.space() / JOURNALS_SHARE
+        let taken = dimensions.journal_span(size_of(*journals)).saturating_mul(u64::from(*journals));
+        fits(*journals) && taken <= dimensions.space() / JOURNALS_SHARE
     };
     let journals = (1..=JOURNALS_DEFAULT).rev().find(modest).unwrap_or(1);
     Ok((journals, size_of(journals)))
@@ -271,8 +271,8 @@ fn choose_journals(frame: Frame, options: &Options) -> Result<(u32, u64), PlanEr
 /// Size of the smallest volume with one journal. A larger volume reserves more space for its cluster area.
 fn minimum_bytes(block_size: BlockSize, journal_bytes: u64) -> u64 {
     let at_least = |size_bytes: u64| {
-        let frame = Frame { size_bytes, block_size };
-        frame.bytes(frame.first_rgrp() + frame.needed(1, journal_bytes)).max(size_bytes)
+        let dimensions = Dimensions { size_bytes, block_size };
+        dimensions.bytes(dimensions.first_rgrp() + dimensions.needed(1, journal_bytes)).max(size_bytes)
     };
     let small = at_least(0);
     if small < AREA_VOLUME_BYTES_MIN {

@@ -67,7 +67,7 @@ fn the_smallest_volume_is_what_the_error_says_in_every_class() {
 }
 
 #[test]
-fn groups_grow_for_their_own_list_where_it_is_long() {
+fn system_group_grows_to_hold_a_large_rindex() {
     let options = Options { rgrp_bytes: Some(RGRP_BYTES_MIN), ..Options::default() };
     let plan = plan(64 * TIB, &options).unwrap();
     let system = plan.rgrps.place(8).unwrap();
@@ -101,9 +101,9 @@ fn aligned_groups_start_at_successive_stripe_units_and_waste_nothing() {
                 for rgrp_bytes in [None, Some(RGRP_BYTES_MIN), Some(RGRP_BYTES_MAX)] {
                     let options = Options { block_size, rgrp_bytes, ..Options::default() };
                     let plain = plan(size, &options).unwrap();
-                    let story = format!("{stripe:?} {size} {options:?}");
+                    let case = format!("{stripe:?} {size} {options:?}");
                     let Some(aligned) = plain.aligned(stripe, &options) else {
-                        assert!(size < 16 * width, "{story}");
+                        assert!(size < 16 * width, "{case}");
                         continue;
                     };
                     check_layout(&aligned);
@@ -112,10 +112,10 @@ fn aligned_groups_start_at_successive_stripe_units_and_waste_nothing() {
                     let count = aligned.rgrps.count();
                     for number in (1..count.min(200)).chain([count - 1]) {
                         let [before, group] = [number - 1, number].map(|number| aligned.rgrps.place(number).unwrap());
-                        assert_eq!(group.addr.0 * block % unit, offset, "{story}: group {number}");
+                        assert_eq!(group.addr.0 * block % unit, offset, "{case}: group {number}");
                         let step = (group.addr.0 - before.addr.0) * block;
-                        assert!(number == 1 || step % width == unit % width, "{story}: group {number}");
-                        assert!((group.end().0 - group.addr.0) * block <= RGRP_BYTES_MAX, "{story}: group {number}");
+                        assert!(number == 1 || step % width == unit % width, "{case}: group {number}");
+                        assert!((group.end().0 - group.addr.0) * block <= RGRP_BYTES_MAX, "{case}: group {number}");
                     }
                 }
             }

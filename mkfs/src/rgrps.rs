@@ -2,7 +2,7 @@
 
 use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
-use fs_core::format::rgrp::RgrpPlace;
+use fs_core::format::rgrp::RgrpLocation;
 use fs_core::geometry::RgrpShape;
 
 /// Consecutive resource groups of the same length.
@@ -65,7 +65,7 @@ impl Rgrps {
 
     /// The location of the group with this number.
     #[must_use]
-    pub fn place(&self, number: u64) -> Option<RgrpPlace> {
+    pub fn place(&self, number: u64) -> Option<RgrpLocation> {
         let mut before = 0;
         for series in &self.series {
             if number - before < series.count {
@@ -77,15 +77,15 @@ impl Rgrps {
     }
 
     /// The locations of all groups, sorted by address.
-    pub fn iter(&self) -> impl Iterator<Item = RgrpPlace> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = RgrpLocation> + '_ {
         self.series.iter().flat_map(|series| (0..series.count).map(|number| series.place(number)))
     }
 }
 
 impl Series {
-    fn place(&self, number: u64) -> RgrpPlace {
+    fn place(&self, number: u64) -> RgrpLocation {
         let addr = self.first + number * self.span;
-        RgrpPlace {
+        RgrpLocation {
             addr: BlockAddr(addr),
             length: self.shape.length,
             data0: BlockAddr(addr + u64::from(self.shape.length)),

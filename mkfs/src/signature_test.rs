@@ -47,7 +47,7 @@ fn every_row_of_the_table_is_found() {
 }
 
 #[test]
-fn what_stands_at_the_end_is_found() {
+fn signatures_at_the_end_of_the_device_are_found() {
     assert_eq!(names(&disk(&[(SIZE - 512, b"EFI PART")])), ["GPT partition table"]);
     assert_eq!(names(&disk(&[(SIZE - 8192, &RAID_MAGIC[0])])), ["Linux RAID member"]);
     assert_eq!(names(&disk(&[(SIZE - 65536, &RAID_MAGIC[1])])), ["Linux RAID member"]);
@@ -55,7 +55,7 @@ fn what_stands_at_the_end_is_found() {
 }
 
 #[test]
-fn a_partition_table_is_told_from_a_boot_sector() {
+fn partition_table_is_distinguished_from_a_boot_sector() {
     let mut partition = [0; 16];
     partition[4] = 0x83;
     let end: &[u8] = &[0x55, 0xaa];
@@ -67,7 +67,7 @@ fn a_partition_table_is_told_from_a_boot_sector() {
 }
 
 #[test]
-fn lunfs_is_told_from_gfs2_by_its_lock_protocol() {
+fn lunfs_is_distinguished_from_gfs2_by_its_lock_protocol() {
     let magic: &[u8] = &[0x01, 0x16, 0x19, 0x70, 0, 0, 0, 1];
     assert_eq!(names(&disk(&[(65536, magic), (65536 + 96, b"lock_lunfs")])), ["lunfs"]);
     assert_eq!(names(&disk(&[(65536, magic), (65536 + 96, b"lock_dlm")])), ["GFS2"]);

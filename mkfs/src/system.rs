@@ -64,14 +64,14 @@ impl NodeFiles {
 
     /// The inodes of these files if `first` is the first data block of the resource group.
     pub(crate) fn place(&self, numbers: &Numbers, node: u32, first: u64) -> Option<NodeInodes> {
-        let behind = first + self.journal.blocks();
+        let after_journal = first + self.journal.blocks();
         let placed = |formal, block| InodeNo::new(block).map(|ino| Placed { formal, ino });
         let own = numbers.node_first(node);
         Some(NodeInodes {
             journal: placed(u64::from(node) + 1, first)?,
-            inum_range: placed(own, behind)?,
-            statfs_change: placed(own + 1, behind + 1)?,
-            quota_change: placed(own + 2, behind + 2)?,
+            inum_range: placed(own, after_journal)?,
+            statfs_change: placed(own + 1, after_journal + 1)?,
+            quota_change: placed(own + 2, after_journal + 2)?,
         })
     }
 }

@@ -14,7 +14,7 @@ use fs_core::format::system_files::{RawInumRange, RawQuota, RawStatfs};
 use zerocopy::IntoBytes;
 
 use crate::error::MkfsError;
-use crate::image::{self, Directory, File, PAYLOAD_QUOTA, PAYLOAD_RINDEX, Rgrp, Run};
+use crate::image::{self, Directory, PAYLOAD_QUOTA, PAYLOAD_RINDEX, Rgrp, Run, SystemFile};
 use crate::options::Identity;
 use crate::plan::Plan;
 use crate::sink::Sink;
@@ -241,7 +241,7 @@ impl Writer<'_> {
     /// Writes the dinode of `file` and its other blocks. `data` fills a zeroed data block with content.
     async fn file(
         &mut self,
-        file: File<'_>,
+        file: SystemFile<'_>,
         mut data: impl FnMut(u64, BlockAddr, &mut [u8]),
     ) -> Result<(), DeviceError> {
         let ino = file.placed.ino;
@@ -268,13 +268,13 @@ impl Writer<'_> {
     async fn stuffed(&mut self, placed: Placed, content: &[u8], payload_format: u32) -> Result<(), DeviceError> {
         let tree = Tree::new(0, self.plan.block_size);
         let size = content.len() as u64;
-        let file = File { placed, tree: &tree, size, journaled: true, payload_format, stuffed: content };
+        let file = SystemFile { placed, tree: &tree, size, journaled: true, payload_format, stuffed: content };
         self.file(file, |_, _, _| {}).await
     }
 
     async fn node_files(&mut self, jid: u32, node: &NodeInodes) -> Result<(), DeviceError> {
         let plan = self.plan;
-        let journal = File {
+        let journal = SystemFile {
             placed: node.journal,
             tree: &plan.node_files.journal,
             size: plan.journal_bytes(),
@@ -296,7 +296,7 @@ impl Writer<'_> {
         let range = RawInumRange { start: 0.into(), length: 0.into() };
         self.stuffed(node.inum_range, range.as_bytes(), 0).await?;
         self.stuffed(node.statfs_change, RawStatfs::new(StatfsDelta::default()).as_bytes(), 0).await?;
-        let quota_change = File {
+        let quota_change = SystemFile {
             placed: node.quota_change,
             tree: &plan.node_files.quota_change,
             size: QUOTA_CHANGE_BYTES,
@@ -366,7 +366,7 @@ impl Writer<'_> {
         };
         let tree = &plan.shared_files.rindex;
         let stuffed = if tree.height() == 0 { next(plan.block_size.stuffed_bytes_max()) } else { Vec::new() };
-        let file = File {
+        let file = SystemFile {
             placed: plan.shared.rindex,
             tree,
             size: plan.rgrps.count() * fs_core::format::rgrp::RINDEX_ENTRY_BYTES as u64,

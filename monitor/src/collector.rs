@@ -11,7 +11,7 @@ use control::roster::Roster;
 use control::symptoms::Memory;
 use parking_lot::Mutex;
 
-use crate::probe::Probe;
+use crate::cached_query::CachedQuery;
 use crate::rates::{NodeRates, Sample};
 use crate::snapshot::{Event, Snapshot, Source, Space, Status};
 
@@ -32,15 +32,15 @@ const GAP_MAX: Duration = Duration::from_secs(10);
 /// The current state of one mount. All methods block, for at most a few seconds.
 pub struct Collector {
     mount_point: String,
-    status: Probe<Status>,
-    space: Probe<Option<Space>>,
-    activity: Probe<Option<(Instant, Activity)>>,
-    contention: Probe<Option<(Vec<ContendedLock>, Vec<NodeRates>)>>,
-    events: Probe<Option<Vec<Event>>>,
-    faults: Probe<Option<Faults>>,
-    roster: Probe<Option<Roster>>,
-    memory: Probe<Option<Memory>>,
-    readiness: Probe<Result<BTreeMap<String, bool>, String>>,
+    status: CachedQuery<Status>,
+    space: CachedQuery<Option<Space>>,
+    activity: CachedQuery<Option<(Instant, Activity)>>,
+    contention: CachedQuery<Option<(Vec<ContendedLock>, Vec<NodeRates>)>>,
+    events: CachedQuery<Option<Vec<Event>>>,
+    faults: CachedQuery<Option<Faults>>,
+    roster: CachedQuery<Option<Roster>>,
+    memory: CachedQuery<Option<Memory>>,
+    readiness: CachedQuery<Result<BTreeMap<String, bool>, String>>,
     history: Mutex<VecDeque<Sample>>,
 }
 
@@ -57,21 +57,23 @@ impl Collector {
         let previous = Mutex::new((Instant::now(), Vec::<NodeCounters>::new()));
         let collector = Arc::new(Self {
             mount_point,
-            status: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || status.status()),
-            space: Probe::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || space.space()),
-            activity: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || activity.activity().map(|now| (Instant::now(), now))),
-            contention: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || {
+            status: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || status.status()),
+            space: CachedQuery::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || space.space()),
+            activity: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || {
+                activity.activity().map(|now| (Instant::now(), now))
+            }),
+            contention: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || {
                 let (now, mut previous) = (contention.contention()?, previous.lock());
                 let elapsed = previous.0.elapsed();
                 let rates = (elapsed < GAP_MAX).then(|| NodeRates::between(&previous.1, &now.nodes, elapsed));
                 *previous = (Instant::now(), now.nodes);
                 Some((now.locks, rates.unwrap_or_default()))
             }),
-            events: Probe::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
-            faults: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || faults.faults()),
-            roster: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || roster.roster()),
-            memory: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || memory.memory()),
-            readiness: Probe::new(Duration::ZERO, READINESS_TIMEOUT, move || readiness.readiness()),
+            events: CachedQuery::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
+            faults: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || faults.faults()),
+            roster: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || roster.roster()),
+            memory: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || memory.memory()),
+            readiness: CachedQuery::new(Duration::ZERO, READINESS_TIMEOUT, move || readiness.readiness()),
             history: Mutex::default(),
         });
         let weak = Arc::downgrade(&collector);

@@ -11,20 +11,22 @@
 //! * A daemon that hangs delays no view for more than a few seconds; the view then reports it.
 //! * Names stay text. The [`Source`] escapes control characters, and the page only ever sets `textContent`.
 
+mod cached_query;
 mod collector;
+mod compat;
 mod faults;
 pub mod http;
 mod metrics;
-mod probe;
 mod rates;
 mod snapshot;
 #[cfg(test)]
 mod test_source;
 pub mod top;
 
+pub use cached_query::CachedQuery;
 pub use collector::Collector;
+pub use compat::*;
 #[doc(hidden)]
 pub use faults::FaultRow;
-pub use probe::Probe;
 pub use rates::{NodeRates, Sample};
 pub use snapshot::{Event, FenceMethod, Health, Node, Service, Snapshot, Source, Space, Status};

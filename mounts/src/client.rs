@@ -16,16 +16,19 @@ use crate::mountinfo::FsId;
 use crate::registry::{Registered, State, awaits_daemon};
 use crate::{spec, target};
 
+#[doc(hidden)]
+pub use crate::compat::client::*;
+
 /// The mounted volume or the device that a command-line argument refers to.
 #[derive(Debug)]
-pub enum Place {
+pub enum ResolvedSpec {
     /// A volume that is mounted.
     Mounted(Daemon),
     /// A device or image that is not mounted on this host.
     Device(PathBuf),
 }
 
-impl Place {
+impl ResolvedSpec {
     /// Resolves `spec` (mount point, device, `UUID=`, `LABEL=`). A mount whose daemon is dead yields its device.
     ///
     /// # Errors
@@ -81,13 +84,13 @@ impl Daemon {
     /// # Errors
     /// `NotMounted`, `Lookup`.
     pub fn of(spec: &Path) -> Result<Self, ControlError> {
-        match Place::find(spec) {
-            Ok(Place::Mounted(daemon)) => Ok(daemon),
-            Ok(Place::Device(_)) if target::find_mount(spec).is_ok_and(|mount| awaits_daemon(mount.fs)) => {
+        match ResolvedSpec::find(spec) {
+            Ok(ResolvedSpec::Mounted(daemon)) => Ok(daemon),
+            Ok(ResolvedSpec::Device(_)) if target::find_mount(spec).is_ok_and(|mount| awaits_daemon(mount.fs)) => {
                 let message = "the mount waits for a new daemon; try again, or see 'lunfs status'".to_owned();
                 Err(ControlError::Refused { errno: Errno::AGAIN.raw_os_error(), message })
             }
-            Ok(Place::Device(_)) | Err(MountError::NotMounted { .. }) => {
+            Ok(ResolvedSpec::Device(_)) | Err(MountError::NotMounted { .. }) => {
                 Err(ControlError::NotMounted { spec: spec.to_owned() })
             }
             Err(error) => Err(error.into()),

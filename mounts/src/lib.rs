@@ -2,6 +2,7 @@
 //! daemons have recorded. Nothing here serves a FUSE request.
 
 pub mod client;
+mod compat;
 pub mod connection;
 #[doc(hidden)]
 pub mod faults;

@@ -201,7 +201,7 @@ mod tests {
         42 22 0:x / /y rw - tmpfs none rw\n";
 
     #[test]
-    fn lines_are_taken_apart_and_unescaped() {
+    fn lines_are_parsed_and_unescaped() {
         let mounts = parse(TEXT);
         assert_eq!(mounts.len(), 3);
         let ours = &mounts[1];
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_real_one_has_a_root() {
+    fn real_mount_table_has_a_root() {
         let mounts = read().unwrap();
         let root = at(&mounts, Path::new("/")).unwrap();
         assert!(is_in_any_namespace(root.fs));

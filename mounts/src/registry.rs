@@ -13,8 +13,8 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use block::ofd::{self, Lock};
-use cluster::fence::process::Process;
+use block::ofd::{self, LockType};
+use cluster::fence::process::ProcessHandle;
 use node::linux::folders;
 use serde::{Deserialize, Serialize};
 use support::proc;
@@ -93,20 +93,20 @@ fn file_of(folder: &Path, fs: FsId) -> PathBuf {
 /// while it is locked.
 #[derive(Debug)]
 #[doc(hidden)]
-pub struct StandbySign {
+pub struct StandbyMarker {
     file: File,
     path: PathBuf,
 }
 
-impl StandbySign {
+impl StandbyMarker {
     /// Creates and locks the marker file. Returns `None` if no runtime directory is writable.
-    pub fn put_up(fs: FsId) -> Option<Self> {
+    pub fn create(fs: FsId) -> Option<Self> {
         folders().iter().find_map(|folder| {
             let path = file_of(folder, fs).with_extension("standby");
             std::fs::remove_file(&path).ok();
             std::fs::remove_file(path.with_extension(OBSTACLE)).ok();
             let file = File::create_new(&path).ok()?;
-            ofd::wait_for(&file, Lock::Exclusive).ok().map(|()| Self { file, path })
+            ofd::wait_for(&file, LockType::Exclusive).ok().map(|()| Self { file, path })
         })
     }
 
@@ -117,23 +117,25 @@ impl StandbySign {
 
     /// Records why a new daemon could not take over. The guardian removes that file together with its marker.
     pub fn note_obstacle(fs: FsId, reason: &str) {
-        let signs = folders().into_iter().map(|folder| file_of(&folder, fs).with_extension("standby"));
-        signs.filter(|sign| sign.exists()).for_each(|sign| _ = std::fs::write(sign.with_extension(OBSTACLE), reason));
+        let markers = folders().into_iter().map(|folder| file_of(&folder, fs).with_extension("standby"));
+        markers
+            .filter(|marker| marker.exists())
+            .for_each(|marker| _ = std::fs::write(marker.with_extension(OBSTACLE), reason));
     }
 
     fn find(fs: FsId) -> Option<File> {
-        let mut signs =
+        let mut markers =
             folders().into_iter().filter_map(|it| File::open(file_of(&it, fs).with_extension("standby")).ok());
-        signs.find(|sign| ofd::is_locked(sign).is_ok_and(|is_locked| is_locked))
+        markers.find(|marker| ofd::is_locked(marker).is_ok_and(|is_locked| is_locked))
     }
 
     /// Whether `fs` has no daemon, and the previous one may have lost changes.
     pub fn shows_loss(fs: FsId) -> bool {
-        Self::find(fs).is_some_and(|sign| sign.metadata().is_ok_and(|metadata| metadata.len() > 0))
+        Self::find(fs).is_some_and(|marker| marker.metadata().is_ok_and(|metadata| metadata.len() > 0))
     }
 }
 
-impl Drop for StandbySign {
+impl Drop for StandbyMarker {
     fn drop(&mut self) {
         std::fs::remove_file(&self.path).ok();
         std::fs::remove_file(self.path.with_extension(OBSTACLE)).ok();
@@ -150,7 +152,7 @@ pub fn obstacle(fs: FsId) -> Option<Vec<u8>> {
 /// Whether programs that use `fs` wait for a new daemon.
 #[must_use]
 pub fn awaits_daemon(fs: FsId) -> bool {
-    StandbySign::find(fs).is_some()
+    StandbyMarker::find(fs).is_some()
 }
 
 /// The locked record of this daemon.
@@ -168,7 +170,7 @@ pub struct Registered {
     path: PathBuf,
     /// The daemon's process. It is opened at once, because the executable of an exiting process can no longer be
     /// identified.
-    process: Option<Process>,
+    process: Option<ProcessHandle>,
     /// The content of the record when it was last read.
     pub record: Record,
 }
@@ -208,7 +210,7 @@ impl Registration {
         }
         // Mode 0600 keeps other users from opening a new record before it is locked.
         let file = File::options().read(true).write(true).create_new(!reuses).mode(0o600).open(&path)?;
-        ofd::wait_for(&file, Lock::Exclusive)?;
+        ofd::wait_for(&file, LockType::Exclusive)?;
         let mut registration = Self { file, path, record };
         registration.write()?;
         registration.file.set_permissions(Permissions::from_mode(0o644))?;
@@ -234,14 +236,14 @@ impl Registration {
     /// device to be free. The lock and the final state remain until the process exits.
     pub fn take_away(self) {
         // A later mount may have received the same device number, and its record then has this path.
-        if self.has_its_name() {
+        if self.owns_path() {
             std::fs::remove_file(&self.path).ok();
         }
         // The file stays open, because closing it would release the lock, which signals that the process is gone.
         std::mem::forget(self.file);
     }
 
-    fn has_its_name(&self) -> bool {
+    fn owns_path(&self) -> bool {
         use std::os::unix::fs::MetadataExt;
         match (self.file.metadata(), self.path.metadata()) {
             (Ok(own), Ok(named)) => (own.dev(), own.ino()) == (named.dev(), named.ino()),
@@ -273,7 +275,7 @@ impl Registered {
     /// A live daemon that prevents a new mount of `device`. If the new mount is shared (`shares`), other shared mounts
     /// do not conflict.
     #[must_use]
-    pub fn in_the_way(device: &Path, shares: bool) -> Option<Self> {
+    pub fn conflicting(device: &Path, shares: bool) -> Option<Self> {
         Self::all().into_iter().find(|found| found.record.device == device && !(shares && found.record.shared))
     }
 
@@ -322,7 +324,7 @@ impl Registered {
     /// Waiting or reading has failed.
     pub fn wait(mut self) -> io::Result<Record> {
         // The lock is shared, so that concurrent readers do not mistake this process for the daemon.
-        ofd::wait_for(&self.file, Lock::Shared)?;
+        ofd::wait_for(&self.file, LockType::Shared)?;
         if let Some(process) = &self.process {
             process.wait(None)?;
         }
@@ -332,8 +334,8 @@ impl Registered {
 
 /// The process of a record, if it is visible to this one. The record's lock shows only that the daemon has closed its
 /// files; the process shows when it has exited completely.
-fn process_of(record: &Record) -> Option<Process> {
-    let process = Process::open(record.pid).ok()??;
+fn process_of(record: &Record) -> Option<ProcessHandle> {
+    let process = ProcessHandle::open(record.pid).ok()??;
     // In this process's PID namespace, the PID may belong to an unrelated process.
     let same = proc::link(record.pid, "exe").ok()?;
     let ours = std::env::current_exe().ok()?;
@@ -379,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_left_over_file_does_not_stop_the_next_daemon() {
+    fn stale_record_does_not_block_the_next_daemon() {
         let folder = folder("left");
         std::fs::create_dir_all(&folder).unwrap();
         std::fs::write(folder.join("0:7.json"), "{ a torn rec").unwrap();
@@ -390,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_still_writes_does_not_take_the_name_from_the_mount_that_got_its_number() {
+    fn old_daemon_does_not_unlink_the_record_of_a_new_mount_with_its_number() {
         let folder = folder("number");
         let path = folder.join("0:7.json");
         let old = Registration::new_in(&folder, FS, record("/dev/old")).unwrap();
@@ -403,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_only_look_are_in_nobodys_way() {
+    fn concurrent_readers_do_not_make_registration_fail() {
         let folder = folder("look");
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("0:7.json");
@@ -438,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_words_can_be_read_after_the_name_is_gone() {
+    fn final_state_is_readable_after_the_record_is_unlinked() {
         let folder = folder("last");
         let path = folder.join("0:7.json");
         let mut registration = Registration::new_in(&folder, FS, record("/dev/x")).unwrap();

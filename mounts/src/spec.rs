@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_tag_names_what_was_asked_for() {
+    fn error_for_an_unknown_tag_quotes_the_tag() {
         let error = resolve(Path::new("UUID=00000000-dead-beef-0000-000000000000")).unwrap_err();
         assert!(error.to_string().starts_with("UUID=00000000-dead-beef-0000-000000000000: no such volume"));
     }

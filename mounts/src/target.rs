@@ -53,9 +53,9 @@ pub fn is_dead(error: &io::Error) -> bool {
 /// # Errors
 /// `NotMounted`, or /proc is not mounted.
 #[doc(hidden)]
-pub fn find_mount(what: &Path) -> Result<Mount, MountError> {
+pub fn find_mount(spec: &Path) -> Result<Mount, MountError> {
     let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
-    let path: PathBuf = resolve(what).unwrap_or_else(|_| what.to_owned());
+    let path: PathBuf = resolve(spec).unwrap_or_else(|_| spec.to_owned());
     let of_device = || mounts.iter().rev().find(|mount| mount.is_ours() && mount.source == path);
     let found = mountinfo::at(&mounts, &path).filter(|mount| mount.is_ours()).or_else(of_device);
     found.cloned().ok_or(MountError::NotMounted { path })

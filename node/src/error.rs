@@ -413,8 +413,8 @@ impl MountError {
     }
 
     /// Returns a function for `map_err` that wraps the error of the named operation.
-    pub fn system(doing: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::System { doing, source }
+    pub fn system(operation: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::System { doing: operation, source }
     }
 }
 
@@ -479,7 +479,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_stand_in_one_line_and_only_once() {
+    fn one_line_joins_each_cause_once() {
         let source = io::Error::from_raw_os_error(2);
         let error = MountError::System { doing: "reading\nsomething", source };
         assert_eq!(one_line(&error), "reading something failed: No such file or directory (os error 2)");

@@ -4,11 +4,11 @@ mutant::declare! {
     /// Faults of recovery and caching.
     ALL {
         /// The lock manager treats a victim as fenced as soon as an epoch names it.
-        FencedWithoutProof,
+        FencedWithoutConfirmation,
         /// The glocks that a journal names are not blocked.
         ScanForgotten,
         /// The glocks that a journal names are blocked under other names.
-        NamedOtherwise,
+        JournalLocksMisnamed,
         /// Peers are told that a journal is replayed when it has only been scanned.
         ReplayedTooEarly,
         /// The membership is told that a victim is recovered when its journal has only been scanned.
@@ -16,7 +16,7 @@ mutant::declare! {
         /// The lock manager is not told which nodes are leaving.
         LeaverNotNamed,
         /// A leaving node leaves before it has transferred its lock state.
-        HandedOverTooEarly,
+        LeftBeforeLockTransfer,
         /// A dirty journal is reported as replayed without a replay.
         ReplaySkipped,
         /// A failed node's journal, mount and per-node glocks are granted before the replay.
@@ -32,7 +32,7 @@ mutant::declare! {
         /// A glock that was acquired again counts as converted, so its cached blocks stay valid.
         AcquiredAsConverted,
         /// The frontend keeps its read-only cache of an inode whose glock is demoted to unlocked.
-        HostKeepsSharedCache,
+        FrontendKeepsSharedCache,
         /// Deferred mode admits nodes that cache the file.
         DeferredBesideReaders,
     }

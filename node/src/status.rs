@@ -6,9 +6,12 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::status::*;
+
 /// The reply to a control request that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct ErrorReply {
     /// The error number.
     pub errno: i32,
     /// The message for the user.
@@ -90,7 +93,7 @@ pub struct Locks {
     pub waits: Vec<Wait>,
     /// The FUSE requests that have had no reply for a second or more, longest wait first.
     #[serde(default)]
-    pub requests: Vec<Waiting>,
+    pub requests: Vec<WaitingRequest>,
     /// The file locks of programs on this node, and those of peers for which this node is the master.
     pub files: Vec<FileLock>,
     /// The number of entries that were omitted from these lists.
@@ -102,7 +105,7 @@ pub struct Locks {
 
 /// A FUSE request that has no reply yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Waiting {
+pub struct WaitingRequest {
     /// The name of the FUSE operation.
     pub call: String,
     /// The inode number, as in stat(2). For an operation on a directory entry, that of the directory.

@@ -19,81 +19,81 @@ use parking_lot::Mutex;
 use tokio::runtime::Builder;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use transport::identity::{NodeId, VolumeId};
-use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
+use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
 use transport::secure::{Credentials, PreSharedKey};
 
 const SEAL: Seal = Seal { cluster: [3; 16], key: [4; 32] };
 
-struct Ears(UnboundedSender<Output>);
+struct EventForwarder(UnboundedSender<Output>);
 
-impl Client for Ears {
-    fn hear(&self, _: &Member, news: Output) {
+impl Client for EventForwarder {
+    fn hear(&self, _: &Member, event: Output) {
         // The test may have ended.
-        let _: Result<(), _> = self.0.send(news);
+        let _: Result<(), _> = self.0.send(event);
     }
 }
 
 /// Waits for the first event for which `wanted` returns a value.
-async fn hear<T>(news: &mut UnboundedReceiver<Output>, wanted: impl Fn(&Output) -> Option<T>) -> T {
+async fn wait_for_event<T>(outputs: &mut UnboundedReceiver<Output>, wanted: impl Fn(&Output) -> Option<T>) -> T {
     loop {
-        if let Some(found) = wanted(&news.recv().await.expect("the member lives")) {
+        if let Some(found) = wanted(&outputs.recv().await.expect("the member lives")) {
             return found;
         }
     }
 }
 
 /// A node that has the key but is not a member. It forwards the events of its connection to the test.
-struct Liar(UnboundedSender<Event>);
+struct FaultyPeer(UnboundedSender<PeerEvent>);
 
-impl Handler for Liar {
-    fn message(&self, _: &Mesh, _: NodeId, _: &Bytes) -> Result<(), Nonsense> {
+impl Handler for FaultyPeer {
+    fn message(&self, _: &Mesh, _: NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, event: Event) {
+    fn event(&self, _: &Mesh, event: PeerEvent) {
         let _: Result<(), _> = self.0.send(event);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_sends_nonsense_is_named_and_cut_off_and_the_member_goes_on() {
+async fn protocol_violation_disconnects_the_peer_and_the_member_stays() {
     let device = Arc::new(MemDevice::new(256 << 20));
     let area = Area::create(device, SEAL, Lease::MIN, &[]).await.unwrap();
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
-    let (sender, mut news) = unbounded_channel();
+    let (sender, mut outputs) = unbounded_channel();
     let settings =
         Settings { area, name: "honest".to_owned(), port, addresses: vec![Ipv4Addr::LOCALHOST.into()], is_sole: false };
-    let member = Member::join(settings, Arc::new(Ears(sender))).unwrap();
-    let me = hear(&mut news, |news| match news {
+    let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
+    let me = wait_for_event(&mut outputs, |outputs| match outputs {
         Output::Membership(membership::Output::Joined { node, .. }) => Some(node::lock_node(*node)),
         _ => None,
     })
     .await;
 
-    let liar = NodeId { slot: me.slot + 1, generation: 7 };
-    let credentials = Credentials { key: PreSharedKey(SEAL.key), volume: VolumeId(SEAL.cluster), node: liar };
+    let faulty_peer = NodeId { slot: me.slot + 1, generation: 7 };
+    let credentials = Credentials { key: PreSharedKey(SEAL.key), volume: VolumeId(SEAL.cluster), node: faulty_peer };
     let (sender, mut events) = unbounded_channel();
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let mesh = Mesh::start(Config::new(credentials, 1), any_port, Arc::new(Liar(sender))).await.unwrap();
+    let mesh = Mesh::start(Config::new(credentials, 1), any_port, Arc::new(FaultyPeer(sender))).await.unwrap();
     let to = NodeId { slot: me.slot, generation: u64::from(me.generation) };
     mesh.set_peer(to, vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))]).unwrap();
     mesh.send(to, Bytes::from_static(b"nothing that anybody knows\xff")).unwrap();
 
-    let named = hear(&mut news, |news| match news {
+    let reported = wait_for_event(&mut outputs, |outputs| match outputs {
         Output::Nonsense { peer, .. } => Some((peer.slot, u64::from(peer.generation))),
         _ => None,
     });
-    assert_eq!(named.await, (liar.slot, liar.generation));
+    assert_eq!(reported.await, (faulty_peer.slot, faulty_peer.generation));
     let told = loop {
-        if let Event::Down { reason, .. } = events.recv().await.unwrap() {
+        if let PeerEvent::Down { reason, .. } = events.recv().await.unwrap() {
             break format!("{reason:?}");
         }
     };
     assert!(told.contains("unknown or malformed message"), "{told}");
     mesh.stop();
 
-    member.tell(Input::Membership(membership::Input::Leave { clean: true }));
-    let clean = hear(&mut news, |news| match news {
+    member.handle_input(Input::Membership(membership::Input::Leave { clean: true }));
+    let clean = wait_for_event(&mut outputs, |outputs| match outputs {
         Output::Membership(membership::Output::Left { clean }) => Some(*clean),
         _ => None,
     });
@@ -101,21 +101,21 @@ async fn who_sends_nonsense_is_named_and_cut_off_and_the_member_goes_on() {
 }
 
 /// Blocks once in its event handler, until the test releases it.
-struct Blocking {
+struct BlockingClient {
     release: Mutex<Option<mpsc::Receiver<()>>>,
     /// The name of the thread to block. Without one, the first event blocks.
     thread: Option<&'static str>,
-    ears: Ears,
+    forwarder: EventForwarder,
 }
 
-impl Client for Blocking {
-    fn hear(&self, member: &Member, news: Output) {
+impl Client for BlockingClient {
+    fn hear(&self, member: &Member, event: Output) {
         let is_chosen = self.thread.is_none() || self.thread == std::thread::current().name();
         if let Some(release) = self.release.lock().take_if(|_| is_chosen) {
             // A test that fails drops the sender.
             release.recv().ok();
         }
-        self.ears.hear(member, news);
+        self.forwarder.hear(member, event);
     }
 }
 
@@ -124,7 +124,7 @@ async fn join_blocking(thread: Option<&'static str>) -> (Member, mpsc::Sender<()
     let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
     let (sender, events) = unbounded_channel();
     let (release, released) = mpsc::channel();
-    let client = Blocking { release: Mutex::new(Some(released)), thread, ears: Ears(sender) };
+    let client = BlockingClient { release: Mutex::new(Some(released)), thread, forwarder: EventForwarder(sender) };
     let addresses = vec![Ipv4Addr::LOCALHOST.into()];
     let settings = Settings { area, name: "slow".to_owned(), port: 0, addresses, is_sole: false };
     (Member::join(settings, Arc::new(client)).unwrap(), release, events)
@@ -179,7 +179,7 @@ fn a_handler_that_blocks_the_whole_runtime_is_logged() {
     log.wait_for("lock grants are delayed elapsed_ms=", 2);
     release.send(()).unwrap();
     log.wait_for("cluster event handler was slow", 1);
-    let joining = async { tokio::time::timeout(Duration::from_secs(60), hear(&mut events, joined)).await };
+    let joining = async { tokio::time::timeout(Duration::from_secs(60), wait_for_event(&mut events, joined)).await };
     runtime.block_on(joining).expect("the node joins afterwards");
 }
 
@@ -188,7 +188,7 @@ fn the_lease_is_renewed_while_a_handler_blocks_another_thread() {
     let log = Log::capture();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (member, release, mut events) = runtime.block_on(join_blocking(Some("requester")));
-    runtime.block_on(hear(&mut events, joined));
+    runtime.block_on(wait_for_event(&mut events, joined));
 
     // The thread that causes an event delivers it, unless another thread is delivering at that moment.
     let is_done = Arc::new(AtomicBool::new(false));
@@ -208,7 +208,7 @@ fn the_lease_is_renewed_while_a_handler_blocks_another_thread() {
     // The second line comes after two leases.
     log.wait_for("lock grants are delayed elapsed_ms=", 2);
     let began = Instant::now();
-    while !member.look(|node| node.membership().has_lease()) {
+    while !member.inspect(|node| node.membership().has_lease()) {
         assert!(began.elapsed() < Duration::from_secs(60), "the lease is not renewed");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -219,7 +219,7 @@ fn the_lease_is_renewed_while_a_handler_blocks_another_thread() {
 }
 
 #[tokio::test]
-async fn an_area_is_found_by_either_header_and_on_no_copy_of_its_device() {
+async fn area_opens_with_either_header_but_not_on_a_copied_device() {
     use block::device::{BlockDevice, Durability, IoBuf};
 
     for (size, header_b) in [(256_u64 << 20, 928_u64 << 10), (2 << 30, 3968 << 10)] {
@@ -231,9 +231,9 @@ async fn an_area_is_found_by_either_header_and_on_no_copy_of_its_device() {
         let faulty = Arc::new(FaultyDevice::new(device.clone()));
         faulty.fail_nth(Operation::Read, 0);
         assert_eq!(Area::open(faulty, b"one").await.unwrap().header(), made.header());
-        for place in [128 << 10, header_b] {
+        for offset in [128 << 10, header_b] {
             assert_eq!(Area::open(device.clone(), b"one").await.unwrap().header(), made.header());
-            device.write(place, IoBuf::zeroed(4096), Durability::Durable).await.unwrap();
+            device.write(offset, IoBuf::zeroed(4096), Durability::Durable).await.unwrap();
         }
         assert!(matches!(Area::open(device, b"one").await, Err(AreaError::Header(_))));
     }

@@ -5,7 +5,7 @@ use proptest::test_runner::{Config, RngSeed};
 
 use crate::catalog::{CATALOG_MAX_BYTES, Catalog, Change, Key, SERVICES_MAX};
 use crate::definition::{Address, COMMAND_MAX_BYTES, Check, Definition, Program};
-use crate::status::{Cause, Entry, Phase, Status};
+use crate::status::{Cause, Phase, Status, StatusEntry};
 
 /// The first stored format. Later releases must read it.
 const STORED: &str = r#"{"version":1,"revision":2,"services":[{"definition":{"name":"web","nodes":["a","b"],"addresses":["192.0.2.80/24"],"failback":true,"check":"tcp://localhost:80","program":{"unit":"apache2"}},"enabled":true,"moved_to":"b","moved_at":2,"reset_at":2}]}"#;
@@ -30,7 +30,8 @@ fn the_stored_format_is_stable_and_newer_versions_are_refused() {
 
 #[test]
 fn the_status_encoding_is_stable() {
-    let entry = Entry { phase: Phase::Running, is_sticky: true, cause: Some(Cause::Exit), ..Entry::default() };
+    let entry =
+        StatusEntry { phase: Phase::Running, is_sticky: true, cause: Some(Cause::Exit), ..StatusEntry::default() };
     let status = Status { is_available: true, revision: 7, entries: [(Key::of("123456789"), entry)].into() };
     assert_eq!(status.encode(), [1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0x83, 0x92, 0x06, 0xe3, 0x2b]);
 }

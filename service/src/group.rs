@@ -6,7 +6,7 @@ use std::time::Duration;
 use dlm::NodeId;
 
 use crate::catalog::{Catalog, Key, Service};
-use crate::status::{Entry, Phase, Status};
+use crate::status::{Phase, Status, StatusEntry};
 
 /// A node that runs services, with its published status.
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +48,7 @@ impl<'a> Group<'a> {
         selected
     }
 
-    fn entries(&self, node: Candidate<'_>) -> impl Iterator<Item = Entry> {
+    fn entries(&self, node: Candidate<'_>) -> impl Iterator<Item = StatusEntry> {
         self.members.iter().map(move |service| node.status.entry(service.key()))
     }
 
@@ -114,7 +114,7 @@ impl<'a> Group<'a> {
             let owned = self.entries(*node).enumerate().find(|(_, entry)| entry.phase.is_owner());
             // A group does not move between two nodes that are equally unable to run all of it.
             let stays = owned.filter(|(_, entry)| entry.is_sticky || missing > 0);
-            let position = |found: Option<(usize, Entry)>| found.map_or(usize::MAX, |(position, _)| position);
+            let position = |found: Option<(usize, StatusEntry)>| found.map_or(usize::MAX, |(position, _)| position);
             (missing, position(stays), self.rank(node.name), position(owned), node.id)
         })
     }

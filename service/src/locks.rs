@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dlm::{Class, GlimpseId, Input, LockId, Manner, Mode, NodeId, Output, ResourceName};
+use dlm::{Class, GlimpseId, Input, LockId, Mode, NodeId, Output, RequestFlags, ResourceName};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -78,7 +78,7 @@ pub struct Locks {
 }
 
 /// An exclusive lock, requested or granted. Dropping it cancels the request or unlocks.
-pub(crate) struct Claim {
+pub(crate) struct ExclusiveLock {
     locks: Arc<Locks>,
     lock: LockId,
     /// `None` only while it is being dropped.
@@ -168,12 +168,12 @@ impl Locks {
     /// Sends a glimpse at once. It yields `None` if the peer runs no services or its lock is being recovered, and stays
     /// pending while the peer hangs.
     pub(crate) fn glimpse(&self, peer: NodeId, beacon: Beacon) -> impl Future<Output = Option<Status>> + use<> {
-        let reply = self.ask(beacon.of(peer));
+        let reply = self.glimpse_resource(beacon.of(peer));
         async move { Status::decode(&reply.await?) }
     }
 
     /// As `glimpse`, for any resource and with the reply as bytes.
-    pub(crate) fn ask(&self, name: ResourceName) -> impl Future<Output = Option<Arc<[u8]>>> + use<> {
+    pub(crate) fn glimpse_resource(&self, name: ResourceName) -> impl Future<Output = Option<Arc<[u8]>>> + use<> {
         let (sender, reply) = oneshot::channel();
         let mut glimpse = GlimpseId(0);
         let submitted = self.manager.submit_new(Box::new(|id| {
@@ -187,50 +187,59 @@ impl Locks {
         async move { reply.await.ok().flatten() }
     }
 
-    pub(crate) fn claim_service(self: &Arc<Self>, key: Key) -> Claim {
-        self.claim(ResourceName { class: OWNERSHIP, number: key.0.into(), generation: 0 }, None)
+    pub(crate) fn request_service_lock(self: &Arc<Self>, key: Key) -> ExclusiveLock {
+        self.request_lock(ResourceName { class: OWNERSHIP, number: key.0.into(), generation: 0 }, None)
     }
 
-    pub(crate) fn claim_catalog(self: &Arc<Self>) -> Claim {
-        self.claim(ResourceName { class: CATALOG, number: 0, generation: 0 }, None)
+    pub(crate) fn request_catalog_lock(self: &Arc<Self>) -> ExclusiveLock {
+        self.request_lock(ResourceName { class: CATALOG, number: 0, generation: 0 }, None)
     }
 
     /// Acquires an exclusive lock for another part of the node, and holds it until the result is dropped. `None` if the
     /// request is refused.
     #[doc(hidden)]
     pub async fn hold(self: &Arc<Self>, name: ResourceName) -> Option<impl Send + use<>> {
-        let lock = self.claim(name, None);
+        let lock = self.request_lock(name, None);
         lock.granted().await.then_some(lock)
     }
 
-    pub(crate) fn claim_beacon(self: &Arc<Self>, own: NodeId, beacon: Beacon) -> Claim {
-        self.claim(beacon.of(own), Some(beacon))
+    pub(crate) fn request_beacon(self: &Arc<Self>, own: NodeId, beacon: Beacon) -> ExclusiveLock {
+        self.request_lock(beacon.of(own), Some(beacon))
     }
 
-    pub(crate) fn claim_responder(self: &Arc<Self>, name: ResourceName, responder: Responder) -> Claim {
+    pub(crate) fn request_responder_beacon(
+        self: &Arc<Self>,
+        name: ResourceName,
+        responder: Responder,
+    ) -> ExclusiveLock {
         self.request(name, None, Some(responder))
     }
 
-    fn claim(self: &Arc<Self>, name: ResourceName, beacon: Option<Beacon>) -> Claim {
+    fn request_lock(self: &Arc<Self>, name: ResourceName, beacon: Option<Beacon>) -> ExclusiveLock {
         self.request(name, beacon, None)
     }
 
-    fn request(self: &Arc<Self>, name: ResourceName, beacon: Option<Beacon>, responder: Option<Responder>) -> Claim {
+    fn request(
+        self: &Arc<Self>,
+        name: ResourceName,
+        beacon: Option<Beacon>,
+        responder: Option<Responder>,
+    ) -> ExclusiveLock {
         let (sender, reply) = watch::channel(None);
         let mut lock = LockId(0);
         let submitted = self.manager.submit_new(Box::new(|id| {
             lock = LockId(id);
             self.table.lock().requests.insert(lock, Request { reply: sender, beacon, responder });
-            Input::Request { lock, name, mode: Mode::Exclusive, manner: Manner::default() }
+            Input::Request { lock, name, mode: Mode::Exclusive, manner: RequestFlags::default() }
         }));
         if submitted.is_err() {
             self.table.lock().requests.remove(&lock);
         }
-        Claim { locks: Arc::clone(self), lock, reply: Some(reply) }
+        ExclusiveLock { locks: Arc::clone(self), lock, reply: Some(reply) }
     }
 }
 
-impl Claim {
+impl ExclusiveLock {
     pub(crate) fn is_granted(&self) -> bool {
         self.reply.as_ref().is_some_and(|reply| *reply.borrow() == Some(true))
     }
@@ -244,7 +253,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for ExclusiveLock {
     fn drop(&mut self) {
         let mut table = self.locks.table.lock();
         let input = if self.is_granted() {

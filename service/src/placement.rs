@@ -3,7 +3,7 @@
 
 use cluster::id::{Span, Tick};
 
-use crate::status::{Cause, Entry, Phase};
+use crate::status::{Cause, Phase, StatusEntry};
 
 /// A node gives up at this number of failures within [`FAILURE_WINDOW`].
 pub(crate) const FAILURES_MAX: usize = 3;
@@ -86,7 +86,7 @@ pub(crate) struct Placement {
 
 impl Placement {
     /// The state to publish.
-    pub(crate) const fn entry(&self) -> Entry {
+    pub(crate) const fn entry(&self) -> StatusEntry {
         let phase = match self.state {
             State::Standby | State::Ended { .. } if self.gave_up_at.is_some() => Phase::Failed,
             // A node of late 0.1.0 does not know the link flag.
@@ -101,7 +101,7 @@ impl Placement {
             }
             State::Stopping { keeps_lock: false } | State::Ended { restart_at: None } => Phase::Stopping,
         };
-        Entry {
+        StatusEntry {
             phase,
             is_sticky: self.is_sticky,
             cause: self.cause,

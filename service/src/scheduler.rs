@@ -44,7 +44,7 @@ impl<'a> Input<'a> {
 
 /// The scheduler's state for one service on this node.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct ScheduledService {
     /// The latest settings. A removed service keeps its last ones until it has stopped.
     pub(crate) spec: Spec,
     pub(crate) placement: Placement,
@@ -70,7 +70,7 @@ pub(crate) struct Slot {
 /// The services of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Scheduler {
-    pub(crate) slots: BTreeMap<Key, Slot>,
+    pub(crate) services: BTreeMap<Key, ScheduledService>,
     /// For the event log. The caller takes them.
     pub(crate) events: Vec<Event>,
 }
@@ -78,22 +78,27 @@ pub(crate) struct Scheduler {
 impl Scheduler {
     /// Adds the new services of `catalog`, updates the existing ones, and drops removed ones once they are idle.
     pub(crate) fn follow(&mut self, catalog: &Catalog) {
-        self.slots.retain(|_, slot| catalog.service(&slot.spec.definition.name).is_some() || !slot.placement.is_idle());
+        self.services.retain(|_, scheduled| {
+            catalog.service(&scheduled.spec.definition.name).is_some() || !scheduled.placement.is_idle()
+        });
         for service in &catalog.services {
-            let slot = self.slots.entry(service.key()).or_insert_with(|| Slot::new(catalog.spec(service), service));
-            slot.spec = catalog.spec(service);
-            if std::mem::replace(&mut slot.reset_at, service.reset_at) != service.reset_at {
-                slot.placement.forget_failures();
+            let scheduled = self
+                .services
+                .entry(service.key())
+                .or_insert_with(|| ScheduledService::new(catalog.spec(service), service));
+            scheduled.spec = catalog.spec(service);
+            if std::mem::replace(&mut scheduled.reset_at, service.reset_at) != service.reset_at {
+                scheduled.placement.forget_failures();
             }
-            if std::mem::replace(&mut slot.moved_at, service.moved_at) != service.moved_at {
-                (slot.placement.is_sticky, slot.is_moving) = (false, true);
+            if std::mem::replace(&mut scheduled.moved_at, service.moved_at) != service.moved_at {
+                (scheduled.placement.is_sticky, scheduled.is_moving) = (false, true);
             }
         }
     }
 
     /// The status to publish.
     pub(crate) fn status(&self, input: &Input<'_>) -> Status {
-        let entry = |service: &Service| Some((service.key(), self.slots.get(&service.key())?.placement.entry()));
+        let entry = |service: &Service| Some((service.key(), self.services.get(&service.key())?.placement.entry()));
         Status {
             is_available: input.is_available && !input.is_draining,
             revision: input.catalog.revision,
@@ -108,21 +113,21 @@ impl Scheduler {
             self.retry_as_last_resort(group, input);
             self.set_goals(group, input, &mut goals);
         }
-        let active = self.slots.values().filter(|slot| slot.placement.has_supervisor());
-        let needed: Vec<String> = active.flat_map(|slot| slot.spec.options.after.clone()).collect();
-        for (key, slot) in &mut self.slots {
+        let active = self.services.values().filter(|scheduled| scheduled.placement.has_supervisor());
+        let needed: Vec<String> = active.flat_map(|scheduled| scheduled.spec.options.after.clone()).collect();
+        for (key, scheduled) in &mut self.services {
             let goal = goals.remove(key).unwrap_or_else(|| {
-                (slot.previous, slot.start_cause) = (None, String::new());
-                Goal::Leave(why_unwanted(&slot.spec.definition.name, input))
+                (scheduled.previous, scheduled.start_cause) = (None, String::new());
+                Goal::Leave(why_unwanted(&scheduled.spec.definition.name, input))
             });
             let situation = Situation {
                 goal: &goal,
                 may_start: input.is_available && input.startable.contains(key),
-                has_active_dependent: needed.contains(&slot.spec.definition.name),
+                has_active_dependent: needed.contains(&scheduled.spec.definition.name),
                 now: input.now,
             };
-            if let Some(action) = slot.placement.step(situation) {
-                self.events.extend(slot.on_action(action, goal, input));
+            if let Some(action) = scheduled.placement.step(situation) {
+                self.events.extend(scheduled.on_action(action, goal, input));
                 return Some((*key, action));
             }
         }
@@ -131,23 +136,23 @@ impl Scheduler {
 
     /// The supervisor of a service has ended on this node, which is called `node`.
     pub(crate) fn on_end(&mut self, key: Key, end: &End, node: &str, now: Tick) {
-        let Some(slot) = self.slots.get_mut(&key) else { return };
+        let Some(scheduled) = self.services.get_mut(&key) else { return };
         let failure = if let End::Failed(cause, _) = end { Some(*cause) } else { None };
-        slot.placement.on_end(failure, now);
-        slot.running = None;
-        let stop_cause = std::mem::take(&mut slot.stop_cause);
+        scheduled.placement.on_end(failure, now);
+        scheduled.running = None;
+        let stop_cause = std::mem::take(&mut scheduled.stop_cause);
         match failure {
             Some(cause) => {
-                slot.start_cause = "it is restarted after a failure".to_owned();
-                self.events.push(slot.event(Kind::Failed, node, cause.to_string()));
+                scheduled.start_cause = "it is restarted after a failure".to_owned();
+                self.events.push(scheduled.event(Kind::Failed, node, cause.to_string()));
             }
-            None if *end == End::Stopped => self.events.push(slot.event(Kind::Stopped, node, stop_cause)),
+            None if *end == End::Stopped => self.events.push(scheduled.event(Kind::Stopped, node, stop_cause)),
             // The task that runs the supervisor records a kill, because the manager may have exited by then.
-            None => slot.start_cause = "it is restarted after a kill".to_owned(),
+            None => scheduled.start_cause = "it is restarted after a kill".to_owned(),
         }
-        if let Some(cause) = failure.filter(|_| slot.placement.has_given_up()) {
+        if let Some(cause) = failure.filter(|_| scheduled.placement.has_given_up()) {
             let cause = format!("{cause}, and a node tries at most {FAILURES_MAX} times");
-            self.events.push(slot.event(Kind::GaveUp, node, cause));
+            self.events.push(scheduled.event(Kind::GaveUp, node, cause));
         }
     }
 
@@ -158,10 +163,11 @@ impl Scheduler {
         }
         for key in group.members.iter().map(|service| service.key()) {
             let can_run = |peer: &Candidate<'_>| group.admits(*peer) && group.runnable_on(*peer).contains(&key);
-            if let Some(slot) = self.slots.get_mut(&key).filter(|slot| slot.placement.is_retry_due(input.now))
+            if let Some(scheduled) =
+                self.services.get_mut(&key).filter(|scheduled| scheduled.placement.is_retry_due(input.now))
                 && !input.peers.iter().any(can_run)
             {
-                slot.placement.forget_failures();
+                scheduled.placement.forget_failures();
             }
         }
     }
@@ -178,18 +184,19 @@ impl Scheduler {
         let may_stick = chosen == Some(input.id) && input.peers.iter().all(|peer| peer.status.revision >= moved_at);
         let delay = group.failback_delay();
         for service in &group.members {
-            let Some(slot) = self.slots.get_mut(&service.key()) else { continue };
-            let known = slot.outranked.filter(|(id, _)| Some(*id) == rival);
-            slot.outranked = known.or_else(|| rival.map(|id| (id, input.now)));
-            let waited = slot.outranked.map_or(Duration::ZERO, |(_, at)| Duration::from_micros(input.now.since(at).0));
-            slot.ready_at = slot.placement.is_ready().then(|| slot.ready_at.unwrap_or(input.now));
-            if !slot.placement.has_supervisor() {
-                slot.started_in = input.catalog.revision;
+            let Some(scheduled) = self.services.get_mut(&service.key()) else { continue };
+            let known = scheduled.outranked.filter(|(id, _)| Some(*id) == rival);
+            scheduled.outranked = known.or_else(|| rival.map(|id| (id, input.now)));
+            let waited =
+                scheduled.outranked.map_or(Duration::ZERO, |(_, at)| Duration::from_micros(input.now.since(at).0));
+            scheduled.ready_at = scheduled.placement.is_ready().then(|| scheduled.ready_at.unwrap_or(input.now));
+            if !scheduled.placement.has_supervisor() {
+                scheduled.started_in = input.catalog.revision;
             }
-            let is_starting = slot.placement.has_supervisor()
-                && slot.started_in == input.catalog.revision
-                && slot.ready_at.is_none_or(|at| input.now.since(at) < SETTLING);
-            slot.placement.is_sticky = may_stick && (is_starting || delay.is_none_or(|delay| waited < delay));
+            let is_starting = scheduled.placement.has_supervisor()
+                && scheduled.started_in == input.catalog.revision
+                && scheduled.ready_at.is_none_or(|at| input.now.since(at) < SETTLING);
+            scheduled.placement.is_sticky = may_stick && (is_starting || delay.is_none_or(|delay| waited < delay));
         }
         best(&self.status(input))
     }
@@ -208,28 +215,29 @@ impl Scheduler {
         for service in &group.members {
             let key = service.key();
             let unready = input.catalog.prerequisites(service).find(|prerequisite| {
-                let is_ready = self.slots.get(&prerequisite.key()).is_some_and(|slot| slot.placement.is_ready());
+                let is_ready =
+                    self.services.get(&prerequisite.key()).is_some_and(|scheduled| scheduled.placement.is_ready());
                 !(is_ready && matches!(goals.get(&prerequisite.key()), Some(Goal::Run | Goal::Keep)))
             });
-            let Some(slot) = self.slots.get_mut(&key) else { continue };
-            slot.watch_owner(group, best, input);
+            let Some(scheduled) = self.services.get_mut(&key) else { continue };
+            scheduled.watch_owner(group, best, input);
             let pause = match unready {
                 Some(prerequisite) => Some(format!("service {} is not ready", prerequisite.definition.name)),
-                None => slot.is_outdated().then(|| "its settings have changed".to_owned()),
+                None => scheduled.is_outdated().then(|| "its settings have changed".to_owned()),
             };
-            let may_linger =
-                best.is_some() && !is_successor_ready && (group.admits(own) || slot.placement.has_supervisor());
+            let may_keep =
+                best.is_some() && !is_successor_ready && (group.admits(own) || scheduled.placement.has_supervisor());
             let goal = match (best == Some(input.id), pause) {
                 (true, pause) if runnable.contains(&key) => pause.map_or(Goal::Run, Goal::Pause),
-                (false, None) if runnable.contains(&key) && may_linger => Goal::Keep,
-                _ => Goal::Leave(why_not_on(own, successor.map(|node| node.name), group, slot, input)),
+                (false, None) if runnable.contains(&key) && may_keep => Goal::Keep,
+                _ => Goal::Leave(why_not_on(own, successor.map(|node| node.name), group, scheduled, input)),
             };
             goals.insert(key, goal);
         }
     }
 }
 
-impl Slot {
+impl ScheduledService {
     fn new(spec: Spec, service: &Service) -> Self {
         let (placement, running, outranked, ready_at, previous, start_cause, stop_cause) = Default::default();
         let (moved_at, reset_at, is_moving) = (service.moved_at, service.reset_at, false);
@@ -309,7 +317,13 @@ fn why_unwanted(name: &str, input: &Input<'_>) -> String {
 }
 
 /// Why a service leaves `node` for the node called `next`.
-fn why_not_on(node: Candidate<'_>, next: Option<&str>, group: &Group<'_>, slot: &Slot, input: &Input<'_>) -> String {
+fn why_not_on(
+    node: Candidate<'_>,
+    next: Option<&str>,
+    group: &Group<'_>,
+    scheduled: &ScheduledService,
+    input: &Input<'_>,
+) -> String {
     let name = node.name;
     let obstacle = group.members.iter().find_map(|service| {
         let (entry, service, is_allowed) =
@@ -324,7 +338,7 @@ fn why_not_on(node: Candidate<'_>, next: Option<&str>, group: &Group<'_>, slot: 
     match (obstacle, next) {
         _ if input.catalog.standby.contains(name) => format!("node {name} is in standby"),
         (Some(obstacle), _) => obstacle,
-        _ if slot.is_moving => "the operator has moved it".to_owned(),
+        _ if scheduled.is_moving => "the operator has moved it".to_owned(),
         (None, Some(next)) if node.status.is_available => format!("node {next} has a higher priority"),
         _ => format!("node {name} is unmounting or restarting its daemon"),
     }

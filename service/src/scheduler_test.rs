@@ -99,7 +99,7 @@ impl Cluster {
                     (Some(true), _) => End::Stopped,
                     (Some(false), _) => {
                         node.ready.insert(key);
-                        return node.scheduler.slots.get_mut(&key).unwrap().placement.set_healthy(true);
+                        return node.scheduler.services.get_mut(&key).unwrap().placement.set_healthy(true);
                     }
                 };
                 node.supervisors.remove(&key);
@@ -113,8 +113,8 @@ impl Cluster {
             Event::Return(index) => (self.nodes[index].is_down, self.nodes[index].is_draining) = (false, false),
             Event::Drain(index) => self.nodes[index].is_draining = true,
             Event::Link(index, is_up) => {
-                let slot = self.nodes[index].scheduler.slots.get_mut(&key(WEB));
-                slot.into_iter().for_each(|slot| slot.placement.is_link_down = !is_up);
+                let scheduled = self.nodes[index].scheduler.services.get_mut(&key(WEB));
+                scheduled.into_iter().for_each(|scheduled| scheduled.placement.is_link_down = !is_up);
             }
             Event::Standby(index, is_standby) => {
                 self.edit(&Edit::Standby { node: NAMES[index].to_owned(), is_standby })
@@ -170,7 +170,7 @@ impl Cluster {
                 }
                 Action::Start => {
                     assert!(queue.front() == Some(&index) && !has_dependent && !catalog.standby.contains(name));
-                    assert!(node.scheduler.slots[&service].spec.definition.allows(name));
+                    assert!(node.scheduler.services[&service].spec.definition.allows(name));
                     let is_db_ready = node.ready.contains(&key(DB)) && !node.supervisors[&key(DB)];
                     assert!(service == key(DB) || !is_dependent || is_db_ready, "started before its prerequisite");
                     assert!(node.supervisors.insert(service, false).is_none());

@@ -73,7 +73,7 @@ impl Cause {
 
 /// One service in a node's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Entry {
+pub(crate) struct StatusEntry {
     pub(crate) phase: Phase,
     /// The owner keeps the service although a node of higher priority is available.
     pub(crate) is_sticky: bool,
@@ -91,11 +91,11 @@ pub(crate) struct Status {
     pub(crate) is_available: bool,
     /// The catalog revision that it acts on.
     pub(crate) revision: u64,
-    pub(crate) entries: BTreeMap<Key, Entry>,
+    pub(crate) entries: BTreeMap<Key, StatusEntry>,
 }
 
 impl Status {
-    pub(crate) fn entry(&self, key: Key) -> Entry {
+    pub(crate) fn entry(&self, key: Key) -> StatusEntry {
         self.entries.get(&key).copied().unwrap_or_default()
     }
 
@@ -122,7 +122,7 @@ impl Status {
             let cause = Cause::ALL.into_iter().find(|cause| *cause as u8 == state >> 4 & 7);
             Some((
                 Key(u32::from_le_bytes(key)),
-                Entry {
+                StatusEntry {
                     phase,
                     is_sticky: state & 8 != 0,
                     cause,

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use crate::catalog::{Catalog, Key};
 use crate::definition::Invalid;
 use crate::event::Event;
-use crate::locks::{Beacon, Claim, Locks};
+use crate::locks::{Beacon, ExclusiveLock, Locks};
 use crate::node::Node;
 
 /// A node that takes longer to reply is reported as unresponsive.
@@ -55,16 +55,21 @@ impl Store {
     }
 
     /// Locks the catalog, which excludes other changes until the result is dropped.
-    pub(crate) async fn lock(&self) -> Result<Claim, String> {
-        let claim = self.locks.claim_catalog();
-        if timeout(LOCK_TIMEOUT, claim.granted()).await != Ok(true) {
+    pub(crate) async fn lock(&self) -> Result<ExclusiveLock, String> {
+        let lock = self.locks.request_catalog_lock();
+        if timeout(LOCK_TIMEOUT, lock.granted()).await != Ok(true) {
             return Err("cannot lock the service definitions; nothing was changed. See 'lunfs status'".to_owned());
         }
-        Ok(claim)
+        Ok(lock)
     }
 
     /// Stores `catalog`, records `events`, releases the lock, and notifies all nodes.
-    pub(crate) async fn commit(&self, mut catalog: Catalog, events: &[Event], lock: Claim) -> Result<(), String> {
+    pub(crate) async fn commit(
+        &self,
+        mut catalog: Catalog,
+        events: &[Event],
+        lock: ExclusiveLock,
+    ) -> Result<(), String> {
         catalog.volume = self.node.volume_id();
         self.node.store(catalog.encode().map_err(|error| error.to_string())?).await?;
         events.iter().for_each(|event| self.node.record(event));
@@ -78,8 +83,8 @@ impl Store {
     /// Whether the lock of each of these services has been free within `limit`. A node reads the catalog after it has
     /// got a lock, so no instance that predates the current catalog can exist or start from then on.
     pub(crate) async fn have_stopped(&self, names: impl Iterator<Item = &String>, limit: Duration) -> bool {
-        let claims = names.map(|name| self.locks.claim_service(Key::of(name)));
-        let granted = join_all(claims.map(async |claim| claim.granted().await));
+        let locks = names.map(|name| self.locks.request_service_lock(Key::of(name)));
+        let granted = join_all(locks.map(async |lock| lock.granted().await));
         timeout(limit, granted).await.is_ok_and(|granted| !granted.contains(&false))
     }
 

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn other_numbers_and_offsets_are_told_apart() {
+    fn data_of_another_id_or_offset_differs() {
         let many = bytes(7, 0, 4096);
         assert!(first_difference(8, 0, &many).is_some_and(|at| at < 64));
         assert!(first_difference(7, 512, &many).is_some_and(|at| at < 576));

@@ -10,7 +10,7 @@ use crate::mount::{mount_lunfs, mountinfo, process_state};
 use crate::need;
 use crate::scratch::{Guard, Leftover, kill};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// The PID of the last daemon that has registered for the mount on `dir`.
 #[track_caller]
@@ -19,7 +19,7 @@ pub fn daemon_at(dir: &Path) -> u32 {
     let number = mountinfo().into_iter().rfind(|line| line.dir == dir).expect("a mount").connection;
     let path = format!("/run/lunfs/{}:{}.json", number >> 20, number & 0xf_ffff);
     let mut pid = None;
-    until("a daemon has registered", PATIENCE, || {
+    until("a daemon has registered", WAIT_MAX, || {
         let record: Option<Value> = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
         pid = record.and_then(|record| u32::try_from(record["pid"].as_u64()?).ok());
         pid.is_some()
@@ -30,7 +30,7 @@ pub fn daemon_at(dir: &Path) -> u32 {
 /// Waits until a daemon other than `old` serves the mount on `dir`.
 #[track_caller]
 pub fn wait_for_successor(dir: &Path, old: u32) {
-    until("a new daemon has taken over", PATIENCE, || daemon_at(dir) != old);
+    until("a new daemon has taken over", WAIT_MAX, || daemon_at(dir) != old);
 }
 
 /// Dropping it aborts and detaches the mount, which ends its processes.
@@ -77,7 +77,7 @@ impl Detached {
     pub fn kill(&self) -> u32 {
         let pid = daemon_at(&self.dir);
         kill(pid);
-        until("the killed daemon is gone", PATIENCE, || matches!(process_state(pid), None | Some('Z')));
+        until("the killed daemon is gone", WAIT_MAX, || matches!(process_state(pid), None | Some('Z')));
         pid
     }
 

@@ -51,7 +51,7 @@ pub fn assert_same_lines(what: &str, left: &str, right: &str) {
 /// Runs a script in a new directory on both filesystems, asserts that the outputs are equal, and returns the output.
 #[track_caller]
 pub fn same_on_ext4(name: &str, lunfs: &Path, ext4: &Path, script: &str, args: &[&Path]) -> String {
-    let said: Vec<String> = [lunfs, ext4]
+    let outputs: Vec<String> = [lunfs, ext4]
         .into_iter()
         .map(|base| {
             let dir = base.join(name);
@@ -62,6 +62,6 @@ pub fn same_on_ext4(name: &str, lunfs: &Path, ext4: &Path, script: &str, args: &
             bash(&line, [dir.as_path()].into_iter().chain(args.iter().copied())).ok().text()
         })
         .collect();
-    assert_same_lines(&format!("{name} on lunfs, and on ext4"), &said[0], &said[1]);
-    said[0].clone()
+    assert_same_lines(&format!("{name} on lunfs, and on ext4"), &outputs[0], &outputs[1]);
+    outputs[0].clone()
 }

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 use crate::command::until;
 use crate::need;
-use crate::services::{FLOATING_V4, FLOATING_V6, PATIENCE, ServiceCluster, signal};
+use crate::services::{FLOATING_V4, FLOATING_V6, ServiceCluster, WAIT_MAX, signal};
 
 const NODES: usize = 5;
 const PAGE: &str = "served from the shared disk\n";
@@ -103,12 +103,12 @@ impl Scenario {
         let first = self.fetched.lock().len().saturating_sub(1);
         cause(&mut self.cluster);
         let is_served = || self.fetched.lock().last().is_some_and(|(_, node)| *node == owner);
-        until(&format!("node{owner} serves the page after: {event}"), PATIENCE, is_served);
+        until(&format!("node{owner} serves the page after: {event}"), WAIT_MAX, is_served);
         let gap = self.fetched.lock()[first..].windows(2).map(|pair| pair[1].0 - pair[0].0).max();
         self.outages.push((event, gap.unwrap_or_default()));
-        self.cluster.client().inside(|| until("IPv6 has moved too", PATIENCE, || fetch(FLOATING_V6) == Some(owner)));
+        self.cluster.client().inside(|| until("IPv6 has moved too", WAIT_MAX, || fetch(FLOATING_V6) == Some(owner)));
         self.cluster.await_owner("web", owner);
-        until("the new owner has fsynced a record", PATIENCE, || {
+        until("the new owner has fsynced a record", WAIT_MAX, || {
             let acknowledged = std::fs::read_to_string(self.cluster.path("acknowledged")).unwrap_or_default();
             acknowledged.lines().last().is_some_and(|record| record.starts_with(&format!("node{owner}.")))
         });
@@ -133,13 +133,13 @@ pub fn run(options: &str) -> Vec<(&'static str, Duration)> {
     let mut observers = vec![cluster.client().inside(|| Repeater::start(fetch_once))];
     for node in 0..NODES {
         let sightings = Arc::clone(&sightings);
-        let look = move || {
+        let sample_address = move || {
             let before = Instant::now();
             if std::net::UdpSocket::bind((FLOATING_V4, 0)).is_ok() {
                 sightings.lock().push((node, before, Instant::now()));
             }
         };
-        observers.push(cluster.hosts()[node].inside(|| Repeater::start(look)));
+        observers.push(cluster.hosts()[node].inside(|| Repeater::start(sample_address)));
     }
 
     let mut scenario = Scenario { cluster, fetched, outages: Vec::new() };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::command::{Outcome, Reader, reader, run, until};
 use crate::need;
 use crate::scratch::{self, Leftover, forget, remember};
-use crate::volume::{Kind, Volume, called};
+use crate::volume::{Kind, Volume, binary_named};
 use crate::watchdog;
 
 /// Longest time that mounting may take: replay of a full journal on a slow machine is far below it.
@@ -29,7 +29,7 @@ struct Daemon {
     pid: u32,
     /// The process to wait for, if the daemon was started in the foreground.
     child: Option<Child>,
-    said: Option<Reader>,
+    stderr: Option<Reader>,
 }
 
 impl Mount {
@@ -61,7 +61,7 @@ impl Mount {
             scratch::undo(&Leftover::Mount(dir.to_owned()));
             panic!("{} is mounted, but no process has it open", image.display())
         });
-        Self::live(&Volume::existing(image.to_owned()), dir, Some(Daemon { pid, child: None, said: None }))
+        Self::live(&Volume::existing(image.to_owned()), dir, Some(Daemon { pid, child: None, stderr: None }))
     }
 
     /// Mounts with the daemon as a child of this process, so that its PID is known before anything can fail.
@@ -94,7 +94,7 @@ impl Mount {
         let mut mount = self;
         let _step = watchdog::step(&format!("mounting {}", volume.image().display()));
         let started = std::time::Instant::now();
-        while !answers(dir) {
+        while !is_served(dir) {
             let ended = mount.daemon.as_mut().and_then(|daemon| daemon.child.as_mut()?.try_wait().unwrap());
             if let Some(status) = ended {
                 panic!("mounting {} failed: {status}\n{}", volume.image().display(), mount.log());
@@ -108,19 +108,19 @@ impl Mount {
     /// Starts the daemon in the foreground and does not wait for the mount.
     #[must_use]
     pub fn start(volume: &Volume, dir: &Path, options: &str) -> Self {
-        Self::spawn(Command::new(called("mount.lunfs")), volume, dir, options)
+        Self::spawn(Command::new(binary_named("mount.lunfs")), volume, dir, options)
     }
 
     fn spawn(mut command: Command, volume: &Volume, dir: &Path, options: &str) -> Self {
-        command.arg(volume.image()).arg(dir).arg("-o").arg(format!("{},foreground", with_more(options)));
+        command.arg(volume.image()).arg(dir).arg("-o").arg(format!("{},foreground", with_test_options(options)));
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
             .expect("lunfs can be run");
-        let said = child.stderr.take().map(reader);
-        Self::live(volume, dir, Some(Daemon { pid: child.id(), child: Some(child), said }))
+        let stderr = child.stderr.take().map(reader);
+        Self::live(volume, dir, Some(Daemon { pid: child.id(), child: Some(child), stderr }))
     }
 
     fn live(volume: &Volume, dir: &Path, daemon: Option<Daemon>) -> Self {
@@ -152,7 +152,7 @@ impl Mount {
     /// The standard error of a daemon in the foreground.
     #[must_use]
     pub fn log(&self) -> String {
-        self.daemon.as_ref().and_then(|daemon| daemon.said.as_ref()).map(Reader::text).unwrap_or_default()
+        self.daemon.as_ref().and_then(|daemon| daemon.stderr.as_ref()).map(Reader::text).unwrap_or_default()
     }
 
     /// The daemon's peak resident memory, in bytes (VmHWM); `None` on ext4.
@@ -172,17 +172,17 @@ impl Mount {
     pub fn umount(mut self) {
         let _step = watchdog::step(&format!("umounting {}", self.dir.display()));
         let pid = self.pid().filter(|pid| !is_unshare(*pid));
-        let said = match self.kind {
-            Kind::Lunfs => run(called("umount.lunfs"), [&self.dir]),
+        let output = match self.kind {
+            Kind::Lunfs => run(binary_named("umount.lunfs"), [&self.dir]),
             Kind::Ext4 => {
-                let said = run("umount", [&self.dir]);
+                let output = run("umount", [&self.dir]);
                 self.wait_for_loop_device();
-                said
+                output
             }
         }
         .ok()
         .text();
-        if said.contains("mounted elsewhere") {
+        if output.contains("mounted elsewhere") {
             // Another process has created a mount namespace meanwhile, which has a copy of the mount until it ends.
             until("the copy of the mount is gone", Duration::from_secs(120), || {
                 pid.is_none_or(|pid| matches!(process_state(pid), None | Some('Z')))
@@ -191,14 +191,14 @@ impl Mount {
         let state = pid.and_then(process_state);
         assert!(
             matches!(state, None | Some('Z')),
-            "umount returned while the daemon is in state {state:?}; it said: {said}"
+            "umount returned while the daemon is in state {state:?}; it said: {output}"
         );
         if let Some(mut child) = self.daemon.as_mut().and_then(|daemon| daemon.child.take()) {
             let status = child.wait().unwrap();
             assert!(status.success(), "the daemon ended with {status} after umount\n{}", self.log());
         }
         assert!(!mountinfo().iter().any(|line| line.dir == self.dir), "still mounted after umount");
-        self.gone();
+        self.forget_leftovers();
     }
 
     /// Waits for the exit of a foreground daemon that the test has asked to end, and detaches its mount. Returns its
@@ -210,7 +210,7 @@ impl Mount {
             self.daemon.as_mut().and_then(|daemon| daemon.child.take()).expect("a daemon in the foreground");
         let status = child.wait().unwrap();
         detach(&self.dir);
-        self.gone();
+        self.forget_leftovers();
         (status.code(), self.log())
     }
 
@@ -227,7 +227,7 @@ fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, struct.pack('I', 2))"
                     run("umount", [&self.dir]).status == 0
                 });
                 self.wait_for_loop_device();
-                self.gone();
+                self.forget_leftovers();
             }
         }
         self.live = false;
@@ -251,7 +251,7 @@ fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, struct.pack('I', 2))"
         forget(&Leftover::Daemon(pid));
     }
 
-    fn gone(&mut self) {
+    fn forget_leftovers(&mut self) {
         if let Some(pid) = self.pid() {
             forget(&Leftover::Daemon(pid));
         }
@@ -287,8 +287,8 @@ pub fn detach(dir: &Path) {
 /// Runs `mount.lunfs` without checking its result.
 #[track_caller]
 pub fn mount_lunfs(image: &Path, dir: &Path, options: &str) -> Outcome {
-    let args: [OsString; 4] = [image.into(), dir.into(), "-o".into(), with_more(options).into()];
-    run(called("mount.lunfs"), args)
+    let args: [OsString; 4] = [image.into(), dir.into(), "-o".into(), with_test_options(options).into()];
+    run(binary_named("mount.lunfs"), args)
 }
 
 static EXPECTS_EVICTIONS: AtomicBool = AtomicBool::new(false);
@@ -300,7 +300,7 @@ pub fn expect_evictions() {
 }
 
 /// Adds `dead_after` and `LUNFS_TEST_OPTIONS`. The test's own options come last, so that they win.
-fn with_more(options: &str) -> String {
+fn with_test_options(options: &str) -> String {
     let has_times = EXPECTS_EVICTIONS.load(Ordering::Relaxed) || options.contains("lease=");
     let more = std::env::var("LUNFS_TEST_OPTIONS").unwrap_or_default();
     let all = [if has_times { "" } else { "dead_after=120" }, &more, options];
@@ -317,7 +317,7 @@ pub(crate) fn ignore_dead(error: std::io::Error) -> std::io::Result<()> {
 }
 
 /// Whether a FUSE daemon replies at `dir`.
-fn answers(dir: &Path) -> bool {
+fn is_served(dir: &Path) -> bool {
     // Not stat, which the kernel serves from its cache even when the daemon is dead.
     const FUSE_SUPER_MAGIC: i64 = 0x6573_5546;
     rustix::fs::statfs(dir).is_ok_and(|stat| stat.f_type == FUSE_SUPER_MAGIC)

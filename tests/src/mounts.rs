@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::hang_watch::Watch;
 use crate::mount::{Mount, ignore_dead};
 use crate::need;
 use crate::nodes::Nodes;
 use crate::scratch::Scratch;
-use crate::unanswered::Watch;
-use crate::volume::{Kind, Volume, called, kind};
+use crate::volume::{Kind, Volume, binary_named, kind};
 
 /// A volume with its nodes, numbered from 0.
 pub struct Mounts {
@@ -69,7 +69,7 @@ impl Mounts {
         let disk = hosts[node].disk().path();
         let mut command = Command::new("unshare");
         // Processes of another time namespace count as those of another machine.
-        command.args(["--time", "--"]).arg(called("mount.lunfs")).args([disk, &dir]).args(["-o", &options]);
+        command.args(["--time", "--"]).arg(binary_named("mount.lunfs")).args([disk, &dir]).args(["-o", &options]);
         assert_eq!(hosts[node].run(command).wait(), 0, "node {node} cannot mount it");
         Mount::adopt(disk, &dir)
     }

@@ -36,11 +36,11 @@ pub fn every_operation(root: &Path) {
     renames(&root.join("renames"));
     special_files(&root.join("special"));
     attributes(&root.join("attributes"));
-    open_without_a_name(&root.join("orphans"));
+    open_unlinked_files(&root.join("orphans"));
     mappings_and_direct_io(&root.join("mappings"));
     permissions(&root.join("permissions"));
     ranges_and_flags(&root.join("ranges"));
-    what_is_not_there(&root.join("absent"));
+    unsupported_operations(&root.join("absent"));
 }
 
 fn files(dir: &Path) {
@@ -288,7 +288,7 @@ fn attributes(dir: &Path) {
     assert_eq!(stat.f_namemax, 255);
 }
 
-fn open_without_a_name(dir: &Path) {
+fn open_unlinked_files(dir: &Path) {
     fs::create_dir(dir).unwrap();
     let path = dir.join("gone");
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
@@ -346,7 +346,7 @@ fn mappings_and_direct_io(dir: &Path) {
 }
 
 /// Runs a line of sh as an unprivileged user, and returns its exit status.
-fn as_nobody(script: &str, dir: &Path) -> i32 {
+fn run_unprivileged(script: &str, dir: &Path) -> i32 {
     let args = ["--reuid=65534", "--regid=65534", "--clear-groups", "sh", "-c"];
     let args = args.iter().map(std::ffi::OsStr::new).chain([script.as_ref(), "sh".as_ref(), dir.as_os_str()]);
     run("setpriv", args).status
@@ -363,14 +363,14 @@ fn permissions(dir: &Path) {
     fs::set_permissions(dir.join("sticky"), fs::Permissions::from_mode(0o1777)).unwrap();
     fs::write(dir.join("sticky/roots"), "x").unwrap();
 
-    assert_ne!(as_nobody("cat \"$1/secret\" 2>/dev/null", dir), 0);
-    assert_ne!(as_nobody(": > \"$1/new\" 2>/dev/null", dir), 0);
-    assert_ne!(as_nobody("rm -f \"$1/sticky/roots\" 2>/dev/null", dir), 0);
-    assert_eq!(as_nobody(": > \"$1/sticky/mine\"", dir), 0);
+    assert_ne!(run_unprivileged("cat \"$1/secret\" 2>/dev/null", dir), 0);
+    assert_ne!(run_unprivileged(": > \"$1/new\" 2>/dev/null", dir), 0);
+    assert_ne!(run_unprivileged("rm -f \"$1/sticky/roots\" 2>/dev/null", dir), 0);
+    assert_eq!(run_unprivileged(": > \"$1/sticky/mine\"", dir), 0);
     assert_eq!(dir.join("sticky/mine").metadata().unwrap().uid(), 65534);
     // This stat caches the mode in the kernel. The write must invalidate it.
     assert_eq!(dir.join("program").metadata().unwrap().mode() & 0o6000, 0o6000);
-    assert_eq!(as_nobody("echo y >> \"$1/program\"", dir), 0);
+    assert_eq!(run_unprivileged("echo y >> \"$1/program\"", dir), 0);
     assert_eq!(dir.join("program").metadata().unwrap().mode() & 0o6000, 0, "writing takes set-uid and set-gid away");
     running_programs(dir);
     // New entries of a setgid directory inherit its group.
@@ -398,7 +398,7 @@ fn running_programs(dir: &Path) {
 }
 
 /// Unsupported operations fail with EOPNOTSUPP, so that programs can fall back.
-fn what_is_not_there(dir: &Path) {
+fn unsupported_operations(dir: &Path) {
     fs::create_dir(dir).unwrap();
     if kind() == Kind::Ext4 {
         return;

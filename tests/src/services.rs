@@ -19,7 +19,7 @@ use crate::scratch::Scratch;
 use crate::volume::{Kind, Volume, kind};
 
 /// The longest wait for a condition on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT_MAX: Duration = Duration::from_secs(120);
 /// A free IPv4 address on the segment, whose prefix length is 24.
 pub const FLOATING_V4: &str = "192.0.2.80";
 /// A free IPv6 address on the segment, whose prefix length is 64.
@@ -110,7 +110,7 @@ impl ServiceCluster {
     pub fn mount(&mut self, node: usize, options: &str) {
         let (dir, options) = (self.dir(node), format!("{},{options}", self.identity(node)));
         self.mounts[node] = Some(self.hosts[node].inside(|| Mount::foreground(&self.volume, &dir, &options)));
-        until("the control socket replies", PATIENCE, || self.command("list", node, &[]).status == 0);
+        until("the control socket replies", WAIT_MAX, || self.command("list", node, &[]).status == 0);
     }
 
     /// Takes a node's mount out of the cluster, to unmount or kill it.
@@ -157,7 +157,7 @@ impl ServiceCluster {
     /// Waits until `owner` reports that it runs the service.
     #[track_caller]
     pub fn await_owner(&self, service: &str, owner: usize) {
-        until(&format!("node{owner} runs {service}"), PATIENCE, || {
+        until(&format!("node{owner} runs {service}"), WAIT_MAX, || {
             let report = self.report(owner, service);
             report["state"] == "running" && report["node"] == format!("node{owner}").as_str()
         });
@@ -173,7 +173,7 @@ impl ServiceCluster {
     /// Unmounts all nodes and checks the volume with both checkers.
     pub fn end(mut self) {
         self.mounts.iter_mut().rev().filter_map(Option::take).for_each(Mount::umount);
-        self.volume.assert_sound();
+        self.volume.assert_consistent();
     }
 }
 

@@ -18,8 +18,8 @@ use crate::command::{Outcome, finish, tail, until};
 use crate::need;
 use crate::nodes::Process;
 use crate::scratch::kill;
-use crate::services::{PATIENCE, ServiceCluster};
-use crate::volume::called;
+use crate::services::{ServiceCluster, WAIT_MAX};
+use crate::volume::binary_named;
 
 const MANAGER: &str = "/lib/systemd/systemd";
 /// `$1` is the node's control group; the rest are the arguments of [`BOOT`].
@@ -114,16 +114,16 @@ impl SystemdCluster {
         command.env("NODE", name_of(node)).env_remove("DBUS_SESSION_BUS_ADDRESS");
         let unshare = self.cluster.hosts()[node].run(command);
         let mut init = None;
-        until("the node has a first process", PATIENCE, || {
+        until("the node has a first process", WAIT_MAX, || {
             init = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", unshare.pid()))
                 .ok()
                 .and_then(|children| children.trim().parse().ok());
             init.is_some()
         });
         // Until then, systemctl could reach a manager of the host.
-        until("the manager is started", PATIENCE, || group.join("init.scope").exists());
+        until("the manager is started", WAIT_MAX, || group.join("init.scope").exists());
         self.machines[node] = Some(Machine { group, init: init.unwrap(), _unshare: unshare });
-        until("the manager runs", PATIENCE, || {
+        until("the manager runs", WAIT_MAX, || {
             matches!(self.run(node, &["systemctl", "is-system-running"]).stdout.trim(), "running" | "degraded")
         });
         let address = self.cluster.hosts()[node].address();
@@ -139,7 +139,7 @@ impl SystemdCluster {
     /// Runs a program on a node.
     #[track_caller]
     pub fn run(&self, node: usize, words: &[&str]) -> Outcome {
-        let (bin, lunfs) = (self.path("bin"), called("lunfs"));
+        let (bin, lunfs) = (self.path("bin"), binary_named("lunfs"));
         let path = format!("{}:{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display(), lunfs.parent().unwrap().display());
         let machine = self.machine(node);
         // systemd leaves the root of its hierarchy without processes.
@@ -175,7 +175,7 @@ impl SystemdCluster {
                 return;
             }
             let status = || self.run(owner, &["lunfs", "status", &self.dir()]).text();
-            assert!(started.elapsed() < PATIENCE, "{name} does not run {service}: {report}\n{}", tail(&status()));
+            assert!(started.elapsed() < WAIT_MAX, "{name} does not run {service}: {report}\n{}", tail(&status()));
             std::thread::sleep(Duration::from_millis(150));
         }
     }
@@ -256,7 +256,7 @@ impl SystemdCluster {
             self.run(node, &["umount.lunfs", &self.dir()]).ok();
         }
         self.machines.drain(..).flatten().for_each(|machine| machine.halt());
-        self.cluster.volume().assert_sound();
+        self.cluster.volume().assert_consistent();
     }
 }
 
@@ -328,7 +328,7 @@ fn live_processes(node: &Path, unit: &str) -> Vec<u32> {
 /// Waits for the processes to exit, and returns whether they did.
 fn remove_group(group: &Path) -> bool {
     let started = Instant::now();
-    while group.exists() && started.elapsed() < PATIENCE {
+    while group.exists() && started.elapsed() < WAIT_MAX {
         groups_below(group).iter().rev().for_each(|group| _ = std::fs::remove_dir(group));
         std::thread::sleep(Duration::from_millis(5));
     }

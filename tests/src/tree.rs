@@ -102,21 +102,21 @@ fn describe(path: &Path, meta: &std::fs::Metadata) -> Entry {
 #[track_caller]
 #[must_use]
 pub fn hash_file(path: &Path) -> String {
-    let told = |doing: &str, error: std::io::Error| -> ! { panic!("{doing} {}: {error}", path.display()) };
-    let file = File::open(path).unwrap_or_else(|error| told("open", error));
-    let len = file.metadata().unwrap_or_else(|error| told("stat", error)).len();
+    let fail = |action: &str, error: std::io::Error| -> ! { panic!("{action} {}: {error}", path.display()) };
+    let file = File::open(path).unwrap_or_else(|error| fail("open", error));
+    let len = file.metadata().unwrap_or_else(|error| fail("stat", error)).len();
     let mut hasher = blake3::Hasher::new();
     let (mut buffer, mut at) = (vec![0; PIECE_BYTES.min(len as usize)], 0);
     while at < len {
         let data = match seek(&file, SeekFrom::Data(at)) {
             Ok(data) => data,
             Err(Errno::NXIO) => break,
-            Err(error) => told("look for data in", error.into()),
+            Err(error) => fail("look for data in", error.into()),
         };
         at = data - data % PIECE_BYTES as u64;
         let wanted = PIECE_BYTES.min((len - at) as usize);
         let piece = &mut buffer[..wanted];
-        file.read_exact_at(piece, at).unwrap_or_else(|error| told("read", error));
+        file.read_exact_at(piece, at).unwrap_or_else(|error| fail("read", error));
         if *piece != ZEROES[..wanted] {
             hasher.update(&at.to_le_bytes()).update(piece);
         }

@@ -37,7 +37,7 @@ pub fn is_foreign(name: &std::ffi::OsStr) -> bool {
 
 /// A path that runs `lunfs` under the name `name`: a link in a directory beside the binary.
 #[must_use]
-pub fn called(name: &str) -> PathBuf {
+pub fn binary_named(name: &str) -> PathBuf {
     static LINKS: OnceLock<PathBuf> = OnceLock::new();
     let links = LINKS.get_or_init(|| {
         let binary = need::lunfs();
@@ -80,7 +80,7 @@ impl Volume {
                 args.extend(extra.iter().map(OsString::from));
                 args.push(image.clone().into());
                 args.push(size.into());
-                run(called("mkfs.lunfs"), args).ok();
+                run(binary_named("mkfs.lunfs"), args).ok();
             }
             Kind::Ext4 => {
                 run("truncate", [OsString::from("-s"), size.into(), image.clone().into()]).ok();
@@ -127,10 +127,10 @@ impl Volume {
 
     /// Asserts that neither that fsck nor the checker of lunfs finds anything.
     #[track_caller]
-    pub fn assert_sound(&self) {
+    pub fn assert_consistent(&self) {
         self.assert_clean();
         if self.kind == Kind::Lunfs {
-            run(called("lunfs"), ["debug".as_ref(), self.image.as_os_str(), "check".as_ref()]).ok();
+            run(binary_named("lunfs"), ["debug".as_ref(), self.image.as_os_str(), "check".as_ref()]).ok();
         }
     }
 
@@ -140,13 +140,13 @@ impl Volume {
     pub fn repair(&self) -> Outcome {
         match self.kind {
             Kind::Lunfs => {
-                let again = || run("fsck.gfs2", ["-y".as_ref(), self.image.as_os_str()]).status_is(&[0, 1]);
-                let said = again();
+                let run_fsck = || run("fsck.gfs2", ["-y".as_ref(), self.image.as_os_str()]).status_is(&[0, 1]);
+                let outcome = run_fsck();
                 // fsck.gfs2 frees orphans after it has counted, so its first pass leaves wrong totals in the statfs
                 // file.
-                again();
+                run_fsck();
                 assert_fsck_clean(&self.image);
-                said
+                outcome
             }
             Kind::Ext4 => run("e2fsck", ["-fyE".as_ref(), "no_optimize_extents".as_ref(), self.image.as_os_str()])
                 .status_is(&[0, 1]),
@@ -167,15 +167,15 @@ pub fn make_by_gfs2(image: &Path, size: &str, extra: &[&str]) {
 /// Asserts that `fsck.gfs2 -n` finds nothing in an image.
 #[track_caller]
 pub fn assert_fsck_clean(image: &Path) {
-    let said = run("fsck.gfs2", ["-n".as_ref(), image.as_os_str()]);
+    let outcome = run("fsck.gfs2", ["-n".as_ref(), image.as_os_str()]);
     // All its complaints go to standard error, "Journal … is dirty" among them.
     assert!(
-        said.status == 0 && said.stderr.trim().is_empty(),
+        outcome.status == 0 && outcome.stderr.trim().is_empty(),
         "fsck.gfs2 -n {} is not clean: status {}\n{}\n{}",
         image.display(),
-        said.status,
-        head(&said.stderr),
-        head(&said.stdout),
+        outcome.status,
+        head(&outcome.stderr),
+        head(&outcome.stdout),
     );
 }
 

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use transport::identity::{NodeId, VolumeId};
-use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
+use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
 use transport::secure::{Credentials, PreSharedKey};
 
 /// Round trips per round: few, so that many rounds run undisturbed on a busy machine.
@@ -41,23 +41,23 @@ fn any_port() -> SocketAddr {
 struct Echo;
 
 impl Handler for Echo {
-    fn message(&self, mesh: &Mesh, from: NodeId, message: &Bytes) -> Result<(), Nonsense> {
-        mesh.send(from, message.clone()).map_err(|error| Nonsense { why: error.to_string() })
+    fn message(&self, mesh: &Mesh, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+        mesh.send(from, message.clone()).map_err(|error| ProtocolViolation { why: error.to_string() })
     }
 
-    fn event(&self, _: &Mesh, _: Event) {}
+    fn event(&self, _: &Mesh, _: PeerEvent) {}
 }
 
 /// Wakes the task that waits for the reply.
-struct Answered(Notify);
+struct ReplyNotifier(Notify);
 
-impl Handler for Answered {
-    fn message(&self, _: &Mesh, _: NodeId, _: &Bytes) -> Result<(), Nonsense> {
+impl Handler for ReplyNotifier {
+    fn message(&self, _: &Mesh, _: NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
         self.0.notify_one();
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, _: Event) {}
+    fn event(&self, _: &Mesh, _: PeerEvent) {}
 }
 
 async fn echo_bare(listener: TcpListener) -> io::Result<()> {
@@ -90,27 +90,27 @@ async fn round_bare(stream: &mut TcpStream) -> io::Result<Duration> {
     Ok(started.elapsed() / TRIPS)
 }
 
-async fn round_mesh(mesh: &Mesh, answered: &Answered) -> Result<Duration, Box<dyn Error>> {
+async fn round_mesh(mesh: &Mesh, replies: &ReplyNotifier) -> Result<Duration, Box<dyn Error>> {
     let to = config(2).credentials.node;
     let byte = Bytes::from_static(&[7]);
     let started = Instant::now();
     for _ in 0..TRIPS {
         mesh.send(to, byte.clone())?;
-        answered.0.notified().await;
+        replies.0.notified().await;
     }
     Ok(started.elapsed() / TRIPS)
 }
 
 /// Prints the `1 / part` quantile of both sorted lists of round times.
-fn print(what: &str, part: usize, bare: &[Duration], mesh: &[Duration]) -> Option<()> {
+fn print(label: &str, part: usize, bare: &[Duration], mesh: &[Duration]) -> Option<()> {
     let microseconds = |times: &[Duration]| times.get(times.len() / part).map(|time| time.as_secs_f64() * 1e6);
     let (bare, mesh) = (microseconds(bare)?, microseconds(mesh)?);
-    println!("{what}: bare TCP {bare:.1} µs, transport {mesh:.1} µs, ratio {:.2}", mesh / bare);
+    println!("{label}: bare TCP {bare:.1} µs, transport {mesh:.1} µs, ratio {:.2}", mesh / bare);
     Some(())
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let rounds: u32 = std::env::args().nth(1).map_or(Ok(200), |word| word.parse())?;
+    let rounds: u32 = std::env::args().nth(1).map_or(Ok(200), |argument| argument.parse())?;
     let (sender, addresses) = mpsc::channel();
     // Ends with this process.
     std::thread::spawn(move || serve(&sender).map_err(|error| eprintln!("the other side: {error}")));
@@ -119,13 +119,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (mut bare, mut mesh) = runtime()?.block_on(async {
         let mut stream = TcpStream::connect(bare_address).await?;
         stream.set_nodelay(true)?;
-        let answered = Arc::new(Answered(Notify::new()));
-        let mesh = Mesh::start(config(1), any_port(), Arc::clone(&answered) as Arc<dyn Handler>).await?;
+        let replies = Arc::new(ReplyNotifier(Notify::new()));
+        let mesh = Mesh::start(config(1), any_port(), Arc::clone(&replies) as Arc<dyn Handler>).await?;
         mesh.set_peer(config(2).credentials.node, vec![mesh_address])?;
         // The first round of each warms up.
         let (mut bare, mut sealed) = (Vec::new(), Vec::new());
         for round in 0..=rounds {
-            let times = (round_bare(&mut stream).await?, round_mesh(&mesh, &answered).await?);
+            let times = (round_bare(&mut stream).await?, round_mesh(&mesh, &replies).await?);
             if round > 0 {
                 bare.push(times.0);
                 sealed.push(times.1);

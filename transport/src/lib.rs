@@ -58,6 +58,7 @@
 //! # }
 //! ```
 
+mod compat;
 pub mod identity;
 pub mod link;
 pub mod mesh;

@@ -41,9 +41,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::identity::NodeId;
-use queue::Queue;
-use stream::over;
-use wire::{Frame, Malformed, Messages};
+use queue::SendQueue;
+use stream::superseded_explanation;
+use wire::{LinkFrame, Malformed, Messages};
 
 pub use wire::{FRAME_BYTES_MAX, HELLO_BYTES, MESSAGE_BYTES_MAX};
 
@@ -175,16 +175,16 @@ pub enum SendError {
 }
 
 #[derive(Debug)]
-enum Connection {
+enum ConnectionState {
     None,
     /// The peer's hello has not arrived yet.
-    Greeting {
+    AwaitingHello {
         peer: NodeId,
     },
     Open,
     /// The connection is to be closed, after a refusal frame with `explanation` if there is one.
     Closing {
-        words: Option<String>,
+        explanation: Option<String>,
     },
 }
 
@@ -204,16 +204,16 @@ pub struct Link {
     hello_count: u64,
     /// Whether the stream has had a connection.
     begun: bool,
-    queue: Queue,
+    queue: SendQueue,
     /// The number of the peer's last message that was passed to the driver.
     received: u64,
     /// The bytes received since the last acknowledgement was sent.
     unacknowledged_bytes: usize,
-    acknowledge: bool,
-    connection: Connection,
+    is_ack_due: bool,
+    connection: ConnectionState,
     /// Whether this node's hello has yet to be sent on this connection.
     hello_due: bool,
-    heard_at: Duration,
+    received_at: Duration,
     sent_at: Duration,
     outputs: VecDeque<Output>,
 }
@@ -222,7 +222,7 @@ impl Link {
     /// Creates a link to `peer`. `session` must not be 0, and must exceed every session that this node has used towards
     /// the same slot.
     pub fn new(config: Config, session: u64, peer: NodeId) -> Self {
-        let queue = Queue::new(config.queue_bytes_max.max(QUEUE_BYTES_MIN));
+        let queue = SendQueue::new(config.queue_bytes_max.max(QUEUE_BYTES_MIN));
         Self {
             config,
             session: session.max(1),
@@ -234,10 +234,10 @@ impl Link {
             queue,
             received: 0,
             unacknowledged_bytes: 0,
-            acknowledge: false,
-            connection: Connection::None,
+            is_ack_due: false,
+            connection: ConnectionState::None,
             hello_due: false,
-            heard_at: Duration::ZERO,
+            received_at: Duration::ZERO,
             sent_at: Duration::ZERO,
             outputs: VecDeque::new(),
         }
@@ -255,12 +255,12 @@ impl Link {
 
     /// Whether the peer's hello has been accepted, so that messages flow.
     pub const fn is_up(&self) -> bool {
-        matches!(self.connection, Connection::Open)
+        matches!(self.connection, ConnectionState::Open)
     }
 
     /// Whether the send queue has space for a message of `bytes`.
-    pub const fn has_room(&self, bytes: usize) -> bool {
-        self.queue.has_room(bytes)
+    pub const fn has_space(&self, bytes: usize) -> bool {
+        self.queue.has_space(bytes)
     }
 
     /// Queues a message.
@@ -300,20 +300,20 @@ impl Link {
 
     /// When to call `handle(DeadlinePassed)`. The deadline moves with every frame; an early call is harmless.
     pub fn next_deadline(&self) -> Option<Duration> {
-        let silent = self.heard_at + self.config.silence;
+        let timeout_at = self.received_at + self.config.silence;
         match self.connection {
-            Connection::None | Connection::Closing { .. } => None,
-            Connection::Greeting { .. } => Some(silent),
+            ConnectionState::None | ConnectionState::Closing { .. } => None,
+            ConnectionState::AwaitingHello { .. } => Some(timeout_at),
             // A keepalive is already due, and waits until the connection is writable.
-            Connection::Open if self.acknowledge => Some(silent),
-            Connection::Open => Some(silent.min(self.sent_at + self.config.keepalive)),
+            ConnectionState::Open if self.is_ack_due => Some(timeout_at),
+            ConnectionState::Open => Some(timeout_at.min(self.sent_at + self.config.keepalive)),
         }
     }
 
     /// Appends the next outgoing frame to `frame`, and returns whether there was one. Call it when the connection is
     /// writable: the frame holds as many of the queued messages as fit.
     pub fn poll_frame(&mut self, now: Duration, frame: &mut Vec<u8>) -> bool {
-        if matches!(self.connection, Connection::None) {
+        if matches!(self.connection, ConnectionState::None) {
             return false;
         }
         if self.hello_due {
@@ -324,36 +324,36 @@ impl Link {
             return true;
         }
         let sent = match &mut self.connection {
-            Connection::None | Connection::Greeting { .. } => false,
-            Connection::Closing { words } => match words.take() {
-                Some(words) => {
-                    wire::encode_refusal(&words, frame);
+            ConnectionState::None | ConnectionState::AwaitingHello { .. } => false,
+            ConnectionState::Closing { explanation } => match explanation.take() {
+                Some(explanation) => {
+                    wire::encode_refusal(&explanation, frame);
                     true
                 }
                 None => false,
             },
-            Connection::Open => self.queue.fill(self.received, frame) || self.acknowledge_alone(frame),
+            ConnectionState::Open => self.queue.fill(self.received, frame) || self.append_ack_if_due(frame),
         };
         if sent {
             self.sent_at = now;
-            self.acknowledge = false;
+            self.is_ack_due = false;
             self.unacknowledged_bytes = 0;
         }
         sent
     }
 
-    fn acknowledge_alone(&self, frame: &mut Vec<u8>) -> bool {
-        if self.acknowledge {
+    fn append_ack_if_due(&self, frame: &mut Vec<u8>) -> bool {
+        if self.is_ack_due {
             wire::encode_acknowledgement(self.received, frame);
         }
-        self.acknowledge
+        self.is_ack_due
     }
 
     fn connected(&mut self, peer: NodeId, now: Duration) {
         self.disconnect(Reason::Replaced);
-        self.connection = Connection::Greeting { peer };
+        self.connection = ConnectionState::AwaitingHello { peer };
         self.hello_due = true;
-        self.heard_at = now;
+        self.received_at = now;
         self.sent_at = now;
     }
 
@@ -361,24 +361,24 @@ impl Link {
         if self.is_up() {
             self.outputs.push_back(Output::Down { peer: self.peer, reason });
         }
-        self.connection = Connection::None;
+        self.connection = ConnectionState::None;
         self.hello_due = false;
     }
 
     /// Closes the connection after sending the peer an explanation.
-    fn refuse(&mut self, words: String) {
-        let reason = Reason::Refused(words.clone());
-        self.close(reason, Some(words));
+    fn refuse(&mut self, explanation: String) {
+        let reason = Reason::Refused(explanation.clone());
+        self.close(reason, Some(explanation));
     }
 
-    fn close(&mut self, reason: Reason, words: Option<String>) {
-        if matches!(self.connection, Connection::None | Connection::Closing { .. }) {
+    fn close(&mut self, reason: Reason, explanation: Option<String>) {
+        if matches!(self.connection, ConnectionState::None | ConnectionState::Closing { .. }) {
             return;
         }
         if self.is_up() {
             self.outputs.push_back(Output::Down { peer: self.peer, reason: reason.clone() });
         }
-        self.connection = Connection::Closing { words };
+        self.connection = ConnectionState::Closing { explanation };
         self.outputs.push_back(Output::Close { reason });
     }
 
@@ -387,37 +387,37 @@ impl Link {
             return;
         }
         if self.is_up() {
-            self.close(Reason::Superseded, Some(over(self.peer, peer)));
+            self.close(Reason::Superseded, Some(superseded_explanation(self.peer, peer)));
         }
         self.end_stream(peer);
     }
 
     fn deadline_passed(&mut self, now: Duration) {
-        if matches!(self.connection, Connection::None | Connection::Closing { .. }) {
+        if matches!(self.connection, ConnectionState::None | ConnectionState::Closing { .. }) {
             return;
         }
-        if now.saturating_sub(self.heard_at) >= self.config.silence {
+        if now.saturating_sub(self.received_at) >= self.config.silence {
             return self.close(Reason::Silent(self.config.silence), None);
         }
         if self.is_up() && now.saturating_sub(self.sent_at) >= self.config.keepalive {
-            self.acknowledge = true;
+            self.is_ack_due = true;
         }
     }
 
     fn frame(&mut self, bytes: Bytes, now: Duration) {
-        if matches!(self.connection, Connection::None | Connection::Closing { .. }) {
+        if matches!(self.connection, ConnectionState::None | ConnectionState::Closing { .. }) {
             return;
         }
-        self.heard_at = now;
-        match (&self.connection, Frame::decode(bytes)) {
+        self.received_at = now;
+        match (&self.connection, LinkFrame::decode(bytes)) {
             (_, Err(Malformed(what))) => self.refuse(format!("{} sent {what}", self.peer)),
-            (_, Ok(Frame::Refusal { words })) => self.close(Reason::RefusedByPeer(words), None),
-            (Connection::Greeting { peer }, Ok(Frame::Hello(hello))) => self.greeted(*peer, &hello),
-            (Connection::Open, Ok(Frame::Data { received, first, messages })) => {
+            (_, Ok(LinkFrame::Refusal { explanation })) => self.close(Reason::RefusedByPeer(explanation), None),
+            (ConnectionState::AwaitingHello { peer }, Ok(LinkFrame::Hello(hello))) => self.on_hello(*peer, &hello),
+            (ConnectionState::Open, Ok(LinkFrame::Data { received, first, messages })) => {
                 self.acknowledged(received);
                 self.data(first, messages);
             }
-            (Connection::Open, Ok(Frame::Acknowledgement { received })) => self.acknowledged(received),
+            (ConnectionState::Open, Ok(LinkFrame::Acknowledgement { received })) => self.acknowledged(received),
             _ => self.refuse(format!("{} sent a frame out of order", self.peer)),
         }
     }
@@ -447,6 +447,6 @@ impl Link {
                 Err(Malformed(what)) => self.refuse(format!("{} sent {what}", self.peer)),
             }
         }
-        self.acknowledge |= self.unacknowledged_bytes >= ACKNOWLEDGE_AFTER_BYTES;
+        self.is_ack_due |= self.unacknowledged_bytes >= ACKNOWLEDGE_AFTER_BYTES;
     }
 }

@@ -39,7 +39,7 @@ enum Event {
         milliseconds: u64,
     },
     /// This side reports a protocol violation by its peer.
-    Nonsense {
+    ProtocolViolation {
         side: Side,
     },
     /// The frames in flight on the oldest connection arrive after those on the other connections.
@@ -69,11 +69,11 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 /// As `event`, plus the events that end a stream.
-fn event_of_lives() -> impl Strategy<Value = Event> {
+fn event_with_restarts() -> impl Strategy<Value = Event> {
     let side = 0..2usize;
     prop_oneof![
         25 => event(),
-        2 => side.clone().prop_map(|side| Event::Nonsense { side }),
+        2 => side.clone().prop_map(|side| Event::ProtocolViolation { side }),
         2 => (side, any::<bool>()).prop_map(|(side, generation)| Event::Restart { side, generation }),
     ]
 }
@@ -82,10 +82,10 @@ fn event_of_lives() -> impl Strategy<Value = Event> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Label {
     stream: u64,
-    place: u64,
+    position: u64,
 }
 
-struct End {
+struct Endpoint {
     link: Link,
     me: NodeId,
     /// The frames in flight to this side, each with the number of its connection and its sender.
@@ -100,11 +100,11 @@ struct End {
     /// The peer's last message, until this side is notified that the stream has ended.
     received: Option<Label>,
     /// No message of the peer's streams up to this one may arrive any more.
-    stream_over: u64,
+    last_ended_stream: u64,
 }
 
-struct World {
-    ends: [End; 2],
+struct Simulation {
+    ends: [Endpoint; 2],
     now: Duration,
     session: u64,
     connections: u64,
@@ -119,10 +119,10 @@ fn config() -> Config {
     }
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
         let ids = [NodeId { slot: 0, generation: 1 }, NodeId { slot: 1, generation: 1 }];
-        let end = |side: Side| End {
+        let end = |side: Side| Endpoint {
             link: Link::new(config(), 1, ids[1 - side]),
             me: ids[side],
             pipe: VecDeque::new(),
@@ -131,7 +131,7 @@ impl World {
             stream: 1,
             sent: 0,
             received: None,
-            stream_over: 0,
+            last_ended_stream: 0,
         };
         Self { ends: [end(0), end(1)], now: Duration::from_secs(1), session: 1, connections: 0 }
     }
@@ -144,19 +144,19 @@ impl World {
             match output {
                 Output::Message { bytes, .. } => {
                     let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
-                    let label = Label { stream: number(0), place: number(8) };
+                    let label = Label { stream: number(0), position: number(8) };
                     match end.received {
                         Some(last) => {
-                            assert_eq!(label, Label { stream: last.stream, place: last.place + 1 });
+                            assert_eq!(label, Label { stream: last.stream, position: last.position + 1 });
                         }
-                        None => assert!(label.stream > end.stream_over && label.place == 1, "{label:?}"),
+                        None => assert!(label.stream > end.last_ended_stream && label.position == 1, "{label:?}"),
                     }
                     end.received = Some(label);
                 }
                 Output::Ended { .. } => {
                     end.stream += 1;
                     end.sent = 0;
-                    end.stream_over = end.received.take().map_or(end.stream_over, |label| label.stream);
+                    end.last_ended_stream = end.received.take().map_or(end.last_ended_stream, |label| label.stream);
                 }
                 Output::Close { .. } => closing = true,
                 Output::Up { .. } | Output::Down { .. } => {}
@@ -233,7 +233,7 @@ impl World {
         end.stream += 1;
         end.sent = 0;
         end.received = None;
-        end.stream_over = 0;
+        end.last_ended_stream = 0;
     }
 
     fn apply(&mut self, event: Event) {
@@ -249,7 +249,7 @@ impl World {
                     self.handle(side, Input::DeadlinePassed);
                 }
             }
-            Event::Nonsense { side } => self.handle(side, Input::Nonsense { why: "a test".to_owned() }),
+            Event::ProtocolViolation { side } => self.handle(side, Input::Nonsense { why: "a test".to_owned() }),
             Event::Late { side } => {
                 let pipe = &mut self.ends[side].pipe;
                 let oldest = pipe.iter().map(|frame| frame.0).min();
@@ -280,7 +280,7 @@ impl World {
             assert!(from.link.is_up());
             assert!(from.link.queue.is_empty());
             let received = to.received.filter(|label| label.stream == from.stream);
-            assert_eq!(received.map_or(0, |label| label.place), from.sent);
+            assert_eq!(received.map_or(0, |label| label.position), from.sent);
         }
     }
 }
@@ -294,30 +294,30 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
-    fn each_message_arrives_once_and_in_order_while_both_stay(
+    fn each_message_arrives_once_and_in_order_without_restarts(
         events in prop::collection::vec(event(), 1..200),
     ) {
-        let mut world = World::new();
+        let mut simulation = Simulation::new();
         for event in events {
-            world.apply(event);
+            simulation.apply(event);
         }
-        world.heal();
-        prop_assert_eq!([world.ends[0].stream, world.ends[1].stream], [1, 1], "no stream ended");
+        simulation.heal();
+        prop_assert_eq!([simulation.ends[0].stream, simulation.ends[1].stream], [1, 1], "no stream ended");
     }
 
     #[test]
-    fn streams_of_nodes_that_come_back_do_not_mix(
-        events in prop::collection::vec(event_of_lives(), 1..200),
+    fn streams_of_restarted_nodes_do_not_mix(
+        events in prop::collection::vec(event_with_restarts(), 1..200),
     ) {
-        let mut world = World::new();
+        let mut simulation = Simulation::new();
         for event in events {
-            world.apply(event);
+            simulation.apply(event);
         }
-        world.heal();
+        simulation.heal();
     }
 
     #[test]
-    fn no_bytes_panic(frames in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 0..8), kind in 0..6u8) {
+    fn arbitrary_frames_cause_no_panic(frames in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 0..8), kind in 0..6u8) {
         let peer = NodeId { slot: 1, generation: 1 };
         let mut link = Link::new(config(), 1, peer);
         for (mut frame, count) in frames.into_iter().zip(1..) {

@@ -45,25 +45,25 @@ fn deliver(link: &mut Link, frames: Vec<Vec<u8>>, now: Duration) -> Vec<Output> 
 
 /// Connects `a` to `b` and exchanges the hellos. Returns the outputs of both sides.
 fn connect(a: &mut Link, b: &mut Link, now: Duration) -> (Vec<Output>, Vec<Output>) {
-    a.handle(Input::Connected { peer: b_of(a, b).1 }, now);
-    b.handle(Input::Connected { peer: b_of(a, b).0 }, now);
+    a.handle(Input::Connected { peer: node_ids(a, b).1 }, now);
+    b.handle(Input::Connected { peer: node_ids(a, b).0 }, now);
     let hello = frames(a, now);
-    let said_b = deliver(b, hello, now);
-    let answer = frames(b, now);
-    let said_a = deliver(a, answer, now);
-    (said_a, said_b)
+    let outputs_b = deliver(b, hello, now);
+    let reply = frames(b, now);
+    let outputs_a = deliver(a, reply, now);
+    (outputs_a, outputs_b)
 }
 
 /// The IDs of `a` and `b`, each as the other link knows it.
-const fn b_of(a: &Link, b: &Link) -> (NodeId, NodeId) {
+const fn node_ids(a: &Link, b: &Link) -> (NodeId, NodeId) {
     (b.peer(), a.peer())
 }
 
 fn pair() -> (Link, Link) {
     let (mut a, mut b) = (Link::new(config(), 10, B), Link::new(config(), 20, A));
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert_eq!(said_a, [Output::Up { peer: B, version: 1, resumed: false }]);
-    assert_eq!(said_b, [Output::Up { peer: A, version: 1, resumed: false }]);
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
+    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: false }]);
+    assert_eq!(outputs_b, [Output::Up { peer: A, version: 1, resumed: false }]);
     (a, b)
 }
 
@@ -88,7 +88,7 @@ fn refusal(outputs: &[Output]) -> String {
 }
 
 #[test]
-fn what_is_queued_goes_in_one_frame() {
+fn queued_messages_share_one_frame() {
     let (mut a, mut b) = pair();
     for text in ["one", "two", ""] {
         a.send(B, Bytes::from(text)).unwrap();
@@ -121,21 +121,21 @@ fn a_queue_is_full_until_the_peer_acknowledges() {
     assert_eq!(a.send(B, message.clone()), Err(SendError::Full));
     let sent = frames(&mut a, START);
     assert_eq!(texts(&deliver(&mut b, sent, START)).len(), taken);
-    let answer = frames(&mut b, START);
-    assert_eq!(answer.len(), 1, "so much is acknowledged at once");
-    deliver(&mut a, answer, START);
+    let reply = frames(&mut b, START);
+    assert_eq!(reply.len(), 1, "so much is acknowledged at once");
+    deliver(&mut a, reply, START);
     assert_eq!(a.send(B, message), Ok(()));
 }
 
 #[test]
-fn too_long_a_message_is_not_taken() {
+fn oversized_message_is_rejected() {
     let (mut a, _) = pair();
     let bytes = MESSAGE_BYTES_MAX + 1;
     assert_eq!(a.send(B, Bytes::from(vec![0; bytes])), Err(SendError::TooLong { bytes }));
 }
 
 #[test]
-fn what_was_lost_with_the_connection_is_sent_again_and_what_arrived_is_not() {
+fn reconnect_resends_only_lost_messages() {
     let (mut a, mut b) = pair();
     a.send(B, Bytes::from("arrived")).unwrap();
     let sent = frames(&mut a, START);
@@ -146,9 +146,9 @@ fn what_was_lost_with_the_connection_is_sent_again_and_what_arrived_is_not() {
     assert_eq!(outputs(&mut a), [Output::Down { peer: B, reason: Reason::Broken }]);
     a.send(B, Bytes::from("later")).unwrap();
 
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert_eq!(said_a, [Output::Up { peer: B, version: 1, resumed: true }]);
-    assert_eq!(said_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: true }));
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
+    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: true }]);
+    assert_eq!(outputs_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: true }));
     let sent = frames(&mut a, START);
     assert_eq!(texts(&deliver(&mut b, sent, START)), [&b"lost"[..], b"later"]);
 }
@@ -156,37 +156,37 @@ fn what_was_lost_with_the_connection_is_sent_again_and_what_arrived_is_not() {
 #[test]
 fn the_newest_common_version_is_used() {
     let (mut a, mut b) = (Link::new(with_versions(2..=5), 1, B), Link::new(with_versions(3..=9), 1, A));
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert_eq!(said_a, [Output::Up { peer: B, version: 5, resumed: false }]);
-    assert_eq!(said_b, [Output::Up { peer: A, version: 5, resumed: false }]);
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
+    assert_eq!(outputs_a, [Output::Up { peer: B, version: 5, resumed: false }]);
+    assert_eq!(outputs_b, [Output::Up { peer: A, version: 5, resumed: false }]);
 }
 
 #[test]
-fn no_common_version_is_refused_in_words_on_both_sides() {
+fn incompatible_versions_are_explained_on_both_sides() {
     let (mut a, mut b) = (Link::new(with_versions(1..=2), 1, B), Link::new(with_versions(3..=9), 1, A));
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert!(refusal(&said_b).contains("supports 3 to 9, node 1 (generation 5) supports 1 to 2"));
-    assert!(refusal(&said_a).contains("supports 1 to 2"));
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
+    assert!(refusal(&outputs_b).contains("supports 3 to 9, node 1 (generation 5) supports 1 to 2"));
+    assert!(refusal(&outputs_a).contains("supports 1 to 2"));
 }
 
 #[test]
-fn a_peer_that_lost_its_memory_ends_the_stream_for_the_other() {
+fn restart_of_peer_ends_the_stream() {
     let (mut a, mut b) = pair();
     b.send(A, Bytes::from("of the old one")).unwrap();
     let sent = frames(&mut b, START);
     assert_eq!(texts(&deliver(&mut a, sent, START)), [b"of the old one"]);
     a.send(B, Bytes::from("for the old one")).unwrap();
     let mut b = Link::new(config(), 21, A);
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
     assert_eq!(
-        said_a,
+        outputs_a,
         [
             Output::Down { peer: B, reason: Reason::Replaced },
             Output::Ended { peer: B, unacknowledged: 1 },
             Output::Up { peer: B, version: 1, resumed: false }
         ]
     );
-    assert_eq!(said_b, [Output::Up { peer: A, version: 1, resumed: false }]);
+    assert_eq!(outputs_b, [Output::Up { peer: A, version: 1, resumed: false }]);
     a.send(B, Bytes::from("new")).unwrap();
     let sent = frames(&mut a, START);
     assert_eq!(texts(&deliver(&mut b, sent, START)), [b"new"]);
@@ -201,8 +201,8 @@ fn a_message_never_reaches_the_next_generation() {
     a.handle(Input::Connected { peer: next }, START);
     b.handle(Input::Connected { peer: A }, START);
     let hello = frames(&mut b, START);
-    let said = deliver(&mut a, hello, START);
-    assert!(said.contains(&Output::Ended { peer: B, unacknowledged: 1 }), "{said:?}");
+    let emitted = deliver(&mut a, hello, START);
+    assert!(emitted.contains(&Output::Ended { peer: B, unacknowledged: 1 }), "{emitted:?}");
     let sent = frames(&mut a, START);
     assert!(texts(&deliver(&mut b, sent, START)).is_empty());
     assert_eq!(a.send(B, Bytes::from("too late")), Err(SendError::Gone));
@@ -220,15 +220,15 @@ fn an_older_generation_is_refused() {
         refusal(&deliver(&mut a, hello, START)),
         "rejected: node 2 (generation 8) was replaced by node 2 (generation 9)"
     );
-    let answer = frames(&mut a, START);
+    let reply = frames(&mut a, START);
     assert!(
-        refusal(&deliver(&mut old, answer, START))
+        refusal(&deliver(&mut old, reply, START))
             .starts_with("rejected by the peer: node 2 (generation 8) was replaced")
     );
 }
 
 #[test]
-fn a_connection_that_was_under_way_for_long_does_no_harm() {
+fn delayed_connection_is_closed_and_stream_resumes() {
     let (mut a, mut b) = (Link::new(config(), 10, B), Link::new(config(), 20, A));
     a.handle(Input::Connected { peer: B }, START);
     let late = frames(&mut a, START);
@@ -238,36 +238,36 @@ fn a_connection_that_was_under_way_for_long_does_no_harm() {
     assert_eq!(texts(&deliver(&mut b, sent, START)), [b"one"]);
 
     b.handle(Input::Connected { peer: A }, START);
-    let said = deliver(&mut b, late, START);
-    assert_eq!(said.last(), Some(&Output::Close { reason: Reason::Replaced }));
-    let (_, said_b) = connect(&mut a, &mut b, START);
-    assert_eq!(said_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: true }));
+    let emitted = deliver(&mut b, late, START);
+    assert_eq!(emitted.last(), Some(&Output::Close { reason: Reason::Replaced }));
+    let (_, outputs_b) = connect(&mut a, &mut b, START);
+    assert_eq!(outputs_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: true }));
 }
 
 #[test]
 fn an_older_session_is_refused() {
     let (mut a, _) = pair();
     let mut old = Link::new(config(), 19, A);
-    let (said_old, said_a) = connect(&mut old, &mut a, START);
-    assert_eq!(refusal(&said_a), "rejected: this node has seen a newer session of node 2 (generation 9)");
-    assert_eq!(refusal(&said_old), "rejected: node 1 (generation 5) has seen a newer session of this node");
+    let (outputs_old, outputs_a) = connect(&mut old, &mut a, START);
+    assert_eq!(refusal(&outputs_a), "rejected: this node has seen a newer session of node 2 (generation 9)");
+    assert_eq!(refusal(&outputs_old), "rejected: node 1 (generation 5) has seen a newer session of this node");
     assert_eq!(old.session(), 21);
-    assert!(!said_a.iter().any(|output| matches!(output, Output::Ended { .. })));
+    assert!(!outputs_a.iter().any(|output| matches!(output, Output::Ended { .. })));
 }
 
 #[test]
-fn a_newer_generation_that_the_owner_knows_of_ends_the_stream() {
+fn expecting_a_newer_generation_ends_the_stream() {
     let (mut a, _) = pair();
     let next = NodeId { generation: 10, ..B };
     a.handle(Input::Expected { peer: next }, START);
-    let said = outputs(&mut a);
-    assert_eq!(said.first(), Some(&Output::Down { peer: B, reason: Reason::Superseded }));
-    assert_eq!(said.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));
+    let emitted = outputs(&mut a);
+    assert_eq!(emitted.first(), Some(&Output::Down { peer: B, reason: Reason::Superseded }));
+    assert_eq!(emitted.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));
     assert_eq!(a.peer(), next);
 }
 
 #[test]
-fn a_side_whose_sessions_began_again_gets_above_what_the_peer_remembers() {
+fn reset_session_advances_past_the_one_known_to_the_peer() {
     let (_, mut b) = pair();
     let mut a = Link::new(config(), 1, B);
     connect(&mut a, &mut b, START);
@@ -275,13 +275,13 @@ fn a_side_whose_sessions_began_again_gets_above_what_the_peer_remembers() {
     a.handle(Input::Disconnected, START);
     b.handle(Input::Disconnected, START);
     outputs(&mut b);
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert_eq!(said_a, [Output::Up { peer: B, version: 1, resumed: false }]);
-    assert_eq!(said_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: false }));
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
+    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: false }]);
+    assert_eq!(outputs_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: false }));
 }
 
 #[test]
-fn nonsense_ends_the_stream_on_both_sides_and_the_next_one_works() {
+fn protocol_violation_ends_the_stream_on_both_sides_and_the_next_one_works() {
     let (mut a, mut b) = pair();
     b.send(A, Bytes::from("nonsense")).unwrap();
     b.send(A, Bytes::from("behind it")).unwrap();
@@ -291,22 +291,22 @@ fn nonsense_ends_the_stream_on_both_sides_and_the_next_one_works() {
     }
     assert!(matches!(a.poll_output(), Some(Output::Message { .. })));
     a.handle(Input::Nonsense { why: "no such lock mode: 77".into() }, START);
-    let said = outputs(&mut a);
-    assert!(texts(&said).is_empty(), "what stood behind it is gone");
-    assert_eq!(said.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));
-    let words = frames(&mut a, START);
-    assert_eq!(refusal(&deliver(&mut b, words, START)), "rejected by the peer: no such lock mode: 77");
+    let emitted = outputs(&mut a);
+    assert!(texts(&emitted).is_empty(), "what stood behind it is gone");
+    assert_eq!(emitted.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));
+    let refusal_frames = frames(&mut a, START);
+    assert_eq!(refusal(&deliver(&mut b, refusal_frames, START)), "rejected by the peer: no such lock mode: 77");
 
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert_eq!(said_a, [Output::Up { peer: B, version: 1, resumed: false }]);
-    assert!(said_b.contains(&Output::Ended { peer: A, unacknowledged: 2 }), "{said_b:?}");
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
+    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: false }]);
+    assert!(outputs_b.contains(&Output::Ended { peer: A, unacknowledged: 2 }), "{outputs_b:?}");
     b.send(A, Bytes::from("sense")).unwrap();
     let sent = frames(&mut b, START);
     assert_eq!(texts(&deliver(&mut a, sent, START)), [b"sense"]);
 }
 
 #[test]
-fn an_idle_link_says_that_it_is_there() {
+fn idle_link_sends_keepalives() {
     let (mut a, mut b) = pair();
     let mut now = START;
     for _ in 0..50 {
@@ -322,7 +322,7 @@ fn an_idle_link_says_that_it_is_there() {
 }
 
 #[test]
-fn a_peer_that_says_nothing_is_down() {
+fn peer_without_frames_times_out() {
     let (mut a, _) = pair();
     while a.is_up() {
         let now = a.next_deadline().unwrap();
@@ -334,7 +334,7 @@ fn a_peer_that_says_nothing_is_down() {
 }
 
 #[test]
-fn a_peer_that_does_not_greet_is_closed() {
+fn connection_without_hello_is_closed() {
     let mut a = Link::new(config(), 1, B);
     a.handle(Input::Connected { peer: B }, START);
     let now = a.next_deadline().unwrap();
@@ -352,7 +352,7 @@ fn a_keepalive_that_cannot_be_sent_is_not_due_again() {
 
 /// Each entry has a frame that the peer sends after its hello, and the explanation of the refusal.
 #[test]
-fn frames_that_break_a_rule_are_refused_by_its_name() {
+fn invalid_frames_are_refused_with_the_reason() {
     let data = |received: u64, first: u64, rest: &[u8]| {
         let mut frame = Vec::new();
         wire::encode_data_header(received, first, &mut frame);
@@ -381,35 +381,35 @@ fn frames_that_break_a_rule_are_refused_by_its_name() {
     ];
     for (frame, what) in table {
         let (mut a, _) = pair();
-        let said = deliver(&mut a, vec![frame.clone()], START);
-        assert!(refusal(&said).contains(what), "{frame:?}: {said:?}");
+        let emitted = deliver(&mut a, vec![frame.clone()], START);
+        assert!(refusal(&emitted).contains(what), "{frame:?}: {emitted:?}");
         assert!(!a.is_up());
     }
 }
 
 #[test]
-fn a_peer_that_forgot_its_stream_without_a_new_session_is_refused_and_the_next_stream_works() {
+fn peer_that_lost_state_but_kept_its_session_is_refused_and_the_next_stream_works() {
     let (mut a, mut b) = pair();
     b.send(A, Bytes::from("known")).unwrap();
     let sent = frames(&mut b, START);
     deliver(&mut a, sent, START);
     let mut b = Link::new(config(), 20, A);
-    let (said_a, _) = connect(&mut a, &mut b, START);
-    assert!(refusal(&said_a).contains("has lost the state of its session"), "{said_a:?}");
-    let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert_eq!(said_a, [Output::Up { peer: B, version: 1, resumed: true }]);
-    assert_eq!(said_b, [Output::Up { peer: A, version: 1, resumed: false }]);
+    let (outputs_a, _) = connect(&mut a, &mut b, START);
+    assert!(refusal(&outputs_a).contains("has lost the state of its session"), "{outputs_a:?}");
+    let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
+    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: true }]);
+    assert_eq!(outputs_b, [Output::Up { peer: A, version: 1, resumed: false }]);
     b.send(A, Bytes::from("new")).unwrap();
     let sent = frames(&mut b, START);
     assert_eq!(texts(&deliver(&mut a, sent, START)), [b"new"]);
 }
 
 #[test]
-fn words_of_a_peer_are_bounded_and_steer_no_terminal() {
+fn refusal_text_is_truncated_and_free_of_control_characters() {
     let (mut a, _) = pair();
     let mut frame = vec![4];
     frame.extend_from_slice(b"\x1b[2Jline\nline");
     frame.resize(50_000, b'x');
-    let said = refusal(&deliver(&mut a, vec![frame], START));
-    assert!(said.len() < 600 && !said.contains(char::is_control), "{said:?}");
+    let emitted = refusal(&deliver(&mut a, vec![frame], START));
+    assert!(emitted.len() < 600 && !emitted.contains(char::is_control), "{emitted:?}");
 }

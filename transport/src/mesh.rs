@@ -12,9 +12,9 @@
 //!
 //! The mesh needs only a tokio runtime with I/O and timers; one thread is enough.
 
+mod acceptor;
 mod connection;
 mod dial;
-mod door;
 mod keys;
 mod peer;
 
@@ -35,8 +35,11 @@ use tokio::time::Instant;
 use crate::identity::NodeId;
 use crate::link::{self, Link, Reason, SendError};
 use crate::secure::Credentials;
-use keys::Keys;
-use peer::Peer;
+use keys::AcceptedKeys;
+use peer::PeerHandle;
+
+#[doc(hidden)]
+pub use crate::compat::mesh::*;
 
 /// The TCP segment size, which fits every link that carries IPv6. Where hosts and switches differ in their MTU, larger
 /// segments are silently dropped, and reconnecting would not help.
@@ -90,7 +93,7 @@ impl Config {
 
 /// A change in the connection or stream to a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Event {
+pub enum PeerEvent {
     /// There is a connection.
     Up {
         /// The node at the other end.
@@ -125,7 +128,7 @@ pub enum Event {
 
 /// A handler's rejection of a message. The sender gets the explanation, and its stream ends.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Nonsense {
+pub struct ProtocolViolation {
     /// A description of the violation.
     pub why: String,
 }
@@ -138,10 +141,10 @@ pub trait Handler: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ProtocolViolation`]: the message violates the protocol that runs over the stream.
-    fn message(&self, mesh: &Mesh, from: NodeId, message: &Bytes) -> Result<(), Nonsense>;
+    fn message(&self, mesh: &Mesh, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation>;
 
     /// Handles an event. Events are delivered in order with the messages of their peer.
-    fn event(&self, mesh: &Mesh, event: Event);
+    fn event(&self, mesh: &Mesh, event: PeerEvent);
 }
 
 /// Why a peer cannot be added.
@@ -163,21 +166,21 @@ pub enum PeerError {
 pub struct Mesh(Arc<Shared>);
 
 struct Shared {
-    keys: watch::Sender<Keys>,
+    keys: watch::Sender<AcceptedKeys>,
     config: Config,
     handler: Arc<dyn Handler>,
     /// The zero of the time that is passed to the links.
     origin: Instant,
     address: SocketAddr,
-    strangers_refused: AtomicU64,
-    peers: Mutex<Peers>,
+    failed_handshakes: AtomicU64,
+    peers: Mutex<PeerTable>,
 }
 
 #[derive(Default)]
-struct Peers {
-    by_slot: BTreeMap<u16, (Arc<Peer>, AbortHandle)>,
+struct PeerTable {
+    by_slot: BTreeMap<u16, (Arc<PeerHandle>, AbortHandle)>,
     session_next: u64,
-    door: Option<AbortHandle>,
+    acceptor: Option<AbortHandle>,
     stopped: bool,
 }
 
@@ -196,18 +199,18 @@ impl Mesh {
     /// The socket does not listen.
     pub fn on(config: Config, listener: TcpListener, handler: Arc<dyn Handler>) -> io::Result<Self> {
         limit_segments(&listener)?;
-        let peers = Peers { session_next: config.session_first.max(1), ..Peers::default() };
+        let peers = PeerTable { session_next: config.session_first.max(1), ..PeerTable::default() };
         let mesh = Self(Arc::new(Shared {
-            keys: watch::Sender::new(Keys { current: config.credentials.key.clone(), other: None }),
+            keys: watch::Sender::new(AcceptedKeys { current: config.credentials.key.clone(), other: None }),
             config,
             handler,
             origin: Instant::now(),
             address: listener.local_addr()?,
-            strangers_refused: AtomicU64::new(0),
+            failed_handshakes: AtomicU64::new(0),
             peers: Mutex::new(peers),
         }));
-        let door = tokio::spawn(door::run(mesh.clone(), listener)).abort_handle();
-        mesh.0.peers.lock().door = Some(door);
+        let acceptor = tokio::spawn(acceptor::run(mesh.clone(), listener)).abort_handle();
+        mesh.0.peers.lock().acceptor = Some(acceptor);
         Ok(mesh)
     }
 
@@ -222,8 +225,8 @@ impl Mesh {
     }
 
     /// The number of incoming connections that were closed without having authenticated.
-    pub fn strangers_refused(&self) -> u64 {
-        self.0.strangers_refused.load(Ordering::Relaxed)
+    pub fn failed_handshakes(&self) -> u64 {
+        self.0.failed_handshakes.load(Ordering::Relaxed)
     }
 
     /// Adds or updates the peer `node`, which is dialed at `addresses`. Without an address, this node waits for the
@@ -247,7 +250,7 @@ impl Mesh {
         let mut peers = self.0.peers.lock();
         if let Some((peer, task)) = peers.by_slot.remove(&slot) {
             task.abort();
-            peer.forget();
+            peer.mark_removed();
             peers.session_next = peers.session_next.max(peer.session().saturating_add(1));
         }
     }
@@ -264,11 +267,11 @@ impl Mesh {
     ///
     /// # Errors
     /// [`SendError::Gone`] or [`SendError::TooLong`].
-    pub async fn room(&self, to: NodeId, bytes: usize) -> Result<(), SendError> {
+    pub async fn wait_for_space(&self, to: NodeId, bytes: usize) -> Result<(), SendError> {
         if bytes > link::MESSAGE_BYTES_MAX {
             return Err(SendError::TooLong { bytes });
         }
-        self.known(to.slot).ok_or(SendError::Gone)?.room(to, bytes).await
+        self.known(to.slot).ok_or(SendError::Gone)?.wait_for_space(to, bytes).await
     }
 
     /// Known peers, and whether each has a connection.
@@ -284,20 +287,20 @@ impl Mesh {
         peers.stopped = true;
         for (peer, task) in peers.by_slot.values() {
             task.abort();
-            peer.forget();
+            peer.mark_removed();
         }
         peers.by_slot.clear();
-        if let Some(door) = peers.door.take() {
-            door.abort();
+        if let Some(acceptor) = peers.acceptor.take() {
+            acceptor.abort();
         }
     }
 
-    fn known(&self, slot: u16) -> Option<Arc<Peer>> {
+    fn known(&self, slot: u16) -> Option<Arc<PeerHandle>> {
         self.0.peers.lock().by_slot.get(&slot).map(|(peer, _)| Arc::clone(peer))
     }
 
     /// Returns the peer in the slot of `node`. If there is none, creates it and starts its task.
-    fn peer(&self, node: NodeId) -> Result<Arc<Peer>, PeerError> {
+    fn peer(&self, node: NodeId) -> Result<Arc<PeerHandle>, PeerError> {
         let config = &self.0.config;
         if node.slot == config.credentials.node.slot {
             return Err(PeerError::Own(node.slot));
@@ -311,9 +314,9 @@ impl Mesh {
         }
         let session = peers.session_next;
         peers.session_next = session.saturating_add(1);
-        let (peer, work) = Peer::new(Link::new(config.link.clone(), session, node));
+        let (peer, offers) = PeerHandle::new(Link::new(config.link.clone(), session, node));
         let peer = Arc::new(peer);
-        let task = tokio::spawn(peer::run(self.clone(), Arc::clone(&peer), work)).abort_handle();
+        let task = tokio::spawn(peer::run(self.clone(), Arc::clone(&peer), offers)).abort_handle();
         peers.by_slot.insert(node.slot, (Arc::clone(&peer), task));
         Ok(peer)
     }

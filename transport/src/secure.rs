@@ -30,6 +30,9 @@ use crate::link::FRAME_BYTES_MAX;
 #[path = "secure_test.rs"]
 mod test;
 
+#[doc(hidden)]
+pub use crate::compat::secure::*;
+
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
 const PROLOGUE: &[u8] = b"lunfs nodes 1";
 const TAG_BYTES: usize = 16;
@@ -49,7 +52,7 @@ pub const LENGTH_BYTES: usize = 2;
 
 const _: () = assert!(FRAME_BYTES_MAX + TAG_BYTES == u16::MAX as usize);
 
-const WELCOME: u8 = 0;
+const ACCEPTED: u8 = 0;
 const OTHER_VOLUME: u8 = 1;
 const OTHER_NODE: u8 = 2;
 
@@ -142,9 +145,9 @@ impl<'a> Initiator<'a> {
         let mut payload = [0; ANSWER_PAYLOAD_BYTES];
         self.state.read_message(answer, &mut payload)?;
         let (verdict, identity) = payload.split_first().ok_or(SecureError::Protocol)?;
-        let (volume, node, _) = identity_in(identity).ok_or(SecureError::Protocol)?;
+        let (volume, node, _) = parse_identity(identity).ok_or(SecureError::Protocol)?;
         match *verdict {
-            WELCOME if volume == self.credentials.volume && node.slot == self.slot_wanted => {
+            ACCEPTED if volume == self.credentials.volume && node.slot == self.slot_wanted => {
                 Ok((Channel { state: self.state.into_transport_mode()? }, node))
             }
             OTHER_VOLUME if volume != self.credentials.volume => Err(SecureError::OtherVolume),
@@ -155,7 +158,7 @@ impl<'a> Initiator<'a> {
 }
 
 /// The responder's result for a handshake request.
-pub struct Answer {
+pub struct HandshakeResponse {
     /// The response. Send it even if `outcome` is an error: it tells a peer that has the key why it is rejected.
     pub bytes: [u8; ANSWER_BYTES],
     /// The channel and the initiator's ID. Trust them only once the channel has decrypted a record.
@@ -166,33 +169,34 @@ pub struct Answer {
 ///
 /// # Errors
 /// [`SecureError::Key`]: the caller must close the connection without sending anything.
-pub fn answer(credentials: &Credentials, request: &[u8; REQUEST_BYTES]) -> Result<Answer, SecureError> {
+pub fn answer(credentials: &Credentials, request: &[u8; REQUEST_BYTES]) -> Result<HandshakeResponse, SecureError> {
     let mut state = builder(credentials)?.build_responder()?;
     let mut payload = [0; REQUEST_PAYLOAD_BYTES];
     state.read_message(request, &mut payload)?;
-    let (volume, node, rest) = identity_in(&payload).ok_or(SecureError::Protocol)?;
+    let (volume, node, rest) = parse_identity(&payload).ok_or(SecureError::Protocol)?;
     let slot_wanted = rest.first_chunk().map(|bytes| u16::from_le_bytes(*bytes)).ok_or(SecureError::Protocol)?;
 
-    let us = credentials.node;
+    let own = credentials.node;
     let (verdict, refusal) = if volume != credentials.volume {
         (OTHER_VOLUME, Some(SecureError::OtherVolume))
-    } else if slot_wanted != us.slot || node.slot == us.slot {
-        (OTHER_NODE, Some(SecureError::OtherNode(us)))
+    } else if slot_wanted != own.slot || node.slot == own.slot {
+        (OTHER_NODE, Some(SecureError::OtherNode(own)))
     } else {
-        (WELCOME, None)
+        (ACCEPTED, None)
     };
-    let said = [&[verdict][..], &credentials.volume.0, &us.slot.to_le_bytes(), &us.generation.to_le_bytes()].concat();
+    let response =
+        [&[verdict][..], &credentials.volume.0, &own.slot.to_le_bytes(), &own.generation.to_le_bytes()].concat();
     let mut bytes = [0; ANSWER_BYTES];
-    state.write_message(&said, &mut bytes)?;
+    state.write_message(&response, &mut bytes)?;
     let outcome = match refusal {
         Some(refusal) => Err(refusal),
         None => Ok((Channel { state: state.into_transport_mode()? }, node)),
     };
-    Ok(Answer { bytes, outcome })
+    Ok(HandshakeResponse { bytes, outcome })
 }
 
 /// Parses a volume and a node ID, and returns them with the remaining bytes.
-fn identity_in(bytes: &[u8]) -> Option<(VolumeId, NodeId, &[u8])> {
+fn parse_identity(bytes: &[u8]) -> Option<(VolumeId, NodeId, &[u8])> {
     let (volume, bytes) = bytes.split_first_chunk::<16>()?;
     let (slot, bytes) = bytes.split_first_chunk::<2>()?;
     let (generation, bytes) = bytes.split_first_chunk::<8>()?;

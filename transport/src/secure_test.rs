@@ -6,12 +6,12 @@ use super::*;
 const A: NodeId = NodeId { slot: 1, generation: 3 };
 const B: NodeId = NodeId { slot: 2, generation: 7 };
 
-fn of(node: NodeId) -> Credentials {
+fn credentials_of(node: NodeId) -> Credentials {
     Credentials { key: PreSharedKey([5; 32]), volume: VolumeId([9; 16]), node }
 }
 
 fn channels() -> (Channel, Channel) {
-    let (a, b) = (of(A), of(B));
+    let (a, b) = (credentials_of(A), credentials_of(B));
     let (initiator, request) = Initiator::start(&a, B.slot).unwrap();
     let answer = answer(&b, &request).unwrap();
     let (channel_b, node) = answer.outcome.ok().unwrap();
@@ -30,7 +30,7 @@ fn sealed(channel: &mut Channel, frame: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn both_sides_learn_who_the_other_is_and_talk() {
+fn handshake_identifies_both_sides_and_records_decrypt() {
     let (mut a, mut b) = channels();
     for length in [0, 1, 1000, FRAME_BYTES_MAX] {
         let frame = vec![3; length];
@@ -42,28 +42,28 @@ fn both_sides_learn_who_the_other_is_and_talk() {
 }
 
 #[test]
-fn too_long_a_frame_is_an_error() {
+fn oversized_frame_is_an_error() {
     let (mut a, _) = channels();
     assert!(a.seal(&vec![0; FRAME_BYTES_MAX + 1], &mut Vec::new()).is_err());
 }
 
 #[test]
-fn another_key_gets_nothing() {
-    let other = Credentials { key: PreSharedKey([6; 32]), ..of(A) };
+fn request_with_wrong_key_gets_no_response() {
+    let other = Credentials { key: PreSharedKey([6; 32]), ..credentials_of(A) };
     let (_, request) = Initiator::start(&other, B.slot).unwrap();
-    assert_eq!(answer(&of(B), &request).err(), Some(SecureError::Key));
+    assert_eq!(answer(&credentials_of(B), &request).err(), Some(SecureError::Key));
 }
 
 #[test]
-fn an_answer_by_somebody_without_the_key_is_not_believed() {
-    let a = of(A);
+fn response_without_the_key_is_rejected() {
+    let a = credentials_of(A);
     let (initiator, _) = Initiator::start(&a, B.slot).unwrap();
     assert_eq!(initiator.finish(&[7; ANSWER_BYTES]).err(), Some(SecureError::Key));
 }
 
 #[test]
 fn no_bit_of_the_handshake_can_be_changed() {
-    let (a, b) = (of(A), of(B));
+    let (a, b) = (credentials_of(A), credentials_of(B));
     for bit in 0..REQUEST_BYTES * 8 {
         let (_, mut request) = Initiator::start(&a, B.slot).unwrap();
         request[bit / 8] ^= 1 << (bit % 8);
@@ -88,8 +88,8 @@ fn no_bit_of_a_record_can_be_changed() {
 }
 
 #[test]
-fn a_request_sent_again_opens_no_channel() {
-    let (a, b) = (of(A), of(B));
+fn replayed_request_opens_no_channel() {
+    let (a, b) = (credentials_of(A), credentials_of(B));
     let (initiator, request) = Initiator::start(&a, B.slot).unwrap();
     let first = answer(&b, &request).unwrap();
     let (mut channel, _) = initiator.finish(&first.bytes).unwrap();
@@ -100,8 +100,8 @@ fn a_request_sent_again_opens_no_channel() {
 }
 
 #[test]
-fn an_answer_sent_again_opens_no_channel() {
-    let (a, b) = (of(A), of(B));
+fn replayed_response_opens_no_channel() {
+    let (a, b) = (credentials_of(A), credentials_of(B));
     let (_, request) = Initiator::start(&a, B.slot).unwrap();
     let old = answer(&b, &request).unwrap();
     let (initiator, _) = Initiator::start(&a, B.slot).unwrap();
@@ -109,7 +109,7 @@ fn an_answer_sent_again_opens_no_channel() {
 }
 
 #[test]
-fn a_record_sent_again_or_left_out_does_not_open() {
+fn decryption_fails_after_replayed_or_omitted_record() {
     let (mut a, mut b) = channels();
     let records: Vec<_> = (0..3).map(|_| sealed(&mut a, b"frame")).collect();
     b.open(&records[0]).unwrap();
@@ -118,7 +118,7 @@ fn a_record_sent_again_or_left_out_does_not_open() {
 }
 
 #[test]
-fn a_truncated_record_does_not_open() {
+fn truncated_record_fails_to_decrypt() {
     let (mut a, mut b) = channels();
     let record = sealed(&mut a, b"frame");
     for length in 0..record.len() {
@@ -127,9 +127,9 @@ fn a_truncated_record_does_not_open() {
 }
 
 #[test]
-fn the_same_key_on_another_volume_is_refused_and_told_why() {
-    let a = of(A);
-    let b = Credentials { volume: VolumeId([1; 16]), ..of(B) };
+fn other_volume_with_same_key_is_reported_on_both_sides() {
+    let a = credentials_of(A);
+    let b = Credentials { volume: VolumeId([1; 16]), ..credentials_of(B) };
     let (initiator, request) = Initiator::start(&a, B.slot).unwrap();
     let answer = answer(&b, &request).unwrap();
     assert_eq!(answer.outcome.err(), Some(SecureError::OtherVolume));
@@ -137,8 +137,8 @@ fn the_same_key_on_another_volume_is_refused_and_told_why() {
 }
 
 #[test]
-fn an_address_of_another_node_is_named() {
-    let (a, b) = (of(A), of(B));
+fn dialing_the_wrong_node_reports_its_id() {
+    let (a, b) = (credentials_of(A), credentials_of(B));
     let (initiator, request) = Initiator::start(&a, 44).unwrap();
     let answer = answer(&b, &request).unwrap();
     assert_eq!(answer.outcome.err(), Some(SecureError::OtherNode(B)));
@@ -146,8 +146,8 @@ fn an_address_of_another_node_is_named() {
 }
 
 #[test]
-fn an_address_of_our_own_is_named() {
-    let a = of(A);
+fn dialing_this_node_reports_its_own_id() {
+    let a = credentials_of(A);
     let (initiator, request) = Initiator::start(&a, A.slot).unwrap();
     let answer = answer(&a, &request).unwrap();
     assert!(answer.outcome.is_err());

@@ -7,6 +7,6 @@
 // Shared by the suites.
 mod nodes;
 
-mod lives;
+mod authentication;
+mod peer_lifecycle;
 mod relay;
-mod strangers;

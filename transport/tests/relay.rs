@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use transport::identity::NodeId;
-use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
+use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
 
 use crate::nodes::{any_port, config, start};
 
@@ -29,7 +29,7 @@ struct Relay {
 
 /// How a connection fails after a random number of bytes.
 #[derive(Clone, Copy)]
-enum Fate {
+enum Fault {
     /// Both sides are closed.
     Closed,
     /// Both sides stay open, and no more data is forwarded.
@@ -59,11 +59,11 @@ impl Relay {
     async fn pass(self: Arc<Self>, client: TcpStream, target: SocketAddr) {
         let Ok(server) = TcpStream::connect(target).await else { return };
         self.alive.fetch_add(1, Relaxed);
-        let (fate, mut left) = {
+        let (fault, mut left) = {
             let mut random = self.random.lock();
-            let fate = if random.below(10) == 0 { Fate::Hanging } else { Fate::Closed };
+            let fault = if random.below(10) == 0 { Fault::Hanging } else { Fault::Closed };
             let bound = [200, 5_000, 500_000][usize::try_from(random.below(3)).unwrap()];
-            (fate, random.below(bound))
+            (fault, random.below(bound))
         };
         let (mut client_in, mut client_out) = client.into_split();
         let (mut server_in, mut server_out) = server.into_split();
@@ -81,9 +81,9 @@ impl Relay {
             left = left.saturating_sub(u64::try_from(passed).unwrap());
             if faulty && left == 0 {
                 self.breaks.fetch_add(1, Relaxed);
-                if matches!(fate, Fate::Hanging) {
+                if matches!(fault, Fault::Hanging) {
                     // Discard data until both nodes have closed their ends.
-                    tokio::join!(swallow(&mut client_in), swallow(&mut server_in));
+                    tokio::join!(discard_input(&mut client_in), discard_input(&mut server_in));
                 }
                 break;
             }
@@ -92,34 +92,34 @@ impl Relay {
     }
 }
 
-async fn swallow(from: &mut (impl AsyncReadExt + Unpin)) {
+async fn discard_input(from: &mut (impl AsyncReadExt + Unpin)) {
     let mut bytes = [0; 1500];
     while from.read(&mut bytes).await.is_ok_and(|n| n > 0) {}
 }
 
 /// A handler that checks that the messages are numbered consecutively.
-struct Counting {
+struct SequenceChecker {
     next: AtomicU64,
     changed: Notify,
     /// The latest violation of the delivery guarantee.
     wrong: Mutex<Option<String>>,
 }
 
-impl Counting {
+impl SequenceChecker {
     fn wrong(&self, what: String) {
         *self.wrong.lock() = Some(what);
         self.changed.notify_one();
     }
 
-    async fn is_wrong(&self) {
+    async fn wait_for_violation(&self) {
         while self.wrong.lock().is_none() {
             self.changed.notified().await;
         }
     }
 }
 
-impl Handler for Counting {
-    fn message(&self, _: &Mesh, _: NodeId, message: &Bytes) -> Result<(), Nonsense> {
+impl Handler for SequenceChecker {
+    fn message(&self, _: &Mesh, _: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
         let number = u64::from_le_bytes(*message.first_chunk().unwrap());
         let expected = self.next.fetch_add(1, Relaxed);
         if number != expected {
@@ -129,23 +129,24 @@ impl Handler for Counting {
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, event: Event) {
-        if matches!(event, Event::Ended { .. }) {
+    fn event(&self, _: &Mesh, event: PeerEvent) {
+        if matches!(event, PeerEvent::Ended { .. }) {
             self.wrong(format!("{event:?}"));
         }
     }
 }
 
-async fn node(slot: u16) -> (Mesh, Arc<Counting>) {
+async fn node(slot: u16) -> (Mesh, Arc<SequenceChecker>) {
     let mut config: Config = config(slot, 1);
     config.link.keepalive = Duration::from_millis(20);
     config.link.silence = Duration::from_millis(200);
     config.link.queue_bytes_max = 0; // the smallest
     config.handshake_limit = Duration::from_millis(200);
     config.backoff = (Duration::from_millis(1), Duration::from_millis(20));
-    let counting = Arc::new(Counting { next: AtomicU64::new(0), changed: Notify::new(), wrong: Mutex::new(None) });
-    let mesh = Mesh::start(config, any_port(), Arc::clone(&counting) as Arc<dyn Handler>).await.unwrap();
-    (mesh, counting)
+    let checker =
+        Arc::new(SequenceChecker { next: AtomicU64::new(0), changed: Notify::new(), wrong: Mutex::new(None) });
+    let mesh = Mesh::start(config, any_port(), Arc::clone(&checker) as Arc<dyn Handler>).await.unwrap();
+    (mesh, checker)
 }
 
 async fn send_all(mesh: Mesh, to: NodeId, count: u64, seed: u64) {
@@ -154,7 +155,7 @@ async fn send_all(mesh: Mesh, to: NodeId, count: u64, seed: u64) {
         let bound = if random.below(50) == 0 { 60_000 } else { 100 };
         let mut message = number.to_le_bytes().to_vec();
         message.resize(8 + usize::try_from(random.below(bound)).unwrap(), 0);
-        mesh.room(to, message.len()).await.unwrap();
+        mesh.wait_for_space(to, message.len()).await.unwrap();
         mesh.send(to, Bytes::from(message)).unwrap();
     }
 }
@@ -172,8 +173,8 @@ async fn each_message_arrives_once(seed: u64, count: u64) -> u64 {
     for sender in senders {
         tokio::select! {
             sent = sender => sent.unwrap(),
-            () = seen_a.is_wrong() => {}
-            () = seen_b.is_wrong() => {}
+            () = seen_a.wait_for_violation() => {}
+            () = seen_b.wait_for_violation() => {}
         }
     }
     for relay in [&to_a, &to_b] {
@@ -201,7 +202,7 @@ async fn each_message_arrives_once_however_often_the_connection_breaks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_same_on_several_threads() {
+async fn each_message_arrives_once_on_several_threads() {
     let mut breaks = 0;
     for seed in 101..=104 {
         breaks += each_message_arrives_once(seed, 3_000).await;

@@ -33,17 +33,17 @@ struct ControlBlock {
 
 /// `struct io_event`.
 #[repr(C)]
-struct Event {
+struct IoEvent {
     data: u64,
     control_block: u64,
     result: i64,
     unused: i64,
 }
 
-const _: () = assert!(size_of::<ControlBlock>() == 64 && size_of::<Event>() == 32);
+const _: () = assert!(size_of::<ControlBlock>() == 64 && size_of::<IoEvent>() == 32);
 
 /// A read or a write. `tag` is returned with its result.
-pub(super) struct Transfer<T> {
+pub(super) struct AioTransfer<T> {
     pub(super) operation: Operation,
     pub(super) fd: std::sync::Arc<OwnedFd>,
     pub(super) offset_bytes: u64,
@@ -52,17 +52,17 @@ pub(super) struct Transfer<T> {
 }
 
 /// A transfer and the number of bytes transferred, which is 0 if the kernel refused the submission.
-pub(super) type Ended<T> = (Box<Transfer<T>>, io::Result<usize>);
+pub(super) type AioCompletion<T> = (Box<AioTransfer<T>>, io::Result<usize>);
 
 /// An AIO context. It lasts as long as the address space, and owns each transfer until its completion.
-pub(super) struct Context<T> {
+pub(super) struct AioContext<T> {
     id: libc::c_ulong,
     depth: usize,
     completed: OwnedFd,
     tags: std::marker::PhantomData<parking_lot::Mutex<T>>,
 }
 
-impl<T> Context<T> {
+impl<T> AioContext<T> {
     /// Creates a context for up to `depth` transfers in flight.
     pub(super) fn new(depth: usize) -> io::Result<Self> {
         let (completed, mut id) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
@@ -79,7 +79,7 @@ impl<T> Context<T> {
     }
 
     /// Starts `transfers`, and returns those that the kernel has refused. Blocks while the device's queue is full.
-    pub(super) fn submit(&self, transfers: Vec<Transfer<T>>) -> Vec<Ended<T>> {
+    pub(super) fn submit(&self, transfers: Vec<AioTransfer<T>>) -> Vec<AioCompletion<T>> {
         let mut blocks: Vec<ControlBlock> = transfers.into_iter().map(|transfer| self.describe(transfer)).collect();
         let list: Vec<*mut ControlBlock> = blocks.iter_mut().map(std::ptr::from_mut).collect();
         // SAFETY: the control blocks outlive the call. Their buffers and descriptors stay valid until `reclaim`.
@@ -89,7 +89,7 @@ impl<T> Context<T> {
         refused.map(|block| (unsafe { Self::reclaim(block.data) }, Ok(0))).collect()
     }
 
-    fn describe(&self, mut transfer: Transfer<T>) -> ControlBlock {
+    fn describe(&self, mut transfer: AioTransfer<T>) -> ControlBlock {
         let (command, buffer) = match transfer.operation {
             Operation::Write => (COMMAND_WRITE, transfer.buf.as_ptr()),
             _ => (COMMAND_READ, transfer.buf.as_mut_ptr().cast_const()),
@@ -110,26 +110,26 @@ impl<T> Context<T> {
     /// # Safety
     /// `data` is from [`Context::describe`], the kernel no longer uses the transfer, and this is the only call for it.
     #[expect(clippy::cast_possible_truncation, reason = "the value was a pointer")]
-    unsafe fn reclaim(data: u64) -> Box<Transfer<T>> {
+    unsafe fn reclaim(data: u64) -> Box<AioTransfer<T>> {
         // SAFETY: see above.
         unsafe { Box::from_raw(std::ptr::with_exposed_provenance_mut(data as usize)) }
     }
 
     /// Returns the completed transfers. Does not wait.
-    pub(super) fn reap(&self) -> Vec<Ended<T>> {
+    pub(super) fn reap(&self) -> Vec<AioCompletion<T>> {
         // The kernel signals after it has queued the event, so none is missed.
         if rustix::io::read(&self.completed, &mut [0; 8]).is_err() {
             return Vec::new();
         }
-        let (mut events, no_time) = (Vec::<Event>::with_capacity(self.depth), [0_i64; 2]);
+        let (mut events, zero_timeout) = (Vec::<IoEvent>::with_capacity(self.depth), [0_i64; 2]);
         // SAFETY: the kernel reads a zero `timespec`, and initialises as many events as it returns, at most `depth`.
         unsafe {
-            let (events_at, timeout) = (events.as_mut_ptr(), no_time.as_ptr());
+            let (events_at, timeout) = (events.as_mut_ptr(), zero_timeout.as_ptr());
             let count = libc::syscall(libc::SYS_io_getevents, self.id, 0_usize, self.depth, events_at, timeout);
             events.set_len(usize::try_from(count).unwrap_or(0));
         }
         let error = |result: i64| io::Error::from_raw_os_error(i32::try_from(-result).unwrap_or(libc::EIO));
-        let result = |event: &Event| usize::try_from(event.result).map_err(|_| error(event.result));
+        let result = |event: &IoEvent| usize::try_from(event.result).map_err(|_| error(event.result));
         // SAFETY: the kernel reports each transfer once, after its completion.
         events.iter().map(|event| (unsafe { Self::reclaim(event.data) }, result(event))).collect()
     }

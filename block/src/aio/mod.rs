@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use crate::completion;
 use crate::device::{IoBuf, Operation};
 use crate::window::{Admission, BlockingWindow};
-use context::{Context, Ended, Transfer};
+use context::{AioCompletion, AioContext, AioTransfer};
 
 /// The most transfers in the queue. Further ones go to the device's threads.
 const DEPTH: usize = 128;
@@ -32,12 +32,12 @@ const TRANSFER_MAX_BYTES: usize = 128 << 10;
 const BACKSTOP_INTERVAL: Duration = Duration::from_millis(2);
 
 thread_local! {
-    static IS_ATTENDING: Cell<bool> = const { Cell::new(false) };
+    static IS_REGISTERED: Cell<bool> = const { Cell::new(false) };
 }
 
-static CONTEXT: LazyLock<Option<Context<Waiter>>> = LazyLock::new(|| {
+static CONTEXT: LazyLock<Option<AioContext<AioWaiter>>> = LazyLock::new(|| {
     let start = || {
-        let context = Context::new(DEPTH)?;
+        let context = AioContext::new(DEPTH)?;
         std::thread::Builder::new().name("lunfs-aio".to_owned()).spawn(backstop).map(|_| context)
     };
     let warn = |error: &io::Error| {
@@ -45,13 +45,13 @@ static CONTEXT: LazyLock<Option<Context<Waiter>>> = LazyLock::new(|| {
     };
     start().inspect_err(warn).ok()
 });
-static QUEUE: LazyLock<Mutex<Queue>> = LazyLock::new(Mutex::default);
+static QUEUE: LazyLock<Mutex<AioQueue>> = LazyLock::new(Mutex::default);
 static ACTIVATED: Condvar = Condvar::new();
-static WRITES_ENDED: Condvar = Condvar::new();
+static WRITES_COMPLETED: Condvar = Condvar::new();
 
 #[derive(Default)]
-struct Queue {
-    unsubmitted: Vec<Transfer<Waiter>>,
+struct AioQueue {
+    unsubmitted: Vec<AioTransfer<AioWaiter>>,
     /// The number of transfers that have not completed, and of the writes among them.
     outstanding: usize,
     writes: usize,
@@ -61,17 +61,17 @@ struct Queue {
     /// The backstop thread is awake.
     is_active: bool,
     /// A registered thread has reaped since the backstop thread last checked.
-    is_attended: bool,
+    was_polled: bool,
 }
 
-struct Waiter {
+struct AioWaiter {
     window: Arc<BlockingWindow>,
     admission: Admission,
-    reply: oneshot::Sender<Outcome>,
+    reply: oneshot::Sender<AioOutcome>,
 }
 
-pub(crate) enum Outcome {
-    Ended(io::Result<IoBuf>),
+pub(crate) enum AioOutcome {
+    Completed(io::Result<IoBuf>),
     /// The caller has to make the transfer in another way.
     Declined(IoBuf),
 }
@@ -82,38 +82,38 @@ pub(crate) async fn transfer(
     (fd, window): (&Arc<OwnedFd>, &Arc<BlockingWindow>),
     offset_bytes: u64,
     buf: IoBuf,
-) -> Outcome {
-    if !IS_ATTENDING.get() || buf.len() > TRANSFER_MAX_BYTES || CONTEXT.is_none() {
-        return Outcome::Declined(buf);
+) -> AioOutcome {
+    if !IS_REGISTERED.get() || buf.len() > TRANSFER_MAX_BYTES || CONTEXT.is_none() {
+        return AioOutcome::Declined(buf);
     }
     let (reply, replied) = oneshot::channel();
     {
         let (mut queue, is_write) = (QUEUE.lock(), operation == Operation::Write);
         let is_accepted = queue.outstanding < DEPTH && (!is_write || queue.allows_writes && queue.vetoes == 0);
         let Some(admission) = is_accepted.then(|| window.try_admit(buf.len())).flatten() else {
-            return Outcome::Declined(buf);
+            return AioOutcome::Declined(buf);
         };
-        let tag = Waiter { window: Arc::clone(window), admission, reply };
-        queue.unsubmitted.push(Transfer { operation, fd: Arc::clone(fd), offset_bytes, buf, tag });
+        let tag = AioWaiter { window: Arc::clone(window), admission, reply };
+        queue.unsubmitted.push(AioTransfer { operation, fd: Arc::clone(fd), offset_bytes, buf, tag });
         queue.outstanding += 1;
         queue.writes += usize::from(is_write);
         if !std::mem::replace(&mut queue.is_active, true) {
             ACTIVATED.notify_one();
         }
     }
-    replied.await.unwrap_or_else(|error| Outcome::Ended(Err(io::Error::other(error))))
+    replied.await.unwrap_or_else(|error| AioOutcome::Completed(Err(io::Error::other(error))))
 }
 
 /// Sends this thread's small transfers through the queue from now on. Whenever the thread is idle, it should do what
 /// `required_action` returns.
-pub fn attend() {
-    IS_ATTENDING.set(true);
+pub fn register_thread() {
+    IS_REGISTERED.set(true);
 }
 
 /// What the queue needs from a registered thread.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
-pub enum Demand {
+pub enum RequiredAction {
     /// The queue is not in use.
     Nothing,
     /// A call of [`run`].
@@ -123,20 +123,20 @@ pub enum Demand {
 }
 
 /// Returns what a registered thread has to do next.
-pub fn demand() -> Demand {
+pub fn required_action() -> RequiredAction {
     let queue = QUEUE.lock();
     match queue.is_active.then(|| CONTEXT.as_ref()).flatten() {
-        None => Demand::Nothing,
-        Some(_) if !queue.unsubmitted.is_empty() && !queue.is_submitting => Demand::Run,
-        Some(context) => Demand::Watch(context.completed()),
+        None => RequiredAction::Nothing,
+        Some(_) if !queue.unsubmitted.is_empty() && !queue.is_submitting => RequiredAction::Run,
+        Some(context) => RequiredAction::Watch(context.completed()),
     }
 }
 
 /// Submits, and runs the tasks whose transfers have completed. The caller must hold no lock.
 pub fn run() {
     submit();
-    QUEUE.lock().is_attended = true;
-    reap(|reply, outcome| completion::announce(|| wake(reply, outcome)));
+    QUEUE.lock().was_polled = true;
+    reap(|reply, outcome| completion::notify(|| wake(reply, outcome)));
 }
 
 /// Passes the queued transfers to the kernel, unless another thread is doing that.
@@ -153,9 +153,9 @@ pub fn submit() {
     }
 }
 
-type Deliver = fn(oneshot::Sender<Outcome>, Outcome);
+type Deliver = fn(oneshot::Sender<AioOutcome>, AioOutcome);
 
-fn wake(reply: oneshot::Sender<Outcome>, outcome: Outcome) {
+fn wake(reply: oneshot::Sender<AioOutcome>, outcome: AioOutcome) {
     reply.send(outcome).ok();
 }
 
@@ -164,23 +164,26 @@ fn reap(deliver: Deliver) {
 }
 
 /// Accounts for all of `completions` before any task runs, because a task may wait for the device to drain.
-fn finish(ended: Vec<Ended<Waiter>>, deliver: Deliver) {
-    if ended.is_empty() {
+fn finish(completions: Vec<AioCompletion<AioWaiter>>, deliver: Deliver) {
+    if completions.is_empty() {
         return;
     }
     {
         let mut queue = QUEUE.lock();
-        for (transfer, _) in &ended {
+        for (transfer, _) in &completions {
             transfer.tag.window.complete(transfer.tag.admission);
             queue.outstanding -= 1;
             queue.writes -= usize::from(transfer.operation == Operation::Write);
         }
     }
-    WRITES_ENDED.notify_all();
-    for (transfer, result) in ended {
-        let Transfer { buf, tag, .. } = *transfer;
+    WRITES_COMPLETED.notify_all();
+    for (transfer, result) in completions {
+        let AioTransfer { buf, tag, .. } = *transfer;
         let is_short = result.as_ref().is_ok_and(|done| *done < buf.len());
-        deliver(tag.reply, if is_short { Outcome::Declined(buf) } else { Outcome::Ended(result.map(|_| buf)) });
+        deliver(
+            tag.reply,
+            if is_short { AioOutcome::Declined(buf) } else { AioOutcome::Completed(result.map(|_| buf)) },
+        );
     }
 }
 
@@ -189,7 +192,7 @@ fn backstop() {
         ACTIVATED.wait_while(&mut QUEUE.lock(), |queue| !queue.is_active);
         std::thread::sleep(BACKSTOP_INTERVAL);
         let mut queue = QUEUE.lock();
-        if !std::mem::take(&mut queue.is_attended) {
+        if !std::mem::take(&mut queue.was_polled) {
             queue.is_active = queue.outstanding > 0;
             drop(queue);
             reap(wake);
@@ -213,7 +216,7 @@ impl Veto {
     pub fn impose() -> Self {
         let mut queue = QUEUE.lock();
         queue.vetoes += 1;
-        WRITES_ENDED.wait_while(&mut queue, |queue| queue.writes > 0);
+        WRITES_COMPLETED.wait_while(&mut queue, |queue| queue.writes > 0);
         Self(())
     }
 }

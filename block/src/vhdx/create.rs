@@ -18,7 +18,7 @@ use crate::vhdx::format::{
     RawMetadata, RawMetadataTable, RawRegion, RawRegionTable, SIGNATURE, TABLE_BYTES, checksum,
 };
 use crate::vhdx::header::seal;
-use crate::vhdx::tables::Disk;
+use crate::vhdx::tables::DiskParameters;
 
 /// The offset and length of the log, in bytes.
 const LOG_OFFSET_BYTES: u64 = MIB;
@@ -38,7 +38,7 @@ const ITEMS_OFFSET_BYTES: u32 = 64 << 10;
 
 /// How a new image allocates its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum VhdxKind {
     /// All at creation.
     Fixed,
     /// Each at its first write.
@@ -49,18 +49,18 @@ pub enum Kind {
 ///
 /// # Errors
 /// `CannotCreate` for a size or sector size that the format does not allow, `Io`.
-pub fn create(path: &Path, size_bytes: u64, kind: Kind, sector_bytes: u32) -> Result<(), VhdxError> {
+pub fn create(path: &Path, size_bytes: u64, kind: VhdxKind, sector_bytes: u32) -> Result<(), VhdxError> {
     let fits = size_bytes > 0 && size_bytes <= DISK_MAX_BYTES && matches!(sector_bytes, 512 | 4096);
     if !fits || !size_bytes.is_multiple_of(sector_bytes.into()) {
         return Err(VhdxError::CannotCreate { size_bytes, sector_bytes });
     }
     let block_bytes = if size_bytes < LARGE_DISK_BYTES { SMALL_BLOCK_BYTES } else { LARGE_BLOCK_BYTES };
-    let disk = Disk {
+    let disk = DiskParameters {
         size_bytes,
         block_bytes,
         logical_sector_bytes: sector_bytes,
         physical_sector_bytes: 4096,
-        is_fixed: kind == Kind::Fixed,
+        is_fixed: kind == VhdxKind::Fixed,
     };
     // The mode is private, because read access to an image exposes every file in it.
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path);
@@ -73,7 +73,7 @@ pub fn create(path: &Path, size_bytes: u64, kind: Kind, sector_bytes: u32) -> Re
     written
 }
 
-fn write_all(file: &File, disk: Disk, kind: Kind) -> Result<(), VhdxError> {
+fn write_all(file: &File, disk: DiskParameters, kind: VhdxKind) -> Result<(), VhdxError> {
     let bat_bytes = disk.bat_bytes().next_multiple_of(MIB);
     let payload_at = BAT_OFFSET_BYTES + bat_bytes;
     file.set_len(payload_at).map_err(io("extending the file"))?;
@@ -87,7 +87,7 @@ fn write_all(file: &File, disk: Disk, kind: Kind) -> Result<(), VhdxError> {
         put(&regions, at)?;
     }
     put(&metadata(disk, kind), METADATA_OFFSET_BYTES)?;
-    if kind == Kind::Fixed {
+    if kind == VhdxKind::Fixed {
         reserve(file, payload_at, disk.blocks() * disk.block_bytes)?;
         write_full_table(file, disk, payload_at)?;
     }
@@ -112,20 +112,20 @@ fn reserve(file: &File, at: u64, len_bytes: u64) -> Result<(), VhdxError> {
     }
 }
 
-fn write_full_table(file: &File, disk: Disk, payload_at: u64) -> Result<(), VhdxError> {
-    let mut at = std::io::BufWriter::new(TableWriter { file, offset_bytes: BAT_OFFSET_BYTES });
+fn write_full_table(file: &File, disk: DiskParameters, payload_at: u64) -> Result<(), VhdxError> {
+    let mut writer = std::io::BufWriter::new(TableWriter { file, offset_bytes: BAT_OFFSET_BYTES });
     let mut next_entry = 0;
     for block in 0..disk.blocks() {
         // An entry for a sector bitmap, which this kind of disk does not have.
         if disk.entry_of(block) > next_entry {
-            at.write_all(&0_u64.to_le_bytes()).map_err(io("writing the block table"))?;
+            writer.write_all(&0_u64.to_le_bytes()).map_err(io("writing the block table"))?;
         }
         next_entry = disk.entry_of(block) + 1;
         let entry = entry_at(payload_at + block * disk.block_bytes);
-        at.write_all(&entry.to_le_bytes()).map_err(io("writing the block table"))?;
+        writer.write_all(&entry.to_le_bytes()).map_err(io("writing the block table"))?;
     }
     debug_assert_eq!(next_entry * BAT_ENTRY_BYTES, disk.bat_bytes());
-    at.flush().map_err(io("writing the block table"))
+    writer.flush().map_err(io("writing the block table"))
 }
 
 struct TableWriter<'a> {
@@ -184,11 +184,11 @@ fn region_table(bat_bytes: u64) -> Vec<u8> {
     bytes
 }
 
-fn metadata(disk: Disk, kind: Kind) -> Vec<u8> {
+fn metadata(disk: DiskParameters, kind: VhdxKind) -> Vec<u8> {
     let parameters = RawFileParameters {
         // At most 32 MiB.
         block_bytes: U32::new(u32::try_from(disk.block_bytes).unwrap_or(u32::MAX)),
-        flags: U32::new(if kind == Kind::Fixed { PARAMETER_FIXED } else { 0 }),
+        flags: U32::new(if kind == VhdxKind::Fixed { PARAMETER_FIXED } else { 0 }),
     };
     let (size, id) = (U64::new(disk.size_bytes), Guid::random());
     let (logical, physical) = (U32::new(disk.logical_sector_bytes), U32::new(disk.physical_sector_bytes));

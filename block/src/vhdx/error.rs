@@ -216,6 +216,6 @@ pub enum VhdxError {
 }
 
 /// Returns a function that wraps an error of the operating system with the step that failed.
-pub(crate) fn io<E: Into<io::Error>>(doing: &'static str) -> impl Fn(E) -> VhdxError {
-    move |source| VhdxError::Io { doing, source: source.into() }
+pub(crate) fn io<E: Into<io::Error>>(step: &'static str) -> impl Fn(E) -> VhdxError {
+    move |source| VhdxError::Io { doing: step, source: source.into() }
 }

@@ -14,35 +14,35 @@ use crate::vhdx::format::{Guid, HEADER_OFFSETS, HEADER_SIGNATURE, LOG_SECTOR_BYT
 #[derive(Debug, Clone)]
 pub(crate) struct Headers {
     pub(crate) current: RawHeader,
-    place: usize,
+    index: usize,
 }
 
 impl Headers {
     /// Reads both headers and selects the current one.
     pub(crate) fn read(file: &TableFile) -> Result<Self, VhdxError> {
-        let mut found: Option<Self> = None;
-        for (place, offset) in HEADER_OFFSETS.into_iter().enumerate() {
+        let mut newest: Option<Self> = None;
+        for (index, offset) in HEADER_OFFSETS.into_iter().enumerate() {
             let buf = file.read("header", offset, LOG_SECTOR_BYTES)?;
             let Some(header) = parse(&buf) else { continue };
-            match &found {
+            match &newest {
                 Some(other) if other.current.sequence == header.sequence => {
                     if other.current != header {
                         return Err(VhdxError::HeadersContradict);
                     }
                 }
                 Some(other) if other.current.sequence > header.sequence => {}
-                _ => found = Some(Self { current: header, place }),
+                _ => newest = Some(Self { current: header, index }),
             }
         }
-        let found = found.ok_or(VhdxError::HeadersDamaged)?;
-        if found.current.version.get() != 1 {
-            return Err(VhdxError::Version { version: found.current.version.get() });
+        let newest = newest.ok_or(VhdxError::HeadersDamaged)?;
+        if newest.current.version.get() != 1 {
+            return Err(VhdxError::Version { version: newest.current.version.get() });
         }
-        Ok(found)
+        Ok(newest)
     }
 
     /// The offset and length of the log, in bytes.
-    pub(crate) fn log_place(&self) -> Result<(u64, u64), VhdxError> {
+    pub(crate) fn log_extent(&self) -> Result<(u64, u64), VhdxError> {
         let (offset_bytes, len_bytes) =
             (self.current.log_offset_bytes.get(), u64::from(self.current.log_len_bytes.get()));
         let aligned = offset_bytes.is_multiple_of(MIB) && len_bytes.is_multiple_of(MIB);
@@ -65,10 +65,10 @@ impl Headers {
         for _ in 0..2 {
             next.sequence.set(self.current.sequence.get().saturating_add(1));
             seal(&mut next);
-            let place = 1 - self.place;
+            let index = 1 - self.index;
             let buf = IoBuf::copied_from(next.as_bytes());
-            sys::write_durable(fd, &buf, HEADER_OFFSETS[place]).map_err(io("writing a header"))?;
-            *self = Self { current: next, place };
+            sys::write_durable(fd, &buf, HEADER_OFFSETS[index]).map_err(io("writing a header"))?;
+            *self = Self { current: next, index };
         }
         Ok(())
     }

@@ -33,8 +33,8 @@ pub fn file_offset(file: &File, offset_bytes: u64) -> Option<u64> {
     let file = TableFile::new(Arc::new(file.try_clone().ok()?.into())).ok()?;
     let regions = tables::read_regions(&file).ok()?;
     let disk = tables::read_metadata(&file, regions.metadata).ok()?;
-    let place = Bat::read(&file, disk, regions.bat, &[]).ok()?.place(offset_bytes / disk.block_bytes)?;
-    place.checked_add(offset_bytes % disk.block_bytes)
+    let block_offset = Bat::read(&file, disk, regions.bat, &[]).ok()?.offset_of(offset_bytes / disk.block_bytes)?;
+    block_offset.checked_add(offset_bytes % disk.block_bytes)
 }
 
 /// A Hyper-V checkpoint that probably has `path` as its parent: a file `NAME_*.avhdx` beside `NAME.vhdx`. Any write to

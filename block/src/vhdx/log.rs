@@ -30,7 +30,7 @@ const DESCRIPTOR_BYTES: usize = size_of::<RawDescriptor>();
 
 /// One change that the log makes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum LogChange {
     /// A range becomes zero.
     Zero { offset_bytes: u64, len_bytes: u64 },
     /// A sector is written.
@@ -39,19 +39,19 @@ pub(crate) enum Change {
 
 /// The changes that the replay of a log makes.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plan {
+pub(crate) struct ReplayPlan {
     /// In the order of replay.
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<LogChange>,
     /// The file has to be at least this long afterwards, in bytes.
     pub(crate) file_bytes: u64,
 }
 
 /// A valid log entry.
 #[derive(Debug)]
-struct Entry {
+struct VhdxLogEntry {
     header: RawLogEntry,
     sectors: usize,
-    changes: Vec<Change>,
+    changes: Vec<LogChange>,
 }
 
 /// Replays the log, if it is dirty: into the file, or into its overlay if the file is read-only.
@@ -63,7 +63,7 @@ pub(crate) fn replay(file: &mut TableFile, headers: &mut Headers, read_only: boo
     if version != 0 {
         return Err(VhdxError::LogVersion { version });
     }
-    let (offset_bytes, len_bytes) = headers.log_place()?;
+    let (offset_bytes, len_bytes) = headers.log_extent()?;
     file.contains("log", offset_bytes, len_bytes)?;
     let len = match usize::try_from(len_bytes) {
         Ok(len) if len_bytes <= LOG_MAX_BYTES => len,
@@ -84,7 +84,7 @@ pub(crate) fn replay(file: &mut TableFile, headers: &mut Headers, read_only: boo
     })
 }
 
-impl Change {
+impl LogChange {
     /// Checks that the change is aligned, touches neither the headers nor the log, and ends within `FILE_MAX_BYTES`.
     fn check(&self, log_offset_bytes: u64, log_len_bytes: u64) -> Result<(), VhdxError> {
         let (offset_bytes, len_bytes) = match self {
@@ -108,14 +108,14 @@ impl Change {
 }
 
 /// Scans the log and returns the changes to replay.
-pub(crate) fn plan(log: &[u8], id: Guid, file_bytes: u64) -> Result<Plan, VhdxError> {
+pub(crate) fn plan(log: &[u8], id: Guid, file_bytes: u64) -> Result<ReplayPlan, VhdxError> {
     let sectors = log.len() / LOG_SECTOR_BYTES;
     // Parsing an entry stops at the first sector that cannot belong to it, and no sector can belong to two entries. The
     // scan therefore takes linear time for any content.
-    let mut entries: BTreeMap<usize, Entry> =
+    let mut entries: BTreeMap<usize, VhdxLogEntry> =
         (0..sectors).filter_map(|at| read_entry(log, at, id).map(|entry| (at, entry))).collect();
     let run = newest_run(&entries, sectors).ok_or(VhdxError::LogEmpty)?;
-    let mut plan = Plan::default();
+    let mut plan = ReplayPlan::default();
     for at in run {
         let Some(entry) = entries.remove(&at) else { continue };
         let flushed_bytes = entry.header.flushed_bytes.get();
@@ -134,8 +134,8 @@ pub(crate) fn plan(log: &[u8], id: Guid, file_bytes: u64) -> Result<Plan, VhdxEr
 
 /// The first sectors of the entries to replay, oldest first. Among the runs of consecutive entries whose last entry
 /// names a tail within the run, this selects the one that ends with the highest sequence number.
-fn newest_run(entries: &BTreeMap<usize, Entry>, sectors: usize) -> Option<Vec<usize>> {
-    let follower = |at: &usize| {
+fn newest_run(entries: &BTreeMap<usize, VhdxLogEntry>, sectors: usize) -> Option<Vec<usize>> {
+    let successor = |at: &usize| {
         let entry = entries.get(at)?;
         let next = (at + entry.sectors) % sectors;
         let wanted = entry.header.sequence.get().checked_add(1)?;
@@ -143,14 +143,14 @@ fn newest_run(entries: &BTreeMap<usize, Entry>, sectors: usize) -> Option<Vec<us
     };
     let mut is_first: BTreeMap<usize, bool> = entries.keys().map(|at| (*at, true)).collect();
     for at in entries.keys() {
-        if let Some(next) = follower(at) {
+        if let Some(next) = successor(at) {
             is_first.insert(next, false);
         }
     }
     let mut best: Option<(u64, Vec<usize>)> = None;
     for (first, _) in is_first.into_iter().filter(|(_, is_first)| *is_first) {
         // This terminates, because the sequence number rises by one with every step.
-        let run: Vec<usize> = std::iter::successors(Some(first), follower).collect();
+        let run: Vec<usize> = std::iter::successors(Some(first), successor).collect();
         let Some(last) = run.last().and_then(|at| entries.get(at)) else { continue };
         let tail = usize::try_from(last.header.tail_bytes.get()).unwrap_or(usize::MAX);
         let Some(start) = run.iter().position(|at| at.checked_mul(LOG_SECTOR_BYTES) == Some(tail)) else { continue };
@@ -163,11 +163,11 @@ fn newest_run(entries: &BTreeMap<usize, Entry>, sectors: usize) -> Option<Vec<us
 }
 
 /// Parses the entry that begins at sector `at` of the log, if it is valid.
-fn read_entry(log: &[u8], at: usize, id: Guid) -> Option<Entry> {
-    let all = log.len() / LOG_SECTOR_BYTES;
+fn read_entry(log: &[u8], at: usize, id: Guid) -> Option<VhdxLogEntry> {
+    let log_sectors = log.len() / LOG_SECTOR_BYTES;
     // The log is circular, so an entry may wrap around.
     let sector = |index: usize| {
-        let start = (at + index) % all * LOG_SECTOR_BYTES;
+        let start = (at + index) % log_sectors * LOG_SECTOR_BYTES;
         &log[start..start + LOG_SECTOR_BYTES]
     };
     let (header, _) = RawLogEntry::read_from_prefix(sector(0)).ok()?;
@@ -176,7 +176,7 @@ fn read_entry(log: &[u8], at: usize, id: Guid) -> Option<Entry> {
     }
     let len = usize::try_from(header.len_bytes.get()).ok()?;
     let sectors = len / LOG_SECTOR_BYTES;
-    if len % LOG_SECTOR_BYTES != 0 || sectors == 0 || sectors > all {
+    if len % LOG_SECTOR_BYTES != 0 || sectors == 0 || sectors > log_sectors {
         return None;
     }
     let count = usize::try_from(header.descriptor_count.get()).ok()?;
@@ -196,17 +196,17 @@ fn read_entry(log: &[u8], at: usize, id: Guid) -> Option<Entry> {
         }
         let offset_bytes = descriptor.offset_bytes.get();
         if descriptor.signature == ZERO_SIGNATURE {
-            changes.push(Change::Zero { offset_bytes, len_bytes: u64::from_le_bytes(descriptor.leading) });
+            changes.push(LogChange::Zero { offset_bytes, len_bytes: u64::from_le_bytes(descriptor.leading) });
         } else if descriptor.signature == DATA_SIGNATURE && data_at < sectors {
             let data = RawDataSector::read_from_bytes(sector(data_at)).ok()?;
-            changes.push(Change::Data { offset_bytes, sector: assemble(&descriptor, &data, &header)? });
+            changes.push(LogChange::Data { offset_bytes, sector: assemble(&descriptor, &data, &header)? });
             data_at += 1;
         } else {
             return None;
         }
     }
-    let whole = data_at == sectors && checksum_of_ring(sectors, sector) == header.checksum.get();
-    whole.then_some(Entry { header, sectors, changes })
+    let is_valid = data_at == sectors && checksum_of_ring(sectors, sector) == header.checksum.get();
+    is_valid.then_some(VhdxLogEntry { header, sectors, changes })
 }
 
 /// Assembles a sector from its descriptor and its data sector.
@@ -232,15 +232,15 @@ fn checksum_of_ring<'a>(sectors: usize, sector: impl Fn(usize) -> &'a [u8]) -> u
     (1..sectors).fold(checksum(&first), |crc, index| crc32c::crc32c_append(crc, sector(index)))
 }
 
-fn apply(file: &mut TableFile, plan: &Plan) -> Result<(), VhdxError> {
+fn apply(file: &mut TableFile, plan: &ReplayPlan) -> Result<(), VhdxError> {
     if plan.file_bytes > file.size_bytes {
         rustix::fs::ftruncate(&file.fd, plan.file_bytes).map_err(io("extending the file"))?;
         file.size_bytes = plan.file_bytes;
     }
     for change in &plan.changes {
         match change {
-            Change::Zero { offset_bytes, len_bytes } => sys::zero_range(&file.fd, *offset_bytes, *len_bytes),
-            Change::Data { offset_bytes, sector } => {
+            LogChange::Zero { offset_bytes, len_bytes } => sys::zero_range(&file.fd, *offset_bytes, *len_bytes),
+            LogChange::Data { offset_bytes, sector } => {
                 sys::write_full(&file.fd, &IoBuf::copied_from(&sector[..]), *offset_bytes)
             }
         }
@@ -251,14 +251,14 @@ fn apply(file: &mut TableFile, plan: &Plan) -> Result<(), VhdxError> {
     Ok(())
 }
 
-fn overlay(file: &mut TableFile, plan: Plan) -> Result<(), VhdxError> {
+fn overlay(file: &mut TableFile, plan: ReplayPlan) -> Result<(), VhdxError> {
     if plan.file_bytes > file.size_bytes {
         return Err(VhdxError::LogNeedsWriting);
     }
     let mut zeroes_bytes: u64 = 0;
     for change in plan.changes {
         match change {
-            Change::Zero { offset_bytes, len_bytes } => {
+            LogChange::Zero { offset_bytes, len_bytes } => {
                 zeroes_bytes = zeroes_bytes.saturating_add(len_bytes);
                 if zeroes_bytes > OVERLAY_ZEROES_MAX_BYTES {
                     return Err(VhdxError::LogNeedsWriting);
@@ -267,7 +267,7 @@ fn overlay(file: &mut TableFile, plan: Plan) -> Result<(), VhdxError> {
                     file.overlay.insert(number, Box::new([0; LOG_SECTOR_BYTES]));
                 }
             }
-            Change::Data { offset_bytes, sector } => {
+            LogChange::Data { offset_bytes, sector } => {
                 file.overlay.insert(offset_bytes / SECTOR, sector);
             }
         }

@@ -35,12 +35,15 @@ use bat::Bat;
 use file::TableFile;
 use format::{Guid, MIB};
 use header::Headers;
-use tables::{Disk, Extent};
+use tables::{DiskParameters, VhdxExtent};
 
-pub use create::{Kind, create};
+pub use create::{VhdxKind, create};
 pub use error::VhdxError;
 pub(crate) use format::SIGNATURE;
 pub use inspect::{checkpoint_of, file_offset, is_vhdx};
+
+#[doc(hidden)]
+pub use crate::compat::vhdx::*;
 
 /// An open `.vhdx` file.
 pub struct VhdxDevice {
@@ -54,15 +57,15 @@ struct OpenDisk {
     fd: Arc<OwnedFd>,
     /// For durable writes: see `RawFile`.
     durable_fd: Arc<OwnedFd>,
-    disk: Disk,
+    disk: DiskParameters,
     bat: Bat,
     /// The header's write identifiers have been renewed since the file was opened.
-    announced: AtomicBool,
+    has_new_write_ids: AtomicBool,
     /// Held while a block is allocated, and while the header changes.
-    growing: Mutex<Growing>,
+    allocation: Mutex<AllocationState>,
 }
 
-struct Growing {
+struct AllocationState {
     headers: Headers,
     /// The file offset for the next block, in bytes; a multiple of 1 MiB.
     end_bytes: u64,
@@ -71,7 +74,7 @@ struct Growing {
 }
 
 /// A part of a request that is within one block.
-struct Piece {
+struct BlockPiece {
     block: u64,
     within_bytes: u64,
     range: Range<usize>,
@@ -80,23 +83,23 @@ struct Piece {
 impl VhdxDevice {
     /// Replays the log of a file, then reads and validates its tables.
     pub(crate) fn open(raw: RawDevice) -> Result<Self, VhdxError> {
-        let below = raw.geometry();
+        let raw_geometry = raw.geometry();
         let mut file = TableFile::new(Arc::clone(raw.fd()))?;
         let mut headers = Headers::read(&file)?;
-        log::replay(&mut file, &mut headers, below.read_only)?;
+        log::replay(&mut file, &mut headers, raw_geometry.read_only)?;
 
         let regions = tables::read_regions(&file)?;
-        let (log_offset_bytes, log_len_bytes) = headers.log_place()?;
+        let (log_offset_bytes, log_len_bytes) = headers.log_extent()?;
         let others = [
-            Extent { what: "the header", offset_bytes: 0, len_bytes: MIB },
-            Extent { what: "the log", offset_bytes: log_offset_bytes, len_bytes: log_len_bytes },
+            VhdxExtent { what: "the header", offset_bytes: 0, len_bytes: MIB },
+            VhdxExtent { what: "the log", offset_bytes: log_offset_bytes, len_bytes: log_len_bytes },
             regions.bat,
             regions.metadata,
         ];
         bat::refuse_overlaps(others.to_vec())?;
         let disk = tables::read_metadata(&file, regions.metadata)?;
         let bat = Bat::read(&file, disk, regions.bat, &others)?;
-        let hides_content = |sector: &u64| bat.touches(sector * format::LOG_SECTOR_BYTES as u64, 1);
+        let hides_content = |sector: &u64| bat.overlaps(sector * format::LOG_SECTOR_BYTES as u64, 1);
         if file.overlay.keys().any(hides_content) {
             return Err(VhdxError::LogNeedsWriting);
         }
@@ -106,23 +109,24 @@ impl VhdxDevice {
             logical_sector_bytes: disk.logical_sector_bytes,
             physical_sector_bytes: disk.physical_sector_bytes,
             // A fixed disk keeps the space that was preallocated for it.
-            discards: below.discards && !disk.is_fixed,
-            ..below
+            discards: raw_geometry.discards && !disk.is_fixed,
+            ..raw_geometry
         };
         let end_bytes = bat::end_of_file(&file)?;
         let tables_end = regions.end_bytes.max(log_offset_bytes + log_len_bytes);
         let payload_start_bytes = tables_end.min(end_bytes).next_multiple_of(MIB);
-        let growing = Mutex::new(Growing { headers, end_bytes, payload_start_bytes });
+        let allocation = Mutex::new(AllocationState { headers, end_bytes, payload_start_bytes });
         let durable_fd = Arc::clone(raw.durable_fd());
-        let disk = OpenDisk { fd: file.fd, durable_fd, disk, bat, announced: AtomicBool::new(false), growing };
+        let disk =
+            OpenDisk { fd: file.fd, durable_fd, disk, bat, has_new_write_ids: AtomicBool::new(false), allocation };
         Ok(Self { raw, disk: Arc::new(disk), geometry })
     }
 
     async fn read_pieces(&self, offset_bytes: u64, mut buf: IoBuf) -> Result<IoBuf, DeviceError> {
-        for Piece { block, within_bytes, range } in self.disk.pieces(offset_bytes, buf.len()) {
-            match self.disk.bat.place(block) {
-                Some(place) => {
-                    let part = self.raw.read_unchecked(place + within_bytes, IoBuf::zeroed(range.len())).await?;
+        for BlockPiece { block, within_bytes, range } in self.disk.pieces(offset_bytes, buf.len()) {
+            match self.disk.bat.offset_of(block) {
+                Some(file_offset) => {
+                    let part = self.raw.read_unchecked(file_offset + within_bytes, IoBuf::zeroed(range.len())).await?;
                     buf[range].copy_from_slice(&part);
                 }
                 None => buf[range].fill(0),
@@ -134,50 +138,50 @@ impl VhdxDevice {
 
 impl OpenDisk {
     /// The file offset of a range, if the range lies within one allocated block.
-    fn place_of_all(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
+    fn contiguous_offset(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
         let (block, within_bytes) = (offset_bytes / self.disk.block_bytes, offset_bytes % self.disk.block_bytes);
         if within_bytes + len_bytes > self.disk.block_bytes {
             return None;
         }
-        self.bat.place(block).map(|place| place + within_bytes)
+        self.bat.offset_of(block).map(|file_offset| file_offset + within_bytes)
     }
 
     /// Splits a range at block boundaries.
-    fn pieces(&self, offset_bytes: u64, len: usize) -> impl Iterator<Item = Piece> + use<> {
+    fn pieces(&self, offset_bytes: u64, len: usize) -> impl Iterator<Item = BlockPiece> + use<> {
         let block_bytes = self.disk.block_bytes;
         let mut start: usize = 0;
         std::iter::from_fn(move || {
             let at = offset_bytes + start as u64;
             let (block, within_bytes) = (at / block_bytes, at % block_bytes);
-            let room = usize::try_from(block_bytes - within_bytes).unwrap_or(usize::MAX);
-            let end = len.min(start.saturating_add(room));
+            let remaining = usize::try_from(block_bytes - within_bytes).unwrap_or(usize::MAX);
+            let end = len.min(start.saturating_add(remaining));
             let range = start..end;
             start = end;
-            (!range.is_empty()).then_some(Piece { block, within_bytes, range })
+            (!range.is_empty()).then_some(BlockPiece { block, within_bytes, range })
         })
     }
 
     /// Renews the write identifiers in the header, once per open. The format requires this before the file or the
     /// content of the disk changes.
-    fn announce(&self) -> io::Result<()> {
-        if self.announced.load(Ordering::Acquire) {
+    fn renew_write_ids(&self) -> io::Result<()> {
+        if self.has_new_write_ids.load(Ordering::Acquire) {
             return Ok(());
         }
-        let mut growing = self.growing.lock();
-        if !self.announced.load(Ordering::Acquire) {
-            let announced = growing.headers.replace(&self.fd, |header| {
+        let mut allocation = self.allocation.lock();
+        if !self.has_new_write_ids.load(Ordering::Acquire) {
+            let result = allocation.headers.replace(&self.fd, |header| {
                 header.file_write_id = Guid::random();
                 header.data_write_id = Guid::random();
             });
-            announced.map_err(io::Error::other)?;
-            self.announced.store(true, Ordering::Release);
+            result.map_err(io::Error::other)?;
+            self.has_new_write_ids.store(true, Ordering::Release);
         }
         Ok(())
     }
 
     fn write(&self, offset_bytes: u64, data: &[u8], durability: Durability) -> io::Result<()> {
-        self.announce()?;
-        for Piece { block, within_bytes, range } in self.pieces(offset_bytes, data.len()) {
+        self.renew_write_ids()?;
+        for BlockPiece { block, within_bytes, range } in self.pieces(offset_bytes, data.len()) {
             if range.len() == data.len() {
                 self.write_piece(block, within_bytes, data, durability)?;
             } else {
@@ -189,69 +193,69 @@ impl OpenDisk {
     }
 
     fn write_piece(&self, block: u64, within_bytes: u64, data: &[u8], durability: Durability) -> io::Result<()> {
-        let place = match self.bat.place(block) {
-            Some(place) => place,
-            None => match self.write_new(block, within_bytes, data)? {
-                Some(place) => place,
+        let file_offset = match self.bat.offset_of(block) {
+            Some(file_offset) => file_offset,
+            None => match self.allocate_and_write(block, within_bytes, data)? {
+                Some(file_offset) => file_offset,
                 None => return Ok(()),
             },
         };
         match durability {
-            Durability::Cached => sys::write_full(&self.fd, data, place + within_bytes)?,
-            Durability::Durable => sys::write_durable(&self.durable_fd, data, place + within_bytes)?,
+            Durability::Cached => sys::write_full(&self.fd, data, file_offset + within_bytes)?,
+            Durability::Durable => sys::write_durable(&self.durable_fd, data, file_offset + within_bytes)?,
         }
         Ok(())
     }
 
     /// Allocates a block at the end of the file and writes to it, all durably. If another thread has allocated the
     /// block meanwhile, returns its offset and writes nothing.
-    fn write_new(&self, block: u64, within_bytes: u64, data: &[u8]) -> io::Result<Option<u64>> {
-        let mut growing = self.growing.lock();
-        if let Some(place) = self.bat.place(block) {
-            return Ok(Some(place));
+    fn allocate_and_write(&self, block: u64, within_bytes: u64, data: &[u8]) -> io::Result<Option<u64>> {
+        let mut allocation = self.allocation.lock();
+        if let Some(file_offset) = self.bat.offset_of(block) {
+            return Ok(Some(file_offset));
         }
-        let place = growing.end_bytes;
-        let end = place.checked_add(self.disk.block_bytes).ok_or(Errno::FBIG)?;
+        let file_offset = allocation.end_bytes;
+        let end = file_offset.checked_add(self.disk.block_bytes).ok_or(Errno::FBIG)?;
         // After a failure this offset is not reused: its content is unknown, and the table entry may have been written.
-        growing.end_bytes = end;
+        allocation.end_bytes = end;
         // The extension reads as zeroes, as the rest of the block must.
         rustix::fs::ftruncate(&self.fd, end)?;
-        sys::write_full(&self.fd, data, place + within_bytes)?;
+        sys::write_full(&self.fd, data, file_offset + within_bytes)?;
         sys::flush(&self.fd)?;
-        self.bat.set_place(&self.fd, block, place)?;
+        self.bat.set_offset(&self.fd, block, file_offset)?;
         Ok(None)
     }
 
     /// Allocates every missing block. qemu-img sizes a fixed image for all its blocks but by default leaves the block
     /// table empty, so unused space within the file is taken first.
     fn allocate_missing(&self) -> io::Result<()> {
-        self.announce()?;
-        let mut growing = self.growing.lock();
+        self.renew_write_ids()?;
+        let mut allocation = self.allocation.lock();
         let block_bytes = self.disk.block_bytes;
-        let places = self.bat.plan_missing(growing.payload_start_bytes);
-        let Some(&(_, last)) = places.last() else { return Ok(()) };
+        let offsets = self.bat.plan_missing(allocation.payload_start_bytes);
+        let Some(&(_, last)) = offsets.last() else { return Ok(()) };
         let file_bytes = sys::file_size(&self.fd)?;
-        for &(_, place) in places.iter().take_while(|(_, place)| *place < file_bytes) {
-            sys::zero_range(&self.fd, place, block_bytes.min(file_bytes - place))?;
+        for &(_, file_offset) in offsets.iter().take_while(|(_, file_offset)| *file_offset < file_bytes) {
+            sys::zero_range(&self.fd, file_offset, block_bytes.min(file_bytes - file_offset))?;
         }
         let end = last.checked_add(block_bytes).ok_or(Errno::FBIG)?;
-        growing.end_bytes = growing.end_bytes.max(end);
+        allocation.end_bytes = allocation.end_bytes.max(end);
         if end > file_bytes {
             rustix::fs::ftruncate(&self.fd, end)?;
         }
         sys::flush(&self.fd)?;
-        self.bat.set_places(&self.fd, &places)
+        self.bat.set_offsets(&self.fd, &offsets)
     }
 
     /// Punches holes for a range. The blocks stay allocated in the block table.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
-        self.announce()?;
+        self.renew_write_ids()?;
         let (mut at, end) = (offset_bytes, offset_bytes + len_bytes);
         while at < end {
             let within_bytes = at % self.disk.block_bytes;
             let len_bytes = (end - at).min(self.disk.block_bytes - within_bytes);
-            if let Some(place) = self.bat.place(at / self.disk.block_bytes) {
-                match sys::punch_hole(&self.fd, place + within_bytes, len_bytes) {
+            if let Some(file_offset) = self.bat.offset_of(at / self.disk.block_bytes) {
+                match sys::punch_hole(&self.fd, file_offset + within_bytes, len_bytes) {
                     Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
                     Err(errno) => return Err(errno.into()),
                 }
@@ -291,8 +295,8 @@ impl BlockDevice for VhdxDevice {
         Box::pin(async move {
             let len_bytes = buf.len() as u64;
             self.geometry.check(Operation::Read, offset_bytes, len_bytes)?;
-            match self.disk.place_of_all(offset_bytes, len_bytes) {
-                Some(place) if len_bytes > 0 => self.raw.read_unchecked(place, buf).await,
+            match self.disk.contiguous_offset(offset_bytes, len_bytes) {
+                Some(file_offset) if len_bytes > 0 => self.raw.read_unchecked(file_offset, buf).await,
                 _ => self.read_pieces(offset_bytes, buf).await,
             }
         })

@@ -17,7 +17,7 @@ const METADATA: &str = "metadata";
 
 /// A part of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub(crate) struct VhdxExtent {
     pub(crate) what: &'static str,
     pub(crate) offset_bytes: u64,
     pub(crate) len_bytes: u64,
@@ -26,15 +26,15 @@ pub(crate) struct Extent {
 /// The regions that every disk has.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Regions {
-    pub(crate) bat: Extent,
-    pub(crate) metadata: Extent,
+    pub(crate) bat: VhdxExtent,
+    pub(crate) metadata: VhdxExtent,
     /// End of the last region, including optional regions of unknown type, in bytes.
     pub(crate) end_bytes: u64,
 }
 
 /// The validated parameters of a virtual disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Disk {
+pub(crate) struct DiskParameters {
     pub(crate) size_bytes: u64,
     pub(crate) block_bytes: u64,
     pub(crate) logical_sector_bytes: u32,
@@ -43,7 +43,7 @@ pub(crate) struct Disk {
     pub(crate) is_fixed: bool,
 }
 
-impl Disk {
+impl DiskParameters {
     /// Payload blocks of the disk.
     pub(crate) fn blocks(&self) -> u64 {
         self.size_bytes.div_ceil(self.block_bytes)
@@ -110,11 +110,11 @@ fn regions_of(file: &TableFile, entries: &[RawRegion]) -> Result<Regions, VhdxEr
             _ => continue,
         };
         let extent =
-            Extent { what, offset_bytes: entry.offset_bytes.get(), len_bytes: u64::from(entry.len_bytes.get()) };
+            VhdxExtent { what, offset_bytes: entry.offset_bytes.get(), len_bytes: u64::from(entry.len_bytes.get()) };
         if found.replace(extent).is_some() {
             return Err(VhdxError::RegionTwice { what });
         }
-        let Extent { offset_bytes, len_bytes, .. } = extent;
+        let VhdxExtent { offset_bytes, len_bytes, .. } = extent;
         let aligned = offset_bytes.is_multiple_of(MIB) && len_bytes.is_multiple_of(MIB);
         if !aligned || offset_bytes < MIB || len_bytes == 0 {
             return Err(VhdxError::RegionPlace { what, offset_bytes, len_bytes });
@@ -130,7 +130,7 @@ fn regions_of(file: &TableFile, entries: &[RawRegion]) -> Result<Regions, VhdxEr
 }
 
 /// Reads the metadata.
-pub(crate) fn read_metadata(file: &TableFile, region: Extent) -> Result<Disk, VhdxError> {
+pub(crate) fn read_metadata(file: &TableFile, region: VhdxExtent) -> Result<DiskParameters, VhdxError> {
     let table = file.read("metadata table", region.offset_bytes, TABLE_BYTES)?;
     let (header, entries) = RawMetadataTable::read_from_prefix(&table).map_err(|_| VhdxError::MetadataDamaged)?;
     let count = usize::from(header.entry_count.get());
@@ -152,7 +152,7 @@ pub(crate) fn read_metadata(file: &TableFile, region: Extent) -> Result<Disk, Vh
             return Err(VhdxError::MetadataUnknown { id: Uuid::from_bytes_le(entry.id.0) });
         }
     }
-    let items = Items { file, region, entries: &entries };
+    let items = MetadataItems { file, region, entries: &entries };
     let parameters: RawFileParameters = items.get("file parameters", Guid::FILE_PARAMETERS)?;
     if parameters.flags.get() & PARAMETER_HAS_PARENT != 0 {
         return Err(VhdxError::Differencing);
@@ -160,37 +160,48 @@ pub(crate) fn read_metadata(file: &TableFile, region: Extent) -> Result<Disk, Vh
     let size: U64 = items.get("disk size", Guid::DISK_SIZE)?;
     let logical: U32 = items.get("logical sector size", Guid::LOGICAL_SECTOR)?;
     let physical: U32 = items.get("physical sector size", Guid::PHYSICAL_SECTOR)?;
-    let disk = checked(size.get(), parameters.block_bytes.get(), logical.get(), physical.get())?;
-    Ok(Disk { is_fixed: parameters.flags.get() & PARAMETER_FIXED != 0, ..disk })
+    let disk = validate_parameters(size.get(), parameters.block_bytes.get(), logical.get(), physical.get())?;
+    Ok(DiskParameters { is_fixed: parameters.flags.get() & PARAMETER_FIXED != 0, ..disk })
 }
 
-fn checked(size_bytes: u64, block_bytes: u32, logical: u32, physical: u32) -> Result<Disk, VhdxError> {
-    let wrong = |what, value| Err(VhdxError::MetadataValue { what, value });
+fn validate_parameters(
+    size_bytes: u64,
+    block_bytes: u32,
+    logical: u32,
+    physical: u32,
+) -> Result<DiskParameters, VhdxError> {
+    let invalid = |what, value| Err(VhdxError::MetadataValue { what, value });
     let block_bytes = u64::from(block_bytes);
     if !block_bytes.is_power_of_two() || !(MIB..=256 * MIB).contains(&block_bytes) {
-        return wrong("block size", block_bytes);
+        return invalid("block size", block_bytes);
     }
     if !matches!(logical, 512 | 4096) {
-        return wrong("logical sector size", logical.into());
+        return invalid("logical sector size", logical.into());
     }
     if !matches!(physical, 512 | 4096) {
-        return wrong("physical sector size", physical.into());
+        return invalid("physical sector size", physical.into());
     }
     if size_bytes == 0 || size_bytes > DISK_MAX_BYTES || !size_bytes.is_multiple_of(logical.into()) {
-        return wrong("disk size", size_bytes);
+        return invalid("disk size", size_bytes);
     }
     let physical_sector_bytes = physical.max(logical);
-    Ok(Disk { size_bytes, block_bytes, logical_sector_bytes: logical, physical_sector_bytes, is_fixed: false })
+    Ok(DiskParameters {
+        size_bytes,
+        block_bytes,
+        logical_sector_bytes: logical,
+        physical_sector_bytes,
+        is_fixed: false,
+    })
 }
 
 /// The metadata items of a file.
-struct Items<'a> {
+struct MetadataItems<'a> {
     file: &'a TableFile,
-    region: Extent,
+    region: VhdxExtent,
     entries: &'a [RawMetadata],
 }
 
-impl Items<'_> {
+impl MetadataItems<'_> {
     fn get<T: FromBytes + KnownLayout + Immutable>(&self, what: &'static str, id: Guid) -> Result<T, VhdxError> {
         let mut with_id = self.entries.iter().filter(|entry| entry.id == id);
         let entry = with_id.next().ok_or(VhdxError::MetadataMissing { what })?;
@@ -205,12 +216,12 @@ impl Items<'_> {
         if !fits {
             return Err(VhdxError::MetadataPlace { what, offset_bytes, len_bytes });
         }
-        let place = self.region.offset_bytes + offset_bytes;
+        let file_offset = self.region.offset_bytes + offset_bytes;
         let sector = LOG_SECTOR_BYTES as u64;
-        let within = usize::try_from(place % sector).unwrap_or(0);
+        let within = usize::try_from(file_offset % sector).unwrap_or(0);
         // The region ends on a multiple of 1 MiB, so the second sector is read only where there is one.
         let len = if within + size_of::<T>() > LOG_SECTOR_BYTES { 2 * LOG_SECTOR_BYTES } else { LOG_SECTOR_BYTES };
-        let buf = self.file.read(what, place - place % sector, len)?;
+        let buf = self.file.read(what, file_offset - file_offset % sector, len)?;
         let (value, _) = T::read_from_prefix(&buf[within..]).map_err(|_| VhdxError::MetadataDamaged)?;
         Ok(value)
     }

@@ -120,24 +120,24 @@ pub(crate) fn claim_when_free(path: &Path, sharing: Sharing) -> Claim {
 
 /// Writes, reads, flushes and discards at random, and compares every byte that is read with `model`. Discarded ranges
 /// are written again, because their content is undefined until then.
-pub(crate) fn work_at_random(device: &dyn BlockDevice, model: &mut [u8], steps: u32, longest_bytes: u64, seed: u64) {
-    let mut numbers = Rng::new(seed);
+pub(crate) fn run_random_io(device: &dyn BlockDevice, model: &mut [u8], steps: u32, longest_bytes: u64, seed: u64) {
+    let mut rng = Rng::new(seed);
     let sector = u64::from(device.geometry().logical_sector_bytes);
     let size = model.len() as u64;
     assert!(device.geometry().size_bytes >= size);
     for step in 0..steps {
-        let len = sector * (1 + numbers.below(longest_bytes / sector));
-        let offset = sector * numbers.below((size - len) / sector + 1);
+        let len = sector * (1 + rng.below(longest_bytes / sector));
+        let offset = sector * rng.below((size - len) / sector + 1);
         let range = usize::try_from(offset).unwrap()..usize::try_from(offset + len).unwrap();
         let context = || format!("seed {seed}, step {step}, {len} bytes at {offset}");
-        match numbers.below(11) {
+        match rng.below(11) {
             0..4 => {
                 let buf = block_on(device.read(offset, IoBuf::zeroed(range.len()))).unwrap();
                 assert!(buf[..] == model[range], "read differs: {}", context());
             }
             4..9 => {
-                let bytes = numbers.bytes(range.len());
-                let durability = if numbers.below(4) == 0 { Durability::Durable } else { Durability::Cached };
+                let bytes = rng.bytes(range.len());
+                let durability = if rng.below(4) == 0 { Durability::Durable } else { Durability::Cached };
                 let back = block_on(device.write(offset, IoBuf::copied_from(&bytes), durability)).unwrap();
                 assert!(back[..] == bytes[..], "the buffer comes back unchanged: {}", context());
                 model[range].copy_from_slice(&bytes);
@@ -148,7 +148,7 @@ pub(crate) fn work_at_random(device: &dyn BlockDevice, model: &mut [u8], steps: 
             }
             _ => {
                 block_on(device.discard(offset, len)).unwrap();
-                let bytes = numbers.bytes(range.len());
+                let bytes = rng.bytes(range.len());
                 block_on(device.write(offset, IoBuf::copied_from(&bytes), Durability::Cached)).unwrap();
                 block_on(device.flush()).unwrap();
                 model[range].copy_from_slice(&bytes);
@@ -158,7 +158,7 @@ pub(crate) fn work_at_random(device: &dyn BlockDevice, model: &mut [u8], steps: 
 }
 
 /// Compares the whole of a device with `model`.
-pub(crate) fn assert_holds(device: &dyn BlockDevice, model: &[u8]) {
+pub(crate) fn assert_content(device: &dyn BlockDevice, model: &[u8]) {
     let piece = 1 << 20;
     for (index, expected) in model.chunks(piece).enumerate() {
         let buf = block_on(device.read((index * piece) as u64, IoBuf::zeroed(expected.len()))).unwrap();

@@ -214,8 +214,8 @@ impl Disk {
         bytes[4..8].copy_from_slice(&sum.to_le_bytes());
         let sectors = self.log.len() / LOG_SECTOR_BYTES;
         for (index, sector) in bytes.chunks(LOG_SECTOR_BYTES).enumerate() {
-            let place = (at + index) % sectors * LOG_SECTOR_BYTES;
-            self.log[place..place + LOG_SECTOR_BYTES].copy_from_slice(sector);
+            let offset = (at + index) % sectors * LOG_SECTOR_BYTES;
+            self.log[offset..offset + LOG_SECTOR_BYTES].copy_from_slice(sector);
         }
         (at + bytes.len() / LOG_SECTOR_BYTES) % sectors
     }

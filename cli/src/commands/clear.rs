@@ -11,7 +11,7 @@ use fuse_mount::mount::{leftover, target};
 use inspect::health::faults;
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
-use mounts::client::{Daemon, Place};
+use mounts::client::{Daemon, ResolvedSpec};
 
 use super::status::show_faults;
 use super::{Command, Run};
@@ -43,9 +43,9 @@ pub(crate) struct Clear {
 impl Run for Clear {
     fn run(self) -> anyhow::Result<ExitCode> {
         ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
-        let (device, outcome) = match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => (daemon.device().to_owned(), through_daemon(&daemon)?),
-            Place::Device(device) => {
+        let (device, outcome) = match ResolvedSpec::find(&self.spec)? {
+            ResolvedSpec::Mounted(daemon) => (daemon.device().to_owned(), through_daemon(&daemon)?),
+            ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
                 if leftover::failing().iter().any(|mount| mount.point == point) {
                     bail!("{}: the mount has no daemon; see 'lunfs status'", self.spec.display());

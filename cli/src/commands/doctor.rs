@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use inspect::doctor::{Finding, Verdict, examine};
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
@@ -32,9 +32,9 @@ pub(crate) struct Doctor {
 
 impl Run for Doctor {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let (path, daemon) = match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => (daemon.device().to_owned(), Some(daemon)),
-            Place::Device(path) => (path, None),
+        let (path, daemon) = match ResolvedSpec::find(&self.spec)? {
+            ResolvedSpec::Mounted(daemon) => (daemon.device().to_owned(), Some(daemon)),
+            ResolvedSpec::Device(path) => (path, None),
         };
         let findings = examine(&path, daemon.as_ref())?;
         let mut out = Printer::new(self.format);

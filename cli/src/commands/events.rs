@@ -12,7 +12,7 @@ use fs_core::attr::Timestamp;
 use fuse_mount::mount::leftover;
 use inspect::cluster_area;
 use inspect::text::date;
-use mounts::client::{Daemon, Place};
+use mounts::client::{Daemon, ResolvedSpec};
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, Worded, escape};
@@ -50,9 +50,9 @@ impl Run for Events {
             fuse_mount::daemon::events::program::run_for_each_event(lock_file)?;
             return Ok(ExitCode::SUCCESS);
         }
-        let device = match self.spec.as_deref().map(Place::find).transpose()? {
-            Some(Place::Mounted(daemon)) => daemon.device().to_owned(),
-            Some(Place::Device(device)) => device,
+        let device = match self.spec.as_deref().map(ResolvedSpec::find).transpose()? {
+            Some(ResolvedSpec::Mounted(daemon)) => daemon.device().to_owned(),
+            Some(ResolvedSpec::Device(device)) => device,
             None => only_device()?,
         };
         let mut printed = Printed::default();
@@ -90,7 +90,7 @@ fn only_device() -> anyhow::Result<PathBuf> {
 }
 
 /// An event as it is shown. Its texts are escaped.
-pub(super) struct Entry {
+pub(super) struct ShownEvent {
     pub(super) time_ms: u64,
     epoch: u64,
     id: String,
@@ -101,18 +101,18 @@ pub(super) struct Entry {
 }
 
 /// Reads the event log of the volume on `device`, oldest first.
-pub(super) fn read(device: &Path) -> anyhow::Result<Vec<Entry>> {
+pub(super) fn read(device: &Path) -> anyhow::Result<Vec<ShownEvent>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (events, beats) = runtime.block_on(async {
+    let (events, heartbeats) = runtime.block_on(async {
         let opened = inspect::device::open(device)?;
         let area = cluster_area::find(&opened).await.with_context(|| device.display().to_string())?;
-        anyhow::Ok((area.events().await?, area.beats().await?))
+        anyhow::Ok((area.events().await?, area.active_heartbeats().await?))
     })?;
     // A node's join may have been overwritten; its heartbeat has the name for as long as it is a member.
     let mut names = names_in(&events);
     for event in &events {
-        if let Some(beat) = beats.iter().find(|beat| beat.nonce == event.node.nonce) {
-            names.entry(event.node.to_string()).or_insert_with(|| beat.person.name.clone());
+        if let Some(heartbeat) = heartbeats.iter().find(|heartbeat| heartbeat.nonce == event.node.nonce) {
+            names.entry(event.node.to_string()).or_insert_with(|| heartbeat.person.name.clone());
         }
     }
     let entry = |event: &Event| {
@@ -124,7 +124,7 @@ pub(super) fn read(device: &Path) -> anyhow::Result<Vec<Entry>> {
             Some((_, id)) => (None, id.to_owned()),
             None => (Some(event.epoch), event.text.clone()),
         };
-        Entry { time_ms: event.at_ms, epoch: event.epoch, id, name, text, key }
+        ShownEvent { time_ms: event.at_ms, epoch: event.epoch, id, name, text, key }
     };
     Ok(distinct(&events).into_iter().map(entry).collect())
 }
@@ -134,8 +134,8 @@ fn start_table(out: &mut Printer) -> std::io::Result<()> {
     out.table("events", &[("time", 24), ("epoch", 5), (name, 12), (node, 6), (what, 8)])
 }
 
-fn print(out: &mut Printer, entries: &[Entry]) -> anyhow::Result<()> {
-    for Entry { time_ms, epoch, id, name, text, .. } in entries {
+fn print(out: &mut Printer, entries: &[ShownEvent]) -> anyhow::Result<()> {
+    for ShownEvent { time_ms, epoch, id, name, text, .. } in entries {
         let time =
             date(Timestamp { sec: i64::try_from(time_ms / 1000)?, nsec: u32::try_from(time_ms % 1000)? * 1_000_000 });
         out.row(&[&Worded(&time, &time.replace("000000Z", "Z")), epoch, name, id, text])?;
@@ -148,7 +148,7 @@ fn print(out: &mut Printer, entries: &[Entry]) -> anyhow::Result<()> {
 struct Printed(HashMap<(Option<u64>, String), usize>);
 
 impl Printed {
-    fn take_new(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
+    fn take_new(&mut self, mut entries: Vec<ShownEvent>) -> Vec<ShownEvent> {
         let mut counts = HashMap::new();
         entries.retain(|entry| {
             let count = *counts.entry(entry.key.clone()).and_modify(|count| *count += 1).or_insert(1);
@@ -160,7 +160,7 @@ impl Printed {
         entries
     }
 
-    fn wait_for_new(&mut self, device: &Path) -> anyhow::Result<Vec<Entry>> {
+    fn wait_for_new(&mut self, device: &Path) -> anyhow::Result<Vec<ShownEvent>> {
         loop {
             std::thread::sleep(FOLLOW_INTERVAL);
             let entries = self.take_new(read(device)?);

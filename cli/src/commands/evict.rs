@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use fuse_mount::control::Command as Request;
 use fuse_mount::daemon;
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
@@ -36,13 +36,13 @@ pub(crate) struct Evict {
 
 impl Run for Evict {
     fn run(self) -> anyhow::Result<ExitCode> {
-        match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => {
+        match ResolvedSpec::find(&self.spec)? {
+            ResolvedSpec::Mounted(daemon) => {
                 for node in &self.nodes {
                     daemon.call(Request::Bury { node: node.clone() })?;
                 }
             }
-            Place::Device(device) => daemon::bury(&device, &self.nodes)?,
+            ResolvedSpec::Device(device) => daemon::recover_dead_nodes(&device, &self.nodes)?,
         }
         let mut out = Printer::new(self.format);
         out.lines("evicted", self.nodes.iter().map(|node| escape(node.as_bytes())))?;

@@ -14,7 +14,7 @@ use fuse_mount::control::fence::FenceReport;
 use fuse_mount::member::fence::host_file::{self, HostFile};
 use fuse_mount::member::fence::methods;
 use inspect::cluster_area;
-use mounts::client::{ControlError, Daemon, Place};
+use mounts::client::{ControlError, Daemon, ResolvedSpec};
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
@@ -100,7 +100,7 @@ so run the command on every node. Example of an agent FILE (mode 600):
 impl Run for Fence {
     fn run(self) -> anyhow::Result<ExitCode> {
         match self.action {
-            Action::Show { spec, format } => print(&report(&Place::find(&spec)?)?, format),
+            Action::Show { spec, format } => print(&report(&ResolvedSpec::find(&spec)?)?, format),
             Action::Set { spec, methods, format } => print(&set(&spec, &methods)?, format),
             Action::Test { spec, node, yes, format } => test(&spec, node, yes, format),
         }
@@ -125,10 +125,10 @@ fn on_disk<T>(device: &Path, writes: bool, work: impl AsyncFnOnce(Area) -> anyho
         .with_context(|| device.display().to_string())
 }
 
-fn report(place: &Place) -> anyhow::Result<FenceReport> {
-    let device = match place {
-        Place::Mounted(daemon) => return daemon.fencing().map_err(explain),
-        Place::Device(device) => device,
+fn report(resolved: &ResolvedSpec) -> anyhow::Result<FenceReport> {
+    let device = match resolved {
+        ResolvedSpec::Mounted(daemon) => return daemon.fencing().map_err(explain),
+        ResolvedSpec::Device(device) => device,
     };
     on_disk(device, false, async |area| {
         let stored = area.policy().await?;
@@ -159,17 +159,17 @@ fn set(spec: &Path, arguments: &[String]) -> anyhow::Result<FenceReport> {
     }
     let policy = methods::parse(&words).map_err(|message| anyhow!(message))?;
     ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
-    let place = Place::find(spec)?;
-    let before = report(&place)?;
+    let resolved = ResolvedSpec::find(spec)?;
+    let before = report(&resolved)?;
     if policy.agent || policy.watchdog {
         configure_host(&before.host_file, policy, agent_file, watchdog)?;
     }
-    let mut after = match &place {
-        Place::Mounted(daemon) => daemon.set_fencing(methods::words(policy)).map_err(explain)?,
-        Place::Device(device) => {
+    let mut after = match &resolved {
+        ResolvedSpec::Mounted(daemon) => daemon.set_fencing(methods::words(policy)).map_err(explain)?,
+        ResolvedSpec::Device(device) => {
             let hint = "cannot write the policy; if other nodes have reserved the disk, run the command on one of them";
             on_disk(device, true, async |area| area.set_policy(policy).await.context(hint))?;
-            report(&place)?
+            report(&resolved)?
         }
     };
     ensure!(

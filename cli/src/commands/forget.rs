@@ -9,7 +9,7 @@ use clap::Args;
 use fuse_mount::mount::{leftover, target};
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
@@ -40,12 +40,14 @@ impl Run for Forget {
         ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
         let shown = escape(self.node.as_bytes());
         ensure!(!self.node.contains(char::is_control), "{shown}: no such offline node; see 'lunfs status'");
-        match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => daemon.forget(self.node).map_err(|error| match error.is_unknown_command() {
-                true => anyhow!("the daemon of this mount is too old to list offline nodes; use another node"),
-                false => error.into(),
-            })?,
-            Place::Device(device) => {
+        match ResolvedSpec::find(&self.spec)? {
+            ResolvedSpec::Mounted(daemon) => {
+                daemon.forget(self.node).map_err(|error| match error.is_unknown_command() {
+                    true => anyhow!("the daemon of this mount is too old to list offline nodes; use another node"),
+                    false => error.into(),
+                })?
+            }
+            ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
                 if leftover::failing().iter().any(|mount| mount.point == point) {
                     bail!("{}: the mount has no daemon; see 'lunfs status'", self.spec.display());
@@ -66,7 +68,7 @@ fn on_disk(path: &Path, name: &str) -> anyhow::Result<()> {
         Volume::open(device.clone()).await?;
         let area = cluster_area::find(&device).await?;
         let (survey, nodes) = presence::observe(&area).await?;
-        if let Some(node) = nodes.iter().find(|node| node.person.name == name) {
+        if let Some(node) = nodes.iter().find(|node| node.descriptor.name == name) {
             let state = if node.is_live() { "has the volume mounted" } else { "is not recovered yet" };
             bail!("cannot forget node {name}: it {state}; see 'lunfs status'");
         }

@@ -8,7 +8,7 @@ use clap::Args;
 use fs_core::quota;
 use fuse_mount::control::{Command as Request, ExtendedCommand, Grown};
 use fuse_mount::offline::{Access, Offline};
-use mounts::client::{Daemon, Place};
+use mounts::client::{Daemon, ResolvedSpec};
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
@@ -50,12 +50,12 @@ impl Run for Grow {
 
 impl Grow {
     fn grow(&self) -> anyhow::Result<Grown> {
-        let device = match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => return self.grow_mounted(&daemon),
-            Place::Device(device) => device,
+        let device = match ResolvedSpec::find(&self.spec)? {
+            ResolvedSpec::Mounted(daemon) => return self.grow_mounted(&daemon),
+            ResolvedSpec::Device(device) => device,
         };
         // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
-        let volume = Offline::open(&device, Access::Change, quota::Mode::Account)?;
+        let volume = Offline::open(&device, Access::Change, quota::QuotaMode::Account)?;
         let grown = volume.run(Grown::by)?;
         volume.close()?;
         Ok(grown)

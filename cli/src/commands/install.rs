@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_installed_is_taken_away_again_and_nothing_else() {
+    fn uninstall_removes_only_the_installed_files() {
         let root = std::env::temp_dir().join(format!("lunfs-install-{}", std::process::id()));
         fs::create_dir_all(root.join("sbin")).unwrap();
         fs::write(root.join("sbin/mount.other"), "").unwrap();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_somebody_else_is_not_replaced() {
+    fn foreign_file_is_not_replaced() {
         let root = std::env::temp_dir().join(format!("lunfs-install-other-{}", std::process::id()));
         fs::create_dir_all(root.join("sbin")).unwrap();
         fs::write(root.join("sbin/mount.lunfs"), "theirs").unwrap();

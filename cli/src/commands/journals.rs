@@ -8,21 +8,21 @@ use clap::{Args, ValueEnum};
 use fs_core::quota;
 use fuse_mount::control::{Command as Request, Journals as Answer};
 use fuse_mount::offline::{Access, Offline};
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
 /// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Journals>("journals");
+pub(crate) const COMMAND: Command = Command::new::<JournalsCommand>("journals");
 
 /// Show the number of journals, or add journals
 ///
 /// Each node that mounts the volume needs one journal. On a shared mount, a journal is added automatically when a
 /// joining node finds none free.
 #[derive(Debug, Args)]
-pub(crate) struct Journals {
+pub(crate) struct JournalsCommand {
     /// Mount point or device
     spec: PathBuf,
     /// Add journals
@@ -40,11 +40,12 @@ enum Action {
     Add,
 }
 
-impl Run for Journals {
+impl Run for JournalsCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
         explain_waits(&self.spec);
-        let place = Place::find(&self.spec)?;
-        let Answer { journals, journal_bytes } = self.ask(place).with_context(|| self.spec.display().to_string())?;
+        let resolved = ResolvedSpec::find(&self.spec)?;
+        let Answer { journals, journal_bytes } =
+            self.execute(resolved).with_context(|| self.spec.display().to_string())?;
         let mut out = Printer::new(self.format);
         out.field("journals", journals)?;
         out.field("journal_bytes", Explained(journal_bytes, human_bytes(journal_bytes)))?;
@@ -52,16 +53,18 @@ impl Run for Journals {
     }
 }
 
-impl Journals {
-    fn ask(&self, place: Place) -> anyhow::Result<Answer> {
+impl JournalsCommand {
+    fn execute(&self, resolved: ResolvedSpec) -> anyhow::Result<Answer> {
         let add = if self.action.is_some() { self.count } else { 0 };
-        let device = match place {
-            Place::Mounted(daemon) => return Ok(serde_json::from_value(daemon.call(Request::Journals { add })?)?),
-            Place::Device(device) => device,
+        let device = match resolved {
+            ResolvedSpec::Mounted(daemon) => {
+                return Ok(serde_json::from_value(daemon.call(Request::Journals { add })?)?);
+            }
+            ResolvedSpec::Device(device) => device,
         };
         let access = if add == 0 { Access::Look } else { Access::Change };
         // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
-        let volume = Offline::open(&device, access, quota::Mode::Account)?;
+        let volume = Offline::open(&device, access, quota::QuotaMode::Account)?;
         let answer = volume.run(async |fs| Answer::of(fs, add).await)?;
         volume.close()?;
         Ok(answer)

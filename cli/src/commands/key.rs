@@ -5,25 +5,25 @@ use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
-use cluster::area::keys::Keys;
+use cluster::area::keys::KeyState;
 use fuse_mount::control::ExtendedCommand;
 use fuse_mount::error::MountError;
 use fuse_mount::offline::{Access, open_raw};
 use inspect::cluster_area;
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Key>("key");
+pub(crate) const COMMAND: Command = Command::new::<KeyCommand>("key");
 
 /// Rotate the key with which the nodes authenticate each other
 ///
 /// The key is stored on the volume, so every copy of the device contains it. Rotate it after a copy has left your control,
 /// or after a machine has lost its access to the disk.
 #[derive(Debug, Args)]
-pub(crate) struct Key {
+pub(crate) struct KeyCommand {
     #[command(subcommand)]
     action: Action,
 }
@@ -54,16 +54,16 @@ struct Volume {
     format: Format,
 }
 
-impl Run for Key {
+impl Run for KeyCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
         let (Action::Show(volume) | Action::Rotate(volume) | Action::Reset(volume)) = &self.action;
-        let (place, name) = (Place::find(&volume.spec)?, || volume.spec.display().to_string());
+        let (resolved, name) = (ResolvedSpec::find(&volume.spec)?, || volume.spec.display().to_string());
         if !matches!(self.action, Action::Show(_)) {
-            change(&place, matches!(self.action, Action::Reset(_))).with_context(name)?;
+            change(&resolved, matches!(self.action, Action::Reset(_))).with_context(name)?;
         }
-        let keys = match &place {
-            Place::Mounted(daemon) => read(daemon.device()),
-            Place::Device(device) => read(device),
+        let keys = match &resolved {
+            ResolvedSpec::Mounted(daemon) => read(daemon.device()),
+            ResolvedSpec::Device(device) => read(device),
         };
         let (keys, mut out) = (keys.with_context(name)?, Printer::new(volume.format));
         out.field("rotations", keys.rotations())?;
@@ -73,23 +73,23 @@ impl Run for Key {
     }
 }
 
-fn read(path: &Path) -> anyhow::Result<Keys> {
+fn read(path: &Path) -> anyhow::Result<KeyState> {
     let device = inspect::device::open(path)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(async { cluster_area::find(&device).await?.keys().await })?)
 }
 
-fn change(place: &Place, reset: bool) -> anyhow::Result<()> {
+fn change(resolved: &ResolvedSpec, reset: bool) -> anyhow::Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
-    match place {
-        Place::Mounted(daemon) => match daemon.call_extended(ExtendedCommand::RotateKey { reset }) {
+    match resolved {
+        ResolvedSpec::Mounted(daemon) => match daemon.call_extended(ExtendedCommand::RotateKey { reset }) {
             Err(error) if error.is_unknown_command() => {
                 bail!("the daemon of this mount is too old to change the cluster key; upgrade every node first")
             }
             Err(error) => bail!("{:#}. 'lunfs key show' tells whether a change is incomplete", anyhow!(error)),
             Ok(_) => Ok(()),
         },
-        Place::Device(device) => match open_raw(device, Access::Change) {
+        ResolvedSpec::Device(device) => match open_raw(device, Access::Change) {
             Err(MountError::InUseElsewhere { nodes }) => {
                 bail!("the volume is mounted on {}; run the command there", escape(nodes.as_bytes()))
             }

@@ -12,7 +12,7 @@ use fs_core::ops::label;
 use fuse_mount::control::Command as Request;
 use fuse_mount::daemon::foreign;
 use fuse_mount::offline::{Access, open_raw};
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
@@ -40,18 +40,18 @@ impl Run for Label {
         if let Some(new) = &self.new {
             label::check(new.as_bytes())?;
         }
-        let now = match (Place::find(&self.spec)?, self.new) {
-            (Place::Mounted(daemon), None) => daemon.volume()?.label,
-            (Place::Mounted(daemon), Some(label)) => {
+        let current = match (ResolvedSpec::find(&self.spec)?, self.new) {
+            (ResolvedSpec::Mounted(daemon), None) => daemon.volume()?.label,
+            (ResolvedSpec::Mounted(daemon), Some(label)) => {
                 let request = Request::Label { label: label.clone() };
                 daemon.call(request).with_context(|| self.spec.display().to_string())?;
                 label
             }
-            (Place::Device(path), None) => {
+            (ResolvedSpec::Device(path), None) => {
                 let device = block::open(&path, OpenOptions { read_only: true, io_uring: false })?;
                 runtime()?.block_on(label::of_device(&*device)).map_err(|error| on_device(&path, error))?
             }
-            (Place::Device(path), Some(new)) => {
+            (ResolvedSpec::Device(path), Some(new)) => {
                 let (_claim, device) = open_raw(&path, Access::Change)?;
                 let set = runtime()?.block_on(label::set_on_device(&*device, new.as_bytes()));
                 set.map_err(|error| on_device(&path, error))?;
@@ -59,7 +59,7 @@ impl Run for Label {
             }
         };
         let mut out = Printer::new(self.format);
-        out.field("label", escape(now.as_bytes()))?;
+        out.field("label", escape(current.as_bytes()))?;
         out.finish()
     }
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use fuse_mount::control::{FileLock, LockCall, Wait, Waiting};
+use fuse_mount::control::{FileLock, LockCall, Wait, WaitingRequest};
 use monitor::top;
 use mounts::client::Daemon;
 use mounts::mountinfo::{self, FsId};
@@ -17,7 +17,7 @@ use super::{Command, Run};
 use crate::output::{Format, Printer, Worded, escape};
 
 /// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Locks>("locks");
+pub(crate) const COMMAND: Command = Command::new::<LocksCommand>("locks");
 
 /// Show blocked requests, glock waits and file locks on this node
 ///
@@ -30,7 +30,7 @@ pub(crate) const COMMAND: Command = Command::new::<Locks>("locks");
 /// time that each node has waited for it (averaged over 10 s), and the demote requests per second on this node. Only
 /// root sees paths.
 #[derive(Debug, Args)]
-pub(crate) struct Locks {
+pub(crate) struct LocksCommand {
     /// Mount point or device [default: the volume of --path, or the only mounted volume]
     spec: Option<PathBuf>,
     /// Rank the files and other glocks that nodes contend for
@@ -47,7 +47,7 @@ const fn mode(exclusive: bool) -> &'static str {
     if exclusive { "exclusive" } else { "shared" }
 }
 
-impl Run for Locks {
+impl Run for LocksCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
         if let Some(path) = &self.path {
             let (daemon, inode) = locate(path, self.spec.as_deref())?;
@@ -60,7 +60,7 @@ impl Run for Locks {
         let locks = daemon.locks()?;
         let mut out = Printer::new(self.format);
         out.table("requests", &[("call", 16), ("inode", 12), ("process", 8), ("waits_ms", 8)])?;
-        for Waiting { call, inode, process, waits_ms } in &locks.requests {
+        for WaitingRequest { call, inode, process, waits_ms } in &locks.requests {
             let process = (*process != 0).then_some(*process);
             out.row(&[call, inode, &process, waits_ms])?;
         }

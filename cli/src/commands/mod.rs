@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_lines_contradict_nothing() {
+    fn clap_definitions_are_consistent() {
         lunfs().debug_assert();
         for command in COMMANDS {
             for name in command.called {

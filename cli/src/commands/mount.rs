@@ -19,7 +19,7 @@ use crate::output::escape;
 pub(crate) const COMMAND: Command = Command {
     called: &[NAME, "mount.fuse.lunfs", "mount.fuseblk.lunfs"],
     status_usage: status::USAGE,
-    ..Command::new::<Mount>("mount")
+    ..Command::new::<MountCommand>("mount")
 };
 
 const NAME: &str = "mount.lunfs";
@@ -32,7 +32,7 @@ const DETACHED: &str = "--detached";
 /// Starts a daemon that serves the mount, and returns when the mount is ready. mount -t lunfs and fstab entries run
 /// this command.
 #[derive(Debug, Args)]
-pub(crate) struct Mount {
+pub(crate) struct MountCommand {
     /// Block device, image file, .vhdx file, UUID=... or LABEL=...
     spec: PathBuf,
     /// Mount point
@@ -172,7 +172,7 @@ Always specify the type (mount -t lunfs, or lunfs in fstab): blkid(8) reports
 the volume as gfs2, whose format it uses. In fstab, add _netdev: a node that
 mounts before the network is up is unreachable from other hosts.";
 
-impl Run for Mount {
+impl Run for MountCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
         let request = match self.request() {
             Ok(request) => request,
@@ -198,7 +198,7 @@ impl Run for Mount {
             }
         };
         if request.options.foreground {
-            let ended = daemon::run_in_front(&request);
+            let ended = daemon::run_in_foreground(&request);
             support::log::finish();
             return Ok(ended.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
@@ -215,7 +215,7 @@ impl Run for Mount {
     }
 }
 
-impl Mount {
+impl MountCommand {
     fn request(&self) -> Result<MountRequest, MountError> {
         let mut lists: Vec<String> = self.o.iter().map(|list| secret_option::reveal(list)).collect();
         lists.extend(self.r.then(|| "ro".to_owned()));

@@ -203,7 +203,7 @@ fn show(out: &mut Printer, daemon: &Daemon, report: &Report) -> anyhow::Result<(
         out.row(&[&fault, &finding.block, &finding.inode, &text(&finding.path), &text(&finding.corruption)])?;
     }
     out.end()?;
-    let [device, place] =
+    let [device, mount_point] =
         [daemon.device(), daemon.mounted_on()].map(|path| escape(path.as_os_str().as_encoded_bytes()));
     let remedies = [
         (
@@ -215,7 +215,7 @@ fn show(out: &mut Printer, daemon: &Daemon, report: &Report) -> anyhow::Result<(
         (
             report.unreadable_blocks,
             format!(
-                "Check the disk (dmesg), restore the unreadable files from a backup, then run: lunfs clear {place}"
+                "Check the disk (dmesg), restore the unreadable files from a backup, then run: lunfs clear {mount_point}"
             ),
         ),
     ];

@@ -70,8 +70,11 @@ impl Target {
         let names: Vec<&String> = plan.effects.iter().map(|(name, _)| name).collect();
         let overview = wait::until_placed(&daemon, &names)?;
         let node = escape(self.node.as_bytes());
-        let is_silent = overview.services.iter().any(|item| item.report.unresponsive.contains(&self.node));
-        ensure!(!(is_standby && is_silent), "the change is stored, but node {node} does not reply; see 'lunfs status'");
+        let is_unresponsive = overview.services.iter().any(|item| item.report.unresponsive.contains(&self.node));
+        ensure!(
+            !(is_standby && is_unresponsive),
+            "the change is stored, but node {node} does not reply; see 'lunfs status'"
+        );
         let mut out = Printer::new(self.format);
         out.field("node", node)?;
         out.field("standby", is_standby)?;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::Args;
 use fuse_mount::control::{Command as Request, Trimmed};
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 use support::units::size;
 
 use super::{Command, Run};
@@ -40,9 +40,9 @@ pub(crate) struct Trim {
 impl Run for Trim {
     fn run(self) -> anyhow::Result<ExitCode> {
         explain_waits(&self.spec);
-        let daemon = match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => daemon,
-            Place::Device(device) => {
+        let daemon = match ResolvedSpec::find(&self.spec)? {
+            ResolvedSpec::Mounted(daemon) => daemon,
+            ResolvedSpec::Device(device) => {
                 bail!("cannot trim {}: the volume is not mounted on this node; mount it first", device.display())
             }
         };

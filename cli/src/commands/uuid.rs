@@ -10,7 +10,7 @@ use fs_core::format::superblock::Superblock;
 use fuse_mount::daemon::foreign;
 use fuse_mount::member::fence::host_file;
 use inspect::access::{Busy, Target};
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 use uuid::Uuid;
 
 use super::{Command, Run};
@@ -52,9 +52,9 @@ fn new_uuid(text: &str) -> Result<Uuid, String> {
 
 impl Run for UuidCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let device = match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => daemon.device().to_owned(),
-            Place::Device(device) => device,
+        let device = match ResolvedSpec::find(&self.spec)? {
+            ResolvedSpec::Mounted(daemon) => daemon.device().to_owned(),
+            ResolvedSpec::Device(device) => device,
         };
         let old = superblock(&device)?.uuid;
         if let Some(new) = self.new {

@@ -21,14 +21,14 @@ use cluster::fence::scsi::{Scsi, SgDevice};
 /// Prints the result of each check, and counts the failures.
 pub(crate) struct Report {
     /// The device or method under test, which starts each line.
-    about: String,
+    subject: String,
     failed: u32,
 }
 
 impl Report {
-    pub(crate) fn check(&mut self, what: &str, is_well: bool, seen: impl std::fmt::Display) {
-        println!("{} {}: {what}: {seen}", if is_well { "ok  " } else { "FAIL" }, self.about);
-        self.failed += u32::from(!is_well);
+    pub(crate) fn check(&mut self, description: &str, has_passed: bool, observed: impl std::fmt::Display) {
+        println!("{} {}: {description}: {observed}", if has_passed { "ok  " } else { "FAIL" }, self.subject);
+        self.failed += u32::from(!has_passed);
     }
 }
 
@@ -39,14 +39,14 @@ fn open(path: &str) -> File {
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let mut report = Report { about: args.get(1).copied().unwrap_or_default().to_owned(), failed: 0 };
+    let mut report = Report { subject: args.get(1).copied().unwrap_or_default().to_owned(), failed: 0 };
     match args[..] {
         ["disk", "scsi", one, two] => disk::check(&mut report, |path| Scsi(SgDevice(open(path))), one, two),
         ["disk", "nvme", one, two] => disk::check(&mut report, |path| Nvme(NvmeDevice(open(path))), one, two),
-        ["absent", "scsi", path] => disk::absent(&mut report, Scsi(SgDevice(open(path)))),
-        ["absent", "nvme", path] => disk::absent(&mut report, Nvme(NvmeDevice(open(path)))),
-        ["watchdog", path, what, timeout_s] => {
-            timer::check(&mut report, path, what, timeout_s.parse().expect("seconds"))
+        ["absent", "scsi", path] => disk::check_unsupported(&mut report, Scsi(SgDevice(open(path)))),
+        ["absent", "nvme", path] => disk::check_unsupported(&mut report, Nvme(NvmeDevice(open(path)))),
+        ["watchdog", path, scenario, timeout_s] => {
+            timer::check(&mut report, path, scenario, timeout_s.parse().expect("seconds"))
         }
         _ => panic!("see the head of this program's source"),
     }

@@ -10,15 +10,15 @@
 
 use zerocopy::FromBytes;
 
-use super::beat::{Beat, Condition, State};
-use super::claim::Claim;
+use super::descriptor::HostProcess;
 use super::header::{FIELDS_END, Header};
+use super::heartbeat::{Heartbeat, State, TieBreakFlags};
+use super::join_request::JoinRequest;
 use super::keys::KEYS_END;
 use super::layout::{Layout, REGISTER_BYTES, SECTOR_BYTES};
-use super::person::Host;
 use super::pointer::POINTER_BYTES;
-use super::register::Record;
-use super::release::Version;
+use super::register::RegisterRecord;
+use super::release::LunfsVersion;
 use super::seal::{Flaw, Kind, RawSeal, SEAL_BYTES, Seal, check_form};
 use super::survey::{entry_offsets, range};
 
@@ -39,7 +39,7 @@ pub fn detach_as(area: &mut [u8], pointer: &mut [u8], uuid: Option<[u8; 16]>, ke
         Some(old) if old.open(kind, offset, record).is_ok() => {
             reseal(&Seal { cluster: uuid.unwrap_or(old.cluster), key }, kind, offset, record);
         }
-        _ => blank(kind, record),
+        _ => scrub_invalid(kind, record),
     };
     convert(Kind::Pointer, POINTER_BYTES, pointer);
     for (kind, offset, len) in layout.iter().flat_map(records) {
@@ -53,7 +53,7 @@ pub fn detach_as(area: &mut [u8], pointer: &mut [u8], uuid: Option<[u8; 16]>, ke
 /// Kind, offset and length of every record.
 fn records(layout: &Layout) -> Vec<(Kind, u64, u64)> {
     let mut records = vec![(Kind::Header, 0, SECTOR_BYTES), (Kind::Header, layout.header_b, SECTOR_BYTES)];
-    records.extend((0..layout.claim_count).map(|index| (Kind::Claim, layout.claim(index), SECTOR_BYTES)));
+    records.extend((0..layout.claim_count).map(|index| (Kind::Claim, layout.join_request(index), SECTOR_BYTES)));
     for slot in layout.all_slots() {
         records.push((Kind::Beat, layout.slot(slot), SECTOR_BYTES));
         records.extend([0, 1].map(|copy| (Kind::Register, layout.register(slot, copy), REGISTER_BYTES)));
@@ -70,21 +70,21 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
         record.iter_mut().take(KEYS_END).skip(FIELDS_END).for_each(|byte| *byte = 0);
     }
     seal.close(kind, offset, record);
-    let version = Some(Version::of_sector(record));
+    let version = Some(LunfsVersion::of_sector(record));
     let changed = match kind {
-        Kind::Beat => Beat::decode(seal, offset, record).ok().map(|mut beat| {
-            if matches!(beat.state, State::Founding | State::Member | State::Frozen) {
-                beat.state = State::Drained;
+        Kind::Beat => Heartbeat::decode(seal, offset, record).ok().map(|mut heartbeat| {
+            if matches!(heartbeat.state, State::Founding | State::Member | State::Frozen) {
+                heartbeat.state = State::Drained;
             }
-            beat.person.host = Host::default();
-            beat.encode_as(version, None, Condition::default(), None, seal, offset)
+            heartbeat.person.host = HostProcess::default();
+            heartbeat.encode_full(version, None, TieBreakFlags::default(), None, seal, offset)
         }),
-        Kind::Claim => Claim::decode(seal, offset, record).ok().map(|mut claim| {
-            claim.person.host = Host::default();
-            claim.encode_as(version, &[], false, seal, offset)
+        Kind::Claim => JoinRequest::decode(seal, offset, record).ok().map(|mut request| {
+            request.person.host = HostProcess::default();
+            request.encode_full(version, &[], false, seal, offset)
         }),
-        Kind::Register => Record::decode(seal, offset, record).ok().map(|mut register| {
-            register.person.host = Host::default();
+        Kind::Register => RegisterRecord::decode(seal, offset, record).ok().map(|mut register| {
+            register.person.host = HostProcess::default();
             register.encode(seal, offset)
         }),
         Kind::Header | Kind::Ring | Kind::Pointer => None,
@@ -95,7 +95,7 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
 }
 
 /// Replaces an invalid record by one that has the same flaw and no content.
-fn blank(kind: Kind, record: &mut [u8]) {
+fn scrub_invalid(kind: Kind, record: &mut [u8]) {
     let flaw = check_form(kind, record).err();
     let old = RawSeal::read_from_prefix(record).map(|(seal, _)| seal).ok();
     record.fill(0);
@@ -118,7 +118,7 @@ fn blank(kind: Kind, record: &mut [u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::area::person::Person;
+    use crate::area::descriptor::NodeDescriptor;
     use crate::area::survey::Survey;
     use crate::id::{Generation, Nonce, SlotNo, SlotSet, Span};
     use crate::times::Lease;
@@ -128,7 +128,7 @@ mod tests {
         let layout = Layout::SMALL;
         let seal = Seal { cluster: [1; 16], key: [0xa5; 32] };
         let header = Header { seal: seal.clone(), layout, lease: Lease::DEFAULT, device: Vec::new() };
-        let beat = Beat {
+        let heartbeat = Heartbeat {
             nonce: Nonce(5),
             generation: Generation(1),
             sequence: 9,
@@ -137,7 +137,11 @@ mod tests {
             hears: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person: Person { name: "a".into(), host: Host { pid: 7, ..Host::default() }, ..Person::default() },
+            person: NodeDescriptor {
+                name: "a".into(),
+                host: HostProcess { pid: 7, ..HostProcess::default() },
+                ..NodeDescriptor::default()
+            },
         };
         let mut area = vec![0; range(0, layout.len).len()];
         let mut put = |offset, bytes: &[u8]| area[range(offset, bytes.len() as u64)].copy_from_slice(bytes);
@@ -145,9 +149,9 @@ mod tests {
         put(0, &header.encode(0));
         put(1000, b"torn");
         put(layout.header_b, &header.encode(layout.header_b));
-        put(slot(0), &beat.encode_as(Some(Version::own()), None, Default::default(), None, &seal, slot(0)));
-        put(slot(1), &beat.encode(&seal, slot(0)));
-        put(slot(2), &beat.encode(&Seal { key: [2; 32], ..seal.clone() }, slot(2)));
+        put(slot(0), &heartbeat.encode_full(Some(LunfsVersion::own()), None, Default::default(), None, &seal, slot(0)));
+        put(slot(1), &heartbeat.encode(&seal, slot(0)));
+        put(slot(2), &heartbeat.encode(&Seal { key: [2; 32], ..seal.clone() }, slot(2)));
         put(slot(3), &header.encode(slot(3)));
         put(slot(4), &seal.key);
         put(layout.len - 32, &seal.key);
@@ -161,8 +165,11 @@ mod tests {
         let after = Survey::decode(&header, &area);
         assert_eq!((after.headers[0].corruption(), flaws(&after)), (Some(Flaw::Torn), flaws(&before)));
         assert_eq!(flaws(&after).iter().flatten().count(), 4);
-        assert_eq!(Version::of_sector(&area[range(slot(0), SECTOR_BYTES)]), Version::own());
-        let person = Person { name: "a".into(), ..Person::default() };
-        assert_eq!(after.slots[0].beat.record, Ok(Beat { state: State::Drained, person, ..beat }));
+        assert_eq!(LunfsVersion::of_sector(&area[range(slot(0), SECTOR_BYTES)]), LunfsVersion::own());
+        let descriptor = NodeDescriptor { name: "a".into(), ..NodeDescriptor::default() };
+        assert_eq!(
+            after.slots[0].beat.record,
+            Ok(Heartbeat { state: State::Drained, person: descriptor, ..heartbeat })
+        );
     }
 }

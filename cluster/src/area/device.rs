@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf, Operation};
 
-use super::beat::{Beat, State};
 use super::header::Header;
+use super::heartbeat::{Heartbeat, State};
 use super::layout::{Extent, Layout, RING_BYTES, SECTOR_BYTES, SLOT_BYTES};
 use super::pointer::{self, POINTER_BYTES};
 use super::ring::{self, Event};
@@ -69,10 +69,10 @@ impl Area {
         let layout = Layout::of_volume(device.geometry().size_bytes).ok_or(AreaError::TooSmall)?;
         let header = Header { seal, layout, lease, device: identity.to_vec() };
         // Erase the pointer that an earlier, adopted volume may have left.
-        let nothing = IoBuf::zeroed(sector_bytes(SECTOR_BYTES));
-        device.write(POINTER_BYTES, nothing, Durability::Durable).await?;
+        let zeroes = IoBuf::zeroed(to_usize(SECTOR_BYTES));
+        device.write(POINTER_BYTES, zeroes, Durability::Durable).await?;
         let area = Self { device, extent: Extent::gap(&layout), header };
-        area.lay_out().await?;
+        area.initialize().await?;
         Ok(area)
     }
 
@@ -90,18 +90,18 @@ impl Area {
     ) -> Result<Self, AreaError> {
         let layout = extent.layout(device.geometry().size_bytes).ok_or(AreaError::NoRoom)?;
         let area = Self { device, extent, header: Header { seal, layout, lease, device: identity.to_vec() } };
-        area.lay_out().await?;
+        area.initialize().await?;
         // The pointer is written last, so that it never leads to an incomplete area.
         area.write_pointer().await?;
         Ok(area)
     }
 
-    async fn lay_out(&self) -> Result<(), AreaError> {
+    async fn initialize(&self) -> Result<(), AreaError> {
         let layout = &self.header.layout;
         // Zero the area, so that old content of the device is not mistaken for a slot.
-        self.write(0, &vec![0; sector_bytes(layout.len)]).await?;
-        for place in [layout.header_b, 0] {
-            self.write(place, &self.header.encode(place)).await?;
+        self.write(0, &vec![0; to_usize(layout.len)]).await?;
+        for offset in [layout.header_b, 0] {
+            self.write(offset, &self.header.encode(offset)).await?;
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl Area {
         let sector = match read_sector(&*device, POINTER_BYTES).await {
             Ok(sector) => sector,
             // A volume with a gap needs no pointer.
-            Err(_) => IoBuf::zeroed(sector_bytes(SECTOR_BYTES)),
+            Err(_) => IoBuf::zeroed(to_usize(SECTOR_BYTES)),
         };
         let Ok(extent) = pointer::decode(&sector) else {
             let layout = Layout::of_volume(size).ok_or(AreaError::TooSmall)?;
@@ -160,17 +160,17 @@ impl Area {
     /// # Errors
     /// [`AreaError`].
     pub async fn find(device: Arc<dyn BlockDevice>, extent: Extent, identity: &[u8]) -> Result<Self, AreaError> {
-        let (mut flaw, mut failed) = (Flaw::Empty, None);
-        for place in [0, Layout::LARGE.header_b, Layout::SMALL.header_b] {
-            let Some(at) = extent.part(place, SECTOR_BYTES) else { continue };
+        let (mut flaw, mut read_error) = (Flaw::Empty, None);
+        for offset in [0, Layout::LARGE.header_b, Layout::SMALL.header_b] {
+            let Some(at) = extent.part(offset, SECTOR_BYTES) else { continue };
             let sector = match read_sector(&*device, at).await {
                 Ok(sector) => sector,
                 Err(error) => {
-                    failed = Some(error);
+                    read_error = Some(error);
                     continue;
                 }
             };
-            match Header::decode(place, &sector) {
+            match Header::decode(offset, &sector) {
                 Ok(header) if header.layout.len > extent.len_bytes => flaw = Flaw::Field("length of the area"),
                 Ok(header) if header.is_on_another_device(identity) => return Err(AreaError::Copied),
                 Ok(header) => {
@@ -178,11 +178,11 @@ impl Area {
                     return Ok(Self { device, extent, header });
                 }
                 // Report the flaw of the first copy that is not empty; it is the most informative.
-                Err(found) if flaw == Flaw::Empty => flaw = found,
+                Err(header_flaw) if flaw == Flaw::Empty => flaw = header_flaw,
                 Err(_) => {}
             }
         }
-        Err(failed.map_or(AreaError::Header(flaw), AreaError::Device))
+        Err(read_error.map_or(AreaError::Header(flaw), AreaError::Device))
     }
 
     /// Erases the pointer and the headers, so that the area cannot be found. The volume must not be mounted.
@@ -190,12 +190,12 @@ impl Area {
     /// # Errors
     /// A write failed.
     pub async fn remove(self) -> Result<(), DeviceError> {
-        let nothing = vec![0; sector_bytes(SECTOR_BYTES)];
-        self.device.write(POINTER_BYTES, IoBuf::copied_from(&nothing), Durability::Durable).await?;
+        let zeroes = vec![0; to_usize(SECTOR_BYTES)];
+        self.device.write(POINTER_BYTES, IoBuf::copied_from(&zeroes), Durability::Durable).await?;
         // All offsets at which `find` looks for a header.
-        for place in [0, Layout::LARGE.header_b, Layout::SMALL.header_b] {
-            if self.extent.part(place, SECTOR_BYTES).is_some() {
-                self.write(place, &nothing).await?;
+        for offset in [0, Layout::LARGE.header_b, Layout::SMALL.header_b] {
+            if self.extent.part(offset, SECTOR_BYTES).is_some() {
+                self.write(offset, &zeroes).await?;
             }
         }
         Ok(())
@@ -233,8 +233,8 @@ impl Area {
     /// The range is outside the area, or the write failed. Any part of a failed write may have reached the disk, or may
     /// reach it later.
     pub async fn write(&self, offset_bytes: u64, bytes: &[u8]) -> Result<(), DeviceError> {
-        let place = self.part(Operation::Write, offset_bytes, bytes.len() as u64)?;
-        self.device.write(place, IoBuf::copied_from(bytes), Durability::Durable).await?;
+        let disk_offset = self.checked_device_offset(Operation::Write, offset_bytes, bytes.len() as u64)?;
+        self.device.write(disk_offset, IoBuf::copied_from(bytes), Durability::Durable).await?;
         Ok(())
     }
 
@@ -245,18 +245,18 @@ impl Area {
     pub async fn read(&self, pieces: &[Piece]) -> Result<Vec<Vec<u8>>, DeviceError> {
         let layout = &self.header.layout;
         let ranges: Vec<(u64, u64)> = pieces.iter().map(|piece| piece.range(layout)).collect();
-        let mut found = Vec::with_capacity(pieces.len());
+        let mut contents = Vec::with_capacity(pieces.len());
         for run in ranges.chunk_by(|(start, len), (next, _)| start + len == *next) {
             let Some((start, _)) = run.first() else { continue };
             let bytes = self.read_range(*start, run.iter().map(|(_, len)| len).sum()).await?;
             let mut rest: &[u8] = &bytes;
             for (_, len) in run {
-                let (piece, later) = rest.split_at(sector_bytes(*len).min(rest.len()));
-                found.push(piece.to_vec());
+                let (piece, later) = rest.split_at(to_usize(*len).min(rest.len()));
+                contents.push(piece.to_vec());
                 rest = later;
             }
         }
-        Ok(found)
+        Ok(contents)
     }
 
     /// The event logs of all nodes, merged in order. Nodes may be writing meanwhile.
@@ -272,7 +272,7 @@ impl Area {
     /// Converts a range of the area to a byte offset on the device. `None` if the range is not entirely within the
     /// area.
     #[must_use]
-    pub fn place(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
+    pub fn device_offset(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
         self.extent.part(offset_bytes, len_bytes)
     }
 
@@ -280,14 +280,16 @@ impl Area {
     ///
     /// # Errors
     /// The read failed.
-    pub async fn beats(&self) -> Result<Vec<Beat>, DeviceError> {
+    pub async fn active_heartbeats(&self) -> Result<Vec<Heartbeat>, DeviceError> {
         let layout = &self.header.layout;
         let slots = self.read_range(layout.slots, SLOT_BYTES * u64::from(layout.slot_count)).await?;
-        let places = (0..=u8::MAX).map(|slot| layout.slot(SlotNo(slot)));
-        let beats = places.zip(slots.chunks(sector_bytes(SLOT_BYTES))).filter_map(|(place, slot)| {
-            Beat::decode(&self.header.seal, place, slot.get(..sector_bytes(SECTOR_BYTES))?).ok()
+        let offsets = (0..=u8::MAX).map(|slot| layout.slot(SlotNo(slot)));
+        let active_heartbeats = offsets.zip(slots.chunks(to_usize(SLOT_BYTES))).filter_map(|(offset, slot)| {
+            Heartbeat::decode(&self.header.seal, offset, slot.get(..to_usize(SECTOR_BYTES))?).ok()
         });
-        Ok(beats.filter(|beat| matches!(beat.state, State::Founding | State::Member | State::Frozen)).collect())
+        Ok(active_heartbeats
+            .filter(|heartbeat| matches!(heartbeat.state, State::Founding | State::Member | State::Frozen))
+            .collect())
     }
 
     /// Reads whole sectors at `offset_bytes` in the area.
@@ -295,20 +297,25 @@ impl Area {
     /// # Errors
     /// The range is outside the area, or the read failed.
     pub async fn read_range(&self, offset_bytes: u64, len_bytes: u64) -> Result<IoBuf, DeviceError> {
-        let place = self.part(Operation::Read, offset_bytes, len_bytes)?;
-        self.device.read(place, IoBuf::zeroed(sector_bytes(len_bytes))).await
+        let disk_offset = self.checked_device_offset(Operation::Read, offset_bytes, len_bytes)?;
+        self.device.read(disk_offset, IoBuf::zeroed(to_usize(len_bytes))).await
     }
 
-    fn part(&self, operation: Operation, offset_bytes: u64, len_bytes: u64) -> Result<u64, DeviceError> {
+    fn checked_device_offset(
+        &self,
+        operation: Operation,
+        offset_bytes: u64,
+        len_bytes: u64,
+    ) -> Result<u64, DeviceError> {
         self.extent.part(offset_bytes, len_bytes).ok_or(DeviceError::OutOfRange { operation, offset_bytes, len_bytes })
     }
 }
 
 async fn read_sector(device: &dyn BlockDevice, offset_bytes: u64) -> Result<IoBuf, DeviceError> {
-    device.read(offset_bytes, IoBuf::zeroed(sector_bytes(SECTOR_BYTES))).await
+    device.read(offset_bytes, IoBuf::zeroed(to_usize(SECTOR_BYTES))).await
 }
 
 /// Converts a length. Lengths in the area are a few MiB at most.
-fn sector_bytes(len_bytes: u64) -> usize {
+fn to_usize(len_bytes: u64) -> usize {
     usize::try_from(len_bytes).unwrap_or(usize::MAX)
 }

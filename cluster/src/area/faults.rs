@@ -16,10 +16,10 @@ pub const CONTENT_BYTES_MAX: usize = 4096 - SEAL_BYTES;
 /// In sectors from the second header, which is followed by the three sectors of the fencing policy.
 const FIRST_SECTOR: u64 = 4;
 
-const _: () = assert!(sector(&Layout::SMALL, RECORD_COUNT) <= Layout::SMALL.len);
-const _: () = assert!(sector(&Layout::LARGE, RECORD_COUNT) <= Layout::LARGE.len);
+const _: () = assert!(sector_offset(&Layout::SMALL, RECORD_COUNT) <= Layout::SMALL.len);
+const _: () = assert!(sector_offset(&Layout::LARGE, RECORD_COUNT) <= Layout::LARGE.len);
 
-const fn sector(layout: &Layout, index: u8) -> u64 {
+const fn sector_offset(layout: &Layout, index: u8) -> u64 {
     layout.header_b + SECTOR_BYTES * (FIRST_SECTOR + index as u64)
 }
 
@@ -31,10 +31,10 @@ impl Area {
     /// The read failed.
     pub async fn fault_records(&self) -> Result<Vec<Vec<u8>>, DeviceError> {
         let header = self.header();
-        let bytes = self.read_range(sector(&header.layout, 0), u64::from(RECORD_COUNT) * SECTOR_BYTES).await?;
+        let bytes = self.read_range(sector_offset(&header.layout, 0), u64::from(RECORD_COUNT) * SECTOR_BYTES).await?;
         let content = |index: u8| {
             let record = bytes.get(range(u64::from(index) * SECTOR_BYTES, SECTOR_BYTES))?;
-            let body = header.seal.open_as(FAULT, sector(&header.layout, index), record).ok()?;
+            let body = header.seal.open_as(FAULT, sector_offset(&header.layout, index), record).ok()?;
             Some(body.get(..=body.iter().rposition(|byte| *byte != 0)?)?.to_vec())
         };
         Ok((0..RECORD_COUNT).map(|index| content(index).unwrap_or_default()).collect())
@@ -46,9 +46,9 @@ impl Area {
     /// The write failed.
     pub async fn set_fault_record(&self, index: u8, content: &[u8]) -> Result<(), DeviceError> {
         let (header, mut record) = (self.header(), [&[0; SEAL_BYTES], content].concat());
-        let place = sector(&header.layout, index % RECORD_COUNT);
+        let offset = sector_offset(&header.layout, index % RECORD_COUNT);
         record.resize(SEAL_BYTES + CONTENT_BYTES_MAX, 0);
-        header.seal.close_as(FAULT, place, &mut record);
-        self.write(place, &record).await
+        header.seal.close_as(FAULT, offset, &mut record);
+        self.write(offset, &record).await
     }
 }

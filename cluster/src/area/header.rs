@@ -5,7 +5,7 @@ use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::{Layout, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, check_form, record_of};
+use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, check_form, unsealed_record};
 use crate::times::Lease;
 
 /// The maximum length of a device identity, in bytes.
@@ -27,7 +27,7 @@ pub struct Header {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct RawHeader {
+struct RawAreaHeader {
     key: [u8; 32],
     claims: U64,
     slots: U64,
@@ -43,21 +43,21 @@ struct RawHeader {
     device: [u8; DEVICE_BYTES_MAX],
 }
 
-const _: () = assert!(size_of::<RawHeader>() == 216);
+const _: () = assert!(size_of::<RawAreaHeader>() == 216);
 
 /// Where the fields end in the sector.
-pub(super) const FIELDS_END: usize = SEAL_BYTES + size_of::<RawHeader>();
+pub(super) const FIELDS_END: usize = SEAL_BYTES + size_of::<RawAreaHeader>();
 
 impl Header {
     /// Encodes the sealed sector for `offset`, which is 0 or [`Layout::header_b`]. A device identity that is too long
     /// is truncated.
     #[must_use]
-    pub fn encode(&self, place: u64) -> Vec<u8> {
+    pub fn encode(&self, offset: u64) -> Vec<u8> {
         let mut device = [0; DEVICE_BYTES_MAX];
         for (to, from) in device.iter_mut().zip(&self.device) {
             *to = *from;
         }
-        let raw = RawHeader {
+        let raw = RawAreaHeader {
             key: self.seal.key,
             claims: self.layout.claims.into(),
             slots: self.layout.slots.into(),
@@ -72,8 +72,8 @@ impl Header {
             pad: 0.into(),
             device,
         };
-        let mut record = record_of(SECTOR_BYTES, &raw);
-        self.seal.close(Kind::Header, place, &mut record);
+        let mut record = unsealed_record(SECTOR_BYTES, &raw);
+        self.seal.close(Kind::Header, offset, &mut record);
         record
     }
 
@@ -82,11 +82,11 @@ impl Header {
     ///
     /// # Errors
     /// The first check that the record fails.
-    pub fn decode(place: u64, record: &[u8]) -> Result<Self, Flaw> {
+    pub fn decode(offset: u64, record: &[u8]) -> Result<Self, Flaw> {
         let (head, body) = check_form(Kind::Header, record)?;
-        let (raw, _) = RawHeader::read_from_prefix(body).map_err(|_| Flaw::Short)?;
+        let (raw, _) = RawAreaHeader::read_from_prefix(body).map_err(|_| Flaw::Short)?;
         let seal = Seal { cluster: head.cluster, key: raw.key };
-        seal.open(Kind::Header, place, record)?;
+        seal.open(Kind::Header, offset, record)?;
         let layout = Layout {
             claims: raw.claims.get(),
             claim_count: raw.claim_count.get(),

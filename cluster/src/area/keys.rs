@@ -29,24 +29,24 @@ pub const ORIGINAL: [u8; 32] = [0; 32];
 /// The rotation state of a volume's network key.
 #[derive(Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct Keys {
+pub struct KeyState {
     step: U64,
     new_salt: [u8; 32],
     old_salt: [u8; 32],
 }
 
-pub(super) const KEYS_END: usize = FIELDS_END + size_of::<Keys>();
+pub(super) const KEYS_END: usize = FIELDS_END + size_of::<KeyState>();
 // An update changes a single sector, even on a disk with the smallest ones.
 const _: () = assert!(KEYS_END <= 512);
 
-impl std::fmt::Debug for Keys {
+impl std::fmt::Debug for KeyState {
     /// Omits the salts, which are secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Keys").field("step", &self.step()).finish_non_exhaustive()
     }
 }
 
-impl Keys {
+impl KeyState {
     /// The step number, which increases with each change.
     #[must_use]
     pub const fn step(&self) -> u64 {
@@ -102,17 +102,17 @@ impl Keys {
 
     /// Encodes the sector of `header` for `offset`, with this state.
     #[must_use]
-    pub fn encode(&self, header: &Header, place: u64) -> Vec<u8> {
-        self.encode_as(header, place, false)
+    pub fn encode(&self, header: &Header, offset: u64) -> Vec<u8> {
+        self.encode_as(header, offset, false)
     }
 
     /// As [`Self::encode`], in version 3 for a volume with directory quotas.
     #[must_use]
-    pub fn encode_as(&self, header: &Header, place: u64, has_directory_quotas: bool) -> Vec<u8> {
-        let mut record = header.encode(place);
+    pub fn encode_as(&self, header: &Header, offset: u64, has_directory_quotas: bool) -> Vec<u8> {
+        let mut record = header.encode(offset);
         record.get_mut(FEATURE_AT).into_iter().for_each(|byte| *byte = has_directory_quotas.into());
         record.iter_mut().skip(FIELDS_END).zip(self.as_bytes()).for_each(|(to, from)| *to = *from);
-        header.seal.close(Kind::Header, place, &mut record);
+        header.seal.close(Kind::Header, offset, &mut record);
         record
     }
 }
@@ -127,34 +127,34 @@ impl Area {
     ///
     /// # Errors
     /// Neither copy can be read, or the area was replaced since it was opened.
-    pub async fn keys(&self) -> Result<Keys, AreaError> {
+    pub async fn keys(&self) -> Result<KeyState, AreaError> {
         match (self.keys_at(0).await, self.keys_at(self.header().layout.header_b).await) {
-            (Ok(first), Ok(second)) => Ok(std::cmp::max_by_key(first, second, Keys::step)),
+            (Ok(first), Ok(second)) => Ok(std::cmp::max_by_key(first, second, KeyState::step)),
             (first, second) => first.or(second),
         }
     }
 
-    async fn keys_at(&self, place: u64) -> Result<Keys, AreaError> {
-        let record = self.read_range(place, SECTOR_BYTES).await?;
-        self.header().seal.open(Kind::Header, place, &record).map_err(AreaError::Header)?;
-        let found = Keys::read_from_prefix(record.get(FIELDS_END..).unwrap_or_default());
-        found.map(|(keys, _)| keys).map_err(|_| AreaError::Header(Flaw::Short))
+    async fn keys_at(&self, offset: u64) -> Result<KeyState, AreaError> {
+        let record = self.read_range(offset, SECTOR_BYTES).await?;
+        self.header().seal.open(Kind::Header, offset, &record).map_err(AreaError::Header)?;
+        let parsed = KeyState::read_from_prefix(record.get(FIELDS_END..).unwrap_or_default());
+        parsed.map(|(keys, _)| keys).map_err(|_| AreaError::Header(Flaw::Short))
     }
 
     /// Writes both header copies, the newer or only valid one last. The caller excludes other writers.
     ///
     /// # Errors
     /// A read or a write failed. The disk then holds either the old or the new state.
-    pub async fn set_keys(&self, keys: Keys) -> Result<(), DeviceError> {
+    pub async fn set_keys(&self, keys: KeyState) -> Result<(), DeviceError> {
         self.write_headers(keys, self.has_directory_quotas().await?).await
     }
 
-    pub(super) async fn write_headers(&self, keys: Keys, has_directory_quotas: bool) -> Result<(), DeviceError> {
-        let step_at = async |place| self.keys_at(place).await.ok().map(|keys| keys.step());
+    pub(super) async fn write_headers(&self, keys: KeyState, has_directory_quotas: bool) -> Result<(), DeviceError> {
+        let step_at = async |offset| self.keys_at(offset).await.ok().map(|keys| keys.step());
         let second = self.header().layout.header_b;
         let order = if step_at(0).await < step_at(second).await { [0, second] } else { [second, 0] };
-        for place in order {
-            self.write(place, &keys.encode_as(self.header(), place, has_directory_quotas)).await?;
+        for offset in order {
+            self.write(offset, &keys.encode_as(self.header(), offset, has_directory_quotas)).await?;
         }
         Ok(())
     }
@@ -170,13 +170,13 @@ mod tests {
 
     const SEAL: Seal = Seal { cluster: [1; 16], key: [2; 32] };
 
-    fn accepts(receiver: Keys, sender: Keys) -> bool {
+    fn accepts(receiver: KeyState, sender: KeyState) -> bool {
         [Some(receiver.current(&SEAL)), receiver.other(&SEAL)].contains(&Some(sender.current(&SEAL)))
     }
 
     #[test]
-    fn adjacent_steps_understand_each_other_wherever_a_rotation_resumes() {
-        let first = Keys::default();
+    fn adjacent_steps_accept_each_other_wherever_a_rotation_resumes() {
+        let first = KeyState::default();
         for start in first.steps_to([3; 32]).unwrap().into_iter().chain([first]) {
             let mut last = start;
             for next in start.steps_to([4; 32]).unwrap() {
@@ -186,7 +186,7 @@ mod tests {
             assert!(!last.is_rotating() && !accepts(last, start) && !accepts(last, first));
         }
         for step in u64::MAX - 2..=u64::MAX {
-            assert_eq!(Keys { step: step.into(), ..first }.steps_to([4; 32]), None);
+            assert_eq!(KeyState { step: step.into(), ..first }.steps_to([4; 32]), None);
         }
     }
 
@@ -201,7 +201,7 @@ mod tests {
                 faulty.fail_from(block::device::Operation::Read, 0);
                 Arc::new(faulty)
             });
-            assert!(unreadable.set_keys(Keys::default()).await.is_err());
+            assert!(unreadable.set_keys(KeyState::default()).await.is_err());
             assert_eq!(area.requires_directory_quotas().await, [Some(true); 2]);
         });
     }
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn the_header_reads_as_before_and_a_detached_copy_has_no_salt() {
         let header = Header { seal: SEAL, layout: Layout::SMALL, lease: Lease::DEFAULT, device: vec![9; 128] };
-        let mut area = Keys::default().steps_to([0xa5; 32]).unwrap()[2].encode(&header, 0);
+        let mut area = KeyState::default().steps_to([0xa5; 32]).unwrap()[2].encode(&header, 0);
         assert_eq!(Header::decode(0, &area), Ok(header));
         area.resize(Layout::SMALL.len.try_into().unwrap(), 0);
         copy::detach(&mut area, &mut [0; 4096], [3; 32]);

@@ -20,7 +20,7 @@ const SHARED_VOLUME_BYTES_MIN: u64 = 128 << 20;
 /// Where the area of a volume made by lunfs starts, in bytes from the start of the device.
 pub const START_BYTES: u64 = 128 * 1024;
 /// The lowest device offset at which a file's data can lie: the end of the superblock.
-const VOLUME_BYTES: u64 = 68 * 1024;
+const SUPERBLOCK_END_BYTES: u64 = 68 * 1024;
 
 /// Offsets within an area, in bytes from its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Layout {
 
     /// The offset of a join request sector. Indices beyond the last wrap around.
     #[must_use]
-    pub fn claim(&self, index: u16) -> u64 {
+    pub fn join_request(&self, index: u16) -> u64 {
         let index = index.checked_rem(self.claim_count).unwrap_or(0);
         self.claims + SECTOR_BYTES * u64::from(index)
     }
@@ -129,7 +129,7 @@ impl Layout {
     }
 }
 
-const fn is_sound(layout: &Layout) -> bool {
+const fn is_consistent(layout: &Layout) -> bool {
     layout.claims >= SECTOR_BYTES
         && layout.slots >= layout.claims + SECTOR_BYTES * layout.claim_count as u64
         && layout.rings >= layout.slots + SLOT_BYTES * layout.slot_count as u64
@@ -137,7 +137,7 @@ const fn is_sound(layout: &Layout) -> bool {
         && layout.len >= layout.header_b + SECTOR_BYTES
 }
 
-const _: () = assert!(is_sound(&Layout::LARGE) && is_sound(&Layout::SMALL));
+const _: () = assert!(is_consistent(&Layout::LARGE) && is_consistent(&Layout::SMALL));
 
 /// A contiguous range of the device. An area occupies one: the gap after the superblock on a volume that lunfs created,
 /// or a file's data on an adopted volume.
@@ -162,7 +162,11 @@ impl Extent {
     pub fn layout(&self, size_bytes: u64) -> Option<Layout> {
         let is_aligned = self.offset_bytes.is_multiple_of(SECTOR_BYTES);
         let is_inside = self.offset_bytes.checked_add(self.len_bytes).is_some_and(|end| end <= size_bytes);
-        if self.offset_bytes >= VOLUME_BYTES && is_aligned && is_inside { Layout::of_len(self.len_bytes) } else { None }
+        if self.offset_bytes >= SUPERBLOCK_END_BYTES && is_aligned && is_inside {
+            Layout::of_len(self.len_bytes)
+        } else {
+            None
+        }
     }
 
     /// Converts a range of this extent to a byte offset on the device. `None` if the range extends beyond the extent.
@@ -179,7 +183,7 @@ mod tests {
     use fs_core::geometry::ClusterArea;
 
     #[test]
-    fn the_area_lies_where_mkfs_leaves_room() {
+    fn layout_matches_the_gap_that_mkfs_leaves() {
         for (layout, area) in [(Layout::LARGE, ClusterArea::LARGE), (Layout::SMALL, ClusterArea::SMALL)] {
             assert_eq!(area.range(), (START_BYTES, layout.len));
             assert_eq!(area.claims, START_BYTES + layout.claims);
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_area_has_to_fit_where_it_is_to_lie() {
+    fn short_misaligned_or_out_of_range_extent_has_no_layout() {
         let (size, len) = (1 << 30, Layout::SMALL.len);
         let layout = |offset_bytes, len_bytes| Extent { offset_bytes, len_bytes }.layout(size);
         assert_eq!(layout(1 << 20, len), Some(Layout::SMALL));

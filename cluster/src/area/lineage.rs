@@ -9,9 +9,9 @@ use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 use super::Area;
-use super::beat::{Beat, State};
+use super::heartbeat::{Heartbeat, State};
 use super::layout::SECTOR_BYTES;
-use super::register::Record;
+use super::register::RegisterRecord;
 use super::seal::{Flaw, Seal};
 use super::survey::range;
 use crate::engine::io::Piece;
@@ -49,8 +49,9 @@ impl Mark {
 
     /// The reverse of [`Mark::to_words`].
     #[must_use]
-    pub fn from_words([nonce, place, sequence]: [u64; 3]) -> Option<Self> {
-        let (slot, generation) = (u8::try_from(place >> 32).ok()?, u32::try_from(place % (1 << 32)).ok()?);
+    pub fn from_words([nonce, slot_and_generation, sequence]: [u64; 3]) -> Option<Self> {
+        let (slot, generation) =
+            (u8::try_from(slot_and_generation >> 32).ok()?, u32::try_from(slot_and_generation % (1 << 32)).ok()?);
         let node = NodeId { slot: SlotNo(slot), generation: Generation(generation), nonce: Nonce(nonce) };
         (nonce != 0).then_some(Self { node, sequence })
     }
@@ -59,7 +60,7 @@ impl Mark {
 /// An incarnation that has owned a slot, with the sequence number of its last heartbeat.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub(crate) struct Owner {
+pub(crate) struct SlotOwner {
     nonce: U64,
     sequence: U64,
     generation: U32,
@@ -67,7 +68,7 @@ pub(crate) struct Owner {
     pad: [u8; 3],
 }
 
-impl Owner {
+impl SlotOwner {
     fn new(nonce: Nonce, generation: u32, sequence: u64, role: u8) -> Self {
         Self { nonce: nonce.0.into(), sequence: sequence.into(), generation: generation.into(), role, pad: [0; 3] }
     }
@@ -81,20 +82,23 @@ impl Owner {
 /// The lineage fields of a heartbeat. Those that change lie in the first 512 bytes of the sector, which no disk tears.
 #[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub(crate) struct Stamp {
+pub(crate) struct LineageStamp {
     /// The sequence number of the node's [`Mark`]; 0 before its first lease.
-    settled: U64,
+    mark_sequence: U64,
     role: u8,
     pad: [u8; 47],
     /// The earlier owners of the slot, newest first, followed by zeroes.
-    predecessors: [Owner; PREDECESSORS_MAX],
+    predecessors: [SlotOwner; PREDECESSORS_MAX],
 }
 
-impl Stamp {
-    pub(crate) fn new(found: &Lineage, settled: u64, is_writer: bool) -> Self {
-        let mut stamp =
-            Self { settled: settled.into(), role: if is_writer { WRITER } else { READER }, ..Self::new_zeroed() };
-        stamp.predecessors.iter_mut().zip(&found.owners).for_each(|(to, from)| *to = *from);
+impl LineageStamp {
+    pub(crate) fn new(inherited: &SlotLineage, mark_sequence: u64, is_writer: bool) -> Self {
+        let mut stamp = Self {
+            mark_sequence: mark_sequence.into(),
+            role: if is_writer { WRITER } else { READER },
+            ..Self::new_zeroed()
+        };
+        stamp.predecessors.iter_mut().zip(&inherited.owners).for_each(|(to, from)| *to = *from);
         stamp
     }
 
@@ -110,38 +114,44 @@ impl Stamp {
 
 /// The owners of one slot.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Lineage {
+pub(crate) struct SlotLineage {
     /// The newest first. No incarnation that had a lease is missing between them.
-    owners: Vec<Owner>,
+    owners: Vec<SlotOwner>,
     is_unused: bool,
     /// The mark that the last owner has stated.
-    pub(crate) stated: Option<Mark>,
+    pub(crate) stated_mark: Option<Mark>,
 }
 
-impl Lineage {
+impl SlotLineage {
     /// Decodes the lineage from `bytes`, the whole slot at `offset` in the area.
-    pub(crate) fn decode(seal: &Seal, slot: SlotNo, place: u64, bytes: &[u8]) -> Self {
-        let beat = Beat::decode(seal, place, bytes.get(range(0, SECTOR_BYTES)).unwrap_or_default());
-        Self::of(slot, bytes, &beat, &Record::of_slot(seal, place, bytes))
+    pub(crate) fn decode(seal: &Seal, slot: SlotNo, offset: u64, bytes: &[u8]) -> Self {
+        let heartbeat = Heartbeat::decode(seal, offset, bytes.get(range(0, SECTOR_BYTES)).unwrap_or_default());
+        Self::of(slot, bytes, &heartbeat, &RegisterRecord::of_slot(seal, offset, bytes))
     }
 
     /// As `decode`, with the heartbeat and the register already decoded from `bytes`.
-    pub(crate) fn of(slot: SlotNo, bytes: &[u8], beat: &Result<Beat, Flaw>, register: &Result<Record, Flaw>) -> Self {
-        let mut lineage = Self { is_unused: matches!(beat, Err(Flaw::Empty)), ..Self::default() };
-        if let (Ok(beat), Some(stamp)) = (beat, Stamp::of(bytes)) {
-            let role = if stamp.role == 0 && beat.state != State::Founding { WRITER } else { stamp.role };
-            let last = Owner::new(beat.nonce, beat.generation.0, beat.sequence, role);
+    pub(crate) fn of(
+        slot: SlotNo,
+        bytes: &[u8],
+        heartbeat: &Result<Heartbeat, Flaw>,
+        register: &Result<RegisterRecord, Flaw>,
+    ) -> Self {
+        let mut lineage = Self { is_unused: matches!(heartbeat, Err(Flaw::Empty)), ..Self::default() };
+        if let (Ok(heartbeat), Some(stamp)) = (heartbeat, LineageStamp::of(bytes)) {
+            let role = if stamp.role == 0 && heartbeat.state != State::Founding { WRITER } else { stamp.role };
+            let last = SlotOwner::new(heartbeat.nonce, heartbeat.generation.0, heartbeat.sequence, role);
             let predecessors = stamp.predecessors.iter().copied().take_while(|owner| owner.nonce != 0);
             lineage.owners = std::iter::once(last).chain(predecessors).collect();
-            lineage.stated = (stamp.settled != 0).then(|| Mark { sequence: stamp.settled.get(), ..last.mark(slot) });
+            lineage.stated_mark =
+                (stamp.mark_sequence != 0).then(|| Mark { sequence: stamp.mark_sequence.get(), ..last.mark(slot) });
         }
         let Some(register) = register.as_ref().ok().filter(|register| register.nonce != Nonce(0)) else {
             return lineage;
         };
         // A bootstrapping node signs its register before any epoch records its generation.
-        let is_listed = register.decided.member_called(register.nonce).is_some();
+        let is_listed = register.decided.member_by_nonce(register.nonce).is_some();
         let generation = register.decided.generation(slot).0.saturating_add((!is_listed).into());
-        let signer = Owner::new(register.nonce, generation, u64::MAX, READER);
+        let signer = SlotOwner::new(register.nonce, generation, u64::MAX, READER);
         if lineage.owners.is_empty() || !lineage.holds(Mark { sequence: 0, ..signer.mark(slot) }) {
             // The heartbeat is torn, or a late write of another node has replaced it. Only the register shows the
             // owner.
@@ -163,9 +173,9 @@ impl Lineage {
 /// The lineages of all slots of a disk.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct History(Vec<(SlotNo, Lineage)>);
+pub struct DiskLineage(Vec<(SlotNo, SlotLineage)>);
 
-impl History {
+impl DiskLineage {
     /// Reads all slots. Nodes may be writing meanwhile.
     ///
     /// # Errors
@@ -173,7 +183,9 @@ impl History {
     pub async fn read(area: &Area) -> Result<Self, DeviceError> {
         let (seal, layout) = (&area.header().seal, &area.header().layout);
         let slots = layout.all_slots().zip(area.read(&Vec::from_iter(layout.all_slots().map(Piece::Slot))).await?);
-        Ok(Self(slots.map(|(slot, bytes)| (slot, Lineage::decode(seal, slot, layout.slot(slot), &bytes))).collect()))
+        Ok(Self(
+            slots.map(|(slot, bytes)| (slot, SlotLineage::decode(seal, slot, layout.slot(slot), &bytes))).collect(),
+        ))
     }
 
     /// Whether the disk holds `mark`, which must have existed before the lineages were read.

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::area::person::Person;
+use crate::area::descriptor::NodeDescriptor;
 use crate::id::{SlotSet, Span};
 use crate::times::Lease;
 
@@ -12,8 +12,8 @@ const SLOT: SlotNo = SlotNo(3);
 
 #[derive(Clone)]
 struct Slot {
-    beat: Vec<u8>,
-    register: Record,
+    heartbeat: Vec<u8>,
+    register: RegisterRecord,
 }
 
 fn mark(nonce: u64, generation: u32, sequence: u64) -> Mark {
@@ -22,22 +22,28 @@ fn mark(nonce: u64, generation: u32, sequence: u64) -> Mark {
 
 impl Slot {
     fn unused() -> Self {
-        Self { beat: vec![0; 4096], register: Record::empty() }
+        Self { heartbeat: vec![0; 4096], register: RegisterRecord::empty() }
     }
 
-    fn lineage(&self) -> Lineage {
-        Lineage::of(SLOT, &self.beat, &Beat::decode(&SEAL, 0, &self.beat), &Ok(self.register.clone()))
+    fn lineage(&self) -> SlotLineage {
+        SlotLineage::of(
+            SLOT,
+            &self.heartbeat,
+            &Heartbeat::decode(&SEAL, 0, &self.heartbeat),
+            &Ok(self.register.clone()),
+        )
     }
 
-    fn history(&self) -> History {
-        History(vec![(SLOT, self.lineage())])
+    fn disk_lineage(&self) -> DiskLineage {
+        DiskLineage(vec![(SLOT, self.lineage())])
     }
 
     /// The slot after a mount that ended with `last`. The role 0 stands for an older release.
     fn after(&self, last: Mark, role: u8) -> Self {
-        let (Mark { node, sequence }, mut register) = (last, Record { nonce: last.node.nonce, ..Record::empty() });
+        let (Mark { node, sequence }, mut register) =
+            (last, RegisterRecord { nonce: last.node.nonce, ..RegisterRecord::empty() });
         register.decided.admit(node);
-        let beat = Beat {
+        let heartbeat = Heartbeat {
             nonce: node.nonce,
             generation: node.generation,
             sequence,
@@ -46,10 +52,10 @@ impl Slot {
             hears: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person: Person::nobody(),
+            person: NodeDescriptor::empty(),
         };
-        let stamp = (role != 0).then(|| Stamp::new(&self.lineage(), sequence, role == WRITER));
-        Self { beat: beat.encode_as(None, None, Default::default(), stamp.as_ref(), &SEAL, 0), register }
+        let stamp = (role != 0).then(|| LineageStamp::new(&self.lineage(), sequence, role == WRITER));
+        Self { heartbeat: heartbeat.encode_full(None, None, Default::default(), stamp.as_ref(), &SEAL, 0), register }
     }
 }
 
@@ -69,8 +75,11 @@ fn a_snapshot_lacks_later_marks_however_often_it_is_mounted() {
 fn only_writable_mounts_of_a_copy_outdate_the_original() {
     let original = Slot::unused().after(mark(1, 1, 9), WRITER);
     for (role, is_current) in [(READER, true), (WRITER, false), (0, false)] {
-        let copy = original.after(mark(2, 2, 4), role).history();
-        assert_eq!((original.history().includes(&copy), copy.includes(&original.history())), (is_current, true));
+        let copy = original.after(mark(2, 2, 4), role).disk_lineage();
+        assert_eq!(
+            (original.disk_lineage().includes(&copy), copy.includes(&original.disk_lineage())),
+            (is_current, true)
+        );
     }
 }
 
@@ -86,13 +95,13 @@ proptest! {
     fn a_disk_holds_its_own_marks_despite_older_releases_and_late_or_torn_heartbeats(
         mounts in prop::collection::vec((0..3_u8, 0..4_u8, any::<prop::sample::Index>()), 1..12)
     ) {
-        let (mut slot, mut beats) = (Slot::unused(), Vec::new());
-        for (generation, (role, mishap, late)) in (1..).zip(mounts) {
+        let (mut slot, mut heartbeats) = (Slot::unused(), Vec::new());
+        for (generation, (role, fault, late)) in (1..).zip(mounts) {
             slot = slot.after(mark(generation.into(), generation, 7), role);
-            beats.push(slot.beat.clone());
-            match mishap {
-                0 => slot.beat.clone_from(late.get(&beats)),
-                1 => slot.beat[late.index(4096)] ^= 1,
+            heartbeats.push(slot.heartbeat.clone());
+            match fault {
+                0 => slot.heartbeat.clone_from(late.get(&heartbeats)),
+                1 => slot.heartbeat[late.index(4096)] ^= 1,
                 _ => {}
             }
             prop_assert!((1..=generation).all(|it| slot.lineage().holds(mark(it.into(), it, 7))));
@@ -100,9 +109,9 @@ proptest! {
     }
 
     #[test]
-    fn accepted_words_are_those_of_their_mark(nonce in 0..3_u64, place in 0..1_u64 << 41, sequence: u64) {
-        let words = [nonce, place, sequence];
-        let is_valid = nonce != 0 && place < 1 << 40;
+    fn valid_words_round_trip_through_a_mark(nonce in 0..3_u64, slot_and_generation in 0..1_u64 << 41, sequence: u64) {
+        let words = [nonce, slot_and_generation, sequence];
+        let is_valid = nonce != 0 && slot_and_generation < 1 << 40;
         prop_assert_eq!(Mark::from_words(words).map(Mark::to_words), is_valid.then_some(words));
     }
 }

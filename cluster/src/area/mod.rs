@@ -4,19 +4,20 @@
 //! `docs/internals/format.md` describes the bytes. Each kind of record has its own file. [`seal`] defines the prefix
 //! that all records share, and [`Layout`] their offsets.
 
-pub mod beat;
-pub mod claim;
 pub mod copy;
+pub mod descriptor;
 pub mod device;
 #[doc(hidden)]
 pub mod faults;
 pub mod header;
+mod header_version;
+pub mod heartbeat;
+pub mod join_request;
 #[doc(hidden)]
 pub mod keys;
 pub mod layout;
 #[doc(hidden)]
 pub mod lineage;
-pub mod person;
 pub mod pointer;
 pub mod policy;
 pub(crate) mod reboot;
@@ -29,11 +30,13 @@ pub mod roster;
 pub mod seal;
 pub mod survey;
 pub mod tolerance;
-mod version;
 
 pub use device::{Area, AreaError};
 pub use layout::{Extent, Layout};
 pub use seal::{Flaw, Seal};
+
+#[doc(hidden)]
+pub use crate::compat::area::*;
 
 /// A new key or salt.
 #[doc(hidden)]

@@ -8,7 +8,7 @@ use zerocopy::byteorder::big_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::{Extent, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, Seal, check_form, record_of};
+use super::seal::{Flaw, Kind, Seal, check_form, unsealed_record};
 
 /// The offset of the record from the start of the device. It precedes the volume's checksum marker.
 pub const POINTER_BYTES: u64 = 56 * 1024;
@@ -27,7 +27,7 @@ struct RawPointer {
 #[must_use]
 pub fn encode(area: Extent, seal: &Seal) -> Vec<u8> {
     let raw = RawPointer { offset: area.offset_bytes.into(), len: area.len_bytes.into() };
-    let mut record = record_of(SECTOR_BYTES, &raw);
+    let mut record = unsealed_record(SECTOR_BYTES, &raw);
     seal.close(Kind::Pointer, POINTER_BYTES, &mut record);
     record
 }

@@ -10,17 +10,17 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::Area;
 use super::layout::{Layout, SECTOR_BYTES};
 use super::seal::later_kind::{FENCE_TEST, POLICY};
-use super::seal::{Flaw, Seal, record_of};
+use super::seal::{Flaw, Seal, unsealed_record};
 use super::survey::range;
 use crate::id::{NodeId, Nonce, SlotNo};
 
 const SECTOR_COUNT: u64 = 3;
 const TEST_SECTOR: u64 = 2;
 
-const _: () = assert!(sector(&Layout::SMALL, SECTOR_COUNT) <= Layout::SMALL.len);
-const _: () = assert!(sector(&Layout::LARGE, SECTOR_COUNT) <= Layout::LARGE.len);
+const _: () = assert!(sector_offset(&Layout::SMALL, SECTOR_COUNT) <= Layout::SMALL.len);
+const _: () = assert!(sector_offset(&Layout::LARGE, SECTOR_COUNT) <= Layout::LARGE.len);
 
-const fn sector(layout: &Layout, index: u64) -> u64 {
+const fn sector_offset(layout: &Layout, index: u64) -> u64 {
     layout.header_b + SECTOR_BYTES * (1 + index)
 }
 
@@ -62,7 +62,7 @@ struct RawPolicy {
 }
 
 impl Policy {
-    fn encode(self, sequence: u64, seal: &Seal, place: u64) -> Vec<u8> {
+    fn encode(self, sequence: u64, seal: &Seal, offset: u64) -> Vec<u8> {
         let raw = RawPolicy {
             sequence: sequence.into(),
             reserve: self.reserve as u8,
@@ -70,13 +70,13 @@ impl Policy {
             watchdog: self.watchdog.into(),
             silence: self.silence.into(),
         };
-        let mut record = record_of(SECTOR_BYTES, &raw);
-        seal.close_as(POLICY, place, &mut record);
+        let mut record = unsealed_record(SECTOR_BYTES, &raw);
+        seal.close_as(POLICY, offset, &mut record);
         record
     }
 
-    fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<(u64, Self), Flaw> {
-        let (raw, _) = RawPolicy::read_from_prefix(seal.open_as(POLICY, place, record)?).map_err(|_| Flaw::Short)?;
+    fn decode(seal: &Seal, offset: u64, record: &[u8]) -> Result<(u64, Self), Flaw> {
+        let (raw, _) = RawPolicy::read_from_prefix(seal.open_as(POLICY, offset, record)?).map_err(|_| Flaw::Short)?;
         let all = [Reserve::Auto, Reserve::Never, Reserve::Scsi, Reserve::Nvme];
         let reserve = all.get(usize::from(raw.reserve)).copied().ok_or(Flaw::Field("reservation mode"))?;
         let policy = Self { reserve, agent: raw.agent == 1, watchdog: raw.watchdog == 1, silence: raw.silence == 1 };
@@ -126,11 +126,12 @@ pub struct Stored {
 impl Stored {
     fn decode(seal: &Seal, layout: &Layout, bytes: &[u8]) -> Self {
         let record = |index| bytes.get(range(index * SECTOR_BYTES, SECTOR_BYTES)).unwrap_or_default();
-        let copies = [0, 1].map(|copy| (copy, Policy::decode(seal, sector(layout, copy), record(copy))));
-        let valid = copies.iter().filter_map(|(copy, found)| Some((*copy, found.ok()?)));
+        let copies = [0, 1].map(|copy| (copy, Policy::decode(seal, sector_offset(layout, copy), record(copy))));
+        let valid = copies.iter().filter_map(|(copy, decoded)| Some((*copy, decoded.ok()?)));
         let newest = valid.max_by_key(|(_, (sequence, _))| *sequence);
-        let flaw = copies.iter().filter_map(|(_, found)| found.err()).find(|flaw| *flaw != Flaw::Empty);
-        let body = seal.open_as(FENCE_TEST, sector(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
+        let flaw = copies.iter().filter_map(|(_, decoded)| decoded.err()).find(|flaw| *flaw != Flaw::Empty);
+        let body =
+            seal.open_as(FENCE_TEST, sector_offset(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
         let raw = RawTestRequest::read_from_prefix(body).ok().map(|(raw, _)| raw);
         let tester = raw.filter(|raw| raw.tester != 0).map(|raw| (SlotNo(raw.tester_slot), Nonce(raw.tester.get())));
         let test = raw.map(|raw| TestRequest {
@@ -150,7 +151,7 @@ impl Area {
     /// The read failed. A corrupt record is not an error.
     pub async fn policy(&self) -> Result<Stored, DeviceError> {
         let header = self.header();
-        let bytes = self.read_range(sector(&header.layout, 0), SECTOR_COUNT * SECTOR_BYTES).await?;
+        let bytes = self.read_range(sector_offset(&header.layout, 0), SECTOR_COUNT * SECTOR_BYTES).await?;
         Ok(Stored::decode(&header.seal, &header.layout, &bytes))
     }
 
@@ -161,8 +162,8 @@ impl Area {
     pub async fn set_policy(&self, policy: Policy) -> Result<(), DeviceError> {
         let (header, old) = (self.header(), self.policy().await?);
         for copy in [1 - old.copy, old.copy] {
-            let place = sector(&header.layout, copy);
-            self.write(place, &policy.encode(old.sequence.wrapping_add(1), &header.seal, place)).await?;
+            let offset = sector_offset(&header.layout, copy);
+            self.write(offset, &policy.encode(old.sequence.wrapping_add(1), &header.seal, offset)).await?;
         }
         Ok(())
     }
@@ -186,15 +187,15 @@ impl Area {
         request: Option<TestRequest>,
     ) -> Result<(), DeviceError> {
         let (tester, tester_slot) = tester.map_or((U64::ZERO, 0), |node| (node.nonce.0.into(), node.slot.0));
-        let (header, place) = (self.header(), sector(&self.header().layout, TEST_SECTOR));
+        let (header, offset) = (self.header(), sector_offset(&self.header().layout, TEST_SECTOR));
         let Some(TestRequest { victim, id, limit_s }) = request else {
-            return self.write(place, &record_of(SECTOR_BYTES, &0_u8)).await;
+            return self.write(offset, &unsealed_record(SECTOR_BYTES, &0_u8)).await;
         };
         let raw =
             RawTestRequest { victim: victim.0.into(), id: id.into(), limit_s: limit_s.into(), tester, tester_slot };
-        let mut record = record_of(SECTOR_BYTES, &raw);
-        header.seal.close_as(FENCE_TEST, place, &mut record);
-        self.write(place, &record).await
+        let mut record = unsealed_record(SECTOR_BYTES, &raw);
+        header.seal.close_as(FENCE_TEST, offset, &mut record);
+        self.write(offset, &record).await
     }
 }
 
@@ -220,10 +221,10 @@ mod tests {
     }
 
     fn tear(area: &Area, copy: u64) {
-        let place = sector(&area.header().layout, copy);
-        let mut record = NEW.encode(99, &area.header().seal, place);
+        let offset = sector_offset(&area.header().layout, copy);
+        let mut record = NEW.encode(99, &area.header().seal, offset);
         record[512] ^= 1;
-        block_on(area.write(place, &record)).unwrap();
+        block_on(area.write(offset, &record)).unwrap();
     }
 
     #[test]
@@ -239,8 +240,8 @@ mod tests {
             device.fail_nth(Operation::Write, failing_write);
             block_on(area.set_policy(NEW)).unwrap_err();
             tear(&area, if failing_write == 0 { 1 - in_use } else { in_use });
-            let found = block_on(area.policy()).unwrap();
-            assert_eq!((found.policy, found.corruption), (if failing_write == 0 { OLD } else { NEW }, None));
+            let stored = block_on(area.policy()).unwrap();
+            assert_eq!((stored.policy, stored.corruption), (if failing_write == 0 { OLD } else { NEW }, None));
         }
     }
 
@@ -248,11 +249,11 @@ mod tests {
     fn two_corrupt_copies_give_the_default_and_are_reported() {
         let area = area_on(Arc::new(MemDevice::new(128 << 20)));
         [0, 1].into_iter().for_each(|copy| tear(&area, copy));
-        let found = block_on(area.policy()).unwrap();
-        assert_eq!((found.policy, found.corruption), (Policy::default(), Some(Flaw::Torn)));
+        let stored = block_on(area.policy()).unwrap();
+        assert_eq!((stored.policy, stored.corruption), (Policy::default(), Some(Flaw::Torn)));
         block_on(area.set_policy(NEW)).unwrap();
-        let found = block_on(area.policy()).unwrap();
-        assert_eq!((found.policy, found.corruption), (NEW, None));
+        let stored = block_on(area.policy()).unwrap();
+        assert_eq!((stored.policy, stored.corruption), (NEW, None));
     }
 
     proptest! {
@@ -262,8 +263,8 @@ mod tests {
         fn a_sealed_record_with_any_body_decodes_or_is_reported(body in any::<[u8; 12]>(), mode in 0_u8..6) {
             let (seal, layout, mut body) = (Seal { cluster: [1; 16], key: [2; 32] }, Layout::SMALL, body);
             body[8] = mode;
-            let mut record = record_of(SECTOR_BYTES, &body);
-            seal.close_as(POLICY, sector(&layout, 0), &mut record);
+            let mut record = unsealed_record(SECTOR_BYTES, &body);
+            seal.close_as(POLICY, sector_offset(&layout, 0), &mut record);
             let found = Stored::decode(&seal, &layout, &record);
             prop_assert_eq!(found.corruption.is_some(), mode > 3);
             prop_assert_eq!(found.policy.silence, mode <= 3 && body[11] == 1);

@@ -13,12 +13,12 @@ const ENDED_MAX: usize = 128;
 /// the entry, because it reveals a second machine with the same identity.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
-pub(crate) struct Ended {
+pub(crate) struct EndedByReboot {
     nonce: U64,
     sequence: U64,
 }
 
-impl Ended {
+impl EndedByReboot {
     pub(crate) fn new(nonce: Nonce, sequence: u64) -> Self {
         Self { nonce: nonce.0.into(), sequence: sequence.into() }
     }

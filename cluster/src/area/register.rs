@@ -6,38 +6,41 @@
 use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use super::descriptor::{NodeDescriptor, RawNodeDescriptor};
 use super::layout::{REGISTER_BYTES, SECTOR_BYTES};
-use super::person::{Person, RawPerson};
-use super::seal::{Flaw, Kind, Seal, record_of};
-use crate::epoch::{Epoch, MEMBER_COUNT_MAX, Proof, Victim};
+use super::seal::{Flaw, Kind, Seal, unsealed_record};
+use crate::epoch::{Epoch, FencingConfirmation, MEMBER_COUNT_MAX, Victim};
 use crate::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet};
 use crate::paxos;
 use crate::times::Lease;
 
+#[doc(hidden)]
+pub use crate::compat::area_register::*;
+
 /// One decoded copy of a slot's register.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
+pub struct RegisterRecord {
     /// Increases with each write. The lowest bit selects the copy.
     pub sequence: u64,
     /// The nonce of the incarnation that wrote it.
     pub nonce: Nonce,
     /// The writer's node descriptor. It is repeated here because a late write of an earlier owner may overwrite the
     /// heartbeat, and peers need the descriptor to fence the writer.
-    pub person: Person,
+    pub person: NodeDescriptor,
     /// The writer's Paxos state for deciding the next epoch.
     pub paxos: paxos::Register<Epoch>,
     /// The last epoch that the writer knows to be decided.
     pub decided: Epoch,
 }
 
-impl Record {
+impl RegisterRecord {
     /// The register of a slot that was never written.
     #[must_use]
     pub const fn empty() -> Self {
         Self {
             sequence: 0,
             nonce: Nonce(0),
-            person: Person::nobody(),
+            person: NodeDescriptor::empty(),
             paxos: paxos::Register::empty(0),
             decided: Epoch::none(Lease::DEFAULT),
         }
@@ -55,12 +58,12 @@ impl Record {
     /// # Errors
     /// Both copies are invalid and neither is empty. Such a register is unreadable rather than unused, and the caller
     /// must conclude nothing from it.
-    pub fn of_slot(seal: &Seal, place: u64, slot: &[u8]) -> Result<Self, Flaw> {
+    pub fn of_slot(seal: &Seal, offset: u64, slot: &[u8]) -> Result<Self, Flaw> {
         let copy = |number: u64| {
             let at = SECTOR_BYTES + number * REGISTER_BYTES;
             let start = usize::try_from(at).map_err(|_| Flaw::Short)?;
             let end = usize::try_from(at + REGISTER_BYTES).map_err(|_| Flaw::Short)?;
-            Self::decode(seal, place.saturating_add(at), slot.get(start..end).ok_or(Flaw::Short)?)
+            Self::decode(seal, offset.saturating_add(at), slot.get(start..end).ok_or(Flaw::Short)?)
         };
         match (copy(0), copy(1)) {
             (Ok(a), Ok(b)) => Ok(if a.sequence > b.sequence { a } else { b }),
@@ -72,7 +75,7 @@ impl Record {
 
     /// Encodes the sealed copy that belongs at `offset` in the area.
     #[must_use]
-    pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
+    pub fn encode(&self, seal: &Seal, offset: u64) -> Vec<u8> {
         let raw = RawRegister {
             sequence: self.sequence.into(),
             nonce: self.nonce.0.into(),
@@ -81,10 +84,10 @@ impl Record {
             accepted: self.paxos.accepted.as_ref().map_or(0, |(ballot, _)| *ballot).into(),
             value: RawEpoch::from(self.paxos.accepted.as_ref().map_or(&self.decided, |(_, value)| value)),
             decided: RawEpoch::from(&self.decided),
-            person: self.person.to_raw(),
+            descriptor: self.person.to_raw(),
         };
-        let mut record = record_of(REGISTER_BYTES, &raw);
-        seal.close(Kind::Register, place, &mut record);
+        let mut record = unsealed_record(REGISTER_BYTES, &raw);
+        seal.close(Kind::Register, offset, &mut record);
         record
     }
 
@@ -92,15 +95,15 @@ impl Record {
     ///
     /// # Errors
     /// The first check that the record fails.
-    pub fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<Self, Flaw> {
-        let body = seal.open(Kind::Register, place, record)?;
+    pub fn decode(seal: &Seal, offset: u64, record: &[u8]) -> Result<Self, Flaw> {
+        let body = seal.open(Kind::Register, offset, record)?;
         let (raw, _) = RawRegister::read_from_prefix(body).map_err(|_| Flaw::Short)?;
         let value = Epoch::try_from(&raw.value)?;
         let accepted = raw.accepted.get();
         Ok(Self {
             sequence: raw.sequence.get(),
             nonce: Nonce(raw.nonce.get()),
-            person: Person::from_raw(&raw.person)?,
+            person: NodeDescriptor::from_raw(&raw.descriptor)?,
             paxos: paxos::Register {
                 instance: raw.instance.get(),
                 promised: raw.promised.get(),
@@ -116,7 +119,7 @@ impl Record {
 struct RawMember {
     slot: u8,
     /// 1 if the member is leaving.
-    leaves: u8,
+    is_leaving: u8,
     pad: [u8; 2],
     generation: U32,
     nonce: U64,
@@ -127,7 +130,7 @@ struct RawMember {
 struct RawVictim {
     slot: u8,
     /// The fencing confirmation, a [`Proof`]; 0 if the victim is not fenced yet.
-    proof: u8,
+    confirmation: u8,
     /// The slot of the member that recovers its journal; 0 while the victim is not fenced.
     recoverer: u8,
     pad: u8,
@@ -162,7 +165,7 @@ struct RawRegister {
     /// The accepted proposal. Meaningless while `accepted` is 0.
     value: RawEpoch,
     decided: RawEpoch,
-    person: RawPerson,
+    descriptor: RawNodeDescriptor,
 }
 
 const _: () = assert!(size_of::<RawEpoch>() == 3616);
@@ -170,13 +173,14 @@ const _: () = assert!(size_of::<RawRegister>() == 7592);
 
 impl From<&Epoch> for RawEpoch {
     fn from(epoch: &Epoch) -> Self {
-        let none = RawMember { slot: 0, leaves: 0, pad: [0; 2], generation: 0.into(), nonce: 0.into() };
-        let nobody = RawVictim { slot: 0, proof: 0, recoverer: 0, pad: 0, generation: 0.into(), nonce: 0.into() };
-        let (mut members, mut victims) = ([none; MEMBER_COUNT_MAX], [nobody; SLOT_COUNT_MAX]);
+        let unused_member = RawMember { slot: 0, is_leaving: 0, pad: [0; 2], generation: 0.into(), nonce: 0.into() };
+        let unused_victim =
+            RawVictim { slot: 0, confirmation: 0, recoverer: 0, pad: 0, generation: 0.into(), nonce: 0.into() };
+        let (mut members, mut victims) = ([unused_member; MEMBER_COUNT_MAX], [unused_victim; SLOT_COUNT_MAX]);
         for (raw, node) in members.iter_mut().zip(&epoch.members) {
             *raw = RawMember {
                 slot: node.slot.0,
-                leaves: u8::from(epoch.leaving.contains(node.slot)),
+                is_leaving: u8::from(epoch.leaving.contains(node.slot)),
                 pad: [0; 2],
                 generation: node.generation.0.into(),
                 nonce: node.nonce.0.into(),
@@ -185,7 +189,7 @@ impl From<&Epoch> for RawEpoch {
         for (raw, victim) in victims.iter_mut().zip(&epoch.victims) {
             *raw = RawVictim {
                 slot: victim.node.slot.0,
-                proof: victim.fenced.map_or(0, |(proof, _)| proof as u8),
+                confirmation: victim.fenced.map_or(0, |(confirmation, _)| confirmation as u8),
                 recoverer: victim.fenced.map_or(0, |(_, slot)| slot.0),
                 pad: 0,
                 generation: victim.node.generation.0.into(),
@@ -218,11 +222,12 @@ impl TryFrom<&RawEpoch> for Epoch {
             nonce: Nonce(nonce.get()),
         };
         let victim = |raw: &RawVictim| {
-            let fenced = match raw.proof {
+            let fenced = match raw.confirmation {
                 0 => None,
                 number => {
-                    let proof = Proof::ALL.into_iter().find(|proof| *proof as u8 == number);
-                    Some((proof.ok_or(Flaw::Field("proof"))?, SlotNo(raw.recoverer)))
+                    let confirmation =
+                        FencingConfirmation::ALL.into_iter().find(|confirmation| *confirmation as u8 == number);
+                    Some((confirmation.ok_or(Flaw::Field("proof"))?, SlotNo(raw.recoverer)))
                 }
             };
             Ok(Victim { node: node(raw.slot, raw.generation, raw.nonce), fenced })
@@ -231,11 +236,11 @@ impl TryFrom<&RawEpoch> for Epoch {
             number: raw.number.get(),
             lease: Lease::from_ms(raw.lease_ms.get()).ok_or(Flaw::Field("lease"))?,
             members: members.iter().map(|raw| node(raw.slot, raw.generation, raw.nonce)).collect(),
-            leaving: members.iter().filter(|raw| raw.leaves != 0).map(|raw| SlotNo(raw.slot)).collect(),
+            leaving: members.iter().filter(|raw| raw.is_leaving != 0).map(|raw| SlotNo(raw.slot)).collect(),
             victims: victims.iter().map(victim).collect::<Result<_, _>>()?,
             generations: raw.generations.map(|generation| Generation(generation.get())),
             vacant: SlotSet(u128::from_be_bytes(raw.vacant)),
         };
-        if epoch.is_sound() { Ok(epoch) } else { Err(Flaw::Field("list of members")) }
+        if epoch.is_consistent() { Ok(epoch) } else { Err(Flaw::Field("list of members")) }
     }
 }

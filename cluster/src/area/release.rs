@@ -4,7 +4,7 @@
 use block::device::DeviceError;
 
 use super::Area;
-use super::beat::Beat;
+use super::heartbeat::Heartbeat;
 use super::layout::SECTOR_BYTES;
 use crate::id::NodeId;
 
@@ -19,9 +19,9 @@ const _: () = assert!(OWN.len() <= VERSION_BYTES);
 
 /// A version as it is stored: text, padded with zeroes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Version(pub(crate) [u8; VERSION_BYTES]);
+pub struct LunfsVersion(pub(crate) [u8; VERSION_BYTES]);
 
-impl Version {
+impl LunfsVersion {
     /// The version of this program.
     #[must_use]
     pub(crate) fn own() -> Self {
@@ -36,7 +36,7 @@ impl Version {
     }
 
     /// Writes the version to the end of a sector that is not sealed yet.
-    pub(crate) fn stamp(self, sector: &mut [u8]) {
+    pub(crate) fn write_to(self, sector: &mut [u8]) {
         sector.last_chunk_mut().into_iter().for_each(|end| *end = self.0);
     }
 
@@ -47,7 +47,7 @@ impl Version {
     }
 }
 
-impl std::fmt::Display for Version {
+impl std::fmt::Display for LunfsVersion {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let bytes = self.0.iter().take_while(|byte| **byte != 0);
         let text: String = bytes.map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { '?' }).collect();
@@ -61,10 +61,10 @@ impl Area {
     ///
     /// # Errors
     /// The read failed.
-    pub async fn version_of(&self, node: NodeId) -> Result<Option<Version>, DeviceError> {
-        let place = self.header().layout.slot(node.slot);
-        let sector = self.read_range(place, SECTOR_BYTES).await?;
-        let beat = Beat::decode(&self.header().seal, place, &sector).ok();
-        Ok(beat.filter(|beat| beat.nonce == node.nonce).map(|_| Version::of_sector(&sector)))
+    pub async fn version_of(&self, node: NodeId) -> Result<Option<LunfsVersion>, DeviceError> {
+        let offset = self.header().layout.slot(node.slot);
+        let sector = self.read_range(offset, SECTOR_BYTES).await?;
+        let heartbeat = Heartbeat::decode(&self.header().seal, offset, &sector).ok();
+        Ok(heartbeat.filter(|heartbeat| heartbeat.nonce == node.nonce).map(|_| LunfsVersion::of_sector(&sector)))
     }
 }

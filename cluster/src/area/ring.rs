@@ -7,8 +7,8 @@ use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::{Layout, RING_BYTES, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, record_of};
-use crate::epoch::Proof;
+use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, unsealed_record};
+use crate::epoch::FencingConfirmation;
 use crate::id::{Generation, NodeId, Nonce, SlotNo};
 
 const HEAD_BYTES: usize = 32;
@@ -34,7 +34,7 @@ pub struct Entry {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct RawEntry {
+struct RawRingEntry {
     nonce: U64,
     sequence: U64,
     generation: U32,
@@ -44,20 +44,20 @@ struct RawEntry {
     text: [u8; TEXT_BYTES_MAX],
 }
 
-const _: () = assert!(size_of::<RawEntry>() == HEAD_BYTES + TEXT_BYTES_MAX);
+const _: () = assert!(size_of::<RawRingEntry>() == HEAD_BYTES + TEXT_BYTES_MAX);
 
 impl Entry {
     /// Encodes the sealed sector that belongs at `offset` in the area. A long text is truncated at a character
     /// boundary.
     #[must_use]
-    pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
+    pub fn encode(&self, seal: &Seal, offset: u64) -> Vec<u8> {
         let end = (0..=self.text.len().min(TEXT_BYTES_MAX)).rev().find(|end| self.text.is_char_boundary(*end));
         let bytes = self.text.get(..end.unwrap_or(0)).unwrap_or_default().as_bytes();
         let mut text = [0; TEXT_BYTES_MAX];
         for (to, from) in text.iter_mut().zip(bytes) {
             *to = *from;
         }
-        let raw = RawEntry {
+        let raw = RawRingEntry {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
             generation: self.generation.0.into(),
@@ -66,8 +66,8 @@ impl Entry {
             pad: [0; 9],
             text,
         };
-        let mut record = record_of(SECTOR_BYTES, &raw);
-        seal.close(Kind::Ring, place, &mut record);
+        let mut record = unsealed_record(SECTOR_BYTES, &raw);
+        seal.close(Kind::Ring, offset, &mut record);
         record
     }
 
@@ -75,9 +75,9 @@ impl Entry {
     ///
     /// # Errors
     /// The first check that the record fails.
-    pub fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<Self, Flaw> {
-        let body = seal.open(Kind::Ring, place, record)?;
-        let (raw, _) = RawEntry::read_from_prefix(body).map_err(|_| Flaw::Short)?;
+    pub fn decode(seal: &Seal, offset: u64, record: &[u8]) -> Result<Self, Flaw> {
+        let body = seal.open(Kind::Ring, offset, record)?;
+        let (raw, _) = RawRingEntry::read_from_prefix(body).map_err(|_| Flaw::Short)?;
         let text = raw.text.get(..usize::from(raw.text_bytes.get())).ok_or(Flaw::Field("length of the text"))?;
         Ok(Self {
             nonce: Nonce(raw.nonce.get()),
@@ -115,7 +115,7 @@ impl Event {
 
     /// The text of the event that a node is fenced.
     #[must_use]
-    pub fn fenced(label: &str, proof: Proof) -> String {
+    pub fn fenced(label: &str, proof: FencingConfirmation) -> String {
         format!("node {label} is fenced: {proof}")
     }
 
@@ -131,7 +131,7 @@ impl Event {
         line.splitn(3, ' ').nth(2)?.strip_prefix("service ")?.split(' ').next()
     }
 
-    fn read(node: NodeId, line: &str) -> Option<Self> {
+    fn parse(node: NodeId, line: &str) -> Option<Self> {
         let mut fields = line.splitn(3, ' ');
         let (at_ms, epoch) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
         let text: String = fields.next()?.chars().filter(|char| !char.is_control()).collect();
@@ -140,17 +140,17 @@ impl Event {
 }
 
 /// The valid entries in `rings`, which was read at `offset` in the area.
-fn entries(seal: &Seal, place: u64, rings: &[u8]) -> impl Iterator<Item = Entry> {
+fn entries(seal: &Seal, offset: u64, rings: &[u8]) -> impl Iterator<Item = Entry> {
     let sector = usize::try_from(SECTOR_BYTES).unwrap_or(usize::MAX);
-    (place..)
+    (offset..)
         .step_by(sector)
         .zip(rings.chunks_exact(sector))
-        .filter_map(|(place, bytes)| Entry::decode(seal, place, bytes).ok())
+        .filter_map(|(offset, bytes)| Entry::decode(seal, offset, bytes).ok())
 }
 
 /// The sequence number for the next entry of `ring`, which was read at `offset` in the area.
-pub(crate) fn sequence_next(seal: &Seal, place: u64, ring: &[u8]) -> u64 {
-    entries(seal, place, ring).map(|entry| entry.sequence.wrapping_add(1)).max().unwrap_or(0)
+pub(crate) fn next_sequence(seal: &Seal, offset: u64, ring: &[u8]) -> u64 {
+    entries(seal, offset, ring).map(|entry| entry.sequence.wrapping_add(1)).max().unwrap_or(0)
 }
 
 /// The events of all nodes, in order. `rings` holds all rings of the area. Invalid entries are skipped.
@@ -164,7 +164,7 @@ pub fn events(seal: &Seal, layout: &Layout, rings: &[u8]) -> Vec<Event> {
         .iter()
         .flat_map(|entry| {
             let node = NodeId { slot: entry.slot, generation: entry.generation, nonce: entry.nonce };
-            entry.text.lines().filter_map(move |line| Event::read(node, line))
+            entry.text.lines().filter_map(move |line| Event::parse(node, line))
         })
         .collect();
     events.sort_by_key(|event| (event.epoch, event.at_ms));

@@ -11,9 +11,9 @@ use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Area;
+use super::descriptor::NAME_BYTES_MAX;
 use super::layout::{Layout, SECTOR_BYTES};
-use super::person::NAME_BYTES_MAX;
-use super::release::{VERSION_BYTES, Version};
+use super::release::{LunfsVersion, VERSION_BYTES};
 use super::seal::SEAL_BYTES;
 use super::seal::later_kind::ROSTER;
 use super::survey::range;
@@ -26,16 +26,17 @@ const COPY_BYTES: u64 = 2 * SECTOR_BYTES;
 /// In sectors from the second header, which is followed by the fencing policy and the fault table.
 const FIRST_SECTOR: u64 = 4 + super::faults::RECORD_COUNT as u64;
 
-const _: () = assert!(place(&Layout::SMALL, 2) <= Layout::SMALL.len && place(&Layout::LARGE, 2) <= Layout::LARGE.len);
-const _: () = assert!((SEAL_BYTES + ENTRY_COUNT_MAX * size_of::<RawEntry>()) as u64 <= COPY_BYTES);
+const _: () =
+    assert!(copy_offset(&Layout::SMALL, 2) <= Layout::SMALL.len && copy_offset(&Layout::LARGE, 2) <= Layout::LARGE.len);
+const _: () = assert!((SEAL_BYTES + ENTRY_COUNT_MAX * size_of::<RawRosterEntry>()) as u64 <= COPY_BYTES);
 
-const fn place(layout: &Layout, copy: u64) -> u64 {
+const fn copy_offset(layout: &Layout, copy: u64) -> u64 {
     layout.header_b + SECTOR_BYTES * FIRST_SECTOR + COPY_BYTES * copy
 }
 
 /// The state of a node's last mount. Within one epoch, a later variant replaces an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
+enum MountState {
     Mounted = 1,
     Failed,
     Unmounted,
@@ -44,18 +45,18 @@ enum State {
 
 /// The latest incarnation of a name. The greater of two entries is the newer one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
+struct RosterEntry {
     /// The epoch in which the entry last changed.
     epoch: u64,
-    state: State,
+    state: MountState,
     time_s: u64,
     id: (SlotNo, Generation),
-    version: Version,
+    version: LunfsVersion,
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct RawEntry {
+struct RawRosterEntry {
     epoch: U64,
     time_s: U64,
     generation: U32,
@@ -66,18 +67,18 @@ struct RawEntry {
     name: [u8; NAME_BYTES_MAX],
 }
 
-const _: () = assert!(size_of::<RawEntry>() == 120);
+const _: () = assert!(size_of::<RawRosterEntry>() == 120);
 
 /// A member or a victim of an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Present {
+pub struct PresentNode {
     /// Its incarnation.
     pub node: NodeId,
     /// Its name.
     pub name: String,
     /// `None` if none of its records has been read.
-    pub version: Option<Version>,
+    pub version: Option<LunfsVersion>,
     /// It is in single-node mode, as commands on unmounted volumes are.
     pub is_sole: bool,
 }
@@ -85,7 +86,7 @@ pub struct Present {
 /// A node whose last mount has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Absent {
+pub struct AbsentNode {
     /// Its name.
     pub name: String,
     /// The node failed instead of unmounting.
@@ -93,12 +94,12 @@ pub struct Absent {
     /// When its absence was noticed, in seconds since 1970.
     pub since_s: u64,
     /// The version that it ran last.
-    pub version: Version,
+    pub version: LunfsVersion,
 }
 
 /// The known nodes of a volume, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Roster(BTreeMap<String, Entry>);
+pub struct Roster(BTreeMap<String, RosterEntry>);
 
 impl Roster {
     /// Takes the newer entry of each name.
@@ -107,25 +108,26 @@ impl Roster {
         self.trim();
     }
 
-    fn update(&mut self, name: &str, entry: Entry) {
+    fn update(&mut self, name: &str, entry: RosterEntry) {
         if !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
             self.0.entry(name.to_owned()).and_modify(|known| *known = entry.max(*known)).or_insert(entry);
         }
     }
 
     fn trim(&mut self) {
-        let worth = |entry: &Entry| (entry.state == State::Mounted, entry.state == State::Failed, entry.epoch);
+        let priority =
+            |entry: &RosterEntry| (entry.state == MountState::Mounted, entry.state == MountState::Failed, entry.epoch);
         while self.0.len() > ENTRY_COUNT_MAX {
-            let least = self.0.iter().min_by_key(|(_, entry)| worth(entry)).map(|(name, _)| name.clone());
+            let least = self.0.iter().min_by_key(|(_, entry)| priority(entry)).map(|(name, _)| name.clone());
             self.0.remove(&least.unwrap_or_default());
         }
     }
 
     /// Brings the roster up to date with `epoch`, whose members and victims are `present`. It needs no earlier epoch.
-    pub fn observe(&mut self, epoch: &Epoch, present: &[Present], time_s: u64) {
+    pub fn observe(&mut self, epoch: &Epoch, present: &[PresentNode], time_s: u64) {
         let id = |node: NodeId| (node.slot, node.generation);
         let is_member = |(slot, generation)| epoch.member(slot).is_some_and(|node| node.generation == generation);
-        for Present { node, name, version, is_sole } in present {
+        for PresentNode { node, name, version, is_sole } in present {
             let is_new = match self.0.get(name) {
                 // Of several members with one name, the roster follows one.
                 Some(known) => epoch.has(*node) && !is_member(known.id),
@@ -133,47 +135,54 @@ impl Roster {
                 None => epoch.has(*node) || !is_sole,
             };
             if let Some(version) = version.filter(|_| is_new) {
-                self.update(name, Entry { epoch: epoch.number, state: State::Mounted, time_s, id: id(*node), version });
+                self.update(
+                    name,
+                    RosterEntry { epoch: epoch.number, state: MountState::Mounted, time_s, id: id(*node), version },
+                );
             }
         }
         for entry in self.0.values_mut() {
-            if entry.state == State::Mounted && entry.epoch <= epoch.number && !is_member(entry.id) {
-                let state = if has_failed(entry, epoch) { State::Failed } else { State::Unmounted };
-                *entry = Entry { epoch: epoch.number, state, time_s, ..*entry };
+            if entry.state == MountState::Mounted && entry.epoch <= epoch.number && !is_member(entry.id) {
+                let state = if has_failed(entry, epoch) { MountState::Failed } else { MountState::Unmounted };
+                *entry = RosterEntry { epoch: epoch.number, state, time_s, ..*entry };
             }
         }
         self.trim();
     }
 
     /// Records that the member `node` has unmounted and is about to leave.
-    pub fn note_unmount(&mut self, node: NodeId, epoch: u64, time_s: u64) {
+    pub fn record_unmount(&mut self, node: NodeId, epoch: u64, time_s: u64) {
         for entry in self.0.values_mut().filter(|entry| entry.id == (node.slot, node.generation)) {
-            *entry = Entry { epoch: epoch.max(entry.epoch), state: State::Unmounted, time_s, ..*entry };
+            *entry = RosterEntry { epoch: epoch.max(entry.epoch), state: MountState::Unmounted, time_s, ..*entry };
         }
     }
 
     /// Drops an absent node from the list until it mounts again. Returns false if it is not listed.
     pub fn forget(&mut self, name: &str, epoch: u64) -> bool {
-        let entry = self.0.get_mut(name).filter(|entry| matches!(entry.state, State::Failed | State::Unmounted));
-        entry.map(|entry| *entry = Entry { epoch: epoch.max(entry.epoch), state: State::Forgotten, ..*entry }).is_some()
+        let entry =
+            self.0.get_mut(name).filter(|entry| matches!(entry.state, MountState::Failed | MountState::Unmounted));
+        entry
+            .map(|entry| *entry = RosterEntry { epoch: epoch.max(entry.epoch), state: MountState::Forgotten, ..*entry })
+            .is_some()
     }
 
     /// The nodes whose last mount has ended, by name. A victim is among them before it is recovered.
-    pub fn absent(&self) -> impl Iterator<Item = Absent> {
-        let listed = self.0.iter().filter(|(_, entry)| matches!(entry.state, State::Failed | State::Unmounted));
-        listed.map(|(name, entry)| Absent {
+    pub fn absent(&self) -> impl Iterator<Item = AbsentNode> {
+        let listed =
+            self.0.iter().filter(|(_, entry)| matches!(entry.state, MountState::Failed | MountState::Unmounted));
+        listed.map(|(name, entry)| AbsentNode {
             name: name.clone(),
-            has_failed: entry.state == State::Failed,
+            has_failed: entry.state == MountState::Failed,
             since_s: entry.time_s,
             version: entry.version,
         })
     }
 
     fn encode(&self) -> Vec<u8> {
-        let raw = |(text, entry): (&String, &Entry)| {
+        let raw = |(text, entry): (&String, &RosterEntry)| {
             let mut name = [0; NAME_BYTES_MAX];
             name.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
-            RawEntry {
+            RawRosterEntry {
                 epoch: entry.epoch.into(),
                 time_s: entry.time_s.into(),
                 generation: entry.id.1.0.into(),
@@ -190,22 +199,23 @@ impl Roster {
     /// Invalid entries count as unused.
     fn decode(body: &[u8]) -> Self {
         let mut roster = Self::default();
-        let entries =
-            body.chunks_exact(size_of::<RawEntry>()).filter_map(|bytes| RawEntry::read_from_bytes(bytes).ok());
+        let entries = body
+            .chunks_exact(size_of::<RawRosterEntry>())
+            .filter_map(|bytes| RawRosterEntry::read_from_bytes(bytes).ok());
         for raw in entries.take(ENTRY_COUNT_MAX) {
-            let states = [State::Mounted, State::Failed, State::Unmounted, State::Forgotten];
+            let states = [MountState::Mounted, MountState::Failed, MountState::Unmounted, MountState::Forgotten];
             let state = states.into_iter().find(|state| *state as u8 == raw.state);
             let (Some(state), Ok(name)) = (state, std::str::from_utf8(&raw.name)) else { continue };
-            let (epoch, time_s, version) = (raw.epoch.get(), raw.time_s.get(), Version(raw.version));
+            let (epoch, time_s, version) = (raw.epoch.get(), raw.time_s.get(), LunfsVersion(raw.version));
             let id = (SlotNo(raw.slot), Generation(raw.generation.get()));
-            roster.update(name.trim_end_matches('\0'), Entry { epoch, state, time_s, id, version });
+            roster.update(name.trim_end_matches('\0'), RosterEntry { epoch, state, time_s, id, version });
         }
         roster
     }
 }
 
 /// Whether an incarnation that is not a member of `epoch`, and has not recorded an unmount, has failed.
-fn has_failed(entry: &Entry, epoch: &Epoch) -> bool {
+fn has_failed(entry: &RosterEntry, epoch: &Epoch) -> bool {
     let (slot, generation) = entry.id;
     if epoch.generation(slot) == generation {
         epoch.vacant.contains(slot) || epoch.victim(slot).is_some()
@@ -221,10 +231,10 @@ impl Area {
     /// Both copies of the roster. An unused or invalid copy is empty.
     async fn roster_copies(&self) -> Result<[Roster; 2], DeviceError> {
         let header = self.header();
-        let bytes = self.read_range(place(&header.layout, 0), 2 * COPY_BYTES).await?;
+        let bytes = self.read_range(copy_offset(&header.layout, 0), 2 * COPY_BYTES).await?;
         Ok([0, 1].map(|copy| {
             let record = bytes.get(range(copy * COPY_BYTES, COPY_BYTES)).unwrap_or_default();
-            Roster::decode(header.seal.open_as(ROSTER, place(&header.layout, copy), record).unwrap_or_default())
+            Roster::decode(header.seal.open_as(ROSTER, copy_offset(&header.layout, copy), record).unwrap_or_default())
         }))
     }
 
@@ -251,8 +261,8 @@ impl Area {
         for (copy, _) in &outdated {
             let mut record = [vec![0; SEAL_BYTES], merged.encode()].concat();
             record.resize(range(0, COPY_BYTES).end, 0);
-            header.seal.close_as(ROSTER, place(&header.layout, *copy), &mut record);
-            self.write(place(&header.layout, *copy), &record).await?;
+            header.seal.close_as(ROSTER, copy_offset(&header.layout, *copy), &mut record);
+            self.write(copy_offset(&header.layout, *copy), &record).await?;
         }
         Ok(!outdated.is_empty())
     }
@@ -266,12 +276,12 @@ mod tests {
     use crate::id::Nonce;
     use crate::times::Lease;
 
-    fn present(name: &str, slot: u8, generation: u32) -> Present {
+    fn present(name: &str, slot: u8, generation: u32) -> PresentNode {
         let node = NodeId { slot: SlotNo(slot), generation: Generation(generation), nonce: Nonce(slot.into()) };
-        Present { node, name: name.to_owned(), version: Some(Version::own()), is_sole: false }
+        PresentNode { node, name: name.to_owned(), version: Some(LunfsVersion::own()), is_sole: false }
     }
 
-    fn epoch(number: u64, members: &[Present]) -> Epoch {
+    fn epoch(number: u64, members: &[PresentNode]) -> Epoch {
         let mut epoch = Epoch { number, ..Epoch::none(Lease::DEFAULT) };
         members.iter().for_each(|member| epoch.admit(member.node));
         epoch
@@ -285,11 +295,11 @@ mod tests {
     fn the_end_of_a_mount_follows_from_any_later_epoch() {
         let mut all = [("recovered", 0), ("left", 1), ("reused", 2), ("noted", 3), ("old", 4), ("back", 5)]
             .map(|(name, slot)| present(name, slot, 1));
-        all[4].version = Some(Version([0; VERSION_BYTES]));
+        all[4].version = Some(LunfsVersion([0; VERSION_BYTES]));
         let mut roster = Roster::default();
         roster.observe(&epoch(1, &all), &all, 0);
         assert!(absent(&roster).is_empty() && !roster.forget("left", 1));
-        roster.note_unmount(all[3].node, 1, 0);
+        roster.record_unmount(all[3].node, 1, 0);
 
         let members = [present("x", 2, 2), present("y", 3, 2), present("back", 4, 2)];
         let mut later = epoch(9, &members);
@@ -312,7 +322,7 @@ mod tests {
             let members = [present("stays", 0, 1), present(&format!("n{number}"), 1, number)];
             roster.observe(&epoch(number.into(), &members), &members, 0);
             if number > 1 {
-                roster.note_unmount(members[1].node, number.into(), 0);
+                roster.record_unmount(members[1].node, number.into(), 0);
             }
         }
         let listed = absent(&roster);

@@ -126,17 +126,17 @@ impl std::fmt::Debug for Seal {
 impl Seal {
     /// Seals `record`, which belongs at `offset` in the area, by filling in its prefix. A record shorter than a seal is
     /// left unchanged.
-    pub fn close(&self, kind: Kind, place: u64, record: &mut [u8]) {
-        self.close_as(kind as u16, place, record);
+    pub fn close(&self, kind: Kind, offset: u64, record: &mut [u8]) {
+        self.close_as(kind as u16, offset, record);
     }
 
-    pub(super) fn close_as(&self, kind: u16, place: u64, record: &mut [u8]) {
+    pub(super) fn close_as(&self, kind: u16, offset: u64, record: &mut [u8]) {
         let head = RawSeal {
             magic: MAGIC.into(),
             kind: U16::new(kind),
             version: version_of(kind, record).into(),
             cluster: self.cluster,
-            place: place.into(),
+            place: offset.into(),
             crc32c: 0.into(),
             pad: 0.into(),
             mac: [0; 16],
@@ -157,16 +157,16 @@ impl Seal {
     ///
     /// # Errors
     /// The first check that the record fails.
-    pub fn open<'a>(&self, kind: Kind, place: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
-        self.open_as(kind as u16, place, record)
+    pub fn open<'a>(&self, kind: Kind, offset: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
+        self.open_as(kind as u16, offset, record)
     }
 
-    pub(super) fn open_as<'a>(&self, kind: u16, place: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
+    pub(super) fn open_as<'a>(&self, kind: u16, offset: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
         let (head, body) = check_form_as(kind, record)?;
         if head.cluster != self.cluster {
             return Err(Flaw::Cluster);
         }
-        if head.place.get() != place {
+        if head.place.get() != offset {
             return Err(Flaw::Misplaced);
         }
         // The comparison need not take constant time: an attacker that can write to the area can also read the key.
@@ -211,11 +211,11 @@ fn check_form_as(kind: u16, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
 }
 
 /// Builds an unsealed record of `len` bytes: space for the seal, then `body`, then zeroes.
-pub(crate) fn record_of<T: IntoBytes + Immutable>(len: u64, body: &T) -> Vec<u8> {
+pub(crate) fn unsealed_record<T: IntoBytes + Immutable>(len: u64, body: &T) -> Vec<u8> {
     let mut record = vec![0; usize::try_from(len).unwrap_or(0)];
     let body = body.as_bytes();
-    if let Some(room) = record.get_mut(SEAL_BYTES..SEAL_BYTES + body.len()) {
-        room.copy_from_slice(body);
+    if let Some(destination) = record.get_mut(SEAL_BYTES..SEAL_BYTES + body.len()) {
+        destination.copy_from_slice(body);
     }
     record
 }

@@ -1,38 +1,41 @@
 //! Every record of a cluster area, decoded for inspection. A corrupt record is a result here, not an error.
 
-use super::beat::Beat;
-use super::claim::Claim;
 use super::header::Header;
+use super::heartbeat::Heartbeat;
+use super::join_request::JoinRequest;
 use super::layout::{Layout, REGISTER_BYTES, SECTOR_BYTES};
-use super::register::Record;
+use super::register::RegisterRecord;
 use super::ring::{ENTRY_COUNT, Entry};
 use super::seal::Flaw;
 use crate::epoch::Epoch;
 use crate::id::SlotNo;
 
+#[doc(hidden)]
+pub use crate::compat::area_survey::*;
+
 /// The records of an area at one moment.
 #[derive(Debug, Clone)]
 pub struct Survey {
     /// Both copies of the header.
-    pub headers: [Found<Header>; 2],
+    pub headers: [DecodedRecord<Header>; 2],
     /// The join request sectors.
-    pub claims: Vec<Found<Claim>>,
+    pub claims: Vec<DecodedRecord<JoinRequest>>,
     /// All slots, in order.
     pub slots: Vec<Slot>,
     /// The entries of all event log rings.
-    pub entries: Vec<Found<Entry>>,
+    pub entries: Vec<DecodedRecord<Entry>>,
 }
 
 /// A record, or the reason why it is not valid.
 #[derive(Debug, Clone)]
-pub struct Found<T> {
+pub struct DecodedRecord<T> {
     /// Offset in the area, in bytes.
     pub offset_bytes: u64,
     /// The record. [`Flaw::Empty`] if it was never written.
     pub record: Result<T, Flaw>,
 }
 
-impl<T> Found<T> {
+impl<T> DecodedRecord<T> {
     /// The flaw of a record that was written and is not valid.
     #[must_use]
     pub fn corruption(&self) -> Option<Flaw> {
@@ -52,16 +55,16 @@ pub struct Slot {
     /// Its number.
     pub number: SlotNo,
     /// The heartbeat.
-    pub beat: Found<Beat>,
+    pub beat: DecodedRecord<Heartbeat>,
     /// Both copies of the Paxos register.
-    pub registers: [Found<Record>; 2],
+    pub registers: [DecodedRecord<RegisterRecord>; 2],
 }
 
 impl Slot {
     /// Whether no node has ever used the slot.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.beat.is_empty() && self.registers.iter().all(Found::is_empty)
+        self.beat.is_empty() && self.registers.iter().all(DecodedRecord::is_empty)
     }
 
     /// Whether both register copies are corrupt, so that the slot cannot vote.
@@ -78,16 +81,20 @@ impl Survey {
         let (seal, layout) = (&header.seal, &header.layout);
         let slot = |number| Slot {
             number,
-            beat: found(area, layout.slot(number), SECTOR_BYTES, |at, bytes| Beat::decode(seal, at, bytes)),
+            beat: decode_at(area, layout.slot(number), SECTOR_BYTES, |at, bytes| Heartbeat::decode(seal, at, bytes)),
             registers: [0, 1].map(|copy| {
-                found(area, layout.register(number, copy), REGISTER_BYTES, |at, bytes| Record::decode(seal, at, bytes))
+                decode_at(area, layout.register(number, copy), REGISTER_BYTES, |at, bytes| {
+                    RegisterRecord::decode(seal, at, bytes)
+                })
             }),
         };
-        let claim = |index| found(area, layout.claim(index), SECTOR_BYTES, |at, bytes| Claim::decode(seal, at, bytes));
-        let entry = |offset| found(area, offset, SECTOR_BYTES, |at, bytes| Entry::decode(seal, at, bytes));
+        let join_request = |index| {
+            decode_at(area, layout.join_request(index), SECTOR_BYTES, |at, bytes| JoinRequest::decode(seal, at, bytes))
+        };
+        let entry = |offset| decode_at(area, offset, SECTOR_BYTES, |at, bytes| Entry::decode(seal, at, bytes));
         Self {
-            headers: [0, layout.header_b].map(|offset| found(area, offset, SECTOR_BYTES, Header::decode)),
-            claims: (0..layout.claim_count).map(claim).collect(),
+            headers: [0, layout.header_b].map(|offset| decode_at(area, offset, SECTOR_BYTES, Header::decode)),
+            claims: (0..layout.claim_count).map(join_request).collect(),
             slots: layout.all_slots().map(slot).collect(),
             entries: entry_offsets(layout).map(entry).collect(),
         }
@@ -114,12 +121,12 @@ pub(super) fn range(offset_bytes: u64, len_bytes: u64) -> std::ops::Range<usize>
     index(offset_bytes)..index(offset_bytes.saturating_add(len_bytes))
 }
 
-fn found<T>(
+fn decode_at<T>(
     area: &[u8],
     offset_bytes: u64,
     len_bytes: u64,
     decode: impl Fn(u64, &[u8]) -> Result<T, Flaw>,
-) -> Found<T> {
+) -> DecodedRecord<T> {
     let bytes = area.get(range(offset_bytes, len_bytes)).ok_or(Flaw::Short);
-    Found { offset_bytes, record: bytes.and_then(|bytes| decode(offset_bytes, bytes)) }
+    DecodedRecord { offset_bytes, record: bytes.and_then(|bytes| decode(offset_bytes, bytes)) }
 }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use super::Engine;
 use super::io::Piece;
-use crate::area::lineage::{Lineage, Mark, Stamp};
+use crate::area::lineage::{LineageStamp, Mark, SlotLineage};
 use crate::id::{NodeId, SlotNo, Tick};
 
 #[derive(Debug, Default)]
@@ -20,14 +20,14 @@ pub(super) struct Continuity {
     /// The marks that the peers had stated when the current heartbeat began.
     peers: Vec<Mark>,
     /// The lineage that an incarnation found in its slot before its first heartbeat.
-    found: Option<(NodeId, Lineage)>,
+    initial_lineage: Option<(NodeId, SlotLineage)>,
     /// The sequence number of the heartbeat that is being written.
     writing: Option<u64>,
     /// No heartbeat with a lower number can reach the disk any more.
     settled: u64,
     /// The heartbeats that failed or were slow, each with the time until which it may overwrite a later one.
-    stragglers: VecDeque<(u64, Tick)>,
-    is_broken: bool,
+    late_writes: VecDeque<(u64, Tick)>,
+    is_rolled_back: bool,
 }
 
 #[doc(hidden)]
@@ -47,7 +47,7 @@ impl Engine {
     /// Whether the node has left because the disk lacks a mark.
     #[must_use]
     pub const fn is_disk_outdated(&self) -> bool {
-        self.continuity.is_broken
+        self.continuity.is_rolled_back
     }
 }
 
@@ -58,10 +58,10 @@ impl Engine {
         if self.continuity.mark.is_some_and(|mark| mark.node.slot == node.slot && !lineage.holds(mark)) {
             return self.abandon_disk();
         }
-        self.continuity.found.take_if(|(owner, _)| *owner != node);
-        self.continuity.found.get_or_insert((node, lineage));
+        self.continuity.initial_lineage.take_if(|(owner, _)| *owner != node);
+        self.continuity.initial_lineage.get_or_insert((node, lineage));
         let peers = self.epoch.members.iter().filter(|peer| **peer != node);
-        self.continuity.peers = peers.filter_map(|peer| self.view.slot(peer.slot)?.lineage.stated).collect();
+        self.continuity.peers = peers.filter_map(|peer| self.view.slot(peer.slot)?.lineage.stated_mark).collect();
     }
 
     /// Checks this node's mark and those of its peers against the slots in `pieces`, which were just read into the
@@ -77,33 +77,33 @@ impl Engine {
     }
 
     fn abandon_disk(&mut self) {
-        (self.continuity.is_broken, self.frozen) = (true, true);
-        self.agree.abandon();
-        self.end(false);
+        (self.continuity.is_rolled_back, self.is_suspended) = (true, true);
+        self.paxos.abandon();
+        self.terminate(false);
     }
 
     /// The lineage to put into the heartbeat `sequence`, which is about to be written.
-    pub(super) fn stamp(&mut self, node: NodeId, sequence: u64, now: Tick) -> Option<Stamp> {
+    pub(super) fn stamp(&mut self, node: NodeId, sequence: u64, now: Tick) -> Option<LineageStamp> {
         let state = Some(&mut self.continuity).filter(|state| state.is_enabled)?;
         state.writing = Some(sequence);
-        state.found.take_if(|(owner, _)| *owner != node);
+        state.initial_lineage.take_if(|(owner, _)| *owner != node);
         // A bootstrapping node has just read all slots.
         let viewed = || self.view.slot(node.slot).map(|slot| slot.lineage.clone()).unwrap_or_default();
-        let (_, found) = state.found.get_or_insert_with(|| (node, viewed()));
+        let (_, lineage) = state.initial_lineage.get_or_insert_with(|| (node, viewed()));
         let settled = state.mark.filter(|mark| mark.node == node).map_or(0, |mark| mark.sequence);
-        Some(Stamp::new(found, settled, state.is_writer && self.agree.is_signed_before(now)))
+        Some(LineageStamp::new(lineage, settled, state.is_writer && self.paxos.is_signed_before(now)))
     }
 
     pub(super) fn stamp_written(&mut self, has_succeeded: bool, now: Tick) {
-        let (times, began, state) = (self.times(), self.beat.began(), &mut self.continuity);
+        let (times, began, state) = (self.times(), self.heartbeat.began(), &mut self.continuity);
         let Some(sequence) = state.writing.take() else { return };
-        state.stragglers.retain(|(_, until)| began < *until);
+        state.late_writes.retain(|(_, until)| began < *until);
         // Multipath repeats a slow write on another path. A false alarm needs an operator, hence more than `drain`.
         if !has_succeeded || now.since(began) > times.ack_slack() {
-            state.stragglers.push_back((sequence, now.after(times.single_evidence())));
+            state.late_writes.push_back((sequence, now.after(times.single_evidence())));
         }
         if has_succeeded {
-            state.settled = state.stragglers.front().map_or(sequence, |(oldest, _)| *oldest);
+            state.settled = state.late_writes.front().map_or(sequence, |(oldest, _)| *oldest);
         }
     }
 

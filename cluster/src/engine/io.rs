@@ -1,12 +1,15 @@
 //! The interface of the engine: its configuration, the inputs that the driver supplies, and the outputs that the driver
 //! must perform.
 
+use crate::area::descriptor::{Fences, NodeDescriptor};
 use crate::area::layout::{RING_BYTES, SECTOR_BYTES, SLOT_BYTES};
-use crate::area::person::{Fences, Person};
 use crate::area::{Layout, Seal};
 use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, Nonce, SlotNo, Span, Tick};
 use crate::times::Lease;
+
+#[doc(hidden)]
+pub use crate::compat::engine_io::*;
 
 /// The configuration of an engine.
 #[derive(Debug, Clone)]
@@ -18,7 +21,7 @@ pub struct Config {
     /// The lease from the header, for the first epoch.
     pub lease: Lease,
     /// The descriptor that this node publishes: how peers can reach it and fence it.
-    pub person: Person,
+    pub person: NodeDescriptor,
     /// The seed for nonces and random delays: 64 random bits that differ for each process.
     pub seed: u64,
     /// This node can power peers off through fence agents.
@@ -96,7 +99,7 @@ impl Message {
 
 /// A fencing method that the driver performs against a victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rung {
+pub enum FenceMethodKind {
     /// Preempts the victim's persistent reservation key, so that the disk rejects its writes. Those in flight must be
     /// aborted or have drained before the method succeeds.
     Reservation,
@@ -106,7 +109,7 @@ pub enum Rung {
     SameHost,
 }
 
-impl std::fmt::Display for Rung {
+impl std::fmt::Display for FenceMethodKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Reservation => "reservation",
@@ -118,7 +121,7 @@ impl std::fmt::Display for Rung {
 
 /// Why this node has lost its membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExpelReason {
+pub enum MembershipLossReason {
     /// Its peers have evicted it.
     Evicted,
     /// Another node writes to its slot.
@@ -128,7 +131,7 @@ pub enum ExpelReason {
     RegisterFailed,
 }
 
-impl std::fmt::Display for ExpelReason {
+impl std::fmt::Display for MembershipLossReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Evicted => "the other nodes evicted it",
@@ -223,7 +226,7 @@ pub enum Input {
         /// The victim.
         victim: NodeId,
         /// The fencing method.
-        rung: Rung,
+        rung: FenceMethodKind,
         /// Whether it succeeded, so that the victim certainly submits no more writes.
         proven: bool,
     },
@@ -320,16 +323,16 @@ pub enum Output {
         /// The incarnation that has ended.
         node: NodeId,
         /// The reason.
-        reason: ExpelReason,
+        reason: MembershipLossReason,
     },
     /// Fence a victim, then report [`Input::Fenced`].
     Fence {
         /// The victim.
         victim: NodeId,
         /// The fencing method.
-        rung: Rung,
+        rung: FenceMethodKind,
         /// The victim's node descriptor.
-        person: Person,
+        person: NodeDescriptor,
     },
     /// Check whether the process of a same-host peer has exited. Report [`Input::Gone`] if that is certain, and nothing
     /// otherwise. Do not kill the process: no eviction has been decided.
@@ -337,7 +340,7 @@ pub enum Output {
         /// The peer, which ran in the current boot of this host.
         node: NodeId,
         /// Its node descriptor.
-        person: Person,
+        person: NodeDescriptor,
     },
     /// Recover a victim's journal, then report [`Input::Recovered`]. The victim is fenced, and no other node recovers
     /// it.

@@ -59,13 +59,13 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use io::{Config, ExpelReason, Input, IoFailed, Output, Piece, Token};
+use io::{Config, Input, IoFailed, MembershipLossReason, Output, Piece, Token};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
-use view::View;
+use view::AreaView;
 
-use crate::area::beat::Condition;
-use crate::area::person::Person;
+use crate::area::descriptor::NodeDescriptor;
+use crate::area::heartbeat::TieBreakFlags;
 use crate::epoch::Epoch;
 use crate::id::{NodeId, Nonce, Span, Tick};
 use crate::times::{Lease, Times};
@@ -76,25 +76,25 @@ enum Phase {
     /// Waits until its nonce is registered with the disk.
     Registering,
     /// Waits to be admitted. `sector`: the index of its join request sector, once chosen.
-    Claiming { sector: Option<u16> },
+    Joining { sector: Option<u16> },
     /// Has found no live node, has taken a slot and proposes an epoch with itself as the only member.
-    Founding { node: NodeId, hold: Hold },
+    Bootstrapping { node: NodeId, acquisition: SlotAcquisition },
     /// Has met a rival while bootstrapping, or is to leave, and frees its slot.
-    Retreating { node: NodeId },
+    AbortingBootstrap { node: NodeId },
     /// Is a member, with or without a lease.
     Member { node: NodeId },
     /// Writes its final heartbeat. `clean`: no peer has to recover it.
     Finishing { node: NodeId, clean: bool },
     /// Has lost its membership and waits for its I/O in flight. `is_drained`: the filesystem has none left.
-    Expelled { node: NodeId, is_drained: bool },
+    Draining { node: NodeId, is_drained: bool },
     /// Has left; the engine has stopped.
-    Gone,
+    Left,
 }
 
 /// The progress of a bootstrapping node in acquiring its slot. A rival may have found the same slot free, and two nodes
 /// that share a register could both have their epoch chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Hold {
+enum SlotAcquisition {
     /// The slot was free in the full read that began at `read_began`. The heartbeat that takes it is not written yet.
     Taking { read_began: Tick },
     /// The heartbeat is on the disk. By `until`, a rival that found the slot free has overwritten it, or knows that its
@@ -111,51 +111,51 @@ pub struct Engine {
     random: SplitMix64,
     phase: Phase,
     nonce: Nonce,
-    view: View,
+    view: AreaView,
     /// The last epoch known to be decided.
     epoch: Epoch,
     /// When this node learned of it.
     epoch_since: Tick,
     /// When this node first saw each member in an epoch.
     member_since: BTreeMap<NodeId, Tick>,
-    beat: beat::Lane,
-    agree: agree::Lane,
-    fences: fence::Fences,
+    heartbeat: beat::HeartbeatState,
+    paxos: agree::PaxosState,
+    fencing: fence::FencingState,
     /// When the last datagram of each node arrived.
-    heard: BTreeMap<Nonce, Tick>,
+    received_at: BTreeMap<Nonce, Tick>,
     /// When the last `Pong` of each node arrived, which shows that the link works in both directions.
-    answered: BTreeMap<Nonce, Tick>,
+    replied_at: BTreeMap<Nonce, Tick>,
     keepalive_at: Tick,
     /// The end of the lease. The lease gate closes a guard time earlier.
     lease_until: Tick,
     /// The watchdog may be petted until then.
     pet_until: Tick,
     /// This node has no lease: not yet, or not any more.
-    frozen: bool,
+    is_suspended: bool,
     /// [`Output::Joined`] was reported for this incarnation.
     is_joined: bool,
     /// Set once this node is to leave: whether cleanly, and since when.
     leaving: Option<(bool, Tick)>,
     /// This leaving node has transferred its lock state in the current epoch.
-    has_handed_over: bool,
-    past: past::Past,
+    has_transferred_locks: bool,
+    incarnations: past::EndedIncarnations,
     evidence: proof::Evidence,
     /// The sector of this node's join request, while that still has to be withdrawn.
-    claimed: Option<u16>,
+    request_to_withdraw: Option<u16>,
     /// The victims for which this node has issued [`Output::Recover`].
     recovering: BTreeSet<NodeId>,
     /// Those of them whose recovery is complete.
     recovered: BTreeSet<NodeId>,
-    lease_wanted: Option<Lease>,
+    requested_lease: Option<Lease>,
     blocked: Vec<(NodeId, String)>,
     full: Option<io::Full>,
     /// [`Output::Occupied`] or [`Output::OtherVersion`] was reported for this incarnation.
-    is_occupied: bool,
-    desire: desire::Clock,
+    has_reported_conflict: bool,
+    proposal: desire::ProposalState,
     partition: partition::Partition,
-    condition: Condition,
-    recorder: recorder::Recorder,
-    stall: stall::Stall,
+    tie_break: TieBreakFlags,
+    recorder: recorder::EventRecorder,
+    stall: stall::StallState,
     resume: resume::Resume,
     steady: steady::Steady,
     continuity: continuity::Continuity,
@@ -171,36 +171,36 @@ impl Engine {
             random: SplitMix64::seed_from_u64(config.seed),
             phase: Phase::Registering,
             nonce: Nonce(0),
-            view: View::default(),
+            view: AreaView::default(),
             epoch: Epoch::none(config.lease),
             epoch_since: now,
             member_since: BTreeMap::new(),
-            beat: beat::Lane::new(now),
-            agree: agree::Lane::new(now),
-            fences: fence::Fences::default(),
-            heard: BTreeMap::new(),
-            answered: BTreeMap::new(),
+            heartbeat: beat::HeartbeatState::new(now),
+            paxos: agree::PaxosState::new(now),
+            fencing: fence::FencingState::default(),
+            received_at: BTreeMap::new(),
+            replied_at: BTreeMap::new(),
             keepalive_at: now,
             lease_until: now,
             pet_until: now,
-            frozen: true,
+            is_suspended: true,
             is_joined: false,
             leaving: None,
-            has_handed_over: false,
-            past: past::Past::default(),
+            has_transferred_locks: false,
+            incarnations: past::EndedIncarnations::default(),
             evidence: proof::Evidence::default(),
-            claimed: None,
+            request_to_withdraw: None,
             recovering: BTreeSet::new(),
             recovered: BTreeSet::new(),
-            lease_wanted: None,
+            requested_lease: None,
             blocked: Vec::new(),
             full: None,
-            is_occupied: false,
-            desire: desire::Clock::default(),
+            has_reported_conflict: false,
+            proposal: desire::ProposalState::default(),
             partition: partition::Partition::default(),
-            condition: Condition::default(),
-            recorder: recorder::Recorder::default(),
-            stall: stall::Stall::default(),
+            tie_break: TieBreakFlags::default(),
+            recorder: recorder::EventRecorder::default(),
+            stall: stall::StallState::default(),
             resume: resume::Resume::None,
             steady: steady::Steady::default(),
             continuity: continuity::Continuity::default(),
@@ -208,8 +208,8 @@ impl Engine {
             out: VecDeque::new(),
             config,
         };
-        engine.evidence.see_boot(engine.config.person.host.boot, now);
-        engine.begin_generation();
+        engine.evidence.note_boot(engine.config.person.host.boot, now);
+        engine.begin_incarnation();
         engine
     }
 
@@ -225,35 +225,37 @@ impl Engine {
         }
         match input {
             Input::DeadlinePassed => {}
-            Input::Equipped { fences, watchdog, has_agent } => {
+            Input::Equipped { fences: fencing, watchdog, has_agent } => {
                 // A later change would differ from the descriptor that peers have read.
                 if self.phase == Phase::Registering {
-                    (self.config.person.fences, self.config.person.watchdog) = (fences, watchdog);
+                    (self.config.person.fences, self.config.person.watchdog) = (fencing, watchdog);
                     self.config.has_agent = has_agent;
                 }
             }
             Input::Registered => {
                 if self.phase == Phase::Registering {
-                    self.phase = Phase::Claiming { sector: None };
-                    self.beat.hurry(now);
+                    self.phase = Phase::Joining { sector: None };
+                    self.heartbeat.schedule_by(now);
                 }
             }
-            Input::Written { token, result } => self.written(token, result, now),
-            Input::Read { token, result } => self.read(token, result, now),
-            Input::Received { from, message } => self.received(from, message, now),
+            Input::Written { token, result } => self.handle_write_result(token, result, now),
+            Input::Read { token, result } => self.handle_read_result(token, result, now),
+            Input::Received { from, message } => self.handle_datagram(from, message, now),
             Input::Leave { clean } => {
                 self.end_resume();
-                self.leaving.get_or_insert((clean || mutant!(DirtyLeaveTakenForClean), now));
-                self.beat.hurry(now);
+                self.leaving.get_or_insert((clean || mutant!(UncleanLeaveCountsAsClean), now));
+                self.heartbeat.schedule_by(now);
             }
-            Input::HandedOver { epoch } => self.has_handed_over |= epoch == self.epoch.number,
-            Input::Drained => self.drained(),
-            Input::Fenced { victim, rung, proven } => self.fenced(victim, rung, proven, now),
-            Input::Gone { node } => self.past.gone(node, now),
+            Input::HandedOver { epoch } => self.has_transferred_locks |= epoch == self.epoch.number,
+            Input::Drained => self.handle_drained(),
+            Input::Fenced { victim, rung: method, proven: succeeded } => {
+                self.handle_fence_result(victim, method, succeeded, now)
+            }
+            Input::Gone { node } => self.incarnations.record_queried_exit(node, now),
             Input::Exited { node, in_doubt } => {
-                self.past.exited(node, in_doubt, now);
-                self.disturb(now);
-                self.beat.hurry(now);
+                self.incarnations.record_exit(node, in_doubt, now);
+                self.interrupt_steady_reads(now);
+                self.heartbeat.schedule_by(now);
             }
             Input::Recovered { victim } => {
                 if self.recovering.contains(&victim) {
@@ -262,9 +264,9 @@ impl Engine {
                 }
             }
             Input::ConfirmDead { slot, generation } => self.confirm_dead(slot, generation, now),
-            Input::SetLease(lease) => self.lease_wanted = Some(lease),
+            Input::SetLease(lease) => self.requested_lease = Some(lease),
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// The next output. After each [`Engine::handle`], call this until it returns `None`.
@@ -275,14 +277,14 @@ impl Engine {
     /// When to report [`Input::DeadlinePassed`]. Only [`Engine::handle`] changes it.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Tick> {
-        if matches!(self.phase, Phase::Gone) {
+        if matches!(self.phase, Phase::Left) {
             return None;
         }
         let mut deadline = self.keepalive_at;
         let mut sooner = |at: Option<Tick>| deadline = at.map_or(deadline, |at| at.min(deadline));
-        sooner(self.beat.deadline().filter(|_| self.beats()));
-        sooner(self.agree.deadline());
-        sooner((!self.frozen).then_some(self.lease_until));
+        sooner(self.heartbeat.deadline().filter(|_| self.has_heartbeats()));
+        sooner(self.paxos.deadline());
+        sooner((!self.is_suspended).then_some(self.lease_until));
         sooner(self.leaving.map(|(_, since)| since.after(self.times().answer())));
         Some(deadline)
     }
@@ -299,14 +301,14 @@ impl Engine {
     /// Whether this node has a lease.
     #[must_use]
     pub const fn has_lease(&self) -> bool {
-        !self.frozen
+        !self.is_suspended
     }
 
     /// Whether [`Output::PetWatchdog`] may still be performed. The driver asks immediately before it pets, because it
     /// may have been paused since that output, and peers do not allow for so late a pet.
     #[must_use]
     pub fn may_pet(&self, now: Tick) -> bool {
-        !self.frozen && (now <= self.pet_until || mutant!(LatePet))
+        !self.is_suspended && (now <= self.pet_until || mutant!(LatePet))
     }
 
     /// The last epoch that this node knows to be decided.
@@ -323,8 +325,8 @@ impl Engine {
 
     /// The descriptor that a member or joining node has published, as last read.
     #[must_use]
-    pub fn person(&self, nonce: Nonce) -> Option<&Person> {
-        self.view.person(nonce)
+    pub fn descriptor(&self, nonce: Nonce) -> Option<&NodeDescriptor> {
+        self.view.descriptor(nonce)
     }
 
     /// The phase in one word, for status output and timelines.
@@ -332,14 +334,14 @@ impl Engine {
     pub fn state(&self) -> &'static str {
         match self.phase {
             Phase::Registering => "registering",
-            Phase::Claiming { .. } => "claiming",
-            Phase::Founding { .. } => "founding",
-            Phase::Retreating { .. } => "retreating",
-            Phase::Member { .. } if self.frozen => "frozen",
+            Phase::Joining { .. } => "claiming",
+            Phase::Bootstrapping { .. } => "founding",
+            Phase::AbortingBootstrap { .. } => "retreating",
+            Phase::Member { .. } if self.is_suspended => "frozen",
             Phase::Member { .. } => "member",
             Phase::Finishing { .. } => "finishing",
-            Phase::Expelled { .. } => "expelled",
-            Phase::Gone => "gone",
+            Phase::Draining { .. } => "expelled",
+            Phase::Left => "gone",
         }
     }
 
@@ -348,74 +350,74 @@ impl Engine {
     }
 
     /// Does the work that the time or the last input has made due.
-    fn go_on(&mut self, now: Tick) {
+    fn advance(&mut self, now: Tick) {
         if self.is_disk_outdated() {
             return;
         }
-        self.go_on_resuming(now);
+        self.advance_resume(now);
         self.leave_if_due(now);
         self.keep_alive(now);
         self.start_recoveries();
-        self.go_on_fencing(now);
+        self.advance_fencing(now);
         self.propose_if_due(now);
-        self.beat_if_due(now);
+        self.heartbeat_if_due(now);
         self.record_if_due(now);
     }
 
     /// Discards the state of the current incarnation and begins a new one with a new nonce.
-    fn begin_generation(&mut self) {
+    fn begin_incarnation(&mut self) {
         self.nonce = Nonce(self.random.next_u64().max(1));
-        self.agree.reset();
-        self.recorder.begin_generation();
-        self.stall.begin_generation();
-        self.fences = fence::Fences::default();
+        self.paxos.reset();
+        self.recorder.begin_incarnation();
+        self.stall.begin_incarnation();
+        self.fencing = fence::FencingState::default();
         self.partition = partition::Partition::default();
         self.recovering.clear();
         self.recovered.clear();
-        (self.frozen, self.is_joined, self.is_occupied) = (true, false, false);
-        self.claimed = None;
+        (self.is_suspended, self.is_joined, self.has_reported_conflict) = (true, false, false);
+        self.request_to_withdraw = None;
         self.phase = Phase::Registering;
         self.out.push_back(Output::Register { nonce: self.nonce });
     }
 
-    fn expel(&mut self, reason: ExpelReason) {
-        let (Phase::Member { node } | Phase::Founding { node, .. }) = self.phase else { return };
-        self.frozen = true;
-        self.resume_expelled();
+    fn lose_membership(&mut self, reason: MembershipLossReason) {
+        let (Phase::Member { node } | Phase::Bootstrapping { node, .. }) = self.phase else { return };
+        self.is_suspended = true;
+        self.mark_resume_failed();
         self.record_own("node_lost", &format!("lost its membership: {reason}"));
-        self.phase = Phase::Expelled { node, is_drained: false };
+        self.phase = Phase::Draining { node, is_drained: false };
         self.out.push_back(Output::Expelled { node, reason });
     }
 
     /// Notes that the filesystem of the ended incarnation has no I/O in flight any more.
-    fn drained(&mut self) {
+    fn handle_drained(&mut self) {
         self.end_resume();
-        if let Phase::Expelled { is_drained, .. } = &mut self.phase {
+        if let Phase::Draining { is_drained, .. } = &mut self.phase {
             *is_drained = true;
         }
     }
 
     /// Begins a new incarnation once the filesystem has drained and the engine's own requests have completed too.
-    fn bury(&mut self) {
-        let Phase::Expelled { node, is_drained: true } = self.phase else { return };
-        if self.beat.is_idle() && self.agree.is_idle() {
-            if self.agree.is_broken() {
+    fn finish_draining(&mut self) {
+        let Phase::Draining { node, is_drained: true } = self.phase else { return };
+        if self.heartbeat.is_idle() && self.paxos.is_idle() {
+            if self.paxos.has_failed() {
                 self.fail_resume();
             }
-            if self.is_reserved(node) && !self.agree.is_broken() && !mutant!(PredecessorDeclaredDrained) {
-                return self.begin_generation();
+            if self.is_reserved_for_resume(node) && !self.paxos.has_failed() && !mutant!(PredecessorDeclaredDrained) {
+                return self.begin_incarnation();
             }
-            self.past.bury(node);
+            self.incarnations.record_drained(node);
             // This is checked only here, because a register write may fail after the filesystem has drained.
-            if self.agree.is_broken() && !mutant!(DoubtForgotten) {
-                self.past.doubt(node);
+            if self.paxos.has_failed() && !mutant!(FailedRegisterWriteNotReported) {
+                self.incarnations.mark_in_doubt(node);
             }
-            self.begin_generation();
+            self.begin_incarnation();
         }
     }
 
     fn leave_if_due(&mut self, now: Tick) {
-        self.bury();
+        self.finish_draining();
         let Some((clean, since)) = self.leaving else { return };
         let late = now.since(since) >= self.times().answer();
         match self.phase {
@@ -423,62 +425,62 @@ impl Engine {
                 // A peer does not accept this node's lock state in time. This node then leaves uncleanly, and its peers
                 // evict it and scan its journal. It must not do so while it writes to a victim's journal.
                 let gives_up =
-                    now.since(since) >= self.times().hand_over() && self.is_joined && self.recovering.is_empty();
+                    now.since(since) >= self.times().transfer_limit() && self.is_joined && self.recovering.is_empty();
                 if !clean || gives_up {
                     self.close_gate();
                     self.phase = Phase::Finishing { node, clean: false };
-                    self.beat.hurry(now);
+                    self.heartbeat.schedule_by(now);
                 } else if late {
                     self.close_gate();
-                    self.end(false);
+                    self.terminate(false);
                 }
             }
-            Phase::Finishing { clean, .. } if late => self.end(clean),
-            Phase::Registering if self.past.has_no_lives() => self.end(true),
+            Phase::Finishing { clean, .. } if late => self.terminate(clean),
+            Phase::Registering if self.incarnations.has_no_own_incarnations() => self.terminate(true),
             Phase::Registering
-            | Phase::Claiming { .. }
-            | Phase::Expelled { .. }
-            | Phase::Founding { .. }
-            | Phase::Retreating { .. }
+            | Phase::Joining { .. }
+            | Phase::Draining { .. }
+            | Phase::Bootstrapping { .. }
+            | Phase::AbortingBootstrap { .. }
                 if late =>
             {
-                self.end(false);
+                self.terminate(false);
             }
             _ => {}
         }
     }
 
     fn close_gate(&mut self) {
-        if !self.frozen {
-            self.frozen = true;
+        if !self.is_suspended {
+            self.is_suspended = true;
             self.record_gate_closed();
             self.out.push_back(Output::Frozen);
         }
     }
 
-    fn end(&mut self, clean: bool) {
-        if self.phase != Phase::Gone {
-            self.phase = Phase::Gone;
+    fn terminate(&mut self, clean: bool) {
+        if self.phase != Phase::Left {
+            self.phase = Phase::Left;
             self.out.push_back(Output::Left { clean });
         }
     }
 
     /// Switches to a decided epoch, if it is newer than the current one, and changes the phase accordingly.
-    fn adopt(&mut self, epoch: &Epoch, now: Tick) {
+    fn adopt_epoch(&mut self, epoch: &Epoch, now: Tick) {
         if epoch.number <= self.epoch.number {
             return;
         }
         let before = std::mem::replace(&mut self.epoch, epoch.clone());
         self.recorder.previous = Some(before.clone());
         self.epoch_since = now;
-        self.disturb(now);
-        self.has_handed_over = false;
+        self.interrupt_steady_reads(now);
+        self.has_transferred_locks = false;
         self.record_epoch(false);
-        if self.is_joined || matches!(self.phase, Phase::Founding { .. }) {
-            self.notice_epoch(&before);
+        if self.is_joined || matches!(self.phase, Phase::Bootstrapping { .. }) {
+            self.push_epoch_notices(&before);
         }
-        self.agree.abandon();
-        self.desire = desire::Clock::default();
+        self.paxos.abandon();
+        self.proposal = desire::ProposalState::default();
         self.member_since.retain(|node, _| epoch.has(*node));
         for node in &epoch.members {
             self.member_since.entry(*node).or_insert(now);
@@ -486,81 +488,81 @@ impl Engine {
         let is_victim = |node: &NodeId| epoch.victims.iter().any(|victim| victim.node == *node);
         self.recovering.retain(is_victim);
         self.recovered.retain(is_victim);
-        self.fences.retain(is_victim);
-        self.past.settle(epoch);
-        if self.lease_wanted == Some(epoch.lease) {
-            self.lease_wanted = None;
+        self.fencing.retain(is_victim);
+        self.incarnations.prune(epoch);
+        if self.requested_lease == Some(epoch.lease) {
+            self.requested_lease = None;
         }
         match self.phase {
             Phase::Member { node } if !epoch.has(node) && !mutant!(EvictionIgnored) => {
                 if self.leaving.is_some_and(|(clean, _)| clean) && !is_victim(&node) {
                     self.close_gate();
                     self.phase = Phase::Finishing { node, clean: true };
-                    self.beat.hurry(now);
+                    self.heartbeat.schedule_by(now);
                 } else {
-                    self.evicted(node, &before, now);
+                    self.handle_eviction(node, &before, now);
                 }
             }
             Phase::Member { .. } if self.is_joined => {
                 self.out.push_back(Output::EpochChanged { epoch: epoch.clone() });
             }
-            Phase::Founding { node, .. } if epoch.has(node) => self.take_office(node, now),
+            Phase::Bootstrapping { node, .. } if epoch.has(node) => self.become_member(node, now),
             // A rival has taken the slot, and this node has not written the register there.
-            Phase::Founding { node, .. } if !self.has_slot(node) && self.agree.is_untouched() => {
+            Phase::Bootstrapping { node, .. } if !self.has_slot(node) && self.paxos.is_untouched() => {
                 let may_be_fenced = epoch.generation(node.slot) >= node.generation;
-                if may_be_fenced && epoch.member_called(self.nonce).is_none() {
-                    self.begin_generation();
+                if may_be_fenced && epoch.member_by_nonce(self.nonce).is_none() {
+                    self.begin_incarnation();
                 } else {
-                    self.claim_again(now);
+                    self.join_again(now);
                 }
             }
             // The epoch has ended this generation of the slot, so this node may be fenced and has lost the slot.
-            Phase::Founding { node, .. } if epoch.generation(node.slot) >= node.generation => {
-                self.expel(ExpelReason::Evicted);
+            Phase::Bootstrapping { node, .. } if epoch.generation(node.slot) >= node.generation => {
+                self.lose_membership(MembershipLossReason::Evicted);
             }
-            Phase::Founding { node, .. } => {
-                self.phase = Phase::Retreating { node };
-                self.beat.hurry(now);
+            Phase::Bootstrapping { node, .. } => {
+                self.phase = Phase::AbortingBootstrap { node };
+                self.heartbeat.schedule_by(now);
             }
-            Phase::Claiming { .. } => self.take_office_if_let_in(now),
+            Phase::Joining { .. } => self.become_member_if_admitted(now),
             _ => {}
         }
         // A fencing confirmation requires a read that began after this epoch was known.
-        if self.unproven().next().is_some() {
-            self.beat.hurry(now);
+        if self.unconfirmed_victims().next().is_some() {
+            self.heartbeat.schedule_by(now);
         }
     }
 
-    fn take_office_if_let_in(&mut self, now: Tick) {
-        if let Some(node) = self.epoch.member_called(self.nonce) {
-            self.take_office(node, now);
+    fn become_member_if_admitted(&mut self, now: Tick) {
+        if let Some(node) = self.epoch.member_by_nonce(self.nonce) {
+            self.become_member(node, now);
         }
     }
 
     /// Returns to joining after a bootstrap whose slot this node has lost or freed.
-    fn claim_again(&mut self, now: Tick) {
-        if self.agree.is_untouched() {
-            self.agree.reset();
-            self.phase = Phase::Claiming { sector: None };
-            self.take_office_if_let_in(now);
+    fn join_again(&mut self, now: Tick) {
+        if self.paxos.is_untouched() {
+            self.paxos.reset();
+            self.phase = Phase::Joining { sector: None };
+            self.become_member_if_admitted(now);
         } else {
             // A nonce that appears in a register is never admitted again.
-            self.begin_generation();
+            self.begin_incarnation();
         }
     }
 
-    fn take_office(&mut self, node: NodeId, now: Tick) {
-        self.agree.take_slot(node.slot);
-        if let Phase::Claiming { sector: Some(sector) } = self.phase {
-            self.claimed = Some(sector);
+    fn become_member(&mut self, node: NodeId, now: Tick) {
+        self.paxos.take_slot(node.slot);
+        if let Phase::Joining { sector: Some(sector) } = self.phase {
+            self.request_to_withdraw = Some(sector);
         }
         self.phase = Phase::Member { node };
-        self.beat.hurry(now);
+        self.heartbeat.schedule_by(now);
     }
 
     fn start_recoveries(&mut self) {
         let Phase::Member { node } = self.phase else { return };
-        if !self.is_joined || self.frozen {
+        if !self.is_joined || self.is_suspended {
             return;
         }
         for victim in &self.epoch.victims {
@@ -570,33 +572,33 @@ impl Engine {
         }
     }
 
-    fn written(&mut self, token: Token, result: Result<(), IoFailed>, now: Tick) {
+    fn handle_write_result(&mut self, token: Token, result: Result<(), IoFailed>, now: Tick) {
         if self.recorder.is_waiting_for(token) {
             self.recorder.written(result);
-        } else if self.beat.is_waiting_for(token) {
-            self.beat_written(result, now);
-        } else if self.agree.is_waiting_for(token) {
+        } else if self.heartbeat.is_waiting_for(token) {
+            self.heartbeat_written(result, now);
+        } else if self.paxos.is_waiting_for(token) {
             self.register_written(result, now);
         }
     }
 
-    fn read(&mut self, token: Token, result: Result<Vec<Vec<u8>>, IoFailed>, now: Tick) {
+    fn handle_read_result(&mut self, token: Token, result: Result<Vec<Vec<u8>>, IoFailed>, now: Tick) {
         if self.recorder.is_waiting_for(token) {
             self.ring_read(result);
-        } else if self.beat.is_waiting_for(token) {
-            self.beat_read(result, now);
-        } else if self.agree.is_waiting_for(token) {
+        } else if self.heartbeat.is_waiting_for(token) {
+            self.heartbeat_read(result, now);
+        } else if self.paxos.is_waiting_for(token) {
             self.registers_read(result, now);
         }
     }
 
-    fn ask_write(&mut self, place: u64, bytes: Vec<u8>) -> Token {
+    fn request_write(&mut self, offset: u64, bytes: Vec<u8>) -> Token {
         let token = self.token();
-        self.out.push_back(Output::Write { token, place, bytes });
+        self.out.push_back(Output::Write { token, place: offset, bytes });
         token
     }
 
-    fn ask_read(&mut self, pieces: Vec<Piece>) -> Token {
+    fn request_read(&mut self, pieces: Vec<Piece>) -> Token {
         let token = self.token();
         self.out.push_back(Output::Read { token, pieces });
         token

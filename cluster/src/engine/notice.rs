@@ -62,7 +62,7 @@ impl Engine {
     }
 
     /// Reports what has happened to the peers since `old`, which need not be the preceding epoch.
-    pub(super) fn notice_epoch(&mut self, old: &Epoch) {
+    pub(super) fn push_epoch_notices(&mut self, old: &Epoch) {
         let (new, mut notices) = (&self.epoch, Vec::new());
         let victim_in = |epoch: &Epoch, node: NodeId| epoch.victims.iter().copied().find(|victim| victim.node == node);
         let gone = old.members.iter().copied().filter(|node| !new.has(*node));
@@ -86,8 +86,8 @@ impl Engine {
             }
             match after.map(|victim| victim.fenced) {
                 None => add("node_recovered", format!("recovery of node {label} is complete")),
-                Some(Some((proof, _))) if before.is_none_or(|victim| victim.fenced.is_none()) => {
-                    add("node_fenced", Event::fenced(&label, proof));
+                Some(Some((confirmation, _))) if before.is_none_or(|victim| victim.fenced.is_none()) => {
+                    add("node_fenced", Event::fenced(&label, confirmation));
                 }
                 Some(_) => {}
             }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::Engine;
-use crate::area::beat::{Condition, State};
+use crate::area::heartbeat::{State, TieBreakFlags};
 use crate::id::{NodeId, SlotNo, SlotSet, Span, Tick};
 use crate::matrix;
 
@@ -46,25 +46,26 @@ impl Engine {
     }
 
     /// Updates the partition state and returns the members to evict. `alive`: the peers whose disk heartbeats arrive.
-    pub(super) fn judge_partition(&mut self, me: NodeId, mut alive: SlotSet, now: Tick) -> Vec<NodeId> {
+    pub(super) fn evaluate_partition(&mut self, me: NodeId, mut alive: SlotSet, now: Tick) -> Vec<NodeId> {
         alive.insert(me.slot);
-        let since = |node: NodeId| self.partition.outside.get(&node).copied().filter(|at| *at >= self.view.anew_at);
-        let group = if self.is_in_the_way(alive, now) { SlotSet::default() } else { self.group(me, alive, now) };
+        let since =
+            |node: NodeId| self.partition.outside.get(&node).copied().filter(|at| *at >= self.view.observed_since);
+        let group = if self.blocks_linked_node(alive, now) { SlotSet::default() } else { self.group(me, alive, now) };
         let outside = alive.without(group).iter().filter_map(|slot| self.epoch.member(slot));
         self.partition.outside = outside.map(|node| (node, since(node).unwrap_or(now))).collect();
-        self.follow_switch(me, alive, group, now);
+        self.detect_switch_failure(me, alive, group, now);
 
         let own = self.partition.outside.get(&me).copied();
         self.set_isolation(own, now);
-        let is_overdue = |node: &NodeId, since| now >= self.eviction_at(since, self.condition_of(node.slot, me));
+        let is_overdue = |node: &NodeId, since| now >= self.eviction_at(since, self.tie_break_of(node.slot, me));
         let overdue = self.partition.outside.iter().filter(|(node, since)| own.is_none() && is_overdue(node, **since));
         overdue.map(|(node, _)| *node).collect()
     }
 
     /// Notes whether the partition looks like a failure of the network switch: no node has a link, or no two nodes
     /// reach each other although more than two have one.
-    fn follow_switch(&mut self, me: NodeId, alive: SlotSet, group: SlotSet, now: Tick) {
-        let linked: SlotSet = alive.iter().filter(|slot| !self.condition_of(*slot, me).lacks_link).collect();
+    fn detect_switch_failure(&mut self, me: NodeId, alive: SlotSet, group: SlotSet, now: Tick) {
+        let linked: SlotSet = alive.iter().filter(|slot| !self.tie_break_of(*slot, me).lacks_link).collect();
         // A switch may forward only long after its ports have come up.
         let is_starting = self.partition.switch_down_at.is_some() && linked == alive;
         if group == alive || group.is_empty() {
@@ -78,63 +79,63 @@ impl Engine {
     #[must_use]
     #[doc(hidden)]
     pub const fn lacks_link(&self) -> bool {
-        self.condition.lacks_link
+        self.tie_break.lacks_link
     }
 
     /// Whether this node, the only member, has no link and so keeps out a node that has one.
-    fn is_in_the_way(&self, alive: SlotSet, now: Tick) -> bool {
-        let linked = self.view.claims().filter(|(_, view)| view.has_link());
+    fn blocks_linked_node(&self, alive: SlotSet, now: Tick) -> bool {
+        let linked = self.view.join_requests().filter(|(_, view)| view.has_link());
         let mut joining = linked.filter_map(|(_, view)| view.live(&self.view, self.times().disk_silent()));
         self.lacks_link()
             && alive.len() == 1
-            && joining.any(|it| !it.person.is_sole && it.nonce != self.nonce && !self.answers(it.nonce, now))
+            && joining.any(|it| !it.person.is_sole && it.nonce != self.nonce && !self.is_reachable(it.nonce, now))
     }
 
-    fn condition_of(&self, slot: SlotNo, me: NodeId) -> Condition {
-        if slot == me.slot { self.condition } else { self.view.condition(slot) }
+    fn tie_break_of(&self, slot: SlotNo, me: NodeId) -> TieBreakFlags {
+        if slot == me.slot { self.tie_break } else { self.view.tie_break(slot) }
     }
 
     /// The surviving group. In a tie, members that stay mounted and have a link are preferred.
     fn group(&self, me: NodeId, alive: SlotSet, now: Tick) -> SlotSet {
-        let beat = |slot: SlotNo| self.epoch.member(slot).and_then(|node| self.view.beat_of(node));
+        let heartbeat = |slot: SlotNo| self.epoch.member(slot).and_then(|node| self.view.heartbeat_of(node));
         // The heartbeats may not mention a new member yet.
         let is_new = |(node, since): &(&NodeId, &Tick)| now.since(**since) < self.times().lease && **node != me;
         let new: SlotSet = self.member_since.iter().filter(is_new).map(|(node, _)| node.slot).collect();
-        let hears = |slot: SlotNo| match beat(slot) {
-            _ if slot == me.slot => SlotSet(self.hears(now).0 | new.0),
-            Some(beat) if !new.contains(slot) => SlotSet(beat.hears.0 | new.0),
+        let senders_of = |slot: SlotNo| match heartbeat(slot) {
+            _ if slot == me.slot => SlotSet(self.recent_senders(now).0 | new.0),
+            Some(heartbeat) if !new.contains(slot) => SlotSet(heartbeat.hears.0 | new.0),
             _ => alive,
         };
         let stays = |slot: &SlotNo| {
-            !self.condition_of(*slot, me).is_unmounting
+            !self.tie_break_of(*slot, me).is_unmounting
                 && !self.epoch.leaving.contains(*slot)
-                && beat(*slot).is_some_and(|beat| beat.state == State::Member)
+                && heartbeat(*slot).is_some_and(|heartbeat| heartbeat.state == State::Member)
         };
         let staying: SlotSet = alive.iter().filter(stays).collect();
-        let linked: SlotSet = staying.iter().filter(|slot| !self.condition_of(*slot, me).lacks_link).collect();
-        matrix::survivors_preferring(alive, if linked.is_empty() { staying } else { linked }, hears)
+        let linked: SlotSet = staying.iter().filter(|slot| !self.tie_break_of(*slot, me).lacks_link).collect();
+        matrix::survivors_preferring(alive, if linked.is_empty() { staying } else { linked }, senders_of)
     }
 
     /// When to evict a member that has been cut off from `since` on. While the network switch is down, eviction waits
     /// up to the disk stall limit, because it would restore no service. An unmounting node does not wait, so that it
     /// can finish.
-    fn eviction_at(&self, since: Tick, condition: Condition) -> Tick {
+    fn eviction_at(&self, since: Tick, tie_break: TieBreakFlags) -> Tick {
         let stated = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
         let limit = stated.max(self.times().single_evidence());
         let latest = since.after(limit.max(self.dead_after().disk_stall()));
-        let switch_down_at = self.partition.switch_down_at.filter(|_| !condition.is_unmounting);
+        let switch_down_at = self.partition.switch_down_at.filter(|_| !tie_break.is_unmounting);
         since.max(switch_down_at.unwrap_or(since)).after(limit).min(latest)
     }
 
     fn set_isolation(&mut self, cut_off_at: Option<Tick>, now: Tick) {
         let times = self.times();
-        let lead = if self.condition.lacks_link { times.lease } else { times.gap() };
+        let lead = if self.tie_break.lacks_link { times.lease } else { times.gap() };
         if cut_off_at.is_some() {
             self.partition.cautious_until = now.after(times.lease);
         }
         self.partition.isolation = match cut_off_at {
             Some(since)
-                if now.after(lead) >= self.eviction_at(since, self.condition) && !self.condition.is_unmounting =>
+                if now.after(lead) >= self.eviction_at(since, self.tie_break) && !self.tie_break.is_unmounting =>
             {
                 Isolation::StepAside
             }

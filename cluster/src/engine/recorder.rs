@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::io::{IoFailed, Piece, Token};
 use super::notice::Notice;
 use super::{Engine, Phase};
-use crate::area::ring::{Entry, Event, TEXT_BYTES_MAX, sequence_next};
+use crate::area::ring::{Entry, Event, TEXT_BYTES_MAX, next_sequence};
 use crate::epoch::Epoch;
 use crate::id::{NodeId, SlotNo, Tick};
 
@@ -25,7 +25,7 @@ const REPORT_CHARS_MAX: usize = 400;
 
 /// The state of the event log writer.
 #[derive(Debug, Default)]
-pub(super) struct Recorder {
+pub(super) struct EventRecorder {
     /// The time of the last input.
     pub(super) now: Tick,
     pending: VecDeque<String>,
@@ -49,13 +49,13 @@ pub(super) struct Recorder {
     ring: Option<SlotNo>,
 }
 
-impl Recorder {
-    pub(super) fn is_waiting_for(&self, answer: Token) -> bool {
-        self.token == Some(answer)
+impl EventRecorder {
+    pub(super) fn is_waiting_for(&self, completed: Token) -> bool {
+        self.token == Some(completed)
     }
 
     /// Prepares for a new incarnation, which may have another slot. It writes the events that the last one could not.
-    pub(super) fn begin_generation(&mut self) {
+    pub(super) fn begin_incarnation(&mut self) {
         self.token = None;
         self.leave_ring();
     }
@@ -79,7 +79,7 @@ impl Recorder {
     }
 
     /// Whether a line of `line_bytes` fits into the entry, if necessary after dropping lines of a flapping service.
-    fn make_room(&mut self, line_bytes: usize) -> bool {
+    fn make_space(&mut self, line_bytes: usize) -> bool {
         while self.text.len() + line_bytes > TEXT_BYTES_MAX {
             let Some(surplus) = surplus_line(self.text.lines()) else { return false };
             let kept = self.text.split_inclusive('\n').enumerate().filter(|(index, _)| *index != surplus);
@@ -96,11 +96,12 @@ impl Recorder {
     /// Moves pending lines into the entry, or begins the next entry if this one is full. Returns the entry's number.
     fn fill(&mut self) -> Option<u64> {
         let mut sequence = self.sequence?;
-        if self.pending.front().map(String::len).is_some_and(|bytes| !self.make_room(bytes)) {
+        if self.pending.front().map(String::len).is_some_and(|bytes| !self.make_space(bytes)) {
             sequence = sequence.wrapping_add(1);
             self.text.clear();
         }
-        while self.pending.front().map(String::len).is_some_and(|bytes| self.text.is_empty() || self.make_room(bytes)) {
+        while self.pending.front().map(String::len).is_some_and(|bytes| self.text.is_empty() || self.make_space(bytes))
+        {
             self.text.extend(self.pending.pop_front());
         }
         self.sequence = Some(sequence);
@@ -127,12 +128,12 @@ impl Engine {
         };
         let ring = result.ok().and_then(|pieces| pieces.into_iter().next());
         let start = self.config.layout.ring(slot);
-        self.recorder.sequence = ring.map(|ring| sequence_next(&self.config.seal, start, &ring));
+        self.recorder.sequence = ring.map(|ring| next_sequence(&self.config.seal, start, &ring));
     }
 
     /// Adds a line to the event log.
-    pub(super) fn record(&mut self, what: &str) {
-        self.recorder.push(Event::line(self.wall_ms(), self.epoch.number, what));
+    pub(super) fn record(&mut self, text: &str) {
+        self.recorder.push(Event::line(self.wall_ms(), self.epoch.number, text));
     }
 
     pub(super) fn wall_ms(&self) -> u64 {
@@ -183,9 +184,11 @@ impl Engine {
                 lines.push(format!("node {name} was evicted"));
             }
             let fenced_before = before.and_then(|before| before.fenced);
-            let Some((proof, by)) = victim.fenced.filter(|fenced| fenced_before != Some(*fenced)) else { continue };
+            let Some((confirmation, by)) = victim.fenced.filter(|fenced| fenced_before != Some(*fenced)) else {
+                continue;
+            };
             if fenced_before.is_none() {
-                lines.push(Event::fenced(&name, proof));
+                lines.push(Event::fenced(&name, confirmation));
             }
             lines.extend(new.member(by).map(|by| format!("recovery of node {name} assigned to {}", self.label(by))));
         }
@@ -214,9 +217,9 @@ impl Engine {
 
     /// The name that a node has published, without control characters.
     pub(super) fn name_of(&self, node: NodeId) -> Option<String> {
-        let read = || self.view.person_of(node).or_else(|| self.view.person(node.nonce));
-        let person = if node.nonce == self.nonce { &self.config.person } else { read()? };
-        Some(person.name.replace(char::is_control, "")).filter(|name| !name.is_empty())
+        let read = || self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce));
+        let descriptor = if node.nonce == self.nonce { &self.config.person } else { read()? };
+        Some(descriptor.name.replace(char::is_control, "")).filter(|name| !name.is_empty())
     }
 
     /// How events refer to a node: by name, with its ID if the name is ambiguous, and by ID if the name is unknown.
@@ -231,7 +234,9 @@ impl Engine {
 
     pub(super) fn own_label(&self) -> String {
         match self.phase {
-            Phase::Member { node } | Phase::Founding { node, .. } | Phase::Finishing { node, .. } => self.label(node),
+            Phase::Member { node } | Phase::Bootstrapping { node, .. } | Phase::Finishing { node, .. } => {
+                self.label(node)
+            }
             _ => self.config.person.name.replace(char::is_control, ""),
         }
     }
@@ -243,7 +248,7 @@ impl Engine {
     }
 
     /// The same for something that this node did to `peer`.
-    pub(super) fn record_act(&mut self, kind: &str, peer: NodeId, predicate: &str) {
+    pub(super) fn record_action(&mut self, kind: &str, peer: NodeId, predicate: &str) {
         self.record_notice(self.notice_of(kind, peer, &format!("node {} {predicate}", self.own_label())));
     }
 
@@ -331,16 +336,16 @@ impl Engine {
             self.recorder.leave_ring();
             self.recorder.ring = Some(ring);
         }
-        self.recorder.next = now.after(self.times().beat());
+        self.recorder.next = now.after(self.times().heartbeat());
         let Some(sequence) = self.recorder.fill() else {
-            self.recorder.token = Some(self.ask_read(vec![Piece::Ring(ring)]));
+            self.recorder.token = Some(self.request_read(vec![Piece::Ring(ring)]));
             return;
         };
         let text = self.recorder.text.clone();
         self.recorder.is_written = false;
         let entry = Entry { nonce: self.nonce, slot: node.slot, generation: node.generation, sequence, text };
-        let place = self.config.layout.ring_entry(ring, sequence);
-        self.recorder.token = Some(self.ask_write(place, entry.encode(&self.config.seal, place)));
+        let offset = self.config.layout.ring_entry(ring, sequence);
+        self.recorder.token = Some(self.request_write(offset, entry.encode(&self.config.seal, offset)));
     }
 
     /// The slot whose ring `node` writes. If there are more slots than rings, several share one. It belongs to the
@@ -364,14 +369,14 @@ impl Engine {
 mod tests {
     use super::*;
 
-    fn log(recorder: &mut Recorder, number: u64, text: &str) -> Option<u64> {
+    fn log(recorder: &mut EventRecorder, number: u64, text: &str) -> Option<u64> {
         recorder.push(Event::line(number, 1, text));
         recorder.fill()
     }
 
     #[test]
     fn a_flapping_service_displaces_only_its_own_events() {
-        let mut recorder = Recorder { sequence: Some(0), ..Recorder::default() };
+        let mut recorder = EventRecorder { sequence: Some(0), ..EventRecorder::default() };
         log(&mut recorder, 0, "node b was evicted");
         log(&mut recorder, 0, "service db started on a: it was added");
         for number in 1..=5000 {

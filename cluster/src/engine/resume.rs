@@ -5,10 +5,10 @@
 //! recoverer. That epoch decides the race with any other confirmation: `Output::Recover` for the predecessor means that
 //! the node has resumed, and a second `Output::Expelled` that it has not.
 
-use super::io::{ExpelReason, Output};
+use super::io::{MembershipLossReason, Output};
 use super::{Engine, Phase};
-use crate::area::person::{Fences, Person};
-use crate::epoch::{Epoch, Proof};
+use crate::area::descriptor::{Fences, NodeDescriptor};
+use crate::epoch::{Epoch, FencingConfirmation};
 use crate::id::{NodeId, Tick};
 
 /// The state of an attempt to resume.
@@ -49,12 +49,12 @@ impl Engine {
     }
 
     /// Whether no attempt is undecided or has failed.
-    pub(super) const fn is_resumed(&self) -> bool {
+    pub(super) const fn is_resume_settled(&self) -> bool {
         matches!(self.resume, Resume::None | Resume::Confirmed { .. })
     }
 
     /// Whether `node` is the predecessor, and this node must not confirm its fencing yet.
-    pub(super) const fn is_reserved(&self, node: NodeId) -> bool {
+    pub(super) const fn is_reserved_for_resume(&self, node: NodeId) -> bool {
         match self.resume {
             Resume::Reclaiming { predecessor, .. } | Resume::Failed { predecessor } => {
                 predecessor.nonce.0 == node.nonce.0
@@ -64,48 +64,48 @@ impl Engine {
     }
 
     /// Handles this member's own eviction, and offers to resume if possible. `before` is the last epoch that it knew.
-    pub(super) fn evicted(&mut self, node: NodeId, before: &Epoch, now: Tick) {
+    pub(super) fn handle_eviction(&mut self, node: NodeId, before: &Epoch, now: Tick) {
         let is_unfenced =
             self.epoch.victim(node.slot).is_some_and(|victim| victim.node == node && victim.fenced.is_none());
         // A node that is cut off from the network cannot join, and its peers would wait for the attempt to end.
-        let was_stalled = self.frozen
-            || before.members.iter().all(|peer| *peer == node || self.answers(peer.nonce, now))
+        let was_stalled = self.is_suspended
+            || before.members.iter().all(|peer| *peer == node || self.is_reachable(peer.nonce, now))
             || mutant!(CutOffNodeResumes);
         let is_idle =
             self.is_joined && self.leaving.is_none() && self.recovering.is_empty() && self.resume == Resume::None;
-        self.expel(ExpelReason::Evicted);
+        self.lose_membership(MembershipLossReason::Evicted);
         if self.stall.is_enabled && is_idle && is_unfenced && was_stalled && !self.config.person.is_sole {
             self.resume = Resume::Offered;
         }
     }
 
     pub(super) fn begin_resume(&mut self, now: Tick) {
-        let (Resume::Offered, Phase::Expelled { node, .. }) = (self.resume, &self.phase) else { return };
+        let (Resume::Offered, Phase::Draining { node, .. }) = (self.resume, &self.phase) else { return };
         let (node, until) = (*node, now.after(self.times().answer().part(2, 1)));
         self.resume = Resume::Reclaiming { predecessor: node, until };
-        self.phase = Phase::Expelled { node, is_drained: true };
+        self.phase = Phase::Draining { node, is_drained: true };
     }
 
-    pub(super) fn reclaimed(&mut self, now: Tick) {
+    pub(super) fn handle_reclaimed(&mut self, now: Tick) {
         if let (Resume::Reclaiming { predecessor, until }, Some(_)) = (self.resume, self.member()) {
             self.resume = Resume::Reclaimed { predecessor, until };
-            self.past.bury(predecessor);
-            self.beat.hurry(now);
+            self.incarnations.record_drained(predecessor);
+            self.heartbeat.schedule_by(now);
         }
     }
 
     /// Fails the attempt, if there is one, and tells the driver.
     pub(super) fn fail_resume(&mut self) {
         let Some(predecessor) = self.predecessor() else { return };
-        if matches!(self.phase, Phase::Member { .. } | Phase::Founding { .. }) {
-            return self.expel(ExpelReason::Evicted);
+        if matches!(self.phase, Phase::Member { .. } | Phase::Bootstrapping { .. }) {
+            return self.lose_membership(MembershipLossReason::Evicted);
         }
         self.resume = Resume::Failed { predecessor };
-        self.out.push_back(Output::Expelled { node: predecessor, reason: ExpelReason::Evicted });
+        self.out.push_back(Output::Expelled { node: predecessor, reason: MembershipLossReason::Evicted });
     }
 
     /// Fails the attempt, if there is one, because the successor has lost its membership too.
-    pub(super) fn resume_expelled(&mut self) {
+    pub(super) fn mark_resume_failed(&mut self) {
         if let Some(predecessor) = self.predecessor() {
             self.resume = Resume::Failed { predecessor };
         }
@@ -116,14 +116,14 @@ impl Engine {
         if let Resume::Reclaiming { predecessor, .. } | Resume::Failed { predecessor } =
             std::mem::take(&mut self.resume)
         {
-            self.past.bury(predecessor);
+            self.incarnations.record_drained(predecessor);
         }
     }
 
-    pub(super) fn go_on_resuming(&mut self, now: Tick) {
+    pub(super) fn advance_resume(&mut self, now: Tick) {
         let Some(predecessor) = self.predecessor() else { return };
         let victim = self.epoch.victim(predecessor.slot).filter(|victim| victim.node == predecessor);
-        let own = self.member().map(|node| (Proof::Drained, node.slot));
+        let own = self.member().map(|node| (FencingConfirmation::Drained, node.slot));
         match (self.resume, victim.map(|victim| victim.fenced)) {
             (Resume::Confirmed { .. }, None) => self.resume = Resume::None,
             (Resume::Confirmed { .. }, Some(_)) => {}
@@ -143,8 +143,8 @@ impl Engine {
         let own = &self.config.person;
         let is_remote = |node: &NodeId| {
             let is_local =
-                |peer: &Person| peer.host.same_boot(&own.host) && peer.host.namespaces == own.host.namespaces;
-            node.nonce != self.nonce && !self.view.person(node.nonce).is_some_and(is_local)
+                |peer: &NodeDescriptor| peer.host.same_boot(&own.host) && peer.host.namespaces == own.host.namespaces;
+            node.nonce != self.nonce && !self.view.descriptor(node.nonce).is_some_and(is_local)
         };
         let has_method = own.fences.has(Fences::RESERVATION) || own.fences.has(Fences::AGENT);
         !has_method && self.epoch.members.iter().any(is_remote)

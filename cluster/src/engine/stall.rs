@@ -14,18 +14,21 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Engine;
-use crate::area::person::Fences;
+use crate::area::descriptor::Fences;
 use crate::area::tolerance::{Setting, Tolerance};
 use crate::epoch::MEMBER_COUNT_MAX;
 use crate::id::{NodeId, Nonce, Span, Tick};
 use crate::times::{DeadAfter, Lease};
+
+#[doc(hidden)]
+pub use crate::compat::engine_stall::*;
 
 /// The maximum number of probes that wait for the driver. Further ones are dropped, as the network might drop them.
 const PROBES_MAX: usize = 4 * MEMBER_COUNT_MAX;
 
 /// A datagram between a stalled member and its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Probe {
+pub enum StallProbe {
     /// The sender is alive but cannot renew its lease.
     Request {
         /// By the sender's clock.
@@ -64,7 +67,7 @@ pub enum StallInput {
         /// The peer.
         from: Nonce,
         /// The probe.
-        probe: Probe,
+        probe: StallProbe,
     },
     /// The fencing policy has changed. A new watchdog must be armed before this, unless the node has no lease. A
     /// removed one must stay armed until neither the node's heartbeat nor its register announces it; the engine
@@ -81,7 +84,7 @@ pub enum StallInput {
 
 /// The stall tolerance state of an engine.
 #[derive(Debug, Default)]
-pub(super) struct Stall {
+pub(super) struct StallState {
     pub(super) is_enabled: bool,
     setting: Option<Setting>,
     runs_services: bool,
@@ -96,13 +99,13 @@ pub(super) struct Stall {
     /// The first epoch in which this incarnation saw itself as a member.
     joined_epoch: Option<u64>,
     peers: BTreeMap<Nonce, Contact>,
-    probes: VecDeque<(Nonce, Probe)>,
+    probes: VecDeque<(Nonce, StallProbe)>,
 }
 
 /// The latest datagrams exchanged with one member or victim.
 #[derive(Debug, Default, Clone, Copy)]
 struct Contact {
-    heard: Option<Tick>,
+    received: Option<Tick>,
     /// When the peer's last probe request arrived.
     probed: Option<Tick>,
     /// When this node last replied to one.
@@ -111,8 +114,8 @@ struct Contact {
     confirmed: Tick,
 }
 
-impl Stall {
-    pub(super) fn begin_generation(&mut self) {
+impl StallState {
+    pub(super) fn begin_incarnation(&mut self) {
         *self = Self {
             is_enabled: self.is_enabled,
             setting: self.setting,
@@ -121,7 +124,7 @@ impl Stall {
         };
     }
 
-    fn send(&mut self, to: Nonce, probe: Probe) {
+    fn send(&mut self, to: Nonce, probe: StallProbe) {
         if self.is_enabled && self.probes.len() < PROBES_MAX {
             self.probes.push_back((to, probe));
         }
@@ -140,18 +143,18 @@ impl Engine {
             StallInput::SetDeadAfter(dead_after) => {
                 let serial = self.stall.setting.map_or(0, |setting| setting.serial).saturating_add(1);
                 self.stall.setting = Some(Setting { serial, dead_after });
-                self.beat.hurry(now);
+                self.heartbeat.schedule_by(now);
             }
             StallInput::RunsServices(runs) => {
                 if runs && !self.stall.runs_services {
-                    self.beat.hurry(now);
+                    self.heartbeat.schedule_by(now);
                 }
                 self.stall.runs_services = runs;
             }
-            StallInput::HasLink(has_link) => self.condition.lacks_link = !has_link,
-            StallInput::Unmounting => self.condition.is_unmounting = true,
+            StallInput::HasLink(has_link) => self.tie_break.lacks_link = !has_link,
+            StallInput::Unmounting => self.tie_break.is_unmounting = true,
             StallInput::Resume => self.begin_resume(now),
-            StallInput::Reclaimed(true) => self.reclaimed(now),
+            StallInput::Reclaimed(true) => self.handle_reclaimed(now),
             StallInput::Reclaimed(false) => self.fail_resume(),
             StallInput::Received { from, probe } => self.probe_received(from, probe, now),
             StallInput::FencingChanged { has_agent, trusts_silence, watchdog } => {
@@ -177,7 +180,7 @@ impl Engine {
     }
 
     /// The next probe to send, and its receiver. To be called after every input until there is none.
-    pub fn poll_probe(&mut self) -> Option<(Nonce, Probe)> {
+    pub fn poll_probe(&mut self) -> Option<(Nonce, StallProbe)> {
         self.stall.probes.pop_front()
     }
 
@@ -194,12 +197,13 @@ impl Engine {
     /// [`stop_time`](DeadAfter::stop_time) has passed after that. It may move in both directions with any input.
     #[must_use]
     pub fn service_deadline(&self) -> Tick {
-        if self.member().is_none() || !self.is_joined || !self.is_resumed() {
+        if self.member().is_none() || !self.is_joined || !self.is_resume_settled() {
             return Tick(0);
         }
         let peers = || self.epoch.members.iter().filter(|node| node.nonce != self.nonce);
         // A 0.1.0 node takes over when the lease has expired.
-        let is_honoured = peers().all(|node| self.view.beat_of(*node).is_none() || self.tolerance_of(*node).is_some());
+        let is_honoured =
+            peers().all(|node| self.view.heartbeat_of(*node).is_none() || self.tolerance_of(*node).is_some());
         let Some(allowed) = self.stall.allowed.filter(|_| is_honoured || mutant!(OldPeerTrustedWithServices)) else {
             return Tick(self.lease_until.0.saturating_sub(DeadAfter::MIN.stop_time().0));
         };
@@ -212,7 +216,7 @@ impl Engine {
     }
 
     /// The tolerance for the heartbeat that is about to be written. A smaller one applies from now on.
-    pub(super) fn state_tolerance(&mut self) -> Option<Tolerance> {
+    pub(super) fn prepare_tolerance(&mut self) -> Option<Tolerance> {
         let (dead_after, stall) = (self.dead_after(), &mut self.stall);
         stall.stated = Some(dead_after).filter(|_| stall.is_enabled && stall.runs_services);
         if !mutant!(ShorterDeadAfterAppliedLate) {
@@ -235,18 +239,18 @@ impl Engine {
     }
 
     /// After a read, adopts the newest `dead_after` setting in any heartbeat, and drops the contacts of departed nodes.
-    pub(super) fn follow_setting(&mut self) {
+    pub(super) fn adopt_setting(&mut self) {
         if self.stall.is_enabled {
             let settings = self.view.slots().filter_map(|(_, view)| view.tolerance?.setting);
             self.stall.setting = settings.max().max(self.stall.setting);
         }
         let epoch = &self.epoch;
-        self.stall.peers.retain(|nonce, _| epoch.names(*nonce));
+        self.stall.peers.retain(|nonce, _| epoch.lists_nonce(*nonce));
     }
 
     /// The tolerance in the last heartbeat of exactly this incarnation; `None` for a 0.1.0 node.
     fn tolerance_of(&self, node: NodeId) -> Option<Tolerance> {
-        self.view.beat_of(node).filter(|_| self.stall.is_enabled).and(self.view.slot(node.slot)?.tolerance)
+        self.view.heartbeat_of(node).filter(|_| self.stall.is_enabled).and(self.view.slot(node.slot)?.tolerance)
     }
 
     /// The `dead_after` that applies to `node`; `None`: only its lease counts.
@@ -255,42 +259,42 @@ impl Engine {
     }
 
     pub(super) fn note_contact(&mut self, from: Nonce, now: Tick) {
-        if self.epoch.names(from) {
-            self.stall.peers.entry(from).or_default().heard = Some(now);
+        if self.epoch.lists_nonce(from) {
+            self.stall.peers.entry(from).or_default().received = Some(now);
         }
     }
 
     /// When the last datagram of a member or victim arrived.
-    pub(super) fn last_heard(&self, node: NodeId) -> Option<Tick> {
-        self.stall.contact(node).heard
+    pub(super) fn last_received(&self, node: NodeId) -> Option<Tick> {
+        self.stall.contact(node).received
     }
 
     /// The time at which `node` will have been silent on both disk and network for `span`, if it stays silent.
-    pub(super) fn silent_for(&self, node: NodeId, span: Span) -> Tick {
-        let heard = self.stall.contact(node).heard.filter(|_| !mutant!(NetworkBlipEndsStall));
-        self.view.unchanged_since(node.slot).max(heard.unwrap_or_default()).after(span)
+    pub(super) fn silence_deadline(&self, node: NodeId, span: Span) -> Tick {
+        let received = self.stall.contact(node).received.filter(|_| !mutant!(NetworkBlipEndsStall));
+        self.view.unchanged_since(node.slot).max(received.unwrap_or_default()).after(span)
     }
 
     /// Whether members would still wait for the member `node`. A bootstrapping node must not evict it sooner.
     pub(super) fn is_tolerated(&self, node: NodeId, now: Tick) -> bool {
         let dead_after = self.dead_after_of(node).filter(|_| self.epoch.has(node));
-        let (Some(dead_after), Some(person)) = (dead_after, self.view.person_of(node)) else { return false };
+        let (Some(dead_after), Some(descriptor)) = (dead_after, self.view.descriptor_of(node)) else { return false };
         let is_stalled = self.stall.contact(node).probed.is_some_and(|at| now.since(at) < dead_after.span());
         let limit = if is_stalled { dead_after.disk_stall() } else { dead_after.span() };
-        self.view.stale(node.slot) < limit && self.booted_again(node, &person.host).is_none()
+        self.view.unchanged_for(node.slot) < limit && self.reboot_effective_at(node, &descriptor.host).is_none()
     }
 
     /// Whether a member has missed its heartbeats but may not be evicted yet. No node can join meanwhile.
     #[must_use]
     pub fn awaits_stalled_member(&self, now: Tick) -> bool {
-        let is_late = |node: &NodeId| self.view.stale(node.slot) >= self.times().disk_silent();
+        let is_late = |node: &NodeId| self.view.unchanged_for(node.slot) >= self.times().disk_silent();
         self.epoch.members.iter().any(|node| is_late(node) && self.is_tolerated(*node, now))
     }
 
     /// Whether a peer has failed or has let its lease expire, so that a request for its locks may wait for long.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
-        let is_late = |node: &NodeId| self.view.stale(node.slot) >= self.times().disk_silent();
+        let is_late = |node: &NodeId| self.view.unchanged_for(node.slot) >= self.times().disk_silent();
         !self.epoch.victims.is_empty() || self.epoch.members.iter().any(is_late)
     }
 
@@ -298,25 +302,25 @@ impl Engine {
     /// deadline before the lease.
     pub(super) fn probe(&mut self, to: Nonce, now: Tick) {
         if self.member().is_some() && self.is_joined && now.since(self.stall.renewed) >= self.times().gap() {
-            self.stall.send(to, Probe::Request { sent: now });
+            self.stall.send(to, StallProbe::Request { sent: now });
         }
     }
 
-    fn probe_received(&mut self, from: Nonce, probe: Probe, now: Tick) {
-        if !self.epoch.names(from) {
+    fn probe_received(&mut self, from: Nonce, probe: StallProbe, now: Tick) {
+        if !self.epoch.lists_nonce(from) {
             return;
         }
-        let may_reply = self.member().is_some() && self.epoch.member_called(from).is_some();
+        let may_reply = self.member().is_some() && self.epoch.member_by_nonce(from).is_some();
         let contact = self.stall.peers.entry(from).or_default();
         match probe {
-            Probe::Request { sent } => {
-                (contact.heard, contact.probed) = (Some(now), Some(now));
+            StallProbe::Request { sent } => {
+                (contact.received, contact.probed) = (Some(now), Some(now));
                 if may_reply {
                     contact.replied = Some(now);
-                    self.stall.send(from, Probe::Reply { sent });
+                    self.stall.send(from, StallProbe::Reply { sent });
                 }
             }
-            Probe::Reply { sent } => {
+            StallProbe::Reply { sent } => {
                 let sent = if mutant!(DelayedReplyCounts) { now } else { sent.min(now) };
                 contact.confirmed = contact.confirmed.max(sent);
             }
@@ -326,12 +330,13 @@ impl Engine {
     /// Whether a victim's service deadline, and its time to stop the services, have certainly passed.
     pub(super) fn has_stopped_services(&self, victim: NodeId, now: Tick) -> bool {
         let tolerance = self.tolerance_of(victim).filter(|tolerance| tolerance.runs_services);
-        let (Some(Tolerance { dead_after, .. }), Some(beat)) = (tolerance, self.view.beat_of(victim)) else {
+        let (Some(Tolerance { dead_after, .. }), Some(heartbeat)) = (tolerance, self.view.heartbeat_of(victim)) else {
             return true;
         };
-        let stale = self.view.stale(victim.slot);
+        let stale = self.view.unchanged_for(victim.slot);
         // A victim does not probe a node that joined after its last heartbeat.
-        let is_probed = self.stall.joined_epoch.is_some_and(|epoch| epoch <= beat.epoch) || mutant!(NewcomerTakesOver);
+        let is_probed =
+            self.stall.joined_epoch.is_some_and(|epoch| epoch <= heartbeat.epoch) || mutant!(NewcomerTakesOver);
         let replied = self.stall.contact(victim).replied.filter(|_| !mutant!(ReplyNotHonoured));
         let is_released = is_probed && replied.is_none_or(|at| now.since(at) >= dead_after.span());
         stale >= if is_released { dead_after.span() } else { dead_after.disk_stall() } || mutant!(ServicesNotAwaited)

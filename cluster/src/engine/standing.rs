@@ -1,15 +1,18 @@
 //! Describes each member and victim as this node sees it, for status output and the roster.
 
 use super::Engine;
-use crate::area::beat::State;
-use crate::area::person::Person;
-use crate::area::release::Version;
-use crate::area::roster::Present;
+use crate::area::descriptor::NodeDescriptor;
+use crate::area::heartbeat::State;
+use crate::area::release::LunfsVersion;
+use crate::area::roster::PresentNode;
 use crate::id::{NodeId, SlotNo, Span, Tick};
+
+#[doc(hidden)]
+pub use crate::compat::engine_standing::*;
 
 /// The role of a node in the current epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum MembershipRole {
     /// A member.
     Member,
     /// A member that is about to leave.
@@ -28,13 +31,13 @@ pub enum Part {
 
 /// The status of a member or victim, which may be this node itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct PeerStatus {
     /// The incarnation.
     pub node: NodeId,
     /// Its node descriptor.
-    pub person: Person,
+    pub person: NodeDescriptor,
     /// Its role in the current epoch.
-    pub part: Part,
+    pub part: MembershipRole,
     /// It is suspended: it has no lease, so its filesystem I/O is blocked.
     pub is_frozen: bool,
     /// How long its disk heartbeat has been seen unchanged.
@@ -47,15 +50,15 @@ impl Engine {
     /// The members of the last epoch, followed by its victims.
     #[must_use]
     #[doc(hidden)]
-    pub fn present(&self) -> Vec<Present> {
+    pub fn present(&self) -> Vec<PresentNode> {
         let describe = |node: NodeId| {
-            let (person, version) = if node.nonce == self.nonce {
-                (Some(&self.config.person), Some(Version::own()))
+            let (descriptor, version) = if node.nonce == self.nonce {
+                (Some(&self.config.person), Some(LunfsVersion::own()))
             } else {
-                (self.view.person_of(node).or_else(|| self.view.person(node.nonce)), self.view.version_of(node))
+                (self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce)), self.view.version_of(node))
             };
-            let name = person.map(|person| person.name.clone()).unwrap_or_default();
-            Present { node, name, version, is_sole: person.is_some_and(|person| person.is_sole) }
+            let name = descriptor.map(|descriptor| descriptor.name.clone()).unwrap_or_default();
+            PresentNode { node, name, version, is_sole: descriptor.is_some_and(|descriptor| descriptor.is_sole) }
         };
         let victims = self.epoch.victims.iter().map(|victim| victim.node);
         self.epoch.members.iter().copied().chain(victims).map(describe).collect()
@@ -65,44 +68,59 @@ impl Engine {
     #[must_use]
     #[doc(hidden)]
     pub fn older_members(&self) -> Vec<String> {
-        let is_older = |it: &Present| self.epoch.has(it.node) && !it.version.is_some_and(Version::is_stated);
-        let name = |it: Present| if it.name.is_empty() { it.node.to_string() } else { it.name };
+        let is_older = |it: &PresentNode| self.epoch.has(it.node) && !it.version.is_some_and(LunfsVersion::is_stated);
+        let name = |it: PresentNode| if it.name.is_empty() { it.node.to_string() } else { it.name };
         self.present().into_iter().filter(is_older).map(name).collect()
     }
 
     /// The status of all members and victims of the last epoch, in slot order.
     #[must_use]
-    pub fn standings(&self, now: Tick) -> Vec<Standing> {
+    pub fn peer_statuses(&self, now: Tick) -> Vec<PeerStatus> {
         let members = self.epoch.members.iter().map(|node| {
-            let part = if self.epoch.leaving.contains(node.slot) { Part::Leaving } else { Part::Member };
-            (*node, part)
+            let role =
+                if self.epoch.leaving.contains(node.slot) { MembershipRole::Leaving } else { MembershipRole::Member };
+            (*node, role)
         });
         let victims = self.epoch.victims.iter().map(|victim| {
             let is_blocked = self.blocked.iter().any(|(node, _)| *node == victim.node);
-            (victim.node, victim.fenced.map_or(Part::Evicted { is_blocked }, |(_, by)| Part::Recovering { by }))
+            (
+                victim.node,
+                victim
+                    .fenced
+                    .map_or(MembershipRole::Evicted { is_blocked }, |(_, by)| MembershipRole::Recovering { by }),
+            )
         });
-        let heard = self.hears(now);
+        let senders = self.recent_senders(now);
         // A new member's heartbeats say that it is suspended until it has its first lease. That is not reported.
-        let has_just_come = |node: NodeId| self.view.frozen(node.slot) < Span::ms(u64::from(self.epoch.lease.as_ms()));
-        let mut standings: Vec<Standing> = members
+        let is_new_member =
+            |node: NodeId| self.view.suspended_for(node.slot) < Span::ms(u64::from(self.epoch.lease.as_ms()));
+        let mut peer_statuses: Vec<PeerStatus> = members
             .chain(victims)
-            .map(|(node, part)| {
+            .map(|(node, role)| {
                 let is_self = node.nonce == self.nonce;
-                let state = self.view.beat_of(node).map(|beat| beat.state);
+                let state = self.view.heartbeat_of(node).map(|heartbeat| heartbeat.state);
                 // A node that has just been admitted has its descriptor only in its join request.
-                let read = || self.view.person_of(node).or_else(|| self.view.person(node.nonce));
-                let person = if is_self { Some(&self.config.person) } else { read() };
-                Standing {
+                let read = || self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce));
+                let descriptor = if is_self { Some(&self.config.person) } else { read() };
+                PeerStatus {
                     node,
-                    person: person.cloned().unwrap_or_default(),
-                    part,
-                    is_frozen: if is_self { self.frozen } else { state == Some(State::Frozen) && !has_just_come(node) },
-                    silent: if is_self { now.since(self.beat.began()) } else { self.view.stale(node.slot) },
-                    is_heard: is_self || heard.contains(node.slot),
+                    person: descriptor.cloned().unwrap_or_default(),
+                    part: role,
+                    is_frozen: if is_self {
+                        self.is_suspended
+                    } else {
+                        state == Some(State::Frozen) && !is_new_member(node)
+                    },
+                    silent: if is_self {
+                        now.since(self.heartbeat.began())
+                    } else {
+                        self.view.unchanged_for(node.slot)
+                    },
+                    is_heard: is_self || senders.contains(node.slot),
                 }
             })
             .collect();
-        standings.sort_by_key(|standing| standing.node);
-        standings
+        peer_statuses.sort_by_key(|status| status.node);
+        peer_statuses
     }
 }

@@ -12,17 +12,17 @@
 
 use std::ops::Range;
 
-use super::beat::BEATS_PER_FULL_READ;
+use super::beat::HEARTBEATS_PER_FULL_READ;
 use super::io::Token;
-use super::join::is_open;
+use super::join::may_hold_lease;
 use super::{Engine, Phase};
 use crate::area::Layout;
-use crate::area::beat::{Beat, State};
+use crate::area::heartbeat::{Heartbeat, State};
 use crate::area::layout::SECTOR_BYTES;
 use crate::id::{NodeId, SlotNo, Tick};
 
 /// The most heartbeats that a punctual peer writes between two of this node's reads.
-const PEER_BEATS_MAX: u64 = 2;
+const PEER_HEARTBEATS_MAX: u64 = 2;
 /// Cloud disks count a request of up to this size as one operation.
 const READ_BYTES_MAX: u64 = 256 << 10;
 
@@ -42,7 +42,7 @@ pub(super) enum Sectors {
     /// The heartbeats of members with neighbouring slots, in order, and the sectors between them.
     Members(Vec<NodeId>),
     /// Join request sectors, by index.
-    Claims(Range<u16>),
+    JoinRequests(Range<u16>),
     /// The heartbeat sector of a slot without a member.
     Other(SlotNo),
 }
@@ -56,7 +56,7 @@ impl Sectors {
                 return first..last + SECTOR_BYTES;
             }
             Self::Other(slot) => (layout.slot(*slot), 1),
-            Self::Claims(claims) => (layout.claim(claims.start), claims.end - claims.start),
+            Self::JoinRequests(requests) => (layout.join_request(requests.start), requests.end - requests.start),
         };
         start..start + SECTOR_BYTES * u64::from(count)
     }
@@ -64,8 +64,8 @@ impl Sectors {
 
 /// What a steady read has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finding {
-    Nothing,
+pub(super) enum SteadyReadOutcome {
+    Unchanged,
     /// The members' registers must be read.
     AmongMembers,
     /// A node outside the epoch has written, so everything must be read.
@@ -73,7 +73,7 @@ pub(super) enum Finding {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Mode {
+enum ReadMode {
     #[default]
     Ordinary,
     Steady,
@@ -88,20 +88,20 @@ enum Mode {
 #[derive(Debug, Default)]
 pub(super) struct Steady {
     is_enabled: bool,
-    mode: Mode,
+    mode: ReadMode,
     /// The time of the last event that calls for ordinary reads.
-    disturbed_at: Tick,
+    interrupted_at: Tick,
     request: Option<SteadyRead>,
 }
 
 impl Steady {
     /// Whether slots without a member may have gone unread for longer than between two full reads.
     pub(super) fn has_old_view(&self) -> bool {
-        self.mode != Mode::Ordinary
+        self.mode != ReadMode::Ordinary
     }
 
     pub(super) fn is_full_read_due(&self, now: Tick) -> bool {
-        matches!(self.mode, Mode::Waking { full_at } if now >= full_at)
+        matches!(self.mode, ReadMode::Waking { full_at } if now >= full_at)
     }
 }
 
@@ -118,64 +118,66 @@ impl Engine {
     }
 
     /// Notes an event after which reads are ordinary for at least a lease.
-    pub(super) fn disturb(&mut self, now: Tick) {
-        self.steady.disturbed_at = now;
-        if self.steady.mode == Mode::Steady {
-            self.steady.mode = Mode::Waking { full_at: now.after(self.times().beat().part(1, 2)) };
+    pub(super) fn interrupt_steady_reads(&mut self, now: Tick) {
+        self.steady.interrupted_at = now;
+        if self.steady.mode == ReadMode::Steady {
+            self.steady.mode = ReadMode::Waking { full_at: now.after(self.times().heartbeat().part(1, 2)) };
         }
     }
 
     /// Begins steady reads after a full read, if the cluster has been unchanged for a lease and is healthy. They begin
     /// only here, so that they compare with a complete view.
-    pub(super) fn settle(&mut self, now: Tick) {
-        let last_event = self.steady.disturbed_at.max(self.view.outside_changed_at(self.epoch.slots()));
+    pub(super) fn try_begin_steady_reads(&mut self, now: Tick) {
+        let last_event = self.steady.interrupted_at.max(self.view.outside_changed_at(self.epoch.slots()));
         let is_quiet = self.view.read_began.since(last_event) >= self.times().lease;
         if self.steady.is_enabled && is_quiet && !self.has_unknown_owner() && self.is_healthy(now) {
-            self.steady.mode = Mode::Steady;
+            self.steady.mode = ReadMode::Steady;
         }
     }
 
     /// Returns to ordinary reads, because a full read has arrived.
     pub(super) const fn end_steady_reads(&mut self) {
-        self.steady.mode = Mode::Ordinary;
+        self.steady.mode = ReadMode::Ordinary;
     }
 
     /// Whether a slot has a running owner that no epoch knows, such as a bootstrapping node.
     fn has_unknown_owner(&self) -> bool {
-        let is_unknown = |slot, beat: &Beat| beat.generation > self.epoch.generation(slot) && is_open(beat.state);
-        self.view.slots().any(|(slot, view)| view.beat.as_ref().is_ok_and(|beat| is_unknown(slot, beat)))
+        let is_unknown = |slot, heartbeat: &Heartbeat| {
+            heartbeat.generation > self.epoch.generation(slot) && may_hold_lease(heartbeat.state)
+        };
+        self.view.slots().any(|(slot, view)| view.heartbeat.as_ref().is_ok_and(|heartbeat| is_unknown(slot, heartbeat)))
     }
 
     /// Whether all members renew their leases on time and reach each other, and no epoch is pending.
     fn is_healthy(&self, now: Tick) -> bool {
         let Phase::Member { node: me } = self.phase else { return false };
         let (times, slots) = (self.times(), self.epoch.slots());
-        let is_punctual = !self.frozen && now.after(times.lease) < self.lease_until.after(times.gap());
+        let is_punctual = !self.is_suspended && now.after(times.lease) < self.lease_until.after(times.gap());
         let is_pending = self.leaving.is_some()
             || !self.epoch.leaving.is_empty()
             || !self.epoch.victims.is_empty()
-            || self.desire.is_wanted();
-        let is_well = |node: &NodeId| {
-            self.view.beat_of(*node).is_some_and(|beat| {
-                let hears = if *node == me { self.hears(now) } else { beat.hears };
-                slots.without(hears).iter().all(|slot| slot == node.slot)
-                    && beat.state == State::Member
-                    && self.view.stale(node.slot) < times.gap()
+            || self.proposal.is_pending();
+        let is_member_healthy = |node: &NodeId| {
+            self.view.heartbeat_of(*node).is_some_and(|heartbeat| {
+                let senders = if *node == me { self.recent_senders(now) } else { heartbeat.hears };
+                slots.without(senders).iter().all(|slot| slot == node.slot)
+                    && heartbeat.state == State::Member
+                    && self.view.unchanged_for(node.slot) < times.gap()
             })
         };
-        is_punctual && !is_pending && self.epoch.members.iter().all(is_well)
+        is_punctual && !is_pending && self.epoch.members.iter().all(is_member_healthy)
     }
 
     /// Ends steady reads if the cluster is no longer healthy. Returns whether they continue.
     pub(super) fn stays_steady(&mut self, now: Tick) -> bool {
-        if self.steady.mode == Mode::Steady && !self.is_healthy(now) {
-            self.disturb(now);
+        if self.steady.mode == ReadMode::Steady && !self.is_healthy(now) {
+            self.interrupt_steady_reads(now);
         }
-        self.steady.mode == Mode::Steady
+        self.steady.mode == ReadMode::Steady
     }
 
     /// Requests the steady read that follows the heartbeat with this sequence number.
-    pub(super) fn ask_steady_read(&mut self, sequence: u64) -> (Token, Vec<Sectors>) {
+    pub(super) fn request_steady_read(&mut self, sequence: u64) -> (Token, Vec<Sectors>) {
         let layout = self.config.layout;
         let is_near =
             |one: &NodeId, other: &NodeId| layout.slot(one.slot).abs_diff(layout.slot(other.slot)) < READ_BYTES_MAX;
@@ -190,7 +192,7 @@ impl Engine {
         }
         parts.extend(sweep(&layout, sequence).filter(|part| match part {
             Sectors::Other(slot) => self.epoch.member(*slot).is_none(),
-            Sectors::Claims(_) | Sectors::Members(_) => !mutant!(JoinRequestsNotSwept),
+            Sectors::JoinRequests(_) | Sectors::Members(_) => !mutant!(JoinRequestsNotSwept),
         }));
         let token = self.token();
         let ranges = parts.iter().map(|part| part.range(&layout)).collect();
@@ -199,7 +201,13 @@ impl Engine {
     }
 
     /// Applies a steady read that began at `began` to the view. Steady reads end if it has found a change.
-    pub(super) fn take_steady_read(&mut self, parts: &[Sectors], bytes: &[Vec<u8>], began: Tick, now: Tick) -> Finding {
+    pub(super) fn apply_steady_read(
+        &mut self,
+        parts: &[Sectors],
+        bytes: &[Vec<u8>],
+        began: Tick,
+        now: Tick,
+    ) -> SteadyReadOutcome {
         let (mut is_outside, mut is_among_members) = (false, parts.len() != bytes.len());
         self.view.note_read(self.observation_gap(), began, now);
         for (part, bytes) in parts.iter().zip(bytes) {
@@ -210,32 +218,32 @@ impl Engine {
                     for node in nodes {
                         let (before, at) = (self.view.sequence(node.slot, node.generation), layout.slot(node.slot));
                         let sector = bytes.get(offset(at)..offset(at + SECTOR_BYTES)).unwrap_or_default();
-                        self.view.take_beat(&self.config, node.slot, sector, began, now);
+                        self.view.update_heartbeat(&self.config, node.slot, sector, began, now);
                         is_among_members |= !before.is_some_and(|before| self.is_routine(*node, before));
                     }
                 }
-                Sectors::Claims(claims) => is_outside |= !self.view.has_claims(claims.start, bytes),
-                Sectors::Other(slot) if self.view.is_news(*slot, bytes) => is_outside = true,
-                Sectors::Other(slot) => self.view.take_beat(&self.config, *slot, bytes, began, now),
+                Sectors::JoinRequests(requests) => is_outside |= !self.view.join_requests_equal(requests.start, bytes),
+                Sectors::Other(slot) if self.view.has_new_heartbeat(*slot, bytes) => is_outside = true,
+                Sectors::Other(slot) => self.view.update_heartbeat(&self.config, *slot, bytes, began, now),
             }
         }
         if is_outside || is_among_members {
-            self.disturb(now);
+            self.interrupt_steady_reads(now);
         }
         match self.stays_steady(now) {
-            true => Finding::Nothing,
-            false if is_outside => Finding::Outside,
-            false => Finding::AmongMembers,
+            true => SteadyReadOutcome::Unchanged,
+            false if is_outside => SteadyReadOutcome::Outside,
+            false => SteadyReadOutcome::AmongMembers,
         }
     }
 
     /// Whether a member's heartbeat closely follows the one numbered `before`, and states no new epoch. If this
     /// machine was paused with its clock, only the peers' sequence numbers show it.
     fn is_routine(&self, node: NodeId, before: u64) -> bool {
-        self.view.beat_of(node).is_some_and(|beat| {
-            let is_next = beat.sequence.checked_sub(before).is_some_and(|count| count <= PEER_BEATS_MAX);
-            let has_no_news = beat.epoch <= self.epoch.number || mutant!(EpochOfPeerIgnored);
-            has_no_news && (is_next || mutant!(MissedHeartbeatsIgnored))
+        self.view.heartbeat_of(node).is_some_and(|heartbeat| {
+            let is_next = heartbeat.sequence.checked_sub(before).is_some_and(|count| count <= PEER_HEARTBEATS_MAX);
+            let has_no_new_epoch = heartbeat.epoch <= self.epoch.number || mutant!(EpochOfPeerIgnored);
+            has_no_new_epoch && (is_next || mutant!(MissedHeartbeatsIgnored))
         })
     }
 }
@@ -243,11 +251,11 @@ impl Engine {
 /// The step of the sweep that belongs to a heartbeat. Each round covers all join request sectors and one slot, for
 /// writes that no join request announced: a late heartbeat, or that of a bootstrapping node that was paused.
 fn sweep(layout: &Layout, sequence: u64) -> impl Iterator<Item = Sectors> + use<> {
-    let (round, step) = (sequence / BEATS_PER_FULL_READ, sequence % BEATS_PER_FULL_READ);
-    let claims = (step == 0).then_some(0..layout.claim_count);
+    let (round, step) = (sequence / HEARTBEATS_PER_FULL_READ, sequence % HEARTBEATS_PER_FULL_READ);
+    let requests = (step == 0).then_some(0..layout.claim_count);
     let slot = round.checked_rem(layout.slot_count.into()).and_then(|slot| u8::try_from(slot).ok());
-    let slot = slot.filter(|_| step == BEATS_PER_FULL_READ - 1).map(SlotNo);
-    claims.map(Sectors::Claims).into_iter().chain(slot.map(Sectors::Other))
+    let slot = slot.filter(|_| step == HEARTBEATS_PER_FULL_READ - 1).map(SlotNo);
+    requests.map(Sectors::JoinRequests).into_iter().chain(slot.map(Sectors::Other))
 }
 
 #[cfg(test)]
@@ -257,15 +265,15 @@ mod tests {
     #[test]
     fn a_round_of_the_sweep_covers_each_join_request_sector_once() {
         for layout in [Layout::SMALL, Layout::LARGE] {
-            let (mut claims, mut slots) = (Vec::new(), Vec::new());
-            for part in (0..BEATS_PER_FULL_READ * u64::from(layout.slot_count)).flat_map(|at| sweep(&layout, at)) {
+            let (mut requests, mut slots) = (Vec::new(), Vec::new());
+            for part in (0..HEARTBEATS_PER_FULL_READ * u64::from(layout.slot_count)).flat_map(|at| sweep(&layout, at)) {
                 match part {
-                    Sectors::Claims(range) => claims.extend(range),
+                    Sectors::JoinRequests(range) => requests.extend(range),
                     Sectors::Other(slot) => slots.push(slot),
                     Sectors::Members(nodes) => slots.extend(nodes.iter().map(|node| node.slot)),
                 }
             }
-            assert_eq!(claims, (0..layout.claim_count).collect::<Vec<_>>().repeat(layout.slot_count.into()));
+            assert_eq!(requests, (0..layout.claim_count).collect::<Vec<_>>().repeat(layout.slot_count.into()));
             assert_eq!(slots, layout.all_slots().collect::<Vec<_>>());
         }
     }

@@ -3,7 +3,7 @@
 //! A machine's next boot confirms that its previous nodes are dead, so two machines must never share an identity.
 //! Cloned images often share `/etc/machine-id`, so the DMI product UUID is mixed in. Some hypervisors copy that too.
 
-use crate::area::person::MACHINE_PREFIX_BYTES;
+use crate::area::descriptor::MACHINE_PREFIX_BYTES;
 
 /// The two forms of a machine's identity. Both are zero without a machine ID, and equal without a product UUID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,11 +37,11 @@ impl MachineId {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::area::person::Host;
+    use crate::area::descriptor::HostProcess;
 
     #[test]
     fn a_clone_is_not_a_later_boot_and_an_earlier_release_is_still_local() {
-        let host = |machine, boot| Host { machine, boot: [boot; 16], ..Host::default() };
+        let host = |machine, boot| HostProcess { machine, boot: [boot; 16], ..HostProcess::default() };
         let [original, clone] = [2, 3].map(|uuid| MachineId::new([1; 16], [uuid; 16]));
         assert!(host(original.mixed, 1).rebooted(&host(original.mixed, 2)));
         assert!(!host(original.mixed, 1).rebooted(&host(clone.mixed, 2)));

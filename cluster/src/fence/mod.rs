@@ -15,7 +15,7 @@ pub mod scsi;
 pub mod watchdog;
 mod watchdog_mux;
 
-use crate::area::person::Person;
+use crate::area::descriptor::NodeDescriptor;
 use crate::id::NodeId;
 
 /// The node to fence.
@@ -24,7 +24,7 @@ pub struct Target {
     /// The victim.
     pub node: NodeId,
     /// The node descriptor that the victim published.
-    pub person: Person,
+    pub person: NodeDescriptor,
 }
 
 /// Why a fencing method failed or cannot be used.

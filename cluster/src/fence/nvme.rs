@@ -16,11 +16,11 @@ const REGISTER: u8 = 0x0d;
 const REPORT: u8 = 0x0e;
 const ACQUIRE: u8 = 0x11;
 /// The reservation type "write exclusive, all registrants".
-const TYPE: u8 = 5;
+const RESERVATION_TYPE: u8 = 5;
 const IGNORE_EXISTING_KEY: u32 = 1 << 3;
 /// Makes the registration persist through a power loss of the controller.
 const PERSIST: u32 = 0b11 << 30;
-const ANSWER_BYTES: usize = 8192;
+const RESPONSE_BYTES: usize = 8192;
 /// The size of the header and of each entry in the extended report.
 const EXTENDED_BYTES: usize = 64;
 /// The same for the short report of controllers with 64-bit host identifiers.
@@ -77,8 +77,8 @@ const fn status_name(status: i32) -> &'static str {
 }
 
 /// Code and type of the status with which the controller refused a command.
-fn status_of<T>(answer: &Result<T, FenceError>) -> Option<i32> {
-    let Err(FenceError::Io { source, .. }) = answer else { return None };
+fn status_of<T>(response: &Result<T, FenceError>) -> Option<i32> {
+    let Err(FenceError::Io { source, .. }) = response else { return None };
     source.get_ref()?.downcast_ref::<Refused>().map(|Refused(status)| status & CODE_AND_TYPE)
 }
 
@@ -96,11 +96,11 @@ fn register(action: u32, flags: u32) -> Command {
 }
 
 fn acquire(action: u32) -> Command {
-    Command { opcode: ACQUIRE, word10: action | u32::from(TYPE) << 8, ..Command::default() }
+    Command { opcode: ACQUIRE, word10: action | u32::from(RESERVATION_TYPE) << 8, ..Command::default() }
 }
 
 fn report(is_extended: bool) -> Command {
-    let words = u32::try_from(ANSWER_BYTES / 4 - 1).unwrap_or(0);
+    let words = u32::try_from(RESPONSE_BYTES / 4 - 1).unwrap_or(0);
     Command { opcode: REPORT, word10: words, word11: u32::from(is_extended), ..Command::default() }
 }
 
@@ -112,11 +112,11 @@ fn keys(first: u64, second: u64) -> [u8; 16] {
 }
 
 /// Returns the reservation type (0 if there is none) and all keys of a report. `None` if the report is truncated.
-fn parse_report(answer: &[u8], is_extended: bool) -> Option<(u8, Vec<u64>)> {
+fn parse_report(response: &[u8], is_extended: bool) -> Option<(u8, Vec<u64>)> {
     let (size, key) = if is_extended { (EXTENDED_BYTES, 8..16) } else { (SHORT_BYTES, 16..24) };
-    let kind = *answer.get(4)?;
-    let count = usize::from(u16::from_le_bytes(answer.get(5..7)?.try_into().ok()?));
-    let entries = answer.get(size..size.checked_add(count.checked_mul(size)?)?)?.chunks_exact(size);
+    let kind = *response.get(4)?;
+    let count = usize::from(u16::from_le_bytes(response.get(5..7)?.try_into().ok()?));
+    let entries = response.get(size..size.checked_add(count.checked_mul(size)?)?)?.chunks_exact(size);
     let keys = entries.map(|entry| entry.get(key.clone())?.try_into().ok().map(u64::from_le_bytes));
     Some((kind, keys.collect::<Option<_>>()?))
 }
@@ -125,7 +125,7 @@ fn parse_report(answer: &[u8], is_extended: bool) -> Option<(u8, Vec<u64>)> {
 pub struct Nvme<C>(pub C);
 
 impl<C: Carrier> Nvme<C> {
-    fn run(&mut self, command: Command, data: &mut [u8], doing: &'static str) -> Result<(), FenceError> {
+    fn run(&mut self, command: Command, data: &mut [u8], step: &'static str) -> Result<(), FenceError> {
         self.0.run(command, data).map_err(|source| {
             let unusable = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
             match source.get_ref().and_then(|inner| inner.downcast_ref::<Refused>()) {
@@ -133,19 +133,19 @@ impl<C: Carrier> Nvme<C> {
                     unusable("the controller does not support reservations")
                 }
                 None if source.raw_os_error() == Some(libc::ENOTTY) => unusable("not an NVMe namespace"),
-                _ => FenceError::Io { method: NAME, doing, source },
+                _ => FenceError::Io { method: NAME, doing: step, source },
             }
         })
     }
 
     fn report(&mut self) -> Result<(u8, Vec<u64>), FenceError> {
-        let mut answer = vec![0; ANSWER_BYTES];
-        let mut read = |is_extended| self.run(report(is_extended), &mut answer, "cannot read the reservation report");
+        let mut response = vec![0; RESPONSE_BYTES];
+        let mut read = |is_extended| self.run(report(is_extended), &mut response, "cannot read the reservation report");
         let extended = read(true);
         let is_extended = status_of(&extended) != Some(HOST_ID_FORMAT);
         if is_extended { extended } else { read(false) }?;
         let reason = "the reservation report is truncated".to_owned();
-        parse_report(&answer, is_extended).ok_or(FenceError::NotProven { method: NAME, reason })
+        parse_report(&response, is_extended).ok_or(FenceError::NotProven { method: NAME, reason })
     }
 
     fn set_key(&mut self, key: u64, persistence: u32) -> Result<(), FenceError> {
@@ -158,15 +158,15 @@ impl<C: Carrier> Nvme<C> {
 
 impl<C: Carrier> Reservations for Nvme<C> {
     fn register(&mut self, key: u64) -> Result<(), FenceError> {
-        let answer = self.set_key(key, PERSIST);
+        let response = self.set_key(key, PERSIST);
         // The namespace cannot keep reservations through a power loss.
-        if status_of(&answer) == Some(INVALID_FIELD) { self.set_key(key, 0) } else { answer }
+        if status_of(&response) == Some(INVALID_FIELD) { self.set_key(key, 0) } else { response }
     }
 
     /// Replaces the key with itself, which conflicts unless this host has that key.
     fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
-        let answer = self.run(register(2, 0), &mut keys(key, key), "cannot verify the registration");
-        if status_of(&answer) == Some(CONFLICT) { Ok(false) } else { answer.map(|()| true) }
+        let response = self.run(register(2, 0), &mut keys(key, key), "cannot verify the registration");
+        if status_of(&response) == Some(CONFLICT) { Ok(false) } else { response.map(|()| true) }
     }
 
     fn unregister(&mut self, key: u64) -> Result<(), FenceError> {
@@ -197,7 +197,7 @@ impl<C: Carrier> Reservations for Nvme<C> {
     }
 
     fn is_reserved(&mut self) -> Result<bool, FenceError> {
-        Ok(self.report()?.0 == TYPE)
+        Ok(self.report()?.0 == RESERVATION_TYPE)
     }
 }
 
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_have_the_words_of_the_specification() {
+    fn commands_are_encoded_as_in_the_specification() {
         let words = |command: Command| (command.opcode, command.word10, command.word11);
         assert_eq!(words(register(0, IGNORE_EXISTING_KEY | PERSIST)), (0x0d, 0xc000_0008, 0));
         assert_eq!(words(register(2, IGNORE_EXISTING_KEY | PERSIST)), (0x0d, 0xc000_000a, 0));
@@ -245,13 +245,13 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_read_and_one_that_is_cut_off_is_not_believed() {
-        let mut answer = vec![0; 192];
-        (answer[4], answer[5]) = (5, 2);
-        answer[72..80].copy_from_slice(&11_u64.to_le_bytes());
-        answer[136..144].copy_from_slice(&12_u64.to_le_bytes());
-        assert_eq!(parse_report(&answer, true), Some((5, vec![11, 12])));
-        assert_eq!(parse_report(&answer[..191], true), None);
+    fn complete_report_is_parsed_and_truncated_one_is_rejected() {
+        let mut response = vec![0; 192];
+        (response[4], response[5]) = (5, 2);
+        response[72..80].copy_from_slice(&11_u64.to_le_bytes());
+        response[136..144].copy_from_slice(&12_u64.to_le_bytes());
+        assert_eq!(parse_report(&response, true), Some((5, vec![11, 12])));
+        assert_eq!(parse_report(&response[..191], true), None);
         assert_eq!(parse_report(&[0; 64], true), Some((0, vec![])));
         assert_eq!(parse_report(&[], true), None);
     }
@@ -271,7 +271,7 @@ mod tests {
             match (command.opcode, command.word10 & 7) {
                 (REPORT, _) if command.word11 == 1 => return refuse(HOST_ID_FORMAT),
                 (REPORT, _) => {
-                    data[4] = TYPE;
+                    data[4] = RESERVATION_TYPE;
                     for (index, key) in self.own.iter().chain(&self.other).enumerate() {
                         data[5] += 1;
                         data[40 + 24 * index..][..8].copy_from_slice(&key.to_le_bytes());

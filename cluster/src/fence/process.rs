@@ -18,14 +18,14 @@ const POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// A handle on a process. Its descriptor becomes readable when all threads of the process have exited.
 #[derive(Debug)]
-pub struct Process {
+pub struct ProcessHandle {
     pid: Pid,
     exit: OwnedFd,
     /// `/proc/PID`, unless `exit` is a pidfd.
     directory: Option<OwnedFd>,
 }
 
-impl Process {
+impl ProcessHandle {
     /// Opens a handle. `None` if no process has this PID.
     ///
     /// # Errors
@@ -104,14 +104,14 @@ fn has_exited(directory: &OwnedFd) -> bool {
     Status::new(String::from_utf8_lossy(&status)).has_exited()
 }
 
-impl AsFd for Process {
+impl AsFd for ProcessHandle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.exit.as_fd()
     }
 }
 
-impl From<Process> for OwnedFd {
-    fn from(process: Process) -> Self {
+impl From<ProcessHandle> for OwnedFd {
+    fn from(process: ProcessHandle) -> Self {
         process.exit
     }
 }

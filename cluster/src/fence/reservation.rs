@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{FenceError, FenceMethod, Target};
-use crate::area::person::{Fences, Person};
+use crate::area::descriptor::{Fences, NodeDescriptor};
 use crate::times::Lease;
 
 const NAME: &str = "reservation";
 const NO_PATH: &str = "no working path to the disk";
-const SEPARATE: &str = "the paths to the disk keep separate reservations, as iSCSI gateways of Ceph do, so a fenced \
+const SEPARATE_PATHS: &str = "the paths to the disk keep separate reservations, as iSCSI gateways of Ceph do, so a fenced \
                         node could write through one of them. Use a fence agent";
 
 /// The reservation commands of one path to a disk.
@@ -187,7 +187,7 @@ pub struct ReservationFence<R> {
     paths: Vec<R>,
     key: u64,
     /// Keys that the disk has listed at some time. Only for these does absence mean that the owner cannot write.
-    verified: BTreeSet<u64>,
+    verified_keys: BTreeSet<u64>,
     /// Keys of this machine that the next registration removes from all paths.
     earlier: BTreeSet<u64>,
     drain: Duration,
@@ -199,7 +199,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// Creates the method for a node whose nonce is `key`. Sends no command.
     pub fn new(paths: Vec<R>, key: u64) -> Self {
         let drain = Duration::from_micros(Lease::DEFAULT.times().drain().0);
-        Self { paths, key, verified: BTreeSet::new(), earlier: BTreeSet::new(), drain, has_separate_paths: false }
+        Self { paths, key, verified_keys: BTreeSet::new(), earlier: BTreeSet::new(), drain, has_separate_paths: false }
     }
 
     /// Sets how long [`FenceMethod::fence`] waits for writes that the target did not abort.
@@ -235,7 +235,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// # Errors
     /// A command failed on all paths.
     #[doc(hidden)]
-    pub fn note_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
+    pub fn record_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
         // Without this type of reservation, a path's key may belong to other software.
         let listed: BTreeSet<u64> = if self.is_reserved()? { self.keys()? } else { Vec::new() }.into_iter().collect();
         let unknown: Vec<u64> = listed.into_iter().filter(|key| !kept.contains(key)).collect();
@@ -252,9 +252,9 @@ impl<R: Reservations> ReservationFence<R> {
         self.keys()?;
         let mut is_registered = false;
         self.has_separate_paths = false;
-        each(&mut self.paths, |path| {
-            self.has_separate_paths |= is_registered && lists(path, key) == Some(false);
-            path.register(key).inspect(|()| is_registered |= lists(path, key) == Some(true))
+        on_all_paths(&mut self.paths, |path| {
+            self.has_separate_paths |= is_registered && lists_key(path, key) == Some(false);
+            path.register(key).inspect(|()| is_registered |= lists_key(path, key) == Some(true))
         })?;
         self.earlier.insert(std::mem::replace(&mut self.key, key));
         self.require_common_state()?;
@@ -263,13 +263,13 @@ impl<R: Reservations> ReservationFence<R> {
             return Err(unusable("the disk accepted this node's registration but does not list its key"));
         }
         let unused = (1..=u64::MAX).map(|step| key.wrapping_add(step)).find(|key| *key != 0 && !keys.contains(key));
-        if !any(&mut self.paths, |path| path.can_preempt(key, unused.unwrap_or(u64::MAX)))? {
+        if !on_any_path(&mut self.paths, |path| path.can_preempt(key, unused.unwrap_or(u64::MAX)))? {
             return Err(unusable("the disk supports neither PREEMPT nor PREEMPT AND ABORT"));
         }
         // A failed path keeps an earlier key, and could write after the new key has been preempted.
         self.earlier.retain(|earlier| *earlier != key && *earlier != 0 && keys.contains(earlier));
         for previous in self.earlier.clone().into_iter().filter(|_| !mutant!(PreviousKeyKept)) {
-            let removed = any(&mut self.paths, |path| path.preempt(key, previous));
+            let removed = on_any_path(&mut self.paths, |path| path.preempt(key, previous));
             let keys = self.keys()?;
             if keys.contains(&previous) {
                 return removed.and(Err(unusable("the disk keeps a key of an earlier mount of this machine")));
@@ -277,7 +277,7 @@ impl<R: Reservations> ReservationFence<R> {
             // LIO refuses the writes of all sessions of an initiator from the removal of one registration until the
             // next new one. The other keys keep the reservation meanwhile.
             if keys.iter().any(|other| *other != key) {
-                any(&mut self.paths, |path| {
+                on_any_path(&mut self.paths, |path| {
                     path.unregister(key).ok();
                     path.register(key)
                 })?;
@@ -295,7 +295,7 @@ impl<R: Reservations> ReservationFence<R> {
     }
 
     fn require_common_state(&self) -> Result<(), FenceError> {
-        if self.has_separate_paths { Err(unusable(SEPARATE)) } else { Ok(()) }
+        if self.has_separate_paths { Err(unusable(SEPARATE_PATHS)) } else { Ok(()) }
     }
 
     /// Called after the reservation was seen on one path. Verifies that each working path after the first also shows
@@ -303,9 +303,9 @@ impl<R: Reservations> ReservationFence<R> {
     fn verify_other_paths(&mut self, fenced: Option<u64>) -> Result<(), FenceError> {
         self.require_common_state()?;
         let admits = |path: &mut R| {
-            matches!(path.is_reserved(), Ok(false)) || fenced.is_some_and(|key| lists(path, key) == Some(true))
+            matches!(path.is_reserved(), Ok(false)) || fenced.is_some_and(|key| lists_key(path, key) == Some(true))
         };
-        if self.paths.iter_mut().skip(1).any(admits) { Err(unusable(SEPARATE)) } else { Ok(()) }
+        if self.paths.iter_mut().skip(1).any(admits) { Err(unusable(SEPARATE_PATHS)) } else { Ok(()) }
     }
 
     /// Creates the reservation if there is none, and reads it back.
@@ -313,7 +313,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// # Errors
     /// A command failed on all paths, or the disk does not report the reservation.
     pub fn reserve(&mut self) -> Result<(), FenceError> {
-        any(&mut self.paths, |path| path.reserve(self.key))?;
+        on_any_path(&mut self.paths, |path| path.reserve(self.key))?;
         if self.is_in_force()? {
             Ok(())
         } else {
@@ -326,7 +326,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// # Errors
     /// The command failed on all paths.
     pub fn is_reserved(&mut self) -> Result<bool, FenceError> {
-        any(&mut self.paths, Reservations::is_reserved)
+        on_any_path(&mut self.paths, Reservations::is_reserved)
     }
 
     /// Reads the keys of all nodes, and records them as verified.
@@ -334,15 +334,15 @@ impl<R: Reservations> ReservationFence<R> {
     /// # Errors
     /// The command failed on all paths.
     pub fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
-        let keys = any(&mut self.paths, Reservations::keys)?;
-        self.verified.extend(&keys);
+        let keys = on_any_path(&mut self.paths, Reservations::keys)?;
+        self.verified_keys.extend(&keys);
         Ok(keys)
     }
 
     /// Keeps only these keys as verified. The caller drops the key of a member that writes although its key is missing,
     /// and those of nodes that have left.
     pub fn retain_verified(&mut self, keep: impl FnMut(&u64) -> bool) {
-        self.verified.retain(keep);
+        self.verified_keys.retain(keep);
     }
 
     /// Compares the disk's keys with `members`, given as key and node descriptor. Recreates a lost reservation once
@@ -350,7 +350,7 @@ impl<R: Reservations> ReservationFence<R> {
     ///
     /// # Errors
     /// A command failed on all paths, or the paths keep separate reservations.
-    pub fn audit(&mut self, members: &[(u64, Person)]) -> Result<Audit, FenceError> {
+    pub fn audit(&mut self, members: &[(u64, NodeDescriptor)]) -> Result<Audit, FenceError> {
         // In this order: members register before the disk is reserved again.
         let (is_reserved, keys) = (self.is_reserved()?, self.keys()?);
         if !keys.contains(&self.key) {
@@ -365,8 +365,9 @@ impl<R: Reservations> ReservationFence<R> {
             self.reserve()?;
         }
         self.verify_other_paths(None)?;
-        let missing =
-            members.iter().filter(|(key, person)| person.fences.has(Fences::RESERVATION) && !keys.contains(key));
+        let missing = members
+            .iter()
+            .filter(|(key, descriptor)| descriptor.fences.has(Fences::RESERVATION) && !keys.contains(key));
         let missing: Vec<u64> = missing.map(|(key, _)| *key).collect();
         Ok(if missing.is_empty() { Audit::InForce } else { Audit::KeysMissing(missing) })
     }
@@ -380,8 +381,8 @@ impl<R: Reservations> ReservationFence<R> {
 
     /// The indexes of the working paths that do not have this node's key.
     pub fn unregistered_paths(&mut self) -> Vec<usize> {
-        let answers = self.paths.iter_mut().map(|path| path.has_key(self.key));
-        answers.enumerate().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(index, _)| index).collect()
+        let results = self.paths.iter_mut().map(|path| path.has_key(self.key));
+        results.enumerate().filter(|(_, result)| matches!(result, Ok(false))).map(|(index, _)| index).collect()
     }
 
     /// Registers this node's key on `paths`, which are new or have lost it. Does not reserve. `peers` is as for
@@ -407,7 +408,7 @@ impl<R: Reservations> ReservationFence<R> {
         }
         // Look for a path without the key first. The key can only disappear meanwhile, so a path that lists it
         // afterwards proves that the paths disagree.
-        let mut shows = |is_listed| self.paths.iter_mut().any(|path| lists(path, key) == Some(is_listed));
+        let mut shows = |is_listed| self.paths.iter_mut().any(|path| lists_key(path, key) == Some(is_listed));
         self.has_separate_paths |= shows(false) && shows(true);
         let chosen = self.paths.iter_mut().enumerate().filter(|(index, _)| paths.contains(index));
         let mut chosen: Vec<&mut R> = chosen.map(|(_, path)| path).collect();
@@ -425,15 +426,15 @@ impl<R: Reservations> ReservationFence<R> {
             return Ok(Restored::Paths(registered));
         }
         let undo = |path: &mut &mut R| path.unregister(key).is_ok() || matches!(path.has_key(key), Ok(false));
-        let left = chosen.iter_mut().map(undo).filter(|is_undone| !is_undone).count();
-        Ok(if left == 0 { Restored::Fenced } else { Restored::Unsafe })
+        let still_registered = chosen.iter_mut().map(undo).filter(|is_undone| !is_undone).count();
+        Ok(if still_registered == 0 { Restored::Fenced } else { Restored::Unsafe })
     }
 
     /// Removes this node's key, also from failed paths. The reservation ends with the last registration.
     ///
     /// # Errors
     /// The key is still listed.
-    pub fn give_up(&mut self) -> Result<(), FenceError> {
+    pub fn unregister(&mut self) -> Result<(), FenceError> {
         let key = self.key;
         let last = self.paths.iter_mut().position(|path| matches!(path.has_key(key), Ok(true))).unwrap_or(0);
         // Errors are ignored and the final list of keys decides, because with `ALL_TG_PT` one command unregisters
@@ -441,14 +442,14 @@ impl<R: Reservations> ReservationFence<R> {
         for (_, path) in self.paths.iter_mut().enumerate().filter(|(index, _)| *index != last) {
             path.unregister(key).ok();
         }
-        let mut answer = Ok(());
+        let mut result = Ok(());
         if let Some(path) = self.paths.get_mut(last) {
             if path.keys().is_ok_and(|keys| keys.iter().filter(|listed| **listed == key).count() > 1) {
-                answer = path.preempt(key, key);
+                result = path.preempt(key, key);
             }
-            answer = answer.and(path.unregister(key));
+            result = result.and(path.unregister(key));
         }
-        if self.keys()?.contains(&key) { answer.and(Err(not_proven("this node is still registered"))) } else { Ok(()) }
+        if self.keys()?.contains(&key) { result.and(Err(not_proven("this node is still registered"))) } else { Ok(()) }
     }
 
     /// Whether this node is still registered and the disk is still reserved. A disk that has lost its reservation
@@ -473,18 +474,20 @@ impl<R: Reservations> ReservationFence<R> {
         self.require_common_state()?;
         let mut is_aborted = false;
         if self.keys()?.contains(&victim) {
-            match any(&mut self.paths, |path| path.preempt_and_abort(key, victim).map(|()| path.aborts_writes())) {
+            match on_any_path(&mut self.paths, |path| {
+                path.preempt_and_abort(key, victim).map(|()| path.aborts_writes())
+            }) {
                 Ok(aborts_writes) => is_aborted = aborts_writes,
                 // Another survivor was faster.
                 Err(_) if !self.keys()?.contains(&victim) => {}
                 Err(_) => {
-                    let preempted = any(&mut self.paths, |path| path.preempt(key, victim));
+                    let preempted = on_any_path(&mut self.paths, |path| path.preempt(key, victim));
                     if self.keys()?.contains(&victim) {
                         preempted?;
                     }
                 }
             }
-        } else if !self.verified.contains(&victim) && !mutant!(UnverifiedKeyCounts) {
+        } else if !self.verified_keys.contains(&victim) && !mutant!(UnverifiedKeyCounts) {
             return Err(not_proven("the victim's key was already missing, so it may write with another registration"));
         }
         self.confirm(victim)?;
@@ -529,11 +532,16 @@ impl<R: Reservations> FenceMethod for ReservationFence<R> {
 
 /// The keys of those `nodes` whose machine has none of `keys`. A reservation would block their writes.
 #[must_use]
-pub fn without_registration(nodes: &[(u64, Person)], keys: &[u64]) -> Vec<u64> {
-    let registered: Vec<&Person> =
-        nodes.iter().filter(|(key, _)| keys.contains(key)).map(|(_, person)| person).collect();
-    let is_covered = |person: &Person| registered.iter().any(|other| other.host.same_boot(&person.host));
-    nodes.iter().filter(|(key, person)| !keys.contains(key) && !is_covered(person)).map(|(key, _)| *key).collect()
+pub fn without_registration(nodes: &[(u64, NodeDescriptor)], keys: &[u64]) -> Vec<u64> {
+    let registered: Vec<&NodeDescriptor> =
+        nodes.iter().filter(|(key, _)| keys.contains(key)).map(|(_, descriptor)| descriptor).collect();
+    let is_covered =
+        |descriptor: &NodeDescriptor| registered.iter().any(|other| other.host.same_boot(&descriptor.host));
+    nodes
+        .iter()
+        .filter(|(key, descriptor)| !keys.contains(key) && !is_covered(descriptor))
+        .map(|(key, _)| *key)
+        .collect()
 }
 
 fn unusable(reason: &str) -> FenceError {
@@ -545,7 +553,7 @@ fn not_proven(reason: &str) -> FenceError {
 }
 
 /// Whether the path lists `key`; `None` if it does not work.
-fn lists(path: &mut impl Reservations, key: u64) -> Option<bool> {
+fn lists_key(path: &mut impl Reservations, key: u64) -> Option<bool> {
     path.keys().ok().map(|keys| keys.contains(&key))
 }
 
@@ -561,18 +569,21 @@ fn foreign_key(path: &mut impl Reservations, peers: &[u64]) -> Option<u64> {
 }
 
 /// Runs `action` on every path. Succeeds if it succeeds on at least one.
-fn each<R>(paths: &mut [R], action: impl FnMut(&mut R) -> Result<(), FenceError>) -> Result<(), FenceError> {
+fn on_all_paths<R>(paths: &mut [R], action: impl FnMut(&mut R) -> Result<(), FenceError>) -> Result<(), FenceError> {
     paths.iter_mut().map(action).reduce(Result::or).unwrap_or_else(|| Err(unusable(NO_PATH)))
 }
 
 /// Runs `action` on one path after another until it succeeds.
-fn any<R, T>(paths: &mut [R], mut action: impl FnMut(&mut R) -> Result<T, FenceError>) -> Result<T, FenceError> {
-    let mut answer = Err(unusable(NO_PATH));
+fn on_any_path<R, T>(
+    paths: &mut [R],
+    mut action: impl FnMut(&mut R) -> Result<T, FenceError>,
+) -> Result<T, FenceError> {
+    let mut result = Err(unusable(NO_PATH));
     for path in paths {
-        answer = action(path);
-        if answer.is_ok() {
+        result = action(path);
+        if result.is_ok() {
             break;
         }
     }
-    answer
+    result
 }

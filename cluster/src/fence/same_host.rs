@@ -14,9 +14,9 @@ use std::time::Duration;
 use support::proc::{self, Stat};
 
 use super::machine::MachineId;
-use super::process::Process;
+use super::process::ProcessHandle;
 use super::{FenceError, FenceMethod, Target};
-use crate::area::person::Host;
+use crate::area::descriptor::HostProcess;
 
 const NAME: &str = "same host";
 
@@ -24,7 +24,7 @@ const NAME: &str = "same host";
 #[derive(Debug, Clone)]
 pub struct SameHostFence {
     /// This process.
-    pub own: Host,
+    pub own: HostProcess,
     /// The program that the victim must be running. A process that runs any other is not killed.
     pub executable: PathBuf,
     /// How long to wait for the victim's exit.
@@ -35,9 +35,9 @@ pub struct SameHostFence {
 ///
 /// # Errors
 /// `/proc` cannot be read, or there is no such process.
-pub fn host_of(pid: u32) -> io::Result<Host> {
+pub fn host_of(pid: u32) -> io::Result<HostProcess> {
     let boot = proc::system("sys/kernel/random/boot_id")?;
-    Ok(Host {
+    Ok(HostProcess {
         machine: MachineId::read().mixed,
         boot: hex16(&boot),
         namespaces: namespaces(pid)?,
@@ -73,11 +73,11 @@ impl SameHostFence {
     ///
     /// # Errors
     /// This process cannot identify it ([`FenceError::Unusable`]) or cannot inspect it.
-    pub fn open(&self, host: &Host) -> Result<Option<rustix::fd::OwnedFd>, FenceError> {
+    pub fn open(&self, host: &HostProcess) -> Result<Option<rustix::fd::OwnedFd>, FenceError> {
         Ok(self.process(host)?.map(Into::into))
     }
 
-    fn process(&self, host: &Host) -> Result<Option<Process>, FenceError> {
+    fn process(&self, host: &HostProcess) -> Result<Option<ProcessHandle>, FenceError> {
         let failed = |doing| move |source: io::Error| FenceError::Io { method: NAME, doing, source };
         let refuse = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
         if !self.own.same_boot(host) {
@@ -92,7 +92,7 @@ impl SameHostFence {
         if !i32::try_from(host.pid).is_ok_and(|pid| pid > 0) {
             return Err(refuse("the victim's PID is unknown"));
         }
-        let Some(process) = Process::open(host.pid).map_err(failed("cannot open the victim's process"))? else {
+        let Some(process) = ProcessHandle::open(host.pid).map_err(failed("cannot open the victim's process"))? else {
             return Ok(None);
         };
         // The handle is opened first, so a matching start time proves that it refers to the victim and not to a later
@@ -110,7 +110,7 @@ impl SameHostFence {
     ///
     /// # Errors
     /// This process cannot identify it ([`FenceError::Unusable`]) or cannot inspect it.
-    pub fn has_exited(&self, host: &Host) -> Result<bool, FenceError> {
+    pub fn has_exited(&self, host: &HostProcess) -> Result<bool, FenceError> {
         match self.process(host)? {
             None => Ok(true),
             Some(process) => wait(&process, Duration::ZERO),
@@ -133,7 +133,7 @@ fn is_gone(error: &io::Error) -> bool {
 }
 
 /// Whether the process exits within `timeout`.
-fn wait(process: &Process, timeout: Duration) -> Result<bool, FenceError> {
+fn wait(process: &ProcessHandle, timeout: Duration) -> Result<bool, FenceError> {
     let failed = |source| FenceError::Io { method: NAME, doing: "cannot wait for the victim to exit", source };
     process.wait(Some(timeout)).map_err(failed)
 }

@@ -21,7 +21,7 @@ const IN: u8 = 0x5e;
 const OUT: u8 = 0x5f;
 const PARAMETER_BYTES: usize = 24;
 /// The reservation type "write exclusive, all registrants", with the scope of the logical unit.
-const TYPE: u8 = 0x07;
+const RESERVATION_TYPE: u8 = 0x07;
 /// Makes the registration persist through a power loss of the target.
 const APTPL: u8 = 0x01;
 /// The registration applies to all target ports. Some arrays accept no other.
@@ -34,7 +34,7 @@ const INQUIRY: [u8; 6] = [0x12, 0, 0, 0, 36, 0];
 /// Vendor identification of tgt.
 const TGT_VENDOR: &[u8] = b"IET     ";
 /// The size of the response buffer, enough for 1023 keys.
-const ANSWER_BYTES: u16 = 8192;
+const RESPONSE_BYTES: u16 = 8192;
 /// The kernel's default timeout for the I/O of a SCSI disk.
 const TIMEOUT_DEFAULT_MS: u32 = 30_000;
 const MODE_SENSE: u8 = 0x5a;
@@ -44,7 +44,7 @@ const CONTROL_PAGE: u8 = 0x0a;
 const TAS: u8 = 0x40;
 /// The maximum number of attempts for a command. A target reports one pending unit attention per attempt instead of
 /// executing the command.
-const TRIES: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 /// Sense key and additional sense code: invalid command operation code.
 const UNKNOWN_COMMAND: (u8, u16) = (ILLEGAL_REQUEST, 0x2000);
 /// Not ready, logical unit communication failure: LIO's response if it lacks the directory for persistent
@@ -56,7 +56,7 @@ const UNKNOWN_ACTION: (u8, u16) = (ILLEGAL_REQUEST, 0x2400);
 /// Service actions of PERSISTENT RESERVE IN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-enum In {
+enum InAction {
     ReadKeys = 0,
     ReadReservation = 1,
 }
@@ -64,7 +64,7 @@ enum In {
 /// Service actions of PERSISTENT RESERVE OUT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-enum Out {
+enum OutAction {
     Register = 0,
     Reserve = 1,
     Release = 2,
@@ -93,7 +93,7 @@ pub trait Carrier {
     ///
     /// # Errors
     /// As above.
-    fn fetch(&mut self, command: &[u8], answer: &mut [u8]) -> io::Result<usize>;
+    fn fetch(&mut self, command: &[u8], response: &mut [u8]) -> io::Result<usize>;
 
     /// Resets the logical unit, which aborts the in-flight commands of all initiators.
     ///
@@ -104,35 +104,39 @@ pub trait Carrier {
     }
 }
 
-fn command_in(action: In) -> [u8; 10] {
-    let len = ANSWER_BYTES.to_be_bytes();
+fn command_in(action: InAction) -> [u8; 10] {
+    let len = RESPONSE_BYTES.to_be_bytes();
     [IN, action as u8, 0, 0, 0, 0, 0, len[0], len[1], 0]
 }
 
-fn command_out(action: Out) -> [u8; 10] {
-    let kind = if matches!(action, Out::Register | Out::RegisterAndIgnoreExistingKey) { 0 } else { TYPE };
+fn command_out(action: OutAction) -> [u8; 10] {
+    let kind = if matches!(action, OutAction::Register | OutAction::RegisterAndIgnoreExistingKey) {
+        0
+    } else {
+        RESERVATION_TYPE
+    };
     [OUT, action as u8, kind, 0, 0, 0, 0, 0, 24, 0]
 }
 
 /// MODE SENSE for the control mode page, without block descriptors.
 fn command_mode() -> [u8; 10] {
-    let len = ANSWER_BYTES.to_be_bytes();
+    let len = RESPONSE_BYTES.to_be_bytes();
     [MODE_SENSE, 0x08, CONTROL_PAGE, 0, 0, 0, 0, len[0], len[1], 0]
 }
 
 /// Whether the control mode page in a response to MODE SENSE has TAS set.
-fn parse_tas(answer: &[u8]) -> Option<bool> {
+fn parse_tas(response: &[u8]) -> Option<bool> {
     // The target may return block descriptors although the command disables them.
-    let descriptors = usize::from(u16::from_be_bytes(answer.get(6..8)?.try_into().ok()?));
-    let page = answer.get(8_usize.checked_add(descriptors)?..)?;
+    let descriptors = usize::from(u16::from_be_bytes(response.get(6..8)?.try_into().ok()?));
+    let page = response.get(8_usize.checked_add(descriptors)?..)?;
     (page.first()? & 0x3f == CONTROL_PAGE).then_some(page.get(5)? & TAS != 0)
 }
 
-fn parameters(action: Out, key: u64, other: u64, flags: u8) -> [u8; PARAMETER_BYTES] {
+fn parameters(action: OutAction, key: u64, other: u64, flags: u8) -> [u8; PARAMETER_BYTES] {
     let mut bytes = [0; PARAMETER_BYTES];
     bytes[..8].copy_from_slice(&key.to_be_bytes());
     bytes[8..16].copy_from_slice(&other.to_be_bytes());
-    if matches!(action, Out::Register | Out::RegisterAndIgnoreExistingKey) {
+    if matches!(action, OutAction::Register | OutAction::RegisterAndIgnoreExistingKey) {
         bytes[20] = flags;
     }
     bytes
@@ -145,79 +149,80 @@ fn be32(bytes: &[u8], at: usize) -> Option<usize> {
 
 /// The keys in a response to READ KEYS. `None` if it is truncated, because the absence of a key would then prove
 /// nothing.
-fn parse_keys(answer: &[u8]) -> Option<Vec<u64>> {
-    let len = be32(answer, 4)?;
-    let keys = answer.get(8..8_usize.checked_add(len)?)?;
+fn parse_keys(response: &[u8]) -> Option<Vec<u64>> {
+    let len = be32(response, 4)?;
+    let keys = response.get(8..8_usize.checked_add(len)?)?;
     Some(keys.as_chunks::<8>().0.iter().map(|key| u64::from_be_bytes(*key)).collect())
 }
 
 /// The reservation type in a response to READ RESERVATION. `Some(None)` if there is no reservation, `None` if the
 /// response is truncated.
-fn parse_reservation(answer: &[u8]) -> Option<Option<u8>> {
-    if be32(answer, 4)? == 0 {
+fn parse_reservation(response: &[u8]) -> Option<Option<u8>> {
+    if be32(response, 4)? == 0 {
         return Some(None);
     }
-    answer.get(21).map(|scope_and_type| Some(*scope_and_type))
+    response.get(21).map(|scope_and_type| Some(*scope_and_type))
 }
 
 /// One path to a SCSI disk.
 pub struct Scsi<C>(pub C);
 
 impl<C: Carrier> Scsi<C> {
-    fn out(&mut self, action: Out, key: u64, other: u64, doing: &'static str) -> Result<(), FenceError> {
-        self.send(action, &parameters(action, key, other, 0)).map_err(|source| failed(doing, source))
+    fn reserve_out(&mut self, action: OutAction, key: u64, other: u64, step: &'static str) -> Result<(), FenceError> {
+        self.send(action, &parameters(action, key, other, 0)).map_err(|source| failed(step, source))
     }
 
     /// Sends a registering command with the first flags that the target accepts. A path error does not change the
     /// flags.
-    fn send_register(&mut self, action: Out, key: u64, new_key: u64) -> io::Result<()> {
-        let mut answer = Ok(());
+    fn send_register(&mut self, action: OutAction, key: u64, new_key: u64) -> io::Result<()> {
+        let mut response = Ok(());
         for flags in REGISTER_FLAGS {
-            answer = self.send(action, &parameters(action, key, new_key, flags));
-            match answer.as_ref().err().and_then(reason) {
+            response = self.send(action, &parameters(action, key, new_key, flags));
+            match response.as_ref().err().and_then(reason) {
                 Some(UNKNOWN_COMMAND) => break,
                 Some((ILLEGAL_REQUEST, _) | CANNOT_STORE) => {}
                 _ => break,
             }
         }
-        answer
+        response
     }
 
     fn is_tgt(&mut self) -> Result<bool, FenceError> {
-        let mut answer = [0; 36];
-        again(|| self.0.fetch(&INQUIRY, &mut answer)).map_err(|source| failed("cannot identify the target", source))?;
-        Ok(answer.get(8..16) == Some(TGT_VENDOR))
+        let mut response = [0; 36];
+        with_retry(|| self.0.fetch(&INQUIRY, &mut response))
+            .map_err(|source| failed("cannot identify the target", source))?;
+        Ok(response.get(8..16) == Some(TGT_VENDOR))
     }
 
-    fn send(&mut self, action: Out, parameters: &[u8]) -> io::Result<()> {
-        again(|| self.0.send(&command_out(action), parameters))
+    fn send(&mut self, action: OutAction, parameters: &[u8]) -> io::Result<()> {
+        with_retry(|| self.0.send(&command_out(action), parameters))
     }
 
     fn fetch(&mut self, command: &[u8]) -> io::Result<Vec<u8>> {
-        let mut answer = vec![0; usize::from(ANSWER_BYTES)];
-        let came = again(|| self.0.fetch(command, &mut answer))?;
-        answer.truncate(came);
-        Ok(answer)
+        let mut response = vec![0; usize::from(RESPONSE_BYTES)];
+        let received = with_retry(|| self.0.fetch(command, &mut response))?;
+        response.truncate(received);
+        Ok(response)
     }
 
-    fn answer(&mut self, action: In, doing: &'static str) -> Result<Vec<u8>, FenceError> {
-        self.fetch(&command_in(action)).map_err(|source| failed(doing, source))
+    fn response(&mut self, action: InAction, step: &'static str) -> Result<Vec<u8>, FenceError> {
+        self.fetch(&command_in(action)).map_err(|source| failed(step, source))
     }
 }
 
 /// Sends a command, and retries after a unit attention or an abort, up to `ATTEMPTS_MAX` attempts in all.
-fn again<T>(mut send: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let mut answer = send();
-    for _ in 1..TRIES {
-        match &answer {
-            Err(error) if refused(error).is_some_and(Refused::is_transient) => answer = send(),
+fn with_retry<T>(mut send: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let mut response = send();
+    for _ in 1..ATTEMPTS_MAX {
+        match &response {
+            Err(error) if refused(error).is_some_and(Refused::is_transient) => response = send(),
             _ => break,
         }
     }
-    answer
+    response
 }
 
-fn failed(doing: &'static str, source: io::Error) -> FenceError {
+fn failed(step: &'static str, source: io::Error) -> FenceError {
     let unusable = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
     match reason(&source) {
         Some(UNKNOWN_COMMAND) => return unusable("the disk does not support persistent reservations"),
@@ -231,26 +236,26 @@ fn failed(doing: &'static str, source: io::Error) -> FenceError {
     if source.raw_os_error() == Some(libc::ENOTTY) {
         return unusable("not a SCSI disk");
     }
-    FenceError::Io { method: NAME, doing, source }
+    FenceError::Io { method: NAME, doing: step, source }
 }
 
-fn cut_off(what: &str) -> FenceError {
+fn truncated(what: &str) -> FenceError {
     FenceError::NotProven { method: NAME, reason: format!("the response to {what} is truncated") }
 }
 
 impl<C: Carrier> Reservations for Scsi<C> {
     fn register(&mut self, key: u64) -> Result<(), FenceError> {
-        self.send_register(Out::RegisterAndIgnoreExistingKey, 0, key)
+        self.send_register(OutAction::RegisterAndIgnoreExistingKey, 0, key)
             .map_err(|source| failed("cannot register", source))
     }
 
     fn unregister(&mut self, key: u64) -> Result<(), FenceError> {
-        self.send_register(Out::Register, key, 0).map_err(|source| failed("cannot unregister", source))
+        self.send_register(OutAction::Register, key, 0).map_err(|source| failed("cannot unregister", source))
     }
 
     /// Replaces the key with itself, which conflicts unless the path has that key.
     fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
-        match self.send_register(Out::Register, key, key) {
+        match self.send_register(OutAction::Register, key, key) {
             Ok(()) => Ok(true),
             Err(error) if refused(&error).is_some_and(Refused::is_conflict) => Ok(false),
             Err(source) => Err(failed("cannot verify the registration", source)),
@@ -261,26 +266,26 @@ impl<C: Carrier> Reservations for Scsi<C> {
         if self.is_reserved()? {
             return Ok(());
         }
-        self.out(Out::Reserve, key, 0, "cannot reserve the disk")
+        self.reserve_out(OutAction::Reserve, key, 0, "cannot reserve the disk")
     }
 
     fn preempt_and_abort(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
-        self.out(Out::PreemptAndAbort, key, victim, "PREEMPT AND ABORT failed")
+        self.reserve_out(OutAction::PreemptAndAbort, key, victim, "PREEMPT AND ABORT failed")
     }
 
     fn preempt(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
         // tgt keeps the reservation in the registration that created it, and goes on using that after a PREEMPT has
         // freed it. Reserving again moves the reservation to this path's registration.
         if self.is_tgt()? && self.is_reserved()? {
-            self.out(Out::Release, key, 0, "cannot release the reservation")?;
-            self.out(Out::Reserve, key, 0, "cannot reserve the disk")?;
+            self.reserve_out(OutAction::Release, key, 0, "cannot release the reservation")?;
+            self.reserve_out(OutAction::Reserve, key, 0, "cannot reserve the disk")?;
         }
-        self.out(Out::Preempt, key, victim, "PREEMPT failed")
+        self.reserve_out(OutAction::Preempt, key, victim, "PREEMPT failed")
     }
 
     /// Preempts the unused key. A target that supports the command responds with a reservation conflict.
     fn can_preempt(&mut self, key: u64, unused: u64) -> Result<bool, FenceError> {
-        for action in [Out::PreemptAndAbort, Out::Preempt] {
+        for action in [OutAction::PreemptAndAbort, OutAction::Preempt] {
             match self.send(action, &parameters(action, key, unused, 0)) {
                 Err(error) if matches!(reason(&error), Some(UNKNOWN_ACTION | UNKNOWN_COMMAND)) => {}
                 Err(error) if reason(&error).is_none() && !refused(&error).is_some_and(Refused::is_conflict) => {
@@ -295,13 +300,13 @@ impl<C: Carrier> Reservations for Scsi<C> {
     /// Resets the logical unit, but only if TAS is set. Without it, other initiators would wait for their aborted
     /// commands until these time out.
     fn drop_commands(&mut self) -> Result<bool, FenceError> {
-        let tells = match self.fetch(&command_mode()) {
-            Ok(answer) => parse_tas(&answer).unwrap_or(false),
+        let has_tas = match self.fetch(&command_mode()) {
+            Ok(response) => parse_tas(&response).unwrap_or(false),
             // The target has no control mode page. After any other error, TAS is unknown.
             Err(error) if reason(&error).is_some_and(|(key, _)| key == ILLEGAL_REQUEST) => false,
             Err(source) => return Err(failed("cannot read the control mode page", source)),
         };
-        if !tells {
+        if !has_tas {
             return Ok(false);
         }
         match self.0.reset() {
@@ -312,13 +317,13 @@ impl<C: Carrier> Reservations for Scsi<C> {
     }
 
     fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
-        let answer = self.answer(In::ReadKeys, "cannot read the registered keys")?;
-        parse_keys(&answer).ok_or_else(|| cut_off("READ KEYS"))
+        let response = self.response(InAction::ReadKeys, "cannot read the registered keys")?;
+        parse_keys(&response).ok_or_else(|| truncated("READ KEYS"))
     }
 
     fn is_reserved(&mut self) -> Result<bool, FenceError> {
-        let answer = self.answer(In::ReadReservation, "cannot read the reservation")?;
-        Ok(parse_reservation(&answer).ok_or_else(|| cut_off("READ RESERVATION"))? == Some(TYPE))
+        let response = self.response(InAction::ReadReservation, "cannot read the reservation")?;
+        Ok(parse_reservation(&response).ok_or_else(|| truncated("READ RESERVATION"))? == Some(RESERVATION_TYPE))
     }
 }
 
@@ -411,8 +416,8 @@ impl SgDevice {
         };
         // SAFETY: the kernel reads the header and the command, and reads or writes `len` bytes at `data` and up to 32
         // at `sense`; all of them live until the call returns.
-        let answer = unsafe { libc::ioctl(self.0.as_raw_fd(), SG_IO, &raw mut request) };
-        if answer == -1 {
+        let response = unsafe { libc::ioctl(self.0.as_raw_fd(), SG_IO, &raw mut request) };
+        if response == -1 {
             return Err(io::Error::last_os_error());
         }
         if request.status != 0 || request.host_status != 0 || request.driver_status & 0x0f != 0 {
@@ -433,15 +438,15 @@ impl Carrier for SgDevice {
         self.run(command, data.as_ptr().cast_mut(), data.len(), TO_DEVICE).map(drop)
     }
 
-    fn fetch(&mut self, command: &[u8], answer: &mut [u8]) -> io::Result<usize> {
-        self.run(command, answer.as_mut_ptr(), answer.len(), FROM_DEVICE)
+    fn fetch(&mut self, command: &[u8], response: &mut [u8]) -> io::Result<usize> {
+        self.run(command, response.as_mut_ptr(), response.len(), FROM_DEVICE)
     }
 
     fn reset(&mut self) -> io::Result<()> {
-        let mut what = RESET_UNIT_ONLY;
+        let mut reset_kind = RESET_UNIT_ONLY;
         // SAFETY: the kernel reads one integer, which lives until the call returns.
-        let answer = unsafe { libc::ioctl(self.0.as_raw_fd(), SG_SCSI_RESET, &raw mut what) };
-        if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
+        let response = unsafe { libc::ioctl(self.0.as_raw_fd(), SG_SCSI_RESET, &raw mut reset_kind) };
+        if response == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 }
 
@@ -450,29 +455,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_have_the_bytes_of_the_standard() {
-        assert_eq!(command_in(In::ReadKeys), [0x5e, 0, 0, 0, 0, 0, 0, 0x20, 0, 0]);
-        assert_eq!(command_in(In::ReadReservation), [0x5e, 1, 0, 0, 0, 0, 0, 0x20, 0, 0]);
-        assert_eq!(command_out(Out::RegisterAndIgnoreExistingKey), [0x5f, 6, 0, 0, 0, 0, 0, 0, 0x18, 0]);
-        assert_eq!(command_out(Out::Register), [0x5f, 0, 0, 0, 0, 0, 0, 0, 0x18, 0]);
-        assert_eq!(command_out(Out::Reserve), [0x5f, 1, 7, 0, 0, 0, 0, 0, 0x18, 0]);
-        assert_eq!(command_out(Out::PreemptAndAbort), [0x5f, 5, 7, 0, 0, 0, 0, 0, 0x18, 0]);
+    fn commands_are_encoded_as_in_the_standard() {
+        assert_eq!(command_in(InAction::ReadKeys), [0x5e, 0, 0, 0, 0, 0, 0, 0x20, 0, 0]);
+        assert_eq!(command_in(InAction::ReadReservation), [0x5e, 1, 0, 0, 0, 0, 0, 0x20, 0, 0]);
+        assert_eq!(command_out(OutAction::RegisterAndIgnoreExistingKey), [0x5f, 6, 0, 0, 0, 0, 0, 0, 0x18, 0]);
+        assert_eq!(command_out(OutAction::Register), [0x5f, 0, 0, 0, 0, 0, 0, 0, 0x18, 0]);
+        assert_eq!(command_out(OutAction::Reserve), [0x5f, 1, 7, 0, 0, 0, 0, 0, 0x18, 0]);
+        assert_eq!(command_out(OutAction::PreemptAndAbort), [0x5f, 5, 7, 0, 0, 0, 0, 0, 0x18, 0]);
         assert_eq!(
-            parameters(Out::PreemptAndAbort, 0x0102_0304_0506_0708, 0x1112_1314_1516_1718, APTPL),
+            parameters(OutAction::PreemptAndAbort, 0x0102_0304_0506_0708, 0x1112_1314_1516_1718, APTPL),
             [1, 2, 3, 4, 5, 6, 7, 8, 0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17, 0x18, 0, 0, 0, 0, 0, 0, 0, 0]
         );
-        let registering = parameters(Out::RegisterAndIgnoreExistingKey, 0, 0xff, APTPL);
+        let registering = parameters(OutAction::RegisterAndIgnoreExistingKey, 0, 0xff, APTPL);
         assert_eq!(registering, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(command_mode(), [0x5a, 8, 0x0a, 0, 0, 0, 0, 0x20, 0, 0]);
     }
 
     #[test]
-    fn answers_are_read_and_what_is_cut_off_is_not_believed() {
-        let mut answer = vec![0, 0, 0, 9, 0, 0, 0, 16];
-        answer.extend(5_u64.to_be_bytes());
-        answer.extend(7_u64.to_be_bytes());
-        assert_eq!(parse_keys(&answer), Some(vec![5, 7]));
-        assert_eq!(parse_keys(&answer[..20]), None);
+    fn complete_responses_are_parsed_and_truncated_ones_are_rejected() {
+        let mut response = vec![0, 0, 0, 9, 0, 0, 0, 16];
+        response.extend(5_u64.to_be_bytes());
+        response.extend(7_u64.to_be_bytes());
+        assert_eq!(parse_keys(&response), Some(vec![5, 7]));
+        assert_eq!(parse_keys(&response[..20]), None);
         assert_eq!(parse_keys(&[0; 8]), Some(vec![]));
         assert_eq!(parse_keys(&[0xff; 8]), None);
         assert_eq!(parse_reservation(&[0; 8]), Some(None));

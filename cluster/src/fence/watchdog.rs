@@ -22,17 +22,17 @@ const WDIOC_SETTIMEOUT: libc::c_ulong = 0xc004_5706;
 const MAGIC_CLOSE: u32 = 0x0100;
 /// The identities of the devices that are known to reset at their first expiry. Intel's `iTCO_wdt` waits for the
 /// second.
-const EXACT: [&str; 2] = ["i6300ESB timer", "Software Watchdog"];
+const RESET_AT_FIRST_EXPIRY: [&str; 2] = ["i6300ESB timer", "Software Watchdog"];
 
 /// `struct watchdog_info` of `<linux/watchdog.h>`.
 #[repr(C)]
-struct Info {
+struct WatchdogInfo {
     options: u32,
     firmware: u32,
     identity: [u8; 32],
 }
 
-const _: () = assert!(size_of::<Info>() == 40);
+const _: () = assert!(size_of::<WatchdogInfo>() == 40);
 
 /// An armed watchdog. Dropping it leaves it armed, except after [`Watchdog::disarm_on_exit`].
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub struct Watchdog {
     /// The maximum number of expiries before the device resets the machine.
     expiries: u32,
     /// Present if `device` is the socket of `watchdog-mux`.
-    mux: Option<watchdog_mux::Client>,
+    mux: Option<watchdog_mux::MuxClient>,
 }
 
 /// Checks whether fencing may rely on a watchdog with this identity. `is_guest` means that this is a virtual machine,
@@ -50,9 +50,9 @@ pub struct Watchdog {
 ///
 /// # Errors
 /// The reason why it is not trusted.
-pub fn may_be_trusted(identity: &str, is_guest: bool, is_told: bool) -> Result<(), FenceError> {
+pub fn may_be_trusted(identity: &str, is_guest: bool, is_overridden: bool) -> Result<(), FenceError> {
     let reason = match (identity, is_guest) {
-        _ if is_told => return Ok(()),
+        _ if is_overridden => return Ok(()),
         ("Software Watchdog", _) => "softdog is a software timer and cannot reset a hung kernel",
         (_, true) => {
             "the watchdog of a virtual machine stops while it is paused, and cancels no write that waits in its host"
@@ -84,8 +84,8 @@ pub fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
         std::fs::metadata(path).map_err(|error| refuse(format!("cannot find the device ({error})")))?.file_type();
     if watchdog_mux::is_socket(path) {
         // Proxmox loads softdog unless another driver is configured.
-        let found = look(Path::new("/sys/class/watchdog/watchdog0"));
-        return Ok(Some(found.map_or_else(|| "Software Watchdog".to_owned(), |(identity, _)| identity)));
+        let device_info = read_attributes(Path::new("/sys/class/watchdog/watchdog0"));
+        return Ok(Some(device_info.map_or_else(|| "Software Watchdog".to_owned(), |(identity, _)| identity)));
     }
     // A regular file is harmless to open, and fails the first ioctl unless its filesystem emulates a watchdog.
     if kind.is_file() {
@@ -98,12 +98,12 @@ pub fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
     }
     // Opening a device with `nowayout` would arm it permanently.
     let unknown = || refuse("sysfs does not say whether it can be disarmed (CONFIG_WATCHDOG_SYSFS)".to_owned());
-    let (identity, is_so) = attributes.as_deref().and_then(look).ok_or_else(unknown)?;
-    can_be_disarmed(is_so).map(|()| Some(identity))
+    let (identity, is_disarmable) = attributes.as_deref().and_then(read_attributes).ok_or_else(unknown)?;
+    require_disarmable(is_disarmable).map(|()| Some(identity))
 }
 
 /// Reads the identity of a watchdog, and whether it can be disarmed, from sysfs. Opening the device would arm it.
-fn look(attributes: &Path) -> Option<(String, bool)> {
+fn read_attributes(attributes: &Path) -> Option<(String, bool)> {
     let read = |name: &str| std::fs::read_to_string(attributes.join(name)).ok();
     Some((read("identity")?.trim_end().to_owned(), read("nowayout")?.trim_end() == "0"))
 }
@@ -118,9 +118,9 @@ fn attributes_of(path: &Path) -> Option<PathBuf> {
     })
 }
 
-fn can_be_disarmed(is_so: bool) -> Result<(), FenceError> {
+fn require_disarmable(is_disarmable: bool) -> Result<(), FenceError> {
     let reason = "the device cannot be disarmed once armed".to_owned();
-    if is_so { Ok(()) } else { Err(FenceError::Unusable { method: NAME, reason }) }
+    if is_disarmable { Ok(()) } else { Err(FenceError::Unusable { method: NAME, reason }) }
 }
 
 impl Watchdog {
@@ -130,30 +130,30 @@ impl Watchdog {
     /// # Errors
     /// The device cannot be opened (for example because another process has it open), is not trusted, or could not be
     /// disarmed again.
-    pub fn arm(path: &Path, timeout_s: u32, is_told: bool) -> Result<Self, FenceError> {
+    pub fn arm(path: &Path, timeout_s: u32, is_overridden: bool) -> Result<Self, FenceError> {
         let failed = |doing| move |source| FenceError::Io { method: NAME, doing, source };
         // Check before opening: a device that cannot be disarmed would reset the machine later.
         if let Some(identity) = inspect(path)? {
-            may_be_trusted(&identity, is_guest(), is_told)?;
+            may_be_trusted(&identity, is_guest(), is_overridden)?;
         }
         if watchdog_mux::is_socket(path) {
             let (device, mux) =
-                watchdog_mux::Client::connect(path).map_err(failed("cannot connect to watchdog-mux"))?;
+                watchdog_mux::MuxClient::connect(path).map_err(failed("cannot connect to watchdog-mux"))?;
             return Ok(Self { device, timeout_s: watchdog_mux::TIMEOUT_S, expiries: 2, mux: Some(mux) });
         }
         let mut device = OpenOptions::new().write(true).open(path).map_err(failed("cannot open the device"))?;
-        let mut info = Info { options: 0, firmware: 0, identity: [0; 32] };
+        let mut info = WatchdogInfo { options: 0, firmware: 0, identity: [0; 32] };
         // SAFETY: the kernel writes one `Info`, which lives until the call returns.
-        let answer = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_GETSUPPORT, &raw mut info) };
-        let supported = check(answer).map_err(failed("not a watchdog device"));
+        let result = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_GETSUPPORT, &raw mut info) };
+        let supported = check_ioctl(result).map_err(failed("not a watchdog device"));
         let supported = match supported {
             // Nothing was armed, and the magic character would overwrite the file's first byte.
             Err(error) if device.metadata().is_ok_and(|file| file.is_file()) => return Err(error),
             supported => supported,
         };
         let identity = String::from_utf8_lossy(info.identity.split(|byte| *byte == 0).next().unwrap_or_default());
-        let trusted = supported.and_then(|()| may_be_trusted(&identity, is_guest(), is_told));
-        let trusted = trusted.and_then(|()| can_be_disarmed(info.options & MAGIC_CLOSE != 0));
+        let trusted = supported.and_then(|()| may_be_trusted(&identity, is_guest(), is_overridden));
+        let trusted = trusted.and_then(|()| require_disarmable(info.options & MAGIC_CLOSE != 0));
         if let Err(error) = trusted {
             // Opening the device has armed it.
             device.write_all(b"V").map_err(failed("cannot disarm the device"))?;
@@ -161,12 +161,12 @@ impl Watchdog {
         }
         let mut timeout = libc::c_int::try_from(timeout_s).unwrap_or(libc::c_int::MAX);
         // SAFETY: the kernel reads and writes one integer, which lives until the call returns.
-        let answer = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_SETTIMEOUT, &raw mut timeout) };
-        if let Err(source) = check(answer) {
+        let result = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_SETTIMEOUT, &raw mut timeout) };
+        if let Err(source) = check_ioctl(result) {
             device.write_all(b"V").map_err(failed("cannot disarm the device"))?;
             return Err(failed("cannot set the timeout")(source));
         }
-        let expiries = if EXACT.contains(&&*identity) { 1 } else { 2 };
+        let expiries = if RESET_AT_FIRST_EXPIRY.contains(&&*identity) { 1 } else { 2 };
         Ok(Self { device, timeout_s: u32::try_from(timeout).unwrap_or(u32::MAX), expiries, mux: None })
     }
 
@@ -197,8 +197,8 @@ impl Watchdog {
         }
         let mut unused: libc::c_int = 0;
         // SAFETY: the kernel accesses at most one integer, which lives until the call returns.
-        let answer = unsafe { libc::ioctl(self.device.as_raw_fd(), WDIOC_KEEPALIVE, &raw mut unused) };
-        check(answer).map_err(failed)
+        let result = unsafe { libc::ioctl(self.device.as_raw_fd(), WDIOC_KEEPALIVE, &raw mut unused) };
+        check_ioctl(result).map_err(failed)
     }
 
     /// Makes the kernel disarm the watchdog when the device is closed, which includes the exit of this process for any
@@ -225,13 +225,13 @@ impl Watchdog {
     }
 }
 
-fn check(answer: libc::c_int) -> io::Result<()> {
-    if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
+fn check_ioctl(result: libc::c_int) -> io::Result<()> {
+    if result == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Watchdog, inspect, look, may_be_guest, may_be_trusted};
+    use super::{Watchdog, inspect, may_be_guest, may_be_trusted, read_attributes};
 
     #[test]
     fn only_x86_without_the_hypervisor_flag_counts_as_bare_metal() {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_is_no_watchdog_is_refused_and_not_written() {
+    fn non_watchdog_path_is_refused_and_not_written() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "data").unwrap();
         assert!(Watchdog::arm(file.path(), 60, true).is_err());
@@ -260,13 +260,13 @@ mod tests {
     }
 
     #[test]
-    fn whether_it_can_be_disarmed_is_known_before_it_is_armed() {
+    fn nowayout_is_read_from_sysfs_without_arming() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(look(dir.path()), None);
+        assert_eq!(read_attributes(dir.path()), None);
         std::fs::write(dir.path().join("identity"), "Software Watchdog\n").unwrap();
         std::fs::write(dir.path().join("nowayout"), "1\n").unwrap();
-        assert_eq!(look(dir.path()), Some(("Software Watchdog".to_owned(), false)));
+        assert_eq!(read_attributes(dir.path()), Some(("Software Watchdog".to_owned(), false)));
         std::fs::write(dir.path().join("nowayout"), "0\n").unwrap();
-        assert_eq!(look(dir.path()), Some(("Software Watchdog".to_owned(), true)));
+        assert_eq!(read_attributes(dir.path()), Some(("Software Watchdog".to_owned(), true)));
     }
 }

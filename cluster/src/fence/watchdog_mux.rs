@@ -25,13 +25,13 @@ pub(super) const FIRES_WITHIN_MS: u32 = 85_000;
 
 /// Limits the rate of keepalives. Holds the time at which the last byte was sent.
 #[derive(Debug)]
-pub(super) struct Client(Mutex<Instant>);
+pub(super) struct MuxClient(Mutex<Instant>);
 
 pub(super) fn is_socket(path: &Path) -> bool {
-    path.ends_with("watchdog-mux.sock") && path.metadata().is_ok_and(|found| found.file_type().is_socket())
+    path.ends_with("watchdog-mux.sock") && path.metadata().is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
-impl Client {
+impl MuxClient {
     /// Arms the watchdog until the socket is closed.
     pub(super) fn connect(path: &Path) -> io::Result<(File, Self)> {
         let mut socket = UnixStream::connect(path)?;
@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn frequent_pets_send_one_magic_byte_in_each_interval() {
         let (socket, mut mux) = UnixStream::pair().unwrap();
-        let (socket, client) = (File::from(OwnedFd::from(socket)), Client(Mutex::new(Instant::now() - INTERVAL)));
+        let (socket, client) = (File::from(OwnedFd::from(socket)), MuxClient(Mutex::new(Instant::now() - INTERVAL)));
         (0..20).for_each(|_| client.pet(&socket).unwrap());
         drop(socket);
         let mut received = String::new();

@@ -16,13 +16,13 @@ pub enum Variant {
     /// A process abandons an incomplete write and submits the next one.
     OverlapsItsWrites,
     /// The next owner of a register starts while a write of the previous owner is still in flight.
-    SlotGivenAwayInDoubt,
+    SlotReusedInDoubt,
     /// A value counts as chosen as soon as it is written, without reading the other registers again.
     DoesNotConfirm,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Doing {
+enum Activity {
     Idle,
     Writing,
     /// The registers of the other processes that have been read so far.
@@ -32,9 +32,9 @@ enum Doing {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Process {
     proposer: Option<Proposer<u8>>,
-    doing: Doing,
+    activity: Activity,
     /// The content that it assumes its register to have on the disk.
-    mine: Register<u8>,
+    own_register: Register<u8>,
     ballots: u8,
     restarts: u8,
     chose: Option<u8>,
@@ -44,7 +44,7 @@ pub struct Process {
 pub struct State {
     disk: Vec<Register<u8>>,
     /// The writes in flight of each process, in the order of submission.
-    flying: Vec<Vec<Register<u8>>>,
+    in_flight: Vec<Vec<Register<u8>>>,
     processes: Vec<Process>,
     chosen: Vec<u8>,
 }
@@ -52,7 +52,7 @@ pub struct State {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     Begin(usize),
-    Land(usize, usize),
+    ReachDisk(usize, usize),
     /// The write completes, after it has reached the disk.
     Written(usize),
     /// The process stops waiting for the write.
@@ -70,22 +70,22 @@ pub struct Agreement {
 }
 
 impl Agreement {
-    fn follow(&self, state: &mut State, who: usize, step: Step<u8>) {
-        let process = &mut state.processes[who];
+    fn apply_step(&self, state: &mut State, id: usize, step: Step<u8>) {
+        let process = &mut state.processes[id];
         match step {
             Step::Write(mut register) => {
-                let raising = process.mine.promised != register.promised;
+                let raising = process.own_register.promised != register.promised;
                 if self.variant == Variant::ForgetsOnRaising && raising {
                     register.accepted = None;
                 }
-                process.mine = register.clone();
-                process.doing = Doing::Writing;
-                state.flying[who].push(register);
+                process.own_register = register.clone();
+                process.activity = Activity::Writing;
+                state.in_flight[id].push(register);
             }
-            Step::Read => process.doing = Doing::Reading(Vec::new()),
-            Step::Contended | Step::Behind => (process.doing, process.proposer) = (Doing::Idle, None),
+            Step::Read => process.activity = Activity::Reading(Vec::new()),
+            Step::Contended | Step::Behind => (process.activity, process.proposer) = (Activity::Idle, None),
             Step::Chosen(value) => {
-                (process.doing, process.proposer, process.chose) = (Doing::Idle, None, Some(value));
+                (process.activity, process.proposer, process.chose) = (Activity::Idle, None, Some(value));
                 if !state.chosen.contains(&value) {
                     state.chosen.push(value);
                     state.chosen.sort_unstable();
@@ -102,46 +102,47 @@ impl Model for Agreement {
     fn init_states(&self) -> Vec<State> {
         let process = Process {
             proposer: None,
-            doing: Doing::Idle,
-            mine: Register::empty(1),
+            activity: Activity::Idle,
+            own_register: Register::empty(1),
             ballots: 0,
             restarts: 0,
             chose: None,
         };
         vec![State {
             disk: vec![Register::empty(1); self.processes],
-            flying: vec![Vec::new(); self.processes],
+            in_flight: vec![Vec::new(); self.processes],
             processes: vec![process; self.processes],
             chosen: Vec::new(),
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        for (who, process) in state.processes.iter().enumerate() {
-            let flying = state.flying[who].len();
-            actions.extend((0..flying).map(|index| Action::Land(who, index)));
-            match &process.doing {
+        for (id, process) in state.processes.iter().enumerate() {
+            let in_flight = state.in_flight[id].len();
+            actions.extend((0..in_flight).map(|index| Action::ReachDisk(id, index)));
+            match &process.activity {
                 // No ballot begins while an older write is in flight.
-                Doing::Idle => {
-                    let quiet = flying == 0
+                Activity::Idle => {
+                    let quiet = in_flight == 0
                         || self.variant == Variant::OverlapsItsWrites
-                        || (self.variant == Variant::SlotGivenAwayInDoubt && process.restarts > 0);
+                        || (self.variant == Variant::SlotReusedInDoubt && process.restarts > 0);
                     if process.ballots < self.ballots && process.chose.is_none() && quiet {
-                        actions.push(Action::Begin(who));
+                        actions.push(Action::Begin(id));
                     }
                 }
-                Doing::Writing => {
-                    let has_landed = self.variant == Variant::SlotGivenAwayInDoubt && state.disk[who] == process.mine;
-                    if flying == 0 || has_landed {
-                        actions.push(Action::Written(who));
+                Activity::Writing => {
+                    let is_on_disk =
+                        self.variant == Variant::SlotReusedInDoubt && state.disk[id] == process.own_register;
+                    if in_flight == 0 || is_on_disk {
+                        actions.push(Action::Written(id));
                     } else if self.variant == Variant::OverlapsItsWrites {
-                        actions.push(Action::GiveUp(who));
+                        actions.push(Action::GiveUp(id));
                     }
                 }
-                Doing::Reading(_) => actions.push(Action::ReadNext(who)),
+                Activity::Reading(_) => actions.push(Action::ReadNext(id)),
             }
             if process.restarts < self.restarts {
-                actions.push(Action::Crash(who));
+                actions.push(Action::Crash(id));
             }
         }
     }
@@ -149,52 +150,52 @@ impl Model for Agreement {
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
         match action {
-            Action::Begin(who) => {
-                let process = &mut state.processes[who];
+            Action::Begin(id) => {
+                let process = &mut state.processes[id];
                 process.ballots += 1;
                 let above = state.disk.iter().map(|register| register.promised).max().unwrap_or(0);
                 // A restarted process reads its register first; one that has not restarted knows it.
                 if self.variant != Variant::ForgetsOnRestart && self.variant != Variant::OverlapsItsWrites {
-                    process.mine = state.disk[who].clone();
+                    process.own_register = state.disk[id].clone();
                 }
-                let (proposer, step) = Proposer::begin(who as u8, 1, process.mine.clone(), above, who as u8 + 1)?;
+                let (proposer, step) = Proposer::begin(id as u8, 1, process.own_register.clone(), above, id as u8 + 1)?;
                 process.proposer = Some(proposer);
-                self.follow(&mut state, who, step);
+                self.apply_step(&mut state, id, step);
             }
-            Action::Land(who, index) => {
-                let register = state.flying[who].remove(index);
-                state.disk[who] = register;
+            Action::ReachDisk(id, index) => {
+                let register = state.in_flight[id].remove(index);
+                state.disk[id] = register;
             }
-            Action::Written(who) => {
-                let process = &mut state.processes[who];
+            Action::Written(id) => {
+                let process = &mut state.processes[id];
                 let accepting = process.proposer.as_ref().is_some_and(Proposer::is_accepting);
                 let mut step = process.proposer.as_mut()?.written();
                 if accepting && self.variant == Variant::DoesNotConfirm {
-                    step = Step::Chosen(process.mine.accepted?.1);
+                    step = Step::Chosen(process.own_register.accepted?.1);
                 }
-                self.follow(&mut state, who, step);
+                self.apply_step(&mut state, id, step);
             }
-            Action::GiveUp(who) => {
-                let process = &mut state.processes[who];
-                (process.doing, process.proposer) = (Doing::Idle, None);
+            Action::GiveUp(id) => {
+                let process = &mut state.processes[id];
+                (process.activity, process.proposer) = (Activity::Idle, None);
             }
-            Action::ReadNext(who) => {
-                let process = &mut state.processes[who];
-                let Doing::Reading(read) = &mut process.doing else { return None };
-                let others: Vec<usize> = (0..self.processes).filter(|other| *other != who).collect();
+            Action::ReadNext(id) => {
+                let process = &mut state.processes[id];
+                let Activity::Reading(read) = &mut process.activity else { return None };
+                let others: Vec<usize> = (0..self.processes).filter(|other| *other != id).collect();
                 read.push(state.disk[others[read.len()]].clone());
                 if read.len() == others.len() {
                     let read = read.clone();
                     let step = process.proposer.as_mut()?.read(read.iter());
-                    self.follow(&mut state, who, step);
+                    self.apply_step(&mut state, id, step);
                 }
             }
-            Action::Crash(who) => {
-                let process = &mut state.processes[who];
+            Action::Crash(id) => {
+                let process = &mut state.processes[id];
                 process.restarts += 1;
-                (process.doing, process.proposer, process.chose) = (Doing::Idle, None, None);
+                (process.activity, process.proposer, process.chose) = (Activity::Idle, None, None);
                 if self.variant == Variant::ForgetsOnRestart {
-                    process.mine.accepted = None;
+                    process.own_register.accepted = None;
                 }
             }
         }

@@ -3,8 +3,8 @@
 
 pub mod agreement;
 pub mod recovery;
+pub mod resume;
 pub mod takeover;
-pub mod thaw;
 
 use stateright::{Checker, Model};
 

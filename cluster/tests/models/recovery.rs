@@ -9,7 +9,7 @@ use stateright::{Model, Property};
 
 /// A deliberate fault in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mistake {
+pub enum RecoveryMutant {
     /// The victim's locks become grantable as soon as an epoch evicts it.
     FreedByTheEpoch,
     /// The victim's locks become grantable as soon as it is fenced.
@@ -25,9 +25,9 @@ pub enum Mistake {
 /// The node that is evicted at some point.
 const VICTIM: usize = 0;
 /// Master of `KEPT`.
-const KEEPER: usize = 1;
+const KEPT_MASTER: usize = 1;
 /// Master of `LOST` after the victim's eviction.
-const HEIR: usize = 2;
+const NEW_MASTER: usize = 2;
 
 const KEPT: usize = 0;
 const LOST: usize = 1;
@@ -60,7 +60,7 @@ impl Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Lock {
     New,
-    Wanted,
+    Requested,
     Held,
     Done,
 }
@@ -70,13 +70,13 @@ enum Lock {
 enum Message {
     Request,
     Grant,
-    Release,
+    Unlock,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Report {
     No,
-    OnItsWay { holds: bool },
+    InFlight { holds: bool },
     Arrived,
 }
 
@@ -93,33 +93,33 @@ pub struct State {
     wire: [[Option<Message>; 2]; 3],
     queues: [Queue; QUEUES],
     stage: Stage,
-    heard: [Stage; 3],
+    known_stage: [Stage; 3],
     /// The victim held `KEPT` when its master learned of the eviction.
-    has_ghost: bool,
+    victim_held_kept: bool,
     report: Report,
     /// The resources that the victim has changed and not written back.
     journal: u8,
     /// The resources that the scan found in the journal.
-    named: u8,
+    scanned: u8,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    Ask(usize, usize),
+    Request(usize, usize),
     Arrive(usize, usize),
     Grant(usize, usize),
     /// The victim changes a resource that it holds.
     Change(usize),
-    GiveBack(usize, usize),
+    Unlock(usize, usize),
     /// The victim advances to the next `Stage`.
     Proceed,
     /// A survivor learns of the next `Stage`.
-    Hear(usize),
+    Learn(usize),
     ReportArrives,
 }
 
 #[derive(Clone)]
-pub struct Recovery(pub Option<Mistake>);
+pub struct Recovery(pub Option<RecoveryMutant>);
 
 const fn bit(index: usize) -> u8 {
     1 << index
@@ -127,12 +127,12 @@ const fn bit(index: usize) -> u8 {
 
 impl State {
     /// Whether `node` is the victim and has been fenced, after which it does nothing.
-    fn is_gone(&self, node: usize) -> bool {
+    fn is_fenced(&self, node: usize) -> bool {
         node == VICTIM && self.stage >= Stage::Fenced
     }
 
     fn knows_eviction(&self, node: usize) -> bool {
-        self.heard[node] >= Stage::Evicted
+        self.known_stage[node] >= Stage::Evicted
     }
 
     /// The queue to which a node currently sends its messages about a resource.
@@ -145,40 +145,40 @@ impl State {
     }
 
     fn holders(&self, resource: usize) -> usize {
-        (0..3).filter(|node| !self.is_gone(*node) && self.locks[*node][resource] == Lock::Held).count()
+        (0..3).filter(|node| !self.is_fenced(*node) && self.locks[*node][resource] == Lock::Held).count()
     }
 
     fn survivor_holds(&self, resource: usize) -> bool {
-        [KEEPER, HEIR].into_iter().any(|node| self.locks[node][resource] == Lock::Held)
+        [KEPT_MASTER, NEW_MASTER].into_iter().any(|node| self.locks[node][resource] == Lock::Held)
     }
 }
 
 impl Recovery {
     /// Whether recovery forbids the master of a queue to grant from it.
-    fn is_gated(&self, state: &State, queue: usize) -> bool {
+    fn is_blocked(&self, state: &State, queue: usize) -> bool {
         let (master, resource) = match queue {
-            KEPT => (KEEPER, KEPT),
-            LOST => return state.is_gone(VICTIM),
-            _ => (HEIR, LOST),
+            KEPT => (KEPT_MASTER, KEPT),
+            LOST => return state.is_fenced(VICTIM),
+            _ => (NEW_MASTER, LOST),
         };
-        let heard = state.heard[master];
+        let known_stage = state.known_stage[master];
         let free_from = match self.0 {
-            Some(Mistake::FreedByTheEpoch) => Stage::Evicted,
-            Some(Mistake::FreedByTheFence) => Stage::Fenced,
+            Some(RecoveryMutant::FreedByTheEpoch) => Stage::Evicted,
+            Some(RecoveryMutant::FreedByTheFence) => Stage::Fenced,
             _ => Stage::Scanned,
         };
-        let is_named = state.named & bit(resource) != 0 && self.0 != Some(Mistake::JournalIgnored);
-        let may_be_held = queue == INHERITED || state.has_ghost;
-        let is_reported = state.report == Report::Arrived || self.0 == Some(Mistake::ReportNotAwaited);
-        may_be_held && heard < free_from
-            || heard == Stage::Scanned && is_named
-            || queue == INHERITED && !(state.knows_eviction(HEIR) && is_reported)
+        let is_in_log = state.scanned & bit(resource) != 0 && self.0 != Some(RecoveryMutant::JournalIgnored);
+        let may_be_held = queue == INHERITED || state.victim_held_kept;
+        let is_reported = state.report == Report::Arrived || self.0 == Some(RecoveryMutant::ReportNotAwaited);
+        may_be_held && known_stage < free_from
+            || known_stage == Stage::Scanned && is_in_log
+            || queue == INHERITED && !(state.knows_eviction(NEW_MASTER) && is_reported)
     }
 
     /// Sends a message. It arrives at once if the node is the master itself.
     fn send(state: &mut State, node: usize, resource: usize, message: Message) {
         state.wire[node][resource] = Some(message);
-        if node == [KEEPER, VICTIM, HEIR][state.queue_of(node, resource)] {
+        if node == [KEPT_MASTER, VICTIM, NEW_MASTER][state.queue_of(node, resource)] {
             Self::arrive(state, node, resource);
         }
     }
@@ -187,19 +187,19 @@ impl Recovery {
         let message = state.wire[node][resource]?;
         let queue = state.queue_of(node, resource);
         if message == Message::Grant {
-            if state.is_gone(node) {
+            if state.is_fenced(node) {
                 return None;
             }
             state.locks[node][resource] = Lock::Held;
         } else {
-            let is_heard = match queue {
+            let is_deliverable = match queue {
                 // A master ignores a node whose eviction it knows of.
-                KEPT => node != VICTIM || !state.knows_eviction(KEEPER),
-                LOST => !state.is_gone(VICTIM),
+                KEPT => node != VICTIM || !state.knows_eviction(KEPT_MASTER),
+                LOST => !state.is_fenced(VICTIM),
                 // The message follows the report on the same stream.
-                _ => state.knows_eviction(HEIR) && (node == HEIR || state.report == Report::Arrived),
+                _ => state.knows_eviction(NEW_MASTER) && (node == NEW_MASTER || state.report == Report::Arrived),
             };
-            if !is_heard {
+            if !is_deliverable {
                 return None;
             }
             match message {
@@ -212,26 +212,26 @@ impl Recovery {
     }
 
     /// A survivor enters the epoch without the victim.
-    fn enter(&self, state: &mut State, node: usize) {
+    fn enter_epoch(&self, state: &mut State, node: usize) {
         let holds = state.locks[node][LOST] == Lock::Held;
-        if node == KEEPER {
+        if node == KEPT_MASTER {
             let queue = &mut state.queues[KEPT];
-            state.has_ghost = queue.holders & bit(VICTIM) != 0;
+            state.victim_held_kept = queue.holders & bit(VICTIM) != 0;
             queue.holders &= !bit(VICTIM);
             queue.waiting &= !bit(VICTIM);
-            state.report = Report::OnItsWay { holds };
+            state.report = Report::InFlight { holds };
         } else if holds {
-            state.queues[INHERITED].holders |= bit(HEIR);
+            state.queues[INHERITED].holders |= bit(NEW_MASTER);
         }
         // Messages in flight between this node and the victim are void, so the node resends its request.
-        let waits = state.locks[node][LOST] == Lock::Wanted && self.0 != Some(Mistake::NotAskedAgain);
+        let waits = state.locks[node][LOST] == Lock::Requested && self.0 != Some(RecoveryMutant::NotAskedAgain);
         state.wire[node][LOST] = None;
         if waits {
             Self::send(state, node, LOST, Message::Request);
         }
     }
 
-    fn can_go_on(&self, state: &State) -> bool {
+    fn can_progress(&self, state: &State) -> bool {
         let mut actions = Vec::new();
         self.actions(state, &mut actions);
         actions.into_iter().any(|action| self.next_state(state, action).is_some())
@@ -248,39 +248,42 @@ impl Model for Recovery {
             wire: [[None; 2]; 3],
             queues: [Queue::default(); QUEUES],
             stage: Stage::Member,
-            heard: [Stage::Member; 3],
-            has_ghost: false,
+            known_stage: [Stage::Member; 3],
+            victim_held_kept: false,
             report: Report::No,
             journal: 0,
-            named: 0,
+            scanned: 0,
         }]
     }
 
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
         use Action::*;
-        for node in [VICTIM, KEEPER, HEIR] {
+        for node in [VICTIM, KEPT_MASTER, NEW_MASTER] {
             for resource in [KEPT, LOST] {
-                actions.extend([Ask(node, resource), Arrive(node, resource), GiveBack(node, resource)]);
+                actions.extend([Request(node, resource), Arrive(node, resource), Unlock(node, resource)]);
             }
             actions.extend((0..QUEUES).map(|queue| Grant(queue, node)));
         }
-        actions.extend([Change(KEPT), Change(LOST), Proceed, Hear(KEEPER), Hear(HEIR), ReportArrives]);
+        actions.extend([Change(KEPT), Change(LOST), Proceed, Learn(KEPT_MASTER), Learn(NEW_MASTER), ReportArrives]);
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
         match action {
-            Action::Ask(node, resource) => {
-                if state.locks[node][resource] != Lock::New || state.is_gone(node) || (node, resource) == (HEIR, KEPT) {
+            Action::Request(node, resource) => {
+                if state.locks[node][resource] != Lock::New
+                    || state.is_fenced(node)
+                    || (node, resource) == (NEW_MASTER, KEPT)
+                {
                     return None;
                 }
-                state.locks[node][resource] = Lock::Wanted;
+                state.locks[node][resource] = Lock::Requested;
                 Self::send(&mut state, node, resource, Message::Request);
             }
             Action::Arrive(node, resource) => Self::arrive(&mut state, node, resource)?,
             Action::Grant(queue, node) => {
                 let Queue { holders, waiting } = state.queues[queue];
-                if holders != 0 || waiting & bit(node) == 0 || self.is_gated(&state, queue) {
+                if holders != 0 || waiting & bit(node) == 0 || self.is_blocked(&state, queue) {
                     return None;
                 }
                 state.queues[queue] = Queue { holders: bit(node), waiting: waiting & !bit(node) };
@@ -292,13 +295,13 @@ impl Model for Recovery {
             }
             Action::Change(resource) => {
                 let is_new = state.journal & bit(resource) == 0;
-                if state.locks[VICTIM][resource] != Lock::Held || state.is_gone(VICTIM) || !is_new {
+                if state.locks[VICTIM][resource] != Lock::Held || state.is_fenced(VICTIM) || !is_new {
                     return None;
                 }
                 state.journal |= bit(resource);
             }
-            Action::GiveBack(node, resource) => {
-                if state.locks[node][resource] != Lock::Held || state.is_gone(node) {
+            Action::Unlock(node, resource) => {
+                if state.locks[node][resource] != Lock::Held || state.is_fenced(node) {
                     return None;
                 }
                 if node == VICTIM {
@@ -306,30 +309,30 @@ impl Model for Recovery {
                     state.journal &= !bit(resource);
                 }
                 state.locks[node][resource] = Lock::Done;
-                Self::send(&mut state, node, resource, Message::Release);
+                Self::send(&mut state, node, resource, Message::Unlock);
             }
             Action::Proceed => {
                 state.stage = state.stage.next()?;
                 match state.stage {
-                    Stage::Scanned => state.named = state.journal,
+                    Stage::Scanned => state.scanned = state.journal,
                     Stage::Replayed => state.journal = 0,
                     _ => {}
                 }
             }
-            Action::Hear(node) => {
-                let next = state.heard[node].next().filter(|next| *next <= state.stage)?;
-                state.heard[node] = next;
+            Action::Learn(node) => {
+                let next = state.known_stage[node].next().filter(|next| *next <= state.stage)?;
+                state.known_stage[node] = next;
                 if next == Stage::Evicted {
-                    self.enter(&mut state, node);
+                    self.enter_epoch(&mut state, node);
                 }
             }
             Action::ReportArrives => {
-                let Report::OnItsWay { holds } = state.report else { return None };
-                if !state.knows_eviction(HEIR) {
+                let Report::InFlight { holds } = state.report else { return None };
+                if !state.knows_eviction(NEW_MASTER) {
                     return None;
                 }
                 if holds {
-                    state.queues[INHERITED].holders |= bit(KEEPER);
+                    state.queues[INHERITED].holders |= bit(KEPT_MASTER);
                 }
                 state.report = Report::Arrived;
             }
@@ -344,8 +347,8 @@ impl Model for Recovery {
                 [KEPT, LOST].iter().all(|one| state.journal & bit(*one) == 0 || !state.survivor_holds(*one))
             }),
             Property::always("everybody is answered", |model: &Self, state: &State| {
-                let waits = |node: usize| state.locks[node].contains(&Lock::Wanted);
-                !(waits(KEEPER) || waits(HEIR)) || model.can_go_on(state)
+                let waits = |node: usize| state.locks[node].contains(&Lock::Requested);
+                !(waits(KEPT_MASTER) || waits(NEW_MASTER)) || model.can_progress(state)
             }),
             // This state must be reachable, or the model would prove nothing.
             Property::sometimes("the others go on", |_, state: &State| {

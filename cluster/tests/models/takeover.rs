@@ -80,7 +80,7 @@ enum Write {
     /// The victim has checked that its lease is valid.
     Checked,
     /// The write has been in flight since this time.
-    Flying(u8),
+    InFlight(u8),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -97,9 +97,9 @@ pub struct State {
     /// The victim has closed its lease gate permanently.
     closed: bool,
     write: Write,
-    cut: bool,
-    taken: bool,
-    late: bool,
+    is_preempted: bool,
+    is_taken_over: bool,
+    has_late_write: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -111,10 +111,10 @@ pub enum Action {
     /// Closes the lease gate permanently.
     Close,
     Stop,
-    GoOn,
+    Continue,
     Check,
     Submit,
-    Land,
+    ReachDisk,
     Fence,
     TakeOver,
 }
@@ -123,17 +123,17 @@ pub enum Action {
 pub struct Takeover(pub Method);
 
 impl Takeover {
-    fn waited(&self, state: &State) -> bool {
-        let silent = state.now - state.renewed;
+    fn may_take_over(&self, state: &State) -> bool {
+        let since_renewal = state.now - state.renewed;
         match self.0 {
-            Method::LeaseOnly => silent > LEASE,
-            Method::ThreeLeases => silent > 3 * LEASE,
-            Method::Watchdog => silent > WATCHDOG,
+            Method::LeaseOnly => since_renewal > LEASE,
+            Method::ThreeLeases => since_renewal > 3 * LEASE,
+            Method::Watchdog => since_renewal > WATCHDOG,
             Method::WatchdogAndDrain
             | Method::WatchdogPettedAnyway
             | Method::VirtualWatchdog
-            | Method::WatchdogUnbounded => silent > WATCHDOG + DRAIN,
-            Method::Preempt | Method::PreemptAndAbort => state.cut,
+            | Method::WatchdogUnbounded => since_renewal > WATCHDOG + DRAIN,
+            Method::Preempt | Method::PreemptAndAbort => state.is_preempted,
             Method::AgentOnly => state.off.is_some(),
             Method::AgentAndDrain => state.off.is_some_and(|off| state.now - off > DRAIN),
             Method::OwnWordTooEarly => state.closed,
@@ -159,20 +159,20 @@ impl Model for Takeover {
             off: None,
             closed: false,
             write: Write::No,
-            cut: false,
-            taken: false,
-            late: false,
+            is_preempted: false,
+            is_taken_over: false,
+            has_late_write: false,
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         use Action::*;
-        actions.extend([Tick, Fence, TakeOver, Land]);
+        actions.extend([Tick, Fence, TakeOver, ReachDisk]);
         if !state.dead && !state.stopped {
             actions.extend([Renew, Pet, Close, Stop, Check, Submit]);
         }
         if state.stopped {
-            actions.push(GoOn);
+            actions.push(Continue);
         }
     }
 
@@ -185,7 +185,7 @@ impl Model for Takeover {
                 }
                 // Time cannot advance beyond the drain limit of a write in flight, if the method assumes that limit.
                 let bounded = !matches!(self.0, Method::WatchdogUnbounded | Method::LeaseOnly | Method::ThreeLeases);
-                if let Write::Flying(since) = state.write
+                if let Write::InFlight(since) = state.write
                     && bounded
                     && state.now - since >= DRAIN
                 {
@@ -205,7 +205,12 @@ impl Model for Takeover {
                 }
             }
             Action::Renew => {
-                if state.taken || state.cut || state.killed || state.closed || state.now - state.renewed > LEASE {
+                if state.is_taken_over
+                    || state.is_preempted
+                    || state.killed
+                    || state.closed
+                    || state.now - state.renewed > LEASE
+                {
                     return None;
                 }
                 (state.renewed, state.watchdog) = (state.now, 0);
@@ -215,7 +220,7 @@ impl Model for Takeover {
             Action::Close if matches!(self.0, Method::OwnWord | Method::OwnWordTooEarly) => state.closed = true,
             Action::Close => return None,
             Action::Stop => state.stopped = true,
-            Action::GoOn => state.stopped = false,
+            Action::Continue => state.stopped = false,
             Action::Check => {
                 if state.write != Write::No || state.now - state.renewed >= LEASE || state.killed || state.closed {
                     return None;
@@ -227,20 +232,20 @@ impl Model for Takeover {
                     return None;
                 }
                 // The disk refuses writes after the preemption.
-                state.write = if state.cut { Write::No } else { Write::Flying(state.now) };
+                state.write = if state.is_preempted { Write::No } else { Write::InFlight(state.now) };
             }
-            Action::Land => {
-                let Write::Flying(_) = state.write else { return None };
-                state.late |= state.taken;
+            Action::ReachDisk => {
+                let Write::InFlight(_) = state.write else { return None };
+                state.has_late_write |= state.is_taken_over;
                 state.write = Write::No;
                 // A killed process exits when its writes have completed.
                 state.dead |= state.killed;
             }
             Action::Fence => match self.0 {
-                Method::Preempt => state.cut = true,
+                Method::Preempt => state.is_preempted = true,
                 Method::PreemptAndAbort => {
-                    state.cut = true;
-                    if let Write::Flying(_) = state.write {
+                    state.is_preempted = true;
+                    if let Write::InFlight(_) = state.write {
                         state.write = Write::No;
                     }
                 }
@@ -260,16 +265,16 @@ impl Model for Takeover {
                 _ => return None,
             },
             Action::TakeOver => {
-                if state.taken || !self.waited(&state) {
+                if state.is_taken_over || !self.may_take_over(&state) {
                     return None;
                 }
-                state.taken = true;
+                state.is_taken_over = true;
             }
         }
         Some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("no late write", |_, state: &State| !state.late)]
+        vec![Property::always("no late write", |_, state: &State| !state.has_late_write)]
     }
 }

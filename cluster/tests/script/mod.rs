@@ -1,20 +1,20 @@
 //! A harness for scripted scenarios: a few engines on one disk, where the test decides the outcome of each write.
 //! Nothing is random. Requests complete and datagrams arrive at once, unless the test specifies otherwise.
 
-pub mod claims;
-pub mod founders;
+pub mod bootstrap;
+pub mod join_requests;
+pub mod missed_eviction;
 pub mod slots;
 pub mod stalls;
 pub mod steady;
 pub mod suspended;
-pub mod thaw;
 
 use std::ops::Range;
 
-use cluster::area::beat::Beat;
-use cluster::area::claim::Claim;
-use cluster::area::person::{Fences, Host, Person};
-use cluster::area::register::Record;
+use cluster::area::descriptor::{Fences, HostProcess, NodeDescriptor};
+use cluster::area::heartbeat::Heartbeat;
+use cluster::area::join_request::JoinRequest;
+use cluster::area::register::RegisterRecord;
 use cluster::area::{Layout, Seal};
 use cluster::engine::Engine;
 use cluster::engine::io::{Config, Input, IoFailed, Output, Token};
@@ -30,8 +30,8 @@ pub fn seal() -> Seal {
 
 /// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    Lands,
+pub enum WriteOutcome {
+    Succeeds,
     /// The write stays in flight until the test completes it.
     Hangs,
     /// The write completes with an error, and does not reach the disk.
@@ -40,14 +40,14 @@ pub enum Fate {
 
 /// The kind of record that a write contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    Claim,
-    Beat,
+pub enum WriteKind {
+    JoinRequest,
+    Heartbeat,
     Register,
     Ring,
 }
 
-type Judge = Box<dyn FnMut(Kind, &[u8]) -> Fate>;
+type WritePolicy = Box<dyn FnMut(WriteKind, &[u8]) -> WriteOutcome>;
 
 /// The requests of a node to the disk.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ pub struct Traffic {
 pub struct Node {
     pub engine: Engine,
     /// The engine's outputs, except for disk requests and datagrams.
-    pub said: Vec<Output>,
+    pub outputs: Vec<Output>,
     /// The writes in flight: token, offset and data.
     pub hanging: Vec<(Token, u64, Vec<u8>)>,
     /// Its reads stay in flight until the test completes them.
@@ -71,16 +71,16 @@ pub struct Node {
     /// Steady reads since its last other read.
     pub steady_reads_in_a_row: u64,
     /// It can neither send nor receive datagrams.
-    pub is_alone: bool,
+    pub is_isolated: bool,
     /// It is paused: its timers do not fire, its outputs wait, and datagrams to it are lost.
     pub is_stopped: bool,
     /// How far its clock lags, because it stopped while the machine was suspended.
-    pub behind: Span,
+    pub clock_lag: Span,
     /// The copy of the disk that it uses instead of the original.
     pub copy: Option<Vec<u8>>,
     /// When it leaves, the transfer of its lock state never finishes.
-    pub keeps_all: bool,
-    judge: Judge,
+    pub lock_transfer_hangs: bool,
+    write_policy: WritePolicy,
 }
 
 pub struct Script {
@@ -93,12 +93,18 @@ pub struct Script {
 }
 
 pub fn config(number: u8, fences: Fences) -> Config {
-    let host = Host { machine: [number + 1; 16], boot: [number + 1; 16], namespaces: 1, start_time: 1, pid: 1 };
+    let host = HostProcess { machine: [number + 1; 16], boot: [number + 1; 16], namespaces: 1, start_time: 1, pid: 1 };
     Config {
         seal: seal(),
         layout: LAYOUT,
         lease: Lease::DEFAULT,
-        person: Person { name: format!("n{number}"), addresses: Vec::new(), host, fences, ..Person::nobody() },
+        person: NodeDescriptor {
+            name: format!("n{number}"),
+            addresses: Vec::new(),
+            host,
+            fences,
+            ..NodeDescriptor::empty()
+        },
         seed: u64::from(number) + 1,
         has_agent: fences.has(Fences::AGENT),
         trusts_silence: false,
@@ -108,17 +114,19 @@ pub fn config(number: u8, fences: Fences) -> Config {
 
 /// Adds two nodes to the script that `begin` creates, with seeds that make them choose the same sector for their join
 /// requests. Both writes are still in flight.
-pub fn two_in_one_place(begin: impl Fn() -> Script) -> Script {
+pub fn with_colliding_join_requests(begin: impl Fn() -> Script) -> Script {
     for seed in 51.. {
         let mut script = begin();
         let nodes = [50, seed].map(|seed| {
             let number = script.nodes.len() as u8;
             let node = script.add(Config { seed, ..config(number, Fences::default()) });
-            script.judge(node, |kind, _| if kind == Kind::Register { Fate::Lands } else { Fate::Hangs });
+            script.set_write_policy(node, |kind, _| {
+                if kind == WriteKind::Register { WriteOutcome::Succeeds } else { WriteOutcome::Hangs }
+            });
             node
         });
         script.run(10);
-        let [one, two] = nodes.map(|node| script.nodes[node].hanging.first().map(|(_, place, _)| *place));
+        let [one, two] = nodes.map(|node| script.nodes[node].hanging.first().map(|(_, offset, _)| *offset));
         if one.is_some() && one == two {
             return script;
         }
@@ -131,7 +139,7 @@ pub fn cluster(count: u8, fences: Fences) -> Script {
     let mut script = Script::new();
     for number in 0..count {
         let node = script.add(config(number, fences));
-        script.until("a node joins", |script| script.serves(node));
+        script.run_until("a node joins", |script| script.has_lease(node));
     }
     script
 }
@@ -141,10 +149,10 @@ pub fn member(script: &Script, node: usize) -> NodeId {
 }
 
 pub fn recovers(script: &Script, node: usize, victim: NodeId) -> bool {
-    script.nodes[node].said.contains(&Output::Recover { victim })
+    script.nodes[node].outputs.contains(&Output::Recover { victim })
 }
 
-pub fn anybody_recovers(script: &Script, victim: NodeId) -> Option<usize> {
+pub fn recoverer_of(script: &Script, victim: NodeId) -> Option<usize> {
     (0..script.nodes.len()).find(|node| recovers(script, *node, victim))
 }
 
@@ -160,66 +168,66 @@ impl Script {
     pub fn add(&mut self, config: Config) -> usize {
         self.nodes.push(Node {
             engine: Engine::new(config, self.now),
-            said: Vec::new(),
+            outputs: Vec::new(),
             hanging: Vec::new(),
             reads_hang: false,
             hanging_reads: Vec::new(),
             traffic: Traffic::default(),
             steady_reads_in_a_row: 0,
-            is_alone: false,
+            is_isolated: false,
             is_stopped: false,
-            behind: Span(0),
-            keeps_all: false,
+            clock_lag: Span(0),
+            lock_transfer_hangs: false,
             copy: None,
-            judge: Box::new(|_, _| Fate::Lands),
+            write_policy: Box::new(|_, _| WriteOutcome::Succeeds),
         });
         self.nodes.len() - 1
     }
 
     /// From now on `policy` decides the outcome of this node's writes.
-    pub fn judge(&mut self, node: usize, judge: impl FnMut(Kind, &[u8]) -> Fate + 'static) {
-        self.nodes[node].judge = Box::new(judge);
+    pub fn set_write_policy(&mut self, node: usize, policy: impl FnMut(WriteKind, &[u8]) -> WriteOutcome + 'static) {
+        self.nodes[node].write_policy = Box::new(policy);
     }
 
     /// The time on a node's clock.
     fn clock(&self, node: usize) -> Tick {
-        Tick(self.now.0 - self.nodes[node].behind.0)
+        Tick(self.now.0 - self.nodes[node].clock_lag.0)
     }
 
-    pub fn tell(&mut self, node: usize, input: Input) {
+    pub fn handle(&mut self, node: usize, input: Input) {
         let now = self.clock(node);
         self.nodes[node].engine.handle(input, now);
-        self.serve();
+        self.run_until_idle();
     }
 
-    pub fn tell_stall(&mut self, node: usize, input: StallInput) {
+    pub fn handle_stall(&mut self, node: usize, input: StallInput) {
         let now = self.clock(node);
         self.nodes[node].engine.handle_stall(input, now);
-        self.serve();
+        self.run_until_idle();
     }
 
     /// The node that gets a datagram from `sender`.
     fn receiver(&self, sender: usize, to: Nonce) -> Option<usize> {
-        let hears = |node: &Node| node.engine.nonce() == to && !node.is_alone && !node.is_stopped;
-        self.nodes.iter().position(hears).filter(|_| !self.nodes[sender].is_alone)
+        let is_receiver = |node: &Node| node.engine.nonce() == to && !node.is_isolated && !node.is_stopped;
+        self.nodes.iter().position(is_receiver).filter(|_| !self.nodes[sender].is_isolated)
     }
 
     /// Completes the node's hanging writes with `result`. They reach the disk if it is `Ok`.
-    pub fn release(&mut self, node: usize, result: Result<(), IoFailed>) {
-        for (token, place, bytes) in std::mem::take(&mut self.nodes[node].hanging) {
+    pub fn complete_writes(&mut self, node: usize, result: Result<(), IoFailed>) {
+        for (token, offset, bytes) in std::mem::take(&mut self.nodes[node].hanging) {
             if result.is_ok() {
-                self.put(node, place, &bytes);
+                self.put(node, offset, &bytes);
             }
-            self.tell(node, Input::Written { token, result });
+            self.handle(node, Input::Written { token, result });
         }
     }
 
     /// Completes the node's hanging reads with the current content of the disk.
-    pub fn answer_reads(&mut self, node: usize) {
+    pub fn complete_reads(&mut self, node: usize) {
         self.nodes[node].reads_hang = false;
         for (token, ranges) in std::mem::take(&mut self.nodes[node].hanging_reads) {
             let result = Ok(self.read(node, &ranges));
-            self.tell(node, Input::Read { token, result });
+            self.handle(node, Input::Read { token, result });
         }
     }
 
@@ -239,13 +247,13 @@ impl Script {
         Some(Input::Read { token, result: Ok(self.read(node, &ranges)) })
     }
 
-    fn put(&mut self, node: usize, place: u64, bytes: &[u8]) {
+    fn put(&mut self, node: usize, offset: u64, bytes: &[u8]) {
         let disk = self.nodes[node].copy.as_mut().unwrap_or(&mut self.disk);
-        disk[place as usize..place as usize + bytes.len()].copy_from_slice(bytes);
+        disk[offset as usize..offset as usize + bytes.len()].copy_from_slice(bytes);
     }
 
     /// Handles the engines' outputs until none is left, without advancing time.
-    fn serve(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..10_000 {
             let mut is_quiet = true;
             for number in 0..self.nodes.len() {
@@ -253,16 +261,16 @@ impl Script {
                     && let Some(output) = self.nodes[number].engine.poll_output()
                 {
                     is_quiet = false;
-                    self.obey(number, output);
+                    self.handle_output(number, output);
                 }
                 if !self.nodes[number].is_stopped
                     && let Some(read) = self.nodes[number].engine.poll_steady_read()
                 {
                     is_quiet = false;
                     self.nodes[number].steady_reads_in_a_row += 1;
-                    if let Some(answer) = self.submit_read(number, read.token, read.ranges) {
+                    if let Some(response) = self.submit_read(number, read.token, read.ranges) {
                         let now = self.clock(number);
-                        self.nodes[number].engine.handle(answer, now);
+                        self.nodes[number].engine.handle(response, now);
                     }
                 }
                 while let Some((to, probe)) = self.nodes[number].engine.poll_probe() {
@@ -279,27 +287,27 @@ impl Script {
         panic!("the engines do not come to rest");
     }
 
-    fn obey(&mut self, number: usize, output: Output) {
+    fn handle_output(&mut self, number: usize, output: Output) {
         let now = self.clock(number);
-        let answer = match output {
+        let response = match output {
             Output::Register { .. } => Some(Input::Registered),
-            Output::Write { token, place, bytes } => {
+            Output::Write { token, place: offset, bytes } => {
                 self.nodes[number].traffic.writes += 1;
                 self.nodes[number].traffic.written_bytes += bytes.len() as u64;
                 let kind = match bytes.len() {
-                    8192 => Kind::Register,
-                    _ if place < self.layout.slots => Kind::Claim,
-                    _ if place >= self.layout.rings => Kind::Ring,
-                    _ => Kind::Beat,
+                    8192 => WriteKind::Register,
+                    _ if offset < self.layout.slots => WriteKind::JoinRequest,
+                    _ if offset >= self.layout.rings => WriteKind::Ring,
+                    _ => WriteKind::Heartbeat,
                 };
-                match (self.nodes[number].judge)(kind, &bytes) {
-                    Fate::Lands => {
-                        self.put(number, place, &bytes);
+                match (self.nodes[number].write_policy)(kind, &bytes) {
+                    WriteOutcome::Succeeds => {
+                        self.put(number, offset, &bytes);
                         Some(Input::Written { token, result: Ok(()) })
                     }
-                    Fate::Fails => Some(Input::Written { token, result: Err(IoFailed) }),
-                    Fate::Hangs => {
-                        self.nodes[number].hanging.push((token, place, bytes));
+                    WriteOutcome::Fails => Some(Input::Written { token, result: Err(IoFailed) }),
+                    WriteOutcome::Hangs => {
+                        self.nodes[number].hanging.push((token, offset, bytes));
                         None
                     }
                 }
@@ -318,40 +326,40 @@ impl Script {
                 }
                 None
             }
-            Output::EpochChanged { epoch } if !self.nodes[number].keeps_all => {
+            Output::EpochChanged { epoch } if !self.nodes[number].lock_transfer_hangs => {
                 let input = Input::HandedOver { epoch: epoch.number };
-                self.nodes[number].said.push(Output::EpochChanged { epoch });
+                self.nodes[number].outputs.push(Output::EpochChanged { epoch });
                 Some(input)
             }
             other => {
-                self.nodes[number].said.push(other);
+                self.nodes[number].outputs.push(other);
                 None
             }
         };
-        if let Some(answer) = answer {
-            self.nodes[number].engine.handle(answer, now);
+        if let Some(response) = response {
+            self.nodes[number].engine.handle(response, now);
         }
     }
 
     /// Advances time until `done` returns true. Panics after a simulated minute.
-    pub fn until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) {
+    pub fn run_until(&mut self, goal: &str, mut done: impl FnMut(&Self) -> bool) {
         let end = self.now.after(Span::ms(60_000));
-        self.serve();
+        self.run_until_idle();
         while !done(self) {
-            assert!(self.now < end, "never: {what}");
-            self.pass();
+            assert!(self.now < end, "never: {goal}");
+            self.tick();
         }
     }
 
     pub fn run(&mut self, ms: u64) {
         let end = self.now.after(Span::ms(ms));
-        self.serve();
+        self.run_until_idle();
         while self.now < end {
-            self.pass();
+            self.tick();
         }
     }
 
-    fn pass(&mut self) {
+    fn tick(&mut self) {
         self.now = self.now.after(Span::ms(10));
         for number in 0..self.nodes.len() {
             let now = self.clock(number);
@@ -360,29 +368,29 @@ impl Script {
                 node.engine.handle(Input::DeadlinePassed, now);
             }
         }
-        self.serve();
+        self.run_until_idle();
     }
 
-    pub fn serves(&self, node: usize) -> bool {
+    pub fn has_lease(&self, node: usize) -> bool {
         self.nodes[node].engine.has_lease()
     }
 
     /// The heartbeat in a slot.
-    pub fn beat(&self, slot: SlotNo) -> Option<Beat> {
+    pub fn heartbeat(&self, slot: SlotNo) -> Option<Heartbeat> {
         let at = self.layout.slot(slot);
-        Beat::decode(&seal(), at, &self.disk[at as usize..at as usize + 4096]).ok()
+        Heartbeat::decode(&seal(), at, &self.disk[at as usize..at as usize + 4096]).ok()
     }
 
-    pub fn register(&self, slot: SlotNo) -> Record {
+    pub fn register(&self, slot: SlotNo) -> RegisterRecord {
         let at = self.layout.slot(slot);
-        Record::of_slot(&seal(), at, &self.disk[at as usize..at as usize + (20 << 10)]).unwrap()
+        RegisterRecord::of_slot(&seal(), at, &self.disk[at as usize..at as usize + (20 << 10)]).unwrap()
     }
 
-    pub fn claims(&self) -> Vec<Claim> {
-        let claim = |index| {
-            let at = self.layout.claim(index);
-            Claim::decode(&seal(), at, &self.disk[at as usize..at as usize + 4096]).ok()
+    pub fn join_requests(&self) -> Vec<JoinRequest> {
+        let decode = |index| {
+            let at = self.layout.join_request(index);
+            JoinRequest::decode(&seal(), at, &self.disk[at as usize..at as usize + 4096]).ok()
         };
-        (0..self.layout.claim_count).filter_map(claim).collect()
+        (0..self.layout.claim_count).filter_map(decode).collect()
     }
 }

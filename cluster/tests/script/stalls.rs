@@ -1,12 +1,12 @@
 //! Scenarios for stall tolerance. Each returns whether its rule is violated.
 
-use cluster::area::person::Fences;
+use cluster::area::descriptor::Fences;
 use cluster::engine::io::{Config, Input, IoFailed, Output};
-use cluster::engine::stall::{Probe, StallInput};
+use cluster::engine::stall::{StallInput, StallProbe};
 use cluster::id::{NodeId, Span};
 use cluster::times::DeadAfter;
 
-use super::{Fate, Kind, Script, anybody_recovers, config, member};
+use super::{Script, WriteKind, WriteOutcome, config, member, recoverer_of};
 
 /// A name, and the scenario.
 pub type Scenario = (&'static str, fn() -> bool);
@@ -35,8 +35,8 @@ pub const ALL: [Scenario; 17] = [
 pub fn add(script: &mut Script, config: Config) -> usize {
     let node = script.add(config);
     script.nodes[node].engine.enable_steady_reads();
-    script.tell_stall(node, StallInput::Enable);
-    script.tell_stall(node, StallInput::RunsServices(true));
+    script.handle_stall(node, StallInput::Enable);
+    script.handle_stall(node, StallInput::RunsServices(true));
     node
 }
 
@@ -45,7 +45,7 @@ pub fn cluster(count: u8, config: impl Fn(u8) -> Config) -> Script {
     let mut script = Script::new();
     for number in 0..count {
         let node = add(&mut script, config(number));
-        script.until("a node joins", |script| script.serves(node));
+        script.run_until("a node joins", |script| script.has_lease(node));
     }
     script.run(2000);
     script
@@ -56,7 +56,7 @@ fn reserving(number: u8) -> Config {
 }
 
 pub fn stall_disk(script: &mut Script, node: usize) {
-    script.judge(node, |_, _| Fate::Hangs);
+    script.set_write_policy(node, |_, _| WriteOutcome::Hangs);
     script.nodes[node].reads_hang = true;
 }
 
@@ -68,13 +68,13 @@ pub fn is_victim(script: &Script, observer: usize, node: NodeId) -> bool {
 /// the services of `node` may still run then.
 fn overlaps(script: &mut Script, node: usize, victim: NodeId) -> bool {
     let end = script.now.after(Span::ms(200_000));
-    while anybody_recovers(script, victim).is_none() {
+    while recoverer_of(script, victim).is_none() {
         assert!(script.now < end, "no takeover");
         for fencer in 0..script.nodes.len() {
             let is_fence = |output: &mut Output| matches!(output, Output::Fence { .. });
-            for output in script.nodes[fencer].said.extract_if(.., is_fence).collect::<Vec<_>>() {
-                let Output::Fence { victim, rung, .. } = output else { continue };
-                script.tell(fencer, Input::Fenced { victim, rung, proven: true });
+            for output in script.nodes[fencer].outputs.extract_if(.., is_fence).collect::<Vec<_>>() {
+                let Output::Fence { victim, rung: method, .. } = output else { continue };
+                script.handle(fencer, Input::Fenced { victim, rung: method, proven: true });
             }
         }
         script.run(10);
@@ -86,7 +86,7 @@ fn overlaps(script: &mut Script, node: usize, victim: NodeId) -> bool {
 fn overlaps_when_isolated(script: &mut Script, node: usize) -> bool {
     let victim = member(script, node);
     stall_disk(script, node);
-    script.nodes[node].is_alone = true;
+    script.nodes[node].is_isolated = true;
     overlaps(script, node, victim)
 }
 
@@ -95,27 +95,29 @@ fn victim_misses_its_eviction() -> bool {
     // In a partition, the node with the higher slot is evicted.
     let node = usize::from(member(&script, 1).slot > member(&script, 0).slot);
     let victim = member(&script, node);
-    script.nodes[node].is_alone = true;
+    script.nodes[node].is_isolated = true;
     during_the_vote(&mut script, 1 - node, |script| stall_disk(script, node));
     overlaps(&mut script, node, victim)
 }
 
 /// Calls `act` when `proposer` has begun to vote on its next epoch.
 fn during_the_vote(script: &mut Script, proposer: usize, act: impl FnOnce(&mut Script)) {
-    script.judge(proposer, |kind, _| if kind == Kind::Register { Fate::Hangs } else { Fate::Lands });
-    script.until("the vote begins", |script| !script.nodes[proposer].hanging.is_empty());
+    script.set_write_policy(proposer, |kind, _| {
+        if kind == WriteKind::Register { WriteOutcome::Hangs } else { WriteOutcome::Succeeds }
+    });
+    script.run_until("the vote begins", |script| !script.nodes[proposer].hanging.is_empty());
     act(script);
-    script.judge(proposer, |_, _| Fate::Lands);
-    script.release(proposer, Ok(()));
+    script.set_write_policy(proposer, |_, _| WriteOutcome::Succeeds);
+    script.complete_writes(proposer, Ok(()));
 }
 
 fn reply_during_the_vote() -> bool {
     let mut script = cluster(2, reserving);
     let victim = member(&script, 1);
     stall_disk(&mut script, 1);
-    script.nodes[1].is_alone = true;
+    script.nodes[1].is_isolated = true;
     during_the_vote(&mut script, 0, |script| {
-        script.nodes[1].is_alone = false;
+        script.nodes[1].is_isolated = false;
         script.run(400);
     });
     overlaps(&mut script, 1, victim)
@@ -125,7 +127,7 @@ fn newcomer_beside_isolated_member() -> bool {
     let mut script = cluster(1, reserving);
     let victim = member(&script, 0);
     stall_disk(&mut script, 0);
-    script.nodes[0].is_alone = true;
+    script.nodes[0].is_isolated = true;
     add(&mut script, reserving(1));
     overlaps(&mut script, 0, victim)
 }
@@ -133,7 +135,7 @@ fn newcomer_beside_isolated_member() -> bool {
 fn two_isolated_together() -> bool {
     let mut script = cluster(3, reserving);
     let victim = member(&script, 1);
-    script.nodes[0].is_alone = true;
+    script.nodes[0].is_isolated = true;
     stall_disk(&mut script, 1);
     stall_disk(&mut script, 2);
     overlaps(&mut script, 1, victim)
@@ -143,10 +145,10 @@ fn delayed_reply() -> bool {
     let mut script = cluster(2, reserving);
     let (victim, sent) = (member(&script, 1), script.now);
     stall_disk(&mut script, 1);
-    script.nodes[1].is_alone = true;
+    script.nodes[1].is_isolated = true;
     script.run(5000);
     let from = script.nodes[0].engine.nonce();
-    script.tell_stall(1, StallInput::Received { from, probe: Probe::Reply { sent } });
+    script.handle_stall(1, StallInput::Received { from, probe: StallProbe::Reply { sent } });
     overlaps(&mut script, 1, victim)
 }
 
@@ -160,14 +162,14 @@ fn endless_disk_stall() -> bool {
 fn shortened_dead_after() -> bool {
     let mut script = cluster(2, reserving);
     script.nodes[1].reads_hang = true;
-    script.tell_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(2500).unwrap()));
+    script.handle_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(2500).unwrap()));
     overlaps_when_isolated(&mut script, 1)
 }
 
 fn old_peer() -> bool {
     let mut script = cluster(1, reserving);
     let old = script.add(reserving(1));
-    script.until("the 0.1.0 node joins", |script| script.serves(old));
+    script.run_until("the 0.1.0 node joins", |script| script.has_lease(old));
     script.run(2000);
     overlaps_when_isolated(&mut script, 0)
 }
@@ -189,11 +191,9 @@ fn split_mirror() -> bool {
     script.nodes[1].copy = Some(script.disk.clone());
     script.run(100_000);
     assert!(
-        is_victim(&script, 0, nodes[1])
-            || is_victim(&script, 1, nodes[0])
-            || anybody_recovers(&script, nodes[1]).is_some()
+        is_victim(&script, 0, nodes[1]) || is_victim(&script, 1, nodes[0]) || recoverer_of(&script, nodes[1]).is_some()
     );
-    nodes.into_iter().any(|node| anybody_recovers(&script, node).is_some())
+    nodes.into_iter().any(|node| recoverer_of(&script, node).is_some())
 }
 
 /// Two nodes without fencing, of which the second was paused until its eviction and has rejoined as a successor.
@@ -205,34 +205,34 @@ fn with_successor_of(fences: Fences) -> (Script, NodeId) {
     let mut script = cluster(2, |number| config(number, fences));
     let predecessor = member(&script, 1);
     script.nodes[1].is_stopped = true;
-    script.until("it is evicted", |script| is_victim(script, 0, predecessor));
+    script.run_until("it is evicted", |script| is_victim(script, 0, predecessor));
     script.nodes[1].is_stopped = false;
-    script.until("it reads its eviction", |script| script.nodes[1].engine.may_resume());
-    script.nodes[1].said.clear();
-    script.tell_stall(1, StallInput::Resume);
-    script.until("its successor joins", |script| script.serves(1) || has_given_up(script));
+    script.run_until("it reads its eviction", |script| script.nodes[1].engine.may_resume());
+    script.nodes[1].outputs.clear();
+    script.handle_stall(1, StallInput::Resume);
+    script.run_until("its successor joins", |script| script.has_lease(1) || has_given_up(script));
     (script, predecessor)
 }
 
 pub fn has_given_up(script: &Script) -> bool {
-    script.nodes[1].said.iter().any(|output| matches!(output, Output::Expelled { .. }))
+    script.nodes[1].outputs.iter().any(|output| matches!(output, Output::Expelled { .. }))
 }
 
 fn unfenced_node_does_not_resume() -> bool {
     let (mut script, predecessor) = with_successor();
     script.run(3000);
-    let is_early = anybody_recovers(&script, predecessor).is_some();
-    script.tell_stall(1, StallInput::Reclaimed(true));
+    let is_early = recoverer_of(&script, predecessor).is_some();
+    script.handle_stall(1, StallInput::Reclaimed(true));
     script.run(3000);
-    is_early || has_given_up(&script) || anybody_recovers(&script, predecessor) != Some(1)
+    is_early || has_given_up(&script) || recoverer_of(&script, predecessor) != Some(1)
 }
 
 fn short_partition() -> bool {
     let mut script = cluster(2, reserving);
-    script.tell_stall(0, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
+    script.handle_stall(0, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
     script.run(10_000);
     let epoch = script.nodes[0].engine.epoch().number;
-    script.nodes[1].is_alone = true;
+    script.nodes[1].is_isolated = true;
     script.run(25_000);
     script.nodes.iter().any(|node| node.engine.epoch().number != epoch)
 }
@@ -241,13 +241,16 @@ fn short_partition() -> bool {
 /// value.
 fn late_heartbeat() -> bool {
     let mut script = cluster(2, reserving);
-    script.judge(1, |kind, _| if kind == Kind::Beat { Fate::Hangs } else { Fate::Lands });
-    script.until("a heartbeat is in flight", |script| !script.nodes[1].hanging.is_empty());
-    let (_, place, bytes) = script.nodes[1].hanging[0].clone();
-    script.judge(1, |_, _| Fate::Lands);
-    script.release(1, Err(IoFailed));
-    script.tell_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
-    script.put(1, place, &bytes);
+    script.set_write_policy(
+        1,
+        |kind, _| if kind == WriteKind::Heartbeat { WriteOutcome::Hangs } else { WriteOutcome::Succeeds },
+    );
+    script.run_until("a heartbeat is in flight", |script| !script.nodes[1].hanging.is_empty());
+    let (_, offset, bytes) = script.nodes[1].hanging[0].clone();
+    script.set_write_policy(1, |_, _| WriteOutcome::Succeeds);
+    script.complete_writes(1, Err(IoFailed));
+    script.handle_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
+    script.put(1, offset, &bytes);
     overlaps_when_isolated(&mut script, 1)
 }
 
@@ -257,15 +260,20 @@ fn successor_that_could_fence() -> bool {
     script.nodes[1].reads_hang = true;
     script.nodes[0].is_stopped = true;
     script.run(1000);
-    script.tell_stall(1, StallInput::Reclaimed(true));
+    script.handle_stall(1, StallInput::Reclaimed(true));
     script.run(3000);
-    script.nodes[1].said.iter().any(|output| matches!(output, Output::Fence { victim, .. } if *victim == predecessor))
+    script.nodes[1]
+        .outputs
+        .iter()
+        .any(|output| matches!(output, Output::Fence { victim, .. } if *victim == predecessor))
 }
 
 fn cut_off_node() -> bool {
     let mut script = cluster(2, |number| config(number, Fences::default()));
-    script.nodes[1].is_alone = true;
-    script.until("a node reads its eviction", |script| script.nodes.iter().any(|node| node.engine.member().is_none()));
+    script.nodes[1].is_isolated = true;
+    script.run_until("a node reads its eviction", |script| {
+        script.nodes.iter().any(|node| node.engine.member().is_none())
+    });
     script.nodes.iter().any(|node| node.engine.may_resume())
 }
 
@@ -280,7 +288,7 @@ fn removed_watchdog() -> bool {
     let mut script = cluster(2, reserving);
     let slot = member(&script, 1).slot;
     [Span::ms(91_000), Span(0)].into_iter().any(|watchdog| {
-        script.tell_stall(1, StallInput::FencingChanged { has_agent: false, trusts_silence: false, watchdog });
+        script.handle_stall(1, StallInput::FencingChanged { has_agent: false, trusts_silence: false, watchdog });
         script.run(1000);
         script.register(slot).person.watchdog != watchdog
     })

@@ -1,12 +1,12 @@
 //! Scenarios for steady reads. Each returns whether its rule is violated.
 
-use cluster::area::person::Fences;
+use cluster::area::descriptor::Fences;
 use cluster::engine::io::{Config, Input, Output};
 use cluster::id::Span;
 use cluster::times::Lease;
 
 use super::stalls::{self, Scenario, is_victim};
-use super::{Fate, Kind, Script, config, member};
+use super::{Script, WriteKind, WriteOutcome, config, member};
 
 pub const ALL: [Scenario; 4] = [
     ("a paused member that a peer has evicted", evicted_by_a_peer),
@@ -17,7 +17,7 @@ pub const ALL: [Scenario; 4] = [
 
 /// Runs until all nodes have made steady reads for a second.
 pub fn settle(script: &mut Script) {
-    script.until("the reads are steady", |script| {
+    script.run_until("the reads are steady", |script| {
         script.nodes.iter().all(|node| node.is_stopped || node.steady_reads_in_a_row >= 3)
     });
 }
@@ -33,22 +33,22 @@ fn pause(script: &mut Script, node: usize, meanwhile: impl FnOnce(&mut Script)) 
     let paused = script.now;
     script.nodes[node].is_stopped = true;
     meanwhile(script);
-    script.nodes[node].behind = script.now.since(paused);
+    script.nodes[node].clock_lag = script.now.since(paused);
     script.nodes[node].is_stopped = false;
 }
 
 /// How often `node` renews its lease before it notices its eviction, within ten seconds.
 fn renewals(script: &mut Script, node: usize) -> usize {
-    script.nodes[node].said.clear();
+    script.nodes[node].outputs.clear();
     script.run(10_000);
-    let before = script.nodes[node].said.iter().take_while(|output| !matches!(output, Output::Expelled { .. }));
+    let before = script.nodes[node].outputs.iter().take_while(|output| !matches!(output, Output::Expelled { .. }));
     before.filter(|output| matches!(output, Output::LeaseUntil { .. })).count()
 }
 
 fn evicted_by_a_peer() -> bool {
     let mut script = cluster(2);
     let victim = member(&script, 1);
-    pause(&mut script, 1, |script| script.until("it is evicted", |script| is_victim(script, 0, victim)));
+    pause(&mut script, 1, |script| script.run_until("it is evicted", |script| is_victim(script, 0, victim)));
     renewals(&mut script, 1) > 0
 }
 
@@ -57,15 +57,20 @@ fn evicted_between_heartbeats() -> bool {
     let mut script = cluster(2);
     let (peer, victim) = (member(&script, 0), member(&script, 1));
     pause(&mut script, 1, |script| {
-        script.judge(0, |kind, _| if kind == Kind::Register { Fate::Hangs } else { Fate::Lands });
-        script.until("the peer proposes", |script| !script.nodes[0].hanging.is_empty());
+        script.set_write_policy(0, |kind, _| {
+            if kind == WriteKind::Register { WriteOutcome::Hangs } else { WriteOutcome::Succeeds }
+        });
+        script.run_until("the peer proposes", |script| !script.nodes[0].hanging.is_empty());
         // A datagram that the victim sent before the pause arrives.
-        script.tell(0, Input::Received { from: victim.nonce, message: cluster::engine::io::Message::Ping });
-        script.until("the peer states it", |script| script.beat(peer.slot).unwrap().hears.contains(victim.slot));
-        script.judge(0, |kind, _| if kind == Kind::Beat { Fate::Hangs } else { Fate::Lands });
-        script.release(0, Ok(()));
+        script.handle(0, Input::Received { from: victim.nonce, message: cluster::engine::io::Message::Ping });
+        script
+            .run_until("the peer states it", |script| script.heartbeat(peer.slot).unwrap().hears.contains(victim.slot));
+        script.set_write_policy(0, |kind, _| {
+            if kind == WriteKind::Heartbeat { WriteOutcome::Hangs } else { WriteOutcome::Succeeds }
+        });
+        script.complete_writes(0, Ok(()));
         assert!(is_victim(script, 0, victim));
-        script.nodes[0].is_alone = true;
+        script.nodes[0].is_isolated = true;
     });
     renewals(&mut script, 1) > 0
 }
@@ -75,14 +80,14 @@ fn evicted_by_a_bootstrapping_node() -> bool {
     (1..=8).any(|seed| {
         let mut script = cluster(1);
         let victim = member(&script, 0);
-        script.nodes[0].is_alone = true;
+        script.nodes[0].is_isolated = true;
         pause(&mut script, 0, |script| {
             let node = stalls::add(script, Config { seed: 100 + seed, ..config(1, Fences::default()) });
-            script.until("it is blocked", |script| {
-                script.nodes[node].said.iter().any(|output| matches!(output, Output::Blocked { .. }))
+            script.run_until("it is blocked", |script| {
+                script.nodes[node].outputs.iter().any(|output| matches!(output, Output::Blocked { .. }))
             });
-            script.tell(node, Input::ConfirmDead { slot: victim.slot, generation: victim.generation });
-            script.until("it takes over", |script| script.serves(node));
+            script.handle(node, Input::ConfirmDead { slot: victim.slot, generation: victim.generation });
+            script.run_until("it takes over", |script| script.has_lease(node));
         });
         renewals(&mut script, 0) > 7
     })
@@ -91,10 +96,10 @@ fn evicted_by_a_bootstrapping_node() -> bool {
 fn epoch_without_datagram() -> bool {
     let mut script = cluster(2);
     let lease = Lease::from_ms(2600).unwrap();
-    script.nodes[1].is_alone = true;
-    script.tell(0, Input::SetLease(lease));
+    script.nodes[1].is_isolated = true;
+    script.handle(0, Input::SetLease(lease));
     assert_eq!(script.nodes[0].engine.epoch().lease, lease);
-    script.nodes[1].is_alone = false;
+    script.nodes[1].is_isolated = false;
     // Wait for the proposer's next heartbeat, and then the reader's.
     script.run(Lease::DEFAULT.times().gap().plus(Span::ms(20)).as_ms());
     script.nodes[1].engine.epoch().lease != lease

@@ -8,7 +8,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use cluster::area::person::{Fences, Host, Person};
+use cluster::area::descriptor::{Fences, HostProcess, NodeDescriptor};
 use cluster::fence::reservation::ReservationFence;
 use cluster::fence::scsi::{Carrier, Refused, Scsi};
 use cluster::fence::{FenceMethod, Target};
@@ -88,8 +88,8 @@ impl Unit {
         if !self.registered.values().any(|key| *key == victim) {
             return conflict();
         }
-        let gone = self.registered.extract_if(.., |other, key| *key == victim && *other != nexus);
-        for (other, _) in gone.collect::<Vec<_>>() {
+        let preempted = self.registered.extract_if(.., |other, key| *key == victim && *other != nexus);
+        for (other, _) in preempted.collect::<Vec<_>>() {
             self.attentions.push((other, 0x2a05));
             self.reserved_by.take_if(|holder| self.is_tgt && *holder == other);
         }
@@ -128,7 +128,7 @@ impl Carrier for Nexus {
         Ok(())
     }
 
-    fn fetch(&mut self, command: &[u8], answer: &mut [u8]) -> io::Result<usize> {
+    fn fetch(&mut self, command: &[u8], reply: &mut [u8]) -> io::Result<usize> {
         let mut unit = self.unit.borrow_mut();
         unit.accept(self.number)?;
         let body: Vec<u8> = match (command[0], command[1]) {
@@ -137,8 +137,8 @@ impl Carrier for Nexus {
             (0x12, 0) => if unit.is_tgt { b"IET     " } else { b"LIO-ORG " }.to_vec(),
             other => panic!("command {other:?}"),
         };
-        answer[4..8].copy_from_slice(&u32::try_from(body.len()).unwrap().to_be_bytes());
-        answer[8..8 + body.len()].copy_from_slice(&body);
+        reply[4..8].copy_from_slice(&u32::try_from(body.len()).unwrap().to_be_bytes());
+        reply[8..8 + body.len()].copy_from_slice(&body);
         Ok(8 + body.len())
     }
 
@@ -188,11 +188,14 @@ impl Disk {
 }
 
 pub fn target(key: u64) -> Target {
-    Target { node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(key) }, person: Person::default() }
+    Target {
+        node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(key) },
+        person: NodeDescriptor::default(),
+    }
 }
 
 /// A member that has registered on its own machine.
-pub fn member(key: u8) -> (u64, Person) {
-    let host = Host { machine: [key; 16], boot: [key; 16], ..Host::default() };
-    (key.into(), Person { host, fences: Fences::RESERVATION, ..Person::default() })
+pub fn member(key: u8) -> (u64, NodeDescriptor) {
+    let host = HostProcess { machine: [key; 16], boot: [key; 16], ..HostProcess::default() };
+    (key.into(), NodeDescriptor { host, fences: Fences::RESERVATION, ..NodeDescriptor::default() })
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::area::person::{Fences, Person};
+use cluster::area::descriptor::{Fences, NodeDescriptor};
 use cluster::fence::reservation::{Audit, Preempted, Restored};
 use cluster::fence::{FenceError, FenceMethod};
 
@@ -95,7 +95,7 @@ fn a_lost_reservation_is_renewed_once_all_members_have_registered_again() {
     assert!(one.fence(&target(22)).is_err());
     assert_eq!(two.restore(&[0], &[11], || true).unwrap(), Restored::Paths(1));
     // A same-host peer writes with its host's registration.
-    let peer = (12, Person { fences: Fences::default(), ..member(11).1 });
+    let peer = (12, NodeDescriptor { fences: Fences::default(), ..member(11).1 });
     assert_eq!(one.audit(&[member(11), peer, member(22)]).unwrap(), Audit::InForce);
     assert_eq!(disk.writers(), [1, 2]);
 }

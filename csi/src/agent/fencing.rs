@@ -16,9 +16,9 @@ use uuid::Uuid;
 use super::api::Api;
 use super::config::Config;
 use super::disk;
-use super::host::Host;
-use super::record::{self, Record, UUID};
-use super::taint::{History, Machine, TAINT, Verdict, judge};
+use super::host::HostProgram;
+use super::record::{self, PoolConfigMap, UUID};
+use super::taint::{History, Machine, TAINT, Verdict, evaluate};
 use crate::status;
 
 /// The interval between rounds while no node is unfenced. Such a round reads one Node, so the load grows linearly with
@@ -34,10 +34,10 @@ struct Incarnation {
     alive_at: Option<Instant>,
 }
 
-pub(super) struct Fencer {
+pub(super) struct TaintFencer {
     config: Config,
     api: Api,
-    host: Host,
+    host: HostProgram,
     round: usize,
     next_round: Instant,
     /// When each incarnation was first seen with its taint.
@@ -46,8 +46,8 @@ pub(super) struct Fencer {
     advice: BTreeMap<String, &'static str>,
 }
 
-impl Fencer {
-    pub(super) fn new(config: Config, api: Api, host: Host) -> Self {
+impl TaintFencer {
+    pub(super) fn new(config: Config, api: Api, host: HostProgram) -> Self {
         Self {
             config,
             api,
@@ -60,7 +60,7 @@ impl Fencer {
     }
 
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
-        if Instant::now() < self.next_round || status::has_left(&self.config.mount_point()).exists() {
+        if Instant::now() < self.next_round || status::left_marker(&self.config.mount_point()).exists() {
             return Ok(());
         }
         let (uuid, all) = self.incarnations()?;
@@ -71,7 +71,7 @@ impl Fencer {
         self.tainted_at.retain(|id, _| all.iter().any(|node| node.id == *id));
         self.advice.retain(|id, _| all.iter().any(|node| node.id == *id));
         let (api, mut dead) = (self.api.clone(), Vec::new());
-        let mut record = Record::read(&api, &self.config.config_map)?;
+        let mut record = PoolConfigMap::read(&api, &self.config.config_map)?;
         if record.get(UUID) != Some(&uuid.to_string()) {
             return Ok(());
         }
@@ -115,12 +115,12 @@ impl Fencer {
             id: node.id.to_string(),
             is_unfenced: node.presence == Presence::Unfenced,
             alive_at: node.is_live().then_some(asked),
-            name: node.person.name,
+            name: node.descriptor.name,
         });
         Ok((uuid, all.collect()))
     }
 
-    fn is_dead(&mut self, node: &Incarnation, is_unique: bool, record: &mut Record<'_>) -> anyhow::Result<bool> {
+    fn is_dead(&mut self, node: &Incarnation, is_unique: bool, record: &mut PoolConfigMap<'_>) -> anyhow::Result<bool> {
         let is_named = is_unique && is_object_name(&node.name);
         let object = if is_named { self.api.node(&node.name)? } else { None };
         let Some(machine) = object.as_ref().map(Machine::parse) else {
@@ -138,7 +138,7 @@ impl Fencer {
             has_outlived_taint: node.alive_at > Some(tainted_at),
         };
         // The next round repeats a write that has lost the compare-and-swap.
-        match judge(machine, history) {
+        match evaluate(machine, history) {
             Verdict::Untainted => {
                 self.tainted_at.remove(&node.id);
                 if record.set(&key, Some(&node.id))? {

@@ -17,7 +17,7 @@ const POLL: Duration = Duration::from_millis(50);
 
 /// The copy of this program on the host.
 #[derive(Clone)]
-pub(super) struct Host {
+pub(super) struct HostProgram {
     state_dir: PathBuf,
     /// `bin/HASH/lunfs`. The guardian recognises the program by its file name.
     program: PathBuf,
@@ -25,12 +25,12 @@ pub(super) struct Host {
 
 /// The lock that permits running commands on the host. A command inherits it, so the next agent waits for a command
 /// that has outlived its pod.
-pub(super) struct Session<'a> {
-    host: &'a Host,
+pub(super) struct HostSession<'a> {
+    host: &'a HostProgram,
     lock: File,
 }
 
-impl Host {
+impl HostProgram {
     pub(super) fn install(state_dir: &Path) -> anyhow::Result<Self> {
         ensure!(
             !is_same_file("/proc/1/ns/mnt", "/proc/self/ns/mnt").context("the container must be privileged")?,
@@ -65,7 +65,7 @@ impl Host {
         is_same_file(proc::path(pid, "exe"), &self.program)
     }
 
-    pub(super) fn session(&self) -> anyhow::Result<Session<'_>> {
+    pub(super) fn session(&self) -> anyhow::Result<HostSession<'_>> {
         let path = self.state_dir.join("command.lock");
         let lock = File::options().append(true).create(true).mode(0o600).open(&path);
         let lock = lock.with_context(|| path.display().to_string())?;
@@ -73,7 +73,7 @@ impl Host {
             tracing::info!(output = %self.output().display(), "waiting for another command on the host");
             lock.lock()?;
         }
-        Ok(Session { host: self, lock })
+        Ok(HostSession { host: self, lock })
     }
 
     fn output(&self) -> PathBuf {
@@ -81,7 +81,7 @@ impl Host {
     }
 }
 
-impl Session<'_> {
+impl HostSession<'_> {
     /// Runs a lunfs command and logs its output. The output goes through a file, because a pipe would break when the
     /// pod ends.
     pub(super) fn run(&self, command: &str, arguments: &[&OsStr]) -> anyhow::Result<()> {

@@ -28,8 +28,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::api::Api;
 pub use self::config::Config;
 use self::containers::Restarter;
-use self::fencing::Fencer;
-use self::host::Host;
+use self::fencing::TaintFencer;
+use self::host::HostProgram;
 use self::mounter::Mounter;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -52,10 +52,10 @@ async fn supervise(config: Config) -> anyhow::Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (api, status_file) = (Api::of_pod()?, config.status_file.clone());
     write_status(&status_file, "the agent is mounting the pool or upgrading its daemon; see its log")?;
-    let host = Host::install(&config.state_dir)?;
+    let host = HostProgram::install(&config.state_dir)?;
     let mut duties = tokio::task::JoinSet::new();
     if config.fences_on_taint {
-        let mut fencer = Fencer::new(config.clone(), api.clone(), host.clone());
+        let mut fencer = TaintFencer::new(config.clone(), api.clone(), host.clone());
         duties.spawn_blocking(|| repeat("fencing by taint", move || fencer.step()));
     }
     if config.restarts_containers {

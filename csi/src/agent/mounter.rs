@@ -10,9 +10,9 @@ use uuid::Uuid;
 use super::api::Api;
 use super::config::Config;
 use super::drain::{self, Cordon};
-use super::host::{Host, Session};
-use super::policy::Policy;
-use super::record::{FORMATTER, Record, UUID};
+use super::host::{HostProgram, HostSession};
+use super::policy::FencingSetup;
+use super::record::{FORMATTER, PoolConfigMap, UUID};
 use super::{disk, format_lock};
 use crate::{demand, status};
 
@@ -21,9 +21,9 @@ const CONFLICT: &str = "another agent has changed the ConfigMap; will retry";
 pub(super) struct Mounter {
     config: Config,
     api: Api,
-    host: Host,
+    host: HostProgram,
     cordon: Cordon,
-    policy: Policy,
+    policy: FencingSetup,
     /// The notice that was last logged about the node's need for the pool.
     notice: Option<&'static str>,
     /// The daemon that is known to serve the right volume with this release.
@@ -33,7 +33,7 @@ pub(super) struct Mounter {
 }
 
 impl Mounter {
-    pub(super) fn new(config: Config, api: Api, host: Host) -> Self {
+    pub(super) fn new(config: Config, api: Api, host: HostProgram) -> Self {
         let (cordon, policy) = Default::default();
         Self { config, api, host, cordon, policy, notice: None, verified_pid: None, restarted_pid: None }
     }
@@ -46,7 +46,7 @@ impl Mounter {
         let is_out = status::mount(&point)?.is_none() && !point.exists();
         let idle = if is_out && is_closed && demand::exclude(&point)?.is_some() {
             Some("this node is cordoned or tainted, and stays out of the pool until a pod needs it")
-        } else if is_out && !self.config.device.exists() && !status::has_left(&point).exists() {
+        } else if is_out && !self.config.device.exists() && !status::left_marker(&point).exists() {
             Some("the device does not exist on this node, which therefore gets no label, volume or controller")
         } else {
             None
@@ -72,7 +72,7 @@ impl Mounter {
             return Ok(());
         }
         self.host.session()?.run("umount", &[point.as_ref()])?;
-        std::fs::write(status::has_left(&point), "")?;
+        std::fs::write(status::left_marker(&point), "")?;
         // This also detaches the copies of the mount in containers without mount propagation.
         std::fs::remove_dir(&point).with_context(|| point.display().to_string())
     }
@@ -117,9 +117,9 @@ impl Mounter {
     }
 
     /// Verifies that the disk has the same volume as on the other nodes. The first agent records which volume that is.
-    fn identify(&self, session: &Session<'_>) -> anyhow::Result<Uuid> {
+    fn identify(&self, session: &HostSession<'_>) -> anyhow::Result<Uuid> {
         let Config { device, node, config_map, .. } = &self.config;
-        let mut record = Record::read(&self.api, config_map)?;
+        let mut record = PoolConfigMap::read(&self.api, config_map)?;
         if let Some(other) = record.get(FORMATTER).filter(|name| name != node && record.get(UUID).is_none()) {
             bail!(
                 "waiting for node {other} to format the disk; if it is powered off for good, remove '{FORMATTER}' from ConfigMap {config_map}"
@@ -147,7 +147,7 @@ impl Mounter {
     }
 
     /// Formats the blank disk. `record` must have been read before the disk was found blank.
-    fn format(&self, session: &Session<'_>, record: &mut Record<'_>) -> anyhow::Result<Uuid> {
+    fn format(&self, session: &HostSession<'_>, record: &mut PoolConfigMap<'_>) -> anyhow::Result<Uuid> {
         let Config { device, node, may_format, .. } = &self.config;
         ensure!(*may_format, "{} is blank; to format it, set the chart's value format=true", device.display());
         ensure!(record.set(FORMATTER, Some(node))?, CONFLICT);
@@ -161,19 +161,19 @@ impl Mounter {
         disk::identify(device)?.context("the disk is still blank after formatting")
     }
 
-    fn mount(&self, session: &Session<'_>) -> anyhow::Result<()> {
+    fn mount(&self, session: &HostSession<'_>) -> anyhow::Result<()> {
         let (Config { device, node, mount_options, .. }, point) = (&self.config, self.config.mount_point());
         if status::mount(&point)?.is_none() {
             std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
         }
-        std::fs::remove_file(status::has_left(&point)).ok();
+        std::fs::remove_file(status::left_marker(&point)).ok();
         // The node name comes last, so that no other option overrides it: fencing by taint depends on it.
         let options = [&mount_options[..], &[format!("_netdev,node={node}")]].concat().join(",");
         session.run("mount", &["-o".as_ref(), options.as_ref(), device.as_ref(), point.as_ref()])
     }
 
     /// Restarts the daemon with this release. The daemons restart one at a time, even if all pods are replaced at once.
-    fn upgrade(&mut self, session: &Session<'_>, pid: u32) -> anyhow::Result<()> {
+    fn upgrade(&mut self, session: &HostSession<'_>, pid: u32) -> anyhow::Result<()> {
         // A refused restart is harmless and is repeated. A failed takeover is not repeated, because each can cost
         // programs their locks.
         ensure!(

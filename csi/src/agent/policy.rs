@@ -9,17 +9,17 @@ use std::path::Path;
 use anyhow::Context;
 
 use super::config::Config;
-use super::host::Host;
+use super::host::HostProgram;
 
 #[derive(Default)]
-pub(super) struct Policy {
+pub(super) struct FencingSetup {
     /// The content of the fence agent's file when the settings were last applied.
     applied: Option<Vec<u8>>,
 }
 
-impl Policy {
+impl FencingSetup {
     /// Runs `lunfs fence set` unless the settings are already applied. `pool` is the mount point or the device.
-    pub(super) fn apply(&mut self, config: &Config, host: &Host, pool: &Path) -> anyhow::Result<()> {
+    pub(super) fn apply(&mut self, config: &Config, host: &HostProgram, pool: &Path) -> anyhow::Result<()> {
         let secret = config.fence_agent_file.as_ref().map(fs::read).transpose();
         let secret = secret.context("cannot read the key agent.toml of the fence agent's Secret")?;
         let content = secret.clone().unwrap_or_default();

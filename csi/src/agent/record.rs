@@ -16,13 +16,13 @@ pub(super) fn untainted(node: &str) -> String {
     format!("untainted.{node}")
 }
 
-pub(super) struct Record<'a> {
+pub(super) struct PoolConfigMap<'a> {
     api: &'a Api,
     path: String,
     object: Value,
 }
 
-impl<'a> Record<'a> {
+impl<'a> PoolConfigMap<'a> {
     pub(super) fn read(api: &'a Api, name: &str) -> anyhow::Result<Self> {
         let path = format!("/api/v1/namespaces/{}/configmaps/{name}", api.namespace);
         let object =

@@ -47,7 +47,7 @@ pub(super) enum Verdict {
     Dead,
 }
 
-pub(super) const fn judge(machine: Machine, history: History) -> Verdict {
+pub(super) const fn evaluate(machine: Machine, history: History) -> Verdict {
     if !machine.is_tainted {
         Verdict::Untainted
     } else if history.has_outlived_taint || !history.was_untainted {
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_fresh_taint_on_a_silent_and_evicted_node_confirms() {
+    fn only_fresh_taint_on_unreachable_evicted_node_confirms_death() {
         let off = machine(TAINT, "NoExecute", "Unknown");
         for (machine, history, verdict) in [
             (off, FAILED, Verdict::Dead),
@@ -89,7 +89,7 @@ mod tests {
             (off, History { was_untainted: false, ..FAILED }, Verdict::Stale),
             (off, History { has_outlived_taint: true, ..FAILED }, Verdict::Stale),
         ] {
-            assert_eq!(judge(machine, history), verdict, "{machine:?} {history:?}");
+            assert_eq!(evaluate(machine, history), verdict, "{machine:?} {history:?}");
         }
     }
 }

@@ -9,12 +9,12 @@ const UNIT_BYTES: u64 = 4096;
 const DEFAULT_BYTES: u64 = 1 << 30;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Range {
+pub(super) struct SizeRange {
     pub(super) min_bytes: u64,
     pub(super) max_bytes: u64,
 }
 
-impl Range {
+impl SizeRange {
     pub(super) fn parse(range: &CapacityRange) -> tonic::Result<Self> {
         let max_bytes = if range.limit_bytes == 0 { i64::MAX } else { range.limit_bytes };
         if !(0..=max_bytes).contains(&range.required_bytes) {
@@ -67,7 +67,7 @@ mod tests {
         fn a_size_is_chosen_exactly_if_one_fits(required_bytes in bytes(), limit_bytes in bytes()) {
             let fits = |size| (0..=size).contains(&required_bytes) && (limit_bytes == 0 || size <= limit_bytes);
             let sizes: Vec<i64> = [4096, 8192, 12_288].into_iter().filter(|size| fits(*size)).collect();
-            match Range::parse(&CapacityRange { required_bytes, limit_bytes }).and_then(|range| range.choose(13_000)) {
+            match SizeRange::parse(&CapacityRange { required_bytes, limit_bytes }).and_then(|range| range.choose(13_000)) {
                 Ok(size) => prop_assert!(sizes.contains(&signed(size))),
                 Err(_) => prop_assert!(sizes.is_empty()),
             }

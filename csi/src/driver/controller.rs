@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::capability::{Access, is_read_write_many};
-use super::capacity::{Range, signed};
+use super::capacity::{SizeRange, signed};
 use super::copies::{self, Copies};
 use super::labels;
 use super::messages::{
@@ -77,7 +77,7 @@ impl Controller {
         if !requisite.is_empty() && !requisite.iter().any(has_pool) {
             return Err(Status::resource_exhausted("the requested topology contains no node of the pool"));
         }
-        let (range, name) = (Range::parse(&request.capacity_range.unwrap_or_default())?, volume_id.clone());
+        let (range, name) = (SizeRange::parse(&request.capacity_range.unwrap_or_default())?, volume_id.clone());
         let work = move |pool: &Pool| create(pool, &name, range, &parameters, source.as_ref());
         let bytes = match content_source {
             Some(_) => self.copies.run(&volume_id, work).await?,
@@ -148,7 +148,7 @@ impl Controller {
     ) -> tonic::Result<ControllerExpandVolumeResponse> {
         let range = request.capacity_range.ok_or_else(|| Status::invalid_argument("the capacity range is missing"))?;
         check(request.volume_capability.as_slice())?;
-        let (range, id) = (Range::parse(&range)?, VolumeId::parse(&request.volume_id)?);
+        let (range, id) = (SizeRange::parse(&range)?, VolumeId::parse(&request.volume_id)?);
         let bytes = self.workers.run(id.to_string(), move |pool| expand(pool, &id, range)).await?;
         tracing::info!(volume = request.volume_id, bytes, "expanded");
         Ok(ControllerExpandVolumeResponse { capacity_bytes: signed(bytes), node_expansion_required: false })
@@ -221,7 +221,7 @@ fn snapshot(pool: &Pool, name: String, source: &VolumeId) -> tonic::Result<Snaps
 fn create(
     pool: &Pool,
     name: &str,
-    range: Range,
+    range: SizeRange,
     parameters: &Parameters,
     source: Option<&VolumeId>,
 ) -> tonic::Result<u64> {
@@ -274,7 +274,7 @@ fn delete(root: &OwnedFd, parent: &str, name: &str) -> Result<(), Errno> {
 }
 
 /// Raises the quota of a volume and returns its size, which never shrinks.
-fn expand(pool: &Pool, id: &VolumeId, range: Range) -> tonic::Result<u64> {
+fn expand(pool: &Pool, id: &VolumeId, range: SizeRange) -> tonic::Result<u64> {
     let volume = pool.open_volume(id)?;
     let bytes = match quota::get(volume.as_fd()).or_status("read the directory quota")?.map(|quota| quota.limit_bytes) {
         None => {

@@ -30,7 +30,7 @@ pub(super) struct Holders {
 }
 
 /// Held by a publish call. It keeps the lock of a target that does not exist yet from being released.
-pub(super) type Call = Arc<()>;
+pub(super) type PublishGuard = Arc<()>;
 
 fn holder_of(target: &Path) -> u64 {
     let hash = blake3::hash(target.as_os_str().as_encoded_bytes());
@@ -43,7 +43,7 @@ impl Holders {
     }
 
     /// Locks the volume, if `access` is exclusive. Blocks.
-    pub(super) fn lock(&self, volume: &OwnedFd, target: &Path, access: Access) -> tonic::Result<Option<Call>> {
+    pub(super) fn lock(&self, volume: &OwnedFd, target: &Path, access: Access) -> tonic::Result<Option<PublishGuard>> {
         if !access.excludes_nodes() || labels::get(volume, labels::SHARED).or_status("read the volume")?.is_some() {
             return Ok(None);
         }

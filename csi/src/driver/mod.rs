@@ -33,7 +33,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::controller::Controller;
 use self::identity::Identity;
-use self::node::Node;
+use self::node::NodeService;
 use self::pool::Pool;
 use self::server::{Service, Socket};
 use crate::demand;
@@ -87,7 +87,8 @@ async fn serve(config: Config) -> anyhow::Result<()> {
             let pods = node.kubelet_dir.join("pods");
             let pods = pods.canonicalize().with_context(|| name(&pods))?;
             let registry = node.kubelet_dir.join(format!("plugins_registry/{}.sock", config.driver_name));
-            let node = Arc::new(Node::new(Arc::clone(&pool), node.name, identity.topology(), pods, config.timeout));
+            let node =
+                Arc::new(NodeService::new(Arc::clone(&pool), node.name, identity.topology(), pods, config.timeout));
             (Service::Node(Arc::clone(&node)), Some((node, Socket::bind(&registry)?)))
         }
     };
@@ -120,7 +121,12 @@ pub fn check_alive(socket: &Path) -> anyhow::Result<()> {
 
 /// Registers with the kubelet even without a pool, because the kubelet needs the plugin to remove pods. Once the pool
 /// is found, a new socket makes the kubelet request the node's topology again.
-async fn register(node: &Node, mut socket: Socket, driver_name: &str, endpoint: &Path) -> anyhow::Result<Infallible> {
+async fn register(
+    node: &NodeService,
+    mut socket: Socket,
+    driver_name: &str,
+    endpoint: &Path,
+) -> anyhow::Result<Infallible> {
     if !node.has_disk() {
         let mounted = async {
             while !node.has_disk() {
@@ -136,7 +142,7 @@ async fn register(node: &Node, mut socket: Socket, driver_name: &str, endpoint: 
     registration::serve(&socket, driver_name, endpoint).await
 }
 
-async fn maintain(node: &Arc<Node>) -> anyhow::Result<Infallible> {
+async fn maintain(node: &Arc<NodeService>) -> anyhow::Result<Infallible> {
     loop {
         let node = Arc::clone(node);
         tokio::task::spawn_blocking(move || node.maintain()).await?;

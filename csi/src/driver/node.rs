@@ -45,7 +45,7 @@ const DEMAND_MAX: Duration = Duration::from_secs(150);
 /// How long unpublishing waits for the release of the volume's lock, which continues in the background.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
 
-pub(super) struct Node {
+pub(super) struct NodeService {
     pool: Arc<Pool>,
     holders: Arc<Holders>,
     /// The lock that makes the agent mount the pool, and the time at which a call last found the pool unmounted.
@@ -58,7 +58,7 @@ pub(super) struct Node {
     observers: Workers,
 }
 
-impl Node {
+impl NodeService {
     pub(super) fn new(pool: Arc<Pool>, name: String, topology: Topology, pods: PathBuf, timeout: Duration) -> Self {
         let [publishers, observers] = [(); 2].map(|()| Workers::new(Arc::clone(&pool), timeout));
         let info = NodeGetInfoResponse { node_id: name, accessible_topology: Some(topology) };
@@ -85,7 +85,7 @@ impl Node {
 
     /// Whether this node has the pool's disk. The agent creates the mount point once it has found the pool on the disk.
     pub(super) fn has_disk(&self) -> bool {
-        self.pool.mount().is_ok() || self.pool.point.exists() || status::has_left(&self.pool.point).exists()
+        self.pool.mount().is_ok() || self.pool.point.exists() || status::left_marker(&self.pool.point).exists()
     }
 
     /// Drops an expired request for the pool, and releases the locks of removed targets. Call it every few seconds.

@@ -21,7 +21,7 @@ use tonic_prost::ProstCodec;
 
 use super::controller::Controller;
 use super::identity::Identity;
-use super::node::Node;
+use super::node::NodeService;
 
 /// The specification limits each map to 4 KiB.
 const REQUEST_MAX_BYTES: usize = 256 << 10;
@@ -29,7 +29,7 @@ const REQUEST_MAX_BYTES: usize = 256 << 10;
 /// The service beside the identity service.
 pub(super) enum Service {
     Controller(Controller),
-    Node(Arc<Node>),
+    Node(Arc<NodeService>),
 }
 
 /// A listening socket that is removed when it is dropped.
@@ -99,7 +99,7 @@ async fn route(identity: &Identity, service: &Service, call: Request<Incoming>) 
         ("Controller/DeleteSnapshot", C(it)) => unary(call, |request| it.delete_snapshot(request)).await,
         ("Controller/ControllerExpandVolume", C(it)) => unary(call, |request| it.expand(request)).await,
         ("Controller/ValidateVolumeCapabilities", C(it)) => unary(call, |request| it.validate(request)).await,
-        ("Node/NodeGetCapabilities", N(_)) => constant(call, Node::capabilities()).await,
+        ("Node/NodeGetCapabilities", N(_)) => constant(call, NodeService::capabilities()).await,
         ("Node/NodeGetInfo", N(it)) => constant(call, it.info()).await,
         ("Node/NodePublishVolume", N(it)) => unary(call, |request| it.publish(request)).await,
         ("Node/NodeUnpublishVolume", N(it)) => unary(call, |request| it.unpublish(request)).await,

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use super::Lockspace;
 use crate::name::{NodeId, ResourceName};
-use crate::placement::{bucket_of, home_of};
+use crate::placement::{bucket_of, directory_node_of};
 use crate::wire::Extension;
 
 #[derive(Debug, Default)]
@@ -44,7 +44,8 @@ impl Lockspace {
             return None;
         }
         let bucket = bucket_of(name);
-        home_of(bucket, self.peers.iter().map(|peer| peer.id)).filter(|_| self.home.of(bucket) == Some(self.me))
+        directory_node_of(bucket, self.peers.iter().map(|peer| peer.id))
+            .filter(|_| self.directory.node_of(bucket) == Some(self.me))
     }
 
     /// Sends the full list of backup records, if this node keeps them. Called when the epoch is settled.
@@ -99,13 +100,13 @@ impl Lockspace {
         if *count == 0 {
             self.backup.unconfirmed.remove(&name);
             self.confirm_registered(name);
-            self.resume_named(name);
+            self.resume_granting_by_name(name);
         }
     }
 
-    pub(super) fn resume_named(&mut self, name: ResourceName) {
+    pub(super) fn resume_granting_by_name(&mut self, name: ResourceName) {
         if let Some(index) = self.table.find(name) {
-            self.resume(index);
+            self.resume_granting(index);
         }
     }
 }

@@ -23,9 +23,9 @@ use std::collections::BTreeSet;
 
 use super::{Fault, Lockspace};
 use crate::name::{NodeId, RangeId, ResourceName};
-use crate::ranges::{RangeLock, RangeOwner, RangeWish};
-use crate::table::{Index, Master};
-use crate::wire::{Message, Probe, Refusal};
+use crate::ranges::{RangeLock, RangeLockRequest, RangeOwner};
+use crate::table::{ArenaIndex, Master};
+use crate::wire::{DeadlockProbe, Message, Refusal};
 
 /// The most probes that a request remembers. A forgotten probe may circulate again, which only costs messages.
 const PROBES_MAX: usize = 64;
@@ -36,17 +36,17 @@ const REQUESTS_MAX: usize = 64;
 const CLOCK_MAX: u64 = 1 << 62;
 
 /// The position of a probe in the wait-for graph.
-enum Step {
+enum ProbeStep {
     /// At the master of a waiting request. The next step goes to the holders that conflict with it.
-    Wish(Index, NodeId, RangeId),
+    Request(ArenaIndex, NodeId, RangeId),
     /// At a node whose processes hold ranges that conflict with this lock. The next step goes to the requests on which
     /// those processes wait.
-    Holders(Index, RangeLock),
+    Holders(ArenaIndex, RangeLock),
 }
 
 impl Lockspace {
     /// Advances the Lamport clock to a peer's value. Reports a fault and returns false if that value is impossible.
-    pub(super) fn hear_clock(&mut self, from: NodeId, clock: u64) -> bool {
+    pub(super) fn observe_clock(&mut self, from: NodeId, clock: u64) -> bool {
         if clock >= CLOCK_MAX {
             self.fault(from, Fault::Order("a clock update"));
         } else if !mutant!(ProbeClockIgnored) {
@@ -56,75 +56,75 @@ impl Lockspace {
     }
 
     /// Gives a timestamp to each request of the resource that has just begun to wait, and starts a probe from it.
-    pub(super) fn look_for_circles(&mut self, index: Index) {
+    pub(super) fn start_probes(&mut self, index: ArenaIndex) {
         loop {
             let now = (self.ranges.clock + 1).min(CLOCK_MAX - 1);
-            let Some(wish) = self.ranges.table(index).next_unprobed() else { return };
-            wish.since = Some(now);
-            let (node, id, waits) = (wish.lock.owner.node, wish.id, wish.blocks_a_process());
+            let Some(request) = self.ranges.table(index).next_unprobed() else { return };
+            request.since = Some(now);
+            let (node, id, waits) = (request.lock.owner.node, request.id, request.blocks_a_process());
             self.ranges.clock = now;
             if waits {
-                self.follow(Probe { since: now, node, wish: id }, Step::Wish(index, node, id));
+                self.follow_probe(DeadlockProbe { since: now, node, wish: id }, ProbeStep::Request(index, node, id));
             }
         }
     }
 
     /// Restarts the probes of a local owner that was granted a range while other threads of it wait. Requests for that
     /// range depend on those threads from here on, which may close a cycle.
-    pub(super) fn look_for_circles_of(&mut self, owner: RangeOwner) {
-        let waiting = if mutant!(NewHoldersOverlooked) { Vec::new() } else { self.waits_of(owner) };
-        for (index, wish) in waiting {
-            if !self.ranges.table(index).probe_again(owner.node, wish) {
+    pub(super) fn restart_probes_of(&mut self, owner: RangeOwner) {
+        let waiting = if mutant!(NewHoldersOverlooked) { Vec::new() } else { self.waiting_requests_of(owner) };
+        for (index, request) in waiting {
+            if !self.ranges.table(index).probe_again(owner.node, request) {
                 continue;
             }
             if self.masters(index) {
-                self.settle_ranges(index);
+                self.grant_pending_ranges(index);
             } else if let Some(name) = self.table.resource(index).map(|resource| resource.name) {
-                self.tell_master(index, &Message::ProbeAnew { name, wish, clock: self.ranges.clock });
+                self.send_to_master(index, &Message::ProbeAnew { name, wish: request, clock: self.ranges.clock });
             }
         }
     }
 
     /// The requests that block a process of this node.
-    fn waits_of(&self, owner: RangeOwner) -> Vec<(Index, RangeId)> {
-        if self.ranges.open.of(owner.owner).nth(REQUESTS_MAX).is_some() {
+    fn waiting_requests_of(&self, owner: RangeOwner) -> Vec<(ArenaIndex, RangeId)> {
+        if self.ranges.pending.of(owner.owner).nth(REQUESTS_MAX).is_some() {
             return Vec::new();
         }
-        let wish = |index, id| self.ranges.tables.get(&index)?.get(owner.node, id);
+        let request = |index, id| self.ranges.tables.get(&index)?.get(owner.node, id);
         self.ranges
-            .open
+            .pending
             .of(owner.owner)
-            .filter(|(index, id)| wish(*index, *id).is_some_and(RangeWish::blocks_a_process))
+            .filter(|(index, id)| request(*index, *id).is_some_and(RangeLockRequest::blocks_a_process))
             .collect()
     }
 
-    fn follow(&mut self, probe: Probe, first: Step) {
+    fn follow_probe(&mut self, probe: DeadlockProbe, first: ProbeStep) {
         let me = self.me;
         let mut steps = vec![first];
         while let Some(step) = steps.pop() {
             match step {
-                Step::Wish(index, node, wish) => {
-                    let Some((wanted, nodes)) = self.pass(probe, index, node, wish) else { continue };
+                ProbeStep::Request(index, node, request) => {
+                    let Some((wanted, nodes)) = self.visit_request(probe, index, node, request) else { continue };
                     let Some(name) = self.table.resource(index).map(|resource| resource.name) else { continue };
                     for node in nodes {
                         if node == me {
-                            steps.push(Step::Holders(index, wanted));
+                            steps.push(ProbeStep::Holders(index, wanted));
                         } else if !mutant!(ProbeStaysAtMaster) {
                             self.send(node, &Message::ProbeHolders { probe, name, wanted });
                         }
                     }
                 }
-                Step::Holders(index, wanted) => {
-                    for (at, wish) in self.waiting_holders(index, &wanted) {
-                        if (probe.node, probe.wish) == (me, wish) {
-                            return self.end_range_wish(wish, Refusal::Deadlock);
+                ProbeStep::Holders(index, wanted) => {
+                    for (at, request) in self.requests_of_blockers(index, &wanted) {
+                        if (probe.node, probe.wish) == (me, request) {
+                            return self.refuse_range_request(request, Refusal::Deadlock);
                         }
                         let Some(resource) = self.table.resource(at) else { continue };
                         match resource.master {
-                            Master::Here => steps.push(Step::Wish(at, me, wish)),
+                            Master::Here => steps.push(ProbeStep::Request(at, me, request)),
                             Master::Member(slot) => {
                                 let name = resource.name;
-                                self.send_slot(slot, &Message::ProbeWish { probe, name, wish });
+                                self.send_slot(slot, &Message::ProbeWish { probe, name, wish: request });
                             }
                             // The next master gives the request a later timestamp than this probe, and probes from it.
                             Master::Lost | Master::Unknown => (),
@@ -137,64 +137,76 @@ impl Lockspace {
 
     /// Records a probe at a waiting request on its master. Returns the requested lock and the nodes of the conflicting
     /// holders, or `None` if the probe has been here before or this request is newer than the probe.
-    fn pass(
+    fn visit_request(
         &mut self,
-        probe: Probe,
-        index: Index,
+        probe: DeadlockProbe,
+        index: ArenaIndex,
         node: NodeId,
-        wish: RangeId,
+        request: RangeId,
     ) -> Option<(RangeLock, BTreeSet<NodeId>)> {
         let table = self.ranges.tables.get_mut(&index)?;
-        let known = table.wish(node, wish)?;
-        let here = Probe { since: known.since?, node, wish };
-        if here > probe && !mutant!(EveryProbeFindsCircles) || known.probes.contains(&probe) {
+        let waiter = table.request_mut(node, request)?;
+        let here = DeadlockProbe { since: waiter.since?, node, wish: request };
+        if here > probe && !mutant!(EveryProbeFindsCycles) || waiter.probes.contains(&probe) {
             return None;
         }
         // Make space first, so that the new probe is never the one dropped: `follow_probe` would not terminate.
-        if known.probes.len() >= PROBES_MAX {
-            known.probes.pop_first();
+        if waiter.probes.len() >= PROBES_MAX {
+            waiter.probes.pop_first();
         }
-        known.probes.insert(probe);
-        let wanted = known.lock;
+        waiter.probes.insert(probe);
+        let wanted = waiter.lock;
         let holders = table.held().blockers(wanted).flatten().filter(|held| held.process != 0);
         Some((wanted, holders.map(|held| held.owner.node).collect()))
     }
 
     /// The requests that block those local processes whose ranges conflict with `wanted`.
-    fn waiting_holders(&self, index: Index, wanted: &RangeLock) -> Vec<(Index, RangeId)> {
+    fn requests_of_blockers(&self, index: ArenaIndex, wanted: &RangeLock) -> Vec<(ArenaIndex, RangeId)> {
         let Some(table) = self.ranges.tables.get(&index) else { return Vec::new() };
         let blockers =
             table.held().blockers(*wanted).flatten().filter(|held| held.process != 0 && held.owner.node == self.me);
         let owners: BTreeSet<RangeOwner> = blockers.map(|held| held.owner).collect();
-        owners.into_iter().flat_map(|owner| self.waits_of(owner)).collect()
+        owners.into_iter().flat_map(|owner| self.waiting_requests_of(owner)).collect()
     }
 
-    pub(super) fn on_probe_wish(&mut self, from: NodeId, probe: Probe, name: ResourceName, wish: RangeId) {
-        if self.hear_clock(from, probe.since)
+    pub(super) fn on_probe_request(
+        &mut self,
+        from: NodeId,
+        probe: DeadlockProbe,
+        name: ResourceName,
+        request: RangeId,
+    ) {
+        if self.observe_clock(from, probe.since)
             && let Some(index) = self.table.find(name).filter(|index| self.masters(*index))
         {
-            self.follow(probe, Step::Wish(index, from, wish));
+            self.follow_probe(probe, ProbeStep::Request(index, from, request));
         }
     }
 
-    pub(super) fn on_probe_anew(&mut self, from: NodeId, name: ResourceName, wish: RangeId, clock: u64) {
-        if self.hear_clock(from, clock)
+    pub(super) fn on_probe_restart(&mut self, from: NodeId, name: ResourceName, request: RangeId, clock: u64) {
+        if self.observe_clock(from, clock)
             && let Some(index) = self.table.find(name).filter(|index| self.masters(*index))
-            && self.ranges.tables.get_mut(&index).is_some_and(|table| table.probe_again(from, wish))
+            && self.ranges.tables.get_mut(&index).is_some_and(|table| table.probe_again(from, request))
         {
-            self.settle_ranges(index);
+            self.grant_pending_ranges(index);
         }
     }
 
-    pub(super) fn on_probe_holders(&mut self, from: NodeId, probe: Probe, name: ResourceName, wanted: RangeLock) {
-        let mastered = |index: &Index| {
+    pub(super) fn on_probe_holders(
+        &mut self,
+        from: NodeId,
+        probe: DeadlockProbe,
+        name: ResourceName,
+        wanted: RangeLock,
+    ) {
+        let mastered = |index: &ArenaIndex| {
             self.table.resource(*index).is_some_and(|resource| resource.master == Master::Member(from.slot))
         };
         let index = self.table.find(name).filter(mastered);
-        if self.hear_clock(from, probe.since)
+        if self.observe_clock(from, probe.since)
             && let Some(index) = index
         {
-            self.follow(probe, Step::Holders(index, wanted));
+            self.follow_probe(probe, ProbeStep::Holders(index, wanted));
         }
     }
 }

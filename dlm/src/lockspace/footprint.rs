@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use super::{EpochRecord, Lockspace, Phase};
 use crate::name::{Class, NodeId, ResourceName};
 use crate::placement::{BUCKETS, Bucket, bucket_of};
-use crate::table::Index;
+use crate::table::ArenaIndex;
 use crate::wire::Message;
 
 /// A node announces the extensions by confirming the registration of this name, which release 0.1.0 ignores.
@@ -63,17 +63,17 @@ impl Lockspace {
 
     /// Takes, keeps or drops the footprint for a new epoch. Call it before any other state changes for that epoch.
     pub(super) fn take_footprint(&mut self, record: &EpochRecord) {
-        let kept = self.footprint.take();
+        let previous = self.footprint.take();
         let lost: Vec<NodeId> = self.peers.ids().into_iter().filter(|id| !record.members.contains(id)).collect();
         let has_joiners = record.members.iter().any(|id| *id != self.me && self.peers.get(*id).is_none());
         let is_next = self.epoch.0.checked_add(1) == Some(record.epoch.0);
         let is_plain = is_next && !has_joiners && record.leaving.is_empty() && self.leaving.is_empty();
-        if mutant!(FootprintOutlivesMembership) && kept.is_some() || is_plain && lost.is_empty() {
-            self.footprint = kept.filter(|_| record.victims.iter().any(|victim| self.victims.is_named(*victim)));
+        if mutant!(FootprintOutlivesMembership) && previous.is_some() || is_plain && lost.is_empty() {
+            self.footprint = previous.filter(|_| record.victims.iter().any(|victim| self.victims.is_named(*victim)));
             return;
         }
-        let was_calm = self.phase == Phase::Settled && !self.victims.are_any() && self.all_have_extensions();
-        if !is_plain || !was_calm || record.victims.iter().any(|victim| !lost.contains(victim)) {
+        let was_stable = self.phase == Phase::Settled && !self.victims.are_any() && self.all_have_extensions();
+        if !is_plain || !was_stable || record.victims.iter().any(|victim| !lost.contains(victim)) {
             return;
         }
         // A victim's buckets go to their backup nodes only if no other member is lost with it.
@@ -81,26 +81,30 @@ impl Lockspace {
             [victim] => self.peers.get(*victim).filter(|peer| peer.is_backed_up || mutant!(BackupAssumed)),
             _ => None,
         };
-        let is_known = |home: NodeId| home == self.me || backed_up.is_some_and(|peer| peer.id == home);
-        let recorded = self.home.mastered_by(&lost).filter(|_| !mutant!(FootprintOmitsRecords));
+        let is_known = |directory_node: NodeId| {
+            directory_node == self.me || backed_up.is_some_and(|peer| peer.id == directory_node)
+        };
+        let recorded = self.directory.mastered_by(&lost).filter(|_| !mutant!(FootprintOmitsRecords));
         self.footprint = Some(Footprint {
-            is_known: (0..BUCKETS).map(|bucket| self.home.of(Bucket(bucket)).is_some_and(is_known)).collect(),
+            is_known: (0..BUCKETS).map(|bucket| self.directory.node_of(Bucket(bucket)).is_some_and(is_known)).collect(),
             names: recorded.chain(backed_up.into_iter().flat_map(|peer| peer.backup.iter().copied())).collect(),
         });
     }
 
     /// Whether a victim may have mastered this name, which has no directory record here.
-    pub(super) fn may_be_victims(&self, name: ResourceName) -> bool {
+    pub(super) fn victim_may_have_mastered(&self, name: ResourceName) -> bool {
         self.victims.are_unscanned() && !self.footprint.as_ref().is_some_and(|footprint| footprint.excludes(name))
     }
 
     /// Whether only this master knows of a victim's lock or ranges on the resource, so that it must not be freed.
-    pub(super) fn guards_victim(&self, index: Index) -> bool {
+    pub(super) fn guards_victim(&self, index: ArenaIndex) -> bool {
         let has_ranges = || {
             let mut held = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.held().iter());
             held.any(|lock| self.victims.is_unfenced(lock.owner.node)) && !mutant!(VictimRangesForgotten)
         };
-        let is_haunted = self.table.resource(index).is_some_and(|resource| resource.haunted);
-        self.has_extensions && self.masters(index) && (is_haunted && !mutant!(GhostResourceForgotten) || has_ranges())
+        let has_retained_locks = self.table.resource(index).is_some_and(|resource| resource.has_retained_locks);
+        self.has_extensions
+            && self.masters(index)
+            && (has_retained_locks && !mutant!(VictimResourceForgotten) || has_ranges())
     }
 }

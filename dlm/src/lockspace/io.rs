@@ -7,7 +7,7 @@ use super::RangeInput;
 use crate::mode::Mode;
 use crate::name::{Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName, Subject};
 use crate::ranges::RangeAnswer;
-use crate::value::Value;
+use crate::value::LockValueBlock;
 use crate::wire::{FrameError, Refusal};
 
 /// An operation or event that the caller passes to a lockspace. Read this enum first.
@@ -22,7 +22,7 @@ pub enum Input {
         /// The requested mode.
         mode: Mode,
         /// The request flags, which apply if the mode cannot be granted at once.
-        manner: Manner,
+        manner: RequestFlags,
     },
     /// Locks a resource that no peer can know yet, because this node has just created the object behind it. This node
     /// becomes the master and holds the lock at once, without waiting for a message. [`Output::Registered`] says when
@@ -44,7 +44,7 @@ pub enum Input {
         /// The new mode.
         mode: Mode,
         /// The request flags, which apply if the mode cannot be granted at once.
-        manner: Manner,
+        manner: RequestFlags,
         /// The new LVB. Allowed only in a down-conversion from PW or EX.
         value: Option<Vec<u8>>,
     },
@@ -115,14 +115,14 @@ pub enum Input {
 
 /// How to treat a lock request that cannot be granted at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Manner {
+pub struct RequestFlags {
     /// Refuse the request ([`Refusal::WouldWait`]) instead of queueing it.
     pub try_only: bool,
     /// Grant this mode instead, if it can be granted at once. In a conversion, it must cover the held mode.
     pub alternate: Option<Mode>,
 }
 
-impl Manner {
+impl RequestFlags {
     /// The flags for a new lock in `mode` that is granted on arrival if no holder conflicts, even if other requests
     /// wait. This is encoded as an alternate mode equal to the requested one, which has no effect on masters of earlier
     /// releases.
@@ -183,7 +183,7 @@ pub enum Output {
         /// The granted mode: the requested one or the alternate.
         mode: Mode,
         /// The resource's LVB, if one has been set.
-        value: Option<Value>,
+        value: Option<LockValueBlock>,
     },
     /// A request or conversion was refused.
     Refused {

@@ -2,91 +2,106 @@
 //!
 //! `queue.rs` has the grant rule itself.
 
-use super::queue::{self, Stand};
+use super::queue::{self, LockEntry};
 use super::{Fault, Lockspace, Output};
 use crate::mode::Mode;
 use crate::name::{LockId, NodeId, ResourceName};
 use crate::placement::bucket_of;
-use crate::table::{Index, Master};
-use crate::value::Value;
-use crate::wire::{Message, Refusal, Wish};
+use crate::table::{ArenaIndex, Master};
+use crate::value::LockValueBlock;
+use crate::wire::{LockRequest, Message, Refusal};
 
 impl Lockspace {
     /// Whether this node is the master of the resource.
-    pub(super) fn masters(&self, resource: Index) -> bool {
+    pub(super) fn masters(&self, resource: ArenaIndex) -> bool {
         self.table.resource(resource).is_some_and(|resource| resource.master == Master::Here)
     }
 
     /// Handles a request that comes directly from its requester, which expects this node to be the master or the
     /// directory node. If it is neither, the request is bounced to the directory node.
-    pub(super) fn on_request(&mut self, asker: NodeId, name: ResourceName, wish: Wish) {
+    pub(super) fn on_request(&mut self, requester: NodeId, name: ResourceName, request: LockRequest) {
         if let Some(resource) = self.table.find(name)
             && self.masters(resource)
         {
-            return self.master_request(asker, resource, &wish);
+            return self.master_request(requester, resource, &request);
         }
-        match self.home.of(bucket_of(name)) {
-            Some(home) if home == self.me => self.home_request(asker, name, wish),
-            Some(home) => self.send(home, &Message::Bounce { asker, term: u32::MAX, name, wish }),
+        match self.directory.node_of(bucket_of(name)) {
+            Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
+            Some(directory_node) => {
+                self.send(directory_node, &Message::Bounce { asker: requester, term: u32::MAX, name, wish: request })
+            }
             None => (),
         }
     }
 
     /// Handles a request that the directory node has forwarded.
-    pub(super) fn on_forward(&mut self, from: NodeId, asker: NodeId, term: u32, name: ResourceName, wish: Wish) {
+    pub(super) fn on_forward(
+        &mut self,
+        from: NodeId,
+        requester: NodeId,
+        term: u32,
+        name: ResourceName,
+        request: LockRequest,
+    ) {
         match self.table.find(name).filter(|resource| self.masters(*resource)) {
-            Some(resource) => self.master_request(asker, resource, &wish),
-            None => self.send(from, &Message::Bounce { asker, term, name, wish }),
+            Some(resource) => self.master_request(requester, resource, &request),
+            None => self.send(from, &Message::Bounce { asker: requester, term, name, wish: request }),
         }
     }
 
     /// Adds a request for a new lock to a resource that this node masters.
-    pub(super) fn master_request(&mut self, asker: NodeId, resource: Index, wish: &Wish) {
-        if let Some(index) = self.table.find_lock(asker.slot, wish.lock) {
-            return self.asked_twice(asker, index, resource, wish);
+    pub(super) fn master_request(&mut self, requester: NodeId, resource: ArenaIndex, request: &LockRequest) {
+        if let Some(index) = self.table.find_lock(requester.slot, request.lock) {
+            return self.on_duplicate_request(requester, index, resource, request);
         }
         // This node's own lock is in the table from its request on. If it is missing, the request has ended.
-        if asker == self.me || self.peers.get(asker).is_none() {
+        if requester == self.me || self.peers.get(requester).is_none() {
             return;
         }
-        let Some(index) = self.table.add_lock(resource, asker.slot, wish.lock) else { return };
-        self.take_wish(index, wish);
-        self.wish_arrived(index);
-        self.count_use(asker, resource, index, wish.mode);
+        let Some(index) = self.table.add_lock(resource, requester.slot, request.lock) else { return };
+        self.store_request(index, request);
+        self.process_request(index);
+        self.count_use(requester, resource, index, request.mode);
     }
 
-    fn take_wish(&mut self, index: Index, wish: &Wish) {
+    fn store_request(&mut self, index: ArenaIndex, request: &LockRequest) {
         if let Some(lock) = self.table.lock_mut(index) {
-            lock.op = wish.op;
-            lock.wanted = Some(wish.mode);
-            lock.alternate = wish.alternate;
-            lock.try_only = wish.try_only;
+            lock.op = request.op;
+            lock.wanted = Some(request.mode);
+            lock.alternate = request.alternate;
+            lock.try_only = request.try_only;
         }
     }
 
     /// Repeats the reply to a duplicate request. A requester resends a request in each epoch until it has a reply.
-    fn asked_twice(&mut self, asker: NodeId, index: Index, resource: Index, wish: &Wish) {
+    fn on_duplicate_request(
+        &mut self,
+        requester: NodeId,
+        index: ArenaIndex,
+        resource: ArenaIndex,
+        request: &LockRequest,
+    ) {
         let Some(lock) = self.table.lock(index) else { return };
         if lock.resource != resource {
-            return self.fault(asker, Fault::Lock("a request"));
+            return self.fault(requester, Fault::Lock("a request"));
         }
-        if asker == self.me || lock.op != wish.op {
+        if requester == self.me || lock.op != request.op {
             return;
         }
         if lock.wanted.is_some() {
-            if self.is_silent(resource) {
+            if self.withholds_replies(resource) {
                 return;
             }
-            self.send(asker, &Message::Queued { lock: wish.lock, op: wish.op });
+            self.send(requester, &Message::Queued { lock: request.lock, op: request.op });
         } else {
-            self.tell_granted(index);
+            self.send_grant(index);
         }
     }
 
     /// Whether the master withholds all replies for the resource, even `Queued`. It does so while it rebuilds the
     /// resource, awaits the backup node, or may lose the mastership. The requester may have to resend to another node,
     /// for example if the epoch is interrupted, and would not do so after a reply.
-    pub(super) fn is_silent(&self, resource: Index) -> bool {
+    pub(super) fn withholds_replies(&self, resource: ArenaIndex) -> bool {
         let Some(resource) = self.table.resource(resource) else { return false };
         let rebuilding = resource.rebuilding && !mutant!(GrantedWhileRebuilding);
         let offered = resource.offered.is_some() && !mutant!(GrantedWhileOffered);
@@ -94,9 +109,9 @@ impl Lockspace {
     }
 
     /// Grants, refuses or queues a request that has been added to a resource that this node masters.
-    pub(super) fn wish_arrived(&mut self, index: Index) {
+    pub(super) fn process_request(&mut self, index: ArenaIndex) {
         let Some(lock) = self.table.lock(index) else { return };
-        if self.is_silent(lock.resource) {
+        if self.withholds_replies(lock.resource) {
             return;
         }
         // The request was cancelled while no master could reply.
@@ -110,47 +125,47 @@ impl Lockspace {
         let alternate = lock.alternate.filter(|mode| lock.held.is_none_or(|held| mode.covers(held)));
         let overtakes = !converts && alternate == Some(wanted);
         lock.queued = true;
-        let (at, stands) = self.stands(resource, index);
+        let (at, queue_entries) = self.queue_entries(resource, index);
         // NL permits no access, so it need not wait for a victim's recovery.
-        if !self.is_gated_for(resource, wanted) || wanted == Mode::Null {
+        if !self.is_blocked_for(resource, wanted) || wanted == Mode::Null {
             // A successor's anchor (`reclaim.rs`) must pass the requests that wait for its predecessor.
             let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
             if is_expedited && !mutant!(AnchorQueued)
-                || overtakes && queue::fits(&stands, at, wanted)
-                || queue::can_have(&stands, at, wanted)
+                || overtakes && queue::is_compatible(&queue_entries, at, wanted)
+                || queue::is_grantable(&queue_entries, at, wanted)
             {
                 self.grant(index, wanted);
                 // A conversion, such as PR to CW, can also end a conflict on which other requests wait.
-                return if converts { self.settle(resource) } else { self.tell_blockers(resource) };
+                return if converts { self.grant_pending(resource) } else { self.send_blocking_callbacks(resource) };
             }
-            if let Some(alternate) =
-                alternate.filter(|mode| queue::can_have(&stands, at, *mode) && !self.is_gated_for(resource, *mode))
+            if let Some(alternate) = alternate
+                .filter(|mode| queue::is_grantable(&queue_entries, at, *mode) && !self.is_blocked_for(resource, *mode))
             {
                 self.grant(index, alternate);
-                return if converts { self.settle(resource) } else { self.tell_blockers(resource) };
+                return if converts { self.grant_pending(resource) } else { self.send_blocking_callbacks(resource) };
             }
         }
         if try_only {
             return self.refuse(index, Refusal::WouldWait);
         }
-        if converts && queue::is_deadlocked(&stands, at) && !mutant!(CirclesOverlooked) {
+        if converts && queue::is_deadlocked(&queue_entries, at) && !mutant!(ConversionCyclesIgnored) {
             return self.refuse(index, Refusal::Deadlock);
         }
-        self.tell_queued(index);
-        self.tell_blockers(resource);
+        self.send_queued(index);
+        self.send_blocking_callbacks(resource);
     }
 
     /// Grants every waiting request that can be granted, and sends blocking callbacks for the rest.
-    pub(super) fn settle(&mut self, resource: Index) {
+    pub(super) fn grant_pending(&mut self, resource: ArenaIndex) {
         if !self.masters(resource) {
             return;
         }
-        if !self.is_gated_for(resource, Mode::Null) {
+        if !self.is_blocked_for(resource, Mode::Null) {
             loop {
-                let (_, stands) = self.stands(resource, Index::MAX);
-                let Some((index, wanted)) = queue::next(&stands).and_then(|at| {
+                let (_, queue_entries) = self.queue_entries(resource, ArenaIndex::MAX);
+                let Some((index, wanted)) = queue::next_grantable(&queue_entries).and_then(|at| {
                     let (index, lock) = self.table.locks_of(resource).nth(at)?;
-                    Some((index, lock.wanted.filter(|wanted| !self.is_gated_for(resource, *wanted))?))
+                    Some((index, lock.wanted.filter(|wanted| !self.is_blocked_for(resource, *wanted))?))
                 }) else {
                     break;
                 };
@@ -160,40 +175,40 @@ impl Lockspace {
                 }
             }
         }
-        if !mutant!(BlockersNotTold) {
-            self.tell_blockers(resource);
+        if !mutant!(BlockersNotNotified) {
+            self.send_blocking_callbacks(resource);
         }
-        self.settle_ranges(resource);
+        self.grant_pending_ranges(resource);
     }
 
     /// Returns the position of lock `index` in the resource's queue, and the held and requested mode of each lock.
-    fn stands(&self, resource: Index, index: Index) -> (usize, Vec<Stand>) {
-        let mut place = 0;
-        let stands = self.table.locks_of(resource).enumerate().map(|(at, (other, lock))| {
+    fn queue_entries(&self, resource: ArenaIndex, index: ArenaIndex) -> (usize, Vec<LockEntry>) {
+        let mut position = 0;
+        let queue_entries = self.table.locks_of(resource).enumerate().map(|(at, (other, lock))| {
             if other == index {
-                place = at;
+                position = at;
             }
-            Stand { held: lock.held, wanted: lock.wanted }
+            LockEntry { held: lock.held, wanted: lock.wanted }
         });
-        let stands = stands.collect();
-        (place, stands)
+        let queue_entries = queue_entries.collect();
+        (position, queue_entries)
     }
 
-    fn grant(&mut self, index: Index, mode: Mode) {
+    fn grant(&mut self, index: ArenaIndex, mode: Mode) {
         if let Some(lock) = self.table.lock_mut(index) {
             lock.held = Some(mode);
             lock.wanted = None;
-            lock.told = None;
+            lock.notified = None;
             lock.queued = false;
             lock.cancelled = false;
-            self.tell_granted(index);
+            self.send_grant(index);
         }
     }
 
-    fn tell_granted(&mut self, index: Index) {
+    fn send_grant(&mut self, index: ArenaIndex) {
         let Some(lock) = self.table.lock_mut(index) else { return };
         // The owner may have missed an earlier blocking callback, so allow another.
-        lock.told = None;
+        lock.notified = None;
         let (id, op, owner, resource) = (lock.id, lock.op, lock.owner, lock.resource);
         let Some(mode) = lock.held else { return };
         let value = self.table.resource(resource).and_then(|resource| resource.value.as_deref().cloned());
@@ -205,7 +220,7 @@ impl Lockspace {
         }
     }
 
-    fn tell_queued(&mut self, index: Index) {
+    fn send_queued(&mut self, index: ArenaIndex) {
         let Some(lock) = self.table.lock(index) else { return };
         if lock.owner != self.me.slot {
             let (owner, message) = (lock.owner, Message::Queued { lock: lock.id, op: lock.op });
@@ -214,53 +229,53 @@ impl Lockspace {
     }
 
     /// Refuses a request. A new lock is removed, and a converting lock keeps its mode.
-    pub(super) fn refuse(&mut self, index: Index, reason: Refusal) {
+    pub(super) fn refuse(&mut self, index: ArenaIndex, reason: Refusal) {
         let Some(lock) = self.table.lock_mut(index) else { return };
         if lock.owner == self.me.slot {
-            return self.withdraw_wish(index, reason);
+            return self.refuse_own_request(index, reason);
         }
         lock.wanted = None;
-        lock.told = None;
+        lock.notified = None;
         let (id, op, owner, resource, held) = (lock.id, lock.op, lock.owner, lock.resource, lock.held);
         if held.is_none() {
             self.table.remove_lock(index);
         }
         self.send_slot(owner, &Message::Refused { lock: id, op, reason });
-        self.forget_if_unused(resource);
+        self.free_if_unused(resource);
     }
 
     /// Sends a blocking callback to each holder that conflicts with a waiting request, unless an earlier one covers
     /// that mode.
-    fn tell_blockers(&mut self, resource: Index) {
-        let (_, stands) = self.stands(resource, Index::MAX);
-        let has_waiters = stands.iter().any(|stand| stand.wanted.is_some());
-        let blocked = if has_waiters { queue::blocked_by_each(&stands) } else { Vec::new() };
+    fn send_blocking_callbacks(&mut self, resource: ArenaIndex) {
+        let (_, queue_entries) = self.queue_entries(resource, ArenaIndex::MAX);
+        let has_waiters = queue_entries.iter().any(|entry| entry.wanted.is_some());
+        let blocked = if has_waiters { queue::blocked_by_each(&queue_entries) } else { Vec::new() };
         let blocked_by = |at: usize| blocked.get(at).copied().flatten();
         // A lock that blocks no request at present needs a new callback for the next conflict.
-        let free = self.table.locks_of(resource).enumerate();
-        let free = free.filter(|(at, (_, lock))| lock.told.is_some() && blocked_by(*at).is_none());
-        let free: Vec<Index> = free.map(|(_, (index, _))| index).collect();
-        for index in free {
+        let not_blocking = self.table.locks_of(resource).enumerate();
+        let not_blocking = not_blocking.filter(|(at, (_, lock))| lock.notified.is_some() && blocked_by(*at).is_none());
+        let not_blocking: Vec<ArenaIndex> = not_blocking.map(|(_, (index, _))| index).collect();
+        for index in not_blocking {
             if let Some(lock) = self.table.lock_mut(index) {
-                lock.told = None;
+                lock.notified = None;
             }
         }
         if !has_waiters {
             return;
         }
-        let told: Vec<(Index, Mode)> = self
+        let notified: Vec<(ArenaIndex, Mode)> = self
             .table
             .locks_of(resource)
             .enumerate()
             .filter_map(|(at, (index, lock))| {
                 let wanted = blocked_by(at)?;
-                let knows = lock.told.is_some_and(|told| told.covers(wanted));
-                (!knows).then_some((index, wanted))
+                let is_notified = lock.notified.is_some_and(|notified| notified.covers(wanted));
+                (!is_notified).then_some((index, wanted))
             })
             .collect();
-        for (index, wanted) in told {
+        for (index, wanted) in notified {
             let Some(lock) = self.table.lock_mut(index) else { continue };
-            lock.told = Some(lock.told.map_or(wanted, |told| told.join(wanted)));
+            lock.notified = Some(lock.notified.map_or(wanted, |notified| notified.join(wanted)));
             let (id, owner) = (lock.id, lock.owner);
             if owner == self.me.slot {
                 self.outputs.push_back(Output::Blocking { lock: id, wanted });
@@ -270,21 +285,21 @@ impl Lockspace {
         }
     }
 
-    pub(super) fn on_convert(&mut self, from: NodeId, wish: &Wish, unsure: bool) {
-        let Some(index) = self.lock_mastered(from, wish.lock) else {
-            return self.fault_unless(unsure, from, "a conversion");
+    pub(super) fn on_convert(&mut self, from: NodeId, request: &LockRequest, may_be_stale: bool) {
+        let Some(index) = self.find_mastered_lock(from, request.lock) else {
+            return self.fault_unless(may_be_stale, from, "a conversion");
         };
         let Some(lock) = self.table.lock(index) else { return };
         // The sequence number of a frequently converted lock wraps around.
-        let is_next = wish.op.wrapping_sub(lock.op).cast_signed() > 0;
+        let is_next = request.op.wrapping_sub(lock.op).cast_signed() > 0;
         if lock.held.is_none() || lock.wanted.is_some() || !is_next {
-            return self.fault_unless(unsure, from, "a conversion");
+            return self.fault_unless(may_be_stale, from, "a conversion");
         }
         let resource = lock.resource;
-        self.take_wish(index, wish);
+        self.store_request(index, request);
         self.table.move_last(index);
-        self.wish_arrived(index);
-        self.count_use(from, resource, index, wish.mode);
+        self.process_request(index);
+        self.count_use(from, resource, index, request.mode);
     }
 
     pub(super) fn on_down(
@@ -293,60 +308,60 @@ impl Lockspace {
         lock: LockId,
         op: u32,
         mode: Mode,
-        value: Option<Value>,
-        unsure: bool,
+        value: Option<LockValueBlock>,
+        may_be_stale: bool,
     ) {
-        let Some(index) = self.lock_mastered(from, lock) else {
-            return self.fault_unless(unsure, from, "a down-conversion");
+        let Some(index) = self.find_mastered_lock(from, lock) else {
+            return self.fault_unless(may_be_stale, from, "a down-conversion");
         };
         let Some(lock) = self.table.lock_mut(index) else { return };
         let Some(held) = lock.held.filter(|held| held.covers(mode)) else {
-            return self.fault_unless(unsure, from, "a down-conversion");
+            return self.fault_unless(may_be_stale, from, "a down-conversion");
         };
         lock.op = op;
         lock.held = Some(mode);
-        lock.told = None;
+        lock.notified = None;
         let resource = lock.resource;
         self.store_value(resource, held, value);
-        self.settle(resource);
+        self.grant_pending(resource);
     }
 
-    pub(super) fn on_unlock(&mut self, from: NodeId, lock: LockId, value: Option<Value>) {
+    pub(super) fn on_unlock(&mut self, from: NodeId, lock: LockId, value: Option<LockValueBlock>) {
         // The lock may be gone already: a requester also sends `Unlock` for a reply to a duplicate request.
-        let Some(index) = self.lock_mastered(from, lock) else { return };
+        let Some(index) = self.find_mastered_lock(from, lock) else { return };
         let Some(lock) = self.table.remove_lock(index) else { return };
         if let Some(held) = lock.held {
             self.store_value(lock.resource, held, value);
         }
-        self.settle(lock.resource);
-        self.forget_if_unused(lock.resource);
+        self.grant_pending(lock.resource);
+        self.free_if_unused(lock.resource);
     }
 
     pub(super) fn on_cancel(&mut self, from: NodeId, lock: LockId, op: u32) {
-        let Some(index) = self.lock_mastered(from, lock) else { return };
+        let Some(index) = self.find_mastered_lock(from, lock) else { return };
         let Some(lock) = self.table.lock(index) else { return };
         // Otherwise the reply is in flight.
         if lock.op == op && lock.wanted.is_some() && !self.is_resigning() {
             let resource = lock.resource;
             self.refuse(index, Refusal::Cancelled);
-            self.settle(resource);
+            self.grant_pending(resource);
         }
     }
 
     /// Reports a message about an unknown lock as a fault, unless `may_be_stale`. The sender may then refer to a report
     /// that was not committed, and will repeat both the report and its request.
-    fn fault_unless(&mut self, unsure: bool, from: NodeId, what: &'static str) {
-        if !unsure {
+    fn fault_unless(&mut self, may_be_stale: bool, from: NodeId, what: &'static str) {
+        if !may_be_stale {
             self.fault(from, Fault::Lock(what));
         }
     }
 
-    fn lock_mastered(&self, owner: NodeId, lock: LockId) -> Option<Index> {
+    fn find_mastered_lock(&self, owner: NodeId, lock: LockId) -> Option<ArenaIndex> {
         let index = self.table.find_lock(owner.slot, lock)?;
         self.masters(self.table.lock(index)?.resource).then_some(index)
     }
 
-    fn store_value(&mut self, resource: Index, held: Mode, value: Option<Value>) {
+    fn store_value(&mut self, resource: ArenaIndex, held: Mode, value: Option<LockValueBlock>) {
         let Some(value) = value.filter(|_| held.sets_value()) else { return };
         if let Some(resource) = self.table.resource_mut(resource)
             && !mutant!(ValueNotStored)
@@ -356,7 +371,7 @@ impl Lockspace {
     }
 
     /// Frees a resource that has no locks. Its master also removes the directory record.
-    pub(super) fn forget_if_unused(&mut self, index: Index) {
+    pub(super) fn free_if_unused(&mut self, index: ArenaIndex) {
         if self.guards_victim(index) {
             return;
         }
@@ -364,23 +379,25 @@ impl Lockspace {
         if resource.master == Master::Here {
             self.drop_backup(resource.name);
         }
-        self.victims.forget_ghosts(index);
+        self.victims.drop_retained_locks(index);
         self.ranges.tables.remove(&index);
         self.unregistered.remove(&resource.name);
         // Peers may still report locks on the resource, so the rebuild needs its LVB.
-        if let Some(value) = resource.value.filter(|value| resource.rebuilding && resource.value_sure && value.valid) {
-            self.values.hear(resource.name, *value);
-        }
-        let home = self.home.of(bucket_of(resource.name));
-        if resource.master == Master::Here
-            && let Some(home) = home.filter(|home| *home != self.me)
+        if let Some(value) =
+            resource.value.filter(|value| resource.rebuilding && resource.value_is_current && value.valid)
         {
-            self.send(home, &Message::Unregister { name: resource.name, term: resource.term });
+            self.values.record_reported(resource.name, *value);
+        }
+        let directory_node = self.directory.node_of(bucket_of(resource.name));
+        if resource.master == Master::Here
+            && let Some(directory_node) = directory_node.filter(|directory_node| *directory_node != self.me)
+        {
+            self.send(directory_node, &Message::Unregister { name: resource.name, term: resource.term });
         }
     }
 
     /// Makes this node the master of a resource, and processes its own pending requests.
-    pub(super) fn become_master(&mut self, index: Index, term: u32) {
+    pub(super) fn become_master(&mut self, index: ArenaIndex, term: u32) {
         let Some(resource) = self.table.resource_mut(index) else { return };
         resource.master = Master::Here;
         resource.term = term;
@@ -391,14 +408,15 @@ impl Lockspace {
         }
         let name = resource.name;
         self.back_up(name);
-        let waiting: Vec<Index> = self.own_wishes(index);
+        let waiting: Vec<ArenaIndex> = self.own_requests(index);
         for lock in waiting {
-            self.wish_arrived(lock);
+            self.process_request(lock);
         }
     }
 
-    pub(super) fn own_wishes(&self, resource: Index) -> Vec<Index> {
-        let mine = |(_, lock): &(Index, &crate::table::Lock)| lock.owner == self.me.slot && lock.wanted.is_some();
-        self.table.locks_of(resource).filter(mine).map(|(index, _)| index).collect()
+    pub(super) fn own_requests(&self, resource: ArenaIndex) -> Vec<ArenaIndex> {
+        let is_own_request =
+            |(_, lock): &(ArenaIndex, &crate::table::Lock)| lock.owner == self.me.slot && lock.wanted.is_some();
+        self.table.locks_of(resource).filter(is_own_request).map(|(index, _)| index).collect()
     }
 }

@@ -34,7 +34,6 @@
 //! * A granted mode is compatible with every lock on which any node may still rely.
 //! * There is no clock, randomness or I/O: the same inputs give the same outputs, byte for byte.
 
-mod asker;
 mod backup;
 mod circles;
 mod epoch;
@@ -50,6 +49,7 @@ mod queue;
 mod range_master;
 mod ranges;
 mod reclaim;
+mod requester;
 mod values;
 mod victims;
 
@@ -57,14 +57,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::mode::Mode;
 use crate::name::{Epoch, LockId, NodeId, ResourceName};
-use crate::table::{Index, Table};
-use crate::wire::Wish;
-use glimpse::Question;
+use crate::table::{ArenaIndex, ResourceTable};
+use crate::wire::LockRequest;
+use glimpse::GlimpseQuery;
 
 pub use glimpse::HOLDERS_MAX;
-pub use io::{EpochRecord, Fault, Input, Manner, Misuse, Output, Subjects};
+pub use io::{EpochRecord, Fault, Input, Misuse, Output, RequestFlags, Subjects};
 pub use ranges::{RangeInput, RangeListing};
 pub use reclaim::Reclaiming;
+
+#[doc(hidden)]
+pub use crate::compat::lockspace::*;
 
 /// This node's membership, and its progress through the current epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,19 +107,19 @@ pub struct Lockspace {
     me: NodeId,
     epoch: Epoch,
     phase: Phase,
-    table: Table,
-    home: home::Home,
-    peers: peers::Peers,
+    table: ResourceTable,
+    directory: home::ResourceDirectory,
+    peers: peers::PeerStreamSet,
     /// The slots of the members that are leaving.
     leaving: BTreeSet<u16>,
     victims: victims::Victims,
-    values: values::Values,
+    values: values::LvbReports,
     glimpses: glimpse::Glimpses,
-    ranges: ranges::Ranges,
+    ranges: ranges::RangeLockState,
     /// The resources whose `rebuilding` flag is set.
-    rebuilding: Vec<Index>,
+    rebuilding: Vec<ArenaIndex>,
     /// The resources whose `tentative` flag is set.
-    tentative: Vec<Index>,
+    tentative: Vec<ArenaIndex>,
     /// Resources that this node masters and their directory node may not have recorded: created ones, and ones that
     /// have migrated here. The value is true if this epoch's report includes the name.
     unregistered: BTreeMap<ResourceName, bool>,
@@ -125,7 +128,7 @@ pub struct Lockspace {
     has_extensions: bool,
     footprint: Option<footprint::Footprint>,
     backup: backup::Backup,
-    reclaim: Option<reclaim::Reclaim>,
+    reclaim: Option<reclaim::LockReclaim>,
     payloads: payload::Payloads,
     outputs: VecDeque<Output>,
 }
@@ -138,14 +141,14 @@ impl Lockspace {
             me,
             epoch: Epoch(0),
             phase: Phase::Outside,
-            table: Table::default(),
-            home: home::Home::default(),
-            peers: peers::Peers::default(),
+            table: ResourceTable::default(),
+            directory: home::ResourceDirectory::default(),
+            peers: peers::PeerStreamSet::default(),
             leaving: BTreeSet::new(),
             victims: victims::Victims::default(),
-            values: values::Values::default(),
+            values: values::LvbReports::default(),
             glimpses: glimpse::Glimpses::default(),
-            ranges: ranges::Ranges::default(),
+            ranges: ranges::RangeLockState::default(),
             rebuilding: Vec::new(),
             tentative: Vec::new(),
             unregistered: BTreeMap::new(),
@@ -183,30 +186,30 @@ impl Lockspace {
 
     fn apply(&mut self, input: Input) -> Result<(), Misuse> {
         match input {
-            Input::Request { lock, name, mode, manner } => self.ask(lock, name, mode, manner),
+            Input::Request { lock, name, mode, manner: flags } => self.request_lock(lock, name, mode, flags),
             Input::Create { lock, name, mode } => self.create(lock, name, mode),
-            Input::Convert { lock, mode, manner, value } => self.convert(lock, mode, manner, value),
+            Input::Convert { lock, mode, manner: flags, value } => self.convert(lock, mode, flags, value),
             Input::Unlock { lock, value } => self.unlock(lock, value),
             Input::Cancel { lock } => self.cancel(lock),
-            Input::Glimpse { glimpse, name } => self.glimpse(glimpse, Question { name, holders: false }),
-            Input::WhoHolds { glimpse, name } => self.glimpse(glimpse, Question { name, holders: true }),
-            Input::Show { asker, glimpse, value } => self.show(asker, glimpse, value),
+            Input::Glimpse { glimpse, name } => self.glimpse(glimpse, GlimpseQuery { name, holders: false }),
+            Input::WhoHolds { glimpse, name } => self.glimpse(glimpse, GlimpseQuery { name, holders: true }),
+            Input::Show { asker: requester, glimpse, value } => self.supply_value(requester, glimpse, value),
             Input::Range(input) => self.range(input),
             Input::Frame { from, bytes } => {
                 self.frame(from, bytes);
                 Ok(())
             }
-            Input::Epoch(record) => self.enter(&record),
+            Input::Epoch(record) => self.enter_epoch(&record),
             Input::Fenced { victim } => {
-                self.fenced(victim);
+                self.on_fenced(victim);
                 Ok(())
             }
             Input::Scanned { victim, subjects } => {
-                self.scanned(victim, subjects);
+                self.on_scanned(victim, subjects);
                 Ok(())
             }
             Input::Recovered { victim } => {
-                self.recovered(victim);
+                self.on_recovered(victim);
                 Ok(())
             }
         }
@@ -245,8 +248,8 @@ impl Lockspace {
     pub fn may_leave(&self) -> bool {
         let alone = self.peers.iter().next().is_none();
         self.is_settled()
-            && (alone || !self.home.may_master(self.me.slot))
-            && self.values.are_handed_over()
+            && (alone || !self.directory.may_master(self.me.slot))
+            && self.values.are_all_committed()
             && self.table.lock_count() == 0
     }
 
@@ -256,8 +259,8 @@ impl Lockspace {
         Counts {
             resources: self.table.resource_count(),
             locks: self.table.lock_count(),
-            directory: self.home.len(),
-            ghosts: self.victims.ghost_count(),
+            directory: self.directory.len(),
+            ghosts: self.victims.retained_count(),
             ranges: self.ranges.count(),
         }
     }
@@ -271,10 +274,10 @@ impl Lockspace {
     }
 
     /// The pending request of a lock in its wire form, with the name of its resource.
-    fn wish_of(&self, lock: Index) -> Option<(ResourceName, Wish)> {
+    fn request_of(&self, lock: ArenaIndex) -> Option<(ResourceName, LockRequest)> {
         let lock = self.table.lock(lock)?;
         let name = self.table.resource(lock.resource)?.name;
         let (mode, alternate) = (lock.wanted?, lock.alternate);
-        Some((name, Wish { lock: lock.id, op: lock.op, mode, alternate, try_only: lock.try_only }))
+        Some((name, LockRequest { lock: lock.id, op: lock.op, mode, alternate, try_only: lock.try_only }))
     }
 }

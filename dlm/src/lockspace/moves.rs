@@ -17,8 +17,8 @@ use super::{Lockspace, Phase};
 use crate::mode::Mode;
 use crate::name::{NodeId, ResourceName};
 use crate::placement::bucket_of;
-use crate::table::{Index, Master, Resource};
-use crate::wire::{Message, Wish};
+use crate::table::{ArenaIndex, Master, Resource};
+use crate::wire::{LockRequest, Message};
 
 /// The default number of consecutive grants to a sole user after which the master offers it the resource.
 pub(super) const USES_BEFORE_MOVE: u8 = 4;
@@ -26,18 +26,18 @@ pub(super) const USES_BEFORE_MOVE: u8 = 4;
 impl Lockspace {
     /// Counts a grant to a peer, and offers it the resource if it has been the sole user for long enough. Only a
     /// granted request counts, because the offer must follow a grant, which carries the LVB.
-    pub(super) fn count_use(&mut self, user: NodeId, index: Index, lock: Index, wanted: Mode) {
+    pub(super) fn count_use(&mut self, user: NodeId, index: ArenaIndex, lock: ArenaIndex, wanted: Mode) {
         if self.table.lock(lock).is_none_or(|lock| lock.held != Some(wanted)) {
             return;
         }
-        let alone = self.table.locks_of(index).all(|(_, lock)| lock.owner == user.slot);
+        let is_sole_user = self.table.locks_of(index).all(|(_, lock)| lock.owner == user.slot);
         let idle = self.table.locks_of(index).all(|(_, lock)| lock.wanted.is_none());
         let Some(resource) = self.table.resource_mut(index) else { return };
-        resource.uses = if alone { resource.uses.saturating_add(1) } else { 0 };
-        let often = resource.uses >= self.uses_before_move && idle && resource.offered.is_none();
-        let calm = self.phase == Phase::Settled && self.leaving.is_empty() && !self.victims.are_any();
-        let known = !self.unregistered.contains_key(&resource.name);
-        if !often || !calm || !known || self.is_gated(index) {
+        resource.uses = if is_sole_user { resource.uses.saturating_add(1) } else { 0 };
+        let is_due = resource.uses >= self.uses_before_move && idle && resource.offered.is_none();
+        let is_stable = self.phase == Phase::Settled && self.leaving.is_empty() && !self.victims.are_any();
+        let is_registered = !self.unregistered.contains_key(&resource.name);
+        if !is_due || !is_stable || !is_registered || self.is_blocked(index) {
             return;
         }
         let Some(resource) = self.table.resource_mut(index) else { return };
@@ -54,13 +54,16 @@ impl Lockspace {
     pub(super) fn on_offer(&mut self, from: NodeId, name: ResourceName, locks: u32) {
         // The backup node would not know of the resource.
         let is_unrecorded = self.backup_node(name).is_some() && !mutant!(OfferTakenWithoutBackup);
-        let calm = self.phase == Phase::Settled && self.leaving.is_empty() && !is_unrecorded;
+        let is_stable = self.phase == Phase::Settled && self.leaving.is_empty() && !is_unrecorded;
         let index = self.table.find(name).filter(|index| {
             let own = || self.table.locks_of(*index).map(|(_, lock)| lock);
-            let theirs = |resource: &Resource| resource.master == Master::Member(from.slot) && !resource.tentative;
-            let knows_all = u32::try_from(own().count()) == Ok(locks);
+            let is_from_master =
+                |resource: &Resource| resource.master == Master::Member(from.slot) && !resource.tentative;
+            let counts_match = u32::try_from(own().count()) == Ok(locks);
             let idle = own().all(|lock| lock.held.is_some() && lock.wanted.is_none());
-            calm && (knows_all && idle || mutant!(TakenTooEarly)) && self.table.resource(*index).is_some_and(theirs)
+            is_stable
+                && (counts_match && idle || mutant!(TakenTooEarly))
+                && self.table.resource(*index).is_some_and(is_from_master)
         });
         self.send(from, &Message::Taken { name, taken: index.is_some() });
         let Some(resource) = index.and_then(|index| self.table.resource_mut(index)) else { return };
@@ -68,15 +71,15 @@ impl Lockspace {
         resource.term = 0;
         resource.uses = 0;
         // If the old master fails before it has informed the directory node, this node must report the mastership.
-        if self.home.of(bucket_of(name)) == Some(self.me) {
-            self.home.forget(name, from.slot);
+        if self.directory.node_of(bucket_of(name)) == Some(self.me) {
+            self.directory.remove(name, from.slot);
         } else {
             self.unregistered.insert(name, false);
         }
         // The old master has not answered this node's range requests since the offer, and never will.
         if let Some(index) = index {
-            self.renew_range_wishes(index);
-            self.settle_ranges(index);
+            self.reset_range_requests(index);
+            self.grant_pending_ranges(index);
         }
     }
 
@@ -89,56 +92,60 @@ impl Lockspace {
         };
         resource.offered = None;
         if !taken {
-            return self.resume(index);
+            return self.resume_granting(index);
         }
         resource.master = Master::Unknown;
         resource.value = None;
         self.drop_backup(name);
-        match self.home.of(bucket_of(name)) {
-            Some(home) if home == self.me => self.on_moved(self.me, name, from),
-            Some(home) if home != from && !mutant!(MoveNotTold) => self.send(home, &Message::Moved { name, new: from }),
+        match self.directory.node_of(bucket_of(name)) {
+            Some(directory_node) if directory_node == self.me => self.on_moved(self.me, name, from),
+            Some(directory_node) if directory_node != from && !mutant!(MoveNotReported) => {
+                self.send(directory_node, &Message::Moved { name, new: from })
+            }
             _ => (),
         }
         self.keep_own_ranges(index);
         let me = self.me.slot;
-        let others: Vec<Index> =
+        let others: Vec<ArenaIndex> =
             self.table.locks_of(index).filter(|(_, lock)| lock.owner != me).map(|(lock, _)| lock).collect();
         // Requests that arrived since the offer go back to the directory node, which learns of the new master first.
-        let mut asked: Vec<(NodeId, Wish)> = Vec::new();
+        let mut requests: Vec<(NodeId, LockRequest)> = Vec::new();
         for lock in others {
-            let wish = self.wish_of(lock).map(|(_, wish)| wish);
+            let request = self.request_of(lock).map(|(_, request)| request);
             let owner = self.table.remove_lock(lock).and_then(|lock| self.peers.in_slot(lock.owner));
-            asked.extend(owner.zip(wish));
+            requests.extend(owner.zip(request));
         }
-        for (asker, wish) in asked {
-            self.send_back(asker, name, wish);
+        for (requester, request) in requests {
+            self.bounce_request(requester, name, request);
         }
-        for lock in self.own_wishes(index) {
-            self.send_wish(lock);
+        for lock in self.own_requests(index) {
+            self.send_request(lock);
         }
-        self.forget_if_unused(index);
+        self.free_if_unused(index);
     }
 
-    fn send_back(&mut self, asker: NodeId, name: ResourceName, wish: Wish) {
-        match self.home.of(bucket_of(name)) {
-            Some(home) if home == self.me => self.home_request(asker, name, wish),
-            Some(home) => self.send(home, &Message::Bounce { asker, term: u32::MAX, name, wish }),
+    fn bounce_request(&mut self, requester: NodeId, name: ResourceName, request: LockRequest) {
+        match self.directory.node_of(bucket_of(name)) {
+            Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
+            Some(directory_node) => {
+                self.send(directory_node, &Message::Bounce { asker: requester, term: u32::MAX, name, wish: request })
+            }
             None => (),
         }
     }
 
     /// Serves the requests that waited while this master withheld its replies.
-    pub(super) fn resume(&mut self, index: Index) {
+    pub(super) fn resume_granting(&mut self, index: ArenaIndex) {
         if !self.masters(index) {
             return;
         }
-        let waiting: Vec<Index> =
+        let waiting: Vec<ArenaIndex> =
             self.table.locks_of(index).filter(|(_, lock)| lock.wanted.is_some()).map(|(lock, _)| lock).collect();
         for lock in waiting {
-            self.wish_arrived(lock);
+            self.process_request(lock);
         }
-        self.settle(index);
-        self.forget_if_unused(index);
+        self.grant_pending(index);
+        self.free_if_unused(index);
     }
 
     /// Records a migration at the directory node, as reported by the old master.
@@ -146,33 +153,34 @@ impl Lockspace {
         if new == self.me || self.peers.get(new).is_none() {
             // A new master that has failed since gets no record, so its locks are unknown: the name joins the
             // footprint.
-            self.home.forget(name, old.slot);
+            self.directory.remove(name, old.slot);
             if let Some(footprint) = self.footprint.as_mut().filter(|_| !mutant!(LateMoveOmitted)) {
                 footprint.insert(name);
             }
-        } else if self.home.moved(name, old.slot, new.slot) {
+        } else if self.directory.record_migration(name, old.slot, new.slot) {
             self.send(new, &Message::Registered { name });
         }
     }
 
     /// Blocks the resources that were offered to a lost node, which may have accepted and then held any mode.
-    pub(super) fn offers_of_lost(&mut self, lost: &[NodeId]) {
+    pub(super) fn block_resources_offered_to(&mut self, lost: &[NodeId]) {
         for index in self.table.resource_indexes() {
             let Some(resource) = self.table.resource_mut(index) else { continue };
             let Some(user) = lost.iter().find(|node| resource.offered == Some(node.slot)) else { continue };
-            resource.haunted |= self.has_extensions && self.victims.haunt(index, *user, Mode::Exclusive);
-            (resource.unrecorded, resource.ceiling) = (self.victims.are_unfenced(), Mode::Exclusive);
-            resource.unknown = self.victims.are_unscanned();
+            resource.has_retained_locks |=
+                self.has_extensions && self.victims.retain_lock(index, *user, Mode::Exclusive);
+            (resource.awaits_fencing, resource.ceiling) = (self.victims.are_unfenced(), Mode::Exclusive);
+            resource.awaits_scan = self.victims.are_unscanned();
             if let Some(value) = &mut resource.value {
                 value.valid = false;
             }
-            self.victims.gated.push(index);
+            self.victims.blocked.push(index);
         }
     }
 
     /// Withdraws an offer that is still open when the epoch is flushed, and so was not accepted. Returns whether there
     /// was one.
-    pub(super) fn withdraw_offer(&mut self, index: Index) -> bool {
+    pub(super) fn withdraw_offer(&mut self, index: ArenaIndex) -> bool {
         self.table.resource_mut(index).is_some_and(|resource| resource.offered.take().is_some())
     }
 }

@@ -10,7 +10,7 @@ use super::footprint::EXTENSIONS;
 use super::{Fault, Input, Lockspace, Misuse};
 use crate::mode::Mode;
 use crate::name::{LockId, NodeId, ResourceName};
-use crate::table::Index;
+use crate::table::ArenaIndex;
 use crate::wire::{Extension, Message, Payload};
 
 /// A node announces support by confirming the registration of this name, which earlier releases ignore.
@@ -20,7 +20,7 @@ pub(super) const PAYLOADS: ResourceName = ResourceName { number: 2, ..EXTENSIONS
 pub(super) struct Payloads {
     pub(super) is_enabled: bool,
     /// The payload of the demotion or grant that is being handled, with its resource.
-    passing: Option<(Index, Payload)>,
+    passing: Option<(ArenaIndex, Payload)>,
     /// The payloads of this node's locks that still have the mode in which they were granted.
     pub(super) received: BTreeMap<LockId, Payload>,
 }
@@ -62,7 +62,7 @@ impl Lockspace {
     }
 
     /// The resource of a lock, if the lock's granted mode is exactly `held`.
-    fn resource_held(&self, owner: NodeId, lock: LockId, held: Option<Mode>) -> Option<Index> {
+    fn resource_held(&self, owner: NodeId, lock: LockId, held: Option<Mode>) -> Option<ArenaIndex> {
         let lock = self.table.lock(self.table.find_lock(owner.slot, lock)?)?;
         (lock.held == held).then_some(lock.resource)
     }
@@ -80,21 +80,21 @@ impl Lockspace {
         self.payloads.passing = None;
     }
 
-    fn passing(&self, resource: Index) -> Option<Payload> {
+    fn passing(&self, resource: ArenaIndex) -> Option<Payload> {
         self.payloads.passing.as_ref().filter(|(of, _)| *of == resource).map(|(_, payload)| payload.clone())
     }
 
     /// Sends a demotion or a grant of `resource`, with the passing payload if the receiver supports payloads.
-    pub(super) fn send_with_payload(&mut self, slot: u16, resource: Index, message: Message) {
-        let is_taken = |_: &Payload| self.peers.iter().any(|peer| peer.id.slot == slot && peer.takes_payloads);
-        match self.passing(resource).filter(is_taken) {
+    pub(super) fn send_with_payload(&mut self, slot: u16, resource: ArenaIndex, message: Message) {
+        let is_supported = |_: &Payload| self.peers.iter().any(|peer| peer.id.slot == slot && peer.takes_payloads);
+        match self.passing(resource).filter(is_supported) {
             Some(payload) => self.send_slot(slot, &Extension::WithPayload { message, payload }),
             None => self.send_slot(slot, &message),
         }
     }
 
     /// Keeps the passing payload for `lock` of this node, which is being granted.
-    pub(super) fn receive_payload(&mut self, resource: Index, lock: LockId) {
+    pub(super) fn receive_payload(&mut self, resource: ArenaIndex, lock: LockId) {
         if let Some(payload) = self.passing(resource) {
             self.payloads.received.insert(lock, payload);
         }

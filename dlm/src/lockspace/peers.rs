@@ -10,19 +10,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::footprint::EXTENSIONS;
 use super::payload::PAYLOADS;
-use super::{EpochRecord, Fault, Lockspace, Output, Phase, Question};
+use super::{EpochRecord, Fault, GlimpseQuery, Lockspace, Output, Phase};
 use crate::name::{Epoch, NodeId, ResourceName};
 use crate::placement::bucket_of;
-use crate::ranges::RangeWish;
+use crate::ranges::RangeLockRequest;
 use crate::wire::{self, AnyMessage, Encoded, Extension, Frames, Message};
 
 /// The most bytes of early frames that are buffered for one node.
 const EARLY_BYTES_MAX: usize = 256 << 20;
 /// The most nodes that are not yet known as members whose frames are buffered.
-const STRANGERS_MAX: usize = 128;
+const UNKNOWN_SENDERS_MAX: usize = 128;
 
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct PeerStream {
     pub(super) id: NodeId,
     /// The epoch of the last marker that was handled on its stream.
     pub(super) epoch: Epoch,
@@ -40,7 +40,7 @@ pub(super) struct Peer {
     early_bytes: usize,
 }
 
-impl Peer {
+impl PeerStream {
     fn new(id: NodeId) -> Self {
         Self {
             id,
@@ -59,22 +59,22 @@ impl Peer {
 
 /// The streams of all other members.
 #[derive(Debug, Default)]
-pub(super) struct Peers {
-    by_slot: BTreeMap<u16, Peer>,
+pub(super) struct PeerStreamSet {
+    by_slot: BTreeMap<u16, PeerStream>,
     /// The slots of the peers with frames to send.
     sending: BTreeSet<u16>,
     /// Frames from nodes that are not members in any epoch that this node has entered.
-    strangers: BTreeMap<NodeId, Vec<Vec<u8>>>,
+    unknown_senders: BTreeMap<NodeId, Vec<Vec<u8>>>,
     /// For each slot, the highest generation that has been a member.
     newest: BTreeMap<u16, u32>,
 }
 
-impl Peers {
-    pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {
+impl PeerStreamSet {
+    pub(super) fn get(&self, id: NodeId) -> Option<&PeerStream> {
         self.by_slot.get(&id.slot).filter(|peer| peer.id == id)
     }
 
-    pub(super) fn get_mut(&mut self, id: NodeId) -> Option<&mut Peer> {
+    pub(super) fn get_mut(&mut self, id: NodeId) -> Option<&mut PeerStream> {
         self.by_slot.get_mut(&id.slot).filter(|peer| peer.id == id)
     }
 
@@ -82,7 +82,7 @@ impl Peers {
         self.by_slot.get(&slot).map(|peer| peer.id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Peer> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &PeerStream> {
         self.by_slot.values()
     }
 
@@ -110,7 +110,7 @@ impl Peers {
         }
         for id in &record.members {
             if *id != me {
-                self.by_slot.entry(id.slot).or_insert_with(|| Peer::new(*id));
+                self.by_slot.entry(id.slot).or_insert_with(|| PeerStream::new(*id));
             }
         }
         // Nodes may have joined, and even left, in epochs that this node has skipped.
@@ -122,27 +122,27 @@ impl Peers {
     }
 
     /// Takes the frames that new members sent before this node knew them, and drops those of past incarnations.
-    pub(super) fn adopt(&mut self) -> Vec<(NodeId, Vec<Vec<u8>>)> {
-        let strangers = std::mem::take(&mut self.strangers);
-        let (followed, early) = strangers.into_iter().partition(|(id, _)| self.has_been_followed(*id));
-        self.strangers = early;
-        BTreeMap::into_iter(followed).filter(|(id, _)| self.get(*id).is_some()).collect()
+    pub(super) fn take_frames_of_new_members(&mut self) -> Vec<(NodeId, Vec<Vec<u8>>)> {
+        let unknown_senders = std::mem::take(&mut self.unknown_senders);
+        let (seen, early) = unknown_senders.into_iter().partition(|(id, _)| self.has_seen_generation(*id));
+        self.unknown_senders = early;
+        BTreeMap::into_iter(seen).filter(|(id, _)| self.get(*id).is_some()).collect()
     }
 
     /// Whether `node`, or a later incarnation in its slot, is or has been a member.
-    pub(super) fn has_been_followed(&self, node: NodeId) -> bool {
+    pub(super) fn has_seen_generation(&self, node: NodeId) -> bool {
         self.newest.get(&node.slot).is_some_and(|newest| node.generation <= *newest)
     }
 
-    fn keep_stranger(&mut self, from: NodeId, bytes: Vec<u8>) -> Result<(), Fault> {
+    fn buffer_unknown_sender(&mut self, from: NodeId, bytes: Vec<u8>) -> Result<(), Fault> {
         // The sender is a past incarnation, and cannot become a member.
-        if self.has_been_followed(from) {
+        if self.has_seen_generation(from) {
             return Ok(());
         }
-        if self.strangers.len() >= STRANGERS_MAX && !self.strangers.contains_key(&from) {
+        if self.unknown_senders.len() >= UNKNOWN_SENDERS_MAX && !self.unknown_senders.contains_key(&from) {
             return Err(Fault::TooMuch);
         }
-        let frames = self.strangers.entry(from).or_default();
+        let frames = self.unknown_senders.entry(from).or_default();
         if frames.iter().map(Vec::len).sum::<usize>() + bytes.len() > EARLY_BYTES_MAX {
             return Err(Fault::TooMuch);
         }
@@ -183,7 +183,7 @@ impl Lockspace {
         }
         let epoch = self.epoch;
         let Some(peer) = self.peers.get_mut(from) else {
-            if let Err(fault) = self.peers.keep_stranger(from, bytes) {
+            if let Err(fault) = self.peers.buffer_unknown_sender(from, bytes) {
                 self.fault(from, fault);
             }
             return;
@@ -204,7 +204,7 @@ impl Lockspace {
         while let Some(message) = messages.pop_front() {
             if let AnyMessage::Base(Message::Marker { epoch: sent }) = message
                 && sent > epoch
-                && !mutant!(EarlyMessagesBelieved)
+                && !mutant!(EarlyMessagesHandled)
             {
                 messages.push_front(message);
                 if let Some(peer) = self.peers.get_mut(from) {
@@ -218,7 +218,7 @@ impl Lockspace {
     }
 
     /// Handles the buffered messages that belong to the epoch just entered, or to an earlier one.
-    pub(super) fn take_early(&mut self) {
+    pub(super) fn handle_early_messages(&mut self) {
         for id in self.peers.ids() {
             while let Some(peer) = self.peers.get_mut(id)
                 && let Some(message) = peer.early.pop_front()
@@ -235,7 +235,7 @@ impl Lockspace {
                 peer.early_bytes = 0;
             }
         }
-        for (id, frames) in self.peers.adopt() {
+        for (id, frames) in self.peers.take_frames_of_new_members() {
             for frame in frames {
                 self.frame(id, frame);
             }
@@ -274,7 +274,7 @@ impl Lockspace {
         let Some(peer) = self.peers.get(from) else { return };
         let late = peer.epoch != self.epoch;
         // Until the peer has reported for this epoch, it may rely on earlier reports that this node has discarded.
-        let unsure = peer.reported != self.epoch;
+        let may_be_stale = peer.reported != self.epoch;
         match message {
             Message::Marker { epoch } => self.on_marker(from, epoch),
             // The sender repeats these requests and reports in the current epoch.
@@ -295,12 +295,14 @@ impl Lockspace {
             | Message::HoldsValue { .. }
             | Message::HoldsRange { .. }
             | Message::Reported
-                if !unsure && !mutant!(LateReportBelieved) =>
+                if !may_be_stale && !mutant!(LateReportAccepted) =>
             {
                 self.fault(from, Fault::Order("a report"));
             }
-            Message::Request { name, wish } => self.on_request(from, name, wish),
-            Message::Bounce { asker, term, name, wish } => self.on_bounce(from, asker, term, name, wish),
+            Message::Request { name, wish: request } => self.on_request(from, name, request),
+            Message::Bounce { asker: requester, term, name, wish: request } => {
+                self.on_bounce(from, requester, term, name, request)
+            }
             Message::HoldsMaster { name } => self.on_holds_master(from, name),
             Message::HoldsLock { name, lock, op, mode, value } => {
                 self.on_holds_lock(from, name, lock, op, mode, value);
@@ -311,11 +313,13 @@ impl Lockspace {
             // Only the directory node of the name sends these. A peer that has not reported yet may have had that role
             // in an earlier epoch.
             Message::Forward { name, .. } | Message::BeMaster { name, .. }
-                if !unsure && self.home.of(bucket_of(name)) != Some(from) =>
+                if !may_be_stale && self.directory.node_of(bucket_of(name)) != Some(from) =>
             {
                 self.fault(from, Fault::Place("a directory node message"));
             }
-            Message::Forward { asker, term, name, wish } => self.on_forward(from, asker, term, name, wish),
+            Message::Forward { asker: requester, term, name, wish: request } => {
+                self.on_forward(from, requester, term, name, request)
+            }
             Message::BeMaster { lock, term, name } => self.on_be_master(from, lock, term, name),
             Message::Granted { lock, op, mode, value } if !(late && mutant!(LateGrantDropped)) => {
                 self.on_granted(from, lock, op, mode, value);
@@ -324,9 +328,9 @@ impl Lockspace {
             Message::Queued { lock, op } => self.on_queued(from, lock, op),
             Message::Refused { lock, op, reason } => self.on_refused(from, lock, op, reason),
             Message::Blocking { lock, mode } => self.on_blocking(lock, mode),
-            Message::Convert { wish } => self.on_convert(from, &wish, unsure),
+            Message::Convert { wish: request } => self.on_convert(from, &request, may_be_stale),
             Message::Down { .. } | Message::Unlock { .. } if late && mutant!(LateReleaseDropped) => (),
-            Message::Down { lock, op, mode, value } => self.on_down(from, lock, op, mode, value, unsure),
+            Message::Down { lock, op, mode, value } => self.on_down(from, lock, op, mode, value, may_be_stale),
             Message::Unlock { lock, value } => self.on_unlock(from, lock, value),
             Message::Cancel { lock, op } => self.on_cancel(from, lock, op),
             Message::Register { name } => self.on_register(from, name, late),
@@ -336,33 +340,33 @@ impl Lockspace {
             Message::Offer { name, locks } => self.on_offer(from, name, locks),
             Message::Taken { name, taken } => self.on_taken(from, name, taken),
             Message::Moved { name, new } => self.on_moved(from, name, new),
-            Message::Look { asker, glimpse, name, holders } => {
-                self.on_look(from, asker, glimpse, Question { name, holders });
+            Message::Look { asker: requester, glimpse, name, holders } => {
+                self.on_look(from, requester, glimpse, GlimpseQuery { name, holders });
             }
-            Message::Show { asker, glimpse, lock } => self.on_show(asker, glimpse, lock),
+            Message::Show { asker: requester, glimpse, lock } => self.on_show(requester, glimpse, lock),
             Message::Seen { glimpse, value } => self.on_seen(glimpse, value),
-            Message::RangeAsk { name, wish, lock, manner, round, clock } => {
-                let wish = RangeWish { round, ..RangeWish::new(wish, lock, manner) };
-                self.on_range_ask(from, name, wish, clock, unsure);
+            Message::RangeAsk { name, wish: request, lock, manner: flags, round, clock } => {
+                let request = RangeLockRequest { round, ..RangeLockRequest::new(request, lock, flags) };
+                self.on_range_request(from, name, request, clock, may_be_stale);
             }
-            Message::RangeAnswered { wish, answer, round, clock } => {
-                if self.hear_clock(from, clock) {
-                    self.on_range_answered(from, wish, answer, round);
+            Message::RangeAnswered { wish: request, answer, round, clock } => {
+                if self.observe_clock(from, clock) {
+                    self.on_range_answered(from, request, answer, round);
                 }
             }
             Message::RangeGiven { name, owner, range, shared } => {
-                self.on_range_given(from, name, owner, (range, shared), unsure);
+                self.on_range_release(from, name, owner, (range, shared), may_be_stale);
             }
-            Message::RangeCancel { name, wish } => self.on_range_cancel(from, name, wish, unsure),
+            Message::RangeCancel { name, wish: request } => self.on_range_cancel(from, name, request, may_be_stale),
             Message::HoldsRange { name, lock } => self.on_holds_range(from, name, lock),
-            Message::ProbeWish { probe, name, wish } => self.on_probe_wish(from, probe, name, wish),
-            Message::ProbeAnew { name, wish, clock } => self.on_probe_anew(from, name, wish, clock),
+            Message::ProbeWish { probe, name, wish: request } => self.on_probe_request(from, probe, name, request),
+            Message::ProbeAnew { name, wish: request, clock } => self.on_probe_restart(from, name, request, clock),
             Message::ProbeHolders { probe, name, wanted } => self.on_probe_holders(from, probe, name, wanted),
             Message::Unregister { name, term } => self.on_unregister(from, name, term),
         }
     }
 
-    fn with_peer(&mut self, id: NodeId, change: impl FnOnce(&mut Peer)) {
+    fn with_peer(&mut self, id: NodeId, change: impl FnOnce(&mut PeerStream)) {
         if let Some(peer) = self.peers.get_mut(id) {
             change(peer);
         }
@@ -375,7 +379,7 @@ impl Lockspace {
         }
         (peer.epoch, peer.is_backed_up) = (epoch, false);
         peer.backup.clear();
-        self.advance();
+        self.advance_phase();
     }
 
     fn on_reported(&mut self, from: NodeId) {
@@ -383,6 +387,6 @@ impl Lockspace {
         if let Some(peer) = self.peers.get_mut(from) {
             peer.reported = epoch;
         }
-        self.advance();
+        self.advance_phase();
     }
 }

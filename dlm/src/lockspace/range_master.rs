@@ -11,83 +11,91 @@ use std::collections::BTreeSet;
 
 use super::{Fault, Lockspace, Output};
 use crate::name::{NodeId, RangeId, ResourceName};
-use crate::ranges::{ByteRange, RANGES_MAX, RangeAnswer, RangeLock, RangeOwner, RangeWish};
-use crate::table::Index;
+use crate::ranges::{ByteRange, RANGES_MAX, RangeAnswer, RangeLock, RangeLockRequest, RangeOwner};
+use crate::table::ArenaIndex;
 use crate::wire::{Message, Refusal};
 
 /// The most ranges that the master accepts from one node. A node that keeps to [`RANGES_MAX`] stays below this,
 /// although each request may split a held range into three.
-const SEEN_MAX: usize = 4 * RANGES_MAX;
+const PEER_RANGES_MAX: usize = 4 * RANGES_MAX;
 
 impl Lockspace {
     /// Whether no range of this resource may be granted at present.
-    fn are_ranges_gated(&self, index: Index) -> bool {
+    fn are_ranges_blocked(&self, index: ArenaIndex) -> bool {
         let Some(resource) = self.table.resource(index) else { return true };
-        let unsure = (resource.unrecorded || resource.unknown) && !mutant!(RangesOfDeadMasterForgotten);
+        let victim_may_hold =
+            (resource.awaits_fencing || resource.awaits_scan) && !mutant!(RangesOfDeadMasterForgotten);
         self.is_resigning()
             || resource.rebuilding
             || resource.offered.is_some()
             || self.backup.awaits(resource.name)
-            || unsure && self.victims.are_unfenced()
+            || victim_may_hold && self.victims.are_unfenced()
     }
 
     /// Replies to each range request that can be decided, and starts deadlock probes for those that begin to wait.
-    pub(super) fn settle_ranges(&mut self, index: Index) {
-        if !self.ranges.tables.contains_key(&index) || !self.masters(index) || self.are_ranges_gated(index) {
+    pub(super) fn grant_pending_ranges(&mut self, index: ArenaIndex) {
+        if !self.ranges.tables.contains_key(&index) || !self.masters(index) || self.are_ranges_blocked(index) {
             return;
         }
         let me = self.me;
         let mut granted = BTreeSet::new();
-        while let Some((wish, answer)) = self.ranges.table(index).next_answer(me) {
-            if wish.lock.owner.node == me {
-                self.ranges.open.remove(wish.id);
-                self.outputs.push_back(Output::Range { wish: wish.id, answer });
-                granted.extend((answer == RangeAnswer::Granted).then_some(wish.lock.owner));
+        while let Some((request, answer)) = self.ranges.table(index).next_answer(me) {
+            if request.lock.owner.node == me {
+                self.ranges.pending.remove(request.id);
+                self.outputs.push_back(Output::Range { wish: request.id, answer });
+                granted.extend((answer == RangeAnswer::Granted).then_some(request.lock.owner));
             } else {
-                self.tell_range_answer(&wish, answer);
+                self.send_range_reply(&request, answer);
             }
         }
-        self.look_for_circles(index);
+        self.start_probes(index);
         for owner in granted {
-            self.look_for_circles_of(owner);
+            self.restart_probes_of(owner);
         }
     }
 
-    fn tell_range_answer(&mut self, wish: &RangeWish, answer: RangeAnswer) {
-        let (node, clock) = (wish.lock.owner.node, self.ranges.clock);
-        self.send(node, &Message::RangeAnswered { wish: wish.id, answer, round: wish.round, clock });
+    fn send_range_reply(&mut self, request: &RangeLockRequest, answer: RangeAnswer) {
+        let (node, clock) = (request.lock.owner.node, self.ranges.clock);
+        self.send(node, &Message::RangeAnswered { wish: request.id, answer, round: request.round, clock });
     }
 
     /// Returns the resource of a range message, if this node masters it and the sender holds a lock on it. Anything
     /// else is a fault, unless `may_be_stale`: the sender may then rely on discarded reports, and will repeat the
     /// message.
-    fn ranged(&mut self, from: NodeId, name: ResourceName, unsure: bool) -> Option<Index> {
-        let index = self.used_by(from, name).filter(|index| self.masters(*index));
-        if index.is_none() && !unsure {
+    fn find_range_resource(&mut self, from: NodeId, name: ResourceName, may_be_stale: bool) -> Option<ArenaIndex> {
+        let index = self.find_locked_by(from, name).filter(|index| self.masters(*index));
+        if index.is_none() && !may_be_stale {
             self.fault(from, Fault::Lock("a range"));
         }
         index
     }
 
     /// Reports a fault and returns false if `from` names another node's owner or has too many ranges.
-    pub(super) fn is_sound(&mut self, from: NodeId, index: Index, owner: RangeOwner) -> bool {
-        let sound = owner.node == from && self.ranges.table(index).count(from) < SEEN_MAX;
-        if !sound {
+    pub(super) fn check_range_owner(&mut self, from: NodeId, index: ArenaIndex, owner: RangeOwner) -> bool {
+        let is_valid = owner.node == from && self.ranges.table(index).count(from) < PEER_RANGES_MAX;
+        if !is_valid {
             self.fault(from, Fault::Ranges);
         }
-        sound
+        is_valid
     }
 
-    pub(super) fn on_range_ask(&mut self, from: NodeId, name: ResourceName, wish: RangeWish, clock: u64, unsure: bool) {
-        let Some(index) = self.ranged(from, name, unsure) else { return };
-        if !self.is_sound(from, index, wish.lock.owner) || !self.hear_clock(from, clock) {
+    pub(super) fn on_range_request(
+        &mut self,
+        from: NodeId,
+        name: ResourceName,
+        request: RangeLockRequest,
+        clock: u64,
+        may_be_stale: bool,
+    ) {
+        let Some(index) = self.find_range_resource(from, name, may_be_stale) else { return };
+        if !self.check_range_owner(from, index, request.lock.owner) || !self.observe_clock(from, clock) {
             return;
         }
-        if self.ranges.table(index).wish(from, wish.id).is_some() {
+        if self.ranges.table(index).request_mut(from, request.id).is_some() {
             return self.fault(from, Fault::Order("a range lock request"));
         }
-        self.ranges.table(index).push_wish(wish);
-        self.settle_ranges(index);
+        self.ranges.table(index).push_request(request);
+        self.grant_pending_ranges(index);
         // A migration offer must follow a grant that carries the LVB, so a range request counts as a use only if there
         // is no LVB.
         let lock = self.table.locks_of(index).find(|(_, lock)| lock.owner == from.slot && lock.held.is_some());
@@ -98,103 +106,104 @@ impl Lockspace {
         }
     }
 
-    pub(super) fn on_range_given(
+    pub(super) fn on_range_release(
         &mut self,
         from: NodeId,
         name: ResourceName,
         owner: u64,
         (range, shared): (ByteRange, bool),
-        unsure: bool,
+        may_be_stale: bool,
     ) {
-        let Some(index) = self.ranged(from, name, unsure) else { return };
+        let Some(index) = self.find_range_resource(from, name, may_be_stale) else { return };
         let owner = RangeOwner { node: from, owner };
-        if self.is_sound(from, index, owner) {
+        if self.check_range_owner(from, index, owner) {
             let table = self.ranges.table(index);
             table.reduce(owner, range, shared);
-            table.count_give(owner, range);
+            table.count_release(owner, range);
             if !mutant!(RangeWaitersForgotten) {
-                self.settle_ranges(index);
+                self.grant_pending_ranges(index);
             }
         }
     }
 
-    pub(super) fn on_range_cancel(&mut self, from: NodeId, name: ResourceName, wish: RangeId, unsure: bool) {
-        let Some(index) = self.ranged(from, name, unsure) else { return };
+    pub(super) fn on_range_cancel(&mut self, from: NodeId, name: ResourceName, request: RangeId, may_be_stale: bool) {
+        let Some(index) = self.find_range_resource(from, name, may_be_stale) else { return };
         // Otherwise the reply is in flight.
-        if let Some(wish) = self.ranges.table(index).take_wish(from, wish) {
-            self.tell_range_answer(&wish, RangeAnswer::Refused(Refusal::Cancelled));
-            self.settle_ranges(index);
+        if let Some(request) = self.ranges.table(index).take_request(from, request) {
+            self.send_range_reply(&request, RangeAnswer::Refused(Refusal::Cancelled));
+            self.grant_pending_ranges(index);
         }
     }
 
     /// Drops the ranges and requests of all other nodes and resets this node's requests, when this node is not or has
     /// stopped being the master.
-    pub(super) fn keep_own_ranges(&mut self, index: Index) {
+    pub(super) fn keep_own_ranges(&mut self, index: ArenaIndex) {
         let me = self.me;
         if let Some(table) = self.ranges.tables.get_mut(&index) {
-            table.forget(|node| node != me, |node| node != me);
+            table.purge(|node| node != me, |node| node != me);
         }
-        self.renew_range_wishes(index);
+        self.reset_range_requests(index);
     }
 
     /// Resets this node's range requests for a new master, when no further reply from the previous one can arrive.
-    pub(super) fn renew_range_wishes(&mut self, index: Index) {
-        let (me, open) = (self.me, &mut self.ranges.open);
+    pub(super) fn reset_range_requests(&mut self, index: ArenaIndex) {
+        let (me, pending) = (self.me, &mut self.ranges.pending);
         let Some(table) = self.ranges.tables.get_mut(&index) else { return };
-        let own: Vec<_> = table.wishes().filter(|wish| wish.lock.owner.node == me).map(|wish| wish.id).collect();
+        let own: Vec<_> =
+            table.requests().filter(|request| request.lock.owner.node == me).map(|request| request.id).collect();
         for id in own {
-            if let Some(wish) = table.wish(me, id).filter(|wish| !wish.ended) {
-                wish.asked = wish.round;
+            if let Some(request) = table.request_mut(me, id).filter(|request| !request.ended) {
+                request.sent_round = request.round;
                 table.probe_again(me, id);
             } else {
-                table.take_wish(me, id);
-                open.remove(id);
+                table.take_request(me, id);
+                pending.remove(id);
             }
         }
     }
 
     /// Reports the ranges of this node's owners to the directory node, which replaces the lost master.
-    pub(super) fn report_ranges(&mut self, index: Index, home: NodeId) {
+    pub(super) fn report_ranges(&mut self, index: ArenaIndex, directory_node: NodeId) {
         self.keep_own_ranges(index);
-        if home == self.me || mutant!(RangesNotReported) {
+        if directory_node == self.me || mutant!(RangesNotReported) {
             return;
         }
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
         let held = self.ranges.tables.get(&index).map(|table| table.held().to_vec());
         for lock in held.into_iter().flatten() {
-            self.send(home, &Message::HoldsRange { name, lock });
+            self.send(directory_node, &Message::HoldsRange { name, lock });
         }
     }
 
     /// Resends this node's range requests to the next master, after the reports.
-    pub(super) fn ask_for_ranges_again(&mut self, index: Index) {
-        let wishes = self.ranges.tables.get(&index).map(|table| table.wishes().cloned().collect::<Vec<_>>());
-        for wish in wishes.into_iter().flatten().filter(|_| !mutant!(RangeNotAskedAgain)) {
-            self.send_range_wish(index, &wish);
+    pub(super) fn resend_range_requests(&mut self, index: ArenaIndex) {
+        let requests = self.ranges.tables.get(&index).map(|table| table.requests().cloned().collect::<Vec<_>>());
+        for request in requests.into_iter().flatten().filter(|_| !mutant!(RangeNotAskedAgain)) {
+            self.send_range_request(index, &request);
         }
     }
 
     pub(super) fn on_holds_range(&mut self, from: NodeId, name: ResourceName, lock: RangeLock) {
-        let rebuilt = |index: &Index| self.table.resource(*index).is_some_and(|resource| resource.rebuilding);
-        let Some(index) = self.used_by(from, name).filter(rebuilt) else {
+        let rebuilt = |index: &ArenaIndex| self.table.resource(*index).is_some_and(|resource| resource.rebuilding);
+        let Some(index) = self.find_locked_by(from, name).filter(rebuilt) else {
             return self.fault(from, Fault::Lock("a report"));
         };
-        if self.is_sound(from, index, lock.owner) {
+        if self.check_range_owner(from, index, lock.owner) {
             self.ranges.table(index).put(&lock);
         }
     }
 
     /// Drops the range requests of lost nodes, and their held ranges unless they are unfenced victims.
-    pub(super) fn bury_ranges(&mut self) {
+    pub(super) fn purge_ranges_of_lost_nodes(&mut self) {
         let (me, peers, victims) = (self.me, &self.peers, &self.victims);
         let is_lost = |node: NodeId| node != me && peers.get(node).is_none();
-        let is_dead = |node: NodeId| is_lost(node) && (!victims.is_unfenced(node) || mutant!(RangesOfDeadForgotten));
+        let is_gone = |node: NodeId| is_lost(node) && (!victims.is_unfenced(node) || mutant!(RangesOfDeadForgotten));
         let tables = self.ranges.tables.iter_mut();
-        let concerned: Vec<Index> =
-            tables.filter_map(|(index, table)| table.forget(is_dead, is_lost).then_some(*index)).collect();
-        for index in concerned {
-            self.settle_ranges(index);
-            self.forget_if_unused(index);
+        let affected: Vec<ArenaIndex> =
+            tables.filter_map(|(index, table)| table.purge(is_gone, is_lost).then_some(*index)).collect();
+        for index in affected {
+            self.grant_pending_ranges(index);
+            self.free_if_unused(index);
         }
     }
 }

@@ -22,8 +22,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Fault, Lockspace, Misuse, Output};
 use crate::name::{NodeId, RangeId, ResourceName};
-use crate::ranges::{ByteRange, RANGES_MAX, RangeAnswer, RangeLock, RangeManner, RangeOwner, RangeTable, RangeWish};
-use crate::table::{Index, Master};
+use crate::ranges::{
+    ByteRange, RANGES_MAX, RangeAnswer, RangeFlags, RangeLock, RangeLockRequest, RangeOwner, RangeTable,
+};
+use crate::table::{ArenaIndex, Master};
 use crate::wire::{Message, Refusal};
 
 /// An operation on byte-range locks. This node must hold a lock on the named resource. Unlocking its last one releases
@@ -45,7 +47,7 @@ pub enum RangeInput {
         /// `F_WRLCK`; otherwise `F_RDLCK`.
         exclusive: bool,
         /// Whether to test, try or wait.
-        manner: RangeManner,
+        manner: RangeFlags,
     },
     /// Releases an owner's locks within a range when the call returns, including a grant that has not been polled yet.
     /// Closing the file releases [`ByteRange::WHOLE`].
@@ -86,10 +88,10 @@ pub struct RangeListing {
 
 /// This node's state for byte-range locks.
 #[derive(Debug, Default)]
-pub(super) struct Ranges {
-    pub(super) tables: BTreeMap<Index, RangeTable>,
+pub(super) struct RangeLockState {
+    pub(super) tables: BTreeMap<ArenaIndex, RangeTable>,
     /// The requests of local owners that the master has not answered.
-    pub(super) open: Open,
+    pub(super) pending: PendingRangeRequests,
     pub(super) highest: Option<RangeId>,
     /// The Lamport clock for deadlock detection (`deadlock.rs`).
     pub(super) clock: u64,
@@ -97,19 +99,19 @@ pub(super) struct Ranges {
 
 /// This node's unanswered requests.
 #[derive(Debug, Default)]
-pub(super) struct Open {
+pub(super) struct PendingRangeRequests {
     /// The resource and the owner of each.
-    by_id: BTreeMap<RangeId, (Index, u64)>,
-    by_owner: BTreeMap<(u64, RangeId), Index>,
+    by_id: BTreeMap<RangeId, (ArenaIndex, u64)>,
+    by_owner: BTreeMap<(u64, RangeId), ArenaIndex>,
 }
 
-impl Open {
-    fn insert(&mut self, id: RangeId, index: Index, owner: u64) {
+impl PendingRangeRequests {
+    fn insert(&mut self, id: RangeId, index: ArenaIndex, owner: u64) {
         self.by_id.insert(id, (index, owner));
         self.by_owner.insert((owner, id), index);
     }
 
-    fn get(&self, id: RangeId) -> Option<Index> {
+    fn get(&self, id: RangeId) -> Option<ArenaIndex> {
         self.by_id.get(&id).map(|(index, _)| *index)
     }
 
@@ -119,7 +121,7 @@ impl Open {
         }
     }
 
-    pub(super) fn of(&self, owner: u64) -> impl Iterator<Item = (Index, RangeId)> {
+    pub(super) fn of(&self, owner: u64) -> impl Iterator<Item = (ArenaIndex, RangeId)> {
         self.by_owner
             .range((owner, RangeId(0))..)
             .take_while(move |(key, _)| key.0 == owner)
@@ -127,12 +129,12 @@ impl Open {
     }
 }
 
-impl Ranges {
+impl RangeLockState {
     pub(super) fn count(&self) -> usize {
         self.tables.values().map(RangeTable::len).sum()
     }
 
-    pub(super) fn table(&mut self, index: Index) -> &mut RangeTable {
+    pub(super) fn table(&mut self, index: ArenaIndex) -> &mut RangeTable {
         self.tables.entry(index).or_default()
     }
 }
@@ -141,26 +143,27 @@ impl Lockspace {
     /// Lists the holders and waiters of byte ranges that this node knows of, by resource.
     pub fn ranges(&self) -> impl Iterator<Item = RangeListing> {
         self.ranges.tables.iter().filter(|(_, table)| table.len() > 0).filter_map(|(index, table)| {
-            let wishes = table.wishes().filter(|wish| !wish.ended);
+            let requests = table.requests().filter(|request| !request.ended);
             Some(RangeListing {
                 name: self.table.resource(*index)?.name,
                 mastered: self.masters(*index),
                 held: table.held().to_vec(),
-                waiting: wishes.map(|wish| wish.lock).collect(),
+                waiting: requests.map(|request| request.lock).collect(),
             })
         })
     }
 
     pub(super) fn range(&mut self, input: RangeInput) -> Result<(), Misuse> {
-        self.check_inside()?;
+        self.check_membership()?;
         let node = self.me;
         match input {
-            RangeInput::Lock { wish, name, owner, process, range, exclusive, manner } => {
+            RangeInput::Lock { wish: request, name, owner, process, range, exclusive, manner: flags } => {
                 let lock = RangeLock { range, owner: RangeOwner { node, owner }, exclusive, process };
-                self.ask_range(name, RangeWish::new(wish, lock, manner))?;
+                self.request_range(name, RangeLockRequest::new(request, lock, flags))?;
             }
             RangeInput::Unlock { name, owner, range } => {
-                let (index, owner) = (self.used_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
+                let (index, owner) =
+                    (self.find_locked_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
                 let splits = |held: RangeLock| held.range.first() < range.first() && range.last() < held.range.last();
                 let table = self.ranges.tables.get(&index);
                 if table
@@ -168,88 +171,89 @@ impl Lockspace {
                 {
                     return Err(Misuse::TooMany);
                 }
-                self.give_range(index, owner, range, false);
+                self.release_range(index, owner, range, false);
             }
             RangeInput::Release { name, owner } => {
-                let (index, owner) = (self.used_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
-                self.end_wishes(index, owner);
-                self.give_range(index, owner, ByteRange::WHOLE, false);
+                let (index, owner) =
+                    (self.find_locked_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
+                self.cancel_range_requests(index, owner);
+                self.release_range(index, owner, ByteRange::WHOLE, false);
             }
-            RangeInput::Cancel { wish } => {
-                let index = self.ranges.open.get(wish);
-                self.end_range_wish(wish, Refusal::Cancelled);
-                index.into_iter().for_each(|index| self.settle_ranges(index));
+            RangeInput::Cancel { wish: request } => {
+                let index = self.ranges.pending.get(request);
+                self.refuse_range_request(request, Refusal::Cancelled);
+                index.into_iter().for_each(|index| self.grant_pending_ranges(index));
             }
         }
         Ok(())
     }
 
     /// Finds a resource on which `node` holds a lock, according to this node's table.
-    pub(super) fn used_by(&self, node: NodeId, name: ResourceName) -> Option<Index> {
+    pub(super) fn find_locked_by(&self, node: NodeId, name: ResourceName) -> Option<ArenaIndex> {
         let index = self.table.find(name)?;
         self.table.locks_of(index).any(|(_, lock)| lock.owner == node.slot && lock.held.is_some()).then_some(index)
     }
 
-    fn ask_range(&mut self, name: ResourceName, wish: RangeWish) -> Result<(), Misuse> {
-        let index = self.used_by(self.me, name).ok_or(Misuse::NoSuchLock)?;
-        if self.ranges.highest.is_some_and(|highest| wish.id <= highest) {
+    fn request_range(&mut self, name: ResourceName, request: RangeLockRequest) -> Result<(), Misuse> {
+        let index = self.find_locked_by(self.me, name).ok_or(Misuse::NoSuchLock)?;
+        if self.ranges.highest.is_some_and(|highest| request.id <= highest) {
             return Err(Misuse::IdNotFresh);
         }
         let table = self.ranges.tables.entry(index).or_default();
-        if !table.admits(self.me, wish.manner) {
+        if !table.admits(self.me, request.flags) {
             return Err(Misuse::TooMany);
         }
-        self.ranges.highest = Some(wish.id);
-        self.submit_range(index, wish);
+        self.ranges.highest = Some(request.id);
+        self.submit_range(index, request);
         Ok(())
     }
 
     /// Grants a request locally if its owner already holds the range, and otherwise passes it to the master.
-    pub(super) fn submit_range(&mut self, index: Index, wish: RangeWish) {
+    pub(super) fn submit_range(&mut self, index: ArenaIndex, request: RangeLockRequest) {
         let table = self.ranges.table(index);
-        if wish.manner != RangeManner::Test && table.held().has(&wish.lock) {
-            self.outputs.push_back(Output::Range { wish: wish.id, answer: RangeAnswer::Granted });
-            if !wish.lock.exclusive {
-                self.give_range(index, wish.lock.owner, wish.lock.range, true);
+        if request.flags != RangeFlags::Test && table.held().covers(&request.lock) {
+            self.outputs.push_back(Output::Range { wish: request.id, answer: RangeAnswer::Granted });
+            if !request.lock.exclusive {
+                self.release_range(index, request.lock.owner, request.lock.range, true);
             }
             return;
         }
-        table.push_wish(wish.clone());
-        self.ranges.open.insert(wish.id, index, wish.lock.owner.owner);
+        table.push_request(request.clone());
+        self.ranges.pending.insert(request.id, index, request.lock.owner.owner);
         if self.masters(index) {
-            self.settle_ranges(index);
+            self.grant_pending_ranges(index);
         } else {
-            self.send_range_wish(index, &wish);
+            self.send_range_request(index, &request);
         }
     }
 
     /// Sends a range request to the master. Without a master nothing is sent; the next one gets the request after the
     /// reports.
-    pub(super) fn send_range_wish(&mut self, index: Index, wish: &RangeWish) {
+    pub(super) fn send_range_request(&mut self, index: ArenaIndex, request: &RangeLockRequest) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
-        let (lock, manner, round, clock) = (wish.lock, wish.manner, wish.round, self.ranges.clock);
-        self.tell_master(index, &Message::RangeAsk { name, wish: wish.id, lock, manner, round, clock });
+        let (lock, flags, round, clock) = (request.lock, request.flags, request.round, self.ranges.clock);
+        self.send_to_master(index, &Message::RangeAsk { name, wish: request.id, lock, manner: flags, round, clock });
     }
 
     /// Releases a local owner's locks within `range`, or only downgrades them if `shared`.
-    fn give_range(&mut self, index: Index, owner: RangeOwner, range: ByteRange, shared: bool) {
+    fn release_range(&mut self, index: ArenaIndex, owner: RangeOwner, range: ByteRange, shared: bool) {
         let changed = self.ranges.tables.get_mut(&index).is_some_and(|table| table.reduce(owner, range, shared));
         if self.masters(index) {
-            self.settle_ranges(index);
+            self.grant_pending_ranges(index);
         } else if changed {
-            self.tell_given(index, owner, range, shared);
+            self.send_range_release(index, owner, range, shared);
         }
     }
 
-    fn tell_given(&mut self, index: Index, owner: RangeOwner, range: ByteRange, shared: bool) {
-        self.ranges.table(index).count_give(owner, range);
+    fn send_range_release(&mut self, index: ArenaIndex, owner: RangeOwner, range: ByteRange, shared: bool) {
+        self.ranges.table(index).count_release(owner, range);
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
-        self.tell_master(index, &Message::RangeGiven { name, owner: owner.owner, range, shared });
+        self.send_to_master(index, &Message::RangeGiven { name, owner: owner.owner, range, shared });
     }
 
     pub(super) fn on_range_answered(&mut self, from: NodeId, id: RangeId, answer: RangeAnswer, round: u64) {
         // Otherwise this node has unlocked the resource meanwhile.
-        let Some(index) = self.ranges.open.get(id) else { return };
+        let Some(index) = self.ranges.pending.get(id) else { return };
         let Some(resource) = self.table.resource(index) else { return };
         // A leaving master may have sent the reply before it entered the epoch that replaces it.
         let is_master = match resource.master {
@@ -266,113 +270,119 @@ impl Lockspace {
             return self.fault(from, Fault::Place("a reply"));
         };
         // Otherwise the request has been resent since, and the reply is stale.
-        let Some(wish) = table.wish(me, id).filter(|wish| wish.asked <= round).cloned() else { return };
-        let (lock, granted) = (wish.lock, answer == RangeAnswer::Granted);
-        if granted && !wish.ended && wish.round != round && !mutant!(CrossedRangeBelieved) {
-            return self.ask_anew(index, &wish);
+        let Some(request) = table.request_mut(me, id).filter(|request| request.sent_round <= round).cloned() else {
+            return;
+        };
+        let (lock, granted) = (request.lock, answer == RangeAnswer::Granted);
+        if granted && !request.ended && request.round != round && !mutant!(CrossedRangeAccepted) {
+            return self.retry_crossed_request(index, &request);
         }
-        table.take_wish(me, id);
-        self.ranges.open.remove(id);
-        if wish.ended {
+        table.take_request(me, id);
+        self.ranges.pending.remove(id);
+        if request.ended {
             if granted {
-                self.tell_what_is_left(index, &lock);
+                self.send_remaining_ranges(index, &lock);
             }
             return;
         }
         self.outputs.push_back(Output::Range { wish: id, answer });
         if granted {
             let table = self.ranges.table(index);
-            let gives = !lock.exclusive && !table.held().exclusive_within(lock.owner, lock.range).is_empty();
+            let downgrades = !lock.exclusive && !table.held().exclusive_within(lock.owner, lock.range).is_empty();
             table.put(&lock);
-            if gives {
-                self.tell_given(index, lock.owner, lock.range, true);
+            if downgrades {
+                self.send_range_release(index, lock.owner, lock.range, true);
             }
-            self.look_for_circles_of(lock.owner);
+            self.restart_probes_of(lock.owner);
         }
     }
 
     /// Sends releases for the parts of `lock` that its owner does not hold exclusively, because the master may have
     /// granted it.
-    fn tell_what_is_left(&mut self, index: Index, lock: &RangeLock) {
+    fn send_remaining_ranges(&mut self, index: ArenaIndex, lock: &RangeLock) {
         for (part, shared) in self.ranges.table(index).held().less_than_exclusive(lock.owner, lock.range) {
-            self.tell_given(index, lock.owner, part, shared);
+            self.send_range_release(index, lock.owner, part, shared);
         }
     }
 
     /// Handles a grant that crossed a release by the same owner: tells the master what the owner still holds, and
     /// resends the request. Those releases could cross the grants of the owner's other requests, so these are cancelled
     /// first and resent too.
-    fn ask_anew(&mut self, index: Index, granted: &RangeWish) {
+    fn retry_crossed_request(&mut self, index: ArenaIndex, granted: &RangeLockRequest) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
         let (me, table) = (self.me, self.ranges.table(index));
-        let open = table.wishes_of(granted.lock.owner).filter(|wish| !wish.ended);
-        let open: Vec<(RangeId, RangeLock)> = open.map(|wish| (wish.id, wish.lock)).collect();
-        for (wish, _) in open.iter().copied().filter(|(wish, _)| *wish != granted.id) {
-            self.tell_master(index, &Message::RangeCancel { name, wish });
+        let pending = table.requests_of(granted.lock.owner).filter(|request| !request.ended);
+        let pending: Vec<(RangeId, RangeLock)> = pending.map(|request| (request.id, request.lock)).collect();
+        for (request, _) in pending.iter().copied().filter(|(request, _)| *request != granted.id) {
+            self.send_to_master(index, &Message::RangeCancel { name, wish: request });
         }
-        for (_, lock) in &open {
-            self.tell_what_is_left(index, lock);
+        for (_, lock) in &pending {
+            self.send_remaining_ranges(index, lock);
         }
-        for (id, _) in open {
-            let Some(wish) = self.ranges.table(index).wish(me, id) else { continue };
-            wish.round = wish.round.saturating_add(1);
-            wish.asked = wish.round;
-            let wish = wish.clone();
-            self.send_range_wish(index, &wish);
+        for (id, _) in pending {
+            let Some(request) = self.ranges.table(index).request_mut(me, id) else { continue };
+            request.round = request.round.saturating_add(1);
+            request.sent_round = request.round;
+            let request = request.clone();
+            self.send_range_request(index, &request);
         }
     }
 
     /// Refuses a local owner's request at once. A later reply from the master is not passed on.
-    pub(super) fn end_range_wish(&mut self, id: RangeId, reason: Refusal) {
-        let Some(index) = self.ranges.open.get(id) else { return };
-        let (me, here) = (self.me, self.masters(index));
+    pub(super) fn refuse_range_request(&mut self, id: RangeId, reason: Refusal) {
+        let Some(index) = self.ranges.pending.get(id) else { return };
+        let (me, is_master) = (self.me, self.masters(index));
         let Some(resource) = self.table.resource(index) else { return };
-        let (name, asked) = (resource.name, matches!(resource.master, Master::Member(_)));
+        let (name, is_sent) = (resource.name, matches!(resource.master, Master::Member(_)));
         let table = self.ranges.table(index);
-        if !table.end_wish(me, id) {
+        if !table.end_request(me, id) {
             return;
         }
-        if here || !asked {
-            table.take_wish(me, id);
-            self.ranges.open.remove(id);
+        if is_master || !is_sent {
+            table.take_request(me, id);
+            self.ranges.pending.remove(id);
         } else {
-            self.tell_master(index, &Message::RangeCancel { name, wish: id });
+            self.send_to_master(index, &Message::RangeCancel { name, wish: id });
         }
         self.outputs.push_back(Output::Range { wish: id, answer: RangeAnswer::Refused(reason) });
     }
 
-    fn end_wishes(&mut self, index: Index, owner: RangeOwner) {
-        let wishes = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.wishes_of(owner));
-        for id in wishes.map(|wish| wish.id).collect::<Vec<_>>() {
-            self.end_range_wish(id, Refusal::Cancelled);
+    fn cancel_range_requests(&mut self, index: ArenaIndex, owner: RangeOwner) {
+        let requests = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.requests_of(owner));
+        for id in requests.map(|request| request.id).collect::<Vec<_>>() {
+            self.refuse_range_request(id, Refusal::Cancelled);
         }
     }
 
     /// Releases this node's ranges on a resource if `lock`, which is being unlocked, is its last lock there.
-    pub(super) fn end_ranges(&mut self, index: Index, lock: Index) {
+    pub(super) fn release_ranges_if_last_lock(&mut self, index: ArenaIndex, lock: ArenaIndex) {
         let me = self.me;
-        let holds = |(other, found): (Index, &crate::table::Lock)| {
-            other != lock && found.owner == me.slot && found.held.is_some()
+        let holds = |(other, entry): (ArenaIndex, &crate::table::Lock)| {
+            other != lock && entry.owner == me.slot && entry.held.is_some()
         };
         if self.table.locks_of(index).any(holds) || !self.ranges.tables.contains_key(&index) {
             return;
         }
 
         let table = self.ranges.table(index);
-        let owners = table.held().iter().map(|lock| lock.owner).chain(table.wishes().map(|wish| wish.lock.owner));
+        let owners =
+            table.held().iter().map(|lock| lock.owner).chain(table.requests().map(|request| request.lock.owner));
         let owners: BTreeSet<RangeOwner> = owners.filter(|owner| owner.node == me).collect();
-        owners.iter().for_each(|owner| self.end_wishes(index, *owner));
+        owners.iter().for_each(|owner| self.cancel_range_requests(index, *owner));
         if self.masters(index) {
             for owner in owners {
-                self.give_range(index, owner, ByteRange::WHOLE, false);
+                self.release_range(index, owner, ByteRange::WHOLE, false);
             }
             return;
         }
         // This also releases ranges whose grants are still in flight.
         for owner in owners {
-            self.tell_given(index, owner, ByteRange::WHOLE, false);
+            self.send_range_release(index, owner, ByteRange::WHOLE, false);
         }
         let table = self.ranges.tables.remove(&index).unwrap_or_default();
-        table.wishes().filter(|wish| wish.lock.owner.node == me).for_each(|wish| self.ranges.open.remove(wish.id));
+        table
+            .requests()
+            .filter(|request| request.lock.owner.node == me)
+            .for_each(|request| self.ranges.pending.remove(request.id));
     }
 }

@@ -16,13 +16,13 @@
 
 use std::collections::BTreeMap;
 
-use super::epoch::tells_value;
+use super::epoch::has_current_value;
 use super::{Input, Lockspace, Misuse, Output, Phase};
 use crate::mode::Mode;
 use crate::name::{LockId, NodeId, ResourceName};
-use crate::ranges::{RangeLock, RangeOwner, RangeWish};
-use crate::table::{Index, Master};
-use crate::value::Value;
+use crate::ranges::{RangeLock, RangeLockRequest, RangeOwner};
+use crate::table::{ArenaIndex, Master};
+use crate::value::LockValueBlock;
 use crate::wire::Extension;
 
 /// The progress of a successor's reclaim.
@@ -38,7 +38,7 @@ pub enum Reclaiming {
 }
 
 #[derive(Debug)]
-pub(super) struct Reclaim {
+pub(super) struct LockReclaim {
     state: Reclaiming,
     /// The suspended lockspace, until its locks have been moved.
     predecessor: Option<Box<Lockspace>>,
@@ -67,17 +67,17 @@ impl Lockspace {
             }
             let Some(resource) = self.table.resource_mut(index) else { continue };
             (resource.master, resource.tentative, resource.rebuilding) = (Master::Lost, false, false);
-            self.prepare_own(index);
+            self.prepare_own_locks(index);
             self.keep_own_ranges(index);
-            self.forget_if_unused(index);
+            self.free_if_unused(index);
         }
-        self.look_again();
+        self.resend_glimpses();
     }
 
     /// Takes over the locks, ranges and pending requests of a [suspended](Self::suspend) lockspace, with their IDs.
     /// Call it before the first epoch, which must name the predecessor as a victim.
     pub fn inherit(&mut self, predecessor: Self) {
-        self.reclaim = Some(Reclaim {
+        self.reclaim = Some(LockReclaim {
             state: Reclaiming::Pending,
             predecessor: Some(Box::new(predecessor)),
             anchors: None,
@@ -96,25 +96,28 @@ impl Lockspace {
     /// Handles `input`, in the predecessor if that still has the user's locks.
     pub(super) fn handle_as_successor(&mut self, input: Input) -> Result<(), Misuse> {
         use Input::{Epoch, Fenced, Frame, Recovered, Scanned};
-        let is_users = !matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
-        if is_users && self.reclaiming() == Some(Reclaiming::Failed) {
+        let is_user_input =
+            !matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
+        if is_user_input && self.reclaiming() == Some(Reclaiming::Failed) {
             return Err(Misuse::Outside);
         }
-        if is_users && let Some(predecessor) = self.reclaim.as_mut().and_then(|reclaim| reclaim.predecessor.as_mut()) {
+        if is_user_input
+            && let Some(predecessor) = self.reclaim.as_mut().and_then(|reclaim| reclaim.predecessor.as_mut())
+        {
             let result = predecessor.apply(input);
             self.outputs.append(&mut predecessor.outputs);
             return result;
         }
         let result = self.apply(input);
         if let Some(mut reclaim) = self.reclaim.take() {
-            self.go_on_reclaiming(&mut reclaim);
+            self.advance_reclaim(&mut reclaim);
             self.reclaim = Some(reclaim);
         }
         result
     }
 
-    fn go_on_reclaiming(&mut self, reclaim: &mut Reclaim) {
-        if reclaim.state != Reclaiming::Pending || self.check_inside().is_err() {
+    fn advance_reclaim(&mut self, reclaim: &mut LockReclaim) {
+        if reclaim.state != Reclaiming::Pending || self.check_membership().is_err() {
             return;
         }
         if let Some(predecessor) = &reclaim.predecessor {
@@ -156,7 +159,7 @@ impl Lockspace {
         for (name, anchor) in names.zip((0..=u64::MAX).rev().map(LockId)) {
             self.lock_highest = None;
             // A failure leaves the anchor ungranted, and the caller's time limit ends the attempt.
-            self.ask(anchor, name, Mode::Null, super::Manner::default()).ok();
+            self.request_lock(anchor, name, Mode::Null, super::RequestFlags::default()).ok();
             anchors.push(anchor);
         }
         anchors
@@ -164,7 +167,7 @@ impl Lockspace {
 
     /// Moves the predecessor's held locks and ranges here, and sends them to their masters. Returns `None` if one of
     /// them cannot be reclaimed.
-    fn move_held(&mut self, predecessor: &Self, reclaim: &mut Reclaim) -> Option<()> {
+    fn move_held(&mut self, predecessor: &Self, reclaim: &mut LockReclaim) -> Option<()> {
         for from in predecessor.table.resource_indexes() {
             let Some(resource) = predecessor.table.resource(from) else { continue };
             let name = resource.name;
@@ -188,7 +191,7 @@ impl Lockspace {
             reclaim.created.extend(resource.unregistered.then_some(name));
             let Some(index) = self.table.find(name).filter(|_| !messages.is_empty()) else { continue };
             match self.table.resource(index)?.master {
-                Master::Here => self.settle(index),
+                Master::Here => self.grant_pending(index),
                 Master::Member(slot) => {
                     *reclaim.unanswered.entry(self.peers.in_slot(slot)?).or_default() += messages.len();
                     messages.iter().for_each(|message| self.send_slot(slot, message));
@@ -207,7 +210,7 @@ impl Lockspace {
         for from in predecessor.table.resource_indexes() {
             let Some(name) = predecessor.table.resource(from).map(|resource| resource.name) else { continue };
             for (_, old) in predecessor.table.locks_of(from).filter(|(_, lock)| lock.wanted.is_some()) {
-                let Some(resource) = self.table.find_or_make(name) else { continue };
+                let Some(resource) = self.table.find_or_insert(name) else { continue };
                 let held = self.table.find_lock(self.me.slot, old.id);
                 let Some(index) = held.or_else(|| self.table.add_lock(resource, self.me.slot, old.id)) else {
                     continue;
@@ -217,11 +220,11 @@ impl Lockspace {
                     (lock.op, lock.wanted, lock.alternate) = (old.op, old.wanted, old.alternate);
                     (lock.try_only, lock.cancelled) = (old.try_only, old.cancelled);
                 }
-                self.send_wish(index);
+                self.send_request(index);
             }
-            for old in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.wishes()) {
+            for old in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.requests()) {
                 let Some(index) = self.table.find(name) else { continue };
-                self.submit_range(index, RangeWish::new(old.id, self.as_own(old.lock), old.manner));
+                self.submit_range(index, RangeLockRequest::new(old.id, self.as_own(old.lock), old.flags));
             }
         }
     }
@@ -234,10 +237,10 @@ impl Lockspace {
     /// owner was fenced meanwhile.
     fn reinstate(
         &mut self,
-        resource: Index,
+        resource: ArenaIndex,
         owner: NodeId,
         (id, op, mode): (LockId, u32, Mode),
-        value: Option<Value>,
+        value: Option<LockValueBlock>,
     ) -> Option<()> {
         let conflicts =
             self.table.locks_of(resource).filter_map(|(_, lock)| lock.held).any(|held| !held.compatible(mode));
@@ -247,15 +250,15 @@ impl Lockspace {
         let index = self.table.add_lock(resource, owner.slot, id)?;
         let lock = self.table.lock_mut(index)?;
         (lock.op, lock.held) = (op, Some(mode));
-        if tells_value(mode) {
+        if has_current_value(mode) {
             self.table.resource_mut(resource)?.value = value.map(Box::new);
         }
         Some(())
     }
 
     /// The resource on which `from` has an anchor, if a reclaim is possible at all.
-    fn anchored(&self, from: NodeId, name: ResourceName) -> Option<Index> {
-        self.used_by(from, name).filter(|index| self.masters(*index) && self.victims.are_unfenced())
+    fn anchored(&self, from: NodeId, name: ResourceName) -> Option<ArenaIndex> {
+        self.find_locked_by(from, name).filter(|index| self.masters(*index) && self.victims.are_unfenced())
     }
 
     pub(super) fn on_reclaim(
@@ -263,7 +266,7 @@ impl Lockspace {
         from: NodeId,
         name: ResourceName,
         lock: (LockId, u32, Mode),
-        value: Option<Value>,
+        value: Option<LockValueBlock>,
     ) {
         let Some(index) = self.anchored(from, name) else {
             return self.send(from, &Extension::Reclaimed { granted: false });
@@ -271,7 +274,7 @@ impl Lockspace {
         let granted = self.reinstate(index, from, lock, value).is_some();
         self.send(from, &Extension::Reclaimed { granted });
         if granted {
-            self.settle(index);
+            self.grant_pending(index);
         }
     }
 
@@ -279,7 +282,7 @@ impl Lockspace {
         let Some(index) = self.anchored(from, name) else {
             return self.send(from, &Extension::Reclaimed { granted: false });
         };
-        let granted = self.is_sound(from, index, lock.owner);
+        let granted = self.check_range_owner(from, index, lock.owner);
         if granted {
             self.ranges.table(index).put(&lock);
         }

@@ -12,77 +12,79 @@
 
 use std::collections::BTreeMap;
 
-use super::epoch::tells_value;
+use super::epoch::has_current_value;
 use super::{Fault, Lockspace, Phase};
 use crate::mode::Mode;
 use crate::name::{NodeId, ResourceName};
 use crate::placement::bucket_of;
-use crate::table::{Index, Master};
-use crate::value::Value;
+use crate::table::{ArenaIndex, Master};
+use crate::value::LockValueBlock;
 use crate::wire::Message;
 
 #[derive(Debug)]
-struct Kept {
-    value: Value,
+struct SavedLvb {
+    value: LockValueBlock,
     /// The slot of the next master, once the LVB has been reported to it.
-    told: Option<u16>,
+    reported_to: Option<u16>,
 }
 
 /// The current LVBs that this node has saved, and those reported to it as the next master.
 #[derive(Debug, Default)]
-pub(super) struct Values {
-    kept: BTreeMap<ResourceName, Kept>,
-    told: BTreeMap<ResourceName, Value>,
+pub(super) struct LvbReports {
+    saved: BTreeMap<ResourceName, SavedLvb>,
+    reported: BTreeMap<ResourceName, LockValueBlock>,
 }
 
-impl Values {
-    pub(super) fn are_handed_over(&self) -> bool {
-        self.kept.is_empty()
+impl LvbReports {
+    pub(super) fn are_all_committed(&self) -> bool {
+        self.saved.is_empty()
     }
 
     /// Saves a current LVB. `reported_to` is the next master, if that learns the LVB through the lock that set it.
-    fn keep(&mut self, name: ResourceName, value: Value, told: Option<u16>) {
-        self.kept.insert(name, Kept { value, told });
+    fn save(&mut self, name: ResourceName, value: LockValueBlock, reported_to: Option<u16>) {
+        self.saved.insert(name, SavedLvb { value, reported_to });
     }
 
     /// Drops the LVBs that were reported to the node in `slot`, which may have granted their resources since.
-    pub(super) fn passed_to(&mut self, slot: u16) {
-        self.kept.retain(|_, kept| kept.told != Some(slot));
+    pub(super) fn drop_reported_to(&mut self, slot: u16) {
+        self.saved.retain(|_, saved| saved.reported_to != Some(slot));
     }
 
     /// Drops the LVBs that were reported to this node. Each epoch has its own reports.
-    pub(super) fn forget_told(&mut self) {
-        self.told.clear();
+    pub(super) fn clear_reported(&mut self) {
+        self.reported.clear();
     }
 
     /// Records an LVB that was reported as current, unless a newer one is known.
-    pub(super) fn hear(&mut self, name: ResourceName, value: Value) {
-        if self.told.get(&name).is_none_or(|told| told.sequence < value.sequence) {
-            self.told.insert(name, value);
+    pub(super) fn record_reported(&mut self, name: ResourceName, value: LockValueBlock) {
+        if self.reported.get(&name).is_none_or(|reported| reported.sequence < value.sequence) {
+            self.reported.insert(name, value);
         }
     }
 
     /// Takes the newest LVB that was reported for `name`.
-    pub(super) fn take_told(&mut self, name: ResourceName) -> Option<Value> {
-        self.told.remove(&name)
+    pub(super) fn take_reported(&mut self, name: ResourceName) -> Option<LockValueBlock> {
+        self.reported.remove(&name)
     }
 }
 
 impl Lockspace {
     /// Saves the LVB before a down-conversion or unlock, if no established master would receive it.
-    pub(super) fn keep_if_lost(&mut self, resource: Index, held: Mode) {
+    pub(super) fn save_value_if_masterless(&mut self, resource: ArenaIndex, held: Mode) {
         let Some(resource) = self.table.resource(resource) else { return };
-        let Some(value) = resource.value.as_deref().filter(|value| value.valid && tells_value(held)) else { return };
-        let told = match resource.master {
+        let Some(value) = resource.value.as_deref().filter(|value| value.valid && has_current_value(held)) else {
+            return;
+        };
+        let reported_to = match resource.master {
             Master::Lost => None,
             Master::Member(slot) if resource.tentative => Some(slot),
             Master::Here if resource.rebuilding => Some(self.me.slot),
             _ => return,
         };
         if !mutant!(ValueForgottenMeanwhile) {
-            self.values.keep(resource.name, value.clone(), told);
-            if told == Some(self.me.slot) {
-                self.values.hear(resource.name, value.clone());
+            self.values.save(resource.name, value.clone(), reported_to);
+            if reported_to == Some(self.me.slot) {
+                self.values.record_reported(resource.name, value.clone());
             }
         }
     }
@@ -95,26 +97,26 @@ impl Lockspace {
 
     /// Gives up the mastership of a resource because this node is leaving. The epoch is flushed, so all messages to it
     /// as the master have arrived.
-    pub(super) fn resign(&mut self, index: Index) {
+    pub(super) fn resign(&mut self, index: ArenaIndex) {
         let me = self.me.slot;
         // A holder of PW or EX may have a newer LVB, and reports that itself.
-        let sets = |mode: Mode| mode.sets_value() && !mutant!(SetterIgnored);
+        let sets_value = |mode: Mode| mode.sets_value() && !mutant!(SetterIgnored);
         let held = || self.table.locks_of(index).filter_map(|(_, lock)| lock.held);
-        let knows = held().next().is_some() && !held().any(sets);
-        let others: Vec<Index> =
+        let is_current = held().next().is_some() && !held().any(sets_value);
+        let others: Vec<ArenaIndex> =
             self.table.locks_of(index).filter(|(_, lock)| lock.owner != me).map(|(lock, _)| lock).collect();
-        self.victims.forget_ghosts(index);
+        self.victims.drop_retained_locks(index);
         let Some(resource) = self.table.resource_mut(index) else { return };
         resource.master = Master::Lost;
-        (resource.haunted, resource.unrecorded, resource.unknown) = (false, false, false);
-        if let Some(value) = resource.value.as_deref().filter(|value| knows && value.valid)
-            && !mutant!(ValueTakenAway)
+        (resource.has_retained_locks, resource.awaits_fencing, resource.awaits_scan) = (false, false, false);
+        if let Some(value) = resource.value.as_deref().filter(|value| is_current && value.valid)
+            && !mutant!(ValueLostOnLeave)
         {
-            self.values.keep(resource.name, value.clone(), None);
+            self.values.save(resource.name, value.clone(), None);
         }
         // The directory node learns the name from this node's lock reports.
-        if let Some(named) = self.unregistered.get_mut(&resource.name) {
-            *named = true;
+        if let Some(is_reported) = self.unregistered.get_mut(&resource.name) {
+            *is_reported = true;
         }
         for lock in others {
             self.table.remove_lock(lock);
@@ -124,23 +126,25 @@ impl Lockspace {
 
     pub(super) fn report_values(&mut self) {
         let mut messages = Vec::new();
-        for (name, kept) in &mut self.values.kept {
-            let Some(home) = self.home.of(bucket_of(*name)) else { continue };
-            kept.told = Some(home.slot);
-            messages.push((home, *name, kept.value.clone()));
+        for (name, saved) in &mut self.values.saved {
+            let Some(directory_node) = self.directory.node_of(bucket_of(*name)) else { continue };
+            saved.reported_to = Some(directory_node.slot);
+            messages.push((directory_node, *name, saved.value.clone()));
         }
-        for (home, name, value) in messages {
-            if home == self.me {
-                self.values.hear(name, value);
+        for (directory_node, name, value) in messages {
+            if directory_node == self.me {
+                self.values.record_reported(name, value);
             } else {
-                self.send(home, &Message::HoldsValue { name, value: Some(value) });
+                self.send(directory_node, &Message::HoldsValue { name, value: Some(value) });
             }
         }
     }
 
-    pub(super) fn on_holds_value(&mut self, from: NodeId, name: ResourceName, value: Option<Value>) {
+    pub(super) fn on_holds_value(&mut self, from: NodeId, name: ResourceName, value: Option<LockValueBlock>) {
         match value {
-            Some(value) if self.home.of(bucket_of(name)) == Some(self.me) => self.values.hear(name, value),
+            Some(value) if self.directory.node_of(bucket_of(name)) == Some(self.me) => {
+                self.values.record_reported(name, value)
+            }
             _ => self.fault(from, Fault::Place("a report")),
         }
     }

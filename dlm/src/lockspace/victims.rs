@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Lockspace, Subjects};
 use crate::mode::Mode;
 use crate::name::{NodeId, Subject};
-use crate::table::{Index, Resource};
+use crate::table::{ArenaIndex, Resource};
 
 /// A lock that a victim held on a resource that this node masters.
 #[derive(Debug, Clone, Copy)]
-struct Ghost {
+struct RetainedLock {
     victim: NodeId,
     held: Mode,
 }
@@ -36,9 +36,9 @@ pub(super) struct Victims {
     fenced: BTreeSet<NodeId>,
     scans: BTreeMap<NodeId, Subjects>,
     recovered: BTreeSet<NodeId>,
-    ghosts: BTreeMap<Index, Vec<Ghost>>,
+    retained_locks: BTreeMap<ArenaIndex, Vec<RetainedLock>>,
     /// The resources whose `awaits_fencing` or `awaits_scan` flag is set.
-    pub(super) gated: Vec<Index>,
+    pub(super) blocked: Vec<ArenaIndex>,
 }
 
 impl Victims {
@@ -64,29 +64,29 @@ impl Victims {
     }
 
     /// The victims for which requests for a resource may have to wait.
-    pub(super) fn holding(&self, index: Index, resource: &Resource) -> BTreeSet<NodeId> {
-        let ghosts = self.ghosts.get(&index).into_iter().flatten().map(|ghost| &ghost.victim);
-        let unfenced = self.unfenced.iter().filter(|_| resource.unrecorded && resource.ceiling != Mode::Null);
-        let unscanned = self.unscanned.iter().filter(|_| resource.unknown);
+    pub(super) fn blocking_victims(&self, index: ArenaIndex, resource: &Resource) -> BTreeSet<NodeId> {
+        let retained_locks = self.retained_locks.get(&index).into_iter().flatten().map(|retained| &retained.victim);
+        let unfenced = self.unfenced.iter().filter(|_| resource.awaits_fencing && resource.ceiling != Mode::Null);
+        let unscanned = self.unscanned.iter().filter(|_| resource.awaits_scan);
         let scans = self.scans.iter().filter(|(_, subjects)| subjects.contain(resource.name.subject()));
-        ghosts.chain(unfenced).chain(unscanned).chain(scans.map(|(victim, _)| victim)).copied().collect()
+        retained_locks.chain(unfenced).chain(unscanned).chain(scans.map(|(victim, _)| victim)).copied().collect()
     }
 
     /// Whether a scanned journal that is not yet replayed has changes to `subject`.
-    pub(super) fn name(&self, subject: Subject) -> bool {
+    pub(super) fn journal_names(&self, subject: Subject) -> bool {
         self.scans.values().any(|subjects| subjects.contain(subject)) && !mutant!(JournalIgnored)
     }
 
-    pub(super) fn ghost_count(&self) -> usize {
-        self.ghosts.values().map(Vec::len).sum()
+    pub(super) fn retained_count(&self) -> usize {
+        self.retained_locks.values().map(Vec::len).sum()
     }
 
-    pub(super) fn forget_ghosts(&mut self, resource: Index) {
-        self.ghosts.remove(&resource);
+    pub(super) fn drop_retained_locks(&mut self, resource: ArenaIndex) {
+        self.retained_locks.remove(&resource);
     }
 
     /// Whether `node` is known to be fenced, even if this node has not entered the epoch that names it as a victim.
-    pub(super) fn is_dead(&self, node: NodeId) -> bool {
+    pub(super) fn is_fenced(&self, node: NodeId) -> bool {
         self.fenced.contains(&node) || self.knows_scan(node)
     }
 
@@ -103,11 +103,11 @@ impl Victims {
         &mut self,
         members: &[NodeId],
         victims: &[NodeId],
-        is_followed: impl Fn(NodeId) -> bool,
+        has_seen_generation: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
-        let concerns = |node: &NodeId| members.contains(node) || victims.contains(node);
+        let is_listed = |node: &NodeId| members.contains(node) || victims.contains(node);
         let known = self.unscanned.iter().chain(self.scans.keys()).copied();
-        let done: Vec<NodeId> = known.filter(|node| !concerns(node) && is_followed(*node)).collect();
+        let finished: Vec<NodeId> = known.filter(|node| !is_listed(node) && has_seen_generation(*node)).collect();
         self.named = victims.iter().copied().collect();
         for victim in victims {
             if !self.knows_scan(*victim) {
@@ -117,169 +117,169 @@ impl Victims {
                 }
             }
         }
-        self.fenced.retain(concerns);
+        self.fenced.retain(is_listed);
         // Keep the entry while an event for an earlier step may still arrive.
-        self.recovered.retain(|node| concerns(node) || !is_followed(*node));
-        done
+        self.recovered.retain(|node| is_listed(node) || !has_seen_generation(*node));
+        finished
     }
 
     /// Retains a lock of a lost node if the state of its recovery requires that. Returns whether it was retained.
-    pub(super) fn haunt(&mut self, resource: Index, victim: NodeId, held: Mode) -> bool {
+    pub(super) fn retain_lock(&mut self, resource: ArenaIndex, victim: NodeId, held: Mode) -> bool {
         let stays = self.unfenced.contains(&victim) && held != Mode::Null && !mutant!(UnfencedReadersForgotten)
-            || self.unscanned.contains(&victim) && held.writes() && !mutant!(GhostsForgotten);
+            || self.unscanned.contains(&victim) && held.writes() && !mutant!(WriteLocksNotRetained);
         if stays {
-            self.ghosts.entry(resource).or_default().push(Ghost { victim, held });
+            self.retained_locks.entry(resource).or_default().push(RetainedLock { victim, held });
         }
         stays
     }
 
     /// Drops the retained locks that recovery has made unnecessary. Returns their resources.
-    fn exorcise(&mut self) -> Vec<Index> {
+    fn expire_retained_locks(&mut self) -> Vec<ArenaIndex> {
         let (unfenced, unscanned) = (&self.unfenced, &self.unscanned);
-        let mut free = Vec::new();
-        self.ghosts.retain(|resource, ghosts| {
-            let before = ghosts.len();
-            ghosts.retain(|ghost| {
-                unfenced.contains(&ghost.victim)
-                    || ghost.held.writes() && unscanned.contains(&ghost.victim) && !mutant!(GhostsForgotten)
+        let mut affected = Vec::new();
+        self.retained_locks.retain(|resource, retained_locks| {
+            let before = retained_locks.len();
+            retained_locks.retain(|retained| {
+                unfenced.contains(&retained.victim)
+                    || retained.held.writes() && unscanned.contains(&retained.victim) && !mutant!(WriteLocksNotRetained)
             });
-            if ghosts.len() != before {
-                free.push(*resource);
+            if retained_locks.len() != before {
+                affected.push(*resource);
             }
-            !ghosts.is_empty()
+            !retained_locks.is_empty()
         });
-        free
+        affected
     }
 }
 
 impl Lockspace {
     /// Whether any mode of the resource is blocked at present; see `is_blocked_for`.
-    pub(super) fn is_gated(&self, index: Index) -> bool {
-        self.is_gated_for(index, Mode::Exclusive)
-            || self.table.resource(index).is_some_and(|found| found.unrecorded && self.victims.are_unfenced())
+    pub(super) fn is_blocked(&self, index: ArenaIndex) -> bool {
+        self.is_blocked_for(index, Mode::Exclusive)
+            || self.table.resource(index).is_some_and(|entry| entry.awaits_fencing && self.victims.are_unfenced())
     }
 
     /// Whether `mode` must wait for a victim's recovery, a rebuild, a migration, a backup record or a leave.
-    pub(super) fn is_gated_for(&self, index: Index, mode: Mode) -> bool {
+    pub(super) fn is_blocked_for(&self, index: ArenaIndex, mode: Mode) -> bool {
         // With the extensions, a victim's read lock blocks only the modes that conflict with it.
         let conflicts = |held: Mode| {
             !self.has_extensions || held.writes() || !held.compatible(mode) && !mutant!(VictimReadersIgnored)
         };
-        let ghosts = || self.victims.ghosts.get(&index).into_iter().flatten();
-        let gated = |resource: &Resource| {
+        let retained_locks = || self.victims.retained_locks.get(&index).into_iter().flatten();
+        let blocked = |resource: &Resource| {
             resource.rebuilding && !mutant!(GrantedWhileRebuilding)
-                || resource.unrecorded && self.victims.are_unfenced() && conflicts(resource.ceiling)
-                || resource.unknown && self.victims.are_unscanned()
-                || resource.haunted && ghosts().any(|ghost| conflicts(ghost.held))
+                || resource.awaits_fencing && self.victims.are_unfenced() && conflicts(resource.ceiling)
+                || resource.awaits_scan && self.victims.are_unscanned()
+                || resource.has_retained_locks && retained_locks().any(|retained| conflicts(retained.held))
                 || self.backup.awaits(resource.name)
                 || resource.offered.is_some() && !mutant!(GrantedWhileOffered)
-                || self.victims.name(resource.name.subject())
+                || self.victims.journal_names(resource.name.subject())
         };
-        self.is_resigning() || self.table.resource(index).is_some_and(gated)
+        self.is_resigning() || self.table.resource(index).is_some_and(blocked)
     }
 
     /// Whether events about `node` are obsolete, because no epoch will name it again.
-    fn is_past(&self, node: NodeId) -> bool {
-        self.peers.get(node).is_none() && !self.victims.named.contains(&node) && self.peers.has_been_followed(node)
+    fn is_retired(&self, node: NodeId) -> bool {
+        self.peers.get(node).is_none() && !self.victims.named.contains(&node) && self.peers.has_seen_generation(node)
     }
 
-    pub(super) fn fenced(&mut self, victim: NodeId) {
-        if self.is_past(victim) {
+    pub(super) fn on_fenced(&mut self, victim: NodeId) {
+        if self.is_retired(victim) {
             return;
         }
         self.victims.fenced.insert(victim);
         self.victims.unfenced.remove(&victim);
-        self.open_gates(None);
+        self.unblock_resources(None);
     }
 
-    pub(super) fn scanned(&mut self, victim: NodeId, subjects: Subjects) {
-        if self.is_past(victim) || self.victims.recovered.contains(&victim) {
+    pub(super) fn on_scanned(&mut self, victim: NodeId, subjects: Subjects) {
+        if self.is_retired(victim) || self.victims.recovered.contains(&victim) {
             return;
         }
         let before = self.victims.scans.insert(victim, subjects);
         self.victims.unfenced.remove(&victim);
         self.victims.unscanned.remove(&victim);
-        self.open_gates(before);
+        self.unblock_resources(before);
     }
 
-    pub(super) fn recovered(&mut self, victim: NodeId) {
-        if !self.is_past(victim) {
+    pub(super) fn on_recovered(&mut self, victim: NodeId) {
+        if !self.is_retired(victim) {
             self.victims.recovered.insert(victim);
         }
         self.victims.unfenced.remove(&victim);
         self.victims.unscanned.remove(&victim);
         let scan = self.victims.scans.remove(&victim);
-        self.open_gates(scan);
+        self.unblock_resources(scan);
     }
 
     /// Grants the requests that a step of a victim's recovery has unblocked. `unblocked` holds the subjects of a scan
     /// that has been replayed or replaced.
-    pub(super) fn open_gates(&mut self, named: Option<Subjects>) {
-        let mut resources = self.victims.exorcise();
+    pub(super) fn unblock_resources(&mut self, unblocked: Option<Subjects>) {
+        let mut resources = self.victims.expire_retained_locks();
         for index in &resources {
             if let Some(resource) = self.table.resource_mut(*index) {
-                resource.haunted = self.victims.ghosts.contains_key(index);
+                resource.has_retained_locks = self.victims.retained_locks.contains_key(index);
             }
         }
         if !self.victims.are_unfenced() {
             let unscanned = self.victims.are_unscanned();
-            let gated = std::mem::take(&mut self.victims.gated);
-            for index in gated {
+            let blocked = std::mem::take(&mut self.victims.blocked);
+            for index in blocked {
                 let Some(resource) = self.table.resource_mut(index) else { continue };
-                resource.unrecorded = false;
-                if resource.unknown && unscanned {
-                    self.victims.gated.push(index);
+                resource.awaits_fencing = false;
+                if resource.awaits_scan && unscanned {
+                    self.victims.blocked.push(index);
                 }
-                resource.unknown &= unscanned;
+                resource.awaits_scan &= unscanned;
                 resources.push(index);
             }
         }
-        if let Some(named) = named {
-            let concerned = |index: &Index| {
-                self.table.resource(*index).is_some_and(|resource| named.contain(resource.name.subject()))
+        if let Some(unblocked) = unblocked {
+            let is_affected = |index: &ArenaIndex| {
+                self.table.resource(*index).is_some_and(|resource| unblocked.contain(resource.name.subject()))
             };
-            resources.extend(self.table.resource_indexes().filter(concerned));
+            resources.extend(self.table.resource_indexes().filter(is_affected));
         }
         for index in resources {
-            self.settle(index);
-            self.forget_if_unused(index);
+            self.grant_pending(index);
+            self.free_if_unused(index);
         }
-        self.bury_ranges();
+        self.purge_ranges_of_lost_nodes();
     }
 
     /// Removes a lost node's locks and requests from the resources that this node masters, and retains the locks where
     /// needed. Returns the affected resources. A node that `left_cleanly` relied on no lock.
-    pub(super) fn bury(&mut self, lost: NodeId, well: bool) -> Vec<Index> {
-        let mut concerned = Vec::new();
+    pub(super) fn purge_locks_of(&mut self, lost: NodeId, left_cleanly: bool) -> Vec<ArenaIndex> {
+        let mut affected = Vec::new();
         for index in self.table.resource_indexes() {
             if !self.masters(index) {
                 continue;
             }
-            let locks: Vec<(Index, Option<Mode>)> = self
+            let locks: Vec<(ArenaIndex, Option<Mode>)> = self
                 .table
                 .locks_of(index)
                 .filter(|(_, lock)| lock.owner == lost.slot)
-                .map(|(lock, found)| (lock, found.held))
+                .map(|(lock, entry)| (lock, entry.held))
                 .collect();
             for (lock, held) in locks {
                 self.table.remove_lock(lock);
-                let haunts = held.is_some_and(|held| !well && self.victims.haunt(index, lost, held));
+                let is_retained = held.is_some_and(|held| !left_cleanly && self.victims.retain_lock(index, lost, held));
                 if let Some(resource) = self.table.resource_mut(index) {
-                    resource.haunted |= haunts;
+                    resource.has_retained_locks |= is_retained;
                     // A node that left cleanly has not used its last grant, so the LVB stays valid.
                     if held.is_some_and(Mode::sets_value)
-                        && !well
-                        && !mutant!(ValueOfDeadBelieved)
+                        && !left_cleanly
+                        && !mutant!(VictimValueTrusted)
                         && let Some(value) = &mut resource.value
                     {
                         value.valid = false;
                     }
                 }
-                if concerned.last() != Some(&index) {
-                    concerned.push(index);
+                if affected.last() != Some(&index) {
+                    affected.push(index);
                 }
             }
         }
-        concerned
+        affected
     }
 }

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::held::Held;
+use super::granted::GrantedRanges;
 use super::intervals::Intervals;
-use super::{ByteRange, RANGES_MAX, RangeAnswer, RangeLock, RangeManner, RangeOwner, RangeWish};
+use super::{ByteRange, RANGES_MAX, RangeAnswer, RangeFlags, RangeLock, RangeLockRequest, RangeOwner};
 use crate::name::{NodeId, RangeId};
 use crate::wire::Refusal;
 
@@ -20,8 +20,8 @@ const OWNER_SCAN_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct RangeTable {
-    held: Held,
-    wishes: BTreeMap<Arrival, RangeWish>,
+    held: GrantedRanges,
+    requests: BTreeMap<Arrival, RangeLockRequest>,
     by_id: BTreeMap<(NodeId, RangeId), Arrival>,
     by_owner: BTreeSet<(RangeOwner, Arrival)>,
     /// The queues of shared requests, then those of exclusive ones.
@@ -37,16 +37,16 @@ pub(crate) struct RangeTable {
 
 impl RangeTable {
     pub(crate) fn len(&self) -> usize {
-        self.held.iter().len() + self.wishes.len()
+        self.held.iter().len() + self.requests.len()
     }
 
-    pub(crate) const fn held(&self) -> &Held {
+    pub(crate) const fn held(&self) -> &GrantedRanges {
         &self.held
     }
 
     /// The requests, in order of arrival.
-    pub(crate) fn wishes(&self) -> impl Iterator<Item = &RangeWish> {
-        self.wishes.values()
+    pub(crate) fn requests(&self) -> impl Iterator<Item = &RangeLockRequest> {
+        self.requests.values()
     }
 
     /// The number of ranges that the owners on `node` hold and wait for.
@@ -55,15 +55,15 @@ impl RangeTable {
     }
 
     /// Whether this node, `me`, may make a further request. Passive requests have a limit of their own.
-    pub(crate) fn admits(&self, me: NodeId, manner: RangeManner) -> bool {
+    pub(crate) fn admits(&self, me: NodeId, flags: RangeFlags) -> bool {
         let count = self.count(me);
-        count < 2 * RANGES_MAX && (manner == RangeManner::Test || count.saturating_sub(self.passive.len()) < RANGES_MAX)
+        count < 2 * RANGES_MAX && (flags == RangeFlags::Test || count.saturating_sub(self.passive.len()) < RANGES_MAX)
     }
 
     /// Sets [`RangeLockRequest::ended`]. Returns false if there is no such request, or it has ended before.
-    pub(crate) fn end_wish(&mut self, node: NodeId, id: RangeId) -> bool {
+    pub(crate) fn end_request(&mut self, node: NodeId, id: RangeId) -> bool {
         self.passive.extend(self.by_id.get(&(node, id)));
-        self.wish(node, id).is_some_and(|wish| !std::mem::replace(&mut wish.ended, true))
+        self.request_mut(node, id).is_some_and(|request| !std::mem::replace(&mut request.ended, true))
     }
 
     fn add_count(&mut self, node: NodeId, change: isize) {
@@ -73,54 +73,54 @@ impl RangeTable {
         };
     }
 
-    pub(crate) fn get(&self, node: NodeId, id: RangeId) -> Option<&RangeWish> {
-        self.wishes.get(self.by_id.get(&(node, id))?)
+    pub(crate) fn get(&self, node: NodeId, id: RangeId) -> Option<&RangeLockRequest> {
+        self.requests.get(self.by_id.get(&(node, id))?)
     }
 
     /// Returns a request for modification. The caller must not change its ID or its lock.
-    pub(crate) fn wish(&mut self, node: NodeId, id: RangeId) -> Option<&mut RangeWish> {
-        self.wishes.get_mut(self.by_id.get(&(node, id))?)
+    pub(crate) fn request_mut(&mut self, node: NodeId, id: RangeId) -> Option<&mut RangeLockRequest> {
+        self.requests.get_mut(self.by_id.get(&(node, id))?)
     }
 
-    pub(crate) fn push_wish(&mut self, wish: RangeWish) {
-        let (at, lock) = (self.wishes.last_key_value().map_or(0, |(last, _)| last + 1), wish.lock);
-        self.by_id.insert((lock.owner.node, wish.id), at);
+    pub(crate) fn push_request(&mut self, request: RangeLockRequest) {
+        let (at, lock) = (self.requests.last_key_value().map_or(0, |(last, _)| last + 1), request.lock);
+        self.by_id.insert((lock.owner.node, request.id), at);
         self.by_owner.insert((lock.owner, at));
         self.queues[usize::from(lock.exclusive)].insert(lock.range, at);
         self.due.insert(at);
         self.unprobed.insert(at);
-        self.passive.extend((wish.manner == RangeManner::Test).then_some(at));
+        self.passive.extend((request.flags == RangeFlags::Test).then_some(at));
         self.add_count(lock.owner.node, 1);
-        self.wishes.insert(at, wish);
+        self.requests.insert(at, request);
     }
 
-    pub(crate) fn take_wish(&mut self, node: NodeId, id: RangeId) -> Option<RangeWish> {
+    pub(crate) fn take_request(&mut self, node: NodeId, id: RangeId) -> Option<RangeLockRequest> {
         let at = self.by_id.remove(&(node, id))?;
-        let wish = self.wishes.remove(&at)?;
-        self.by_owner.remove(&(wish.lock.owner, at));
-        self.queues[usize::from(wish.lock.exclusive)].remove(wish.lock.range, &at);
+        let request = self.requests.remove(&at)?;
+        self.by_owner.remove(&(request.lock.owner, at));
+        self.queues[usize::from(request.lock.exclusive)].remove(request.lock.range, &at);
         self.due.remove(&at);
         self.unprobed.remove(&at);
         self.passive.remove(&at);
         self.add_count(node, -1);
-        self.wake_next(at, wish.lock);
-        if wish.lock.exclusive && wish.manner == RangeManner::Wait {
+        self.wake_next(at, request.lock);
+        if request.lock.exclusive && request.flags == RangeFlags::Wait {
             // Shared requests may have yielded to it.
-            self.wake(false, wish.lock.range);
+            self.wake(false, request.lock.range);
         }
-        Some(wish)
+        Some(request)
     }
 
     /// Makes the next deadlock search start from this request too. Returns false if there is no such request.
     pub(crate) fn probe_again(&mut self, node: NodeId, id: RangeId) -> bool {
         self.unprobed.extend(self.by_id.get(&(node, id)));
-        let Some(wish) = self.wish(node, id) else { return false };
-        wish.since = None;
+        let Some(request) = self.request_mut(node, id) else { return false };
+        request.since = None;
         true
     }
 
-    pub(crate) fn next_unprobed(&mut self) -> Option<&mut RangeWish> {
-        self.wishes.get_mut(&self.unprobed.pop_first()?)
+    pub(crate) fn next_unprobed(&mut self) -> Option<&mut RangeLockRequest> {
+        self.requests.get_mut(&self.unprobed.pop_first()?)
     }
 
     fn wake(&mut self, exclusive: bool, range: ByteRange) {
@@ -135,7 +135,7 @@ impl RangeTable {
     /// The requests of `owner` that overlap `range`.
     fn arrivals_of(&self, owner: RangeOwner, range: ByteRange) -> Vec<Arrival> {
         let matches = |at: &Arrival| {
-            self.wishes.get(at).is_some_and(|it| it.lock.owner == owner && it.lock.range.overlaps(range))
+            self.requests.get(at).is_some_and(|it| it.lock.owner == owner && it.lock.range.overlaps(range))
         };
         let own = self.by_owner.range((owner, 0)..=(owner, Arrival::MAX)).map(|(_, at)| *at);
         if range == ByteRange::WHOLE || own.clone().nth(OWNER_SCAN_MAX).is_none() {
@@ -144,59 +144,63 @@ impl RangeTable {
         self.queues.iter().flat_map(|queues| queues.overlapping(range)).flatten().copied().filter(matches).collect()
     }
 
-    pub(crate) fn wishes_of(&self, owner: RangeOwner) -> impl Iterator<Item = &RangeWish> {
-        self.arrivals_of(owner, ByteRange::WHOLE).into_iter().filter_map(|at| self.wishes.get(&at))
+    pub(crate) fn requests_of(&self, owner: RangeOwner) -> impl Iterator<Item = &RangeLockRequest> {
+        self.arrivals_of(owner, ByteRange::WHOLE).into_iter().filter_map(|at| self.requests.get(&at))
     }
 
     /// The earlier request that the one at `at` yields to.
-    fn precedes(&self, at: Arrival) -> Option<RangeLock> {
-        let yields = |wish: &&RangeWish| wish.id.yields() && !wish.lock.exclusive && !self.held.has_any(&wish.lock);
-        let (RangeWish { lock, .. }, [_, writers]) = (self.wishes.get(&at).filter(yields)?, &self.queues);
+    fn yields_to(&self, at: Arrival) -> Option<RangeLock> {
+        let yields = |request: &&RangeLockRequest| {
+            request.id.yields() && !request.lock.exclusive && !self.held.has_any(&request.lock)
+        };
+        let (RangeLockRequest { lock, .. }, [_, writers]) = (self.requests.get(&at).filter(yields)?, &self.queues);
         let mut earlier =
-            writers.overlapping(lock.range).flat_map(|queue| queue.range(..at)).filter_map(|at| self.wishes.get(at));
-        earlier.find(|wish| wish.manner == RangeManner::Wait && wish.lock.conflicts(lock)).map(|wish| wish.lock)
+            writers.overlapping(lock.range).flat_map(|queue| queue.range(..at)).filter_map(|at| self.requests.get(at));
+        earlier
+            .find(|request| request.flags == RangeFlags::Wait && request.lock.conflicts(lock))
+            .map(|request| request.lock)
     }
 
     /// Decides a due request and removes it. Returns `None` if it has to wait.
-    fn examine(&mut self, at: Arrival) -> Option<(RangeWish, RangeAnswer)> {
-        let &RangeWish { id, lock, manner, .. } = self.wishes.get(&at)?;
+    fn examine(&mut self, at: Arrival) -> Option<(RangeLockRequest, RangeAnswer)> {
+        let &RangeLockRequest { id, lock, flags, .. } = self.requests.get(&at)?;
         let blocker = self.held.blockers(lock).filter_map(|mut sorted| sorted.next()).min().copied();
-        let answer = match (manner, blocker) {
-            (RangeManner::Test, Some(blocker)) => RangeAnswer::InTheWay(blocker),
-            (RangeManner::Test, None) => RangeAnswer::Free,
-            (RangeManner::Try, Some(_)) => RangeAnswer::Refused(Refusal::WouldWait),
-            (RangeManner::Try, None) => self.precedes(at).map_or(RangeAnswer::Granted, RangeAnswer::InTheWay),
-            (RangeManner::Wait, Some(blocker)) => {
+        let answer = match (flags, blocker) {
+            (RangeFlags::Test, Some(blocker)) => RangeAnswer::InTheWay(blocker),
+            (RangeFlags::Test, None) => RangeAnswer::Free,
+            (RangeFlags::Try, Some(_)) => RangeAnswer::Refused(Refusal::WouldWait),
+            (RangeFlags::Try, None) => self.yields_to(at).map_or(RangeAnswer::Granted, RangeAnswer::InTheWay),
+            (RangeFlags::Wait, Some(blocker)) => {
                 self.due.extend(self.arrivals_of(blocker.owner, lock.range).into_iter().filter(|other| *other > at));
                 return None;
             }
-            (RangeManner::Wait, None) if self.precedes(at).is_some() => {
+            (RangeFlags::Wait, None) if self.yields_to(at).is_some() => {
                 self.wake_next(at, lock);
                 return None;
             }
-            (RangeManner::Wait, None) => RangeAnswer::Granted,
+            (RangeFlags::Wait, None) => RangeAnswer::Granted,
         };
-        Some((self.take_wish(lock.owner.node, id)?, answer))
+        Some((self.take_request(lock.owner.node, id)?, answer))
     }
 
     /// The next request that the master can answer now. An owner on another node than `me` keeps its exclusive ranges,
     /// because it relies on them until it has received the grant of a shared lock.
-    pub(crate) fn next_answer(&mut self, me: NodeId) -> Option<(RangeWish, RangeAnswer)> {
+    pub(crate) fn next_answer(&mut self, me: NodeId) -> Option<(RangeLockRequest, RangeAnswer)> {
         loop {
             let at = self.due.pop_first()?;
-            let Some((wish, answer)) = self.examine(at) else { continue };
-            let RangeLock { owner, range, exclusive, .. } = wish.lock;
+            let Some((request, answer)) = self.examine(at) else { continue };
+            let RangeLock { owner, range, exclusive, .. } = request.lock;
             if answer == RangeAnswer::Granted {
-                if !self.held.has_any(&wish.lock) {
+                if !self.held.has_any(&request.lock) {
                     // Once the owner holds a range, its other requests stop yielding.
                     self.due.extend(self.arrivals_of(owner, ByteRange::WHOLE));
                 }
                 let keeps = owner.node != me && !exclusive && !mutant!(ExclusiveRangeTakenAway);
                 let kept = if keeps { self.held.exclusive_within(owner, range) } else { Vec::new() };
-                self.put(&wish.lock);
+                self.put(&request.lock);
                 kept.iter().for_each(|lock| self.put(lock));
             }
-            return Some((wish, answer));
+            return Some((request, answer));
         }
     }
 
@@ -214,20 +218,24 @@ impl RangeTable {
 
     /// Counts a `RangeGiven` message in the `round` of each request of `owner` that overlaps `range`. Its sender and
     /// its receiver both call this.
-    pub(crate) fn count_give(&mut self, owner: RangeOwner, range: ByteRange) {
+    pub(crate) fn count_release(&mut self, owner: RangeOwner, range: ByteRange) {
         for at in self.arrivals_of(owner, range) {
-            self.wishes.entry(at).and_modify(|wish| wish.round = wish.round.saturating_add(1));
+            self.requests.entry(at).and_modify(|request| request.round = request.round.saturating_add(1));
         }
     }
 
     /// Drops the locks of the nodes that `drops_locks` selects, and the requests of those that `drops_requests`
     /// selects. Returns whether there were any.
-    pub(crate) fn forget(&mut self, holder: impl Fn(NodeId) -> bool, asker: impl Fn(NodeId) -> bool) -> bool {
-        let held: Vec<_> = self.held.iter().filter(|lock| holder(lock.owner.node)).copied().collect();
-        let wishes: Vec<_> = self.by_id.keys().filter(|(node, _)| asker(*node)).copied().collect();
-        wishes.iter().for_each(|(node, id)| _ = self.take_wish(*node, *id));
+    pub(crate) fn purge(
+        &mut self,
+        drops_locks: impl Fn(NodeId) -> bool,
+        drops_requests: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let held: Vec<_> = self.held.iter().filter(|lock| drops_locks(lock.owner.node)).copied().collect();
+        let requests: Vec<_> = self.by_id.keys().filter(|(node, _)| drops_requests(*node)).copied().collect();
+        requests.iter().for_each(|(node, id)| _ = self.take_request(*node, *id));
         held.iter().for_each(|lock| _ = self.carve(lock.owner, lock.range));
-        !held.is_empty() || !wishes.is_empty()
+        !held.is_empty() || !requests.is_empty()
     }
 
     /// Removes `range` from an owner's locks, splitting them if needed, and wakes the requests that this may unblock.
@@ -236,9 +244,9 @@ impl RangeTable {
         for lock in &carved {
             self.remove(lock);
             let before = range.first.checked_sub(1).and_then(|last| ByteRange::new(lock.range.first, last));
-            let behind = range.last.checked_add(1).and_then(|first| ByteRange::new(first, lock.range.last));
-            before.into_iter().chain(behind).for_each(|range| self.insert(RangeLock { range, ..*lock }));
-            let released = lock.range.common(range).unwrap_or(range);
+            let after = range.last.checked_add(1).and_then(|first| ByteRange::new(first, lock.range.last));
+            before.into_iter().chain(after).for_each(|range| self.insert(RangeLock { range, ..*lock }));
+            let released = lock.range.intersection(range).unwrap_or(range);
             self.wake(true, released);
             if lock.exclusive {
                 self.wake(false, released);
@@ -250,9 +258,9 @@ impl RangeTable {
     /// Adds a lock, replacing its owner's locks within the range, and merges it with adjacent locks of the same type.
     pub(crate) fn put(&mut self, lock: &RangeLock) {
         self.carve(lock.owner, lock.range);
-        let neighbours = self.held.of(lock.owner, lock.range.widened()).filter(|held| held.exclusive == lock.exclusive);
+        let adjacent = self.held.of(lock.owner, lock.range.widened()).filter(|held| held.exclusive == lock.exclusive);
         let mut range = lock.range;
-        for held in neighbours.collect::<Vec<_>>() {
+        for held in adjacent.collect::<Vec<_>>() {
             self.remove(&held);
             range = ByteRange { first: range.first.min(held.range.first), last: range.last.max(held.range.last) };
         }

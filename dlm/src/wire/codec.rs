@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use super::{AnyMessage, Extension, FrameError, Message, Payload, Probe, Refusal, Wish};
+use super::{AnyMessage, DeadlockProbe, Extension, FrameError, LockRequest, Message, Payload, Refusal};
 use crate::mode::Mode;
 use crate::name::{Class, Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName};
-use crate::ranges::{ByteRange, RangeAnswer, RangeLock, RangeManner, RangeOwner};
-use crate::value::{VALUE_BYTES_MAX, Value};
+use crate::ranges::{ByteRange, RangeAnswer, RangeFlags, RangeLock, RangeOwner};
+use crate::value::{LockValueBlock, VALUE_BYTES_MAX};
 
 /// A type that can be a field of a message.
-trait Field: Sized {
+trait WireField: Sized {
     fn write(&self, out: &mut Vec<u8>);
     /// Decodes the field. `field` is its name in error messages.
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError>;
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError>;
 }
 
 /// Reads the messages of a frame in order, and never past its end.
-pub(crate) struct Reader<'a> {
+pub(crate) struct FrameReader<'a> {
     rest: &'a [u8],
     kind: u8,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> FrameReader<'a> {
     pub(super) fn new(rest: &'a [u8]) -> Self {
         Self { rest, kind: 0 }
     }
@@ -53,11 +53,11 @@ impl<'a> Reader<'a> {
 
 macro_rules! numbers {
     ($($kind:ty),+) => {$(
-        impl Field for $kind {
+        impl WireField for $kind {
             fn write(&self, out: &mut Vec<u8>) {
                 out.extend_from_slice(&self.to_le_bytes());
             }
-            fn read(reader: &mut Reader<'_>, _field: &'static str) -> Result<Self, FrameError> {
+            fn read(reader: &mut FrameReader<'_>, _field: &'static str) -> Result<Self, FrameError> {
                 Ok(Self::from_le_bytes(reader.take()?))
             }
         }
@@ -67,11 +67,11 @@ numbers!(u8, u16, u32, u64);
 
 macro_rules! wrappers {
     ($($kind:ident($inner:ty)),+) => {$(
-        impl Field for $kind {
+        impl WireField for $kind {
             fn write(&self, out: &mut Vec<u8>) {
                 self.0.write(out);
             }
-            fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+            fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
                 Ok(Self(<$inner>::read(reader, field)?))
             }
         }
@@ -81,12 +81,12 @@ wrappers!(Epoch(u64), LockId(u64), GlimpseId(u64), RangeId(u64), Class(u8));
 
 macro_rules! structures {
     ($($kind:ident { $($field:ident),+ })+) => {$(
-        impl Field for $kind {
+        impl WireField for $kind {
             fn write(&self, out: &mut Vec<u8>) {
                 $(self.$field.write(out);)+
             }
-            fn read(reader: &mut Reader<'_>, _field: &'static str) -> Result<Self, FrameError> {
-                Ok(Self { $($field: Field::read(reader, stringify!($field))?),+ })
+            fn read(reader: &mut FrameReader<'_>, _field: &'static str) -> Result<Self, FrameError> {
+                Ok(Self { $($field: WireField::read(reader, stringify!($field))?),+ })
             }
         }
     )+};
@@ -94,17 +94,17 @@ macro_rules! structures {
 structures! {
     NodeId { slot, generation }
     ResourceName { class, number, generation }
-    Wish { lock, op, mode, alternate, try_only }
+    LockRequest { lock, op, mode, alternate, try_only }
     RangeOwner { node, owner }
     RangeLock { range, owner, exclusive, process }
-    Probe { since, node, wish }
+    DeadlockProbe { since, node, wish }
 }
 
-impl Field for bool {
+impl WireField for bool {
     fn write(&self, out: &mut Vec<u8>) {
         u8::from(*self).write(out);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         match u8::read(reader, field)? {
             0 => Ok(false),
             1 => Ok(true),
@@ -113,22 +113,22 @@ impl Field for bool {
     }
 }
 
-impl Field for Mode {
+impl WireField for Mode {
     fn write(&self, out: &mut Vec<u8>) {
         self.number().write(out);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         let number = u8::read(reader, field)?;
         Self::from_number(number).ok_or_else(|| reader.field(field, number.into()))
     }
 }
 
 /// 255 encodes `None`.
-impl Field for Option<Mode> {
+impl WireField for Option<Mode> {
     fn write(&self, out: &mut Vec<u8>) {
         self.map_or(u8::MAX, Mode::number).write(out);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         match u8::read(reader, field)? {
             u8::MAX => Ok(None),
             number => Mode::from_number(number).map(Some).ok_or_else(|| reader.field(field, number.into())),
@@ -136,40 +136,40 @@ impl Field for Option<Mode> {
     }
 }
 
-impl Field for Refusal {
+impl WireField for Refusal {
     fn write(&self, out: &mut Vec<u8>) {
         (*self as u8).write(out);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         let number = u8::read(reader, field)?;
         Self::from_number(number).ok_or_else(|| reader.field(field, number.into()))
     }
 }
 
 /// First byte · last byte.
-impl Field for ByteRange {
+impl WireField for ByteRange {
     fn write(&self, out: &mut Vec<u8>) {
         self.first().write(out);
         self.last().write(out);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         let (first, last) = (u64::read(reader, field)?, u64::read(reader, field)?);
         Self::new(first, last).ok_or_else(|| reader.field(field, last))
     }
 }
 
-impl Field for RangeManner {
+impl WireField for RangeFlags {
     fn write(&self, out: &mut Vec<u8>) {
         (*self as u8).write(out);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         let number = u8::read(reader, field)?;
         Self::from_number(number).ok_or_else(|| reader.field(field, number.into()))
     }
 }
 
 /// 0 granted · 1 refused, with the reason · 2 free · 3 conflict, with the conflicting lock.
-impl Field for RangeAnswer {
+impl WireField for RangeAnswer {
     fn write(&self, out: &mut Vec<u8>) {
         match self {
             Self::Granted => 0_u8.write(out),
@@ -184,19 +184,19 @@ impl Field for RangeAnswer {
             }
         }
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         Ok(match u8::read(reader, field)? {
             0 => Self::Granted,
-            1 => Self::Refused(Field::read(reader, field)?),
+            1 => Self::Refused(WireField::read(reader, field)?),
             2 => Self::Free,
-            3 => Self::InTheWay(Field::read(reader, field)?),
+            3 => Self::InTheWay(WireField::read(reader, field)?),
             other => return Err(reader.field(field, other.into())),
         })
     }
 }
 
 /// State (0 none, 1 invalid, 2 valid), and unless it is 0: sequence u64 · length u8 · bytes.
-impl Field for Option<Value> {
+impl WireField for Option<LockValueBlock> {
     fn write(&self, out: &mut Vec<u8>) {
         let Some(value) = self else { return 0_u8.write(out) };
         (if value.valid { 2_u8 } else { 1 }).write(out);
@@ -205,7 +205,7 @@ impl Field for Option<Value> {
         u8::try_from(bytes.len()).unwrap_or(0).write(out);
         out.extend_from_slice(bytes);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         let valid = match u8::read(reader, field)? {
             0 => return Ok(None),
             1 => false,
@@ -214,19 +214,19 @@ impl Field for Option<Value> {
         };
         let sequence = u64::read(reader, field)?;
         let length = u8::read(reader, field)?;
-        Ok(Some(Value { sequence, valid, bytes: reader.value(length)? }))
+        Ok(Some(LockValueBlock { sequence, valid, bytes: reader.value(length)? }))
     }
 }
 
 /// Length (255: none) · bytes.
-impl Field for Option<Arc<[u8]>> {
+impl WireField for Option<Arc<[u8]>> {
     fn write(&self, out: &mut Vec<u8>) {
         let Some(bytes) = self else { return u8::MAX.write(out) };
         let bytes = bytes.get(..bytes.len().min(VALUE_BYTES_MAX)).unwrap_or_default();
         u8::try_from(bytes.len()).unwrap_or(0).write(out);
         out.extend_from_slice(bytes);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         match u8::read(reader, field)? {
             u8::MAX => Ok(None),
             length => reader.value(length).map(Some),
@@ -235,12 +235,12 @@ impl Field for Option<Arc<[u8]>> {
 }
 
 /// Length u16 · bytes.
-impl Field for Payload {
+impl WireField for Payload {
     fn write(&self, out: &mut Vec<u8>) {
         u16::try_from(self.0.len()).unwrap_or(u16::MAX).write(out);
         out.extend_from_slice(&self.0);
     }
-    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
         let length = u16::read(reader, field)?;
         let (bytes, rest) = reader.rest.split_at_checked(length.into()).ok_or(FrameError::Short)?;
         reader.rest = rest;
@@ -249,11 +249,11 @@ impl Field for Payload {
 }
 
 /// Only an extension contains a message, so the nesting has one level.
-impl Field for Message {
+impl WireField for Message {
     fn write(&self, out: &mut Vec<u8>) {
         self.encode(out);
     }
-    fn read(reader: &mut Reader<'_>, _field: &'static str) -> Result<Self, FrameError> {
+    fn read(reader: &mut FrameReader<'_>, _field: &'static str) -> Result<Self, FrameError> {
         reader.message()
     }
 }
@@ -263,10 +263,10 @@ pub(crate) trait Encoded: Sized {
     /// Appends the message.
     fn encode(&self, out: &mut Vec<u8>);
     /// Reads the fields of a message whose type the reader has just read. `None`: the type is not in this set.
-    fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, FrameError>;
+    fn decode(reader: &mut FrameReader<'_>) -> Result<Option<Self>, FrameError>;
 }
 
-impl Reader<'_> {
+impl FrameReader<'_> {
     /// The next message.
     pub(super) fn message<M: Encoded>(&mut self) -> Result<M, FrameError> {
         self.kind = u8::read(self, "kind")?;
@@ -282,7 +282,7 @@ impl Encoded for AnyMessage {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, FrameError> {
+    fn decode(reader: &mut FrameReader<'_>) -> Result<Option<Self>, FrameError> {
         match Message::decode(reader)? {
             Some(message) => Ok(Some(Self::Base(message))),
             None => Ok(Extension::decode(reader)?.map(Self::Extension)),
@@ -302,9 +302,9 @@ macro_rules! messages {
                 }
             }
 
-            fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, FrameError> {
+            fn decode(reader: &mut FrameReader<'_>) -> Result<Option<Self>, FrameError> {
                 Ok(Some(match reader.kind {
-                    $($number => Self::$name { $($field: Field::read(reader, stringify!($field))?),* },)+
+                    $($number => Self::$name { $($field: WireField::read(reader, stringify!($field))?),* },)+
                     _ => return Ok(None),
                 }))
             }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use crate::mode::Mode;
 use crate::name::{Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName};
-use crate::ranges::{ByteRange, RangeAnswer, RangeLock, RangeManner};
-use crate::value::Value;
+use crate::ranges::{ByteRange, RangeAnswer, RangeFlags, RangeLock};
+use crate::value::LockValueBlock;
 
 /// A request for a new lock or a conversion, as its requester sends it and other nodes forward it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wish {
+pub struct LockRequest {
     /// The requester's ID for the lock.
     pub lock: LockId,
     /// The sequence number of the request within its lock. The reply repeats it.
@@ -48,7 +48,7 @@ impl Refusal {
 /// A search for a wait-for cycle of processes, identified by the range request that started it. Later probes compare
 /// greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Probe {
+pub struct DeadlockProbe {
     /// The Lamport time at which the request began to wait.
     pub since: u64,
     /// The requester's node.
@@ -68,15 +68,15 @@ pub enum Message {
     /// The messages that follow on this stream were sent in this epoch.
     Marker { epoch: Epoch },
     /// Requester to master, or to the directory node if the master is unknown: requests a new lock.
-    Request { name: ResourceName, wish: Wish },
+    Request { name: ResourceName, wish: LockRequest },
     /// Directory node to master: a forwarded request, with its requester. `term` is that of the recorded mastership.
-    Forward { asker: NodeId, term: u32, name: ResourceName, wish: Wish },
+    Forward { asker: NodeId, term: u32, name: ResourceName, wish: LockRequest },
     /// To the directory node: returns a request that reached a node other than the master.
-    Bounce { asker: NodeId, term: u32, name: ResourceName, wish: Wish },
+    Bounce { asker: NodeId, term: u32, name: ResourceName, wish: LockRequest },
     /// Directory node to requester: the resource has no master, so the requester becomes it.
     BeMaster { lock: LockId, term: u32, name: ResourceName },
     /// Master to requester: the request is granted in `mode`.
-    Granted { lock: LockId, op: u32, mode: Mode, value: Option<Value> },
+    Granted { lock: LockId, op: u32, mode: Mode, value: Option<LockValueBlock> },
     /// Master to requester: the request waits in the master's queue.
     Queued { lock: LockId, op: u32 },
     /// Master to requester: the request is refused.
@@ -84,11 +84,11 @@ pub enum Message {
     /// Master to holder: a blocking callback. A request for `mode` conflicts with this lock.
     Blocking { lock: LockId, mode: Mode },
     /// Requester to master: requests a conversion to a mode that the held mode does not cover.
-    Convert { wish: Wish },
+    Convert { wish: LockRequest },
     /// Requester to master: the lock has been converted down to `mode`. No reply.
-    Down { lock: LockId, op: u32, mode: Mode, value: Option<Value> },
+    Down { lock: LockId, op: u32, mode: Mode, value: Option<LockValueBlock> },
     /// Requester to master: the lock has been unlocked. No reply.
-    Unlock { lock: LockId, value: Option<Value> },
+    Unlock { lock: LockId, value: Option<LockValueBlock> },
     /// Requester to master: cancels a queued request.
     Cancel { lock: LockId, op: u32 },
     /// Master to directory node: registers a resource that the sender has created and no other node can know yet.
@@ -100,9 +100,9 @@ pub enum Message {
     /// Report to a new directory node: the sender masters this resource.
     HoldsMaster { name: ResourceName },
     /// Report to a new master: the sender holds this lock.
-    HoldsLock { name: ResourceName, lock: LockId, op: u32, mode: Mode, value: Option<Value> },
+    HoldsLock { name: ResourceName, lock: LockId, op: u32, mode: Mode, value: Option<LockValueBlock> },
     /// Report to a new master: the current LVB, from a node that may have no lock on the resource.
-    HoldsValue { name: ResourceName, value: Option<Value> },
+    HoldsValue { name: ResourceName, value: Option<LockValueBlock> },
     /// Requester to master, perhaps through the directory node: a glimpse of the LVB or, with `holders`, a query for
     /// the holders.
     Look { asker: NodeId, glimpse: GlimpseId, name: ResourceName, holders: bool },
@@ -119,7 +119,7 @@ pub enum Message {
     Moved { name: ResourceName, new: NodeId },
     /// Requester to master: a byte-range request. `clock` is the sender's Lamport clock, which is at least that of each
     /// probe that it has seen.
-    RangeAsk { name: ResourceName, wish: RangeId, lock: RangeLock, manner: RangeManner, round: u64, clock: u64 },
+    RangeAsk { name: ResourceName, wish: RangeId, lock: RangeLock, manner: RangeFlags, round: u64, clock: u64 },
     /// Master to requester: the reply. `round` is that of the request, plus one for each overlapping `RangeGiven` of
     /// the same owner that has arrived since.
     RangeAnswered { wish: RangeId, answer: RangeAnswer, round: u64, clock: u64 },
@@ -130,13 +130,13 @@ pub enum Message {
     /// Report to a new master: an owner on the sender holds this range.
     HoldsRange { name: ResourceName, lock: RangeLock },
     /// Requester to master: continues a deadlock probe at this waiting request.
-    ProbeWish { probe: Probe, name: ResourceName, wish: RangeId },
+    ProbeWish { probe: DeadlockProbe, name: ResourceName, wish: RangeId },
     /// Requester to master: restarts the probe of this request. Its owner was granted another range, which may have
     /// closed a wait-for cycle.
     ProbeAnew { name: ResourceName, wish: RangeId, clock: u64 },
     /// Master to a node whose owners conflict with `wanted`: continues a probe at the requests on which those owners
     /// wait.
-    ProbeHolders { probe: Probe, name: ResourceName, wanted: RangeLock },
+    ProbeHolders { probe: DeadlockProbe, name: ResourceName, wanted: RangeLock },
     /// The sender has sent all its reports for this epoch.
     Reported,
     /// The sender has received the reports of all members for this epoch, and has committed them.
@@ -157,7 +157,7 @@ pub enum Extension {
     /// The sender has sent all its backup records for this epoch, and will keep them current.
     BackupComplete,
     /// Successor to master: the sender's predecessor, an unfenced victim, held this lock.
-    Reclaim { name: ResourceName, lock: LockId, op: u32, mode: Mode, value: Option<Value> },
+    Reclaim { name: ResourceName, lock: LockId, op: u32, mode: Mode, value: Option<LockValueBlock> },
     /// The same for a range.
     ReclaimRange { name: ResourceName, lock: RangeLock },
     /// The reply to either.

@@ -15,9 +15,12 @@ mod codec;
 mod message;
 
 pub(crate) use codec::Encoded;
-pub use message::{AnyMessage, Extension, Message, Payload, Probe, Refusal, Wish};
+pub use message::{AnyMessage, DeadlockProbe, Extension, LockRequest, Message, Payload, Refusal};
 
 use std::ops::RangeInclusive;
+
+#[doc(hidden)]
+pub use crate::compat::wire::*;
 
 /// The version that this release prefers.
 pub const VERSION: u8 = 1;
@@ -88,7 +91,7 @@ fn decode_as<M: Encoded>(frame: &[u8]) -> Result<Vec<M>, FrameError> {
     let count = usize::from(u16::from_le_bytes([low, high]));
     // Each message takes at least one byte.
     let mut messages = Vec::with_capacity(count.min(body.len()));
-    let mut reader = codec::Reader::new(body);
+    let mut reader = codec::FrameReader::new(body);
     for _ in 0..count {
         messages.push(reader.message()?);
     }
@@ -134,8 +137,8 @@ impl Frames {
     fn close(&mut self) {
         if self.count > 0 {
             let mut frame = std::mem::take(&mut self.open);
-            for (place, byte) in frame.iter_mut().skip(2).zip(self.count.to_le_bytes()) {
-                *place = byte;
+            for (target, byte) in frame.iter_mut().skip(2).zip(self.count.to_le_bytes()) {
+                *target = byte;
             }
             self.closed.push_back(frame);
             self.count = 0;
@@ -162,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_versions_are_refused_by_name() {
+    fn bad_version_or_length_is_rejected() {
         assert_eq!(decode(&[9, 0, 0, 0]), Err(FrameError::Version(9)));
         assert_eq!(decode(&[VERSION, 0, 1, 0]), Err(FrameError::Short));
         assert_eq!(decode(&[VERSION, 0, 0, 0, 0]), Err(FrameError::Long));
@@ -181,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn many_messages_are_few_frames() {
+    fn many_messages_share_few_frames() {
         let mut frames = Frames::default();
         for _ in 0..100_000 {
             frames.push(&Message::Reported);

@@ -2,9 +2,9 @@
 
 use dlm::{GlimpseId, Input, LockId, NodeId, ResourceName};
 
-use super::{Event, World};
+use super::{Event, Simulation};
 
-impl World {
+impl Simulation {
     pub fn glimpse(&mut self, id: NodeId, name: ResourceName) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -20,10 +20,10 @@ impl World {
 
     /// Checks that a query for holders gets one reply, which does not list the requester. The list itself may be out of
     /// date.
-    pub fn told_of_holders(&mut self, id: NodeId, glimpse: GlimpseId, holders: &[NodeId]) {
-        let question = self.nodes.get_mut(&id).and_then(|node| node.user.glimpses.remove(&glimpse));
-        if question.is_none() || holders.contains(&id) {
-            self.violated(Err(format!(
+    pub fn check_holders_reply(&mut self, id: NodeId, glimpse: GlimpseId, holders: &[NodeId]) {
+        let query = self.nodes.get_mut(&id).and_then(|node| node.user.glimpses.remove(&glimpse));
+        if query.is_none() || holders.contains(&id) {
+            self.record_check(Err(format!(
                 "node {id} is told that {holders:?} have what it asked for in glimpse {}",
                 glimpse.0
             )));
@@ -31,24 +31,24 @@ impl World {
     }
 
     pub fn glimpsed(&mut self, id: NodeId, glimpse: GlimpseId, value: Option<&[u8]>) {
-        self.glimpses_told += u64::from(value.is_some());
-        let question = self.nodes.get_mut(&id).and_then(|node| node.user.glimpses.remove(&glimpse));
-        match question {
-            Some((name, asked)) => {
-                let law = self.history.check(name, asked, value);
-                self.violated(law);
+        self.glimpsed_values += u64::from(value.is_some());
+        let query = self.nodes.get_mut(&id).and_then(|node| node.user.glimpses.remove(&glimpse));
+        match query {
+            Some((name, asked_at)) => {
+                let result = self.history.check(name, asked_at, value);
+                self.record_check(result);
             }
-            None => self.violated(Err(format!("node {id} is told twice of glimpse {}", glimpse.0))),
+            None => self.record_check(Err(format!("node {id} is told twice of glimpse {}", glimpse.0))),
         }
     }
 
     /// Schedules the reply to a glimpse callback. The holder may have unlocked by then.
-    pub fn asked_to_show(&mut self, id: NodeId, asker: NodeId, glimpse: GlimpseId, lock: LockId) {
+    pub fn schedule_show(&mut self, id: NodeId, requester: NodeId, glimpse: GlimpseId, lock: LockId) {
         let after = self.rng.between(0, 2_000);
-        self.at(after, Event::Show(id, asker, glimpse, lock));
+        self.at(after, Event::Show(id, requester, glimpse, lock));
     }
 
-    pub fn show(&mut self, id: NodeId, asker: NodeId, glimpse: GlimpseId, lock: LockId) {
+    pub fn show(&mut self, id: NodeId, requester: NodeId, glimpse: GlimpseId, lock: LockId) {
         let bytes = self.rng.next_u64().to_le_bytes().to_vec();
         let Some(node) = self.nodes.get(&id).filter(|node| node.alive) else { return };
         let used = node.user.locks.get(&lock);
@@ -56,6 +56,6 @@ impl World {
         if let Some(name) = name {
             self.history.shown(name, bytes.clone(), self.now);
         }
-        self.input(id, Input::Show { asker, glimpse, value: name.map(|_| bytes) });
+        self.input(id, Input::Show { asker: requester, glimpse, value: name.map(|_| bytes) });
     }
 }

@@ -8,17 +8,17 @@
 //!   its own delay, and may skip epochs. Live nodes are evicted too, and keep running until they are fenced or learn of
 //!   it.
 
-pub mod act;
 pub mod cluster;
-pub mod fate;
+pub mod faults;
+pub mod faulty_member;
 pub mod glimpse;
 pub mod invariants;
-pub mod liar;
 pub mod net;
-pub mod nonsense;
+pub mod random_messages;
 pub mod ranges;
 pub mod successor;
 pub mod user;
+pub mod workload;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -26,10 +26,10 @@ use std::fmt::Write as _;
 use dlm::{EpochRecord, GlimpseId, Input, LockId, Lockspace, Mode, NodeId, Output, ResourceName, Subjects};
 
 use cluster::Cluster;
-use invariants::exclusion::Belief;
+use invariants::exclusion::HeldLock;
 use invariants::glimpses::History;
-use invariants::ranges::Refused;
-use invariants::values::Truth;
+use invariants::ranges::DeadlockRefusal;
+use invariants::values::ExpectedValue;
 use net::{Arrival, Net};
 use test_kit::Rng;
 use user::User;
@@ -46,7 +46,7 @@ pub enum Event {
     Act(NodeId),
     Demote(NodeId, LockId),
     UseAgain(NodeId, LockId, u64),
-    Hear(NodeId, Box<News>),
+    Notify(NodeId, Box<ClusterEvent>),
     Fault,
     Crash(NodeId),
     Evict(NodeId),
@@ -55,13 +55,13 @@ pub enum Event {
     Replay(NodeId),
     Retire(NodeId),
     Leave(NodeId),
-    Lie(NodeId),
+    SendInvalid(NodeId),
     Show(NodeId, NodeId, GlimpseId, LockId),
     Close(NodeId, ResourceName, u64),
 }
 
 #[derive(Debug, Clone)]
-pub enum News {
+pub enum ClusterEvent {
     Epoch(EpochRecord),
     Fenced(NodeId),
     Scanned(NodeId, Subjects),
@@ -75,7 +75,7 @@ pub struct Node {
     pub alive: bool,
 }
 
-pub struct World {
+pub struct Simulation {
     pub rng: Rng,
     pub now: u64,
     pub events: BTreeMap<(u64, u64), Event>,
@@ -87,30 +87,30 @@ pub struct World {
     /// The number of consecutive grants after which a resource migrates to its sole user. It is 1 in every second run.
     pub uses_before_move: u8,
     /// Each node mostly uses a resource that few other nodes use.
-    pub apart: bool,
+    pub has_affinity: bool,
     /// The resources whose byte ranges are locked. Empty in most runs.
     pub files: Vec<ResourceName>,
     /// No waiting range request is interrupted while its node is alive.
-    pub calm: bool,
+    pub is_uninterrupted: bool,
     /// A waiting range request has been interrupted.
     pub interrupted: bool,
     /// The range requests that were refused as deadlocks, with their times.
-    pub refusals: Vec<(u64, Refused)>,
+    pub refusals: Vec<(u64, DeadlockRefusal)>,
     /// The numbers of range requests that were granted, refused as deadlocks, and answered otherwise.
     pub range_answers: [u64; 3],
     /// Created resources that peers may not know yet, with their creators.
-    pub secrets: BTreeMap<ResourceName, NodeId>,
+    pub unpublished: BTreeMap<ResourceName, NodeId>,
     pub number_next: u64,
     pub unreplayed: BTreeMap<NodeId, BTreeMap<ResourceName, Mode>>,
-    pub truths: BTreeMap<ResourceName, Truth>,
+    pub expected_values: BTreeMap<ResourceName, ExpectedValue>,
     pub history: History,
     /// The number of glimpses that returned a value.
-    pub glimpses_told: u64,
+    pub glimpsed_values: u64,
     /// Counts the nodes that stopped or were evicted without a clean leave.
-    pub gone: u64,
+    pub failures: u64,
     /// The member that also sends invalid messages. The next field says whether a peer has reported it.
-    pub liar: Option<NodeId>,
-    pub liar_named: bool,
+    pub faulty_member: Option<NodeId>,
+    pub faulty_member_reported: bool,
     /// Most nodes have the extensions.
     pub has_extensions: bool,
     /// Some node has lacked them, and may have queued an anchor.
@@ -133,51 +133,51 @@ pub struct Run {
     pub violation: Option<String>,
     pub digest: u64,
     pub grants: u64,
-    pub glimpses_told: u64,
+    pub glimpsed_values: u64,
     pub range_answers: [u64; 3],
     /// A peer has reported the faulty member.
-    pub liar_named: bool,
+    pub faulty_member_reported: bool,
     pub resumed: u64,
     pub timeline: String,
 }
 
 /// Performs one run. With `traced`, it records a timeline.
-pub fn run(seed: u64, told: bool) -> Run {
-    World::new(seed, told, false).run()
+pub fn run(seed: u64, traced: bool) -> Run {
+    Simulation::new(seed, traced, false).run()
 }
 
 /// One run with the extensions, and with victims that stay unfenced for longer.
-pub fn run_extended(seed: u64, told: bool) -> Run {
-    World::new(seed, told, true).run()
+pub fn run_extended(seed: u64, traced: bool) -> Run {
+    Simulation::new(seed, traced, true).run()
 }
 
 /// One run in which a member also sends invalid messages.
-pub fn run_with_liar(seed: u64, told: bool) -> Run {
-    let mut world = World::new(seed, told, false);
-    let members: Vec<NodeId> = world.cluster.members.iter().copied().collect();
-    let liar = *world.rng.pick(&members);
-    world.liar = Some(liar);
-    world.at(1_000, Event::Lie(liar));
-    world.run()
+pub fn run_with_faulty_member(seed: u64, traced: bool) -> Run {
+    let mut simulation = Simulation::new(seed, traced, false);
+    let members: Vec<NodeId> = simulation.cluster.members.iter().copied().collect();
+    let faulty_member = *simulation.rng.pick(&members);
+    simulation.faulty_member = Some(faulty_member);
+    simulation.at(1_000, Event::SendInvalid(faulty_member));
+    simulation.run()
 }
 
-impl World {
+impl Simulation {
     fn run(mut self) -> Run {
-        self.play();
+        self.run_events();
         Run {
             violation: self.violation,
             digest: self.digest,
             grants: self.grants,
-            glimpses_told: self.glimpses_told,
+            glimpsed_values: self.glimpsed_values,
             range_answers: self.range_answers,
-            liar_named: self.liar_named,
+            faulty_member_reported: self.faulty_member_reported,
             resumed: self.resumed,
             timeline: self.timeline.unwrap_or_default(),
         }
     }
 
-    fn new(seed: u64, told: bool, has_extensions: bool) -> Self {
-        let mut world = Self {
+    fn new(seed: u64, traced: bool, has_extensions: bool) -> Self {
+        let mut simulation = Self {
             // With another mapping, the rarest mutants need more seeds than their limit.
             rng: Rng::from_state(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1)),
             now: 0,
@@ -188,21 +188,21 @@ impl World {
             cluster: Cluster::default(),
             names: Vec::new(),
             uses_before_move: if seed.is_multiple_of(2) { 4 } else { 1 },
-            apart: false,
+            has_affinity: false,
             files: Vec::new(),
-            calm: false,
+            is_uninterrupted: false,
             interrupted: false,
             refusals: Vec::new(),
             range_answers: [0; 3],
-            secrets: BTreeMap::new(),
+            unpublished: BTreeMap::new(),
             number_next: 100,
             unreplayed: BTreeMap::new(),
-            truths: BTreeMap::new(),
+            expected_values: BTreeMap::new(),
             history: History::default(),
-            glimpses_told: 0,
-            gone: 0,
-            liar: None,
-            liar_named: false,
+            glimpsed_values: 0,
+            failures: 0,
+            faulty_member: None,
+            faulty_member_reported: false,
             has_extensions,
             has_old_nodes: false,
             successors: BTreeMap::new(),
@@ -211,32 +211,36 @@ impl World {
             violation: None,
             digest: 0,
             grants: 0,
-            timeline: told.then(String::new),
+            timeline: traced.then(String::new),
         };
-        world.apart = world.rng.chance(40);
-        if world.rng.chance(30) {
-            world.calm = world.rng.chance(50);
-            world.add_files();
+        simulation.has_affinity = simulation.rng.chance(40);
+        if simulation.rng.chance(30) {
+            simulation.is_uninterrupted = simulation.rng.chance(50);
+            simulation.add_files();
         }
-        for number in 0..world.rng.between(2, 6) {
-            for generation in 0..=world.rng.below(2) {
-                world.names.push(ResourceName { class: dlm::Class(1), number, generation });
+        for number in 0..simulation.rng.between(2, 6) {
+            for generation in 0..=simulation.rng.below(2) {
+                simulation.names.push(ResourceName { class: dlm::Class(1), number, generation });
             }
         }
-        let slots = world.rng.between(2, 6);
-        world.cluster.generations = vec![0; usize::try_from(slots).unwrap()];
-        for _ in 0..world.rng.between(1, slots) {
-            world.admit();
+        let slots = simulation.rng.between(2, 6);
+        simulation.cluster.generations = vec![0; usize::try_from(slots).unwrap()];
+        for _ in 0..simulation.rng.between(1, slots) {
+            simulation.admit();
         }
-        let record = world.cluster.decide();
-        world.announce(&record);
+        let record = simulation.cluster.decide();
+        simulation.announce(&record);
         // Deadlock refusals can be checked exactly only until a node fails, so delay the first fault.
-        let first = if world.calm { world.rng.between(100_000, 300_000) } else { world.rng.between(5_000, 40_000) };
-        world.at(first, Event::Fault);
-        world
+        let first = if simulation.is_uninterrupted {
+            simulation.rng.between(100_000, 300_000)
+        } else {
+            simulation.rng.between(5_000, 40_000)
+        };
+        simulation.at(first, Event::Fault);
+        simulation
     }
 
-    fn play(&mut self) {
+    fn run_events(&mut self) {
         let mut healed = false;
         while self.violation.is_none() {
             let Some(((time, _), event)) = self.events.pop_first() else { break };
@@ -246,13 +250,13 @@ impl World {
             self.now = time;
             if !healed && time > FAULTS_END {
                 healed = true;
-                self.tell(|| "faults are over".to_owned());
+                self.trace(|| "faults are over".to_owned());
                 self.net.heal();
             }
-            self.happen(event);
+            self.handle_event(event);
         }
         if self.violation.is_none() {
-            self.judge();
+            self.check_final_state();
         }
     }
 
@@ -265,28 +269,28 @@ impl World {
         self.now > FAULTS_END
     }
 
-    pub fn tell(&mut self, line: impl FnOnce() -> String) {
+    pub fn trace(&mut self, line: impl FnOnce() -> String) {
         if let Some(timeline) = &mut self.timeline {
             writeln!(timeline, "{:>5}.{:03} ms  {}", self.now / 1000, self.now % 1000, line()).unwrap();
         }
     }
 
-    pub fn violated(&mut self, law: Result<(), String>) {
-        if let Err(law) = law
+    pub fn record_check(&mut self, outcome: Result<(), String>) {
+        if let Err(outcome) = outcome
             && self.violation.is_none()
         {
-            self.tell(|| format!("VIOLATION {law}"));
-            self.violation = Some(law);
+            self.trace(|| format!("VIOLATION {outcome}"));
+            self.violation = Some(outcome);
         }
     }
 
-    fn note(&mut self, bytes: &[u8]) {
+    fn add_to_digest(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.digest = (self.digest ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3).rotate_left(5);
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Arrive(from, to) => match self.net.arrive(from, to, self.now) {
                 Arrival::Nothing => (),
@@ -297,7 +301,7 @@ impl World {
             Event::Act(node) => self.act(node),
             Event::UseAgain(node, lock, times) => self.use_again(node, lock, times),
             Event::Demote(node, lock) => self.demote(node, lock),
-            Event::Hear(node, news) => self.hear(node, *news),
+            Event::Notify(node, cluster_event) => self.notify(node, *cluster_event),
             Event::Fault => self.fault(),
             Event::Crash(node) => self.crash(node),
             Event::Evict(node) => self.evict(node),
@@ -306,9 +310,9 @@ impl World {
             Event::Replay(node) => self.replay(node),
             Event::Retire(node) => self.retire(node),
             Event::Leave(node) => self.leave(node),
-            Event::Lie(node) => self.lie(node),
+            Event::SendInvalid(node) => self.send_invalid_messages(node),
             Event::Close(node, name, owner) => self.close(node, name, owner),
-            Event::Show(node, asker, glimpse, lock) => self.show(node, asker, glimpse, lock),
+            Event::Show(node, requester, glimpse, lock) => self.show(node, requester, glimpse, lock),
         }
     }
 
@@ -323,13 +327,13 @@ impl World {
         });
         let result = node.space.handle(input);
         if let Some(what) = what {
-            self.tell(|| what);
+            self.trace(|| what);
         }
         // `Outside` is expected if the node has been evicted and has not polled that output yet.
         if let Err(misuse) = result
             && misuse != dlm::Misuse::Outside
         {
-            self.violated(Err(format!("misuse by node {id}: {misuse}")));
+            self.record_check(Err(format!("misuse by node {id}: {misuse}")));
         }
         // Sometimes delay the polling, so that the messages of several inputs share a frame.
         if self.rng.chance(75) {
@@ -350,7 +354,7 @@ impl World {
 
     pub fn output(&mut self, id: NodeId, output: Output) {
         if let Output::Send { to, frame } = output {
-            self.note(&frame);
+            self.add_to_digest(&frame);
             let delay = match self.rng.below(20) {
                 0 => self.rng.between(1_000, 30_000),
                 _ => self.rng.between(20, 400),
@@ -360,62 +364,70 @@ impl World {
             return;
         }
         let line = format!("node {id} -> {output:?}");
-        self.note(line.as_bytes());
-        self.tell(|| line);
+        self.add_to_digest(line.as_bytes());
+        self.trace(|| line);
         match output {
             Output::Granted { lock, mode, value } => self.granted(id, lock, mode, value.as_ref()),
             Output::Refused { lock, held, .. } => self.refused(id, lock, held),
             Output::Blocking { lock, wanted } => self.blocking(id, lock, wanted),
             Output::Glimpsed { glimpse, value } => self.glimpsed(id, glimpse, value.as_deref()),
-            Output::Holders { glimpse, holders } => self.told_of_holders(id, glimpse, &holders),
-            Output::Show { asker, glimpse, lock } => self.asked_to_show(id, asker, glimpse, lock),
-            Output::Range { wish, answer } => self.range_answered(id, wish, answer),
+            Output::Holders { glimpse, holders } => self.check_holders_reply(id, glimpse, &holders),
+            Output::Show { asker: requester, glimpse, lock } => self.schedule_show(id, requester, glimpse, lock),
+            Output::Range { wish: request, answer } => self.range_answered(id, request, answer),
             Output::Registered { name } => {
-                self.secrets.remove(&name);
+                self.unpublished.remove(&name);
                 self.names.push(name);
             }
-            Output::Fault { .. } if self.liar == Some(id) => (),
-            Output::Fault { peer, .. } if self.liar == Some(peer) => self.named(peer),
-            Output::Fault { peer, fault } => self.violated(Err(format!("fault of {peer} at node {id}: {fault}"))),
+            Output::Fault { .. } if self.faulty_member == Some(id) => (),
+            Output::Fault { peer, .. } if self.faulty_member == Some(peer) => self.on_fault_reported(peer),
+            Output::Fault { peer, fault } => self.record_check(Err(format!("fault of {peer} at node {id}: {fault}"))),
             Output::Evicted => self.stop(id),
             Output::Send { .. } => (),
         }
     }
 
-    pub fn beliefs(&self) -> Vec<Belief> {
+    pub fn held_locks(&self) -> Vec<HeldLock> {
         let alive = self.nodes.iter().filter(|(_, node)| node.alive);
-        let locks = alive.flat_map(|(id, node)| node.user.locks.iter().map(move |(lock, used)| (*id, *lock, used)));
+        let locks =
+            alive.flat_map(|(id, node)| node.user.locks.iter().map(move |(lock, user_lock)| (*id, *lock, user_lock)));
         locks
-            .filter_map(|(node, lock, used)| Some(Belief { node, lock, name: used.name, mode: used.effective()? }))
+            .filter_map(|(node, lock, user_lock)| {
+                Some(HeldLock { node, lock, name: user_lock.name, mode: user_lock.effective()? })
+            })
             .collect()
     }
 
     /// Checks liveness once the faults are over and all events have run, then unlocks everything and checks for leaks.
-    fn judge(&mut self) {
+    fn check_final_state(&mut self) {
         let mut waiting = Vec::new();
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.alive) {
-            for (lock, used) in &node.user.locks {
-                if let Some(wanted) = used.wanted {
-                    waiting.push(invariants::answers::Waiting { node: *id, lock: *lock, name: used.name, wanted });
+            for (lock, user_lock) in &node.user.locks {
+                if let Some(wanted) = user_lock.wanted {
+                    waiting.push(invariants::answers::WaitingLock {
+                        node: *id,
+                        lock: *lock,
+                        name: user_lock.name,
+                        wanted,
+                    });
                 }
             }
         }
-        self.violated(invariants::answers::check(&waiting));
+        self.record_check(invariants::answers::check(&waiting));
         let unanswered = self.nodes.iter().filter(|(_, node)| node.alive);
         let unanswered =
             unanswered.filter_map(|(id, node)| Some((*id, *node.user.glimpses.first_key_value()?.0))).next();
         if let Some((id, glimpse)) = unanswered {
-            self.violated(Err(format!("answers: node {id} is never told of glimpse {}", glimpse.0)));
+            self.record_check(Err(format!("answers: node {id} is never told of glimpse {}", glimpse.0)));
         }
         let open = self.nodes.iter().filter(|(_, node)| node.alive);
-        let open = open.filter_map(|(id, node)| Some((*id, node.user.owners.wishes.values().next()?.0))).next();
-        if let Some((id, wish)) = open {
-            self.violated(Err(format!("answers: node {id} waits for ever for {wish:?}")));
+        let open = open.filter_map(|(id, node)| Some((*id, node.user.owners.requests.values().next()?.0))).next();
+        if let Some((id, request)) = open {
+            self.record_check(Err(format!("answers: node {id} waits for ever for {request:?}")));
         }
         let members: Vec<NodeId> = self.cluster.members.iter().copied().collect();
         for id in &members {
             if !self.nodes[id].space.is_settled() {
-                self.violated(Err(format!("answers: node {id} has not settled its epoch")));
+                self.record_check(Err(format!("answers: node {id} has not settled its epoch")));
             }
             for lock in self.nodes[id].user.idle() {
                 self.release(*id, lock);
@@ -426,11 +438,11 @@ impl World {
             if self.violation.is_some() {
                 return;
             }
-            self.happen(event);
+            self.handle_event(event);
         }
         for id in &members {
             let counts = self.nodes[id].space.counts();
-            self.violated(invariants::leaks::check(*id, counts));
+            self.record_check(invariants::leaks::check(*id, counts));
         }
     }
 }

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use dlm::{
-    ByteRange, Class, Input, LockId, Manner, Mode, NodeId, RangeAnswer, RangeId, RangeInput, RangeManner, Refusal,
+    ByteRange, Class, Input, LockId, Mode, NodeId, RangeAnswer, RangeFlags, RangeId, RangeInput, Refusal, RequestFlags,
     ResourceName,
 };
 
-use super::invariants::ranges::{self, BYTES, Bytes, Process, Refused, Waiting};
-use super::user::Used;
-use super::{Event, World};
+use super::invariants::ranges::{self, BYTES, Bytes, DeadlockRefusal, Process, WaitingRange};
+use super::user::UserLock;
+use super::{Event, Simulation};
 
 /// The owner on each node that is an open file description.
 const DESCRIPTION: u64 = 4;
@@ -21,18 +21,18 @@ const PROBE_MICROS: u64 = 150_000;
 #[derive(Debug, Default)]
 pub struct Owners {
     pub held: BTreeMap<(ResourceName, u64), Bytes>,
-    pub wishes: BTreeMap<RangeId, (Waiting, RangeManner)>,
-    wish_next: u64,
+    pub requests: BTreeMap<RangeId, (WaitingRange, RangeFlags)>,
+    request_next: u64,
 }
 
 impl Owners {
     fn waits(&self, owner: u64) -> Option<RangeId> {
-        let mut wishes = self.wishes.iter().filter(|(_, (wish, _))| wish.owner == owner);
-        wishes.next().map(|(id, _)| *id)
+        let mut requests = self.requests.iter().filter(|(_, (request, _))| request.owner == owner);
+        requests.next().map(|(id, _)| *id)
     }
 }
 
-impl World {
+impl Simulation {
     pub fn add_files(&mut self) {
         for number in 0..self.rng.between(1, 3) {
             self.files.push(ResourceName { class: Class(3), number, generation: 1 });
@@ -52,7 +52,7 @@ impl World {
     /// Performs one random range operation for a random owner.
     pub fn use_ranges(&mut self, id: NodeId) {
         let (mut name, owner) = (*self.rng.pick(&self.files), self.rng.between(1, DESCRIPTION));
-        if self.apart && self.rng.chance(85) {
+        if self.has_affinity && self.rng.chance(85) {
             name = self.files[usize::from(id.slot) % self.files.len()];
         }
         let Some(lock) = self.opened(id, name) else {
@@ -61,20 +61,20 @@ impl World {
             }
             return;
         };
-        if let Some(wish) = self.nodes[&id].user.owners.waits(owner) {
-            if self.calm || owner == DESCRIPTION || self.rng.chance(60) {
+        if let Some(request) = self.nodes[&id].user.owners.waits(owner) {
+            if self.is_uninterrupted || owner == DESCRIPTION || self.rng.chance(60) {
                 return;
             }
             self.interrupted = true;
             match self.rng.below(3) {
-                0 => return self.range_input(id, RangeInput::Cancel { wish }),
+                0 => return self.range_input(id, RangeInput::Cancel { wish: request }),
                 // Another thread of the process closes the file, or makes a further call.
                 1 => return self.unlock_range(id, name, owner, ByteRange::WHOLE),
                 _ => (),
             }
         }
         match self.rng.below(100) {
-            0..65 => self.ask_range(id, name, owner),
+            0..65 => self.request_range(id, name, owner),
             65..80 => {
                 let range = self.some_range();
                 self.unlock_range(id, name, owner, range);
@@ -87,8 +87,8 @@ impl World {
             _ => {
                 let owners = &self.nodes[&id].user.owners;
                 let used = owners.held.keys().any(|(held, _)| *held == name)
-                    || owners.wishes.values().any(|(wish, _)| wish.name == name);
-                if !used || !self.calm && self.rng.chance(20) {
+                    || owners.requests.values().any(|(request, _)| request.name == name);
+                if !used || !self.is_uninterrupted && self.rng.chance(20) {
                     self.release(id, lock);
                 }
             }
@@ -97,9 +97,11 @@ impl World {
 
     fn open(&mut self, id: NodeId, name: ResourceName) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let (lock, mode) = (node.user.fresh(), Mode::Null);
-        node.user.locks.insert(lock, Used { name, held: None, wanted: Some(mode), asked: None, cancelled: false });
-        self.input(id, Input::Request { lock, name, mode, manner: Manner::default() });
+        let (lock, mode) = (node.user.next_lock_id(), Mode::Null);
+        node.user
+            .locks
+            .insert(lock, UserLock { name, held: None, wanted: Some(mode), blocked_mode: None, cancelled: false });
+        self.input(id, Input::Request { lock, name, mode, manner: RequestFlags::default() });
     }
 
     fn some_range(&mut self) -> ByteRange {
@@ -108,23 +110,23 @@ impl World {
         ByteRange::new(first, last).unwrap()
     }
 
-    fn ask_range(&mut self, id: NodeId, name: ResourceName, owner: u64) {
+    fn request_range(&mut self, id: NodeId, name: ResourceName, owner: u64) {
         let (range, exclusive) = (self.some_range(), self.rng.chance(60));
-        let holds = |node: &super::Node| node.user.owners.held.keys().any(|(_, whose)| *whose == owner);
+        let holds = |node: &super::Node| node.user.owners.held.keys().any(|(_, holder)| *holder == owner);
         // An open file description that holds a range must not wait, because its deadlocks would not be detected.
-        let greedy = owner == DESCRIPTION && self.nodes.get(&id).is_some_and(holds);
-        let manner = match self.rng.below(10) {
-            0 => RangeManner::Test,
-            1..3 => RangeManner::Try,
-            _ if greedy => RangeManner::Try,
-            _ => RangeManner::Wait,
+        let must_not_wait = owner == DESCRIPTION && self.nodes.get(&id).is_some_and(holds);
+        let flags = match self.rng.below(10) {
+            0 => RangeFlags::Test,
+            1..3 => RangeFlags::Try,
+            _ if must_not_wait => RangeFlags::Try,
+            _ => RangeFlags::Wait,
         };
         let process = if owner == DESCRIPTION { 0 } else { 100 };
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.user.owners.wish_next += 1;
-        let wish = RangeId(node.user.owners.wish_next);
-        node.user.owners.wishes.insert(wish, (Waiting { name, owner, range, exclusive }, manner));
-        self.range_input(id, RangeInput::Lock { wish, name, owner, process, range, exclusive, manner });
+        node.user.owners.request_next += 1;
+        let request = RangeId(node.user.owners.request_next);
+        node.user.owners.requests.insert(request, (WaitingRange { name, owner, range, exclusive }, flags));
+        self.range_input(id, RangeInput::Lock { wish: request, name, owner, process, range, exclusive, manner: flags });
     }
 
     fn unlock_range(&mut self, id: NodeId, name: ResourceName, owner: u64, range: ByteRange) {
@@ -146,51 +148,51 @@ impl World {
         }
         self.drain(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let is_gone = |of: ResourceName, whose: u64| of == name && owner.is_none_or(|owner| owner == whose);
-        node.user.owners.held.retain(|(of, whose), _| !is_gone(*of, *whose));
-        self.interrupted |= node.user.owners.wishes.values().any(|(wish, _)| is_gone(wish.name, wish.owner));
+        let is_gone = |of: ResourceName, holder: u64| of == name && owner.is_none_or(|owner| owner == holder);
+        node.user.owners.held.retain(|(of, holder), _| !is_gone(*of, *holder));
+        self.interrupted |= node.user.owners.requests.values().any(|(request, _)| is_gone(request.name, request.owner));
     }
 
-    pub fn range_answered(&mut self, id: NodeId, wish: RangeId, answer: RangeAnswer) {
+    pub fn range_answered(&mut self, id: NodeId, request: RangeId, answer: RangeAnswer) {
         let processes = self.processes();
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.alive) else { return };
-        let Some((asked, manner)) = node.user.owners.wishes.remove(&wish) else {
-            return self.violated(Err(format!("node {id} has no answer to come for range {}", wish.0)));
+        let Some((asked, flags)) = node.user.owners.requests.remove(&request) else {
+            return self.record_check(Err(format!("node {id} has no answer to come for range {}", request.0)));
         };
-        let Waiting { name, owner, range, exclusive } = asked;
+        let WaitingRange { name, owner, range, exclusive } = asked;
         self.range_answers[match answer {
             RangeAnswer::Granted => 0,
             RangeAnswer::Refused(Refusal::Deadlock) => 1,
             _ => 2,
         }] += 1;
         let fits = match answer {
-            RangeAnswer::Granted => manner != RangeManner::Test,
-            RangeAnswer::Refused(Refusal::WouldWait) => manner == RangeManner::Try,
-            RangeAnswer::Refused(Refusal::Deadlock) => manner == RangeManner::Wait && owner != DESCRIPTION,
+            RangeAnswer::Granted => flags != RangeFlags::Test,
+            RangeAnswer::Refused(Refusal::WouldWait) => flags == RangeFlags::Try,
+            RangeAnswer::Refused(Refusal::Deadlock) => flags == RangeFlags::Wait && owner != DESCRIPTION,
             RangeAnswer::Refused(Refusal::Cancelled) => self.interrupted,
-            RangeAnswer::Free | RangeAnswer::InTheWay(_) => manner == RangeManner::Test,
+            RangeAnswer::Free | RangeAnswer::InTheWay(_) => flags == RangeFlags::Test,
         };
         if answer == RangeAnswer::Granted {
             let bytes = node.user.owners.held.entry((name, owner)).or_default();
             ranges::set(bytes, range, Some(exclusive));
             let processes = self.processes();
-            self.violated(ranges::check_exclusion(&processes, name));
+            self.record_check(ranges::check_exclusion(&processes, name));
         }
         if !fits {
-            self.violated(Err(format!("ranges: node {id} is told {answer:?} for {asked:?} ({manner:?})")));
+            self.record_check(Err(format!("ranges: node {id} is told {answer:?} for {asked:?} ({flags:?})")));
         }
         if answer == RangeAnswer::Refused(Refusal::Deadlock) {
             // An owner that has stopped waiting since may have been in the cycle, so check only runs without such
             // owners.
-            if !self.interrupted && self.gone == 0 {
+            if !self.interrupted && self.failures == 0 {
                 let recent = self.refusals.iter().filter(|(at, _)| at + PROBE_MICROS > self.now);
-                let recent: Vec<&Refused> = recent.map(|(_, refused)| refused).collect();
-                self.violated(ranges::check_circle(&processes, (id, owner), &asked, &recent));
+                let recent: Vec<&DeadlockRefusal> = recent.map(|(_, refused)| refused).collect();
+                self.record_check(ranges::check_cycle(&processes, (id, owner), &asked, &recent));
             }
-            self.refusals.push((self.now, Refused { who: (id, owner), wanted: asked, processes }));
+            self.refusals.push((self.now, DeadlockRefusal { owner_id: (id, owner), wanted: asked, processes }));
         }
         if self.faults_over() {
-            self.give_up_ranges(id, owner);
+            self.release_ranges(id, owner);
         }
     }
 
@@ -200,15 +202,15 @@ impl World {
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.alive) {
             for owner in 1..=DESCRIPTION {
                 let owners = &node.user.owners;
-                let held = owners.held.iter().filter(|((_, whose), _)| *whose == owner);
-                let waits = owners.wishes.values().filter(|(wish, manner)| {
-                    wish.owner == owner && *manner == RangeManner::Wait && owner != DESCRIPTION
+                let held = owners.held.iter().filter(|((_, holder), _)| *holder == owner);
+                let waits = owners.requests.values().filter(|(request, flags)| {
+                    request.owner == owner && *flags == RangeFlags::Wait && owner != DESCRIPTION
                 });
                 processes.push(Process {
-                    who: (*id, owner),
+                    owner_id: (*id, owner),
                     is_process: owner != DESCRIPTION,
                     held: held.map(|((name, _), bytes)| (*name, *bytes)).collect(),
-                    waits: waits.map(|(wish, _)| *wish).collect(),
+                    waits: waits.map(|(request, _)| *request).collect(),
                 });
             }
         }
@@ -219,16 +221,16 @@ impl World {
     /// granted.
     pub fn finish_ranges(&mut self, id: NodeId) {
         for owner in 1..=DESCRIPTION {
-            self.give_up_ranges(id, owner);
+            self.release_ranges(id, owner);
         }
     }
 
-    fn give_up_ranges(&mut self, id: NodeId, owner: u64) {
+    fn release_ranges(&mut self, id: NodeId, owner: u64) {
         let Some(node) = self.nodes.get(&id).filter(|node| node.alive) else { return };
         if node.user.owners.waits(owner).is_some() {
             return;
         }
-        let held = node.user.owners.held.keys().filter(|(_, whose)| *whose == owner);
+        let held = node.user.owners.held.keys().filter(|(_, holder)| *holder == owner);
         let names: Vec<ResourceName> = held.map(|(name, _)| *name).collect();
         for name in names {
             self.at(0, Event::Close(id, name, owner));

@@ -2,9 +2,9 @@
 
 use dlm::{Lockspace, NodeId, Reclaiming};
 
-use super::{Event, World};
+use super::{Event, Simulation};
 
-impl World {
+impl Simulation {
     pub fn new_lockspace(&mut self, id: NodeId) -> Lockspace {
         let space = Lockspace::new(id).moving_after(self.uses_before_move);
         // A few nodes are of release 0.1.0.
@@ -25,12 +25,12 @@ impl World {
         }
         self.drain(victim);
         let Some(successor) = self.admit() else { return false };
-        self.tell(|| format!("node {victim} resumes as {successor}"));
+        self.trace(|| format!("node {victim} resumes as {successor}"));
         let old = self.nodes.get_mut(&victim).unwrap();
         let (mut space, mut user) =
             (std::mem::replace(&mut old.space, Lockspace::new(victim)), std::mem::take(&mut old.user));
         old.alive = false;
-        self.gone += 1;
+        self.failures += 1;
         space.suspend();
         let outputs: Vec<_> = std::iter::from_fn(|| space.poll_output()).collect();
         (user.resigned, user.names_known) = (true, None);
@@ -39,7 +39,7 @@ impl World {
         new.user = user;
         outputs.into_iter().for_each(|output| self.output(successor, output));
         self.successors.insert(successor, victim);
-        self.secrets.values_mut().filter(|node| **node == victim).for_each(|node| *node = successor);
+        self.unpublished.values_mut().filter(|node| **node == victim).for_each(|node| *node = successor);
         let record = self.cluster.decide();
         self.announce(&record);
         true
@@ -61,13 +61,13 @@ impl World {
     }
 
     /// Whether the fencing of `victim` is postponed for its successor, which must finish once the faults are over.
-    pub fn spares(&mut self, victim: NodeId) -> bool {
+    pub fn postpones_fencing(&mut self, victim: NodeId) -> bool {
         let is_reclaiming = self.successors.values().any(|old| *old == victim);
         if !is_reclaiming || self.has_old_nodes || !self.faults_over() && self.rng.chance(30) {
             return false;
         }
         if self.now > 5_000_000 {
-            self.violated(Err(format!("answers: the successor of {victim} never finishes its reclaim")));
+            self.record_check(Err(format!("answers: the successor of {victim} never finishes its reclaim")));
         }
         self.at(50_000, Event::Fence(victim));
         true

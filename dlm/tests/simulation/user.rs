@@ -7,30 +7,31 @@ use dlm::{GlimpseId, LockId, Mode, ResourceName};
 use super::ranges::Owners;
 
 #[derive(Debug, Clone)]
-pub struct Used {
+pub struct UserLock {
     pub name: ResourceName,
     pub held: Option<Mode>,
     pub wanted: Option<Mode>,
     /// The mode that the blocking callbacks for this lock have asked for.
-    pub asked: Option<Mode>,
+    pub blocked_mode: Option<Mode>,
     /// The user has cancelled the pending request.
     pub cancelled: bool,
 }
 
-impl Used {
+impl UserLock {
     /// The mode on which the user may rely.
     pub fn effective(&self) -> Option<Mode> {
         self.held.map(|held| self.wanted.map_or(held, |wanted| held.meet(wanted)))
     }
 
-    pub fn is_in_the_way(&self) -> bool {
-        self.wanted.is_none() && matches!((self.held, self.asked), (Some(held), Some(asked)) if !held.compatible(asked))
+    pub fn must_demote(&self) -> bool {
+        self.wanted.is_none()
+            && matches!((self.held, self.blocked_mode), (Some(held), Some(blocked_mode)) if !held.compatible(blocked_mode))
     }
 }
 
 #[derive(Debug, Default)]
 pub struct User {
-    pub locks: BTreeMap<LockId, Used>,
+    pub locks: BTreeMap<LockId, UserLock>,
     pub lock_next: u64,
     /// The resources with changes that are not yet written back, and the mode of those changes. A journal would name
     /// them.
@@ -49,7 +50,7 @@ pub struct User {
 }
 
 impl User {
-    pub fn fresh(&mut self) -> LockId {
+    pub fn next_lock_id(&mut self) -> LockId {
         self.lock_next += 1;
         LockId(self.lock_next)
     }

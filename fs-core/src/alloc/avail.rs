@@ -2,7 +2,7 @@
 //! reserved by a staged transaction, and was not freed by a transaction that a crash could still undo.
 
 use crate::format::block_size::BlockSize;
-use crate::format::rgrp::{BlockState, RgrpPlace};
+use crate::format::rgrp::{BlockState, RgrpLocation};
 
 /// A set of block indices.
 #[derive(Debug, Clone)]
@@ -94,11 +94,11 @@ impl Avail {
 /// Scans a group's bitmap, and returns the free blocks and the unlinked dinodes. `blocks` are the group's header and
 /// bitmap blocks.
 #[must_use]
-pub fn scan(place: &RgrpPlace, blocks: &[&[u8]], block_size: BlockSize) -> (Avail, Vec<u32>) {
-    let (mut avail, mut unlinked) = (Avail::none(place.data), Vec::new());
+pub fn scan(location: &RgrpLocation, blocks: &[&[u8]], block_size: BlockSize) -> (Avail, Vec<u32>) {
+    let (mut avail, mut unlinked) = (Avail::none(location.data), Vec::new());
     let mut index = 0;
-    while index < place.data {
-        let position = place.bit_position(index, block_size);
+    while index < location.data {
+        let position = location.bit_position(index, block_size);
         let bits = blocks
             .get(position.header_block as usize)
             .and_then(|block| block.get(position.byte))
@@ -106,7 +106,7 @@ pub fn scan(place: &RgrpPlace, blocks: &[&[u8]], block_size: BlockSize) -> (Avai
             // A missing byte counts as four used blocks.
             .unwrap_or(0x55);
         // Four blocks at once; the common cases are all free and all used.
-        if bits == 0 && index + 4 <= place.data {
+        if bits == 0 && index + 4 <= location.data {
             let (word, bit) = Avail::word_of(index);
             avail.words.get_mut(word).into_iter().for_each(|word| *word |= bit * 0xf);
             avail.count += 4;

@@ -35,12 +35,12 @@ pub struct Loaded {
     /// The end and the owner of each window, by first block.
     windows: BTreeMap<u32, (u32, InodeNo)>,
     /// The chunks and their owners, by first block.
-    chunks: BTreeMap<u32, (InodeNo, Chunk)>,
+    chunks: BTreeMap<u32, (InodeNo, SparseChunk)>,
 }
 
 /// The part of a file that one indirect block maps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Chunk {
+pub(crate) struct SparseChunk {
     /// Counted from the start of the file.
     pub(crate) number: u64,
     /// Its size, including the indirect block, which comes first.
@@ -108,7 +108,7 @@ impl Loaded {
     }
 
     /// Reserves `chunk`, unless a concurrent write has, and returns its first block.
-    pub(super) fn reserve_chunk(&mut self, goal: u32, owner: InodeNo, chunk: Chunk) -> Option<u32> {
+    pub(super) fn reserve_chunk(&mut self, goal: u32, owner: InodeNo, chunk: SparseChunk) -> Option<u32> {
         if let Some((start, _)) = self.chunks.iter().find(|(_, reserved)| **reserved == (owner, chunk)) {
             return Some(*start);
         }
@@ -134,7 +134,7 @@ impl Loaded {
         }
     }
 
-    pub(super) fn end_reservations(&mut self) {
+    pub(super) fn end_soft_reservations(&mut self) {
         self.windows.clear();
         self.chunks.clear();
     }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn two_files_that_grow_side_by_side_stay_contiguous() {
+    fn files_that_grow_concurrently_stay_contiguous() {
         let (a, b) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
         let mut group = group(0..1000);
         let mut goals = [(a, 0), (b, 0)];
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inode_follows_a_small_file_but_leaves_room_behind_a_large_one() {
+    fn new_inode_adjoins_small_file_but_leaves_gap_after_large_file() {
         let (file, directory) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
         for (blocks, gap) in [(9, 0), (100, WINDOW_BLOCKS)] {
             let mut group = group(1..1000);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_give_way_when_nothing_else_is_left() {
+    fn window_is_usable_by_other_file_only_if_windows_are_ignored() {
         let (a, b) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
         let mut group = group(0..20);
         group.take(0, 1, a, true);

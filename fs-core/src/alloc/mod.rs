@@ -3,8 +3,11 @@
 pub mod avail;
 pub mod group;
 pub(crate) mod orphans;
-pub mod promise;
+pub mod reservation;
 pub mod rgrps;
 pub mod runs;
 mod search;
 pub mod trim;
+
+#[doc(hidden)]
+pub use crate::compat::alloc::*;

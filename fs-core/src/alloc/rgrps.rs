@@ -20,16 +20,19 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use super::avail;
 use super::group::Loaded;
 use super::orphans::Orphans;
-use super::search::Candidates;
+use super::search::CandidateGroups;
 use crate::cache::Cache;
 use crate::disk::Disk;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::BlockKind;
-use crate::format::rgrp::{BlockState, RgrpHeader, RgrpPlace};
+use crate::format::rgrp::{BlockState, RgrpHeader, RgrpLocation};
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
 use crate::types::{BlockAddr, InodeNo};
+
+#[doc(hidden)]
+pub use crate::compat::alloc_rgrps::*;
 
 /// Contiguous blocks of one group that change to the same state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,8 +55,8 @@ pub enum GroupLock<'a> {
     Held,
 }
 
-pub(super) struct Group {
-    pub(super) place: RgrpPlace,
+pub(super) struct ResourceGroup {
+    pub(super) location: RgrpLocation,
     state: Mutex<Option<Loaded>>,
     loading: tokio::sync::Mutex<()>,
     /// Blocks that are available, or `UNKNOWN`. A hint for choosing a group.
@@ -64,7 +67,7 @@ pub(super) struct Group {
 }
 
 /// The pinned header and bitmap blocks of a group at one moment. The unpinned ones do not change while this exists.
-pub(crate) struct Snapshot<'a> {
+pub(crate) struct RgrpSnapshot<'a> {
     /// For each block, its image if it is pinned, and whether that is newer than the disk.
     pub(crate) blocks: Vec<Option<(Arc<[u8]>, bool)>>,
     _loading: tokio::sync::MutexGuard<'a, ()>,
@@ -78,12 +81,12 @@ pub struct Rgrps {
     pub(super) cache: Arc<Cache>,
     pub(super) glocks: Arc<Glocks>,
     /// Sorted by address. Growing the volume appends more.
-    pub(super) groups: boxcar::Vec<Group>,
+    pub(super) groups: boxcar::Vec<ResourceGroup>,
     /// Serializes [`Rgrps::add`].
     adding: Mutex<()>,
     memory_bytes: u64,
     generations_ahead: u64,
-    pub(super) candidates: Candidates,
+    pub(super) candidates: CandidateGroups,
     pub(crate) orphans: Orphans,
     blocks_total: AtomicU64,
     /// The groups whose bitmaps are in memory.
@@ -102,7 +105,7 @@ impl Rgrps {
         disk: Arc<Disk>,
         cache: Arc<Cache>,
         glocks: Arc<Glocks>,
-        places: Vec<RgrpPlace>,
+        locations: Vec<RgrpLocation>,
         memory_bytes: u64,
         generations_ahead: u64,
     ) -> Self {
@@ -110,32 +113,32 @@ impl Rgrps {
             disk,
             cache,
             glocks,
-            groups: boxcar::Vec::with_capacity(places.len()),
+            groups: boxcar::Vec::with_capacity(locations.len()),
             adding: Mutex::new(()),
             memory_bytes,
             generations_ahead,
-            candidates: Candidates::default(),
+            candidates: CandidateGroups::default(),
             orphans: Orphans::default(),
             blocks_total: AtomicU64::new(0),
             loaded: Mutex::default(),
             loaded_max: AtomicUsize::new(usize::MAX),
             hand: AtomicUsize::new(0),
         };
-        groups.add(places);
+        groups.add(locations);
         groups
     }
 
     /// Adds those of `locations` that lie after all known groups. They are sorted and do not overlap.
-    pub fn add(&self, places: Vec<RgrpPlace>) {
-        let _turn = self.adding.lock();
-        let end = self.groups.count().checked_sub(1).and_then(|last| self.place(last)).map(RgrpPlace::end);
-        for place in places.into_iter().filter(|place| end.is_none_or(|end| place.addr >= end)) {
-            let memory_bytes = u64::from(place.data / 4 + place.data / 8).max(1);
+    pub fn add(&self, locations: Vec<RgrpLocation>) {
+        let _adding = self.adding.lock();
+        let end = self.groups.count().checked_sub(1).and_then(|last| self.location(last)).map(RgrpLocation::end);
+        for location in locations.into_iter().filter(|location| end.is_none_or(|end| location.addr >= end)) {
+            let memory_bytes = u64::from(location.data / 4 + location.data / 8).max(1);
             let loaded_max = usize::try_from(self.memory_bytes / memory_bytes).unwrap_or(usize::MAX).max(4);
             self.loaded_max.fetch_min(loaded_max, Ordering::Relaxed);
-            self.blocks_total.fetch_add(place.data.into(), Ordering::Relaxed);
-            self.groups.push(Group {
-                place,
+            self.blocks_total.fetch_add(location.data.into(), Ordering::Relaxed);
+            self.groups.push(ResourceGroup {
+                location,
                 state: Mutex::new(None),
                 loading: tokio::sync::Mutex::new(()),
                 available: AtomicU32::new(UNKNOWN),
@@ -145,11 +148,11 @@ impl Rgrps {
     }
 
     /// How many groups begin at `addr` or before.
-    fn up_to(&self, addr: BlockAddr) -> usize {
+    fn count_up_to(&self, addr: BlockAddr) -> usize {
         let (mut known, mut end) = (0, self.groups.count());
         while known < end {
             let middle = known.midpoint(end);
-            if self.place(middle).is_some_and(|place| place.addr <= addr) {
+            if self.location(middle).is_some_and(|location| location.addr <= addr) {
                 known = middle + 1;
             } else {
                 end = middle;
@@ -170,8 +173,8 @@ impl Rgrps {
 
     /// The location of group `number` on the disk.
     #[must_use]
-    pub fn place(&self, number: usize) -> Option<&RgrpPlace> {
-        self.groups.get(number).map(|group| &group.place)
+    pub fn location(&self, number: usize) -> Option<&RgrpLocation> {
+        self.groups.get(number).map(|group| &group.location)
     }
 
     /// Blocks that the bitmaps describe, over all groups.
@@ -190,9 +193,9 @@ impl Rgrps {
     /// # Errors
     /// `PointerRange` when none does.
     pub fn locate(&self, addr: BlockAddr) -> Result<(usize, u32), FsError> {
-        let number = self.up_to(addr).checked_sub(1);
+        let number = self.count_up_to(addr).checked_sub(1);
         number
-            .and_then(|number| Some((number, self.groups.get(number)?.place.index_of(addr)?)))
+            .and_then(|number| Some((number, self.groups.get(number)?.location.index_of(addr)?)))
             .ok_or(CorruptKind::PointerRange { target: addr }.at(addr))
     }
 
@@ -210,31 +213,31 @@ impl Rgrps {
     /// The last group that begins at or before `addr`, or else the first group.
     #[must_use]
     pub fn near(&self, addr: BlockAddr) -> usize {
-        self.up_to(addr).saturating_sub(1)
+        self.count_up_to(addr).saturating_sub(1)
     }
 
-    pub(super) fn state<'a>(&self, group: &'a Group) -> Option<MappedMutexGuard<'a, Loaded>> {
+    pub(super) fn state<'a>(&self, group: &'a ResourceGroup) -> Option<MappedMutexGuard<'a, Loaded>> {
         MutexGuard::try_map(group.state.lock(), Option::as_mut).ok()
     }
 
     /// Reads the header and bitmap blocks of a group. A cached block takes precedence over the disk, where its
     /// writeback may be in flight. The caller therefore holds the group's `loading` mutex, so that no other task loads
     /// and changes a block that is being read.
-    async fn read_blocks(&self, place: &RgrpPlace) -> Result<Vec<Arc<[u8]>>, FsError> {
-        let length = place.length as usize;
+    async fn read_blocks(&self, location: &RgrpLocation) -> Result<Vec<Arc<[u8]>>, FsError> {
+        let length = location.length as usize;
         self.disk.health.check()?;
         let cached: Vec<Option<Arc<[u8]>>> =
-            (0..u64::from(place.length)).map(|block| self.cache.get(BlockAddr(place.addr.0 + block))).collect();
+            (0..u64::from(location.length)).map(|block| self.cache.get(BlockAddr(location.addr.0 + block))).collect();
         if cached.iter().all(Option::is_some) {
             return Ok(cached.into_iter().flatten().collect());
         }
-        self.disk.check_pointer(place.addr)?;
+        self.disk.check_pointer(location.addr)?;
         let buf = self
             .disk
-            .read_for(None, place.addr, length, |index| cached.get(index).is_some_and(Option::is_none))
+            .read_for(None, location.addr, length, |index| cached.get(index).is_some_and(Option::is_none))
             .await?;
         let mut blocks = Vec::with_capacity(length);
-        for ((block, addr), cached) in buf.chunks(self.block_size().bytes()).zip(place.addr.0..).zip(cached) {
+        for ((block, addr), cached) in buf.chunks(self.block_size().bytes()).zip(location.addr.0..).zip(cached) {
             let kind = if blocks.is_empty() { BlockKind::RGRP } else { BlockKind::RGRP_BITMAP };
             if let Some(image) = cached {
                 blocks.push(image);
@@ -247,11 +250,11 @@ impl Rgrps {
     }
 
     /// Whether the last attempt to read the group's header or bitmaps has failed.
-    pub(super) fn is_unreadable(&self, group: &Group) -> bool {
-        self.disk.unreadable.contains(group.place.addr, group.place.length.into())
+    pub(super) fn is_unreadable(&self, group: &ResourceGroup) -> bool {
+        self.disk.unreadable.contains(group.location.addr, group.location.length.into())
     }
 
-    fn group(&self, number: usize) -> Result<&Group, FsError> {
+    fn group(&self, number: usize) -> Result<&ResourceGroup, FsError> {
         self.groups.get(number).ok_or(FsError::Invalid("no such resource group"))
     }
 
@@ -273,43 +276,43 @@ impl Rgrps {
     }
 
     pub(crate) fn name(&self, number: usize) -> Result<Name, FsError> {
-        Ok(Name::rgrp(self.group(number)?.place.addr.0))
+        Ok(Name::rgrp(self.group(number)?.location.addr.0))
     }
 
     /// Locks a group for this node, and calls [`Rgrps::enter`].
-    pub(super) async fn lock_and_enter(&self, number: usize) -> Result<(&Group, GlockGuard<'_>), FsError> {
+    pub(super) async fn lock_and_enter(&self, number: usize) -> Result<(&ResourceGroup, GlockGuard<'_>), FsError> {
         let guard = self.glocks.lock_for_node(self.name(number)?).await?;
         Ok((self.enter(number).await?, guard))
     }
 
     /// Loads a locked group and counts one more user, which keeps it in memory until [`Rgrps::exit`].
-    pub(super) async fn enter(&self, number: usize) -> Result<&Group, FsError> {
+    pub(super) async fn enter(&self, number: usize) -> Result<&ResourceGroup, FsError> {
         let group = self.group(number)?;
         if let Some(mut loaded) = self.state(group) {
             loaded.users += 1;
             loaded.recent = true;
             return Ok(group);
         }
-        let _turn = group.loading.lock().await;
+        let _loading = group.loading.lock().await;
         if let Some(mut loaded) = self.state(group) {
             loaded.users += 1;
             return Ok(group);
         }
-        let blocks = self.read_blocks(&group.place).await?;
-        let header = RgrpHeader::parse(&group.place, blocks.first().map_or(&[], |block| &block[..]))?;
+        let blocks = self.read_blocks(&group.location).await?;
+        let header = RgrpHeader::parse(&group.location, blocks.first().map_or(&[], |block| &block[..]))?;
         let slices: Vec<&[u8]> = blocks.iter().map(|block| &block[..]).collect();
-        let (available, _) = avail::scan(&group.place, &slices, self.block_size());
+        let (available, _) = avail::scan(&group.location, &slices, self.block_size());
         if available.count() != header.free {
             let kind = CorruptKind::RgrpFreeCount { counted: header.free, found: available.count() };
-            return Err(kind.at(group.place.addr));
+            return Err(kind.at(group.location.addr));
         }
-        for (block, addr) in blocks.into_iter().zip(group.place.addr.0..) {
+        for (block, addr) in blocks.into_iter().zip(group.location.addr.0..) {
             self.cache.keep_pinned(BlockAddr(addr), block);
         }
-        let is_new_here = group.available.swap(available.count(), Ordering::Relaxed) == UNKNOWN;
+        let is_newly_acquired = group.available.swap(available.count(), Ordering::Relaxed) == UNKNOWN;
         let mut loaded = Loaded::new(header, available);
         loaded.users = 1;
-        if is_new_here {
+        if is_newly_acquired {
             // A crash of any node can roll the counter back. File handles of the lost inodes would then open new ones.
             loaded.generation_next = loaded.generation_next.wrapping_add(self.generations_ahead);
         }
@@ -327,7 +330,7 @@ impl Rgrps {
     /// `Bug` if the group is unknown or in use.
     pub fn forget(&self, header: BlockAddr) -> Result<(), FsError> {
         let number = self.near(header);
-        let Some(group) = self.groups.get(number).filter(|group| group.place.addr == header) else {
+        let Some(group) = self.groups.get(number).filter(|group| group.location.addr == header) else {
             return Err(FsError::Bug("demote request for an unknown resource group"));
         };
         let mut state = group.state.lock();
@@ -335,7 +338,7 @@ impl Rgrps {
             return Err(FsError::Bug("resource group demoted while in use"));
         }
         let was_loaded = state.take().is_some();
-        for addr in (group.place.addr.0..group.place.data0.0).map(BlockAddr) {
+        for addr in (group.location.addr.0..group.location.data0.0).map(BlockAddr) {
             if was_loaded {
                 self.cache.unpin(addr);
             }
@@ -358,14 +361,14 @@ impl Rgrps {
 
     /// Unloads unused groups beyond the limit.
     fn unload_excess(&self) {
-        let looks = self.loaded_max.load(Ordering::Relaxed).saturating_mul(2);
-        for number in std::iter::from_fn(|| self.next_to_unload()).take(looks) {
+        let visits_max = self.loaded_max.load(Ordering::Relaxed).saturating_mul(2);
+        for number in std::iter::from_fn(|| self.next_to_unload()).take(visits_max) {
             let Some(group) = self.groups.get(number) else { return };
             let mut state = group.state.lock();
             match state.as_mut() {
                 Some(loaded) if loaded.users == 0 && !loaded.recent => {
                     *state = None;
-                    for addr in group.place.addr.0..group.place.data0.0 {
+                    for addr in group.location.addr.0..group.location.data0.0 {
                         self.cache.unpin(BlockAddr(addr));
                     }
                     self.loaded.lock().remove(&number);
@@ -377,7 +380,7 @@ impl Rgrps {
     }
 
     /// Updates the hints by which allocations choose a group.
-    pub(super) fn publish(&self, number: usize, group: &Group, loaded: &Loaded) {
+    pub(super) fn publish(&self, number: usize, group: &ResourceGroup, loaded: &Loaded) {
         let available = loaded.avail.count();
         if group.available.swap(available, Ordering::Relaxed) < available {
             self.candidates.add(number);
@@ -411,11 +414,11 @@ impl Rgrps {
         let (number, index) = self.locate(addr)?;
         let guard = self.lock(number, held).await?;
         let group = self.enter(number).await?;
-        let from = self.bits(&group.place, index);
+        let from = self.bits(&group.location, index);
         if from != Some(expected) {
             self.exit(number);
             let from = from.unwrap_or(BlockState::Free);
-            return Err(CorruptKind::BitmapTransition { block: addr, from, to }.at(group.place.addr));
+            return Err(CorruptKind::BitmapTransition { block: addr, from, to }.at(group.location.addr));
         }
         Ok((BitRun { group: number, index, len: 1, to }, guard))
     }
@@ -425,9 +428,9 @@ impl Rgrps {
         self.exit(run.group);
     }
 
-    fn bits(&self, place: &RgrpPlace, index: u32) -> Option<BlockState> {
-        let position = place.bit_position(index, self.block_size());
-        let block = self.cache.get(BlockAddr(place.addr.0 + u64::from(position.header_block)))?;
+    fn bits(&self, location: &RgrpLocation, index: u32) -> Option<BlockState> {
+        let position = location.bit_position(index, self.block_size());
+        let block = self.cache.get(BlockAddr(location.addr.0 + u64::from(position.header_block)))?;
         Some(BlockState::from_bits(block.get(position.byte)? >> position.shift))
     }
 
@@ -439,7 +442,7 @@ impl Rgrps {
         let (number, index) = self.locate(addr)?;
         let _guard = self.lock(number, held).await?;
         let group = self.enter(number).await?;
-        let state = self.bits(&group.place, index).unwrap_or(BlockState::Free);
+        let state = self.bits(&group.location, index).unwrap_or(BlockState::Free);
         self.exit(number);
         Ok(state)
     }
@@ -449,7 +452,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// As [`Rgrps::state_of`].
-    pub async fn free_behind(&self, addr: BlockAddr, count: u32) -> Result<Vec<BlockAddr>, FsError> {
+    pub async fn free_after(&self, addr: BlockAddr, count: u32) -> Result<Vec<BlockAddr>, FsError> {
         let (number, index) = self.locate(addr)?;
         let name = self.name(number)?;
         if !self.glocks.has(name, Mode::Exclusive) {
@@ -458,10 +461,10 @@ impl Rgrps {
         // A demotion may have begun.
         let Some(_guard) = self.glocks.lock_for_node_at_once(name).await? else { return Ok(Vec::new()) };
         let group = self.enter(number).await?;
-        let behind = index.saturating_add(1)..index.saturating_add(1).saturating_add(count).min(group.place.data);
-        let free = behind
-            .filter(|index| self.bits(&group.place, *index) == Some(BlockState::Free))
-            .map(|index| BlockAddr(group.place.data0.0 + u64::from(index)))
+        let following = index.saturating_add(1)..index.saturating_add(1).saturating_add(count).min(group.location.data);
+        let free = following
+            .filter(|index| self.bits(&group.location, *index) == Some(BlockState::Free))
+            .map(|index| BlockAddr(group.location.data0.0 + u64::from(index)))
             .collect();
         self.exit(number);
         Ok(free)
@@ -475,12 +478,12 @@ impl Rgrps {
 
     /// As [`Rgrps::blocks_of`] for one run, without a heap allocation.
     pub(crate) fn blocks_of_run(&self, run: &BitRun) -> impl Iterator<Item = BlockAddr> + use<> {
-        let place = self.place(run.group);
-        let bitmaps = place.map_or(0..0, |place| {
-            let block = |index| u64::from(place.bit_position(index, self.block_size()).header_block);
-            place.addr.0 + block(run.index).max(1)..place.addr.0 + block(run.index + run.len.max(1) - 1) + 1
+        let location = self.location(run.group);
+        let bitmaps = location.map_or(0..0, |location| {
+            let block = |index| u64::from(location.bit_position(index, self.block_size()).header_block);
+            location.addr.0 + block(run.index).max(1)..location.addr.0 + block(run.index + run.len.max(1) - 1) + 1
         });
-        place.map(|place| place.addr).into_iter().chain(bitmaps.map(BlockAddr))
+        location.map(|location| location.addr).into_iter().chain(bitmaps.map(BlockAddr))
     }
 
     /// Writes `runs` into the cached bitmaps and headers. Each run ends its use of the group, except that a run of
@@ -496,8 +499,8 @@ impl Rgrps {
             let mut loaded = self.state(group).ok_or(FsError::Bug("change to a bitmap that is not loaded"))?;
             let mut header = loaded.header;
             for index in run.index..run.index + run.len {
-                let position = group.place.bit_position(index, self.block_size());
-                let addr = BlockAddr(group.place.addr.0 + u64::from(position.header_block));
+                let position = group.location.bit_position(index, self.block_size());
+                let addr = BlockAddr(group.location.addr.0 + u64::from(position.header_block));
                 let mut from = BlockState::Free;
                 self.cache.change(addr, false, |block| {
                     if let Some(byte) = block.get_mut(position.byte) {
@@ -506,11 +509,11 @@ impl Rgrps {
                     }
                 });
                 if !from.may_become(run.to) {
-                    let block = group.place.block_at(index);
-                    return Err(CorruptKind::BitmapTransition { block, from, to: run.to }.at(group.place.addr));
+                    let block = group.location.block_at(index);
+                    return Err(CorruptKind::BitmapTransition { block, from, to: run.to }.at(group.location.addr));
                 }
                 if from == BlockState::Unlinked || run.to == BlockState::Unlinked {
-                    self.orphans.set(run.group, group.place.block_at(index), run.to == BlockState::Unlinked);
+                    self.orphans.set(run.group, group.location.block_at(index), run.to == BlockState::Unlinked);
                 }
                 let (from_dinode, to_dinode) = (is_dinode(from), is_dinode(run.to));
                 header.free = header.free.wrapping_add(u32::from(run.to == BlockState::Free));
@@ -522,13 +525,13 @@ impl Rgrps {
                 header.flags &= !crate::format::rgrp::FLAG_TRIMMED;
                 loaded.frees_pending = loaded.frees_pending.saturating_add(run.len);
                 loaded.trim_is_whole = false;
-                self.disk.unreadable.remove(group.place.block_at(run.index), run.len.into());
+                self.disk.unreadable.remove(group.location.block_at(run.index), run.len.into());
             } else {
                 loaded.users = loaded.users.saturating_sub(1);
             }
             loaded.header = header;
             self.publish(run.group, group, &loaded);
-            self.cache.change(group.place.addr, false, |block| header.write_to(block));
+            self.cache.change(group.location.addr, false, |block| header.write_to(block));
         }
         Ok(())
     }
@@ -550,10 +553,10 @@ impl Rgrps {
     ///
     /// # Errors
     /// Errors from reading a group.
-    pub async fn survey(&self) -> Result<Survey, FsError> {
-        let mut survey = Survey::default();
+    pub async fn survey(&self) -> Result<RgrpTotals, FsError> {
+        let mut survey = RgrpTotals::default();
         for (_, group) in &self.groups {
-            let (header, _) = self.look_at(group).await?;
+            let (header, _) = self.lock_and_read(group).await?;
             survey.free += u64::from(header.free);
             survey.dinodes += u64::from(header.dinodes);
         }
@@ -566,29 +569,32 @@ impl Rgrps {
     /// Errors from reading the group.
     pub async fn unlinked(&self, number: usize) -> Result<Vec<InodeNo>, FsError> {
         let Some(group) = self.groups.get(number) else { return Ok(Vec::new()) };
-        let (_, blocks) = self.look_at(group).await?;
+        let (_, blocks) = self.lock_and_read(group).await?;
         let slices: Vec<&[u8]> = blocks.iter().map(|block| &block[..]).collect();
-        let (_, unlinked) = avail::scan(&group.place, &slices, self.block_size());
-        Ok(unlinked.into_iter().filter_map(|index| InodeNo::new(group.place.block_at(index).0)).collect())
+        let (_, unlinked) = avail::scan(&group.location, &slices, self.block_size());
+        Ok(unlinked.into_iter().filter_map(|index| InodeNo::new(group.location.block_at(index).0)).collect())
     }
 
     /// Takes a snapshot of group `number`. The caller holds the group's glock.
-    pub(crate) async fn snapshot(&self, number: usize) -> Result<Snapshot<'_>, FsError> {
+    pub(crate) async fn snapshot(&self, number: usize) -> Result<RgrpSnapshot<'_>, FsError> {
         let group = self.group(number)?;
         let loading = group.loading.lock().await;
         let state = group.state.lock();
         // A loaded group has one pin of its own. The others are the journal's.
         let own_pins = u32::from(state.is_some());
         let pinned = |addr| self.cache.pinned(BlockAddr(addr)).map(|(image, pins)| (image, pins > own_pins));
-        Ok(Snapshot { blocks: (group.place.addr.0..group.place.data0.0).map(pinned).collect(), _loading: loading })
+        Ok(RgrpSnapshot {
+            blocks: (group.location.addr.0..group.location.data0.0).map(pinned).collect(),
+            _loading: loading,
+        })
     }
 
     /// Locks a group and returns its current header and blocks, without loading it.
-    async fn look_at(&self, group: &Group) -> Result<(RgrpHeader, Vec<Arc<[u8]>>), FsError> {
-        let _guard = self.glocks.lock_for_node(Name::rgrp(group.place.addr.0)).await?;
-        let _turn = group.loading.lock().await;
-        let blocks = self.read_blocks(&group.place).await?;
-        let header = RgrpHeader::parse(&group.place, blocks.first().map_or(&[], |block| &block[..]))?;
+    async fn lock_and_read(&self, group: &ResourceGroup) -> Result<(RgrpHeader, Vec<Arc<[u8]>>), FsError> {
+        let _guard = self.glocks.lock_for_node(Name::rgrp(group.location.addr.0)).await?;
+        let _loading = group.loading.lock().await;
+        let blocks = self.read_blocks(&group.location).await?;
+        let header = RgrpHeader::parse(&group.location, blocks.first().map_or(&[], |block| &block[..]))?;
         Ok((header, blocks))
     }
 }
@@ -599,7 +605,7 @@ const fn is_dinode(state: BlockState) -> bool {
 
 /// The sums of the counters of all resource groups.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct RgrpTotals {
     /// Free blocks.
     pub free: u64,
     /// Dinodes, unlinked ones included.

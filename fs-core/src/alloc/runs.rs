@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_that_are_freed_make_one_run_in_either_direction() {
+    fn adjacent_freed_blocks_merge_in_either_direction() {
         for rising in [true, false] {
             let mut runs = Runs::default();
             for step in 0..1000 {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_neighbour_or_not_freed_is_a_run_of_its_own() {
+    fn nonadjacent_or_allocated_blocks_do_not_merge() {
         let mut runs = Runs::default();
         let used = BitRun { to: BlockState::Used, ..freed(0, 11) };
         for run in [freed(0, 10), freed(0, 12), freed(1, 11), used, BitRun { index: 10, ..used }, freed(0, 9)] {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::rgrps::Rgrps;
 
 /// The number of groups that are tried in order of address before the search jumps.
-const NEIGHBOURS: usize = 4;
+const ADJACENT_GROUPS: usize = 4;
 /// The number of groups that are read in search of a long run.
 const PROBES_FOR_RUN: usize = 8;
 /// The number of groups that are tried before the node ends its soft reservations.
@@ -44,7 +44,7 @@ pub(super) enum Effort {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Attempt {
+pub(super) struct GroupAttempt {
     pub(super) group: usize,
     pub(super) need: Need,
     pub(super) effort: Effort,
@@ -53,17 +53,17 @@ pub(super) struct Attempt {
 /// The groups that this node holds and that may have blocks outside soft reservations. It may overestimate their free
 /// space.
 #[derive(Default)]
-pub(super) struct Candidates(Mutex<BTreeMap<usize, Space>>);
+pub(super) struct CandidateGroups(Mutex<BTreeMap<usize, FreeSpaceHint>>);
 
-struct Space {
+struct FreeSpaceHint {
     longest_run: u32,
     has_chunk: bool,
 }
 
-impl Candidates {
+impl CandidateGroups {
     /// Records that the group was read, or has gained free blocks.
     pub(super) fn add(&self, group: usize) {
-        self.0.lock().insert(group, Space { longest_run: u32::MAX, has_chunk: true });
+        self.0.lock().insert(group, FreeSpaceHint { longest_run: u32::MAX, has_chunk: true });
     }
 
     pub(super) fn remove(&self, group: usize) {
@@ -85,7 +85,7 @@ impl Candidates {
     fn with(&self, need: Need, first: usize) -> impl Iterator<Item = usize> {
         [first..usize::MAX, 0..first].into_iter().flat_map(move |mut range| {
             std::iter::from_fn(move || {
-                let meets = |space: &Space| match need {
+                let meets = |space: &FreeSpaceHint| match need {
                     Need::Run(blocks) => space.longest_run >= blocks,
                     _ => space.has_chunk,
                 };
@@ -102,7 +102,7 @@ impl Candidates {
 fn probe_order(first: usize, count: usize) -> impl Iterator<Item = usize> {
     let span = count.next_power_of_two().max(2);
     let jumps = (0..span).map(move |step| step.reverse_bits() >> (usize::BITS - span.ilog2()));
-    let steps = (0..NEIGHBOURS).chain(jumps.filter(|step| *step >= NEIGHBOURS));
+    let steps = (0..ADJACENT_GROUPS).chain(jumps.filter(|step| *step >= ADJACENT_GROUPS));
     steps.filter(move |step| *step < count).map(move |step| (first + step) % count)
 }
 
@@ -113,12 +113,12 @@ impl Rgrps {
         first: usize,
         count: u32,
         preferred: Need,
-    ) -> Box<dyn Iterator<Item = Attempt> + Send + '_> {
+    ) -> Box<dyn Iterator<Item = GroupAttempt> + Send + '_> {
         let all = move || probe_order(first, self.count());
         let pass = move |need, steps, probes| {
             let unknown = all().take(steps).filter(|group| !self.is_known(*group)).take(probes);
             let unknown = unknown.filter(move |group| need == Need::Run(1) || self.is_probe_due(*group));
-            self.candidates.with(need, first).chain(unknown).map(move |group| Attempt {
+            self.candidates.with(need, first).chain(unknown).map(move |group| GroupAttempt {
                 group,
                 need,
                 effort: Effort::TryLock,
@@ -130,12 +130,12 @@ impl Rgrps {
             std::iter::successors(Some(run), |run| Some(run / RUN_DIVISOR)).skip(1).take_while(|run| *run > 1);
         let last_resort = [Effort::TryLock, Effort::WaitForPeer, Effort::Reread]
             .into_iter()
-            .flat_map(move |effort| all().map(move |group| Attempt { group, need: Need::Block, effort }));
+            .flat_map(move |effort| all().map(move |group| GroupAttempt { group, need: Need::Block, effort }));
         let attempts = (best.into_iter().flat_map(move |need| pass(need, PROBES_MAX, PROBES_FOR_RUN)))
             .chain(shorter.flat_map(move |run| pass(Need::Run(run), 0, 0)))
             .chain(pass(Need::Run(1), usize::MAX, PROBES_MAX))
             .chain(last_resort);
-        Box::new(attempts.filter(move |attempt| self.is_worth(*attempt, count)))
+        Box::new(attempts.filter(move |attempt| self.is_worth_trying(*attempt, count)))
     }
 
     /// Whether a better layout justifies asking for a group that a peer may have refused before.
@@ -150,7 +150,7 @@ impl Rgrps {
         self.groups.get(group).into_iter().for_each(|it| it.backoff.store(REFUSAL_BACKOFF, Ordering::Relaxed));
     }
 
-    pub(super) fn is_worth(&self, attempt: Attempt, count: u32) -> bool {
+    pub(super) fn is_worth_trying(&self, attempt: GroupAttempt, count: u32) -> bool {
         self.groups.get(attempt.group).is_some_and(|group| {
             group.available.load(Ordering::Relaxed) >= count
                 && self.is_unreadable(group) == (attempt.effort == Effort::Reread)

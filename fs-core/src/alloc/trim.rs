@@ -8,40 +8,43 @@ use crate::format::rgrp::{FLAG_TRIMMED, RgrpHeader};
 use crate::glock::GlockGuard;
 use crate::types::BlockAddr;
 
+#[doc(hidden)]
+pub use crate::compat::alloc_trim::*;
+
 /// Excludes trim batches and ENOSPC retries from each other, so that a retry sees all free blocks.
 ///
 /// It cannot deadlock. A retry waits only for the current batch, which needs no further lock. A trim does not wait for
 /// a retry while it holds a lock.
 #[derive(Debug, Default)]
-pub struct Quiet {
-    state: Mutex<QuietState>,
+pub struct TrimExclusion {
+    state: Mutex<TrimExclusionState>,
     changed: tokio::sync::Notify,
 }
 
 #[derive(Debug, Default)]
-struct QuietState {
+struct TrimExclusionState {
     /// The number of operations that are retrying after ENOSPC.
-    looking: usize,
+    retries: usize,
     /// A trim has made a batch of free blocks unavailable.
-    apart: bool,
+    has_batch: bool,
 }
 
 /// Ends the ENOSPC retry or the trim batch when it is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct QuietGuard<'a> {
-    quiet: &'a Quiet,
-    looks: bool,
+pub struct TrimExclusionGuard<'a> {
+    exclusion: &'a TrimExclusion,
+    is_retry: bool,
 }
 
-impl Quiet {
+impl TrimExclusion {
     /// Begins an ENOSPC retry: waits for the current trim batch, and keeps further ones out until the guard is dropped.
-    pub async fn look(&self) -> QuietGuard<'_> {
-        self.state.lock().looking += 1;
-        let guard = QuietGuard { quiet: self, looks: true };
+    pub async fn begin_retry(&self) -> TrimExclusionGuard<'_> {
+        self.state.lock().retries += 1;
+        let guard = TrimExclusionGuard { exclusion: self, is_retry: true };
         loop {
             let changed = self.changed.notified();
-            if !self.state.lock().apart {
+            if !self.state.lock().has_batch {
                 return guard;
             }
             changed.await;
@@ -50,17 +53,17 @@ impl Quiet {
 
     /// Begins a trim batch, which may make free blocks unavailable until the guard is dropped. Returns `None` during an
     /// ENOSPC retry, which may be waiting for a lock that the caller holds.
-    pub async fn set_apart(&self) -> Option<QuietGuard<'_>> {
+    pub async fn begin_batch(&self) -> Option<TrimExclusionGuard<'_>> {
         loop {
             let changed = self.changed.notified();
             {
                 let mut state = self.state.lock();
-                if state.looking > 0 {
+                if state.retries > 0 {
                     return None;
                 }
-                if !state.apart {
-                    state.apart = true;
-                    return Some(QuietGuard { quiet: self, looks: false });
+                if !state.has_batch {
+                    state.has_batch = true;
+                    return Some(TrimExclusionGuard { exclusion: self, is_retry: false });
                 }
             }
             changed.await;
@@ -68,10 +71,10 @@ impl Quiet {
     }
 
     /// Returns when no operation is retrying after ENOSPC.
-    pub async fn nobody_looks(&self) {
+    pub async fn until_no_retry(&self) {
         loop {
             let changed = self.changed.notified();
-            if self.state.lock().looking == 0 {
+            if self.state.lock().retries == 0 {
                 return;
             }
             changed.await;
@@ -79,24 +82,24 @@ impl Quiet {
     }
 }
 
-impl Drop for QuietGuard<'_> {
+impl Drop for TrimExclusionGuard<'_> {
     fn drop(&mut self) {
         {
-            let mut state = self.quiet.state.lock();
-            if self.looks {
-                state.looking = state.looking.saturating_sub(1);
+            let mut state = self.exclusion.state.lock();
+            if self.is_retry {
+                state.retries = state.retries.saturating_sub(1);
             } else {
-                state.apart = false;
+                state.has_batch = false;
             }
         }
-        self.quiet.changed.notify_waiters();
+        self.exclusion.changed.notify_waiters();
     }
 }
 
 /// Free blocks of one group that are unavailable while they are discarded.
 #[derive(Debug, Default)]
 #[must_use]
-pub struct Apart {
+pub struct TrimBatch {
     /// The first block of each run, as an index in the group, and its length.
     pub runs: Vec<(u32, u32)>,
     /// The index at which the next batch begins.
@@ -129,10 +132,10 @@ impl Rgrps {
 
     /// Makes free runs of at least `min` blocks between the indices `from` and `end` unavailable, until they total
     /// `enough` blocks. The group is in memory.
-    pub fn set_apart(&self, number: usize, from: u32, end: u32, min: u32, enough: u32) -> Apart {
-        let mut apart = Apart { runs: Vec::new(), next: end };
-        let Some(group) = self.groups.get(number) else { return apart };
-        let Some(mut loaded) = self.state(group) else { return apart };
+    pub fn take_trim_batch(&self, number: usize, from: u32, end: u32, min: u32, enough: u32) -> TrimBatch {
+        let mut batch = TrimBatch { runs: Vec::new(), next: end };
+        let Some(group) = self.groups.get(number) else { return batch };
+        let Some(mut loaded) = self.state(group) else { return batch };
         let (mut at, mut count) = (from, 0_u32);
         while let Some(index) = loaded.avail.next(at).filter(|index| *index < end) {
             let len = loaded.avail.run(index, end - index);
@@ -140,23 +143,23 @@ impl Rgrps {
                 for taken in index..index + len {
                     loaded.avail.remove(taken);
                 }
-                apart.runs.push((index, len));
+                batch.runs.push((index, len));
                 count = count.saturating_add(len);
             }
             at = index + len.max(1);
             if count >= enough {
-                apart.next = at;
+                batch.next = at;
                 break;
             }
         }
-        apart
+        batch
     }
 
     /// Makes the blocks of a batch available again.
-    pub fn put_back(&self, number: usize, apart: &Apart) {
+    pub fn put_back(&self, number: usize, batch: &TrimBatch) {
         let Some(group) = self.groups.get(number) else { return };
         let Some(mut loaded) = self.state(group) else { return };
-        for index in apart.runs.iter().flat_map(|(first, len)| *first..first + len) {
+        for index in batch.runs.iter().flat_map(|(first, len)| *first..first + len) {
             loaded.avail.insert(index);
         }
         // The hints may have been updated while the blocks were unavailable.
@@ -173,7 +176,7 @@ impl Rgrps {
         }
         let header = RgrpHeader { flags: loaded.header.flags | FLAG_TRIMMED, ..loaded.header };
         loaded.header = header;
-        self.cache.change(group.place.addr, false, |block| header.write_to(block))?;
-        Some(group.place.addr)
+        self.cache.change(group.location.addr, false, |block| header.write_to(block))?;
+        Some(group.location.addr)
     }
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 
-use super::{AheadRead, Cache, Since};
-use crate::age::Age;
+use super::{Cache, CacheView, PendingPrefetch};
 use crate::blocks::{BlockImage, Blocks};
 use crate::disk::TRANSFER_BYTES_MAX;
 use crate::format::meta::BlockKind;
+use crate::grant_seq::GrantSeq;
 use crate::types::BlockAddr;
 
 const REQUESTS_MAX: usize = 32;
@@ -28,7 +28,7 @@ pub(crate) struct Prefetch<'a> {
 
 impl Prefetch<'_> {
     /// Adds the readable blocks of `addrs` that `view` lacks.
-    pub(crate) fn add(&mut self, view: Since<'_>, addrs: impl IntoIterator<Item = BlockAddr>) {
+    pub(crate) fn add(&mut self, view: CacheView<'_>, addrs: impl IntoIterator<Item = BlockAddr>) {
         let disk = &self.cache.disk;
         let is_readable = |addr| disk.check_pointer(addr).is_ok() && !disk.unreadable.contains(addr, 1);
         self.addrs.extend(addrs.into_iter().filter(|addr| is_readable(*addr) && view.begin_read_ahead(*addr)));
@@ -84,7 +84,7 @@ impl Drop for Prefetch<'_> {
 impl Cache {
     /// Reads the metadata blocks at `addrs` that are not in memory. Their glocks need not be held.
     pub async fn prefetch(&self, addrs: &[BlockAddr], kind: BlockKind) {
-        self.since(Age::START).prefetch(addrs.iter().copied(), Some(kind)).read().await;
+        self.since(GrantSeq::START).prefetch(addrs.iter().copied(), Some(kind)).read().await;
     }
 
     /// An empty prefetch of metadata, or of file data without a `kind`.
@@ -107,7 +107,7 @@ impl Cache {
     /// Keeps `image`, unless the block has been in memory since the read began and may have been changed.
     pub(super) fn end_read_ahead(&self, addr: BlockAddr, image: Option<BlockImage>) {
         let mut shard = self.shard(addr).lock();
-        let read = shard.read_ahead.remove(&addr).filter(|read| !read.outdated);
+        let read = shard.pending_prefetches.remove(&addr).filter(|read| !read.outdated);
         if let (Some(image), Some(read)) = (image, read)
             && !shard.entries.contains_key(&addr)
         {
@@ -116,7 +116,7 @@ impl Cache {
     }
 }
 
-impl<'a> Since<'a> {
+impl<'a> CacheView<'a> {
     pub(crate) fn prefetch(self, addrs: impl IntoIterator<Item = BlockAddr>, kind: Option<BlockKind>) -> Prefetch<'a> {
         let mut prefetch = self.cache.begin_prefetch(kind);
         prefetch.add(self, addrs);
@@ -129,9 +129,9 @@ impl<'a> Since<'a> {
     }
 
     fn is_in(&self, shard: &super::Shard, addr: BlockAddr) -> bool {
-        shard.entries.get(&addr).is_some_and(|entry| entry.counts(self.since))
+        shard.entries.get(&addr).is_some_and(|entry| entry.is_valid_since(self.since))
             || shard.headers.get(addr).is_some_and(|header| header.age >= self.since)
-            || shard.read_ahead.contains_key(&addr)
+            || shard.pending_prefetches.contains_key(&addr)
     }
 
     /// Marks a block as being read and returns true, unless the view [has](CacheView::has) it.
@@ -141,7 +141,7 @@ impl<'a> Since<'a> {
             return false;
         }
         shard.entries.remove(&addr);
-        shard.read_ahead.insert(addr, AheadRead { begun: self.cache.ages.now(), outdated: false });
+        shard.pending_prefetches.insert(addr, PendingPrefetch { begun: self.cache.ages.now(), outdated: false });
         true
     }
 
@@ -151,11 +151,11 @@ impl<'a> Since<'a> {
             let ended = self.cache.prefetched.notified();
             {
                 let mut shard = self.cache.shard(addr).lock();
-                if let Some(entry) = shard.entries.get_mut(&addr).filter(|entry| entry.counts(self.since)) {
+                if let Some(entry) = shard.entries.get_mut(&addr).filter(|entry| entry.is_valid_since(self.since)) {
                     entry.recent = true;
                     return Some(Arc::clone(&entry.image));
                 }
-                shard.read_ahead.get(&addr)?;
+                shard.pending_prefetches.get(&addr)?;
             }
             ended.await;
         }

@@ -7,7 +7,7 @@ use siphasher::sip::SipHasher13;
 use zerocopy::FromBytes;
 
 use super::rule::Rule;
-use super::walk::Walk;
+use super::walk::InodeWalk;
 use crate::dir::{DOT, DOT_DOT};
 use crate::error::CorruptKind;
 use crate::format::dirent::{self, DIRENT_HEADER_BYTES, NAME_BYTES_MAX, RawDirent};
@@ -18,7 +18,7 @@ const NAMES_MAX: usize = 1 << 16;
 
 /// A directory entry in use, with unvalidated fields.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Entry<'a> {
+pub(super) struct UncheckedDirent<'a> {
     /// The block that contains the entry.
     pub(super) block: BlockAddr,
     /// The inode that it points to.
@@ -31,7 +31,7 @@ pub(super) struct Entry<'a> {
     pub(super) name: &'a [u8],
 }
 
-impl Entry<'_> {
+impl UncheckedDirent<'_> {
     pub(super) fn is_dot(&self) -> bool {
         self.name == DOT
     }
@@ -47,13 +47,13 @@ impl Entry<'_> {
 }
 
 /// A callback for each entry.
-pub(super) type Visit<'a> = dyn FnMut(&Entry<'_>) + Send + 'a;
+pub(super) type DirentVisitor<'a> = dyn FnMut(&UncheckedDirent<'_>) + Send + 'a;
 
 /// Hashes of the names seen so far in one chain of leaves.
 #[derive(Default)]
-pub(super) struct Names(BTreeSet<u64>);
+pub(super) struct SeenNames(BTreeSet<u64>);
 
-impl Names {
+impl SeenNames {
     /// True when the name is new.
     fn insert(&mut self, name: &[u8]) -> bool {
         if self.0.len() >= NAMES_MAX {
@@ -66,7 +66,7 @@ impl Names {
 }
 
 /// An area of entries, and the range of hashes that belong in it.
-pub(super) struct Area<'a> {
+pub(super) struct DirentArea<'a> {
     pub(super) block: BlockAddr,
     pub(super) bytes: &'a [u8],
     /// Least and greatest hash.
@@ -74,23 +74,28 @@ pub(super) struct Area<'a> {
 }
 
 /// Checks the entries of an area and passes each to `visit`. Returns their number.
-pub(super) fn check(walk: &mut Walk<'_>, area: &Area<'_>, names: &mut Names, visit: &mut Visit<'_>) -> u32 {
+pub(super) fn check(
+    walk: &mut InodeWalk<'_>,
+    area: &DirentArea<'_>,
+    names: &mut SeenNames,
+    visit: &mut DirentVisitor<'_>,
+) -> u32 {
     let (mut offset, mut count) = (0, 0_u32);
     while offset < area.bytes.len() {
-        let Some((raw, record)) = record(area.bytes, offset) else {
-            walk.broken = true;
+        let Some((raw, record)) = record_at(area.bytes, offset) else {
+            walk.is_incomplete = true;
             walk.report_at(area.block, CorruptKind::DirentChain { offset });
             return count;
         };
         let len = record.len();
         if raw.inum.formal.get() == 0 || raw.inum.addr.get() == 0 {
             if offset != 0 {
-                walk.broken = true;
+                walk.is_incomplete = true;
                 walk.report_at(area.block, CorruptKind::DirentFreeInMiddle { offset });
             }
         } else {
             count = count.saturating_add(1);
-            in_use(walk, area, offset, raw, record, names, visit);
+            check_used_entry(walk, area, offset, raw, record, names, visit);
         }
         offset = offset.saturating_add(len);
     }
@@ -98,7 +103,7 @@ pub(super) fn check(walk: &mut Walk<'_>, area: &Area<'_>, names: &mut Names, vis
 }
 
 /// The header and the whole of the record at `offset`; `None` if its length is invalid.
-fn record(area: &[u8], offset: usize) -> Option<(&RawDirent, &[u8])> {
+fn record_at(area: &[u8], offset: usize) -> Option<(&RawDirent, &[u8])> {
     let rest = area.get(offset..)?;
     let (raw, _) = RawDirent::ref_from_prefix(rest).ok()?;
     let len = usize::from(raw.rec_len.get());
@@ -108,25 +113,25 @@ fn record(area: &[u8], offset: usize) -> Option<(&RawDirent, &[u8])> {
     Some((raw, rest.get(..len)?))
 }
 
-fn in_use(
-    walk: &mut Walk<'_>,
-    area: &Area<'_>,
+fn check_used_entry(
+    walk: &mut InodeWalk<'_>,
+    area: &DirentArea<'_>,
     offset: usize,
     raw: &RawDirent,
     record: &[u8],
-    names: &mut Names,
-    visit: &mut Visit<'_>,
+    names: &mut SeenNames,
+    visit: &mut DirentVisitor<'_>,
 ) {
-    let Some(name) = name(raw, record) else {
+    let Some(name) = valid_name(raw, record) else {
         walk.report_at(area.block, CorruptKind::DirentName { offset });
         return;
     };
-    hash(walk, area, offset, raw, name);
-    kind(walk, area, offset, raw, name);
+    check_hash(walk, area, offset, raw, name);
+    check_kind(walk, area, offset, raw, name);
     if !names.insert(name) {
         walk.report_name(area.block, name, Rule::NameTwice { offset });
     }
-    visit(&Entry {
+    visit(&UncheckedDirent {
         block: area.block,
         target: raw.inum.addr.get(),
         formal: raw.inum.formal.get(),
@@ -136,7 +141,7 @@ fn in_use(
 }
 
 /// A name has 1 to 255 bytes, none of them zero or a slash, and fits into its record.
-fn name<'a>(raw: &RawDirent, record: &'a [u8]) -> Option<&'a [u8]> {
+fn valid_name<'a>(raw: &RawDirent, record: &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::from(raw.name_len.get());
     if len == 0 || len > NAME_BYTES_MAX {
         return None;
@@ -146,7 +151,7 @@ fn name<'a>(raw: &RawDirent, record: &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// The hash is that of the name, and belongs in this area.
-fn hash(walk: &Walk<'_>, area: &Area<'_>, offset: usize, raw: &RawDirent, name: &[u8]) {
+fn check_hash(walk: &InodeWalk<'_>, area: &DirentArea<'_>, offset: usize, raw: &RawDirent, name: &[u8]) {
     let hash = dirent::hash(name);
     if raw.hash.get() != hash {
         walk.report_name(area.block, name, CorruptKind::DirentHash { offset });
@@ -156,7 +161,7 @@ fn hash(walk: &Walk<'_>, area: &Area<'_>, offset: usize, raw: &RawDirent, name: 
 }
 
 /// The file type is valid. The check of link counts compares it with the inode's.
-fn kind(walk: &Walk<'_>, area: &Area<'_>, offset: usize, raw: &RawDirent, name: &[u8]) {
+fn check_kind(walk: &InodeWalk<'_>, area: &DirentArea<'_>, offset: usize, raw: &RawDirent, name: &[u8]) {
     let kind = raw.kind.get();
     if FileKind::from_dirent(u32::from(kind)).is_none() {
         walk.report_name(area.block, name, CorruptKind::DirentKind { offset, kind });

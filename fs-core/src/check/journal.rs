@@ -2,7 +2,7 @@
 
 use futures_util::{StreamExt, stream};
 
-use super::Checker;
+use super::VolumeChecker;
 use super::report::Stage;
 use super::rule::Rule;
 use super::system;
@@ -29,7 +29,7 @@ const HEADERS_MIN: u32 = 2;
 
 /// The result of checking all journals.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Verdict {
+pub(super) struct JournalSummary {
     /// All journals are clean, so the blocks in place are current.
     pub(super) clean: bool,
     /// lunfs wrote the head of every journal, so block checksums are valid.
@@ -37,24 +37,24 @@ pub(super) struct Verdict {
 }
 
 /// Checks the journals with these inodes, in the order of their numbers.
-pub(super) async fn check(checker: &Checker<'_>, journals: &[InodeNo]) -> Verdict {
-    let mut verdict = Verdict { clean: true, stamped: true };
+pub(super) async fn check(checker: &VolumeChecker<'_>, journals: &[InodeNo]) -> JournalSummary {
+    let mut summary = JournalSummary { clean: true, stamped: true };
     let checks = (0..).zip(journals).map(|(jid, ino)| check_one(checker, jid, *ino));
     let mut heads = stream::iter(checks).buffer_unordered(JOURNALS_AT_ONCE);
     while let Some(head) = heads.next().await {
         checker.tally.step(Stage::Journals, 1, journals.len() as u64);
         let Some(head) = head else {
-            verdict.clean = false;
+            summary.clean = false;
             continue;
         };
-        verdict.clean &= head.header.is_clean();
-        verdict.stamped &= head.header.stamped;
+        summary.clean &= head.header.is_clean();
+        summary.stamped &= head.header.stamped;
     }
-    verdict
+    summary
 }
 
-async fn check_one(checker: &Checker<'_>, jid: u32, ino: InodeNo) -> Option<Head> {
-    let (dinode, _) = system::inode(checker, ino).await?;
+async fn check_one(checker: &VolumeChecker<'_>, jid: u32, ino: InodeNo) -> Option<Head> {
+    let (dinode, _) = system::read_inode(checker, ino).await?;
     system::is_regular(checker, &dinode, "journal");
     let map = match journal_map(checker, jid, &dinode).await {
         Ok(map) => map,
@@ -63,11 +63,11 @@ async fn check_one(checker: &Checker<'_>, jid: u32, ino: InodeNo) -> Option<Head
             return None;
         }
     };
-    headers(checker, &map).await;
+    check_headers(checker, &map).await;
     match head::find(checker.reader.device(), &map).await {
         Ok(head) => {
             if !head.header.is_clean() {
-                dirty(checker, &map, head).await;
+                check_dirty(checker, &map, head).await;
             }
             Some(head)
         }
@@ -79,7 +79,7 @@ async fn check_one(checker: &Checker<'_>, jid: u32, ino: InodeNo) -> Option<Head
 }
 
 /// Maps the blocks of a journal, and checks that it has a valid size and no hole.
-async fn journal_map(checker: &Checker<'_>, jid: u32, dinode: &Dinode) -> Result<JournalMap, FsError> {
+async fn journal_map(checker: &VolumeChecker<'_>, jid: u32, dinode: &Dinode) -> Result<JournalMap, FsError> {
     let shape = || CorruptKind::JournalShape { jid }.at(dinode.ino.addr());
     let size = checker.reader.size();
     if dinode.size > SIZE_BYTES_MAX || !dinode.size.is_multiple_of(size.bytes_u64()) {
@@ -103,8 +103,8 @@ async fn journal_map(checker: &Checker<'_>, jid: u32, dinode: &Dinode) -> Result
 }
 
 /// Reads every block of the journal. Sequence numbers must rise, except for one drop after the head of the log.
-async fn headers(checker: &Checker<'_>, map: &JournalMap) {
-    let mut order = Order::default();
+async fn check_headers(checker: &VolumeChecker<'_>, map: &JournalMap) {
+    let mut order = SequenceTracker::default();
     let step = READ_BYTES >> map.block_size().shift();
     let reads = (0..map.blocks()).step_by(step as usize).map(|position| async move {
         (position, map.read(checker.reader.device(), position, step.min(map.blocks() - position)).await)
@@ -114,66 +114,72 @@ async fn headers(checker: &Checker<'_>, map: &JournalMap) {
         && !checker.tally.is_cancelled()
     {
         let Ok(blocks) = blocks else {
-            checker.tally.at(map.addr(position).unwrap_or_default(), Rule::Unreadable);
+            checker.tally.report_at(map.addr(position).unwrap_or_default(), Rule::Unreadable);
             return;
         };
         for (at, block) in (position..).zip(blocks.chunks_exact(map.block_size().bytes())) {
-            header(checker, map, at, block, &mut order);
+            check_header(checker, map, at, block, &mut order);
         }
     }
     if checker.tally.is_cancelled() {
         return;
     }
     let jid = map.jid();
-    if order.found < HEADERS_MIN && order.found > 0 {
-        checker.tally.at(map.inode().addr(), Rule::JournalUnformatted { jid, found: order.found });
+    if order.count < HEADERS_MIN && order.count > 0 {
+        checker.tally.report_at(map.inode().addr(), Rule::JournalUnformatted { jid, found: order.count });
     }
-    if order.wrong > 0 {
-        checker.tally.at(map.inode().addr(), Rule::JournalSequence { jid, count: order.wrong });
+    if order.out_of_order > 0 {
+        checker.tally.report_at(map.inode().addr(), Rule::JournalSequence { jid, count: order.out_of_order });
     }
 }
 
 /// Tracks the sequence numbers of the log headers read so far.
 #[derive(Default)]
-struct Order {
-    found: u32,
+struct SequenceTracker {
+    count: u32,
     first: u64,
     last: u64,
-    fallen: bool,
+    has_wrapped: bool,
     /// The number of headers that are out of order.
-    wrong: u32,
+    out_of_order: u32,
 }
 
-impl Order {
+impl SequenceTracker {
     fn push(&mut self, sequence: u64) {
-        if self.found == 0 {
+        if self.count == 0 {
             self.first = sequence;
-        } else if sequence < self.last && !self.fallen && sequence < self.first {
-            self.fallen = true;
-        } else if sequence <= self.last || (self.fallen && sequence >= self.first) {
-            self.wrong += 1;
+        } else if sequence < self.last && !self.has_wrapped && sequence < self.first {
+            self.has_wrapped = true;
+        } else if sequence <= self.last || (self.has_wrapped && sequence >= self.first) {
+            self.out_of_order += 1;
         }
-        self.found += 1;
+        self.count += 1;
         self.last = sequence;
     }
 }
 
 /// A block with the type of a log header must be a valid one, unless its write was torn.
-fn header(checker: &Checker<'_>, map: &JournalMap, position: u32, block: &[u8], order: &mut Order) {
+fn check_header(
+    checker: &VolumeChecker<'_>,
+    map: &JournalMap,
+    position: u32,
+    block: &[u8],
+    order: &mut SequenceTracker,
+) {
     match log::parse_header(block, position) {
         Some(header) => order.push(header.sequence),
         None if meta::header(block).is_some_and(|header| header.kind.get() == BlockKind::LOG_HEADER.0) => {
             let addr = map.addr(position).unwrap_or_default();
-            checker.tally.at(addr, Rule::JournalHeader { jid: map.jid(), position });
+            checker.tally.report_at(addr, Rule::JournalHeader { jid: map.jid(), position });
         }
         None => {}
     }
 }
 
 /// Reports a dirty journal, which needs replay, and any corruption in its log.
-async fn dirty(checker: &Checker<'_>, map: &JournalMap, head: Head) {
+async fn check_dirty(checker: &VolumeChecker<'_>, map: &JournalMap, head: Head) {
     let addr = map.addr(head.header.blkno).unwrap_or_default();
-    checker.tally.at(addr, Rule::JournalDirty { jid: map.jid() });
+    checker.tally.report_at(addr, Rule::JournalDirty { jid: map.jid() });
     let recovery = Recovery {
         device: checker.reader.device(),
         journal: map,
@@ -190,10 +196,10 @@ async fn dirty(checker: &Checker<'_>, map: &JournalMap, head: Head) {
     }
 }
 
-fn report(checker: &Checker<'_>, at: BlockAddr, error: &FsError) {
+fn report(checker: &VolumeChecker<'_>, at: BlockAddr, error: &FsError) {
     match error {
-        FsError::Corrupt { addr, kind } => checker.tally.at(*addr, *kind),
-        _ => checker.tally.at(at, Rule::Unreadable),
+        FsError::Corrupt { addr, kind } => checker.tally.report_at(*addr, *kind),
+        _ => checker.tally.report_at(at, Rule::Unreadable),
     }
 }
 
@@ -201,19 +207,19 @@ fn report(checker: &Checker<'_>, at: BlockAddr, error: &FsError) {
 mod tests {
     use super::*;
 
-    fn wrong(sequences: &[u64]) -> u32 {
-        let mut order = Order::default();
+    fn count_out_of_order(sequences: &[u64]) -> u32 {
+        let mut order = SequenceTracker::default();
         sequences.iter().for_each(|sequence| order.push(*sequence));
-        order.wrong
+        order.out_of_order
     }
 
     #[test]
-    fn numbers_rise_and_fall_once() {
-        assert_eq!(wrong(&[5, 6, 7, 8]), 0);
-        assert_eq!(wrong(&[8, 9, 1, 2, 7]), 0);
-        assert_eq!(wrong(&[9, 1, 2]), 0);
-        assert_eq!(wrong(&[8, 9, 9, 1]), 1, "the same number twice");
-        assert_eq!(wrong(&[8, 9, 1, 0, 2]), 1, "a second fall");
-        assert_eq!(wrong(&[8, 9, 1, 2, 8]), 1, "newer than the start behind the fall");
+    fn sequence_numbers_may_drop_only_once() {
+        assert_eq!(count_out_of_order(&[5, 6, 7, 8]), 0);
+        assert_eq!(count_out_of_order(&[8, 9, 1, 2, 7]), 0);
+        assert_eq!(count_out_of_order(&[9, 1, 2]), 0);
+        assert_eq!(count_out_of_order(&[8, 9, 9, 1]), 1, "the same number twice");
+        assert_eq!(count_out_of_order(&[8, 9, 1, 0, 2]), 1, "a second fall");
+        assert_eq!(count_out_of_order(&[8, 9, 1, 2, 8]), 1, "newer than the start behind the fall");
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::format::rgrp::{BlockState, RgrpPlace};
+use crate::format::rgrp::{BlockState, RgrpLocation};
 use crate::types::BlockAddr;
 
 /// Binary logarithm of the blocks in a [`BlockBucket`].
@@ -23,7 +23,7 @@ const LOW_BITS: u64 = 0x5555_5555_5555_5555;
 /// Mark: an inode refers to the block.
 const CLAIMED: u64 = 1;
 /// Mark: the block is a valid dinode.
-const SOUND: u64 = 2;
+const VALID_DINODE: u64 = 2;
 
 /// Fingerprints that are zero if the directory entries of a bucket's inodes are correct.
 ///
@@ -33,21 +33,21 @@ const SOUND: u64 = 2;
 #[derive(Debug, Default)]
 pub(super) struct Sums {
     /// Compares entries with the link counts, formal numbers and types of inodes.
-    names: AtomicU64,
+    links: AtomicU64,
     /// Compares each directory's `..` with the directory that contains its entry.
     parents: AtomicU64,
 }
 
 /// 32 blocks.
 #[derive(Default)]
-struct Word {
+struct BlockWord {
     /// Their states in the bitmap.
     states: AtomicU64,
     /// [`CLAIMED`] and [`VALID_DINODE`].
     marks: AtomicU64,
 }
 
-impl Word {
+impl BlockWord {
     /// The low bit of each block in state dinode or unlinked. Those states are 3 and 2.
     fn dinodes(&self) -> u64 {
         self.states.load(Ordering::Relaxed) >> 1 & LOW_BITS
@@ -64,18 +64,18 @@ impl Word {
     }
 }
 
-struct Bucket {
-    words: [Word; BUCKET_WORDS],
+struct BlockBucket {
+    words: [BlockWord; BUCKET_WORDS],
     sums: Sums,
 }
 
-impl Bucket {
+impl BlockBucket {
     fn new() -> Box<Self> {
-        Box::new(Self { words: std::array::from_fn(|_| Word::default()), sums: Sums::default() })
+        Box::new(Self { words: std::array::from_fn(|_| BlockWord::default()), sums: Sums::default() })
     }
 
     /// The word of the block at `index` of the group.
-    fn word(&self, index: u32) -> &Word {
+    fn word(&self, index: u32) -> &BlockWord {
         &self.words[(index / WORD_BLOCKS) as usize % BUCKET_WORDS]
     }
 }
@@ -87,57 +87,57 @@ const fn shift(index: u32) -> u32 {
 
 /// The block states of a resource group.
 pub(super) struct GroupMap {
-    pub(super) place: RgrpPlace,
+    pub(super) location: RgrpLocation,
     /// Its bitmap could be read. Otherwise its blocks are not checked.
-    pub(super) known: bool,
+    pub(super) is_readable: bool,
     /// The table is allocated with the first bucket.
-    buckets: OnceLock<Box<[OnceLock<Box<Bucket>>]>>,
+    buckets: OnceLock<Box<[OnceLock<Box<BlockBucket>>]>>,
 }
 
 /// The result of recording a reference to a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(super) enum ClaimOutcome {
     /// No error was detected.
-    Fine,
+    Valid,
     /// The block has been referenced before.
-    Twice,
+    Duplicate,
     /// The bitmap has another state.
-    State(BlockState),
+    WrongState(BlockState),
     /// No bitmap describes it.
     Outside,
 }
 
 impl GroupMap {
-    pub(super) const fn new(place: RgrpPlace) -> Self {
-        Self { place, known: false, buckets: OnceLock::new() }
+    pub(super) const fn new(location: RgrpLocation) -> Self {
+        Self { location, is_readable: false, buckets: OnceLock::new() }
     }
 
-    fn table(&self) -> &[OnceLock<Box<Bucket>>] {
+    fn table(&self) -> &[OnceLock<Box<BlockBucket>>] {
         self.buckets.get().map_or(&[], |table| table)
     }
 
-    fn bucket(&self, number: usize) -> Option<&Bucket> {
+    fn bucket(&self, number: usize) -> Option<&BlockBucket> {
         self.table().get(number)?.get().map(Box::as_ref)
     }
 
     /// The bucket of the block at `index`, allocated if absent. `None` beyond the group.
-    fn allocate(&self, index: u32) -> Option<&Bucket> {
-        let len = self.place.data.div_ceil(BUCKET_BLOCKS);
+    fn allocate(&self, index: u32) -> Option<&BlockBucket> {
+        let len = self.location.data.div_ceil(BUCKET_BLOCKS);
         let table = self.buckets.get_or_init(|| (0..len).map(|_| OnceLock::new()).collect());
-        Some(table.get((index >> BUCKET_SHIFT) as usize)?.get_or_init(Bucket::new))
+        Some(table.get((index >> BUCKET_SHIFT) as usize)?.get_or_init(BlockBucket::new))
     }
 
-    fn word(&self, index: u32) -> Option<&Word> {
+    fn word(&self, index: u32) -> Option<&BlockWord> {
         Some(self.bucket((index >> BUCKET_SHIFT) as usize)?.word(index))
     }
 
     /// The words of a bucket, each with the index of its first block. None if the bucket is absent.
-    fn bucket_words(&self, number: usize) -> impl Iterator<Item = (u32, &Word)> {
+    fn bucket_words(&self, number: usize) -> impl Iterator<Item = (u32, &BlockWord)> {
         let words = self.bucket(number).map_or(&[][..], |bucket| &bucket.words);
         self.bucket_range(number).step_by(WORD_BLOCKS as usize).zip(words)
     }
 
-    fn words(&self) -> impl Iterator<Item = (u32, &Word)> {
+    fn words(&self) -> impl Iterator<Item = (u32, &BlockWord)> {
         (0..self.buckets()).flat_map(|number| self.bucket_words(number))
     }
 
@@ -148,8 +148,8 @@ impl GroupMap {
             return;
         }
         let (words, _) = bitmap.as_chunks::<8>();
-        for (index, word) in (first..self.place.data).step_by(WORD_BLOCKS as usize).zip(words) {
-            let blocks = WORD_BLOCKS.min(self.place.data - index);
+        for (index, word) in (first..self.location.data).step_by(WORD_BLOCKS as usize).zip(words) {
+            let blocks = WORD_BLOCKS.min(self.location.data - index);
             let states = u64::from_le_bytes(*word) & u64::MAX >> (2 * (WORD_BLOCKS - blocks));
             if states != 0
                 && let Some(bucket) = self.allocate(index)
@@ -170,30 +170,30 @@ impl GroupMap {
         self.allocate(index).is_some_and(|bucket| bucket.word(index).marks.fetch_or(bit, Ordering::Relaxed) & bit != 0)
     }
 
-    pub(super) fn is_sound(&self, index: u32) -> bool {
-        self.word(index).is_some_and(|word| word.marks.load(Ordering::Relaxed) & SOUND << shift(index) != 0)
+    pub(super) fn is_valid_dinode(&self, index: u32) -> bool {
+        self.word(index).is_some_and(|word| word.marks.load(Ordering::Relaxed) & VALID_DINODE << shift(index) != 0)
     }
 
     /// Marks the block at `index` as a valid dinode.
-    pub(super) fn set_sound(&self, index: u32) {
-        self.mark(index, SOUND);
+    pub(super) fn mark_valid_dinode(&self, index: u32) {
+        self.mark(index, VALID_DINODE);
     }
 
-    fn count(&self, select: impl Fn(&Word) -> u64) -> u32 {
+    fn count(&self, select: impl Fn(&BlockWord) -> u64) -> u32 {
         self.words().map(|(_, word)| select(word).count_ones()).sum()
     }
 
     pub(super) fn free_count(&self) -> u32 {
-        self.place.data.saturating_sub(self.count(Word::allocated))
+        self.location.data.saturating_sub(self.count(BlockWord::allocated))
     }
 
     /// Includes unlinked dinodes.
     pub(super) fn dinode_count(&self) -> u32 {
-        self.count(Word::dinodes)
+        self.count(BlockWord::dinodes)
     }
 
     pub(super) fn claimed_count(&self) -> u32 {
-        self.count(Word::claimed)
+        self.count(BlockWord::claimed)
     }
 
     /// Indices of the blocks of a bucket in state dinode or unlinked, ascending.
@@ -212,16 +212,16 @@ impl GroupMap {
     }
 
     /// Whether a sum of the bucket is nonzero, so that an entry or a parent of one of its inodes is wrong.
-    pub(super) fn is_wrong(&self, bucket: usize) -> bool {
-        self.bucket(bucket).is_some_and(|Bucket { sums, .. }| {
-            sums.names.load(Ordering::Relaxed) != 0 || sums.parents.load(Ordering::Relaxed) != 0
+    pub(super) fn has_mismatch(&self, bucket: usize) -> bool {
+        self.bucket(bucket).is_some_and(|BlockBucket { sums, .. }| {
+            sums.links.load(Ordering::Relaxed) != 0 || sums.parents.load(Ordering::Relaxed) != 0
         })
     }
 
     /// The blocks of a bucket.
     pub(super) fn bucket_range(&self, bucket: usize) -> Range<u32> {
         let start = u32::try_from(bucket << BUCKET_SHIFT).unwrap_or(u32::MAX);
-        start.min(self.place.data)..start.saturating_add(BUCKET_BLOCKS).min(self.place.data)
+        start.min(self.location.data)..start.saturating_add(BUCKET_BLOCKS).min(self.location.data)
     }
 }
 
@@ -243,9 +243,9 @@ pub(super) struct BlockMap {
 impl BlockMap {
     /// The group whose bitmap describes `addr`: its number, and the block's index in it.
     pub(super) fn find(&self, addr: BlockAddr) -> Option<(usize, u32)> {
-        let behind = self.groups.partition_point(|group| group.place.addr <= addr);
-        let number = behind.checked_sub(1)?;
-        let index = self.groups.get(number)?.place.index_of(addr)?;
+        let after = self.groups.partition_point(|group| group.location.addr <= addr);
+        let number = after.checked_sub(1)?;
+        let index = self.groups.get(number)?.location.index_of(addr)?;
         Some((number, index))
     }
 
@@ -256,38 +256,38 @@ impl BlockMap {
 
     /// Records a reference to `addr`, which must be in state used. `hint` is the group of the caller's previous
     /// reference, which usually saves the search.
-    pub(super) fn claim(&self, addr: BlockAddr, hint: &mut usize) -> Claim {
-        if self.groups.get(*hint).is_none_or(|group| group.place.index_of(addr).is_none()) {
+    pub(super) fn claim(&self, addr: BlockAddr, hint: &mut usize) -> ClaimOutcome {
+        if self.groups.get(*hint).is_none_or(|group| group.location.index_of(addr).is_none()) {
             *hint = self.find(addr).map_or(*hint, |(number, _)| number);
         }
-        let Some(group) = self.groups.get(*hint) else { return Claim::Outside };
-        let Some(index) = group.place.index_of(addr) else { return Claim::Outside };
+        let Some(group) = self.groups.get(*hint) else { return ClaimOutcome::Outside };
+        let Some(index) = group.location.index_of(addr) else { return ClaimOutcome::Outside };
         // Mark it even if its state is wrong: the caller relies on following each block at most once.
         if group.mark(index, CLAIMED) {
-            return Claim::Twice;
+            return ClaimOutcome::Duplicate;
         }
         match group.state(index) {
-            state if group.known && state != BlockState::Used => Claim::State(state),
-            _ => Claim::Fine,
+            state if group.is_readable && state != BlockState::Used => ClaimOutcome::WrongState(state),
+            _ => ClaimOutcome::Valid,
         }
     }
 
     /// Clears all references, for a second pass over the inodes.
-    pub(super) fn forget_claims(&self) {
+    pub(super) fn clear_claims(&self) {
         for (_, word) in self.groups.iter().flat_map(GroupMap::words) {
             word.marks.fetch_and(!LOW_BITS, Ordering::Relaxed);
         }
     }
 
     /// The state of the block at `addr` and whether it is a valid dinode, if a readable bitmap describes it.
-    pub(super) fn look(&self, addr: BlockAddr) -> Option<(BlockState, bool)> {
-        let (group, index) = self.group(addr).filter(|(group, _)| group.known)?;
-        Some((group.state(index), group.is_sound(index)))
+    pub(super) fn lookup(&self, addr: BlockAddr) -> Option<(BlockState, bool)> {
+        let (group, index) = self.group(addr).filter(|(group, _)| group.is_readable)?;
+        Some((group.state(index), group.is_valid_dinode(index)))
     }
 
     /// Adds to the sum of links in the bucket of `addr`. Returns false if no bitmap describes `addr`.
-    pub(super) fn add_name(&self, addr: BlockAddr, number: u64) -> bool {
-        self.sums(addr).map(|sums| sums.names.fetch_add(number, Ordering::Relaxed)).is_some()
+    pub(super) fn add_link(&self, addr: BlockAddr, number: u64) -> bool {
+        self.sums(addr).map(|sums| sums.links.fetch_add(number, Ordering::Relaxed)).is_some()
     }
 
     /// Adds to the sum of parents in the bucket of `addr`.
@@ -310,7 +310,7 @@ impl BlockMap {
 
     /// Blocks that the bitmaps describe.
     pub(super) fn blocks_total(&self) -> u64 {
-        self.groups.iter().map(|group| u64::from(group.place.data)).sum()
+        self.groups.iter().map(|group| u64::from(group.location.data)).sum()
     }
 }
 
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn word_scans_agree_with_single_states_and_ignore_bits_beyond_the_group() {
         let data = 3 * BUCKET_BLOCKS + 36;
-        let group = GroupMap::new(RgrpPlace { addr: BlockAddr(17), length: 1, data0: BlockAddr(18), data });
+        let group = GroupMap::new(RgrpLocation { addr: BlockAddr(17), length: 1, data0: BlockAddr(18), data });
         let mut bitmap: Vec<u8> = (0..4000).map(|index| mix(index, 0, 0).to_le_bytes()[0]).collect();
         bitmap[1024..2048].fill(0);
         group.load(0, &bitmap[..488]);

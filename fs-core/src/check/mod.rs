@@ -21,18 +21,18 @@
 
 mod dinode;
 mod directory;
+mod duplicates;
 mod entries;
 mod journal;
 mod leaks;
+mod link_errors;
 mod links;
 mod map;
-mod names;
 mod paths;
 pub mod read;
 pub mod report;
 mod rgrps;
 pub mod rule;
-mod shared;
 mod superblock;
 mod system;
 mod threads;
@@ -48,17 +48,17 @@ use block::device::BlockDevice;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 
-use self::links::Directory;
+use self::duplicates::DuplicateBlocks;
+use self::links::DirectoryParent;
 use self::map::BlockMap;
 pub use self::paths::paths;
 use self::read::{BATCH_BLOCKS, Image, Reader, kind_of};
 use self::report::{Report, Role, Stage, Tally, Watch};
-use self::rgrps::Group;
+use self::rgrps::LoadedGroup;
 use self::rule::{Finding, Rule};
-use self::shared::Shared;
-use self::system::System;
-use self::usage::Usage;
-use self::walk::Walk;
+use self::system::SystemDirectories;
+use self::usage::QuotaUsageCounts;
+use self::walk::InodeWalk;
 use crate::error::CorruptKind;
 use crate::format::dinode::Dinode;
 use crate::format::log::StatfsDelta;
@@ -90,16 +90,16 @@ impl Default for Options {
 }
 
 /// The state of one check.
-struct Checker<'a> {
+struct VolumeChecker<'a> {
     reader: Reader,
     tally: Tally<'a>,
     superblock: Superblock,
     map: BlockMap,
     /// Generation that the next inode of each group gets.
     igenerations: Vec<u64>,
-    directories: Mutex<Vec<Directory>>,
-    shared: Shared,
-    usage: Usage,
+    directories: Mutex<Vec<DirectoryParent>>,
+    duplicates: DuplicateBlocks,
+    usage: QuotaUsageCounts,
     threads: usize,
 }
 
@@ -120,12 +120,12 @@ async fn examine(device: Arc<dyn BlockDevice>, options: Options, watch: &dyn Wat
         tally.incomplete();
         return tally.finish();
     };
-    let mut checker = Checker::new(device, superblock, tally, options);
+    let mut checker = VolumeChecker::new(device, superblock, tally, options);
     checker.run().await;
     checker.finish()
 }
 
-impl<'a> Checker<'a> {
+impl<'a> VolumeChecker<'a> {
     fn new(device: Arc<dyn BlockDevice>, superblock: Superblock, tally: Tally<'a>, options: Options) -> Self {
         Self {
             reader: Reader::new(device, superblock.block_size),
@@ -134,8 +134,8 @@ impl<'a> Checker<'a> {
             map: BlockMap::default(),
             igenerations: Vec::new(),
             directories: Mutex::default(),
-            shared: Shared::default(),
-            usage: Usage::new(options.quota_ids_max, options.quotas),
+            duplicates: DuplicateBlocks::default(),
+            usage: QuotaUsageCounts::new(options.quota_ids_max, options.quotas),
             threads: options.threads,
         }
     }
@@ -146,8 +146,8 @@ impl<'a> Checker<'a> {
     }
 
     async fn run(&mut self) {
-        let marker = superblock::marker(self.reader.device(), &self.superblock, &self.tally).await;
-        let system = System::find(self).await;
+        let marker = superblock::read_marker(self.reader.device(), &self.superblock, &self.tally).await;
+        let system = SystemDirectories::find(self).await;
         if self.tally.is_cancelled() {
             return;
         }
@@ -157,74 +157,74 @@ impl<'a> Checker<'a> {
         // may be torn.
         self.reader.set_checksums(marker.is_some() && journals.clean && journals.stamped);
 
-        let Some(groups) = self.groups(&system).await else { return self.tally.incomplete() };
+        let Some(loaded_groups) = self.read_groups(&system).await else { return self.tally.incomplete() };
         if self.tally.is_cancelled() {
             return;
         }
-        if let (Some(marker), Some(first)) = (&marker, groups.first()) {
-            superblock::gap(marker, first.map.place.addr, self.reader.size(), &self.tally);
+        if let (Some(marker), Some(first)) = (&marker, loaded_groups.first()) {
+            superblock::check_gap(marker, first.map.location.addr, self.reader.size(), &self.tally);
         }
-        let counts = groups.iter().all(|group| group.map.known).then(|| {
-            groups.iter().fold(StatfsDelta::default(), |sum, group| StatfsDelta {
+        let counts = loaded_groups.iter().all(|group| group.map.is_readable).then(|| {
+            loaded_groups.iter().fold(StatfsDelta::default(), |sum, group| StatfsDelta {
                 total: sum.total.saturating_add(group.counts.total),
                 free: sum.free.saturating_add(group.counts.free),
                 dinodes: sum.dinodes.saturating_add(group.counts.dinodes),
             })
         });
-        for group in groups {
+        for group in loaded_groups {
             self.igenerations.push(group.igeneration);
             self.map.groups.push(group.map);
         }
-        self.inodes().await;
+        self.check_inodes().await;
         if self.tally.is_cancelled() {
             return;
         }
         leaks::check(self);
         let mut directories = std::mem::take(&mut *self.directories.lock());
         directories.sort_unstable();
-        names::check(self, &directories).await;
-        links::circles(self, &directories);
+        link_errors::check(self, &directories).await;
+        links::check_cycles(self, &directories);
         if !self.tally.is_cancelled() {
             system.check(self, counts).await;
-            shared::check(self).await;
+            duplicates::check(self).await;
         }
         *self.directories.lock() = directories;
     }
 
     /// Reads the resource groups. Returns `None`, with a finding, if the resource index is unusable.
-    async fn groups(&self, system: &System) -> Option<Vec<Group>> {
+    async fn read_groups(&self, system: &SystemDirectories) -> Option<Vec<LoadedGroup>> {
         let master = self.superblock.master.addr();
         let missing = || {
-            self.tally.at(master, CorruptKind::SystemFileMissing { name: "rindex" });
+            self.tally.report_at(master, CorruptKind::SystemFileMissing { name: "rindex" });
         };
         let Some(ino) = system.rindex() else {
             // Reread the master directory to find out whether it is the cause.
-            self.master_is_readable().await;
+            self.check_master_dinode().await;
             missing();
             return None;
         };
-        let Some((rindex, _)) = system::inode(self, ino).await else {
+        let Some((rindex, _)) = system::read_inode(self, ino).await else {
             missing();
             return None;
         };
         system::is_regular(self, &rindex, "rindex");
-        let places = rgrps::index(&self.reader, &rindex, &self.tally).await?;
-        Some(rgrps::read_all(&self.reader, &places, &self.tally).await)
+        let locations = rgrps::read_index(&self.reader, &rindex, &self.tally).await?;
+        Some(rgrps::read_all(&self.reader, &locations, &self.tally).await)
     }
 
     /// Reports the first rule that the master directory's dinode violates, if any.
-    async fn master_is_readable(&self) {
+    async fn check_master_dinode(&self) {
         let addr = self.superblock.master.addr();
-        let Some(image) = self.reader.one(addr).await else { return self.tally.at(addr, Rule::Unreadable) };
+        let Some(image) = self.reader.one(addr).await else { return self.tally.report_at(addr, Rule::Unreadable) };
         let checked = self.reader.check(addr, &image, BlockKind::DINODE);
         let decoded = || Dinode::parse(self.superblock.master, &image, self.reader.size()).map_err(kind_of);
         if let Err(kind) = checked.and_then(|()| decoded().map(drop)) {
-            self.tally.at(addr, kind);
+            self.tally.report_at(addr, kind);
         }
     }
 
     /// Examines every inode.
-    async fn inodes(&self) {
+    async fn check_inodes(&self) {
         let total = self.map.blocks_total();
         self.tally.begin(Stage::Inodes, total);
         // A group without buckets is one unit of work, which only advances the progress.
@@ -233,10 +233,10 @@ impl<'a> Checker<'a> {
             units.flat_map(|(number, group)| (0..group.buckets().max(1)).map(move |bucket| (number, bucket))),
         );
         let examine = async || {
-            let left =
-                std::iter::from_fn(|| units.lock().next()).map(|(number, bucket)| self.bucket_inodes(number, bucket));
+            let remaining =
+                std::iter::from_fn(|| units.lock().next()).map(|(number, bucket)| self.check_bucket(number, bucket));
             let at_once = BUCKETS_AT_ONCE.checked_div(self.threads).unwrap_or(0).max(1);
-            let mut buckets = futures_util::stream::iter(left).buffer_unordered(at_once);
+            let mut buckets = futures_util::stream::iter(remaining).buffer_unordered(at_once);
             while let Some(blocks) = buckets.next().await {
                 self.tally.step(Stage::Inodes, blocks, total);
             }
@@ -245,23 +245,23 @@ impl<'a> Checker<'a> {
     }
 
     /// Examines the inodes that the bitmap lists in a bucket of group `number`. Returns how many blocks that covers.
-    async fn bucket_inodes(&self, number: usize, bucket: usize) -> u64 {
-        let Some(group) = self.map.groups.get(number).filter(|group| group.known) else { return 0 };
+    async fn check_bucket(&self, number: usize, bucket: usize) -> u64 {
+        let Some(group) = self.map.groups.get(number).filter(|group| group.is_readable) else { return 0 };
         if group.buckets() == 0 {
-            return u64::from(group.place.data);
+            return u64::from(group.location.data);
         }
         let igeneration = self.igenerations.get(number).copied().unwrap_or(u64::MAX);
         let indices: Vec<u32> = group.dinodes(bucket).collect();
         for batch in indices.chunks(BATCH_BLOCKS).take_while(|_| !self.tally.is_cancelled()) {
-            let addrs: Vec<BlockAddr> = batch.iter().map(|index| group.place.block_at(*index)).collect();
+            let addrs: Vec<BlockAddr> = batch.iter().map(|index| group.location.block_at(*index)).collect();
             for (index, image) in batch.iter().zip(self.reader.many(&addrs).await) {
-                self.inode(group.place.block_at(*index), group.state(*index), image, igeneration).await;
+                self.check_inode(group.location.block_at(*index), group.state(*index), image, igeneration).await;
             }
         }
         group.bucket_range(bucket).len() as u64
     }
 
-    async fn inode(&self, addr: BlockAddr, state: BlockState, image: Option<Image>, igeneration: u64) {
+    async fn check_inode(&self, addr: BlockAddr, state: BlockState, image: Option<Image>, igeneration: u64) {
         let Some(ino) = InodeNo::new(addr.0) else { return };
         self.tally.count_inode();
         self.tally.block(addr, ino, Role::Dinode);
@@ -278,21 +278,21 @@ impl<'a> Checker<'a> {
             Err(error) => return report(kind_of(error).into()),
         };
         self.usage.add_inode(&image);
-        let is_named = state == BlockState::Dinode;
-        if let Some((number, index)) = self.map.find(addr).filter(|_| is_named) {
+        let is_linked = state == BlockState::Dinode;
+        if let Some((number, index)) = self.map.find(addr).filter(|_| is_linked) {
             if let Some(group) = self.map.groups.get(number) {
-                group.set_sound(index);
+                group.mark_valid_dinode(index);
             }
             links::add_inode(self, &dinode);
         }
-        let mut walk = Walk::new(self, &dinode, &image, false);
+        let mut walk = InodeWalk::new(self, &dinode, &image, false);
         if dinode::check(&walk, state, igeneration) {
             tree::check(&mut walk).await;
             if dinode.kind == FileKind::Directory {
-                directory(&mut walk, is_named).await;
+                check_directory(&mut walk, is_linked).await;
             }
             xattr::check(&mut walk).await;
-            block_count(&walk);
+            check_block_count(&walk);
         }
     }
 
@@ -304,10 +304,10 @@ impl<'a> Checker<'a> {
     }
 }
 
-async fn directory(walk: &mut Walk<'_>, is_named: bool) {
-    if !is_named {
+async fn check_directory(walk: &mut InodeWalk<'_>, is_linked: bool) {
+    if !is_linked {
         if walk.dinode.is_hashed() {
-            directory::claim_rest(walk).await;
+            directory::claim_unlinked_leaves(walk).await;
         }
         return;
     }
@@ -317,9 +317,9 @@ async fn directory(walk: &mut Walk<'_>, is_named: bool) {
 }
 
 /// `di_blocks` counts the dinode and all blocks that it references.
-fn block_count(walk: &Walk<'_>) {
+fn check_block_count(walk: &InodeWalk<'_>) {
     let (counted, found) = (walk.dinode.blocks, walk.blocks);
-    if counted != found && !walk.broken {
+    if counted != found && !walk.is_incomplete {
         walk.report(Rule::BlockCount { counted, found });
     }
 }

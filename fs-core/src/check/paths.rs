@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use block::device::BlockDevice;
 
-use super::entries::Entry;
+use super::entries::UncheckedDirent;
 use super::read::{BATCH_BLOCKS, Image};
 use super::report::{Tally, Watch};
 use super::rule::Finding;
-use super::walk::Walk;
-use super::{Checker, Options, directory, superblock};
+use super::walk::InodeWalk;
+use super::{Options, VolumeChecker, directory, superblock};
 use crate::format::dinode::Dinode;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 
@@ -24,7 +24,7 @@ const DIRECTORIES_MAX: usize = 1 << 24;
 /// Memory for directories that wait to be read, in bytes.
 const PENDING_BYTES_MAX: usize = 256 << 20;
 
-type Paths = BTreeMap<InodeNo, Vec<Vec<u8>>>;
+type PathsByInode = BTreeMap<InodeNo, Vec<Vec<u8>>>;
 
 /// Returns up to four paths for each of `inodes`: `/a/b` below the root, `<system>/jindex/journal0` below the master
 /// directory. The top directories are `/` and `<system>`.
@@ -32,7 +32,10 @@ type Paths = BTreeMap<InodeNo, Vec<Vec<u8>>>;
 /// The search skips corrupt entries and directories, and ends once every inode has as many paths as links. An inode is
 /// absent from the result if it is unreachable, or if its path is longer than 4096 bytes. Memory is bounded: the search
 /// omits directories beyond 16 million in total, or beyond 256 MiB of paths that wait to be read.
-pub fn paths(device: Arc<dyn BlockDevice>, inodes: &BTreeSet<InodeNo>) -> Pin<Box<dyn Future<Output = Paths> + '_>> {
+pub fn paths(
+    device: Arc<dyn BlockDevice>,
+    inodes: &BTreeSet<InodeNo>,
+) -> Pin<Box<dyn Future<Output = PathsByInode> + '_>> {
     Box::pin(find(device, inodes))
 }
 
@@ -42,11 +45,11 @@ impl Watch for Silent {
     fn finding(&self, _: &Finding) {}
 }
 
-async fn find(device: Arc<dyn BlockDevice>, inodes: &BTreeSet<InodeNo>) -> Paths {
+async fn find(device: Arc<dyn BlockDevice>, inodes: &BTreeSet<InodeNo>) -> PathsByInode {
     let tally = Tally::new(&Silent, 0);
-    let Some(superblock) = superblock::read(&*device, &tally).await else { return Paths::new() };
-    let checker = Checker::new(device, superblock, tally, Options::default());
-    let mut search = Search { missing: expected(&checker, inodes).await, ..Search::default() };
+    let Some(superblock) = superblock::read(&*device, &tally).await else { return PathsByInode::new() };
+    let checker = VolumeChecker::new(device, superblock, tally, Options::default());
+    let mut search = PathSearch { missing: expected(&checker, inodes).await, ..PathSearch::default() };
     for (ino, path) in [(checker.superblock.root, &b"/"[..]), (checker.superblock.master, b"<system>")] {
         search.record(ino, path);
         search.enqueue(ino, path.to_vec());
@@ -57,7 +60,7 @@ async fn find(device: Arc<dyn BlockDevice>, inodes: &BTreeSet<InodeNo>) -> Paths
         for ((ino, path), image) in batch.into_iter().zip(checker.reader.many(&addrs).await).rev() {
             search.pending_bytes -= pending_bytes(&path);
             if let Some(image) = image.filter(|_| !search.missing.is_empty()) {
-                search.directory(&checker, ino, &path, &image).await;
+                search.search_directory(&checker, ino, &path, &image).await;
             }
         }
     }
@@ -65,7 +68,7 @@ async fn find(device: Arc<dyn BlockDevice>, inodes: &BTreeSet<InodeNo>) -> Paths
 }
 
 /// How many paths to look for, by inode.
-async fn expected(checker: &Checker<'_>, inodes: &BTreeSet<InodeNo>) -> BTreeMap<InodeNo, usize> {
+async fn expected(checker: &VolumeChecker<'_>, inodes: &BTreeSet<InodeNo>) -> BTreeMap<InodeNo, usize> {
     let mut counts = BTreeMap::new();
     let inodes: Vec<InodeNo> = inodes.iter().copied().filter(|ino| checker.reader.is_inside(ino.addr())).collect();
     for batch in inodes.chunks(BATCH_BLOCKS) {
@@ -83,8 +86,8 @@ async fn expected(checker: &Checker<'_>, inodes: &BTreeSet<InodeNo>) -> BTreeMap
 }
 
 #[derive(Default)]
-struct Search {
-    found: Paths,
+struct PathSearch {
+    found: PathsByInode,
     /// Inodes that lack paths, and how many each lacks.
     missing: BTreeMap<InodeNo, usize>,
     /// Directories that were enqueued once.
@@ -97,16 +100,16 @@ fn pending_bytes(path: &[u8]) -> usize {
     size_of::<(InodeNo, Vec<u8>)>() + path.len()
 }
 
-impl Search {
-    async fn directory(&mut self, checker: &Checker<'_>, ino: InodeNo, path: &[u8], image: &Image) {
+impl PathSearch {
+    async fn search_directory(&mut self, checker: &VolumeChecker<'_>, ino: InodeNo, path: &[u8], image: &Image) {
         let Ok(dinode) = Dinode::decode(ino, image) else { return };
         if dinode.kind == FileKind::Directory && dinode.height <= checker.reader.size().height_max() {
-            let mut walk = Walk::new(checker, &dinode, image, true);
+            let mut walk = InodeWalk::new(checker, &dinode, image, true);
             directory::check(&mut walk, &mut |entry| self.entry(path, entry)).await;
         }
     }
 
-    fn entry(&mut self, parent: &[u8], entry: &Entry<'_>) {
+    fn entry(&mut self, parent: &[u8], entry: &UncheckedDirent<'_>) {
         let Some(ino) = InodeNo::new(entry.target).filter(|_| !entry.is_dot() && !entry.is_dot_dot()) else { return };
         if !entry.is_directory() && !self.missing.contains_key(&ino) {
             return;

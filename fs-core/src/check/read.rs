@@ -89,19 +89,19 @@ impl Reader {
 
     /// Reads bytes, widening the range to whole sectors. Also returns the offset of the first requested byte in the
     /// buffer.
-    async fn bytes(&self, start: u64, len: u64) -> Result<(IoBuf, usize), DeviceError> {
+    async fn read_bytes(&self, start: u64, len: u64) -> Result<(IoBuf, usize), DeviceError> {
         let sector = self.sector_bytes;
         let from = start - start % sector;
         let end = start.saturating_add(len).div_ceil(sector).saturating_mul(sector);
-        let wanted = usize::try_from(end.saturating_sub(from)).unwrap_or(usize::MAX);
-        let buf = self.device.read(from, IoBuf::zeroed(wanted)).await?;
+        let len_bytes = usize::try_from(end.saturating_sub(from)).unwrap_or(usize::MAX);
+        let buf = self.device.read(from, IoBuf::zeroed(len_bytes)).await?;
         Ok((buf, usize::try_from(start - from).unwrap_or(0)))
     }
 
     /// Reads `count` consecutive blocks, which must lie within the device.
-    pub(super) async fn run(&self, addr: BlockAddr, count: u64) -> Result<Vec<Image>, DeviceError> {
+    pub(super) async fn read_run(&self, addr: BlockAddr, count: u64) -> Result<Vec<Image>, DeviceError> {
         let (shift, len) = (self.block_size.shift(), self.block_size.bytes());
-        let (buf, at) = self.bytes(addr.0 << shift, count << shift).await?;
+        let (buf, at) = self.read_bytes(addr.0 << shift, count << shift).await?;
         let buf = Arc::new(buf);
         let count = usize::try_from(count).unwrap_or(0);
         Ok((0..count).map(|index| Image { buf: Arc::clone(&buf), at: at + index * len, len }).collect())
@@ -112,7 +112,7 @@ impl Reader {
         if addr.0 >= self.block_count {
             return None;
         }
-        self.run(addr, 1).await.ok()?.pop()
+        self.read_run(addr, 1).await.ok()?.pop()
     }
 
     /// Reads the blocks at `addrs` and returns them in that order, with `None` for each unreadable one.
@@ -153,7 +153,7 @@ impl Reader {
     /// Reads nearby blocks in one transfer, or one by one if that fails.
     async fn part(&self, part: &[(BlockAddr, usize)]) -> Vec<(usize, Option<Image>)> {
         let ([(first, _), ..], Some((last, _))) = (part, part.last()) else { return Vec::new() };
-        if let Ok(images) = self.run(*first, last.0 - first.0 + 1).await {
+        if let Ok(images) = self.read_run(*first, last.0 - first.0 + 1).await {
             let image = |addr: BlockAddr| images.get(usize::try_from(addr.0 - first.0).ok()?).cloned();
             return part.iter().map(|(addr, index)| (*index, image(*addr))).collect();
         }
@@ -189,7 +189,7 @@ impl Blocks for Reader {
         if !self.is_inside(addr) {
             return Err(CorruptKind::PointerRange { target: addr }.at(addr));
         }
-        let images = self.run(addr, 1).await?;
+        let images = self.read_run(addr, 1).await?;
         images.first().map(|image| Arc::from(&**image)).ok_or_else(|| CorruptKind::ShortBlock.at(addr))
     }
 }

@@ -204,7 +204,7 @@ impl<'a> Tally<'a> {
     }
 
     /// Reports a finding at `block`, which belongs to no inode.
-    pub(super) fn at(&self, block: BlockAddr, rule: impl Into<Rule>) {
+    pub(super) fn report_at(&self, block: BlockAddr, rule: impl Into<Rule>) {
         self.report(&Finding::new(rule.into(), block));
     }
 

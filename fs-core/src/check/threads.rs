@@ -48,7 +48,7 @@ mod tests {
     const STEPS: usize = 1000;
 
     #[tokio::test]
-    async fn long_tasks_end_within_a_task_of_tokio() {
+    async fn long_tasks_complete_when_called_from_a_tokio_task() {
         let (turns, done) = (tokio::sync::Semaphore::new(1), AtomicUsize::new(0));
         super::run(2, || async {
             for _ in 0..STEPS {

@@ -8,33 +8,33 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use super::Checker;
+use super::VolumeChecker;
 use super::rule::{Finding, Rule};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
-use crate::format::directory_quota::{HEADER_ID, Header};
-use crate::quota::charge::{self, Charged, Postings};
+use crate::format::directory_quota::{DirectoryQuotaHeader, HEADER_ID};
+use crate::quota::charge::{self, InodeCharge, Postings};
 use crate::quota::file::{self, Scan};
 use crate::quota::{QuotaId, certificate};
 
 /// The usage of one quota ID, in blocks.
 #[derive(Debug, Clone, Copy, Default)]
-struct Blocks {
+struct IdUsage {
     /// The sum of its inodes' block counts.
     found: i64,
     /// The sum of the quota file and the change files.
-    said: i64,
+    recorded: i64,
 }
 
 /// The usage of all quota IDs.
-pub(super) struct Usage {
+pub(super) struct QuotaUsageCounts {
     state: Mutex<State>,
     counts_owners: bool,
 }
 
 #[derive(Default)]
 struct State {
-    ids: BTreeMap<QuotaId, Blocks>,
+    ids: BTreeMap<QuotaId, IdUsage>,
     /// The blocks of tagged inodes, by serial number and ID.
     tagged: BTreeMap<(u32, u32), i64>,
     ids_max: usize,
@@ -43,7 +43,7 @@ struct State {
 }
 
 impl State {
-    fn of(&mut self, id: QuotaId) -> Option<&mut Blocks> {
+    fn entry(&mut self, id: QuotaId) -> Option<&mut IdUsage> {
         if self.ids.len() >= self.ids_max && !self.ids.contains_key(&id) {
             self.overflow = true;
             return None;
@@ -52,7 +52,7 @@ impl State {
     }
 }
 
-impl Usage {
+impl QuotaUsageCounts {
     /// Counts up to `ids_max` IDs. Without `counts_owners`, it counts only directory quotas.
     pub(super) fn new(ids_max: usize, counts_owners: bool) -> Self {
         Self { state: Mutex::new(State { ids_max, ..State::default() }), counts_owners }
@@ -60,7 +60,7 @@ impl Usage {
 
     /// Adds the inode whose dinode block is `image`.
     pub(super) fn add_inode(&self, image: &[u8]) {
-        let Some(charged) = Charged::of(image).filter(|it| self.counts_owners || it.directory.is_some()) else {
+        let Some(charged) = InodeCharge::of(image).filter(|it| self.counts_owners || it.directory.is_some()) else {
             return;
         };
         let mut postings = Postings::new();
@@ -75,43 +75,43 @@ impl Usage {
             None => {}
         }
         for (id, posting) in postings {
-            if let Some(blocks) = state.of(id) {
+            if let Some(blocks) = state.entry(id) {
                 blocks.found = blocks.found.saturating_add(posting.change);
             }
         }
     }
 
     /// Adds recorded usage, from a change file or the quota file.
-    pub(super) fn add_pending(&self, id: QuotaId, change: i64) {
+    pub(super) fn add_recorded(&self, id: QuotaId, change: i64) {
         if (self.counts_owners || id.is_directory())
-            && let Some(blocks) = self.state.lock().of(id)
+            && let Some(blocks) = self.state.lock().entry(id)
         {
-            blocks.said = blocks.said.saturating_add(change);
+            blocks.recorded = blocks.recorded.saturating_add(change);
         }
     }
 
     fn add_tagged(&self, serial: u32) {
         let mut state = self.state.lock();
         for ((_, id), found) in std::mem::take(&mut state.tagged).into_iter().filter(|((it, _), _)| *it == serial) {
-            state.of(QuotaId::group(id)).into_iter().for_each(|blocks| blocks.found = found);
+            state.entry(QuotaId::group(id)).into_iter().for_each(|blocks| blocks.found = found);
         }
     }
 
-    async fn add_file(&self, checker: &Checker<'_>, dinode: &Dinode) -> Result<(), FsError> {
+    async fn add_file(&self, checker: &VolumeChecker<'_>, dinode: &Dinode) -> Result<(), FsError> {
         let mut scan = Scan::new(&checker.reader, dinode, 0, checker.reader.block_count());
         while let Some((id, record)) = scan.next().await? {
-            self.add_pending(id, record.value_blocks);
+            self.add_recorded(id, record.value_blocks);
         }
         Ok(())
     }
 }
 
 /// Compares the counted usage with the quota file `dinode`. All inodes and change files must have been added.
-pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
+pub(super) async fn check(checker: &VolumeChecker<'_>, dinode: &Dinode) {
     let usage = &checker.usage;
     // The walk over the inodes has reported a quota file that cannot be read.
     let record = file::read_raw(&checker.reader, dinode, QuotaId::group(HEADER_ID)).await;
-    let header = record.ok().and_then(|record| Header::of(&record)).filter(|header| header.count != 0);
+    let header = record.ok().and_then(|record| DirectoryQuotaHeader::of(&record)).filter(|header| header.count != 0);
     // Without the certificate, the next mount discards the counts.
     let checks_directories =
         header.is_some() && certificate::is_certified(checker.reader.device()).await.unwrap_or(false);
@@ -132,9 +132,9 @@ pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
     if state.overflow {
         return report(Rule::QuotaIds { counted: state.ids_max as u64 });
     }
-    for (id, Blocks { found, said }) in state.ids {
-        if found != said && (checks_directories || !id.is_directory()) {
-            report(Rule::QuotaUsage { id, counted: said, found });
+    for (id, IdUsage { found, recorded }) in state.ids {
+        if found != recorded && (checks_directories || !id.is_directory()) {
+            report(Rule::QuotaUsage { id, counted: recorded, found });
         }
     }
 }

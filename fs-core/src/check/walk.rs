@@ -1,7 +1,7 @@
 //! Holds the state of one inode's examination: claims its blocks and reports its findings.
 
-use super::Checker;
-use super::map::Claim;
+use super::VolumeChecker;
+use super::map::ClaimOutcome;
 use super::read::{Image, Reader};
 use super::report::Role;
 use super::rule::{Finding, Rule};
@@ -12,24 +12,24 @@ use crate::format::rgrp::BlockState;
 use crate::types::BlockAddr;
 
 /// An inode under examination.
-pub(super) struct Walk<'a> {
-    pub(super) checker: &'a Checker<'a>,
+pub(super) struct InodeWalk<'a> {
+    pub(super) checker: &'a VolumeChecker<'a>,
     pub(super) dinode: &'a Dinode,
     /// The block of the dinode.
     pub(super) image: &'a Image,
     /// Blocks found, the dinode included.
     pub(super) blocks: u64,
     /// Part of the inode could not be followed, so its counts of blocks and entries are not compared.
-    pub(super) broken: bool,
+    pub(super) is_incomplete: bool,
     /// Nothing is reported or claimed, because the main pass over the inodes does that.
     quiet: bool,
     /// Resource group of the last claimed block.
     group_hint: usize,
 }
 
-impl<'a> Walk<'a> {
-    pub(super) fn new(checker: &'a Checker<'a>, dinode: &'a Dinode, image: &'a Image, quiet: bool) -> Self {
-        Self { checker, dinode, image, blocks: 1, broken: false, quiet, group_hint: 0 }
+impl<'a> InodeWalk<'a> {
+    pub(super) fn new(checker: &'a VolumeChecker<'a>, dinode: &'a Dinode, image: &'a Image, quiet: bool) -> Self {
+        Self { checker, dinode, image, blocks: 1, is_incomplete: false, quiet, group_hint: 0 }
     }
 
     pub(super) fn reader(&self) -> &'a Reader {
@@ -61,7 +61,7 @@ impl<'a> Walk<'a> {
     pub(super) fn claim(&mut self, addr: BlockAddr, from: BlockAddr, role: Role) -> bool {
         self.blocks = self.blocks.saturating_add(1);
         if !self.reader().is_inside(addr) {
-            self.broken = true;
+            self.is_incomplete = true;
             self.report_at(from, CorruptKind::PointerRange { target: addr });
             return false;
         }
@@ -70,28 +70,28 @@ impl<'a> Walk<'a> {
         }
         self.checker.tally.block(addr, self.dinode.ino, role);
         let claim = self.checker.map.claim(addr, &mut self.group_hint);
-        if self.checker.shared.refer(addr, self.dinode.ino, claim == Claim::Twice) {
-            self.broken |= claim == Claim::Twice;
-            return claim != Claim::Twice;
+        if self.checker.duplicates.record_reference(addr, self.dinode.ino, claim == ClaimOutcome::Duplicate) {
+            self.is_incomplete |= claim == ClaimOutcome::Duplicate;
+            return claim != ClaimOutcome::Duplicate;
         }
         let rule = match claim {
-            Claim::Fine => return true,
-            Claim::Twice => Rule::ReferencedTwice { other: None },
-            Claim::State(state) => Rule::ReferencedState { state },
-            Claim::Outside => Rule::ReferencedOutside,
+            ClaimOutcome::Valid => return true,
+            ClaimOutcome::Duplicate => Rule::ReferencedTwice { other: None },
+            ClaimOutcome::WrongState(state) => Rule::ReferencedState { state },
+            ClaimOutcome::Outside => Rule::ReferencedOutside,
         };
         self.report_at(addr, rule);
         // A block that is merely marked free may be followed. A duplicate has been followed already, perhaps as part of
         // a cycle.
         let follow = matches!(rule, Rule::ReferencedState { state: BlockState::Free });
-        self.broken |= !follow;
+        self.is_incomplete |= !follow;
         follow
     }
 
     /// Checks a block that was read, and returns it if its content is usable.
     pub(super) fn checked(&mut self, addr: BlockAddr, image: Option<Image>, kind: BlockKind) -> Option<Image> {
         let Some(image) = image else {
-            self.broken = true;
+            self.is_incomplete = true;
             self.report_at(addr, Rule::Unreadable);
             return None;
         };
@@ -103,7 +103,7 @@ impl<'a> Walk<'a> {
                 if matches!(rule, CorruptKind::BadChecksum { .. }) {
                     return Some(image);
                 }
-                self.broken = true;
+                self.is_incomplete = true;
                 None
             }
         }

@@ -5,7 +5,7 @@ use zerocopy::FromBytes;
 use super::read::{BATCH_BLOCKS, Image};
 use super::report::Role;
 use super::rule::Rule;
-use super::walk::Walk;
+use super::walk::InodeWalk;
 use crate::acl::{self, Acl};
 use crate::error::CorruptKind;
 use crate::format::dinode::flags;
@@ -25,7 +25,7 @@ const TRUSTED: u8 = 4;
 const TRUSTED_FORMAT: u32 = 1802;
 
 /// Checks the blocks that `di_eattr` references.
-pub(super) async fn check(walk: &mut Walk<'_>) {
+pub(super) async fn check(walk: &mut InodeWalk<'_>) {
     let own = walk.dinode.ino.addr();
     let is_indirect = walk.dinode.flags & flags::EA_INDIRECT != 0;
     let Some(addr) = walk.dinode.eattr else {
@@ -38,43 +38,48 @@ pub(super) async fn check(walk: &mut Walk<'_>) {
         return;
     }
     if !is_indirect {
-        return blocks(walk, &[addr]).await;
+        return check_blocks(walk, &[addr]).await;
     }
     let image = walk.reader().one(addr).await;
     let Some(image) = walk.checked(addr, image, BlockKind::INDIRECT) else { return };
     let pointers: Vec<Option<BlockAddr>> = (0..indirect::count(&image, FIRST_IN_INDIRECT))
         .map(|index| indirect::pointer(&image, FIRST_IN_INDIRECT, index))
         .collect();
-    list(walk, addr, &pointers);
+    check_list(walk, addr, &pointers);
     let mut found = Vec::new();
     for pointer in pointers.into_iter().flatten() {
         if walk.claim(pointer, addr, Role::Xattr) {
             found.push(pointer);
         }
     }
-    blocks(walk, &found).await;
+    check_blocks(walk, &found).await;
 }
 
 /// The list of attribute blocks must end with its first zero.
-fn list(walk: &Walk<'_>, addr: BlockAddr, pointers: &[Option<BlockAddr>]) {
+fn check_list(walk: &InodeWalk<'_>, addr: BlockAddr, pointers: &[Option<BlockAddr>]) {
     if pointers.iter().skip_while(|pointer| pointer.is_some()).any(Option::is_some) {
         walk.report_at(addr, Rule::XattrListHole);
     }
 }
 
-async fn blocks(walk: &mut Walk<'_>, addrs: &[BlockAddr]) {
+async fn check_blocks(walk: &mut InodeWalk<'_>, addrs: &[BlockAddr]) {
     for batch in addrs.chunks(BATCH_BLOCKS) {
         let images = walk.reader().many(batch).await;
         for (addr, image) in batch.iter().zip(images) {
             if let Some(image) = walk.checked(*addr, image, BlockKind::XATTR) {
-                records(walk, *addr, &image).await;
+                check_records(walk, *addr, &image).await;
             }
         }
     }
 }
 
 /// Claims and checks the value blocks of a record. Returns them, unless one is unusable.
-async fn value_blocks(walk: &mut Walk<'_>, from: BlockAddr, raw: &RawXattrHeader, record: &[u8]) -> Option<Vec<Image>> {
+async fn value_blocks(
+    walk: &mut InodeWalk<'_>,
+    from: BlockAddr,
+    raw: &RawXattrHeader,
+    record: &[u8],
+) -> Option<Vec<Image>> {
     let claimed: Vec<BlockAddr> =
         pointers(raw, record).filter(|pointer| walk.claim(*pointer, from, Role::XattrValue)).collect();
     let mut found = Vec::new();
@@ -88,11 +93,11 @@ async fn value_blocks(walk: &mut Walk<'_>, from: BlockAddr, raw: &RawXattrHeader
 }
 
 /// Checks the records of a block, and their values.
-async fn records(walk: &mut Walk<'_>, addr: BlockAddr, block: &[u8]) {
+async fn check_records(walk: &mut InodeWalk<'_>, addr: BlockAddr, block: &[u8]) {
     let mut offset = meta::HEADER_BYTES;
     while offset < block.len() {
-        let Some((raw, record)) = record(block, offset) else {
-            walk.broken = true;
+        let Some((raw, record)) = record_at(block, offset) else {
+            walk.is_incomplete = true;
             return walk.report_at(addr, CorruptKind::XattrChain { offset });
         };
         let end = offset.saturating_add(record.len());
@@ -100,7 +105,7 @@ async fn records(walk: &mut Walk<'_>, addr: BlockAddr, block: &[u8]) {
         if (raw.flags & LAST != 0) != is_last {
             walk.report_at(addr, Rule::XattrLast { offset });
         }
-        let has_value = raw.kind != UNUSED && in_use(walk, addr, offset, raw, record);
+        let has_value = raw.kind != UNUSED && check_used_record(walk, addr, offset, raw, record);
         // A free record still owns the blocks that it points to: deleting the inode frees them.
         if raw.kind == UNUSED && raw.num_ptrs > 0 && pointers_start(raw) + 8 * usize::from(raw.num_ptrs) > record.len()
         {
@@ -124,7 +129,7 @@ fn value_bytes(raw: &RawXattrHeader, record: &[u8], blocks: &[Image]) -> Vec<u8>
     parts.flatten().copied().take(raw.data_len.get() as usize).collect()
 }
 
-fn record(block: &[u8], offset: usize) -> Option<(&RawXattrHeader, &[u8])> {
+fn record_at(block: &[u8], offset: usize) -> Option<(&RawXattrHeader, &[u8])> {
     let rest = block.get(offset..)?;
     let (raw, _) = RawXattrHeader::ref_from_prefix(rest).ok()?;
     let len = usize::try_from(raw.rec_len.get()).ok().filter(|len| *len >= HEADER_BYTES)?;
@@ -150,19 +155,25 @@ fn is_acl(raw: &RawXattrHeader, record: &[u8]) -> bool {
 }
 
 /// Checks a record that is in use. Returns whether its value can be read.
-fn in_use(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) -> bool {
-    kind(walk, addr, offset, raw);
+fn check_used_record(
+    walk: &InodeWalk<'_>,
+    addr: BlockAddr,
+    offset: usize,
+    raw: &RawXattrHeader,
+    record: &[u8],
+) -> bool {
+    check_kind(walk, addr, offset, raw);
     if raw.name_len == 0 {
         walk.report_at(addr, Rule::XattrName { offset });
     }
-    let fits = value(walk, addr, offset, raw, record);
+    let fits = check_value(walk, addr, offset, raw, record);
     if fits && name(raw, record).contains(&0) {
         walk.report_at(addr, CorruptKind::XattrName { offset });
     }
     fits
 }
 
-fn kind(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader) {
+fn check_kind(walk: &InodeWalk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader) {
     let too_new = raw.kind == TRUSTED && walk.checker.superblock.fs_format < TRUSTED_FORMAT;
     if raw.kind > TRUSTED || too_new {
         walk.report_at(addr, Rule::XattrKind { offset, kind: raw.kind });
@@ -170,7 +181,7 @@ fn kind(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader) {
 }
 
 /// Checks that the value fits after the name, or has exactly the blocks that it needs.
-fn value(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) -> bool {
+fn check_value(walk: &InodeWalk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) -> bool {
     let len = raw.data_len.get();
     let bytes = usize::try_from(len).unwrap_or(usize::MAX);
     let count = usize::from(raw.num_ptrs);

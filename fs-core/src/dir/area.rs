@@ -4,7 +4,7 @@ use zerocopy::FromBytes;
 
 use super::Link;
 use crate::error::{CorruptKind, FsError};
-use crate::format::dirent::{self, DIRENT_HEADER_BYTES, RawDirent, Target};
+use crate::format::dirent::{self, DIRENT_HEADER_BYTES, DirentTarget, RawDirent};
 use crate::types::{BlockAddr, FileKind, InodeNo};
 
 /// The part of `block` from byte `first` on.
@@ -30,7 +30,7 @@ pub(super) struct Hit {
 
 /// Outcome of a search.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Search {
+pub(super) enum SearchResult {
     /// The name is here.
     Hit(Hit),
     /// The name is not among the `entries` entries of the area.
@@ -42,14 +42,14 @@ pub(super) enum Search {
 
 /// Searches for `name`. This is the hot loop of lookups, so it compares hashes first, and does not validate the stored
 /// hash or the name of other entries.
-pub(super) fn find(block: BlockAddr, area: &[u8], name: &[u8], hash: u32) -> Result<Search, FsError> {
+pub(super) fn find(block: BlockAddr, area: &[u8], name: &[u8], hash: u32) -> Result<SearchResult, FsError> {
     let (mut offset, mut previous, mut entries) = (0, None, 0);
     while let Some(rest) = area.get(offset..).filter(|rest| !rest.is_empty()) {
-        let broken = CorruptKind::DirentChain { offset };
-        let (raw, tail) = RawDirent::ref_from_prefix(rest).map_err(|_| broken.at(block))?;
+        let chain_error = CorruptKind::DirentChain { offset };
+        let (raw, tail) = RawDirent::ref_from_prefix(rest).map_err(|_| chain_error.at(block))?;
         let rec_len = usize::from(raw.rec_len.get());
         if rec_len < DIRENT_HEADER_BYTES || rec_len % 8 != 0 || rec_len > rest.len() {
-            return Err(broken.at(block));
+            return Err(chain_error.at(block));
         }
         let formal = raw.inum.formal.get();
         match InodeNo::new(raw.inum.addr.get()).filter(|_| formal != 0) {
@@ -64,7 +64,7 @@ pub(super) fn find(block: BlockAddr, area: &[u8], name: &[u8], hash: u32) -> Res
                     let number = raw.kind.get();
                     let kind = FileKind::from_dirent(u32::from(number))
                         .ok_or_else(|| CorruptKind::DirentKind { offset, kind: number }.at(block))?;
-                    return Ok(Search::Hit(Hit { offset, previous, link: Link { ino, formal, kind } }));
+                    return Ok(SearchResult::Hit(Hit { offset, previous, link: Link { ino, formal, kind } }));
                 }
                 entries += 1;
             }
@@ -72,12 +72,12 @@ pub(super) fn find(block: BlockAddr, area: &[u8], name: &[u8], hash: u32) -> Res
         previous = Some(offset);
         offset += rec_len;
     }
-    Ok(Search::Miss { entries })
+    Ok(SearchResult::Miss { entries })
 }
 
 /// Free space for a new entry.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct FreeSpace {
     /// Offset of the entry whose record contains the space.
     offset: usize,
     /// Bytes that this entry needs itself; zero for a free one.
@@ -87,28 +87,32 @@ pub(super) struct Room {
 }
 
 /// Validates and counts the entries of an area, and finds the first free space of `space` bytes.
-pub(super) fn survey(block: BlockAddr, area: &[u8], space: usize) -> Result<(u32, Option<Room>), FsError> {
-    let (mut count, mut room) = (0, None);
+pub(super) fn count_and_find_space(
+    block: BlockAddr,
+    area: &[u8],
+    space: usize,
+) -> Result<(u32, Option<FreeSpace>), FsError> {
+    let (mut count, mut free) = (0, None);
     for entry in dirent::entries(block, area) {
         let entry = entry?;
         count += u32::from(entry.target.is_some());
-        if room.is_none() && entry.rec_len - entry.used() >= space {
-            room = Some(Room { offset: entry.offset, used: entry.used(), rec_len: entry.rec_len });
+        if free.is_none() && entry.rec_len - entry.used() >= space {
+            free = Some(FreeSpace { offset: entry.offset, used: entry.used(), rec_len: entry.rec_len });
         }
     }
-    Ok((count, room))
+    Ok((count, free))
 }
 
 /// Writes an entry into the space that [`count_and_find_space`] has found in this area.
-pub(super) fn put(area: &mut [u8], room: Room, target: Target<'_>) {
-    if room.used != 0 {
-        dirent::set_rec_len(area, room.offset, room.used);
+pub(super) fn insert(area: &mut [u8], free: FreeSpace, target: DirentTarget<'_>) {
+    if free.used != 0 {
+        dirent::set_rec_len(area, free.offset, free.used);
     }
-    dirent::write(area, room.offset + room.used, room.rec_len - room.used, target);
+    dirent::write(area, free.offset + free.used, free.rec_len - free.used, target);
 }
 
 /// Removes an entry that [`find`] has found in this area.
-pub(super) fn take(area: &mut [u8], hit: Hit) {
+pub(super) fn remove(area: &mut [u8], hit: Hit) {
     let Some(previous) = hit.previous else {
         return dirent::set_free(area, hit.offset);
     };
@@ -138,8 +142,10 @@ pub(super) fn repack(
         }
         let used = entry.used();
         // Copy the whole record, to keep its readahead hint.
-        if let (Some(record), Some(place)) = (from.get(entry.offset..entry.offset + used), to.get_mut(at..at + used)) {
-            place.copy_from_slice(record);
+        if let (Some(record), Some(destination)) =
+            (from.get(entry.offset..entry.offset + used), to.get_mut(at..at + used))
+        {
+            destination.copy_from_slice(record);
         }
         dirent::set_rec_len(to, at, used);
         count = count.saturating_add(1);

@@ -6,14 +6,14 @@
 //! which makes 278 blocks of 4096 bytes, or 2206 of 512 bytes.
 
 use super::area;
-use super::leaf::{self, Chain, Node};
+use super::leaf::{self, LeafChain, LoadedLeaf};
 use super::lookup::locate;
-use super::table::{self, Table};
+use super::table::{self, SlotReader};
 use super::{Link, check_name};
 use crate::blocks::Edit;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, DIR_DEPTH_MAX, Dinode, flags};
-use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, Target};
+use crate::format::dirent::{self, DirentTarget, LEAF_HEADER_BYTES, Leaf};
 use crate::format::indirect::{FIRST_IN_DINODE, set_pointer};
 use crate::format::meta::BlockKind;
 
@@ -25,7 +25,7 @@ pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: L
     check_name(name)?;
     let entries = dir.entries.checked_add(1).ok_or(FsError::TooManyLinks)?;
     let target = link.named(name, dirent::hash(name));
-    if dir.is_hashed() || !insert_linear(edit, dir, target).await? {
+    if dir.is_hashed() || !insert_stuffed(edit, dir, target).await? {
         insert_hashed(edit, dir, target).await?;
     }
     dir.entries = entries;
@@ -37,19 +37,19 @@ pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: L
 /// # Errors
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
 pub async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Result<Link, FsError> {
-    let place = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
-    let broken = CorruptKind::DirectoryEntries { entries: dir.entries }.at(dir.ino.addr());
-    let entries = dir.entries.checked_sub(1).ok_or(broken)?;
+    let location = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
+    let corruption = CorruptKind::DirectoryEntries { entries: dir.entries }.at(dir.ino.addr());
+    let entries = dir.entries.checked_sub(1).ok_or(corruption)?;
     let now = edit.now();
-    let block = edit.edit(place.addr, place.kind()).await?;
-    if let Some(leaf) = place.leaf {
-        let broken = CorruptKind::LeafEntries { entries: leaf.entries }.at(place.addr);
-        let entries = leaf.entries.checked_sub(1).ok_or(broken)?;
+    let block = edit.edit(location.addr, location.kind()).await?;
+    if let Some(leaf) = location.leaf {
+        let corruption = CorruptKind::LeafEntries { entries: leaf.entries }.at(location.addr);
+        let entries = leaf.entries.checked_sub(1).ok_or(corruption)?;
         Leaf { entries, ..leaf }.write_to(block, dir.ino, now);
     }
-    area::take(area::part_mut(block, place.first()), place.hit);
+    area::remove(area::part_mut(block, location.area_offset()), location.hit);
     dir.entries = entries;
-    Ok(place.hit.link)
+    Ok(location.hit.link)
 }
 
 /// Points the existing entry `name` to the inode of `link`, without moving it. Returns its previous target.
@@ -57,26 +57,26 @@ pub async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Resu
 /// # Errors
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
 pub async fn replace(edit: &mut impl Edit, dir: &Dinode, name: &[u8], link: Link) -> Result<Link, FsError> {
-    let place = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
-    let block = edit.edit(place.addr, place.kind()).await?;
-    let area = area::part_mut(block, place.first());
-    dirent::set_target(area, place.hit.offset, link.ino, link.formal, link.kind);
-    Ok(place.hit.link)
+    let location = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
+    let block = edit.edit(location.addr, location.kind()).await?;
+    let area = area::part_mut(block, location.area_offset());
+    dirent::set_target(area, location.hit.offset, link.ino, link.formal, link.kind);
+    Ok(location.hit.link)
 }
 
 /// Inserts into a stuffed directory and returns true. If the entry does not fit, converts the directory to a hashed one
 /// and returns false.
-async fn insert_linear(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_>) -> Result<bool, FsError> {
+async fn insert_stuffed(edit: &mut impl Edit, dir: &mut Dinode, target: DirentTarget<'_>) -> Result<bool, FsError> {
     let addr = dir.ino.addr();
     let image = edit.meta(addr, BlockKind::DINODE).await?;
     let old = area::part(&image, dinode::HEADER_BYTES);
-    let (count, room) = area::survey(addr, old, dirent::space_for(target.name.len()))?;
+    let (count, free) = area::count_and_find_space(addr, old, dirent::space_for(target.name.len()))?;
     if count != dir.entries {
         return Err(CorruptKind::DirectoryEntries { entries: dir.entries }.at(addr));
     }
-    if let Some(room) = room {
+    if let Some(free) = free {
         let block = edit.edit(addr, BlockKind::DINODE).await?;
-        area::put(area::part_mut(block, dinode::HEADER_BYTES), room, target);
+        area::insert(area::part_mut(block, dinode::HEADER_BYTES), free, target);
         return Ok(true);
     }
     let leaf = table::allocate(edit, dir).await?;
@@ -98,26 +98,26 @@ async fn insert_linear(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_
 
 /// Inserts into the leaf of the name's hash, splitting it or doubling the table as needed. The loop ends because each
 /// round but the last increases the depth of a leaf or of the table, which is limited.
-async fn insert_hashed(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_>) -> Result<(), FsError> {
+async fn insert_hashed(edit: &mut impl Edit, dir: &mut Dinode, target: DirentTarget<'_>) -> Result<(), FsError> {
     let space = dirent::space_for(target.name.len());
     loop {
         let slot = table::slot_of(target.hash, dir);
-        let first = Table::default().leaf(edit, dir, slot).await?;
-        let mut chain = Chain::new(dir, first);
+        let first = SlotReader::default().leaf(edit, dir, slot).await?;
+        let mut chain = LeafChain::new(dir, first);
         let mut last = None;
-        while let Some(node) = chain.next(edit).await? {
-            let (count, room) = area::survey(node.addr, node.area(), space)?;
-            node.check_entries(count)?;
-            let Some(room) = room else {
-                last = Some(node);
+        while let Some(loaded) = chain.next(edit).await? {
+            let (count, free) = area::count_and_find_space(loaded.addr, loaded.area(), space)?;
+            loaded.check_entries(count)?;
+            let Some(free) = free else {
+                last = Some(loaded);
                 continue;
             };
-            let broken = CorruptKind::LeafEntries { entries: node.leaf.entries }.at(node.addr);
-            let entries = node.leaf.entries.checked_add(1).ok_or(broken)?;
+            let corruption = CorruptKind::LeafEntries { entries: loaded.leaf.entries }.at(loaded.addr);
+            let entries = loaded.leaf.entries.checked_add(1).ok_or(corruption)?;
             let now = edit.now();
-            let block = edit.edit(node.addr, BlockKind::LEAF).await?;
-            Leaf { entries, ..node.leaf }.write_to(block, dir.ino, now);
-            area::put(area::part_mut(block, LEAF_HEADER_BYTES), room, target);
+            let block = edit.edit(loaded.addr, BlockKind::LEAF).await?;
+            Leaf { entries, ..loaded.leaf }.write_to(block, dir.ino, now);
+            area::insert(area::part_mut(block, LEAF_HEADER_BYTES), free, target);
             return Ok(());
         }
         // A chain has at least one leaf, and `LeafChain` has checked that a leaf that can be split has no successor.
@@ -133,7 +133,12 @@ async fn insert_hashed(edit: &mut impl Edit, dir: &mut Dinode, target: Target<'_
 }
 
 /// Appends a new leaf with the entry to the chain that ends with `last`.
-async fn append(edit: &mut impl Edit, dir: &mut Dinode, last: &Node, target: Target<'_>) -> Result<(), FsError> {
+async fn append(
+    edit: &mut impl Edit,
+    dir: &mut Dinode,
+    last: &LoadedLeaf,
+    target: DirentTarget<'_>,
+) -> Result<(), FsError> {
     let addr = table::allocate(edit, dir).await?;
     let now = edit.now();
     let block = edit.create(addr, BlockKind::LEAF);

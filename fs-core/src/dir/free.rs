@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use super::leaf::{Chain, Node};
-use super::table::{self, Layout, Table};
+use super::leaf::{LeafChain, LoadedLeaf};
+use super::table::{self, HashTableLayout, SlotReader};
 use crate::blocks::Edit;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
@@ -41,7 +41,7 @@ pub async fn free_leaves(
     }
     // Progress needs three blocks: a chained leaf, the first leaf that must skip it, and a block of the table.
     let mut budget = blocks_max.max(3);
-    let layout = Layout::of(dir, edit.block_size());
+    let layout = HashTableLayout::of(dir, edit.block_size());
     let mut slot = from;
     while slot < table::slots(dir) {
         let end = (slot - slot % layout.per_block).saturating_add(layout.per_block).min(table::slots(dir));
@@ -64,8 +64,13 @@ pub async fn free_leaves(
 }
 
 /// The first nonzero slot of `range`, which lies in one block of the table.
-async fn first_used(edit: &impl Edit, dir: &Dinode, layout: Layout, range: Range<u32>) -> Result<Option<u32>, FsError> {
-    let (number, index) = layout.place(range.start);
+async fn first_used(
+    edit: &impl Edit,
+    dir: &Dinode,
+    layout: HashTableLayout,
+    range: Range<u32>,
+) -> Result<Option<u32>, FsError> {
+    let (number, index) = layout.locate(range.start);
     let hole = CorruptKind::HashTableHole { slot: range.start }.at(dir.ino.addr());
     let addr = table::block_addr(edit, dir, number).await?.ok_or(hole)?;
     let image = edit.meta(addr, layout.kind).await?;
@@ -80,11 +85,11 @@ async fn free_range(
     range: Range<u32>,
     budget: &mut usize,
 ) -> Result<u32, FsError> {
-    let mut table = Table::default();
+    let mut table = SlotReader::default();
     let mut slot = range.start;
     while slot < range.end {
         let addr = table.leaf(edit, dir, slot).await?;
-        let mut chain = Chain::new(dir, addr);
+        let mut chain = LeafChain::new(dir, addr);
         let Some(head) = chain.next(edit).await? else { return Ok(slot) };
         let leaf_end = table::range(dir, head.leaf.depth, slot).end;
         let end = leaf_end.min(range.end);
@@ -106,18 +111,18 @@ async fn free_range(
 async fn free_chain(
     edit: &mut impl Edit,
     dir: &mut Dinode,
-    head: &Node,
-    chain: &mut Chain,
+    head: &LoadedLeaf,
+    chain: &mut LeafChain,
     budget: &mut usize,
 ) -> Result<bool, FsError> {
     let mut next = head.leaf.next;
     // The last block of the budget is for the head, which is either freed or changed.
     while *budget > 1
-        && let Some(node) = chain.next(edit).await?
+        && let Some(loaded) = chain.next(edit).await?
     {
-        free(edit, dir, node.addr).await?;
+        free(edit, dir, loaded.addr).await?;
         *budget -= 1;
-        next = node.leaf.next;
+        next = loaded.leaf.next;
     }
     if *budget > 0 && next.is_none() {
         free(edit, dir, head.addr).await?;
@@ -134,7 +139,7 @@ async fn free_chain(
 }
 
 async fn free(edit: &mut impl Edit, dir: &mut Dinode, addr: BlockAddr) -> Result<(), FsError> {
-    let broken = CorruptKind::DinodeBlocks { blocks: dir.blocks }.at(dir.ino.addr());
-    dir.blocks = dir.blocks.checked_sub(1).filter(|left| *left > 0).ok_or(broken)?;
+    let corruption = CorruptKind::DinodeBlocks { blocks: dir.blocks }.at(dir.ino.addr());
+    dir.blocks = dir.blocks.checked_sub(1).filter(|left| *left > 0).ok_or(corruption)?;
     edit.free_meta(addr).await
 }

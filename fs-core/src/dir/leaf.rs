@@ -3,17 +3,17 @@
 use std::ops::Range;
 
 use super::area;
-use super::table::{self, Table};
+use super::table::{self, SlotReader};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{DIR_DEPTH_MAX, Dinode};
-use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, Target};
+use crate::format::dirent::{self, DirentTarget, LEAF_HEADER_BYTES, Leaf};
 use crate::format::meta::BlockKind;
 use crate::types::BlockAddr;
 
 /// A leaf that was read and whose header was checked.
 #[derive(Debug, Clone)]
-pub(super) struct Node {
+pub(super) struct LoadedLeaf {
     /// Its address.
     pub(super) addr: BlockAddr,
     /// Its block.
@@ -24,7 +24,7 @@ pub(super) struct Node {
     pub(super) position: u32,
 }
 
-impl Node {
+impl LoadedLeaf {
     /// The part of the block that holds the entries.
     pub(super) fn area(&self) -> &[u8] {
         area::part(&self.image, LEAF_HEADER_BYTES)
@@ -35,7 +35,7 @@ impl Node {
         &self,
         dir: &Dinode,
         slots: &Range<u32>,
-        mut visit: impl FnMut(Target<'_>),
+        mut visit: impl FnMut(DirentTarget<'_>),
     ) -> Result<(), FsError> {
         let mut count = 0;
         for entry in dirent::entries(self.addr, self.area()) {
@@ -61,7 +61,7 @@ impl Node {
 
 /// Walks a chain of leaves. A cycle is an error.
 #[derive(Debug)]
-pub(super) struct Chain {
+pub(super) struct LeafChain {
     next: Option<BlockAddr>,
     table_depth: u16,
     /// Depth of the first leaf, which all share.
@@ -73,14 +73,14 @@ pub(super) struct Chain {
     lap: u64,
 }
 
-impl Chain {
+impl LeafChain {
     /// The chain that starts with the leaf at `first`, to which the table of `dir` points.
     pub(super) fn new(dir: &Dinode, first: BlockAddr) -> Self {
         Self { next: Some(first), table_depth: dir.depth, depth: None, position: 0, mark: None, steps: 0, lap: 1 }
     }
 
     /// The next leaf.
-    pub(super) async fn next(&mut self, blocks: &impl Blocks) -> Result<Option<Node>, FsError> {
+    pub(super) async fn next(&mut self, blocks: &impl Blocks) -> Result<Option<LoadedLeaf>, FsError> {
         let Some(addr) = self.next else { return Ok(None) };
         if self.mark == Some(addr) {
             return Err(CorruptKind::PointerCircle.at(addr));
@@ -100,35 +100,40 @@ impl Chain {
         self.depth = Some(leaf.depth);
         self.next = leaf.next;
         self.position = self.position.saturating_add(1);
-        Ok(Some(Node { addr, image, leaf, position: self.position }))
+        Ok(Some(LoadedLeaf { addr, image, leaf, position: self.position }))
     }
 }
 
 /// Splits a leaf of lower depth than the table: a new leaf takes the lower half of its slots, with their entries.
 /// `slot` is one of its slots.
-pub(super) async fn split(edit: &mut impl Edit, dir: &mut Dinode, node: &Node, slot: u32) -> Result<(), FsError> {
-    let range = table::range(dir, node.leaf.depth, slot);
-    let mut table = Table::default();
+pub(super) async fn split(
+    edit: &mut impl Edit,
+    dir: &mut Dinode,
+    loaded: &LoadedLeaf,
+    slot: u32,
+) -> Result<(), FsError> {
+    let range = table::range(dir, loaded.leaf.depth, slot);
+    let mut table = SlotReader::default();
     for slot in range.clone() {
-        if table.leaf(edit, dir, slot).await? != node.addr {
+        if table.leaf(edit, dir, slot).await? != loaded.addr {
             return Err(CorruptKind::HashTableRange { slot }.at(dir.ino.addr()));
         }
     }
-    node.visit(dir, &range, |_| ())?;
+    loaded.visit(dir, &range, |_| ())?;
 
     let addr = table::allocate(edit, dir).await?;
     let dir = &*dir;
     let middle = range.start + (range.end - range.start) / 2;
     let is_lower = |hash| table::slot_of(hash, dir) < middle;
-    let (now, depth) = (edit.now(), node.leaf.depth + 1);
-    let upper = edit.edit(node.addr, BlockKind::LEAF).await?;
+    let (now, depth) = (edit.now(), loaded.leaf.depth + 1);
+    let upper = edit.edit(loaded.addr, BlockKind::LEAF).await?;
     let area = area::part_mut(upper, LEAF_HEADER_BYTES);
-    let entries = area::repack(node.addr, node.area(), area, |hash| !is_lower(hash))?;
-    Leaf { depth, entries, ..node.leaf }.write_to(upper, dir.ino, now);
+    let entries = area::repack(loaded.addr, loaded.area(), area, |hash| !is_lower(hash))?;
+    Leaf { depth, entries, ..loaded.leaf }.write_to(upper, dir.ino, now);
 
     let lower = edit.create(addr, BlockKind::LEAF);
     let area = area::part_mut(lower, LEAF_HEADER_BYTES);
-    let entries = area::repack(node.addr, node.area(), area, is_lower)?;
+    let entries = area::repack(loaded.addr, loaded.area(), area, is_lower)?;
     Leaf { depth, entries, next: None, distance: 1 }.write_to(lower, dir.ino, now);
     table::set_slots(edit, dir, range.start..middle, Some(addr)).await
 }

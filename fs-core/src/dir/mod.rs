@@ -37,7 +37,7 @@ pub use readdir::{read, read_after};
 
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
-use crate::format::dirent::{self, NAME_BYTES_MAX, Target};
+use crate::format::dirent::{self, DirentTarget, NAME_BYTES_MAX};
 use crate::types::{FileKind, InodeNo};
 
 /// The entry that points to the directory itself.
@@ -57,13 +57,13 @@ pub struct Link {
 }
 
 impl Link {
-    fn named<'a>(&self, name: &'a [u8], hash: u32) -> Target<'a> {
-        Target { ino: self.ino, formal: self.formal, hash, kind: self.kind, name }
+    fn named<'a>(&self, name: &'a [u8], hash: u32) -> DirentTarget<'a> {
+        DirentTarget { ino: self.ino, formal: self.formal, hash, kind: self.kind, name }
     }
 }
 
-impl From<Target<'_>> for Link {
-    fn from(target: Target<'_>) -> Self {
+impl From<DirentTarget<'_>> for Link {
+    fn from(target: DirentTarget<'_>) -> Self {
         Self { ino: target.ino, formal: target.formal, kind: target.kind }
     }
 }

@@ -5,14 +5,14 @@ use std::collections::BinaryHeap;
 
 use super::area;
 use super::cookie::{COOKIE_DOT, COOKIE_DOT_DOT, CookieKey, HASH_SHIFT};
-use super::leaf::Chain;
+use super::leaf::LeafChain;
 use super::lookup::lookup;
-use super::table::{self, Table};
+use super::table::{self, SlotReader};
 use super::{DOT, DOT_DOT, Link};
 use crate::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
-use crate::format::dirent::{self, Target};
+use crate::format::dirent::{self, DirentTarget};
 use crate::format::meta::BlockKind;
 use crate::types::{BlockAddr, DirEntry};
 
@@ -50,7 +50,7 @@ pub async fn read(
     }
     let mut smallest = collect(blocks, dir, after, wanted, key).await?.into_sorted_vec();
     let mut previous = None;
-    for Candidate { base, name, link } in smallest.drain(..) {
+    for ReaddirCandidate { base, name, link } in smallest.drain(..) {
         let cookie = if previous == Some(base) { base | 1 } else { base };
         previous = Some(base);
         if cookie > after && found.len() < count_max {
@@ -76,7 +76,7 @@ pub async fn read_after(
 
 /// The next leaves that readdir needs after the cookie `after`, as far as the hash table is readable.
 pub(crate) async fn leaves_after(blocks: &impl Blocks, dir: &Dinode, after: u64, count_max: usize) -> Vec<BlockAddr> {
-    let (mut table, mut leaves) = (Table::default(), Vec::new());
+    let (mut table, mut leaves) = (SlotReader::default(), Vec::new());
     let first = table::slot_of(u32::try_from(after >> HASH_SHIFT).unwrap_or(u32::MAX), dir);
     for slot in first..if dir.is_hashed() { table::slots(dir) } else { 0 } {
         match table.leaf(blocks, dir, slot).await {
@@ -96,10 +96,10 @@ async fn collect(
     after: u64,
     wanted: usize,
     key: &CookieKey,
-) -> Result<BinaryHeap<Candidate>, FsError> {
+) -> Result<BinaryHeap<ReaddirCandidate>, FsError> {
     // An odd `after` means that all names with its hashes have been returned.
     let least = (after + 1) & !1;
-    let mut smallest = Smallest { heap: BinaryHeap::new(), least, count_max: wanted.saturating_add(1), key };
+    let mut smallest = LowestCookies { heap: BinaryHeap::new(), least, count_max: wanted.saturating_add(1), key };
     if !dir.is_hashed() {
         let addr = dir.ino.addr();
         let image = blocks.meta(addr, BlockKind::DINODE).await?;
@@ -111,21 +111,21 @@ async fn collect(
         return Ok(smallest.heap);
     }
     // Later leaves have only higher cookies, so the search ends with the leaf that fills the heap.
-    let (mut table, mut leaves) = (Table::default(), 0);
+    let (mut table, mut leaves) = (SlotReader::default(), 0);
     let hash = u32::try_from(least >> HASH_SHIFT).unwrap_or(u32::MAX);
     let mut slot = table::slot_of(hash, dir);
     while slot < table::slots(dir) && smallest.heap.len() < smallest.count_max {
         let first = table.leaf(blocks, dir, slot).await?;
-        let mut chain = Chain::new(dir, first);
+        let mut chain = LeafChain::new(dir, first);
         let mut end = slot + 1;
-        while let Some(node) = chain.next(blocks).await? {
+        while let Some(loaded) = chain.next(blocks).await? {
             // More leaves than blocks means that unrelated slots point to the same leaf.
             leaves += 1;
             if leaves > dir.blocks {
-                return Err(CorruptKind::PointerCircle.at(node.addr));
+                return Err(CorruptKind::PointerCircle.at(loaded.addr));
             }
-            let range = table::range(dir, node.leaf.depth, slot);
-            node.visit(dir, &range, |target| smallest.offer(&target))?;
+            let range = table::range(dir, loaded.leaf.depth, slot);
+            loaded.visit(dir, &range, |target| smallest.offer(&target))?;
             end = range.end;
         }
         slot = end;
@@ -135,58 +135,58 @@ async fn collect(
 
 /// An entry that may be among the next ones.
 #[derive(Debug)]
-struct Candidate {
+struct ReaddirCandidate {
     base: u64,
     name: Vec<u8>,
     link: Link,
 }
 
-impl Candidate {
-    fn place(&self) -> (u64, &[u8]) {
+impl ReaddirCandidate {
+    fn sort_key(&self) -> (u64, &[u8]) {
         (self.base, &self.name)
     }
 }
 
-impl Ord for Candidate {
+impl Ord for ReaddirCandidate {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.place().cmp(&other.place())
+        self.sort_key().cmp(&other.sort_key())
     }
 }
 
-impl PartialOrd for Candidate {
+impl PartialOrd for ReaddirCandidate {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Candidate {
+impl PartialEq for ReaddirCandidate {
     fn eq(&self, other: &Self) -> bool {
-        self.place() == other.place()
+        self.sort_key() == other.sort_key()
     }
 }
 
-impl Eq for Candidate {}
+impl Eq for ReaddirCandidate {}
 
 /// Keeps only the offered entries with the lowest cookies, because a chain of leaves may not fit in memory.
-struct Smallest<'a> {
-    heap: BinaryHeap<Candidate>,
+struct LowestCookies<'a> {
+    heap: BinaryHeap<ReaddirCandidate>,
     least: u64,
     count_max: usize,
     key: &'a CookieKey,
 }
 
-impl Smallest<'_> {
-    fn offer(&mut self, target: &Target<'_>) {
+impl LowestCookies<'_> {
+    fn offer(&mut self, target: &DirentTarget<'_>) {
         let base = self.key.base(target.hash, target.name);
         if base < self.least || target.name == DOT || target.name == DOT_DOT {
             return;
         }
         if self.heap.len() == self.count_max {
-            if self.heap.peek().is_some_and(|greatest| greatest.place() <= (base, target.name)) {
+            if self.heap.peek().is_some_and(|greatest| greatest.sort_key() <= (base, target.name)) {
                 return;
             }
             self.heap.pop();
         }
-        self.heap.push(Candidate { base, name: target.name.to_vec(), link: Link::from(*target) });
+        self.heap.push(ReaddirCandidate { base, name: target.name.to_vec(), link: Link::from(*target) });
     }
 }

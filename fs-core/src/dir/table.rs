@@ -34,7 +34,7 @@ pub(super) fn range(dir: &Dinode, depth: u16, slot: u32) -> Range<u32> {
 
 /// The layout of the slots in the blocks of the table.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Layout {
+pub(super) struct HashTableLayout {
     /// Byte of a block at which its slots start.
     pub(super) first: usize,
     /// Slots in each block.
@@ -43,7 +43,7 @@ pub(super) struct Layout {
     pub(super) kind: BlockKind,
 }
 
-impl Layout {
+impl HashTableLayout {
     pub(super) fn of(dir: &Dinode, size: BlockSize) -> Self {
         if dir.is_stuffed() {
             return Self {
@@ -60,7 +60,7 @@ impl Layout {
     }
 
     /// The block of a slot, and the slot's index in it.
-    pub(super) fn place(&self, slot: u32) -> (u32, usize) {
+    pub(super) fn locate(&self, slot: u32) -> (u32, usize) {
         // An index is below `per_block`, which fits every `usize`.
         (slot / self.per_block, usize::try_from(slot % self.per_block).unwrap_or(0))
     }
@@ -74,11 +74,11 @@ fn pointers(count: usize) -> u32 {
 /// Reads slots, and caches the last table block for sequential access. It must not be reused after a change of the
 /// table.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct SlotReader {
     block: Option<(u32, BlockImage)>,
 }
 
-impl Table {
+impl SlotReader {
     /// The leaf that `slot` points to.
     pub(super) async fn leaf(&mut self, blocks: &impl Blocks, dir: &Dinode, slot: u32) -> Result<BlockAddr, FsError> {
         let hole = CorruptKind::HashTableHole { slot }.at(dir.ino.addr());
@@ -87,8 +87,8 @@ impl Table {
 
     /// The leaf that `slot` points to; `None` once the leaf is freed.
     async fn slot(&mut self, blocks: &impl Blocks, dir: &Dinode, slot: u32) -> Result<Option<BlockAddr>, FsError> {
-        let layout = Layout::of(dir, blocks.block_size());
-        let (number, index) = layout.place(slot);
+        let layout = HashTableLayout::of(dir, blocks.block_size());
+        let (number, index) = layout.locate(slot);
         if let Some((at, image)) = &self.block
             && *at == number
         {
@@ -163,10 +163,10 @@ pub(super) async fn set_slots(
     range: Range<u32>,
     to: Option<BlockAddr>,
 ) -> Result<(), FsError> {
-    let layout = Layout::of(dir, edit.block_size());
+    let layout = HashTableLayout::of(dir, edit.block_size());
     let mut slot = range.start;
     while slot < range.end {
-        let (number, index) = layout.place(slot);
+        let (number, index) = layout.locate(slot);
         let count = (layout.per_block - slot % layout.per_block).min(range.end - slot);
         let hole = CorruptKind::HashTableHole { slot }.at(dir.ino.addr());
         let addr = block_addr(edit, dir, number).await?.ok_or(hole)?;
@@ -185,7 +185,7 @@ pub(super) async fn double(edit: &mut impl Edit, dir: &mut Dinode) -> Result<(),
     let size = edit.block_size();
     // At most 2¹⁶ slots: the deepest table is never doubled.
     let mut old = Vec::new();
-    let mut table = Table::default();
+    let mut table = SlotReader::default();
     for slot in 0..slots(dir) {
         old.push(table.leaf(edit, dir, slot).await?);
     }
@@ -193,25 +193,25 @@ pub(super) async fn double(edit: &mut impl Edit, dir: &mut Dinode) -> Result<(),
     if depth > dinode::DIR_DEPTH_MAX {
         return Err(CorruptKind::DirectoryDepth { depth }.at(dir.ino.addr()));
     }
-    let leaves_dinode = dir.is_stuffed();
-    if leaves_dinode {
+    let unstuffs = dir.is_stuffed();
+    if unstuffs {
         let block = edit.edit(dir.ino.addr(), BlockKind::DINODE).await?;
         super::area::part_mut(block, FIRST_IN_DINODE).fill(0);
         dir.height = 1;
     }
     dir.depth = depth;
     dir.size = 8 << depth;
-    let layout = Layout::of(dir, size);
+    let layout = HashTableLayout::of(dir, size);
     let blocks = slots(dir).div_ceil(layout.per_block);
     while capacity_blocks(dir.height, size) < u64::from(blocks) {
-        raise(edit, dir).await?;
+        add_level(edit, dir).await?;
     }
     let mut twice = old.iter().flat_map(|leaf| [*leaf, *leaf]);
     for number in 0..blocks {
         let addr = block_addr_or_new(edit, dir, number).await?;
         let block = edit.edit(addr, layout.kind).await?;
         for (index, leaf) in (0..layout.per_block).zip(twice.by_ref()) {
-            set_pointer(block, layout.first, layout.place(index).1, Some(leaf));
+            set_pointer(block, layout.first, layout.locate(index).1, Some(leaf));
         }
     }
     Ok(())
@@ -224,7 +224,7 @@ fn capacity_blocks(height: u16, size: BlockSize) -> u64 {
 }
 
 /// Adds a level to the tree: a new indirect block takes the dinode's pointers.
-async fn raise(edit: &mut impl Edit, dir: &mut Dinode) -> Result<(), FsError> {
+async fn add_level(edit: &mut impl Edit, dir: &mut Dinode) -> Result<(), FsError> {
     let height = dir.height + 1;
     if height > edit.block_size().height_max() {
         return Err(CorruptKind::DinodeHeight { height }.at(dir.ino.addr()));

@@ -3,16 +3,16 @@
 use std::ops::Range;
 
 use super::area;
-use super::leaf::Chain;
-use super::table::{self, Layout, Table};
+use super::leaf::LeafChain;
+use super::table::{self, HashTableLayout, SlotReader};
 use crate::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
-use crate::format::dirent::{self, Target};
+use crate::format::dirent::{self, DirentTarget};
 use crate::format::meta::BlockKind;
 use crate::types::BlockAddr;
 
-type Visit<'a> = &'a mut (dyn FnMut(Target<'_>) + Send);
+type TargetVisitor<'a> = &'a mut (dyn FnMut(DirentTarget<'_>) + Send);
 
 /// Checks the leaf that starts at `hash`, with its chain and its slots, or all of a stuffed directory. Returns the
 /// number of leaves, and the hash at which the next one starts. Leaves never merge, so that hash stays the start of a
@@ -21,12 +21,12 @@ pub(crate) async fn leaf(
     blocks: &impl Blocks,
     dir: &Dinode,
     hash: u32,
-    visit: Visit<'_>,
+    visit: TargetVisitor<'_>,
 ) -> (Result<u64, FsError>, Option<u32>) {
     if !dir.is_hashed() {
         return (stuffed(blocks, dir.ino.addr(), visit).await.map(|()| 0), None);
     }
-    let (mut table, start) = (Table::default(), table::slot_of(hash, dir));
+    let (mut table, start) = (SlotReader::default(), table::slot_of(hash, dir));
     let (mut first, mut end) = (None, start);
     let leaves = loop {
         let next = if end < table::slots(dir) { table.leaf(blocks, dir, end).await.map(Some) } else { Ok(None) };
@@ -35,7 +35,7 @@ pub(crate) async fn leaf(
             (_, Ok(None)) => break Ok(0),
             (_, Ok(next)) => (first, end) = (next, end + 1),
             (_, Err(error)) => {
-                end = (end + 1).next_multiple_of(Layout::of(dir, blocks.block_size()).per_block);
+                end = (end + 1).next_multiple_of(HashTableLayout::of(dir, blocks.block_size()).per_block);
                 break Err(error);
             }
         }
@@ -43,7 +43,7 @@ pub(crate) async fn leaf(
     (leaves, u32::try_from(u64::from(end) << 32 >> dir.depth).ok())
 }
 
-async fn stuffed(blocks: &impl Blocks, addr: BlockAddr, visit: Visit<'_>) -> Result<(), FsError> {
+async fn stuffed(blocks: &impl Blocks, addr: BlockAddr, visit: TargetVisitor<'_>) -> Result<(), FsError> {
     let image = blocks.meta(addr, BlockKind::DINODE).await?;
     for entry in dirent::entries(addr, area::part(&image, dinode::HEADER_BYTES)) {
         entry?.target.into_iter().for_each(&mut *visit);
@@ -57,16 +57,16 @@ async fn chain(
     dir: &Dinode,
     first: BlockAddr,
     slots: Range<u32>,
-    visit: Visit<'_>,
+    visit: TargetVisitor<'_>,
 ) -> Result<u64, FsError> {
-    let (mut chain, mut leaves) = (Chain::new(dir, first), 0);
-    while let Some(node) = chain.next(blocks).await? {
-        let range = table::range(dir, node.leaf.depth, slots.start);
+    let (mut chain, mut leaves) = (LeafChain::new(dir, first), 0);
+    while let Some(loaded) = chain.next(blocks).await? {
+        let range = table::range(dir, loaded.leaf.depth, slots.start);
         // The slots before these have had their own check, and may lie in a corrupt block.
         if range.end != slots.end {
             return Err(CorruptKind::HashTableRange { slot: range.end.min(slots.end) }.at(dir.ino.addr()));
         }
-        node.visit(dir, &range, &mut *visit)?;
+        loaded.visit(dir, &range, &mut *visit)?;
         leaves += 1;
     }
     Ok(leaves)

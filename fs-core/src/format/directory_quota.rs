@@ -74,7 +74,7 @@ impl Tag {
 /// The reserved bytes of the record of group [`HEADER_ID`].
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
-pub struct Header {
+pub struct DirectoryQuotaHeader {
     pub(crate) version: U32,
     /// A recount changes it, which voids all tags at once.
     pub(crate) serial: U32,
@@ -84,7 +84,7 @@ pub struct Header {
     pub(crate) last_id: U32,
 }
 
-impl Header {
+impl DirectoryQuotaHeader {
     /// `None` if the volume has never had a directory quota.
     #[must_use]
     pub fn of(record: &RawQuota) -> Option<Self> {
@@ -101,7 +101,7 @@ impl Header {
 /// The reserved bytes of the record of a directory quota.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
-pub(crate) struct Entry {
+pub(crate) struct DirectoryQuotaEntry {
     /// The top directory; zero if the ID is unused.
     pub(crate) top: U64,
     pub(crate) generation: U64,
@@ -110,5 +110,5 @@ pub(crate) struct Entry {
 }
 
 pub(crate) fn extension<T: FromBytes>(record: &RawQuota) -> T {
-    T::read_from_prefix(&record.reserved).map_or_else(|_| FromZeros::new_zeroed(), |(found, _)| found)
+    T::read_from_prefix(&record.reserved).map_or_else(|_| FromZeros::new_zeroed(), |(value, _)| value)
 }

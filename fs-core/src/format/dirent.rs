@@ -10,6 +10,9 @@ use super::{U16, U32, U64};
 use crate::error::{CorruptKind, FsError};
 use crate::types::{BlockAddr, FileKind, InodeNo};
 
+#[doc(hidden)]
+pub use crate::compat::format_dirent::*;
+
 /// Size of [`RawDirent`], in bytes; the name follows.
 pub const DIRENT_HEADER_BYTES: usize = size_of::<RawDirent>();
 /// Size of [`RawLeaf`], in bytes; entries follow.
@@ -93,12 +96,12 @@ pub struct Dirent<'a> {
     /// Bytes to the next entry.
     pub rec_len: usize,
     /// The name and the inode; `None` for the free entry at the start of an area.
-    pub target: Option<Target<'a>>,
+    pub target: Option<DirentTarget<'a>>,
 }
 
 /// The content of an entry in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target<'a> {
+pub struct DirentTarget<'a> {
     /// The inode.
     pub ino: InodeNo,
     /// The inode's formal number.
@@ -135,12 +138,12 @@ pub const fn entries(block: BlockAddr, area: &[u8]) -> Dirents<'_> {
 
 impl<'a> Dirents<'a> {
     fn parse(&self) -> Result<Dirent<'a>, CorruptKind> {
-        let broken = CorruptKind::DirentChain { offset: self.offset };
-        let rest = self.area.get(self.offset..).ok_or(broken)?;
-        let (raw, tail) = RawDirent::ref_from_prefix(rest).map_err(|_| broken)?;
+        let chain_error = CorruptKind::DirentChain { offset: self.offset };
+        let rest = self.area.get(self.offset..).ok_or(chain_error)?;
+        let (raw, tail) = RawDirent::ref_from_prefix(rest).map_err(|_| chain_error)?;
         let rec_len = usize::from(raw.rec_len.get());
         if rec_len < DIRENT_HEADER_BYTES || rec_len % 8 != 0 || rec_len > rest.len() {
-            return Err(broken);
+            return Err(chain_error);
         }
         let (formal, ino) = (raw.inum.formal.get(), InodeNo::new(raw.inum.addr.get()));
         let Some(ino) = ino.filter(|_| formal != 0) else {
@@ -153,7 +156,7 @@ impl<'a> Dirents<'a> {
         if name_len == 0 || name_len > NAME_BYTES_MAX || space_for(name_len) > rec_len {
             return Err(CorruptKind::DirentName { offset: self.offset });
         }
-        let name = tail.get(..name_len).ok_or(broken)?;
+        let name = tail.get(..name_len).ok_or(chain_error)?;
         if name.iter().any(|byte| matches!(byte, 0 | b'/')) {
             return Err(CorruptKind::DirentName { offset: self.offset });
         }
@@ -162,7 +165,7 @@ impl<'a> Dirents<'a> {
         }
         let kind = FileKind::from_dirent(u32::from(raw.kind.get()))
             .ok_or(CorruptKind::DirentKind { offset: self.offset, kind: raw.kind.get() })?;
-        let target = Target { ino, formal, hash: raw.hash.get(), kind, name };
+        let target = DirentTarget { ino, formal, hash: raw.hash.get(), kind, name };
         Ok(Dirent { offset: self.offset, rec_len, target: Some(target) })
     }
 }
@@ -188,7 +191,7 @@ impl<'a> Iterator for Dirents<'a> {
 }
 
 /// Writes an entry at `offset` of `area`. The caller has checked that `rec_len` bytes are available.
-pub fn write(area: &mut [u8], offset: usize, rec_len: usize, target: Target<'_>) {
+pub fn write(area: &mut [u8], offset: usize, rec_len: usize, target: DirentTarget<'_>) {
     let raw = RawDirent {
         inum: RawInum { formal: target.formal.into(), addr: target.ino.get().into() },
         hash: target.hash.into(),

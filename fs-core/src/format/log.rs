@@ -139,7 +139,7 @@ pub struct Writer {
 
 impl Writer {
     /// A node in single-node mode.
-    pub const ALONE: Self = Self { slot: 0, generation: 0 };
+    pub const SINGLE_NODE: Self = Self { slot: 0, generation: 0 };
 }
 
 /// Starts a [`RawStamp`].
@@ -243,7 +243,7 @@ pub fn parse_header(block: &[u8], position: u32) -> Option<LogHeader> {
             dinodes: raw.local_dinodes.get(),
         },
         stamped: raw.crc.get() != 0 && stamp(block).is_some(),
-        writer: if raw.crc.get() != 0 { writer(block) } else { Writer::ALONE },
+        writer: if raw.crc.get() != 0 { writer(block) } else { Writer::SINGLE_NODE },
     })
 }
 
@@ -257,7 +257,7 @@ pub fn parse_any_header(block: &[u8]) -> Option<LogHeader> {
 /// Other implementations leave zeroes in this field.
 fn writer(block: &[u8]) -> Writer {
     let raw = RawWriter::ref_from_suffix(before_stamp(block)).ok();
-    raw.map_or(Writer::ALONE, |(_, raw)| Writer { slot: raw.slot.get(), generation: raw.generation.get() })
+    raw.map_or(Writer::SINGLE_NODE, |(_, raw)| Writer { slot: raw.slot.get(), generation: raw.generation.get() })
 }
 
 fn before_stamp(block: &[u8]) -> &[u8] {
@@ -306,7 +306,7 @@ impl NewHeader {
     #[must_use]
     pub fn clean(jid: u32, jinode: u64, blkno: u32, addr: u64, time: Timestamp) -> Self {
         let (sequence, tail, flags) = (blkno.into(), blkno, flags::UNMOUNT);
-        let (local, writer) = (StatfsDelta::default(), Writer::ALONE);
+        let (local, writer) = (StatfsDelta::default(), Writer::SINGLE_NODE);
         Self { jid, sequence, flags, tail, blkno, addr, time, jinode, statfs_addr: 0, quota_addr: 0, local, writer }
     }
 }
@@ -352,8 +352,8 @@ fn fill_header(block: &mut [u8], new: &NewHeader, stamped: bool) {
     }
     let Writer { slot, generation } = new.writer;
     let writer = RawWriter { slot: slot.into(), generation: generation.into(), reserved: 0.into() };
-    let behind_writer = block.len().saturating_sub(size_of::<RawStamp>());
-    let _ = writer.write_to_suffix(block.get_mut(..behind_writer).unwrap_or_default());
+    let writer_end = block.len().saturating_sub(size_of::<RawStamp>());
+    let _ = writer.write_to_suffix(block.get_mut(..writer_end).unwrap_or_default());
     update_checksums(block);
 }
 

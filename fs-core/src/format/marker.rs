@@ -70,10 +70,10 @@ impl RawMarker {
     #[must_use]
     pub fn parse(bytes: &[u8], uuid: [u8; 16]) -> Option<Self> {
         let (raw, _) = Self::read_from_prefix(bytes).ok()?;
-        let sound = raw.magic == MAGIC
+        let is_valid = raw.magic == MAGIC
             && raw.version.get() == VERSION
             && raw.uuid == uuid
             && raw.crc32c.get() == raw.checksum();
-        sound.then_some(raw)
+        is_valid.then_some(raw)
     }
 }

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sealed_block_verifies_only_at_its_own_place() {
+    fn sealed_block_verifies_only_at_its_own_address() {
         for kind in [BlockKind::RGRP, BlockKind::DINODE, BlockKind::LEAF] {
             let mut block = vec![7; 512];
             start(&mut block, kind);

@@ -12,12 +12,12 @@ use super::log::{self, RawStamp, RawWriter};
 
 const MAGIC: [u8; 8] = *b"lunfsorp";
 const ENTRIES_MAX: usize = 64;
-const FROM_END: usize = size_of::<Raw>() + size_of::<RawWriter>() + size_of::<RawStamp>();
+const FROM_END: usize = size_of::<RawOrphanGroups>() + size_of::<RawWriter>() + size_of::<RawStamp>();
 const _: () = assert!(log::HEADER_BYTES + FROM_END <= 512);
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct Raw {
+struct RawOrphanGroups {
     magic: [u8; 8],
     shift: U32,
     count: U32,
@@ -54,7 +54,7 @@ impl OrphanGroups {
 
     /// Parses the list in a valid log header.
     pub(crate) fn parse(block: &[u8]) -> Option<Self> {
-        let (raw, _) = Raw::ref_from_prefix(block.get(block.len().checked_sub(FROM_END)?..)?).ok()?;
+        let (raw, _) = RawOrphanGroups::ref_from_prefix(block.get(block.len().checked_sub(FROM_END)?..)?).ok()?;
         let entries = raw.entries.get(..raw.count.get() as usize)?.iter().map(|entry| entry.get());
         (raw.magic == MAGIC && raw.shift.get() <= u32::BITS)
             .then(|| Self { shift: raw.shift.get(), entries: entries.collect() })
@@ -62,7 +62,7 @@ impl OrphanGroups {
 
     /// Adds the list to a finished log header.
     pub(crate) fn write_to(&self, block: &mut [u8]) {
-        let mut raw = Raw { magic: MAGIC, shift: self.shift.into(), ..Raw::new_zeroed() };
+        let mut raw = RawOrphanGroups { magic: MAGIC, shift: self.shift.into(), ..RawOrphanGroups::new_zeroed() };
         for (to, entry) in raw.entries.iter_mut().zip(&self.entries) {
             to.set(*entry);
             raw.count += 1;

@@ -23,7 +23,7 @@ const FLAG_NEEDS_CHECK: u32 = 1;
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct Raw {
+struct RawRepairState {
     magic: [u8; 8],
     flags: U32,
     log_block_bytes: U32,
@@ -35,7 +35,7 @@ struct Raw {
     crc32c: U32,
 }
 
-impl Raw {
+impl RawRepairState {
     fn checksum(&self) -> u32 {
         crc32c::crc32c(self.as_bytes().split_at(size_of::<Self>() - size_of::<U32>()).0)
     }
@@ -101,7 +101,7 @@ impl RepairState {
     }
 
     fn decode(sector: &[u8]) -> Self {
-        let Some((raw, _)) = Raw::ref_from_prefix(sector).ok().filter(|(raw, _)| raw.magic == MAGIC) else {
+        let Some((raw, _)) = RawRepairState::ref_from_prefix(sector).ok().filter(|(raw, _)| raw.magic == MAGIC) else {
             return Self::default();
         };
         if raw.crc32c.get() != raw.checksum() {
@@ -134,7 +134,7 @@ impl RepairState {
     /// The device's.
     #[doc(hidden)]
     pub async fn write_with_note(self, device: &dyn BlockDevice, note: &[u8]) -> Result<(), DeviceError> {
-        let mut raw = Raw::new_zeroed();
+        let mut raw = RawRepairState::new_zeroed();
         if self != Self::default() {
             raw.magic = MAGIC;
             raw.flags = if self.needs_check { FLAG_NEEDS_CHECK } else { 0 }.into();

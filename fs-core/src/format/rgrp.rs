@@ -10,6 +10,9 @@ use crate::error::{CorruptKind, FsError};
 use crate::types::BlockAddr;
 pub use crate::types::block::BlockState;
 
+#[doc(hidden)]
+pub use crate::compat::format_rgrp::*;
+
 /// Size of [`RawRgrpHeader`], in bytes: the bitmap starts there.
 pub const HEADER_BYTES: usize = size_of::<RawRgrpHeader>();
 /// Size of [`RawRindexEntry`], in bytes.
@@ -81,7 +84,7 @@ const _: () = {
 
 /// The location and size of a resource group, from a validated rindex entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RgrpPlace {
+pub struct RgrpLocation {
     /// Header block.
     pub addr: BlockAddr,
     /// Header and bitmap blocks.
@@ -92,7 +95,7 @@ pub struct RgrpPlace {
     pub data: u32,
 }
 
-impl RgrpPlace {
+impl RgrpLocation {
     /// Checks an rindex entry. `entry_block` is where it was read, for the error.
     ///
     /// # Errors
@@ -100,7 +103,7 @@ impl RgrpPlace {
     pub fn parse(entry_block: BlockAddr, raw: &RawRindexEntry, block_size: BlockSize) -> Result<Self, FsError> {
         let corrupt = || CorruptKind::RindexGeometry { rgrp: raw.addr.get() }.at(entry_block);
         let (addr, length, data0, data) = (raw.addr.get(), raw.length.get(), raw.data0.get(), raw.data.get());
-        let sound = addr > superblock_block(block_size)
+        let is_valid = addr > superblock_block(block_size)
             && data != 0
             && data.is_multiple_of(BLOCKS_PER_BYTE)
             && raw.bitbytes.get() == data / BLOCKS_PER_BYTE
@@ -108,7 +111,7 @@ impl RgrpPlace {
             && length == length_for(data, block_size)
             && addr.checked_add(u64::from(length)) == Some(data0)
             && data0.checked_add(u64::from(data)).is_some_and(|end| end < 1 << 56);
-        if !sound {
+        if !is_valid {
             return Err(corrupt());
         }
         Ok(Self { addr: BlockAddr(addr), length, data0: BlockAddr(data0), data })
@@ -213,18 +216,18 @@ pub struct RgrpHeader {
 impl RgrpHeader {
     /// Initializes `block` as the header of an empty group at `location`. `skip` is the distance to the next group in
     /// blocks, or zero.
-    pub fn start(place: &RgrpPlace, skip: u64, block: &mut [u8]) {
+    pub fn start(location: &RgrpLocation, skip: u64, block: &mut [u8]) {
         if let Ok((raw, _)) = RawRgrpHeader::mut_from_prefix(block) {
             *raw = RawRgrpHeader {
                 meta: RawMetaHeader::new(BlockKind::RGRP),
                 flags: 0.into(),
-                free: place.data.into(),
+                free: location.data.into(),
                 dinodes: 0.into(),
                 skip: u32::try_from(skip).unwrap_or(0).into(),
                 igeneration: 0.into(),
-                data0: place.data0.0.into(),
-                data: place.data.into(),
-                bitbytes: (place.data / BLOCKS_PER_BYTE).into(),
+                data0: location.data0.0.into(),
+                data: location.data.into(),
+                bitbytes: (location.data / BLOCKS_PER_BYTE).into(),
                 crc: 0.into(),
                 reserved: [0; 60],
             };
@@ -235,15 +238,15 @@ impl RgrpHeader {
     ///
     /// # Errors
     /// `BadMagic`, `WrongKind`, `RgrpCrc`, `RgrpCounts`.
-    pub fn parse(place: &RgrpPlace, block: &[u8]) -> Result<Self, FsError> {
-        meta::check(place.addr, block, BlockKind::RGRP)?;
-        let (raw, _) = RawRgrpHeader::ref_from_prefix(block).map_err(|_| CorruptKind::ShortBlock.at(place.addr))?;
+    pub fn parse(location: &RgrpLocation, block: &[u8]) -> Result<Self, FsError> {
+        meta::check(location.addr, block, BlockKind::RGRP)?;
+        let (raw, _) = RawRgrpHeader::ref_from_prefix(block).map_err(|_| CorruptKind::ShortBlock.at(location.addr))?;
         if raw.crc.get() != 0 && raw.crc.get() != header_crc(raw) {
-            return Err(CorruptKind::RgrpCrc { found: raw.crc.get(), wanted: header_crc(raw) }.at(place.addr));
+            return Err(CorruptKind::RgrpCrc { found: raw.crc.get(), wanted: header_crc(raw) }.at(location.addr));
         }
         let (free, dinodes) = (raw.free.get(), raw.dinodes.get());
-        if free.checked_add(dinodes).is_none_or(|used| used > place.data) {
-            return Err(CorruptKind::RgrpCounts { free, dinodes, data: place.data }.at(place.addr));
+        if free.checked_add(dinodes).is_none_or(|used| used > location.data) {
+            return Err(CorruptKind::RgrpCounts { free, dinodes, data: location.data }.at(location.addr));
         }
         Ok(Self { flags: raw.flags.get(), free, dinodes, igeneration: raw.igeneration.get() })
     }

@@ -143,7 +143,7 @@ impl Record {
 
     /// Bytes available for another record: all of a free record, otherwise those after the value or the pointers.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn free_bytes(&self) -> usize {
         if self.namespace.is_none() { self.len } else { self.len.saturating_sub(self.used()) }
     }
 
@@ -199,9 +199,9 @@ impl Record {
             return Ok(());
         }
         let payload = block.len().saturating_sub(meta::HEADER_BYTES);
-        let found: BTreeSet<BlockAddr> = self.blocks(block).into_iter().collect();
+        let distinct: BTreeSet<BlockAddr> = self.blocks(block).into_iter().collect();
         // Surplus blocks are harmless, but none may be missing.
-        if 8 * found.len() == self.pointers.len() && found.len() >= self.value_bytes.div_ceil(payload.max(1)) {
+        if 8 * distinct.len() == self.pointers.len() && distinct.len() >= self.value_bytes.div_ceil(payload.max(1)) {
             Ok(())
         } else {
             Err(CorruptKind::XattrBlocks { offset: self.offset })
@@ -250,9 +250,9 @@ impl Shape {
     #[must_use]
     pub const fn of(size: BlockSize, name_bytes: usize, value_bytes: usize) -> Option<Self> {
         let payload = size.payload_bytes();
-        let within = (HEADER_BYTES + name_bytes + value_bytes).next_multiple_of(8);
-        if within <= payload {
-            return Some(Self { record_bytes: within, blocks: 0 });
+        let stuffed_bytes = (HEADER_BYTES + name_bytes + value_bytes).next_multiple_of(8);
+        if stuffed_bytes <= payload {
+            return Some(Self { record_bytes: stuffed_bytes, blocks: 0 });
         }
         let blocks = value_bytes.div_ceil(payload);
         let record_bytes = HEADER_BYTES + name_bytes.next_multiple_of(8) + 8 * blocks;

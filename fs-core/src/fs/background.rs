@@ -10,15 +10,15 @@ use futures_util::future::{Either, join, join4, select};
 
 use super::Fs;
 use crate::error::{FsError, one_line, unless_unreadable};
-use crate::glock::service::Neighbours;
+use crate::glock::service::JournalWriters;
 use crate::inode::truncate;
-use crate::interrupt::patiently;
+use crate::interrupt::with_lock_timeout;
 use crate::mount;
 use crate::ops::directory_quota::maintenance;
 use crate::quota;
 
 /// How long deferrable work waits for each glock. The next interval tries again.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long orphans accumulate before they are freed as a batch. statfs(2), sync(2) and ENOSPC free them at once.
 const ORPHAN_BATCH: Duration = Duration::from_millis(4);
 
@@ -27,14 +27,14 @@ impl Fs {
     /// spawns it once.
     pub fn background(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
-            let _works = self.works.lock().await;
+            let _running = self.background_running.lock().await;
             // Commits run in their own loops, so that they never wait for work that needs a peer.
             let changes = async {
                 if !self.volume.options.read_only {
                     join4(
-                        self.commit_in_time(),
+                        self.commit_periodically(),
                         self.commit_when_idle(),
-                        self.tidy_up(),
+                        self.run_maintenance(),
                         self.maintain_directory_quotas(),
                     )
                     .await;
@@ -51,7 +51,7 @@ impl Fs {
 
     /// Makes all changes durable at each commit interval, and writes back, commits or checkpoints under journal
     /// pressure.
-    async fn commit_in_time(&self) {
+    async fn commit_periodically(&self) {
         let (journal, interval) = (&self.volume.journal, self.volume.options.commit_interval);
         // The timer is kept across iterations, or frequent other events would keep restarting it.
         let mut sleep = self.volume.env.sleep(interval);
@@ -65,7 +65,7 @@ impl Fs {
                 }
                 Either::Right((Either::Right(_), _)) => journal.work_ahead().await,
             };
-            if !self.goes_on(done) {
+            if !self.handle_background_result(done) {
                 return;
             }
         }
@@ -73,11 +73,11 @@ impl Fs {
 
     /// Frees orphans, finishes abandoned truncations, and adds this node's statfs and quota changes to the shared
     /// files.
-    async fn tidy_up(&self) {
+    async fn run_maintenance(&self) {
         let interval = self.volume.options.commit_interval;
         let (mut sleep, mut quantum) = (self.volume.env.sleep(interval), self.quota_quantum());
         let (mut known, mut freed_at) = (None, None);
-        if !self.goes_on(self.if_open(mount::survey::survey(&self.volume)).await) {
+        if !self.handle_background_result(self.if_writable(mount::orphan_scan::run(&self.volume)).await) {
             return;
         }
         loop {
@@ -86,28 +86,30 @@ impl Fs {
                 Either::Left(_) => return,
                 Either::Right((Either::Left(_), _)) => {
                     sleep = self.volume.env.sleep(interval);
-                    self.volume.refs.look_elsewhere();
+                    self.volume.refs.requeue_used_elsewhere();
                     self.volume.prune_orphans();
                     if self.volume.refs.orphans() > 0 {
                         // The last attempt was deferred.
                         self.volume.refs.wake.notify_one();
                     }
-                    self.goes_on(self.if_open(truncate::finish_abandoned(&self.volume)).await);
-                    self.goes_on(self.if_open(crate::peers::deferred::release_all(&self.volume)).await);
-                    let restored = self.if_open(crate::peers::inode::restore_checksums(&self.volume)).await;
-                    restored.and(self.look_at_others(&mut known).await)
+                    self.handle_background_result(self.if_writable(truncate::finish_abandoned(&self.volume)).await);
+                    self.handle_background_result(
+                        self.if_writable(crate::peers::deferred::demote_all(&self.volume)).await,
+                    );
+                    let restored = self.if_writable(crate::peers::inode::restore_checksums(&self.volume)).await;
+                    restored.and(self.publish_and_clean_up(&mut known).await)
                 }
                 Either::Right((Either::Right((Either::Left(_), _)), _)) => {
                     quantum = self.quota_quantum();
-                    self.if_open(quota::sync(&self.volume)).await
+                    self.if_writable(quota::sync(&self.volume)).await
                 }
                 Either::Right((Either::Right((Either::Right(_), _)), _)) => {
-                    let done = self.if_open(async { self.volume.delete_orphans().await.map(drop) }).await;
+                    let done = self.if_writable(async { self.volume.delete_orphans().await.map(drop) }).await;
                     freed_at = Some(self.volume.env.monotonic());
                     done
                 }
             };
-            if !self.goes_on(done) {
+            if !self.handle_background_result(done) {
                 return;
             }
         }
@@ -129,33 +131,33 @@ impl Fs {
 
     /// Publishes this node's statfs changes and directory quota usage, and cleans up after peers that have left or
     /// failed. `known` is the membership at the last cleanup.
-    async fn look_at_others(&self, known: &mut Option<Neighbours>) -> Result<(), FsError> {
+    async fn publish_and_clean_up(&self, known: &mut Option<JournalWriters>) -> Result<(), FsError> {
         // The scan is still pending if it timed out on a peer's glock, or if a peer has left since.
-        self.if_open(mount::survey::survey(&self.volume)).await?;
-        self.goes_on(self.if_open(maintenance::correct_format(&self.volume)).await);
+        self.if_writable(mount::orphan_scan::run(&self.volume)).await?;
+        self.handle_background_result(self.if_writable(maintenance::correct_format(&self.volume)).await);
         if !self.is_shared() {
             return Ok(());
         }
-        self.if_open(mount::counts::fold(&self.volume)).await?;
-        self.goes_on(self.publish_directory_usage().await);
-        let neighbours = self.volume.glocks.neighbours();
+        self.if_writable(mount::counts::fold(&self.volume)).await?;
+        self.handle_background_result(self.publish_directory_usage().await);
+        let membership = self.volume.glocks.journal_writers();
         self.volume.patience.recover();
-        if *known == neighbours {
+        if *known == membership {
             return Ok(());
         }
         // The membership has changed, so a peer may have failed. An unmount, which holds `settling`, does this cleanup
         // itself.
-        let Ok(_turn) = self.volume.settling.try_lock() else { return Ok(()) };
+        let Ok(_settling) = self.volume.settling.try_lock() else { return Ok(()) };
         if self.volume.gate.is_open_for_good() {
             return Ok(());
         }
         let take_over = async {
-            mount::counts::take_over(&self.volume).await?;
+            mount::counts::clean_up_after_peers(&self.volume).await?;
             self.volume.quotas.directories.request_maintenance();
-            *known = neighbours;
+            *known = membership;
             Ok(())
         };
-        self.if_open(take_over).await
+        self.if_writable(take_over).await
     }
 
     pub(super) fn until_stopped(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -164,14 +166,14 @@ impl Fs {
     }
 
     /// Runs work that may conflict with a peer. If a lock wait times out, the work is abandoned without an error.
-    async fn patiently(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
-        patiently(&self.volume.env, PATIENCE, work).await.map(|_| ())
+    async fn with_lock_timeout(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
+        with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, work).await.map(|_| ())
     }
 
     /// As `with_lock_timeout`, for work that changes the volume. Skips it while the volume is frozen or read-only.
-    pub(super) async fn if_open(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
+    pub(super) async fn if_writable(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
         match self.volume.gate.try_pass() {
-            Some(_passage) if !self.volume.is_read_only() => self.patiently(work).await,
+            Some(_passage) if !self.volume.is_read_only() => self.with_lock_timeout(work).await,
             _ => Ok(()),
         }
     }
@@ -180,19 +182,21 @@ impl Fs {
     fn quota_quantum(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         if self.volume.options.quota.accounts() {
             Box::pin(async {
-                let (quantum, due) =
-                    (self.volume.env.sleep(self.volume.options.quota_quantum), self.volume.quotas.due.notified());
+                let (quantum, due) = (
+                    self.volume.env.sleep(self.volume.options.quota_quantum),
+                    self.volume.quotas.fold_requested.notified(),
+                );
                 select(quantum, pin!(due)).await;
             })
         } else {
-            Box::pin(self.volume.quotas.due.notified())
+            Box::pin(self.volume.quotas.fold_requested.notified())
         }
     }
 
     /// Handles the result of background work, and returns whether that work continues: only a withdrawal ends it. Other
     /// errors have no caller to return to, so they are logged.
-    pub(super) fn goes_on(&self, done: Result<(), FsError>) -> bool {
-        self.note(&done);
+    pub(super) fn handle_background_result(&self, done: Result<(), FsError>) -> bool {
+        self.handle_error(&done);
         if self.volume.disk.health.cause().is_some() {
             return false;
         }

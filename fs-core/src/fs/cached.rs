@@ -63,7 +63,7 @@ impl Fs {
     ) -> OpFuture<'_, u32> {
         boxed(move || async move {
             let write = || ops::data::write_as(&self.volume, ino, (offset_bytes, &data), (flags, true), caller);
-            Ok(self.changing(write).await?.len)
+            Ok(self.run_change(write).await?.len)
         })
     }
 }

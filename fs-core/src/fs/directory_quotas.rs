@@ -25,7 +25,7 @@ impl Fs {
             let set = || Box::pin(directory_quota::set(&self.volume, dir, change));
             let mut result = set().await;
             if matches!(result, Err(FsError::NoSpace)) {
-                self.goes_on(self.if_open(async { self.volume.reclaim().await.map(drop) }).await);
+                self.handle_background_result(self.if_writable(async { self.volume.reclaim().await.map(drop) }).await);
                 result = set().await;
             }
             self.checked(result.inspect_err(|_| self.volume.quotas.directories.request_maintenance())).await
@@ -35,7 +35,7 @@ impl Fs {
     /// The directory quota that covers `ino`.
     pub fn directory_quota(&self, ino: InodeNo) -> OpFuture<'_, Option<DirectoryQuota>> {
         Box::pin(async move {
-            self.goes_on(self.free_queued_orphans().await);
+            self.handle_background_result(self.free_queued_orphans().await);
             self.checked(query::get(&self.volume, ino).await).await
         })
     }
@@ -58,10 +58,10 @@ impl Fs {
     pub(super) async fn maintain_directory_quotas(&self) {
         let directories = &self.volume.quotas.directories;
         while let Either::Right(_) = select(self.until_stopped(), pin!(directories.maintenance.notified())).await {
-            self.goes_on(self.if_open(maintenance::correct_format(&self.volume)).await);
+            self.handle_background_result(self.if_writable(maintenance::correct_format(&self.volume)).await);
             let walks = Box::pin(maintenance::finish_walks(&self.volume));
             let done = interruptible(Box::new(self.stopped.subscribe()), walks).await;
-            if !matches!(done, Err(FsError::Interrupted | FsError::ReadOnly)) && !self.goes_on(done) {
+            if !matches!(done, Err(FsError::Interrupted | FsError::ReadOnly)) && !self.handle_background_result(done) {
                 return;
             }
         }
@@ -73,12 +73,12 @@ impl Fs {
             return Ok(());
         }
         if self.volume.quotas.is_blocked.load(Ordering::Relaxed) {
-            return self.volume.quotas.wait_briefly(&self.volume.env, &self.volume.glocks).await;
+            return self.volume.quotas.wait_with_timeout(&self.volume.env, &self.volume.glocks).await;
         }
-        self.if_open(quota::sync(&self.volume)).await?;
+        self.if_writable(quota::sync(&self.volume)).await?;
         // A peer's first allocation in a quota needs this glock, and would wait if this node failed while holding it.
         if self.is_shared() && self.volume.glocks.has(Name::QUOTAS, Mode::Exclusive) {
-            self.volume.glocks.demands().add(Name::QUOTAS, Mode::Shared);
+            self.volume.glocks.demote_queue().add(Name::QUOTAS, Mode::Shared);
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ impl Fs {
         capabilities: Capabilities,
     ) -> OpFuture<'_, ()> {
         Box::pin(async move {
-            self.changing(|| ops::flags::set(&self.volume, ino, wanted, within, caller, capabilities)).await
+            self.run_change(|| ops::flags::set(&self.volume, ino, wanted, within, caller, capabilities)).await
         })
     }
 
@@ -41,6 +41,6 @@ impl Fs {
     /// # Errors
     /// As [`ops::label::set`].
     pub fn set_label<'a>(&'a self, label: &'a [u8], capabilities: Capabilities) -> OpFuture<'a, ()> {
-        Box::pin(async move { self.changing(|| ops::label::set(&self.volume, label, capabilities)).await })
+        Box::pin(async move { self.run_change(|| ops::label::set(&self.volume, label, capabilities)).await })
     }
 }

@@ -75,7 +75,7 @@ impl Fs {
                 // The device may be read-only, and the mount has not prepared the volume for writing.
                 return if read_only { Ok(()) } else { Err(FsError::ReadOnly) };
             }
-            let _turn = self.volume.settling.lock().await;
+            let _settling = self.volume.settling.lock().await;
             if read_only {
                 let closing = self.checked(freeze::stop_changes(&self.volume).await).await?;
                 self.volume.read_only.store(true, Ordering::Relaxed);

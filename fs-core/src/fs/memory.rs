@@ -37,7 +37,7 @@ impl Fs {
 
     /// The number of glocks that wait for demotion, plus the orphans that wait to be freed.
     pub fn backlog(&self) -> usize {
-        self.volume.glocks.demands().backlog() + self.volume.refs.backlog()
+        self.volume.glocks.demote_queue().backlog() + self.volume.refs.backlog()
     }
 
     /// Slows an operation that adds inodes while the demotion of unused glocks lags. It does not wait for those

@@ -6,7 +6,7 @@ use crate::quota::{self, Quota, QuotaId, SetQuota};
 impl Fs {
     /// The quota mode of the mount.
     #[must_use]
-    pub const fn quota_mode(&self) -> quota::Mode {
+    pub const fn quota_mode(&self) -> quota::QuotaMode {
         self.volume.quotas.mode()
     }
 
@@ -32,7 +32,7 @@ impl Fs {
     /// As [`quota::set`].
     pub fn set_quota<'a>(&'a self, id: QuotaId, change: &'a SetQuota) -> OpFuture<'a, Quota> {
         Box::pin(async move {
-            let result = self.with_room(|| quota::set(&self.volume, id, change)).await;
+            let result = self.with_space_retry(|| quota::set(&self.volume, id, change)).await;
             self.checked(result).await
         })
     }
@@ -43,7 +43,7 @@ impl Fs {
     /// As [`quota::sync`].
     pub fn sync_quotas(&self) -> OpFuture<'_, ()> {
         Box::pin(async move {
-            self.changing(|| quota::sync(&self.volume)).await?;
+            self.run_change(|| quota::sync(&self.volume)).await?;
             self.checked(self.volume.journal.sync().await).await
         })
     }

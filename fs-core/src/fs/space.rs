@@ -3,8 +3,8 @@
 use super::{Fs, OpFuture};
 use crate::error::FsError;
 use crate::ops;
-use crate::ops::allocate::GoOn;
-use crate::ops::copy::Spot;
+use crate::ops::allocate::ShouldContinue;
+use crate::ops::copy::FilePosition;
 use crate::ops::device_size::Unreported;
 use crate::types::Statfs;
 use crate::types::{Allocation, Caller, Capabilities, InodeNo};
@@ -41,14 +41,15 @@ impl Fs {
         len_bytes: u64,
         how: Allocation,
         caller: Caller,
-        go_on: GoOn<'a>,
+        should_continue: ShouldContinue<'a>,
     ) -> OpFuture<'a, ()> {
         Box::pin(async move {
             let end = offset_bytes.checked_add(len_bytes).ok_or(FsError::TooLarge)?;
             let allocated = async {
-                let allocate = || ops::allocate::fallocate(&self.volume, ino, offset_bytes..end, how, caller, go_on);
-                self.with_others(allocate).await?;
-                self.settled(()).await
+                let allocate =
+                    || ops::allocate::fallocate(&self.volume, ino, offset_bytes..end, how, caller, should_continue);
+                self.with_contention_retry(allocate).await?;
+                self.sync_if_required(()).await
             };
             self.checked(allocated.await).await
         })
@@ -59,10 +60,10 @@ impl Fs {
     ///
     /// # Errors
     /// As `ops::contiguous::make`.
-    pub fn make_piece<'a>(&'a self, name: &'a [u8], len_bytes: u64) -> OpFuture<'a, Option<u64>> {
+    pub fn create_contiguous<'a>(&'a self, name: &'a [u8], len_bytes: u64) -> OpFuture<'a, Option<u64>> {
         Box::pin(async move {
             let _passage = self.volume.gate.pass().await?;
-            self.checked(ops::piece::make(&self.volume, name, len_bytes).await).await
+            self.checked(ops::contiguous::make(&self.volume, name, len_bytes).await).await
         })
     }
 
@@ -96,11 +97,11 @@ impl Fs {
         len_bytes: u64,
         min_bytes: u64,
         capabilities: Capabilities,
-        go_on: GoOn<'a>,
+        should_continue: ShouldContinue<'a>,
     ) -> OpFuture<'a, u64> {
         let range = start_bytes..start_bytes.saturating_add(len_bytes);
         Box::pin(async move {
-            self.checked(ops::trim::trim(&self.volume, range, min_bytes, capabilities, go_on).await).await
+            self.checked(ops::trim::trim(&self.volume, range, min_bytes, capabilities, should_continue).await).await
         })
     }
 
@@ -111,14 +112,14 @@ impl Fs {
     /// As [`ops::copy::copy`].
     pub fn copy_range<'a>(
         &'a self,
-        source: Spot,
-        target: Spot,
+        source: FilePosition,
+        target: FilePosition,
         len_bytes: u64,
         caller: Caller,
-        go_on: GoOn<'a>,
+        should_continue: ShouldContinue<'a>,
     ) -> OpFuture<'a, u64> {
         Box::pin(async move {
-            self.changing(|| ops::copy::copy(&self.volume, source, target, len_bytes, caller, go_on)).await
+            self.run_change(|| ops::copy::copy(&self.volume, source, target, len_bytes, caller, should_continue)).await
         })
     }
 }

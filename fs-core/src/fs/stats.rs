@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Fs;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::patiently;
+use crate::interrupt::with_lock_timeout;
 use crate::stats::{ContendedLock, PeerStats, Stats};
 use crate::unreadable::UnreadableBlock;
 
@@ -67,7 +67,8 @@ impl Fs {
     /// The statistics of the peer that uses journal `jid`; `None` if its release is too old or it does not reply
     /// promptly.
     pub async fn peer_stats(&self, jid: u32) -> Option<PeerStats> {
-        let reply = patiently(&self.volume.env, PEER_TIMEOUT, self.volume.glocks.glimpse(Name::journal(jid))).await;
+        let reply =
+            with_lock_timeout(&self.volume.env, PEER_TIMEOUT, self.volume.glocks.glimpse(Name::journal(jid))).await;
         PeerStats::decode(&reply.ok()???)
     }
 }

@@ -63,7 +63,7 @@ impl Fs {
             if matches!(select(self.until_stopped(), idle).await, Either::Left(_)) {
                 return;
             }
-            if !self.goes_on(journal.sync().await) {
+            if !self.handle_background_result(journal.sync().await) {
                 return;
             }
         }
@@ -75,14 +75,14 @@ impl Fs {
         if !is_pending || !self.has_background_work() {
             return Ok(());
         }
-        self.if_open(async { self.volume.delete_orphans().await.map(drop) }).await
+        self.if_writable(async { self.volume.delete_orphans().await.map(drop) }).await
     }
 
     /// Brings the free space up to date for this node and its peers. Each lock wait has a timeout.
     pub(super) async fn publish_free_space(&self) -> Result<(), FsError> {
         self.free_queued_orphans().await?;
         if self.is_shared() && self.has_background_work() {
-            self.if_open(mount::counts::fold(&self.volume)).await?;
+            self.if_writable(mount::counts::fold(&self.volume)).await?;
             self.publish_directory_usage().await?;
         }
         Ok(())
@@ -90,6 +90,6 @@ impl Fs {
 
     /// Whether [`Fs::background`] is running and can make progress. Callers only do its work earlier than it would.
     fn has_background_work(&self) -> bool {
-        !*self.stopped.borrow() && self.works.try_lock().is_err() && self.volume.glocks.is_in_force()
+        !*self.stopped.borrow() && self.background_running.try_lock().is_err() && self.volume.glocks.is_lease_valid()
     }
 }

@@ -35,7 +35,8 @@ impl Fs {
         caller: Caller,
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
-            let result = self.with_room(|| ops::xattrs::setxattr(&self.volume, ino, name, value, how, caller)).await;
+            let result =
+                self.with_space_retry(|| ops::xattrs::setxattr(&self.volume, ino, name, value, how, caller)).await;
             self.checked(result).await
         })
     }
@@ -45,6 +46,6 @@ impl Fs {
     /// # Errors
     /// As [`ops::xattrs::removexattr`].
     pub fn removexattr<'a>(&'a self, ino: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.changing(|| ops::xattrs::removexattr(&self.volume, ino, name)).await })
+        boxed(move || async move { self.run_change(|| ops::xattrs::removexattr(&self.volume, ino, name)).await })
     }
 }

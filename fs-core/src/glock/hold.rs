@@ -40,7 +40,7 @@ const UPGRADES_MIN: u32 = 2;
 
 /// The time from a grant to its demotion.
 #[derive(Debug)]
-struct Turn {
+struct HoldTurn {
     began: Duration,
     /// For a shared grant, how long the node waited for it. A reader's demotion costs little, so it takes as long a
     /// turn as the writer did.
@@ -49,12 +49,12 @@ struct Turn {
 }
 
 #[derive(Debug, Default)]
-struct History {
+struct HoldHistory {
     /// Moving average of the time that a demotion from exclusive mode takes.
     cost: Duration,
     /// `None` before the first collision, which earns all credit.
     credit: Option<u32>,
-    turn: Option<Turn>,
+    turn: Option<HoldTurn>,
     /// An operation was using the glock when the pending demote request arrived.
     was_in_use: bool,
     /// A read has requested or glimpsed the glock since the last demotion from exclusive mode.
@@ -68,7 +68,7 @@ struct History {
     direct: DirectUse,
 }
 
-impl History {
+impl HoldHistory {
     fn turn_length(&self) -> Duration {
         let waited = self.turn.as_ref().map_or(Duration::ZERO, |turn| turn.waited);
         self.cost.saturating_mul(TURN_FACTOR).max(waited).clamp(TURN_MIN, TURN_MAX)
@@ -86,22 +86,22 @@ impl History {
 }
 
 #[derive(Default)]
-struct Histories {
-    by_name: HashMap<Name, History>,
+struct HoldHistories {
+    by_name: HashMap<Name, HoldHistory>,
     /// The cost of the glock that was demoted last.
     latest_cost: Duration,
 }
 
 /// The histories of the glocks that peers have requested.
 #[derive(Default)]
-pub(super) struct Holds(Mutex<Histories>);
+pub(super) struct HoldPolicy(Mutex<HoldHistories>);
 
-impl Holds {
-    fn update<T>(&self, name: Name, change: impl FnOnce(&mut History) -> T) -> Option<T> {
+impl HoldPolicy {
+    fn update<T>(&self, name: Name, change: impl FnOnce(&mut HoldHistory) -> T) -> Option<T> {
         self.0.lock().by_name.get_mut(&name).map(change)
     }
 
-    pub(super) fn direct<T>(&self, name: Name, change: impl FnOnce(&mut DirectUse) -> T) -> Option<T> {
+    pub(super) fn update_direct_use<T>(&self, name: Name, change: impl FnOnce(&mut DirectUse) -> T) -> Option<T> {
         self.update(name, |history| change(&mut history.direct))
     }
 
@@ -112,9 +112,10 @@ impl Holds {
     }
 
     /// Begins a turn. Returns false if no peer has requested the glock before.
-    pub(super) fn granted(&self, name: Name, mode: Mode, requested_at: Duration, now: Duration) -> bool {
+    pub(super) fn begin_turn(&self, name: Name, mode: Mode, requested_at: Duration, now: Duration) -> bool {
         let waited = if mode == Mode::Shared { now.saturating_sub(requested_at) } else { Duration::ZERO };
-        self.update(name, |history| history.turn = Some(Turn { began: now, waited, offsets: HashSet::new() })).is_some()
+        self.update(name, |history| history.turn = Some(HoldTurn { began: now, waited, offsets: HashSet::new() }))
+            .is_some()
     }
 
     /// Whether the node has recently reacquired `name` after a peer's request.
@@ -128,22 +129,22 @@ impl Holds {
         self.update(name, |history| history.read_precedes_change(now)) != Some(true)
     }
 
-    pub(super) fn glimpsed(&self, name: Name, now: Duration) {
+    pub(super) fn record_glimpse(&self, name: Name, now: Duration) {
         self.update(name, |history| history.glimpsed_at = now);
     }
 
     /// Whether another change is expected: less than one pause has passed since a peer first glimpsed the latest one,
     /// and the node has credit.
     pub(super) fn expects_change(&self, name: Name, now: Duration) -> bool {
-        let is_busy = |history: &mut History| {
+        let is_busy = |history: &mut HoldHistory| {
             history.has_credit() && now.saturating_sub(history.glimpsed_at) < history.turn_length() / TURN_FACTOR
         };
         self.update(name, is_busy).unwrap_or(false)
     }
 
     /// Records a demote request. Returns whether the node has the credit to defer it.
-    fn requested(&self, name: Name, is_in_use: bool) -> bool {
-        let Histories { by_name, latest_cost } = &mut *self.0.lock();
+    fn record_demote_request(&self, name: Name, is_in_use: bool) -> bool {
+        let HoldHistories { by_name, latest_cost } = &mut *self.0.lock();
         if by_name.len() >= HISTORIES_MAX && !by_name.contains_key(&name) {
             by_name.clear();
         }
@@ -163,7 +164,7 @@ impl GlockGuard<'_> {
         if self.is_working || !self.glock.state.lock().has_turn {
             return;
         }
-        let is_new = self.glocks.holds.update(self.name(), |history| {
+        let is_new = self.glocks.hold_policy.update(self.name(), |history| {
             let offsets = &mut history.turn.as_mut()?.offsets;
             Some(if offsets.len() < OFFSETS_MAX { offsets.insert(offset) } else { !offsets.contains(&offset) })
         });
@@ -189,7 +190,7 @@ impl GlockGuard<'_> {
             (state.granted == Mode::Exclusive, !state.is_upgraded_early, !state.waiting.is_empty())
         };
         let now = self.glocks.contention().now();
-        let Histories { by_name, latest_cost } = &mut *self.glocks.holds.0.lock();
+        let HoldHistories { by_name, latest_cost } = &mut *self.glocks.hold_policy.0.lock();
         let Some(history) = by_name.get_mut(&self.name()) else { return };
         history.turn = None;
         if has_waiters || history.was_in_use {
@@ -210,25 +211,25 @@ impl GlockGuard<'_> {
 
 /// A snapshot of the local use of a glock.
 #[derive(Clone, Copy, Default)]
-struct Usage {
+struct GlockUsage {
     works_begun: u32,
     is_working: bool,
     has_holders: bool,
 }
 
 impl Glocks {
-    fn usage(&self, name: Name) -> Usage {
-        self.table.lock().glocks.get(&name).map_or_else(Usage::default, |glock| {
+    fn usage(&self, name: Name) -> GlockUsage {
+        self.table.lock().glocks.get(&name).map_or_else(GlockUsage::default, |glock| {
             let state = glock.state.lock();
             let has_holders = !state.admits(Mode::Exclusive);
-            Usage { works_begun: state.works_begun, is_working: state.working > 0, has_holders }
+            GlockUsage { works_begun: state.works_begun, is_working: state.working > 0, has_holders }
         })
     }
 
     /// Waits out the minimum hold time of `name`, which a peer has requested. `sleep` waits for the given time.
     pub(crate) async fn defer_demotion<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
         let first = self.usage(name);
-        if !self.holds.requested(name, first.has_holders) {
+        if !self.hold_policy.record_demote_request(name, first.has_holders) {
             return self.await_expected_change(name, sleep).await;
         }
         let (mut last, mut slept) = (first, Duration::ZERO);
@@ -241,23 +242,23 @@ impl Glocks {
             }
         }
         // Two operations are not enough: a program may do one read and one change, and then wait for its peer.
-        let has_paid = last.works_begun.wrapping_sub(first.works_begun) > 2;
+        let was_worthwhile = last.works_begun.wrapping_sub(first.works_begun) > 2;
         if !slept.is_zero() {
-            let settle = |credit: u32| if has_paid { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
-            self.holds.update(name, |history| history.credit = history.credit.map(settle));
+            let settle = |credit: u32| if was_worthwhile { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
+            self.hold_policy.update(name, |history| history.credit = history.credit.map(settle));
         }
         // The turn is over while changes continue, so the next read upgrades early. Otherwise a lookup would wait for
         // one turn of the peer, and the change after it for another.
-        if has_paid && self.has_for_changes(name) && self.next_pause(name, slept, true).is_none() {
-            self.holds.update(name, |history| history.upgrades = history.upgrades.max(UPGRADES_MIN));
+        if was_worthwhile && self.is_held_for_changes(name) && self.next_pause(name, slept, true).is_none() {
+            self.hold_policy.update(name, |history| history.upgrades = history.upgrades.max(UPGRADES_MIN));
         }
     }
 
     /// After an early upgrade, waits up to one pause for the expected change to begin.
     async fn await_expected_change<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
         let Some(glock) = self.table.lock().glocks.get(&name).cloned() else { return };
-        let (needed, now) = (glock.needed.notified(), self.contention().now());
-        let left = self.holds.update(name, |history| {
+        let (needed, now) = (glock.upgrade_needed.notified(), self.contention().now());
+        let left = self.hold_policy.update(name, |history| {
             let held = history.turn.as_ref().map_or(Duration::ZERO, |turn| now.saturating_sub(turn.began));
             history.credit.and((history.turn_length() / TURN_FACTOR).checked_sub(held))
         });
@@ -269,7 +270,7 @@ impl Glocks {
     /// How long to wait for further work, or `None` if the turn is over.
     fn next_pause(&self, name: Name, slept: Duration, has_holders: bool) -> Option<Duration> {
         let now = self.contention().now();
-        self.holds.update(name, |history| {
+        self.hold_policy.update(name, |history| {
             // The demote request can overtake the operation that has just been granted the glock.
             let began = history.turn.as_ref().map(|turn| turn.began).or(has_holders.then_some(now))?;
             // The `Env` need not have a monotonic clock, so the time slept counts too.
@@ -280,7 +281,7 @@ impl Glocks {
 
     /// Whether the node holds `name` exclusively because an operation has needed that, and not from an unused early
     /// upgrade.
-    pub(crate) fn has_for_changes(&self, name: Name) -> bool {
+    pub(crate) fn is_held_for_changes(&self, name: Name) -> bool {
         self.table.lock().glocks.get(&name).is_some_and(|glock| {
             let state = glock.state.lock();
             state.granted == Mode::Exclusive && !state.is_upgraded_early
@@ -298,22 +299,22 @@ mod tests {
 
     use super::*;
     use crate::format::log::Writer;
-    use crate::glock::service::{Answer, Demands, Grant, LockService, Neighbours};
+    use crate::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, LockService};
 
     const NAME: Name = Name { kind: Kind::Inode, number: 17 };
     const MS: Duration = Duration::from_millis(1);
 
     /// A cluster that grants every request at once.
-    struct Granting;
+    struct GrantingCluster;
 
-    impl LockService for Granting {
-        fn neighbours(&self) -> Option<Neighbours> {
-            Some(Neighbours { me: Writer::ALONE, others: BTreeSet::new() })
+    impl LockService for GrantingCluster {
+        fn neighbours(&self) -> Option<JournalWriters> {
+            Some(JournalWriters { me: Writer::SINGLE_NODE, others: BTreeSet::new() })
         }
 
-        fn ask_by(&self, _: Arc<Demands>) {}
+        fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
-        fn acquire(&self, _: Name, _: Mode, _: bool) -> Answer<'_> {
+        fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
             Box::pin(std::future::ready(Ok(Grant::Anew)))
         }
 
@@ -321,16 +322,16 @@ mod tests {
     }
 
     fn glocks() -> Glocks {
-        Glocks::new(Arc::new(Granting), Arc::default())
+        Glocks::new(Arc::new(GrantingCluster), Arc::default())
     }
 
     /// Demotes the glock for a peer. If it `collides`, a read is queued during the demotion and then cancelled.
     async fn demote(glocks: &Glocks, name: Name, cost: Duration, collides: bool) {
-        glocks.holds.requested(name, false);
-        let guard = glocks.reserve(name).await.unwrap();
+        glocks.hold_policy.record_demote_request(name, false);
+        let guard = glocks.lock_locally(name).await.unwrap();
         let mut read = Box::pin(glocks.lock(name, Mode::Shared));
         assert!(!collides || poll!(&mut read).is_pending());
-        guard.demote(Mode::Unlocked, cost);
+        guard.end_turn_and_demote(Mode::Unlocked, cost);
     }
 
     async fn granted_for(glocks: &Glocks, mode: Mode) -> Mode {
@@ -383,7 +384,7 @@ mod tests {
         for (offsets, expected) in [(u64::MAX, 160 * MS), (1, 10 * MS), (2, 20 * MS)] {
             let glocks = contended(MS).await;
             granted_for(&glocks, Mode::Shared).await;
-            glocks.holds.granted(NAME, Mode::Shared, Duration::ZERO, 160 * MS);
+            glocks.hold_policy.begin_turn(NAME, Mode::Shared, Duration::ZERO, 160 * MS);
             let read = async |step| glocks.lock(NAME, Mode::Shared).await.unwrap().note_read(step % offsets);
             assert_eq!(deferral(&glocks, NAME, read).await, expected);
         }
@@ -420,12 +421,16 @@ mod tests {
         let glocks = contended(MS).await;
         for expected in [Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Exclusive] {
             assert_eq!(granted_for(&glocks, Mode::Shared).await, expected);
-            assert!(!glocks.has_for_changes(NAME));
+            assert!(!glocks.is_held_for_changes(NAME));
             granted_for(&glocks, Mode::Exclusive).await;
-            assert!(glocks.has_for_changes(NAME));
+            assert!(glocks.is_held_for_changes(NAME));
             demote(&glocks, NAME, MS, false).await;
         }
-        assert_eq!(glocks.holds.mode_to_request(NAME, Mode::Shared, CONTENDED_FOR), Mode::Shared, "after a pause");
+        assert_eq!(
+            glocks.hold_policy.mode_to_request(NAME, Mode::Shared, CONTENDED_FOR),
+            Mode::Shared,
+            "after a pause"
+        );
         assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Exclusive);
         demote(&glocks, NAME, MS, false).await;
         assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Shared, "no change followed the last read");
@@ -435,7 +440,7 @@ mod tests {
     async fn a_glimpse_that_a_change_follows_is_replaced_by_an_early_upgrade() {
         let glocks = contended(MS).await;
         for expected in [true, true, false] {
-            assert_eq!(glocks.holds.prefers_glimpse(NAME, Duration::ZERO), expected);
+            assert_eq!(glocks.hold_policy.prefers_glimpse(NAME, Duration::ZERO), expected);
             granted_for(&glocks, Mode::Exclusive).await;
             demote(&glocks, NAME, MS, false).await;
         }
@@ -443,8 +448,8 @@ mod tests {
 
     #[test]
     fn histories_are_bounded() {
-        let holds = Holds::default();
-        (0..10_000).for_each(|number| _ = holds.requested(Name::rgrp(number), false));
-        assert!(holds.0.lock().by_name.len() <= HISTORIES_MAX);
+        let policy = HoldPolicy::default();
+        (0..10_000).for_each(|number| _ = policy.record_demote_request(Name::rgrp(number), false));
+        assert!(policy.0.lock().by_name.len() <= HISTORIES_MAX);
     }
 }

@@ -31,8 +31,8 @@
 mod deferred;
 pub mod demote;
 mod hold;
-mod others;
 pub(crate) mod payload;
+mod peer_access;
 mod queue;
 pub mod service;
 #[cfg(test)]
@@ -45,18 +45,21 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::age::{Age, Ages};
 use crate::bounded::BoundedMap;
 use crate::error::FsError;
+use crate::grant_seq::{GrantCounter, GrantSeq};
 use crate::interrupt;
-use crate::stats::Contention;
+use crate::stats::ContentionTable;
 use crate::types::InodeNo;
 use crate::types::fast::{HashMap, make_room, shrink};
-pub(crate) use deferred::Stamp;
-use hold::Holds;
-pub use others::Outside;
-use queue::State;
-use service::{Demands, Grant, Kind, LockService, Mode, Name};
+pub(crate) use deferred::PendingTimestamp;
+use hold::HoldPolicy;
+pub use peer_access::PageFreezeGuard;
+use queue::GlockState;
+use service::{DemoteQueue, Grant, Kind, LockService, Mode, Name};
+
+#[doc(hidden)]
+pub use crate::compat::glock::*;
 
 /// The most glocks in the idle queue. Keeping their grants saves a lock request on the next use.
 const IDLE_MAX: usize = 16384;
@@ -68,19 +71,19 @@ pub struct Glocks {
     service: Arc<dyn LockService>,
     /// Whether peers may have the volume mounted.
     is_shared: bool,
-    ages: Arc<Ages>,
-    demands: Arc<Demands>,
-    holds: Holds,
+    grant_counter: Arc<GrantCounter>,
+    demote_queue: Arc<DemoteQueue>,
+    hold_policy: HoldPolicy,
     /// The files that this node has written in deferred mode, with the timestamps that their dinodes still lack.
-    pub(crate) unstamped: Mutex<BTreeMap<InodeNo, Stamp>>,
-    inbox: Option<payload::Inbox>,
+    pub(crate) pending_timestamps: Mutex<BTreeMap<InodeNo, PendingTimestamp>>,
+    inbox: Option<payload::PayloadInbox>,
     /// See [`Glocks::with_retention`].
     is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
-    table: Mutex<Table>,
+    table: Mutex<GlockTable>,
 }
 
 #[derive(Default)]
-struct Table {
+struct GlockTable {
     glocks: HashMap<Name, Arc<Glock>>,
     idle: VecDeque<Name>,
     retained: BoundedMap<Name, ()>,
@@ -88,28 +91,28 @@ struct Table {
 
 struct Glock {
     name: Name,
-    state: Mutex<State>,
+    state: Mutex<GlockState>,
     /// Held during a request to the lock service, so that a glock has at most one in flight.
-    asking: tokio::sync::Mutex<()>,
+    request_mutex: tokio::sync::Mutex<()>,
     /// Signalled when an operation needs the exclusive grant of an early upgrade.
-    needed: tokio::sync::Notify,
+    upgrade_needed: tokio::sync::Notify,
 }
 
 impl Glocks {
     /// Creates the glock table of a node that gets its cluster locks from `service`. `grant_counter` must be the one
     /// that the block cache uses.
     #[must_use]
-    pub fn new(service: Arc<dyn LockService>, ages: Arc<Ages>) -> Self {
-        let (is_shared, demands) = (service.neighbours().is_some(), Arc::<Demands>::default());
-        service.ask_by(Arc::clone(&demands));
+    pub fn new(service: Arc<dyn LockService>, grant_counter: Arc<GrantCounter>) -> Self {
+        let (is_shared, demote_queue) = (service.neighbours().is_some(), Arc::<DemoteQueue>::default());
+        service.ask_by(Arc::clone(&demote_queue));
         let is_referenced = Box::new(|_| false);
         Self {
             service,
             is_shared,
-            ages,
-            demands,
-            holds: Holds::default(),
-            unstamped: Mutex::default(),
+            grant_counter,
+            demote_queue,
+            hold_policy: HoldPolicy::default(),
+            pending_timestamps: Mutex::default(),
             inbox: None,
             is_referenced,
             table: Mutex::default(),
@@ -119,7 +122,7 @@ impl Glocks {
     /// Retains the glocks of up to `count_max` inodes. Once `is_referenced` has returned true, dropping the last
     /// reference must lead to [`Glocks::end_retention`] or to another use of the glock. `is_referenced` runs with the
     /// table locked.
-    pub(crate) fn retaining(
+    pub(crate) fn with_retention(
         mut self,
         count_max: usize,
         is_referenced: impl Fn(InodeNo) -> bool + Send + Sync + 'static,
@@ -128,8 +131,8 @@ impl Glocks {
         Self { is_referenced: Box::new(is_referenced), ..self }
     }
 
-    pub(crate) fn contention(&self) -> &Contention {
-        &self.demands.contention
+    pub(crate) fn contention(&self) -> &ContentionTable {
+        &self.demote_queue.contention
     }
 
     /// The number of glocks in memory.
@@ -140,7 +143,7 @@ impl Glocks {
     /// Returns a retained glock to the idle queue.
     pub(crate) fn end_retention(&self, name: Name) {
         if self.table.lock().retained.get(name).is_some() {
-            self.put(&self.take(name));
+            self.put_glock(&self.get_glock(name));
         }
     }
 
@@ -153,20 +156,20 @@ impl Glocks {
     /// The sequence number of the current grant of `name`, which the caller holds. No peer can have changed the
     /// protected data since that grant.
     #[must_use]
-    pub fn since(&self, name: Name) -> Age {
+    pub fn grant_seq(&self, name: Name) -> GrantSeq {
         if !self.is_shared {
-            return Age::START;
+            return GrantSeq::START;
         }
-        let since = self.table.lock().glocks.get(&name).map(|glock| glock.state.lock().since);
-        since.unwrap_or_else(|| self.ages.next())
+        let grant_seq = self.table.lock().glocks.get(&name).map(|glock| glock.state.lock().grant_seq);
+        grant_seq.unwrap_or_else(|| self.grant_counter.next())
     }
 
     /// Whether the node has held `name` without interruption since [`Glocks::grant_seq`] returned `grant_seq`, so that
     /// no peer can have changed the protected data.
     #[must_use]
-    pub fn has_kept(&self, name: Name, since: Age) -> bool {
-        let is_kept = |state: &State| state.granted.covers(Mode::Shared) && state.since == since;
-        !self.is_shared || self.table.lock().glocks.get(&name).is_some_and(|glock| is_kept(&glock.state.lock()))
+    pub fn has_held_since(&self, name: Name, grant_seq: GrantSeq) -> bool {
+        let is_same_grant = |state: &GlockState| state.granted.covers(Mode::Shared) && state.grant_seq == grant_seq;
+        !self.is_shared || self.table.lock().glocks.get(&name).is_some_and(|glock| is_same_grant(&glock.state.lock()))
     }
 
     /// Whether the node's grant of `name` covers `mode`, with or without a local holder.
@@ -215,20 +218,20 @@ impl Glocks {
         grant: Mode,
         waits: bool,
     ) -> Result<Option<GlockGuard<'_>>, FsError> {
-        let glock = self.take(name);
-        let admitted = {
+        let glock = self.get_glock(name);
+        let is_admitted = {
             let mut state = glock.state.lock();
-            let admitted = state.waiting.is_empty() && state.admits(mode);
-            if admitted {
+            let is_admitted = state.waiting.is_empty() && state.admits(mode);
+            if is_admitted {
                 state.admit(mode);
             }
-            admitted
+            is_admitted
         };
-        if !admitted {
-            self.put(&glock);
+        if !is_admitted {
+            self.put_glock(&glock);
             return Ok(None);
         }
-        self.granted(GlockGuard { glocks: self, glock, mode, is_working: false }, grant, waits).await
+        self.ensure_grant(GlockGuard { glocks: self, glock, mode, is_working: false }, grant, waits).await
     }
 
     /// Takes an exclusive grant for the node, but holds the glock shared among local operations. Those exclude each
@@ -241,7 +244,7 @@ impl Glocks {
     }
 
     /// Excludes all other local operations, but needs only a shared grant, so peers keep their caches.
-    pub(crate) async fn lock_undisturbed(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
+    pub(crate) async fn lock_excluding_local(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
         self.lock_as(name, Mode::Exclusive, Mode::Shared).await
     }
 
@@ -286,24 +289,24 @@ impl Glocks {
     /// Holds the glock in `mode` among local operations, with a cluster grant that covers `grant`.
     async fn lock_as(&self, name: Name, mode: Mode, grant: Mode) -> Result<GlockGuard<'_>, FsError> {
         loop {
-            let guard = self.admitted(name, mode).await?;
-            if let Some(guard) = self.granted(guard, grant, true).await? {
+            let guard = self.enter_queue(name, mode).await?;
+            if let Some(guard) = self.ensure_grant(guard, grant, true).await? {
                 return Ok(guard);
             }
             // The conversion was refused, because it would deadlock with a peer's. Unlock, and then request again.
-            interrupt::unless_interrupted(self.demands.let_go(name)).await??;
+            interrupt::unless_interrupted(self.demote_queue.demote_and_wait(name)).await??;
         }
     }
 
     /// Becomes a local holder in `mode`, whatever the node's grant is.
-    async fn admitted(&self, name: Name, mode: Mode) -> Result<GlockGuard<'_>, FsError> {
-        let glock = self.take(name);
+    async fn enter_queue(&self, name: Name, mode: Mode) -> Result<GlockGuard<'_>, FsError> {
+        let glock = self.get_glock(name);
         let wait = glock.state.lock().enter(mode);
-        self.turn(glock, mode, wait).await
+        self.wait_for_admission(glock, mode, wait).await
     }
 
     /// Waits until the local queue admits this holder. `wait` is the result of [`GlockState::enter`].
-    async fn turn(
+    async fn wait_for_admission(
         &self,
         glock: Arc<Glock>,
         mode: Mode,
@@ -312,23 +315,26 @@ impl Glocks {
         match wait {
             None => Ok(GlockGuard { glocks: self, glock, mode, is_working: false }),
             Some(wait) => {
-                interrupt::unless_interrupted(Waiter { glocks: self, glock, mode, done: false, wait }.admitted()).await
+                interrupt::unless_interrupted(
+                    QueuedHolder { glocks: self, glock, mode, is_admitted: false, wait }.wait_until_admitted(),
+                )
+                .await
             }
         }
     }
 
     /// Requests `grant` from the lock service for the holder of `guard`, unless the node's grant covers it already.
     /// Returns `None`, and releases the holder, if the request is refused.
-    async fn granted<'a>(
+    async fn ensure_grant<'a>(
         &self,
         mut guard: GlockGuard<'a>,
         grant: Mode,
         waits: bool,
     ) -> Result<Option<GlockGuard<'a>>, FsError> {
-        let has_it = |guard: &mut GlockGuard<'_>| {
+        let try_use_grant = |guard: &mut GlockGuard<'_>| {
             let mut state = guard.glock.state.lock();
             if grant == Mode::Exclusive && std::mem::take(&mut state.is_upgraded_early) {
-                guard.glock.needed.notify_waiters();
+                guard.glock.upgrade_needed.notify_waiters();
             }
             if grant == Mode::Exclusive && state.granted == grant {
                 guard.is_working = true;
@@ -336,82 +342,83 @@ impl Glocks {
             }
             state.granted.covers(grant)
         };
-        if has_it(&mut guard) {
+        if try_use_grant(&mut guard) {
             return Ok(Some(guard));
         }
         let glock = Arc::clone(&guard.glock);
-        let _turn = if waits {
-            interrupt::unless_interrupted(glock.asking.lock()).await?
+        let _request_guard = if waits {
+            interrupt::unless_interrupted(glock.request_mutex.lock()).await?
         } else {
             // The request in flight may wait for a peer that in turn waits for a glock that this operation holds.
-            let Ok(turn) = glock.asking.try_lock() else { return Ok(None) };
-            turn
+            let Ok(request_guard) = glock.request_mutex.try_lock() else { return Ok(None) };
+            request_guard
         };
-        if has_it(&mut guard) {
+        if try_use_grant(&mut guard) {
             return Ok(Some(guard));
         }
         let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name().subject()));
         let requested_at = if self.is_shared { self.contention().now() } else { Duration::ZERO };
         let mode = match &wait {
-            Some(_) => self.holds.mode_to_request(glock.name, grant, requested_at),
+            Some(_) => self.hold_policy.mode_to_request(glock.name, grant, requested_at),
             None => grant,
         };
         glock.state.lock().is_upgraded_early = mode != grant;
-        let answer = self.service.acquire(guard.name(), mode, waits).await;
+        let outcome = self.service.acquire(guard.name(), mode, waits).await;
         drop(wait);
         let payload = self.service.take_payload(glock.name);
         let mut state = glock.state.lock();
-        state.is_upgraded_early &= answer.as_ref().is_ok_and(|answer| *answer != Grant::Refused);
-        let answer = answer?;
-        if answer == Grant::Refused {
+        state.is_upgraded_early &= outcome.as_ref().is_ok_and(|outcome| *outcome != Grant::Refused);
+        let outcome = outcome?;
+        if outcome == Grant::Refused {
             return Ok(None);
         }
         state.granted = mode;
-        if answer == Grant::Anew {
-            state.since = self.ages.next();
+        if outcome == Grant::Anew {
+            state.grant_seq = self.grant_counter.next();
             if let Some((inbox, payload)) = self.inbox.as_ref().zip(payload) {
-                inbox.receive(glock.name, state.since, &payload);
+                inbox.receive(glock.name, state.grant_seq, &payload);
                 state.follows_writer = true;
             }
         }
-        state.has_turn = self.is_shared && self.holds.granted(glock.name, mode, requested_at, self.contention().now());
+        state.has_turn =
+            self.is_shared && self.hold_policy.begin_turn(glock.name, mode, requested_at, self.contention().now());
         if grant == Mode::Exclusive {
             guard.is_working = true;
             state.begin_work();
         }
         drop(state);
         if mode == Mode::Exclusive && self.is_shared {
-            self.demands.granted_exclusively(glock.name);
+            self.demote_queue.on_exclusive_grant(glock.name);
         }
         Ok(Some(guard))
     }
 
     /// Demotes all glocks to unlocked. The caller has ended all operations and written back all changes.
-    pub fn give_all_back(&self) {
+    pub fn demote_all(&self) {
         let mut glocks: Vec<_> = self.table.lock().glocks.drain().map(|(_, glock)| glock).collect();
         glocks.sort_unstable_by_key(|glock| glock.name);
         for glock in glocks {
-            let granted = {
+            let held_mode = {
                 let mut state = glock.state.lock();
                 state.is_new = false;
                 std::mem::replace(&mut state.granted, Mode::Unlocked)
             };
-            if granted != Mode::Unlocked {
+            if held_mode != Mode::Unlocked {
                 self.service.release(glock.name, Mode::Unlocked);
             }
         }
     }
 
     /// Finds or creates the glock and adds one user, which `put_glock` must drop.
-    fn take(&self, name: Name) -> Arc<Glock> {
+    fn get_glock(&self, name: Name) -> Arc<Glock> {
         let mut table = self.table.lock();
         table.retained.remove(name);
         let glock = make_room(&mut table.glocks).entry(name).or_insert_with(|| {
             Arc::new(Glock {
                 name,
-                asking: tokio::sync::Mutex::default(),
-                needed: tokio::sync::Notify::new(),
-                state: Mutex::new(State::unlocked()),
+                request_mutex: tokio::sync::Mutex::default(),
+                upgrade_needed: tokio::sync::Notify::new(),
+                state: Mutex::new(GlockState::unlocked()),
             })
         });
         glock.state.lock().users += 1;
@@ -420,20 +427,20 @@ impl Glocks {
 
     /// Waits until the backlog of messages to peers is short. Many unrequested demotions at once would delay those that
     /// peers are waiting for.
-    pub async fn room(&self) {
-        self.service.room().await;
+    pub async fn wait_for_send_backlog(&self) {
+        self.service.wait_for_send_backlog().await;
     }
 
     /// Drops one user. A glock without users enters the idle queue, whose oldest entries beyond the limit are retained
     /// or demoted.
-    fn put(&self, glock: &Glock) {
+    fn put_glock(&self, glock: &Glock) {
         let mut table = self.table.lock();
         {
             let mut state = glock.state.lock();
             state.users -= 1;
             state.check(glock.name);
             invariant!(table.retained.get(glock.name).is_none(), "glock {} is retained while in use", glock.name);
-            if state.users > 0 || state.idle {
+            if state.users > 0 || state.is_in_idle_queue {
                 return;
             }
             if self.is_shared && state.granted == Mode::Unlocked {
@@ -442,29 +449,29 @@ impl Glocks {
                 shrink(&mut table.glocks);
                 return;
             }
-            if is_kept(glock.name) {
+            if is_demoted_explicitly(glock.name) {
                 return;
             }
-            state.idle = true;
+            state.is_in_idle_queue = true;
         }
         table.idle.push_back(glock.name);
         self.shorten_idle_queue(&mut table);
     }
 
-    fn shorten_idle_queue(&self, table: &mut Table) {
+    fn shorten_idle_queue(&self, table: &mut GlockTable) {
         let mut spared = 0;
         while table.idle.len() > IDLE_MAX {
             let Some(name) = table.idle.pop_front() else { break };
             let Some(glock) = table.glocks.get(&name) else { continue };
-            let (is_used, granted) = {
+            let (is_used, held_mode) = {
                 let mut state = glock.state.lock();
-                state.idle = false;
+                state.is_in_idle_queue = false;
                 (state.users > 0, state.granted)
             };
             if is_used {
                 continue;
             }
-            if !self.is_shared || granted == Mode::Unlocked {
+            if !self.is_shared || held_mode == Mode::Unlocked {
                 table.glocks.remove(&name);
                 continue;
             }
@@ -472,47 +479,47 @@ impl Glocks {
             let evicted = if is_referenced { table.retained.insert(name, ()) } else { Some(name) };
             let Some(glock) = evicted.and_then(|name| table.glocks.get(&name)) else { continue };
             // A program that runs from such a file would fault its pages in again, and need the glock again.
-            if spared < SPARED_MAX && self.service.is_lent(glock.name) {
-                glock.state.lock().idle = true;
+            if spared < SPARED_MAX && self.service.has_cached_pages(glock.name) {
+                glock.state.lock().is_in_idle_queue = true;
                 table.idle.push_back(glock.name);
                 spared += 1;
             } else {
                 // The demotion task must write back its blocks first.
-                self.demands.add_idle(glock.name);
+                self.demote_queue.add_idle(glock.name);
             }
         }
     }
 }
 
 /// Whether the glock stays out of the idle queue, because the code that uses it decides when to demote it.
-fn is_kept(name: Name) -> bool {
+fn is_demoted_explicitly(name: Name) -> bool {
     matches!(name.kind, Kind::Iopen | Kind::Journal) || name.as_node().is_some()
 }
 
 /// An operation that waits in the queue of a glock.
-struct Waiter<'a> {
+struct QueuedHolder<'a> {
     glocks: &'a Glocks,
     glock: Arc<Glock>,
     mode: Mode,
     /// The holder has been admitted, and its guard is responsible for releasing it.
-    done: bool,
+    is_admitted: bool,
     wait: oneshot::Receiver<()>,
 }
 
-impl<'a> Waiter<'a> {
-    async fn admitted(mut self) -> GlockGuard<'a> {
+impl<'a> QueuedHolder<'a> {
+    async fn wait_until_admitted(mut self) -> GlockGuard<'a> {
         // The sender stays in the queue until it admits this holder, so this cannot fail.
         let _ = (&mut self.wait).await;
         let glock = Arc::clone(&self.glock);
-        self.done = true;
+        self.is_admitted = true;
         GlockGuard { glocks: self.glocks, glock, mode: self.mode, is_working: false }
     }
 }
 
-impl Drop for Waiter<'_> {
+impl Drop for QueuedHolder<'_> {
     /// Cancels the wait. The holder may have been admitted without having been polled since.
     fn drop(&mut self) {
-        if self.done {
+        if self.is_admitted {
             return;
         }
         self.wait.close();
@@ -521,10 +528,10 @@ impl Drop for Waiter<'_> {
             if self.wait.try_recv().is_ok() {
                 state.leave(self.mode);
             }
-            state.forget_who_is_gone();
+            state.remove_cancelled_waiters();
             state.admit_waiting();
         }
-        self.glocks.put(&self.glock);
+        self.glocks.put_glock(&self.glock);
     }
 }
 
@@ -553,29 +560,29 @@ impl GlockGuard<'_> {
 
     /// Records that this holder has changed the protected data although it holds the glock shared locally. The node
     /// then serves the next glimpse again.
-    pub(crate) fn count_change(&self) {
-        self.glock.state.lock().is_told = false;
+    pub(crate) fn note_change(&self) {
+        self.glock.state.lock().is_glimpsed = false;
     }
 
     /// Records that the glock protects an inode that this node has just created. See [`Glocks::is_new`].
-    pub fn is_of_new_inode(&self) {
+    pub fn mark_new_inode(&self) {
         self.glock.state.lock().is_new = true;
     }
 
     /// Reports `cost`, the time that the demotion has taken, to the hold policy, and calls [`GlockGuard::demote`].
-    pub(crate) fn demote(self, keep: Mode, cost: Duration) {
+    pub(crate) fn end_turn_and_demote(self, keep: Mode, cost: Duration) {
         self.end_turn(cost);
-        self.give_back(keep);
+        self.demote(keep);
     }
 
     /// Demotes the node's grant to `keep`. This must be the only local holder, and the protected blocks must have been
     /// written back.
-    pub fn give_back(self, keep: Mode) {
-        self.give_back_with(keep, None);
+    pub fn demote(self, keep: Mode) {
+        self.demote_with_payload(keep, None);
     }
 
     /// As [`GlockGuard::demote`], with a payload for the next holder.
-    pub(crate) fn give_back_with(self, keep: Mode, payload: Option<&[u8]>) {
+    pub(crate) fn demote_with_payload(self, keep: Mode, payload: Option<&[u8]>) {
         let before = {
             let mut state = self.glock.state.lock();
             let name = self.glock.name;
@@ -585,7 +592,7 @@ impl GlockGuard<'_> {
             }
             invariant!(state.granted.covers(keep), "a demotion raises the mode of glock {name}");
             invariant!(
-                state.shared + usize::from(state.exclusive) == 1,
+                state.shared_holders + usize::from(state.has_exclusive_holder) == 1,
                 "glock {name} is demoted while another operation holds it"
             );
             state.is_new &= keep == Mode::Exclusive;
@@ -594,7 +601,7 @@ impl GlockGuard<'_> {
             std::mem::replace(&mut state.granted, keep)
         };
         if before != keep {
-            self.glocks.service.release_with(self.glock.name, keep, payload);
+            self.glocks.service.demote_with_payload(self.glock.name, keep, payload);
         }
     }
 }
@@ -607,6 +614,6 @@ impl Drop for GlockGuard<'_> {
             state.leave(self.mode);
             state.admit_waiting();
         }
-        self.glocks.put(&self.glock);
+        self.glocks.put_glock(&self.glock);
     }
 }

@@ -13,24 +13,24 @@ use parking_lot::Mutex;
 
 use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
-use crate::age::Age;
 use crate::blocks::{BlockImage, Blocks};
 use crate::cache::Cache;
 use crate::format::meta;
+use crate::grant_seq::GrantSeq;
 use crate::types::{BlockAddr, InodeNo};
 
 /// The most blocks of file data in a payload. A small write touches no more.
 pub(crate) const DATA_BLOCKS_MAX: usize = 2;
 /// The most dinodes whose missing checksum the node tracks. Further ones get their checksum only with their next
 /// change.
-const UNSEALED_MAX: usize = 4096;
+const MISSING_CHECKSUMS_MAX: usize = 4096;
 
 /// Receives payloads into the block cache.
-pub(super) struct Inbox {
+pub(super) struct PayloadInbox {
     cache: Arc<Cache>,
     /// The dinodes that travelled without a checksum, each with the addresses of the data blocks in its payload. Only
     /// for glocks that the node holds.
-    unsealed: Mutex<BTreeMap<InodeNo, (BlockImage, Vec<BlockAddr>)>>,
+    missing_checksums: Mutex<BTreeMap<InodeNo, (BlockImage, Vec<BlockAddr>)>>,
 }
 
 pub(crate) fn encode(blocks: &[(BlockAddr, BlockImage)]) -> Option<Vec<u8>> {
@@ -58,47 +58,47 @@ fn decode(mut payload: &[u8], block_bytes: usize) -> Option<Vec<(BlockAddr, Bloc
     payload.is_empty().then_some(blocks)
 }
 
-impl Inbox {
+impl PayloadInbox {
     /// Caches the blocks that came with the grant `grant_seq`, before any operation can use that grant.
-    pub(super) fn receive(&self, name: Name, since: Age, payload: &[u8]) {
+    pub(super) fn receive(&self, name: Name, grant_seq: GrantSeq, payload: &[u8]) {
         let Some(ino) = InodeNo::new(name.number).filter(|_| name.kind == Kind::Inode) else { return };
         let blocks = decode(payload, self.cache.block_size().bytes()).unwrap_or_default();
-        if self.cache.since(since).receive(ino, &blocks) {
-            self.note_if_unsealed(ino, &blocks);
+        if self.cache.since(grant_seq).receive(ino, &blocks) {
+            self.note_missing_checksum(ino, &blocks);
         }
     }
 
-    fn note_if_unsealed(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) {
-        let mut unsealed = self.unsealed.lock();
+    fn note_missing_checksum(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) {
+        let mut missing_checksums = self.missing_checksums.lock();
         if let [(_, dinode), data @ ..] = blocks
-            && unsealed.len() < UNSEALED_MAX
+            && missing_checksums.len() < MISSING_CHECKSUMS_MAX
             && meta::header(dinode).is_some_and(|header| header.version.get() == 0)
         {
-            unsealed.insert(ino, (Arc::clone(dinode), data.iter().map(|(addr, _)| *addr).collect()));
+            missing_checksums.insert(ino, (Arc::clone(dinode), data.iter().map(|(addr, _)| *addr).collect()));
         }
     }
 }
 
 impl Glocks {
     /// Makes the glocks put the blocks of payloads into `cache`.
-    pub(crate) fn receiving_into(self, cache: Arc<Cache>) -> Self {
-        Self { inbox: Some(Inbox { cache, unsealed: Mutex::default() }), ..self }
+    pub(crate) fn with_payload_cache(self, cache: Arc<Cache>) -> Self {
+        Self { inbox: Some(PayloadInbox { cache, missing_checksums: Mutex::default() }), ..self }
     }
 
     /// Whether the demotion of `name` should carry a payload.
     pub(crate) fn wants_payload(&self, name: Name) -> bool {
-        self.holds.is_contended(name, self.contention().now()) && self.service.carries_payloads()
+        self.hold_policy.is_contended(name, self.contention().now()) && self.service.carries_payloads()
     }
 
     /// The inodes whose checksum this node may have to restore.
-    pub(crate) fn unsealed(&self) -> Vec<InodeNo> {
-        self.inbox.as_ref().map_or_else(Vec::new, |inbox| inbox.unsealed.lock().keys().copied().collect())
+    pub(crate) fn missing_checksums(&self) -> Vec<InodeNo> {
+        self.inbox.as_ref().map_or_else(Vec::new, |inbox| inbox.missing_checksums.lock().keys().copied().collect())
     }
 
     /// Whether the dinode that travelled without a checksum is still the cached one.
     fn is_current(&self, ino: InodeNo, dinode: &BlockImage) -> bool {
         let cached =
-            self.inbox.as_ref().and_then(|inbox| inbox.cache.since(self.since(Name::inode(ino))).get(ino.addr()));
+            self.inbox.as_ref().and_then(|inbox| inbox.cache.since(self.grant_seq(Name::inode(ino))).get(ino.addr()));
         cached.is_some_and(|cached| Arc::ptr_eq(&cached, dinode))
     }
 }
@@ -111,13 +111,13 @@ impl GlockGuard<'_> {
 
     /// Records that the node has sent `blocks` as a payload and keeps the glock shared.
     pub(crate) fn note_sent(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) {
-        self.glocks.inbox.iter().for_each(|inbox| inbox.note_if_unsealed(ino, blocks));
+        self.glocks.inbox.iter().for_each(|inbox| inbox.note_missing_checksum(ino, blocks));
     }
 
     /// Returns the addresses of the payload's data blocks if the dinode travelled without a checksum, is unchanged, and
     /// the node holds the glock exclusively. The caller then restores the checksum or leaves that to the next holder.
-    pub(crate) fn take_unsealed(&self, ino: InodeNo) -> Option<Vec<BlockAddr>> {
-        let (dinode, data) = self.glocks.inbox.as_ref()?.unsealed.lock().remove(&ino)?;
+    pub(crate) fn take_missing_checksum(&self, ino: InodeNo) -> Option<Vec<BlockAddr>> {
+        let (dinode, data) = self.glocks.inbox.as_ref()?.missing_checksums.lock().remove(&ino)?;
         (self.granted() == Mode::Exclusive && self.glocks.is_current(ino, &dinode)).then_some(data)
     }
 }

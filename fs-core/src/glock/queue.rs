@@ -5,21 +5,21 @@ use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
 use super::service::{Mode, Name};
-use crate::age::Age;
+use crate::grant_seq::GrantSeq;
 
-pub(super) struct State {
+pub(super) struct GlockState {
     /// The mode that the cluster has granted to this node.
     pub(super) granted: Mode,
     /// The sequence number of the grant. No peer can have changed the protected data since then. A conversion keeps it.
-    pub(super) since: Age,
+    pub(super) grant_seq: GrantSeq,
     /// A peer has glimpsed the protected object, and it has not changed since.
-    pub(super) is_told: bool,
+    pub(super) is_glimpsed: bool,
     /// This node has created the inode, and no peer has locked or glimpsed it since.
     pub(super) is_new: bool,
     /// The exclusive grant, held or requested, is for a read, and no operation has needed it yet.
     pub(super) is_upgraded_early: bool,
-    pub(super) shared: usize,
-    pub(super) exclusive: bool,
+    pub(super) shared_holders: usize,
+    pub(super) has_exclusive_holder: bool,
     /// The grant came with a payload. A demotion clears this, unless it converts an unused early upgrade down to
     /// shared.
     pub(super) follows_writer: bool,
@@ -32,44 +32,44 @@ pub(super) struct State {
     /// The number of references to this glock, including those of holders and waiters. At zero it may leave the table.
     pub(super) users: usize,
     /// Whether the glock is in the table's idle queue.
-    pub(super) idle: bool,
+    pub(super) is_in_idle_queue: bool,
 }
 
-impl State {
+impl GlockState {
     /// The state of a glock that the node does not hold.
     pub(super) fn unlocked() -> Self {
         Self {
             granted: Mode::Unlocked,
-            since: Age::START,
-            is_told: false,
+            grant_seq: GrantSeq::START,
+            is_glimpsed: false,
             is_new: false,
             is_upgraded_early: false,
-            shared: 0,
-            exclusive: false,
+            shared_holders: 0,
+            has_exclusive_holder: false,
             follows_writer: false,
             has_turn: false,
             working: 0,
             works_begun: 0,
             waiting: VecDeque::new(),
             users: 0,
-            idle: false,
+            is_in_idle_queue: false,
         }
     }
 
     pub(super) fn admits(&self, mode: Mode) -> bool {
         match mode {
-            Mode::Exclusive => !self.exclusive && self.shared == 0,
-            _ => !self.exclusive,
+            Mode::Exclusive => !self.has_exclusive_holder && self.shared_holders == 0,
+            _ => !self.has_exclusive_holder,
         }
     }
 
     pub(super) fn admit(&mut self, mode: Mode) {
         match mode {
             Mode::Exclusive => {
-                self.exclusive = true;
-                self.is_told = false;
+                self.has_exclusive_holder = true;
+                self.is_glimpsed = false;
             }
-            _ => self.shared += 1,
+            _ => self.shared_holders += 1,
         }
     }
 
@@ -80,8 +80,8 @@ impl State {
 
     pub(super) fn leave(&mut self, mode: Mode) {
         match mode {
-            Mode::Exclusive => self.exclusive = false,
-            _ => self.shared = self.shared.saturating_sub(1),
+            Mode::Exclusive => self.has_exclusive_holder = false,
+            _ => self.shared_holders = self.shared_holders.saturating_sub(1),
         }
     }
 
@@ -98,16 +98,19 @@ impl State {
 
     /// Whether the node holds the glock exclusively, and a new shared holder would wait for no exclusive holder but the
     /// current one.
-    pub(super) fn can_tell(&self) -> bool {
+    pub(super) fn can_serve_glimpse(&self) -> bool {
         // A glimpse can overtake the operation that has just been granted the glock.
-        (self.granted == Mode::Exclusive || self.exclusive)
+        (self.granted == Mode::Exclusive || self.has_exclusive_holder)
             && self.waiting.iter().all(|(mode, _)| *mode != Mode::Exclusive)
     }
 
     /// Checks the invariants. Called between two changes of the state.
     pub(super) fn check(&self, name: Name) {
-        let holders = self.shared + usize::from(self.exclusive);
-        invariant!(!self.exclusive || self.shared == 0, "glock {name} has an exclusive holder beside shared ones");
+        let holders = self.shared_holders + usize::from(self.has_exclusive_holder);
+        invariant!(
+            !self.has_exclusive_holder || self.shared_holders == 0,
+            "glock {name} has an exclusive holder beside shared ones"
+        );
         // The table would replace an unused glock by a second one, with holders of its own.
         invariant!(holders + self.waiting.len() <= self.users, "glock {name} has more holders and waiters than users");
         invariant!(self.working as usize <= holders, "glock {name} counts work without a holder");
@@ -120,7 +123,7 @@ impl State {
     }
 
     /// Removes the waiters that have been cancelled, so that they block no others.
-    pub(super) fn forget_who_is_gone(&mut self) {
+    pub(super) fn remove_cancelled_waiters(&mut self) {
         self.waiting.retain(|(_, wake)| !wake.is_closed());
     }
 

@@ -13,9 +13,12 @@ use tokio::sync::oneshot;
 use crate::error::FsError;
 use crate::format::log::Writer;
 use crate::journal::owner::Owner;
-use crate::stats::Contention;
+use crate::stats::ContentionTable;
 use crate::types::InodeNo;
 pub use crate::types::lock::{Kind, Name};
+
+#[doc(hidden)]
+pub use crate::compat::glock_service::*;
 
 impl Name {
     /// Protects the content of the quota file, for all users and groups. It is separate from that file's inode glock,
@@ -66,17 +69,17 @@ pub enum Grant {
 }
 
 /// Resolves to the outcome of a lock request.
-pub type Answer<'a> = Pin<Box<dyn Future<Output = Result<Grant, FsError>> + Send + 'a>>;
+pub type AcquireFuture<'a> = Pin<Box<dyn Future<Output = Result<Grant, FsError>> + Send + 'a>>;
 
 /// Resolves when an action has completed.
 pub type Done<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Resolves to the holder's reply to a glimpse. `None` means that the caller must request the glock instead.
-pub type Told<'a> = Pin<Box<dyn Future<Output = Option<Arc<[u8]>>> + Send + 'a>>;
+pub type GlimpseFuture<'a> = Pin<Box<dyn Future<Output = Option<Arc<[u8]>>> + Send + 'a>>;
 
 /// The nodes that may own a journal of the volume, identified as in log headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Neighbours {
+pub struct JournalWriters {
     /// This node.
     pub me: Writer,
     /// The peers, including failed ones that are not yet recovered. Their journals are not free.
@@ -87,19 +90,19 @@ pub struct Neighbours {
 /// cover.
 pub trait LockService: Send + Sync + 'static {
     /// This node and its peers. `None` in single-node mode, in which no demote request ever arrives.
-    fn neighbours(&self) -> Option<Neighbours>;
+    fn neighbours(&self) -> Option<JournalWriters>;
 
     /// Sets the queue to which the service adds the demote requests and glimpses of peers. Called once, before the
     /// first lock request.
-    fn ask_by(&self, demands: Arc<Demands>);
+    fn ask_by(&self, queue: Arc<DemoteQueue>);
 
     /// Requests `name` in `mode`, as a conversion if the node already holds it. Without `waits` it is a try-lock, which
     /// a conflict refuses.
-    fn acquire(&self, name: Name, mode: Mode, waits: bool) -> Answer<'_>;
+    fn acquire(&self, name: Name, mode: Mode, waits: bool) -> AcquireFuture<'_>;
 
     /// Asks the exclusive holder of `name` for a few bytes about the protected object, without taking the lock from it.
     /// The request arrives there through [`DemoteQueue::add_glimpse`].
-    fn glimpse(&self, _name: Name) -> Told<'_> {
+    fn glimpse(&self, _name: Name) -> GlimpseFuture<'_> {
         Box::pin(std::future::ready(None))
     }
 
@@ -126,30 +129,32 @@ pub trait LockService: Send + Sync + 'static {
     }
 
     /// Whether the lease is valid, so that none of this node's locks can have been granted to a peer.
-    fn is_in_force(&self) -> bool {
-        true
+    fn is_lease_valid(&self) -> bool {
+        self.is_in_force()
     }
 
     /// Waits until the lease is valid.
     ///
     /// # Errors
     /// `Withdrawn` if it will never be renewed.
-    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        Box::pin(std::future::ready(Ok(())))
+    fn wait_for_lease(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        self.in_force()
     }
 
     /// Records that the kernel is about to cache a range of a file. The caller holds the inode glock `name`, and the
     /// node holds it exclusively if the pages can be dirtied.
-    fn lend(&self, _name: Name, _range_bytes: Range<u64>) {}
+    fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
+        self.lend(name, range_bytes);
+    }
 
     /// Whether the kernel may have cached pages under `name`, which a demotion would have to invalidate.
-    fn is_lent(&self, _name: Name) -> bool {
-        false
+    fn has_cached_pages(&self, name: Name) -> bool {
+        self.is_lent(name)
     }
 
     /// Begins to invalidate the kernel caches under `name` that the mode `keep` does not allow.
-    fn recall(&self, _name: Name, _keep: Mode) -> Box<dyn Recall + '_> {
-        Box::new(NothingOutside)
+    fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
+        self.recall(name, keep)
     }
 
     /// Writes back the kernel's dirty pages, and blocks stores to mappings until [`LockService::thaw`].
@@ -190,7 +195,7 @@ pub trait LockService: Send + Sync + 'static {
 
     /// As [`LockService::release`]. The nodes that get the lock directly from this one may receive the payload.
     #[doc(hidden)]
-    fn release_with(&self, name: Name, keep: Mode, _payload: Option<&[u8]>) {
+    fn demote_with_payload(&self, name: Name, keep: Mode, _payload: Option<&[u8]>) {
         self.release(name, keep);
     }
 
@@ -202,6 +207,35 @@ pub trait LockService: Send + Sync + 'static {
 
     /// Waits until the backlog of messages to peers is short. A caller that demotes many glocks that no peer has
     /// requested paces itself with this.
+    fn wait_for_send_backlog(&self) -> Done<'_> {
+        self.room()
+    }
+
+    // Released names. The methods above call these by default, so that an older implementation still works.
+    #[doc(hidden)]
+    fn is_in_force(&self) -> bool {
+        true
+    }
+
+    #[doc(hidden)]
+    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    #[doc(hidden)]
+    fn lend(&self, _name: Name, _range_bytes: Range<u64>) {}
+
+    #[doc(hidden)]
+    fn is_lent(&self, _name: Name) -> bool {
+        false
+    }
+
+    #[doc(hidden)]
+    fn recall(&self, _name: Name, _keep: Mode) -> Box<dyn CacheInvalidation + '_> {
+        Box::new(NoInvalidation)
+    }
+
+    #[doc(hidden)]
     fn room(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
@@ -209,7 +243,7 @@ pub trait LockService: Send + Sync + 'static {
 
 /// An invalidation of the kernel caches under one glock. Until it is dropped, the kernel may cache nothing new that the
 /// demotion would have to invalidate.
-pub trait Recall: Send {
+pub trait CacheInvalidation: Send {
     /// Performs the invalidation, and resolves when the kernel has written back and dropped the cached data. It may
     /// have to wait for operations of this node.
     fn taken_back(&mut self) -> Done<'_>;
@@ -220,9 +254,9 @@ pub trait Recall: Send {
 
 /// The invalidation for a glock under which the kernel caches nothing.
 #[derive(Debug, Clone, Copy)]
-pub struct NothingOutside;
+pub struct NoInvalidation;
 
-impl Recall for NothingOutside {
+impl CacheInvalidation for NoInvalidation {
     fn taken_back(&mut self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
@@ -233,53 +267,53 @@ impl Recall for NothingOutside {
 }
 
 /// The most concurrent demotions that no peer has requested. One journal commit serves them all.
-pub(crate) const RELEASES_MAX: usize = 256;
+pub(crate) const BACKGROUND_DEMOTIONS_MAX: usize = 256;
 
 /// The most glimpses that wait for a reply. Further ones are declined, and their requesters ask for the glock.
-const QUESTIONS_MAX: usize = 4096;
+const GLIMPSES_MAX: usize = 4096;
 
 /// The work for the demotion task: demote requests, idle glocks, glimpses from peers, and glock prefetches for creates.
 #[derive(Debug, Default)]
-pub struct Demands {
-    state: Mutex<Demanded>,
-    rung: tokio::sync::Notify,
-    questions: Mutex<VecDeque<Question>>,
-    asked: tokio::sync::Notify,
+pub struct DemoteQueue {
+    state: Mutex<DemoteQueueState>,
+    demotion_ready: tokio::sync::Notify,
+    glimpses: Mutex<VecDeque<GlimpseRequest>>,
+    glimpse_ready: tokio::sync::Notify,
     /// The block after which the next prefetch for creates begins. A newer request replaces one that has not started.
-    newest: Mutex<Option<InodeNo>>,
+    prefetch_after: Mutex<Option<InodeNo>>,
     /// The block after which the latest prefetch for creates begins.
-    prefetched_from: Mutex<Option<InodeNo>>,
-    made: tokio::sync::Notify,
-    pub(super) contention: Contention,
+    last_prefetch_after: Mutex<Option<InodeNo>>,
+    prefetch_ready: tokio::sync::Notify,
+    pub(super) contention: ContentionTable,
 }
 
 #[derive(Debug, Default)]
-struct Demanded {
-    wanted: BTreeMap<Name, Wish>,
+struct DemoteQueueState {
+    requested: BTreeMap<Name, QueuedDemotion>,
     /// The idle glocks that wait for demotion, and the number whose demotion is in progress.
     idle: BTreeSet<Name>,
-    releasing: usize,
+    idle_in_progress: usize,
     /// The demotions in progress, each with the operations that wait for its end.
-    under_way: BTreeMap<Name, Vec<oneshot::Sender<()>>>,
+    in_progress: BTreeMap<Name, Vec<oneshot::Sender<()>>>,
 }
 
 #[derive(Debug)]
-struct Wish {
+struct QueuedDemotion {
     keep: Mode,
-    waiting: Vec<oneshot::Sender<()>>,
+    waiters: Vec<oneshot::Sender<()>>,
 }
 
-impl Demands {
+impl DemoteQueue {
     /// Queues a request to demote `name` to `keep`.
     pub fn add(&self, name: Name, keep: Mode) {
         self.contention.demote_requested(name.subject());
-        self.wish(name, keep, None);
+        self.enqueue(name, keep, None);
     }
 
     /// Queues the demotion of `name`, which this node no longer needs.
     pub(crate) fn add_idle(&self, name: Name) {
         self.state.lock().idle.insert(name);
-        self.rung.notify_one();
+        self.demotion_ready.notify_one();
     }
 
     /// The number of idle glocks that wait for demotion.
@@ -292,120 +326,124 @@ impl Demands {
     ///
     /// # Errors
     /// `Withdrawn`: a withdrawn node keeps its glocks.
-    pub async fn let_go(&self, name: Name) -> Result<(), FsError> {
+    pub async fn demote_and_wait(&self, name: Name) -> Result<(), FsError> {
         let (sender, done) = oneshot::channel();
-        self.wish(name, Mode::Unlocked, Some(sender));
+        self.enqueue(name, Mode::Unlocked, Some(sender));
         done.await.map_err(|_| FsError::Withdrawn)
     }
 
     /// Ends the waits in [`DemoteQueue::demote_and_wait`]. They could otherwise deadlock, because the demotion of an
     /// exclusive grant can wait for those operations.
-    pub(super) fn granted_exclusively(&self, name: Name) {
-        let Demanded { wanted, under_way, .. } = &mut *self.state.lock();
-        let lists = wanted.get_mut(&name).map(|wish| &mut wish.waiting).into_iter().chain(under_way.get_mut(&name));
-        lists.flat_map(std::mem::take).for_each(|waiting| _ = waiting.send(()));
+    pub(super) fn on_exclusive_grant(&self, name: Name) {
+        let DemoteQueueState { requested, in_progress, .. } = &mut *self.state.lock();
+        let lists =
+            requested.get_mut(&name).map(|queued| &mut queued.waiters).into_iter().chain(in_progress.get_mut(&name));
+        lists.flat_map(std::mem::take).for_each(|waiter| _ = waiter.send(()));
     }
 
     /// Requests a prefetch of the glocks of the free blocks after `ino`, a new inode. Further creates will probably use
     /// those blocks.
-    pub fn foresee(&self, ino: InodeNo) {
-        *self.newest.lock() = Some(ino);
-        *self.prefetched_from.lock() = Some(ino);
-        self.made.notify_one();
+    pub fn request_create_prefetch(&self, ino: InodeNo) {
+        *self.prefetch_after.lock() = Some(ino);
+        *self.last_prefetch_after.lock() = Some(ino);
+        self.prefetch_ready.notify_one();
     }
 
     /// The number of blocks that one [`DemoteQueue::request_create_prefetch`] covers.
-    pub(crate) const PREFETCH_BLOCKS: u32 = 64;
+    pub(crate) const CREATE_PREFETCH_BLOCKS: u32 = 64;
 
     /// Called for a new inode whose glock the node already holds. If `ino` is at least a quarter into the last
     /// prefetched range, this requests the next range, so that no create waits for a glock.
-    pub(crate) fn continue_prefetch(&self, ino: InodeNo) {
-        let (Some(from), blocks) = (*self.prefetched_from.lock(), u64::from(Self::PREFETCH_BLOCKS)) else { return };
-        if (blocks / 4..=blocks).contains(&ino.get().wrapping_sub(from.get()))
-            && let Some(next) = InodeNo::new(from.get().saturating_add(blocks))
+    pub(crate) fn continue_create_prefetch(&self, ino: InodeNo) {
+        let (Some(start), blocks) = (*self.last_prefetch_after.lock(), u64::from(Self::CREATE_PREFETCH_BLOCKS)) else {
+            return;
+        };
+        if (blocks / 4..=blocks).contains(&ino.get().wrapping_sub(start.get()))
+            && let Some(next) = InodeNo::new(start.get().saturating_add(blocks))
         {
-            self.foresee(next);
+            self.request_create_prefetch(next);
         }
     }
 
     /// Waits for the next [`DemoteQueue::request_create_prefetch`], and returns its inode number.
-    pub async fn next_foreseen(&self) -> InodeNo {
+    pub async fn next_create_prefetch(&self) -> InodeNo {
         loop {
-            let newest = self.newest.lock().take();
-            if let Some(newest) = newest {
-                return newest;
+            let prefetch_after = self.prefetch_after.lock().take();
+            if let Some(prefetch_after) = prefetch_after {
+                return prefetch_after;
             }
-            self.made.notified().await;
+            self.prefetch_ready.notified().await;
         }
     }
 
     /// Queues a peer's glimpse of a glock that this node holds. If the queue is full, the glimpse is declined.
-    pub fn ask(&self, question: Question) {
+    pub fn add_glimpse(&self, glimpse: GlimpseRequest) {
         let refused = {
-            let mut questions = self.questions.lock();
-            if questions.len() < QUESTIONS_MAX {
-                questions.push_back(question);
+            let mut glimpses = self.glimpses.lock();
+            if glimpses.len() < GLIMPSES_MAX {
+                glimpses.push_back(glimpse);
                 None
             } else {
-                Some(question)
+                Some(glimpse)
             }
         };
         drop(refused);
-        self.asked.notify_one();
+        self.glimpse_ready.notify_one();
     }
 
     /// Waits for the next glimpse.
-    pub async fn next_question(&self) -> Question {
+    pub async fn next_glimpse(&self) -> GlimpseRequest {
         loop {
-            let next = self.questions.lock().pop_front();
+            let next = self.glimpses.lock().pop_front();
             if let Some(next) = next {
                 return next;
             }
-            self.asked.notified().await;
+            self.glimpse_ready.notified().await;
         }
     }
 
     /// Adds a demote request. Two requests for the same glock merge into one, for the weaker mode.
-    fn wish(&self, name: Name, keep: Mode, waiter: Option<oneshot::Sender<()>>) {
+    fn enqueue(&self, name: Name, keep: Mode, waiter: Option<oneshot::Sender<()>>) {
         let mut state = self.state.lock();
-        let queued = state.wanted.entry(name).or_insert(Wish { keep, waiting: Vec::new() });
+        let queued = state.requested.entry(name).or_insert(QueuedDemotion { keep, waiters: Vec::new() });
         if queued.keep != keep {
             queued.keep = Mode::Unlocked;
         }
-        queued.waiting.extend(waiter);
+        queued.waiters.extend(waiter);
         drop(state);
-        self.rung.notify_one();
+        self.demotion_ready.notify_one();
     }
 
     /// Waits for the next demote request; idle glocks come last. It returns no further request for the same glock until
     /// the [`DemoteRequest`] is dropped.
-    pub async fn next(&self) -> Demand<'_> {
+    pub async fn next(&self) -> DemoteRequest<'_> {
         loop {
-            if let Some(next) = self.take() {
+            if let Some(next) = self.try_next() {
                 return next;
             }
-            self.rung.notified().await;
+            self.demotion_ready.notified().await;
         }
     }
 
-    fn take(&self) -> Option<Demand<'_>> {
+    fn try_next(&self) -> Option<DemoteRequest<'_>> {
         let mut state = self.state.lock();
-        let idle = state.idle.iter().take_while(|_| state.releasing < RELEASES_MAX);
-        let name = state.wanted.keys().chain(idle).find(|name| !state.under_way.contains_key(name)).copied()?;
-        let wish = state.wanted.remove(&name);
-        let is_idle = wish.is_none() && state.idle.remove(&name);
-        let Wish { keep, waiting } = wish.unwrap_or(Wish { keep: Mode::Unlocked, waiting: Vec::new() });
-        state.releasing += usize::from(is_idle);
-        state.under_way.insert(name, waiting);
-        Some(Demand { demands: self, name, keep, is_idle, is_done: false })
+        let idle = state.idle.iter().take_while(|_| state.idle_in_progress < BACKGROUND_DEMOTIONS_MAX);
+        let name = state.requested.keys().chain(idle).find(|name| !state.in_progress.contains_key(name)).copied()?;
+        let queued = state.requested.remove(&name);
+        let is_idle = queued.is_none() && state.idle.remove(&name);
+        let QueuedDemotion { keep, waiters } =
+            queued.unwrap_or(QueuedDemotion { keep: Mode::Unlocked, waiters: Vec::new() });
+        state.idle_in_progress += usize::from(is_idle);
+        state.in_progress.insert(name, waiters);
+        Some(DemoteRequest { queue: self, name, keep, is_idle, is_done: false })
     }
 }
 
 /// A request to demote one glock.
 #[derive(Debug)]
 #[must_use]
-pub struct Demand<'a> {
-    demands: &'a Demands,
+pub struct DemoteRequest<'a> {
+    queue: &'a DemoteQueue,
     /// The glock.
     pub name: Name,
     /// The strongest mode that the node may keep.
@@ -415,63 +453,63 @@ pub struct Demand<'a> {
     is_done: bool,
 }
 
-impl Demand<'_> {
+impl DemoteRequest<'_> {
     /// Marks the request as served. If it is dropped without this call, its waiters fail with `Withdrawn`.
     pub fn done(mut self) {
         self.is_done = true;
     }
 }
 
-impl Drop for Demand<'_> {
+impl Drop for DemoteRequest<'_> {
     fn drop(&mut self) {
-        let mut state = self.demands.state.lock();
-        state.releasing -= usize::from(self.is_idle);
-        let waiting = state.under_way.remove(&self.name);
+        let mut state = self.queue.state.lock();
+        state.idle_in_progress -= usize::from(self.is_idle);
+        let waiters = state.in_progress.remove(&self.name);
         drop(state);
         if self.is_done {
-            for waiter in waiting.into_iter().flatten() {
+            for waiter in waiters.into_iter().flatten() {
                 // The waiter may have been interrupted.
                 waiter.send(()).ok();
             }
         }
         // Another request for the same glock may be queued already.
-        self.demands.rung.notify_one();
+        self.queue.demotion_ready.notify_one();
     }
 }
 
 /// A peer's request for information about the object that a glock protects.
 #[must_use]
-pub struct Question {
+pub struct GlimpseRequest {
     /// The glock.
     pub name: Name,
-    tell: Option<Tell>,
+    send_reply: Option<SendReply>,
 }
 
-type Tell = Box<dyn FnOnce(Option<Vec<u8>>) + Send>;
+type SendReply = Box<dyn FnOnce(Option<Vec<u8>>) + Send>;
 
-impl Question {
+impl GlimpseRequest {
     /// `send_reply` is called exactly once, with the reply.
-    pub fn new(name: Name, tell: impl FnOnce(Option<Vec<u8>>) + Send + 'static) -> Self {
-        Self { name, tell: Some(Box::new(tell)) }
+    pub fn new(name: Name, send_reply: impl FnOnce(Option<Vec<u8>>) + Send + 'static) -> Self {
+        Self { name, send_reply: Some(Box::new(send_reply)) }
     }
 
     /// Sends the reply. `None` declines, and the peer then requests the glock. Dropping the request declines too.
-    pub fn answer(mut self, value: Option<Vec<u8>>) {
-        if let Some(tell) = self.tell.take() {
-            tell(value);
+    pub fn reply(mut self, value: Option<Vec<u8>>) {
+        if let Some(send_reply) = self.send_reply.take() {
+            send_reply(value);
         }
     }
 }
 
-impl Drop for Question {
+impl Drop for GlimpseRequest {
     fn drop(&mut self) {
-        if let Some(tell) = self.tell.take() {
-            tell(None);
+        if let Some(send_reply) = self.send_reply.take() {
+            send_reply(None);
         }
     }
 }
 
-impl std::fmt::Debug for Question {
+impl std::fmt::Debug for GlimpseRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Question").field("name", &self.name).finish_non_exhaustive()
     }
@@ -482,13 +520,13 @@ impl std::fmt::Debug for Question {
 pub struct LocalLocks;
 
 impl LockService for LocalLocks {
-    fn neighbours(&self) -> Option<Neighbours> {
+    fn neighbours(&self) -> Option<JournalWriters> {
         None
     }
 
-    fn ask_by(&self, _: Arc<Demands>) {}
+    fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
-    fn acquire(&self, _: Name, _: Mode, _: bool) -> Answer<'_> {
+    fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         Box::pin(std::future::ready(Ok(Grant::Still)))
     }
 
@@ -502,30 +540,30 @@ mod tests {
     use futures_util::poll;
 
     use super::Mode::{Shared, Unlocked};
-    use super::{Demands, Kind, Name};
+    use super::{DemoteQueue, Kind, Name};
 
     #[tokio::test]
-    async fn a_lock_is_let_go_of_once_at_a_time() {
-        let demands = Demands::default();
+    async fn demotions_of_one_glock_run_one_at_a_time() {
+        let queue = DemoteQueue::default();
         let name = Name { kind: Kind::Inode, number: 7 };
-        demands.add(name, Shared);
-        let first = demands.next().await;
+        queue.add(name, Shared);
+        let first = queue.next().await;
         assert_eq!((first.name, first.keep), (name, Shared));
-        let mut gone = pin!(demands.let_go(name));
-        assert!(poll!(&mut gone).is_pending());
+        let mut first_waiter = pin!(queue.demote_and_wait(name));
+        assert!(poll!(&mut first_waiter).is_pending());
         {
-            let mut next = pin!(demands.next());
+            let mut next = pin!(queue.next());
             assert!(poll!(&mut next).is_pending());
             drop(first);
             let second = next.await;
             assert_eq!((second.name, second.keep), (name, Unlocked));
-            assert!(poll!(&mut gone).is_pending());
+            assert!(poll!(&mut first_waiter).is_pending());
             second.done();
         }
-        gone.await.unwrap();
-        let mut kept = pin!(demands.let_go(name));
-        assert!(poll!(&mut kept).is_pending());
-        drop(demands.next().await);
-        assert!(kept.await.is_err(), "a node that has withdrawn lets nobody try for ever");
+        first_waiter.await.unwrap();
+        let mut second_waiter = pin!(queue.demote_and_wait(name));
+        assert!(poll!(&mut second_waiter).is_pending());
+        drop(queue.next().await);
+        assert!(second_waiter.await.is_err(), "a node that has withdrawn lets nobody try for ever");
     }
 }

@@ -1,6 +1,6 @@
 //! Unit tests of the glock table.
 
-use super::service::{Answer, LocalLocks, Neighbours};
+use super::service::{AcquireFuture, JournalWriters, LocalLocks};
 use super::*;
 
 fn name(number: u64) -> Name {
@@ -12,17 +12,17 @@ fn local() -> Glocks {
 }
 
 /// A cluster whose peers never demote: requests wait indefinitely, and try-locks are refused.
-struct Silent;
+struct BlockingCluster;
 
-impl LockService for Silent {
-    fn neighbours(&self) -> Option<Neighbours> {
+impl LockService for BlockingCluster {
+    fn neighbours(&self) -> Option<JournalWriters> {
         None
     }
 
-    fn ask_by(&self, _: Arc<Demands>) {}
+    fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
-    fn acquire(&self, _: Name, _: Mode, waits: bool) -> Answer<'_> {
-        if waits { Box::pin(std::future::pending()) } else { Box::pin(std::future::ready(Ok(Grant::Refused))) }
+    fn acquire(&self, _: Name, _: Mode, may_wait: bool) -> AcquireFuture<'_> {
+        if may_wait { Box::pin(std::future::pending()) } else { Box::pin(std::future::ready(Ok(Grant::Refused))) }
     }
 
     fn release(&self, _: Name, _: Mode) {}
@@ -30,9 +30,9 @@ impl LockService for Silent {
 
 /// The demotion would wait for a truncation, and the truncation for the demotion.
 #[tokio::test]
-async fn an_operation_with_a_refused_conversion_uses_the_grant_of_another() {
+async fn exclusive_grant_ends_the_wait_after_a_refused_conversion() {
     let glocks = Glocks { is_shared: true, ..local() };
-    let mut refused = Box::pin(glocks.demands.let_go(name(1)));
+    let mut refused = Box::pin(glocks.demote_queue.demote_and_wait(name(1)));
     assert!(futures_util::poll!(&mut refused).is_pending());
     drop(glocks.lock_for_node(name(1)).await.unwrap());
     assert!(futures_util::poll!(&mut refused).is_ready());
@@ -40,10 +40,10 @@ async fn an_operation_with_a_refused_conversion_uses_the_grant_of_another() {
 
 /// The try-locking operation may hold a glock that the peer needs before it can demote.
 #[tokio::test]
-async fn who_does_not_wait_for_others_does_not_wait_for_who_waits_for_them() {
-    let glocks = Glocks::new(Arc::new(Silent), Arc::default());
-    let mut waits = Box::pin(glocks.lock_for_node(name(1)));
-    assert!(futures_util::poll!(&mut waits).is_pending());
+async fn try_lock_does_not_wait_behind_a_pending_cluster_request() {
+    let glocks = Glocks::new(Arc::new(BlockingCluster), Arc::default());
+    let mut pending = Box::pin(glocks.lock_for_node(name(1)));
+    assert!(futures_util::poll!(&mut pending).is_pending());
     let mut at_once = Box::pin(glocks.lock_for_node_at_once(name(1)));
     assert!(matches!(futures_util::poll!(&mut at_once), std::task::Poll::Ready(Ok(None))));
 }
@@ -69,19 +69,19 @@ async fn shared_holders_share_and_an_exclusive_one_waits_for_all_of_them() {
 
 /// A create try-locks the new inode's glock exclusively. Waiting for a weaker mode would make it retry endlessly.
 #[tokio::test]
-async fn who_was_refused_by_an_operation_of_this_node_waits_for_its_end() {
+async fn until_free_waits_for_the_local_holder_that_refused_a_try_lock() {
     let glocks = local();
-    let looks = glocks.lock(name(1), Mode::Shared).await.unwrap();
+    let reader = glocks.lock(name(1), Mode::Shared).await.unwrap();
     assert!(glocks.lock_at_once(name(1), Mode::Exclusive).await.unwrap().is_none());
     let mut free = Box::pin(glocks.until_free(name(1)));
     assert!(futures_util::poll!(&mut free).is_pending());
-    drop(looks);
+    drop(reader);
     free.await.unwrap();
     assert!(glocks.lock_at_once(name(1), Mode::Exclusive).await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn who_does_not_want_to_wait_overtakes_nobody_and_leaves_nothing() {
+async fn try_lock_overtakes_no_waiter_and_leaks_no_user() {
     let glocks = local();
     let first = glocks.try_lock(name(1), Mode::Shared).await.unwrap().unwrap();
     let mut exclusive = Box::pin(glocks.lock(name(1), Mode::Exclusive));
@@ -96,14 +96,14 @@ async fn who_does_not_want_to_wait_overtakes_nobody_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_waiter_that_gives_up_blocks_nobody() {
+async fn cancelled_waiter_does_not_block_the_queue() {
     let glocks = local();
     let _first = glocks.lock(name(1), Mode::Shared).await.unwrap();
-    let mut gone = Box::pin(glocks.lock(name(1), Mode::Exclusive));
-    assert!(futures_util::poll!(&mut gone).is_pending());
+    let mut cancelled = Box::pin(glocks.lock(name(1), Mode::Exclusive));
+    assert!(futures_util::poll!(&mut cancelled).is_pending());
     let mut third = Box::pin(glocks.lock(name(1), Mode::Shared));
     assert!(futures_util::poll!(&mut third).is_pending());
-    drop(gone);
+    drop(cancelled);
     let _third = third.await.unwrap();
     assert!(glocks.try_lock(name(1), Mode::Shared).await.unwrap().is_some());
     assert_eq!(glocks.table.lock().glocks.len(), 1);
@@ -115,7 +115,7 @@ async fn a_waiter_that_gives_up_blocks_nobody() {
 async fn a_demotion_beside_a_holder_violates_an_invariant() {
     let glocks = local();
     let _holder = glocks.lock(name(1), Mode::Shared).await.unwrap();
-    glocks.lock(name(1), Mode::Shared).await.unwrap().give_back(Mode::Unlocked);
+    glocks.lock(name(1), Mode::Shared).await.unwrap().demote(Mode::Unlocked);
 }
 
 #[cfg(debug_assertions)]

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use block::device::IoBuf;
 
 use crate::blocks::{BlockImage, Blocks, Edit};
-use crate::cache::Since;
+use crate::cache::CacheView;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
 use crate::inode::map::{self, Extent};
-use crate::ranges::Access;
+use crate::ranges::RangeAccess;
 use crate::stage::Stage;
 use crate::types::lock::Name;
 use crate::types::options::DataOrder;
@@ -25,10 +25,10 @@ pub const WRITE_BLOCKS_MAX: u64 = 256;
 const GAP_BLOCKS_MAX: u64 = 2;
 
 #[derive(Clone, Copy)]
-struct File<'a> {
+struct FileView<'a> {
     volume: &'a Volume,
     ino: InodeNo,
-    known: Option<Since<'a>>,
+    cached_data: Option<CacheView<'a>>,
 }
 
 /// Reads up to `len` bytes from `offset` on; fewer at EOF. The caller holds the inode's glock.
@@ -44,12 +44,12 @@ pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Re
 /// all data comes from the disk.
 pub(crate) async fn read_from(
     volume: &Volume,
-    tree: Since<'_>,
-    known: Option<Since<'_>>,
+    tree: CacheView<'_>,
+    cached_data: Option<CacheView<'_>>,
     dinode: &Dinode,
     (offset, len): (u64, u32),
 ) -> Result<ReadData, FsError> {
-    let file = File { volume, ino: dinode.ino, known };
+    let file = FileView { volume, ino: dinode.ino, cached_data };
     let len = u64::from(len).min(dinode.size.saturating_sub(offset));
     let Ok(len_bytes) = usize::try_from(len) else { return Err(FsError::Invalid("read length out of range")) };
     if len == 0 {
@@ -65,7 +65,7 @@ pub(crate) async fn read_from(
     let (first, last) = (offset / block_bytes, (offset + len - 1) / block_bytes);
     let start = usize::try_from(offset % block_bytes).unwrap_or(0);
     let _memory = volume.disk.admit_read(u32::try_from((last - first + 1) * block_bytes).unwrap_or(u32::MAX)).await;
-    let _blocks = volume.disk.ranges.lock(dinode.ino, first..last + 1, Access::Read).await;
+    let _blocks = volume.disk.ranges.lock(dinode.ino, first..last + 1, RangeAccess::Read).await;
     let extents = map::extents(&tree, dinode, first, last - first + 1).await?;
     if let [head, tail] = extents.as_slice()
         && let Some((buf, skipped)) = read_across_gap(file, head, tail).await?
@@ -90,7 +90,7 @@ pub(crate) async fn read_from(
 
 /// Reads two extents with one request if only a few blocks separate them, as indirect blocks do in a file that was
 /// written sequentially. Returns the buffer, and the byte at which their joined content starts.
-async fn read_across_gap(file: File<'_>, head: &Extent, tail: &Extent) -> Result<Option<(IoBuf, usize)>, FsError> {
+async fn read_across_gap(file: FileView<'_>, head: &Extent, tail: &Extent) -> Result<Option<(IoBuf, usize)>, FsError> {
     let volume = file.volume;
     let Some((from, resumed)) = head.addr.zip(tail.addr) else { return Ok(None) };
     let gap = resumed.0.checked_sub(from.0.saturating_add(head.count)).filter(|gap| *gap <= GAP_BLOCKS_MAX);
@@ -109,12 +109,12 @@ async fn read_across_gap(file: File<'_>, head: &Extent, tail: &Extent) -> Result
 
 /// Reads one extent of the locked inode `ino` from the cache or the disk. A hole reads as zeroes.
 pub(super) async fn read_extent(volume: &Volume, ino: InodeNo, extent: &Extent) -> Result<IoBuf, FsError> {
-    read_except(File { volume, ino, known: Some(volume.blocks(ino)) }, extent, 0..0).await
+    read_except(FileView { volume, ino, cached_data: Some(volume.blocks(ino)) }, extent, 0..0).await
 }
 
 /// As [`read_extent`]. The blocks with the indices `unused` may be unreadable, and get any content.
 async fn read_except(
-    File { volume, ino, known }: File<'_>,
+    FileView { volume, ino, cached_data }: FileView<'_>,
     extent: &Extent,
     unused: Range<u64>,
 ) -> Result<IoBuf, FsError> {
@@ -127,8 +127,8 @@ async fn read_except(
     // this order one of the two sources has its current content.
     let mut cached = Vec::<(usize, BlockImage)>::new();
     for index in (0..count).filter(is_used) {
-        if let Some(known) = known
-            && let Some(image) = known.get_prefetched(BlockAddr(addr.0 + index as u64)).await
+        if let Some(cached_data) = cached_data
+            && let Some(image) = cached_data.get_prefetched(BlockAddr(addr.0 + index as u64)).await
         {
             cached.push((index, image));
         }
@@ -214,8 +214,8 @@ async fn write_blocks(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, d
                 };
                 let bytes = Arc::make_mut(&mut image);
                 let valid = usize::try_from(old_size.saturating_sub(block_start)).unwrap_or(usize::MAX);
-                if let Some(behind) = bytes.get_mut(valid..) {
-                    behind.fill(0);
+                if let Some(beyond_eof) = bytes.get_mut(valid..) {
+                    beyond_eof.fill(0);
                 }
                 let at = usize::try_from(from - block_start).unwrap_or(usize::MAX);
                 if let Some(target) = bytes.get_mut(at..at + part.len()) {
@@ -347,7 +347,7 @@ pub async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> 
     }
     let block_bytes = volume.disk.block_size().bytes_u64();
     let end = dinode.size.div_ceil(block_bytes);
-    let (runs, grant) = (&volume.disk.data_runs, volume.glocks.since(Name::inode(dinode.ino)));
+    let (runs, grant) = (&volume.disk.data_runs, volume.glocks.grant_seq(Name::inode(dinode.ino)));
     let first = offset / block_bytes;
     let Range { start, end: mut at } = if hole { runs.around(dinode.ino, grant, first) } else { first..first };
     // Bounds the loop. Data and holes alternate, so only a tree that contains an array twice has more extents.

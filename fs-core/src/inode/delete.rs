@@ -13,7 +13,7 @@ use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::inode::truncate;
-use crate::interrupt::{Steps, patiently, unless_interrupted, yield_now};
+use crate::interrupt::{InterruptibleSteps, unless_interrupted, with_lock_timeout, yield_now};
 use crate::quota::directory;
 use crate::stage::Stage;
 use crate::types::{FileKind, InodeNo};
@@ -39,30 +39,30 @@ impl Volume {
 
     /// As [`Volume::delete_orphans`]. An inode counts as in use if the peers do not demote its iopen glock within
     /// `timeout`.
-    pub(crate) async fn delete_orphans_within(&self, mut patience: Duration) -> Result<bool, FsError> {
-        let turn = self.deleting.try_lock();
-        let mut found = turn.is_err();
-        let _turn = match turn {
-            Ok(turn) => turn,
+    pub(crate) async fn delete_orphans_within(&self, mut timeout: Duration) -> Result<bool, FsError> {
+        let guard = self.deleting.try_lock();
+        let mut found = guard.is_err();
+        let _deleting = match guard {
+            Ok(guard) => guard,
             Err(_) => unless_interrupted(self.deleting.lock()).await?,
         };
         // Orphans that are queued meanwhile are left out, because some may be queued again and again.
-        let (mut left, mut unclaimed) = (self.refs.orphans(), 0);
+        let (mut left, mut left_from_bulk) = (self.refs.orphans(), 0);
         while left > 0 {
-            if unclaimed == 0 {
+            if left_from_bulk == 0 {
                 if left > BULK_MAX {
                     yield_now().await;
                 }
                 let count = left.min(BULK_MAX);
                 let freed = Box::pin(free_in_bulk(self, count)).await;
-                (left, unclaimed, found) = (left - freed, count - freed, found || freed > 0);
+                (left, left_from_bulk, found) = (left - freed, count - freed, found || freed > 0);
                 continue;
             }
-            (left, unclaimed) = (left - 1, unclaimed - 1);
+            (left, left_from_bulk) = (left - 1, left_from_bulk - 1);
             let Some(ino) = self.refs.next_orphan() else { break };
             let was_used = self.refs.was_used_elsewhere(ino);
             let is_free = loop {
-                match delete(self, ino, was_used, patience).await {
+                match delete(self, ino, was_used, timeout).await {
                     Ok(is_free) => break is_free,
                     Err(error) if error.is_unreadable() => {
                         self.refs.abandon_orphans();
@@ -79,7 +79,7 @@ impl Volume {
             found |= is_free;
             if !is_free {
                 // The peers still get the requests for the remaining orphans, and have had time to evict those.
-                patience = Duration::ZERO;
+                timeout = Duration::ZERO;
             }
         }
         Ok(found)
@@ -89,8 +89,8 @@ impl Volume {
     /// them.
     pub(crate) fn prune_orphans(&self) {
         let orphans = self.rgrps.orphans.own().into_iter().filter_map(|addr| InodeNo::new(addr.0));
-        for ino in orphans.filter(|ino| self.refs.may_have_stale_names(*ino)) {
-            drop(self.glocks.recall(Name::iopen(ino), Mode::Unlocked));
+        for ino in orphans.filter(|ino| self.refs.may_have_stale_dentries(*ino)) {
+            drop(self.glocks.begin_invalidation(Name::iopen(ino), Mode::Unlocked));
         }
     }
 
@@ -115,11 +115,11 @@ impl Volume {
 /// glocks. Returns their number. The others, and any error, are left to [`delete`].
 async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
     let orphans = volume.refs.peek_orphans(if volume.glocks.is_shared() { count } else { 0 });
-    let claim = async |ino: InodeNo| {
+    let try_lock_orphan = async |ino: InodeNo| {
         let name = Name::inode(ino);
         let has_group = volume
             .rgrps
-            .place(volume.rgrps.near(ino.addr()))
+            .location(volume.rgrps.near(ino.addr()))
             .is_some_and(|it| volume.glocks.has(Name::rgrp(it.addr.0), Mode::Exclusive));
         if !has_group || !volume.glocks.has(name, Mode::Exclusive) || volume.glocks.is_new(name) {
             return None;
@@ -130,13 +130,13 @@ async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
             FileKind::Directory => dinode.is_stuffed() && !directory::tag_of(volume, ino).await.ok()?.is_top(),
             _ => dinode.height <= 1,
         };
-        if dinode.nlink > 0 || !is_small || volume.refs.are_there(ino) {
+        if dinode.nlink > 0 || !is_small || volume.refs.is_referenced(ino) {
             return None;
         }
         Some((ino, lock, volume.glocks.lock_at_once(Name::iopen(ino), Mode::Exclusive).await.ok()??))
     };
     let (mut freed, mut result) = (0, Ok::<_, FsError>(()));
-    for (ino, _lock, only_user) in join_all(orphans.iter().copied().map(claim)).await.into_iter().flatten() {
+    for (ino, _lock, iopen) in join_all(orphans.iter().copied().map(try_lock_orphan)).await.into_iter().flatten() {
         let free_unlinked = async {
             if volume.rgrps.state_of(ino.addr(), &[]).await? == BlockState::Unlinked {
                 free(volume, ino).await?;
@@ -148,7 +148,7 @@ async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
         if result.is_ok() {
             result = free_unlinked.await;
         }
-        only_user.give_back(Mode::Unlocked);
+        iopen.demote(Mode::Unlocked);
     }
     freed
 }
@@ -161,15 +161,15 @@ async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
 ///
 /// # Errors
 /// `Interrupted`; `Corrupt`; device errors.
-pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, patience: Duration) -> Result<bool, FsError> {
-    if volume.glocks.is_shared() && !is_left(volume, ino).await? {
+pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, timeout: Duration) -> Result<bool, FsError> {
+    if volume.glocks.is_shared() && !is_unreferenced_orphan(volume, ino).await? {
         return Ok(true);
     }
     // Tries the iopen glock first. Taking the inode glock would invalidate the pages of a peer's program that runs from
     // the unlinked file, at every attempt.
     if was_used {
-        match only_user(volume, ino, patience).await? {
-            Some(only_user) => only_user.give_back(Mode::Unlocked),
+        match lock_iopen(volume, ino, timeout).await? {
+            Some(iopen) => iopen.demote(Mode::Unlocked),
             None => return Ok(false),
         }
     }
@@ -183,32 +183,32 @@ pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, patience: Dur
     }
     // All peers have demoted the inode glock, and each that references the inode took the iopen glock first. On this
     // request, a peer whose kernel merely caches the inode evicts it.
-    let Some(only_user) = only_user(volume, ino, patience).await? else { return Ok(false) };
+    let Some(iopen) = lock_iopen(volume, ino, timeout).await? else { return Ok(false) };
     let freed = free(volume, ino).await;
-    only_user.give_back(Mode::Unlocked);
+    iopen.demote(Mode::Unlocked);
     freed.map(|()| true)
 }
 
 /// Takes the iopen glock exclusively. Returns `None` if a peer still uses or caches the inode, which is then retried
 /// later.
-async fn only_user(volume: &Volume, ino: InodeNo, patience: Duration) -> Result<Option<GlockGuard<'_>>, FsError> {
-    let only_user = volume.glocks.lock(Name::iopen(ino), Mode::Exclusive);
-    let only_user = patiently(&volume.env, patience, only_user).await?;
-    if only_user.is_none() {
+async fn lock_iopen(volume: &Volume, ino: InodeNo, timeout: Duration) -> Result<Option<GlockGuard<'_>>, FsError> {
+    let iopen = volume.glocks.lock(Name::iopen(ino), Mode::Exclusive);
+    let iopen = with_lock_timeout(&volume.env, timeout, iopen).await?;
+    if iopen.is_none() {
         volume.refs.used_elsewhere(ino);
     }
-    Ok(only_user)
+    Ok(iopen)
 }
 
 /// Whether an inode is unlinked and has no reference on this node. A peer may have freed it long ago.
-async fn is_left(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
+async fn is_unreferenced_orphan(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     let _lock = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
     // An operation that references it from now on holds its glock, and the node takes the iopen glock before it demotes
     // that.
     if volume.refs.watch(ino) {
         return Ok(false);
     }
-    volume.glocks.reserve(Name::iopen(ino)).await?.give_back(Mode::Unlocked);
+    volume.glocks.lock_locally(Name::iopen(ino)).await?.demote(Mode::Unlocked);
     match volume.dinode(ino).await {
         Ok(dinode) if dinode.nlink == 0 => return Ok(true),
         Ok(_) | Err(FsError::Corrupt { .. }) => note_freed_by_peer(volume, ino),
@@ -224,7 +224,7 @@ fn note_freed_by_peer(volume: &Volume, ino: InodeNo) {
 }
 
 async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
-    let steps = Steps::begin();
+    let steps = InterruptibleSteps::begin();
     let dinode = volume.dinode(ino).await?;
     if dinode.kind == FileKind::Directory
         && let tag = directory::tag_of(volume, ino).await?
@@ -261,7 +261,7 @@ async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
 
 /// Frees the leaves, and turns the inode into a regular file, so that a retry after a crash does not look for leaves.
 /// Only the blocks of the hash table remain, which are freed as file content.
-async fn free_directory(volume: &Volume, ino: InodeNo, steps: &Steps) -> Result<(), FsError> {
+async fn free_directory(volume: &Volume, ino: InodeNo, steps: &InterruptibleSteps) -> Result<(), FsError> {
     let mut from = 0;
     loop {
         let mut stage = Stage::new(volume, ino);

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::placement;
 use super::tree::push;
-pub(crate) use super::tree::{Array, child, digit, root, span};
 pub use super::tree::{Extent, capacity_blocks, extent_at, extents, missing_blocks};
-use crate::alloc::promise::{Promise, Purpose, Request};
+pub(crate) use super::tree::{PointerArray, child, digit, root, span};
+use crate::alloc::reservation::{AllocRequest, BlockReservation, Purpose};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
@@ -126,8 +126,8 @@ pub async fn map_for_write(
     while block < end {
         let array = descend_for_write(stage, dinode, block).await?;
         let from = digit(block_size, dinode.height, 0, block);
-        let room = (array.len().saturating_sub(from) as u64).min(end - block);
-        let to = from + usize::try_from(room).unwrap_or(0);
+        let in_array = (array.len().saturating_sub(from) as u64).min(end - block);
+        let to = from + usize::try_from(in_array).unwrap_or(0);
         let mut index = from;
         while index < to {
             let at = block + (index - from) as u64;
@@ -139,14 +139,14 @@ pub async fn map_for_write(
             let empty = (index..to).take_while(|index| array.get(*index).is_none()).count();
             let want = u32::try_from(empty).unwrap_or(u32::MAX);
             let goal = found.last().and_then(Extent::end_addr).unwrap_or(dinode.goal);
-            let request = Request {
+            let request = AllocRequest {
                 goal,
                 want,
                 owner: dinode.ino,
                 purpose: Purpose::Data,
                 layout: placement::appending(at, want),
             };
-            let Promise { addr, len, .. } = stage.take(request).await?;
+            let BlockReservation { addr, len, .. } = stage.allocate_blocks(request).await?;
             let target = stage.edit(array.addr, array.kind()).await?;
             for step in 0..len {
                 let pointer = BlockAddr(addr.0 + u64::from(step));
@@ -157,7 +157,7 @@ pub async fn map_for_write(
             dinode.goal = BlockAddr(addr.0 + u64::from(len) - 1);
             index += len as usize;
         }
-        block += room.max(1);
+        block += in_array.max(1);
     }
     Ok(found)
 }
@@ -212,7 +212,7 @@ pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent
 }
 
 /// Returns the lowest pointer array for `block`, and allocates the missing indirect blocks above it.
-async fn descend_for_write(stage: &mut Stage<'_>, dinode: &mut Dinode, block: u64) -> Result<Array, FsError> {
+async fn descend_for_write(stage: &mut Stage<'_>, dinode: &mut Dinode, block: u64) -> Result<PointerArray, FsError> {
     let block_size = stage.block_size();
     let mut array = root(&*stage, dinode).await?;
     for levels_below in (1..dinode.height).rev() {

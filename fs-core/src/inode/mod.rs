@@ -1,7 +1,7 @@
 //! Implements inodes: the pointer tree, reading and writing content, truncation, references and deallocation.
 
 pub mod allocate;
-pub mod behind;
+pub mod beyond_eof;
 pub mod content;
 pub mod delete;
 pub mod map;
@@ -10,3 +10,6 @@ pub mod punch;
 pub mod refs;
 pub(crate) mod tree;
 pub mod truncate;
+
+#[doc(hidden)]
+pub use crate::compat::inode::*;

@@ -1,8 +1,8 @@
 //! Chooses where the data blocks of a file go.
 
 use super::tree::{self, Extent};
-use crate::alloc::group::{Chunk, WINDOW_BLOCKS};
-use crate::alloc::promise::{Layout, Purpose, Request};
+use crate::alloc::group::{SparseChunk, WINDOW_BLOCKS};
+use crate::alloc::reservation::{AllocRequest, BlockLayout, Purpose};
 use crate::blocks::Blocks;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
@@ -14,12 +14,12 @@ const WINDOW_BLOCKS_MAX: u32 = 4096;
 
 /// The layout for `want` blocks that continue a file at logical block `first`. Only a file that has run into other
 /// blocks gets the large window, so files that are written one after the other leave no large gaps.
-pub(super) fn appending(first: u64, want: u32) -> Layout {
+pub(super) fn appending(first: u64, want: u32) -> BlockLayout {
     let first = u32::try_from(first).unwrap_or(u32::MAX);
     if first.saturating_add(want) <= WINDOW_BLOCKS {
-        return Layout::Compact;
+        return BlockLayout::Compact;
     }
-    Layout::Append(first.saturating_mul(2).min(WINDOW_BLOCKS_MAX).max(want))
+    BlockLayout::Append(first.saturating_mul(2).min(WINDOW_BLOCKS_MAX).max(want))
 }
 
 /// Whether a write of the logical blocks from `first` up to `end` goes into a large file, and does not just extend it.
@@ -42,17 +42,21 @@ pub(crate) async fn allocate_sparse(
 ) -> Result<Extent, FsError> {
     let pointers = stage.block_size().indirect_pointers() as u64;
     let (index, narrow) = (first % pointers, |count: u64| u32::try_from(count).unwrap_or(1));
-    let neighbours = tree::extents(&*stage, dinode, first - index, pointers).await?.into_iter();
+    let nearby = tree::extents(&*stage, dinode, first - index, pointers).await?.into_iter();
     let distance = |it: &Extent| it.first.abs_diff(first).min((it.first + it.count).abs_diff(first));
-    let nearest = neighbours.filter(|it| it.addr.is_some()).min_by_key(distance);
+    let nearest = nearby.filter(|it| it.addr.is_some()).min_by_key(distance);
     let (goal, layout) = match nearest.and_then(|it| it.addr?.0.checked_add(first)?.checked_sub(it.first)) {
-        Some(addr) => (BlockAddr(addr), Layout::Exact),
+        Some(addr) => (BlockAddr(addr), BlockLayout::Exact),
         None => (
             dinode.goal,
-            Layout::Chunk(Chunk { number: first / pointers, blocks: narrow(pointers + 1) }, narrow(index + 1)),
+            BlockLayout::Chunk(
+                SparseChunk { number: first / pointers, blocks: narrow(pointers + 1) },
+                narrow(index + 1),
+            ),
         ),
     };
     let want = narrow((end - first).min(pointers - index));
-    let taken = stage.take(Request { goal, want, owner: dinode.ino, purpose: Purpose::Data, layout }).await?;
+    let taken =
+        stage.allocate_blocks(AllocRequest { goal, want, owner: dinode.ino, purpose: Purpose::Data, layout }).await?;
     Ok(Extent { first, count: taken.len.into(), addr: Some(taken.addr), fresh: true })
 }

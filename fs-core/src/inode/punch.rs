@@ -7,8 +7,8 @@ use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::indirect;
-use crate::inode::map::{self, Array};
-use crate::inode::truncate::{FREE_BLOCKS_MAX, LOG_BLOCKS_MAX, Step, free_content, remove_array};
+use crate::inode::map::{self, PointerArray};
+use crate::inode::truncate::{FREE_BLOCKS_MAX, LOG_BLOCKS_MAX, PathLevel, free_content, remove_array};
 use crate::stage::Stage;
 
 /// The most pointer arrays that one transaction examines. Empty ones use no budget of blocks, but take time.
@@ -53,20 +53,20 @@ async fn punch_array(
     budget: &mut usize,
 ) -> Result<u64, FsError> {
     let block_size = stage.block_size();
-    let mut path: Vec<Step> = Vec::new();
+    let mut path: Vec<PathLevel> = Vec::new();
     let mut array = map::root(&*stage, dinode).await?;
     for levels_below in (1..dinode.height).rev() {
         let index = map::digit(block_size, dinode.height, levels_below, at);
         let Some(child) = array.get(index) else {
             let span = map::span(block_size, levels_below);
             let hole = (index..array.len()).take_while(|index| array.get(*index).is_none()).count() as u64;
-            let behind = (at / span).saturating_add(hole).saturating_mul(span);
-            if !path.is_empty() && is_empty_but(&array, 0..0) {
+            let hole_end = (at / span).saturating_add(hole).saturating_mul(span);
+            if !path.is_empty() && is_empty_except(&array, 0..0) {
                 remove_array(stage, dinode, array.addr, path).await?;
             }
-            return Ok(behind.max(at.saturating_add(1)));
+            return Ok(hole_end.max(at.saturating_add(1)));
         };
-        path.push(Step { array, index, start: 0 });
+        path.push(PathLevel { array, index, start: 0 });
         array = map::child(&*stage, child).await?;
     }
     let from = map::digit(block_size, dinode.height, 0, at);
@@ -80,7 +80,7 @@ async fn punch_array(
         }
         index += 1;
     }
-    if !path.is_empty() && is_empty_but(&array, from..index) {
+    if !path.is_empty() && is_empty_except(&array, from..index) {
         remove_array(stage, dinode, array.addr, path).await?;
     } else if (from..index).any(|index| array.get(index).is_some()) {
         let block = stage.edit(array.addr, array.kind()).await?;
@@ -92,6 +92,6 @@ async fn punch_array(
 }
 
 /// Whether all pointers of `array` outside `gone` are null.
-fn is_empty_but(array: &Array, gone: std::ops::Range<usize>) -> bool {
+fn is_empty_except(array: &PointerArray, gone: std::ops::Range<usize>) -> bool {
     (0..array.len()).all(|index| gone.contains(&index) || array.get(index).is_none())
 }

@@ -13,6 +13,9 @@ use parking_lot::Mutex;
 use crate::types::InodeNo;
 use crate::types::fast::{HashMap, make_room, shrink};
 
+#[doc(hidden)]
+pub use crate::compat::inode_refs::*;
+
 /// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
 const PATH_DEPTH_MAX: usize = 64;
 
@@ -23,24 +26,24 @@ pub struct Refs {
     /// Notified when an orphan can be freed.
     pub wake: tokio::sync::Notify,
     /// Notified when an inode is added to `Inner::iopen_to_demote`.
-    let_go: tokio::sync::Notify,
+    iopen_wake: tokio::sync::Notify,
     /// Signalled when the number of referenced inodes leaves [`Inner::watched`].
     counted: tokio::sync::Notify,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    held: HashMap<InodeNo, Held>,
+    held: HashMap<InodeNo, RefEntry>,
     watched: Option<Range<usize>>,
     /// The orphans to be freed, each once.
     orphans: VecDeque<InodeNo>,
     queued: BTreeSet<InodeNo>,
     /// The orphans that a peer still used at the last attempt to free them.
-    elsewhere: BTreeSet<InodeNo>,
+    in_use_by_peers: BTreeSet<InodeNo>,
     /// The orphans that have moved from `in_use_by_peers` back into the queue.
-    again: BTreeSet<InodeNo>,
+    requeued: BTreeSet<InodeNo>,
     /// The inodes that have lost their last reference, and whose iopen glocks must be demoted.
-    let_go: VecDeque<InodeNo>,
+    iopen_to_demote: VecDeque<InodeNo>,
     /// The references outlast the unmount.
     are_kept: bool,
     /// An unreadable block has left unlinked inodes to the next mount.
@@ -61,12 +64,12 @@ impl Inner {
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct RefEntry {
     count: u64,
     /// The inode is or may be unlinked, so dropping the last reference queues it as an orphan.
     unlinked: bool,
     /// The node holds or is taking the iopen glock, which shows peers that it uses the inode.
-    is_told: bool,
+    needs_iopen: bool,
     /// The inode was created unlinked (`O_TMPFILE`), and may get its first link.
     is_linkable: bool,
     /// The directory and the name by which this node last reached it.
@@ -106,18 +109,18 @@ impl Refs {
     /// The inodes without a reference that wait for background work.
     pub(crate) fn backlog(&self) -> usize {
         let inner = self.inner.lock();
-        inner.let_go.len() + inner.orphans.len()
+        inner.iopen_to_demote.len() + inner.orphans.len()
     }
 
     /// Takes a reference to `ino`, which the guard drops.
-    pub fn hold(&self, ino: InodeNo) -> Hold<'_> {
+    pub fn hold(&self, ino: InodeNo) -> RefGuard<'_> {
         self.take(ino);
-        Hold { refs: self, ino }
+        RefGuard { refs: self, ino }
     }
 
     /// Wraps an existing reference in a guard that drops it.
-    pub const fn adopt(&self, ino: InodeNo) -> Hold<'_> {
-        Hold { refs: self, ino }
+    pub const fn adopt(&self, ino: InodeNo) -> RefGuard<'_> {
+        RefGuard { refs: self, ino }
     }
 
     /// Drops `count` references.
@@ -134,9 +137,9 @@ impl Refs {
         if held.unlinked {
             inner.queue(ino);
             self.wake.notify_one();
-        } else if held.is_told {
-            inner.let_go.push_back(ino);
-            self.let_go.notify_one();
+        } else if held.needs_iopen {
+            inner.iopen_to_demote.push_back(ino);
+            self.iopen_wake.notify_one();
         }
     }
 
@@ -178,14 +181,14 @@ impl Refs {
     ///
     /// The node calls this before it demotes the inode glock, because a peer may then remove the last link.
     /// `next_iopen_to_demote` returns the inode once its last reference is dropped.
-    pub fn tell(&self, ino: InodeNo) -> bool {
-        self.change(ino, |held| held.is_told = true)
+    pub fn mark_iopen(&self, ino: InodeNo) -> bool {
+        self.change(ino, |held| held.needs_iopen = true)
     }
 
     /// `mark_iopen` as a closure that does not borrow `self`.
-    pub(crate) fn subscriber(&self) -> impl Fn(InodeNo) -> bool + Send + Sync + use<> {
+    pub(crate) fn iopen_marker(&self) -> impl Fn(InodeNo) -> bool + Send + Sync + use<> {
         let inner = Arc::clone(&self.inner);
-        move |ino| inner.lock().held.get_mut(&ino).map(|held| held.is_told = true).is_some()
+        move |ino| inner.lock().held.get_mut(&ino).map(|held| held.needs_iopen = true).is_some()
     }
 
     pub(crate) fn note_entry(&self, ino: InodeNo, parent: InodeNo, name: &[u8]) {
@@ -222,34 +225,34 @@ impl Refs {
     }
 
     /// Whether `ino` is unlinked and has had a reference while a peer could remove its directory entries.
-    pub(crate) fn may_have_stale_names(&self, ino: InodeNo) -> bool {
-        self.inner.lock().held.get(&ino).is_some_and(|held| held.unlinked && held.is_told)
+    pub(crate) fn may_have_stale_dentries(&self, ino: InodeNo) -> bool {
+        self.inner.lock().held.get(&ino).is_some_and(|held| held.unlinked && held.needs_iopen)
     }
 
     /// Whether `ino` has a reference.
-    pub fn are_there(&self, ino: InodeNo) -> bool {
+    pub fn is_referenced(&self, ino: InodeNo) -> bool {
         self.inner.lock().held.contains_key(&ino)
     }
 
-    fn change(&self, ino: InodeNo, change: impl FnOnce(&mut Held)) -> bool {
+    fn change(&self, ino: InodeNo, change: impl FnOnce(&mut RefEntry)) -> bool {
         self.inner.lock().held.get_mut(&ino).map(change).is_some()
     }
 
     /// Waits for an inode that has lost its last reference and whose iopen glock must be demoted.
-    pub async fn next_let_go(&self) -> InodeNo {
+    pub async fn next_iopen_to_demote(&self) -> InodeNo {
         loop {
-            let next = self.inner.lock().let_go.pop_front();
+            let next = self.inner.lock().iopen_to_demote.pop_front();
             if let Some(next) = next {
                 return next;
             }
-            self.let_go.notified().await;
+            self.iopen_wake.notified().await;
         }
     }
 
     /// Whether unlinked inodes remain that this node or a peer uses, or that were abandoned.
     pub fn has_unlinked(&self) -> bool {
         let inner = self.inner.lock();
-        inner.has_abandoned || !inner.elsewhere.is_empty() || inner.held.values().any(|held| held.unlinked)
+        inner.has_abandoned || !inner.in_use_by_peers.is_empty() || inner.held.values().any(|held| held.unlinked)
     }
 
     /// Records that an unreadable block prevents finding or freeing orphans. The next mount tries again.
@@ -273,7 +276,7 @@ impl Refs {
     }
 
     /// Takes the files recorded by [`Refs::note_truncating`] that are still referenced, each with a further reference.
-    pub(crate) fn take_truncating(&self) -> Vec<(InodeNo, u64, Hold<'_>)> {
+    pub(crate) fn take_truncating(&self) -> Vec<(InodeNo, u64, RefGuard<'_>)> {
         let noted = std::mem::take(&mut self.inner.lock().truncating).into_iter();
         let known = noted.filter(|(ino, _)| self.change(*ino, |held| held.count += 1));
         known.map(|(ino, blocks)| (ino, blocks, self.adopt(ino))).collect()
@@ -286,23 +289,23 @@ impl Refs {
 
     /// Records that a peer still uses the orphan `ino`.
     pub fn used_elsewhere(&self, ino: InodeNo) {
-        self.inner.lock().elsewhere.insert(ino);
+        self.inner.lock().in_use_by_peers.insert(ino);
     }
 
     /// Queues the orphans that peers used for another attempt.
-    pub fn look_elsewhere(&self) {
+    pub fn requeue_used_elsewhere(&self) {
         let mut inner = self.inner.lock();
-        let inodes = std::mem::take(&mut inner.elsewhere);
+        let inodes = std::mem::take(&mut inner.in_use_by_peers);
         if !inodes.is_empty() {
             inodes.iter().for_each(|ino| inner.queue(*ino));
-            inner.again.extend(inodes);
+            inner.requeued.extend(inodes);
             self.wake.notify_one();
         }
     }
 
     /// Whether a peer used this orphan at the previous attempt. Clears that record.
     pub fn was_used_elsewhere(&self, ino: InodeNo) -> bool {
-        self.inner.lock().again.remove(&ino)
+        self.inner.lock().requeued.remove(&ino)
     }
 
     /// Dequeues an orphan that has no reference. An orphan that a scan found on the disk may still have one: it is
@@ -326,10 +329,10 @@ impl Refs {
 
     /// Removes an orphan that has been freed from the queue.
     pub(crate) fn dequeue(&self, ino: InodeNo) {
-        let Inner { orphans, queued, again, .. } = &mut *self.inner.lock();
+        let Inner { orphans, queued, requeued, .. } = &mut *self.inner.lock();
         orphans.iter().position(|it| *it == ino).and_then(|index| orphans.remove(index));
         queued.remove(&ino);
-        again.remove(&ino);
+        requeued.remove(&ino);
     }
 
     /// Makes [`Refs::drop_all`] do nothing, because the next mount takes the references over.
@@ -353,19 +356,19 @@ impl Refs {
 /// A reference to an inode that an operation holds until it drops the guard.
 #[derive(Debug)]
 #[must_use]
-pub struct Hold<'a> {
+pub struct RefGuard<'a> {
     refs: &'a Refs,
     ino: InodeNo,
 }
 
-impl Hold<'_> {
+impl RefGuard<'_> {
     /// Leaves the reference to the host, which drops it later.
     pub fn keep(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for Hold<'_> {
+impl Drop for RefGuard<'_> {
     fn drop(&mut self) {
         self.refs.put(self.ino, 1);
     }
@@ -378,18 +381,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_another_node_frees_is_left_to_it() {
+    fn last_reference_queues_iopen_demotion_unless_inode_is_unlinked() {
         let (refs, ino) = (Refs::default(), InodeNo::FIRST);
-        let let_go = || refs.next_let_go().now_or_never();
-        assert!(!refs.tell(ino));
+        let next_to_demote = || refs.next_iopen_to_demote().now_or_never();
+        assert!(!refs.mark_iopen(ino));
         refs.take(ino);
-        assert!(refs.tell(ino));
+        assert!(refs.mark_iopen(ino));
         refs.put(ino, 1);
-        assert_eq!([let_go(), let_go()], [Some(ino), None]);
+        assert_eq!([next_to_demote(), next_to_demote()], [Some(ino), None]);
         refs.take(ino);
-        assert!(refs.tell(ino) && refs.unlinked(ino));
+        assert!(refs.mark_iopen(ino) && refs.unlinked(ino));
         refs.put(ino, 1);
-        assert_eq!(let_go(), None, "who frees it says so");
+        assert_eq!(next_to_demote(), None, "who frees it says so");
         assert_eq!([refs.next_orphan(), refs.next_orphan()], [Some(ino), None]);
     }
 

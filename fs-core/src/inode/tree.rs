@@ -53,13 +53,13 @@ pub fn capacity_blocks(block_size: BlockSize, height: u16) -> u64 {
 }
 
 /// The pointer array of a dinode or an indirect block. `first` is its byte offset in the block.
-pub(crate) struct Array {
+pub(crate) struct PointerArray {
     pub(crate) addr: BlockAddr,
     pub(super) image: BlockImage,
     pub(super) first: usize,
 }
 
-impl Array {
+impl PointerArray {
     pub(super) fn kind(&self) -> BlockKind {
         if self.first == FIRST_IN_DINODE { BlockKind::DINODE } else { BlockKind::INDIRECT }
     }
@@ -78,13 +78,13 @@ impl Array {
     }
 }
 
-pub(crate) async fn root(blocks: &impl Blocks, dinode: &Dinode) -> Result<Array, FsError> {
+pub(crate) async fn root(blocks: &impl Blocks, dinode: &Dinode) -> Result<PointerArray, FsError> {
     let addr = dinode.ino.addr();
-    Ok(Array { addr, image: blocks.meta(addr, BlockKind::DINODE).await?, first: FIRST_IN_DINODE })
+    Ok(PointerArray { addr, image: blocks.meta(addr, BlockKind::DINODE).await?, first: FIRST_IN_DINODE })
 }
 
-pub(crate) async fn child(blocks: &impl Blocks, addr: BlockAddr) -> Result<Array, FsError> {
-    Ok(Array { addr, image: blocks.meta(addr, BlockKind::INDIRECT).await?, first: FIRST_IN_INDIRECT })
+pub(crate) async fn child(blocks: &impl Blocks, addr: BlockAddr) -> Result<PointerArray, FsError> {
+    Ok(PointerArray { addr, image: blocks.meta(addr, BlockKind::INDIRECT).await?, first: FIRST_IN_INDIRECT })
 }
 
 /// The extents of `count` logical blocks from `first` on, in order and without gaps.

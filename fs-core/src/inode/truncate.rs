@@ -10,7 +10,7 @@ use crate::format::indirect;
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
-use crate::inode::map::{self, Array};
+use crate::inode::map::{self, PointerArray};
 use crate::interrupt::yield_now;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, FileKind, InodeNo};
@@ -45,15 +45,15 @@ pub async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) ->
 
 /// One level of a path from the root: an array, the index taken in it, and the logical block that its first pointer
 /// maps.
-pub(super) struct Step {
-    pub(super) array: Array,
+pub(super) struct PathLevel {
+    pub(super) array: PointerArray,
     pub(super) index: usize,
     pub(super) start: u64,
 }
 
 /// The path to the last array that has something to free at or after `from`: a pointer to data, or the array itself if
 /// it is empty.
-async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Option<Vec<Step>>, FsError> {
+async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Option<Vec<PathLevel>>, FsError> {
     if dinode.height == 0 {
         return Ok(None);
     }
@@ -66,7 +66,7 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
         let Some(index) = array.last() else {
             // An empty array is freed if all of it lies at or after `from`. The root is part of the dinode and stays.
             let is_root = path.is_empty();
-            path.push(Step { array, index: 0, start });
+            path.push(PathLevel { array, index: 0, start });
             return Ok((!is_root && start >= from).then_some(path));
         };
         let at = start.saturating_add((index as u64).saturating_mul(span));
@@ -84,7 +84,7 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
                 (kept..=index).rev().filter_map(|index| array.get(index)).take(PREFETCH_BLOCKS).collect();
             Box::pin(stage.volume().blocks(dinode.ino).prefetch(next, Some(BlockKind::INDIRECT)).read()).await;
         }
-        path.push(Step { array, index, start });
+        path.push(PathLevel { array, index, start });
         match child {
             Some(child) if levels_below > 0 => array = map::child(stage, child).await?,
             _ => return Ok(Some(path)),
@@ -99,7 +99,7 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
 async fn free_array(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
-    mut path: Vec<Step>,
+    mut path: Vec<PathLevel>,
     from: u64,
     budget: &mut usize,
 ) -> Result<bool, FsError> {
@@ -145,7 +145,7 @@ pub(super) async fn remove_array(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     mut gone: BlockAddr,
-    mut path: Vec<Step>,
+    mut path: Vec<PathLevel>,
 ) -> Result<(), FsError> {
     while let Some(parent) = path.pop() {
         stage.free_meta(gone).await?;
@@ -161,7 +161,7 @@ pub(super) async fn remove_array(
     Ok(())
 }
 
-async fn clear_from(stage: &mut Stage<'_>, array: &Array, index: usize) -> Result<(), FsError> {
+async fn clear_from(stage: &mut Stage<'_>, array: &PointerArray, index: usize) -> Result<(), FsError> {
     let Some(last) = array.last().filter(|last| *last >= index) else { return Ok(()) };
     let block = stage.edit(array.addr, array.kind()).await?;
     for at in index..=last {
@@ -201,7 +201,7 @@ pub async fn finish(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
 
 /// As [`finish`], but releases the glock after each transaction, so that a stat(2) waits for only one. Returns it with
 /// the dinode, which other operations may have changed.
-pub(crate) async fn finish_in_turns<'v>(
+pub(crate) async fn finish_yielding<'v>(
     volume: &'v Volume,
     mut guard: GlockGuard<'v>,
     ino: InodeNo,
@@ -226,7 +226,7 @@ pub(crate) async fn lock_finished(volume: &Volume, ino: InodeNo) -> Result<(Gloc
     if dinode.flags & flags::TRUNC_IN_PROG == 0 || dinode.kind != FileKind::Regular {
         return Ok((guard, dinode));
     }
-    Box::pin(finish_in_turns(volume, guard, ino)).await
+    Box::pin(finish_yielding(volume, guard, ino)).await
 }
 
 /// Finishes the truncations that a stat has met and that have made no progress since, as after a crash.

@@ -10,12 +10,12 @@ use crate::env::Env;
 
 /// Change notifications for a single waiter. None are sent before [`Activity::watch`].
 #[derive(Debug, Default)]
-pub(crate) struct Activity {
+pub(crate) struct ChangeActivity {
     is_watched: AtomicBool,
     changed: Notify,
 }
 
-impl Activity {
+impl ChangeActivity {
     /// Enables notifications. Earlier changes count as one that happens now.
     pub(crate) fn watch(&self) {
         self.is_watched.store(true, Ordering::Relaxed);

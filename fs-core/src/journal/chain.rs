@@ -31,14 +31,14 @@ enum Expected {
     /// A descriptor or a header.
     Start,
     /// The image for the last of `entries`, which are in reverse order.
-    Images { metadata: bool, entries: Vec<Entry> },
+    Images { metadata: bool, entries: Vec<DescriptorEntry> },
     /// A continuation block of a revoke descriptor, of which `left` revokes remain.
     Revokes { left: usize },
 }
 
 /// A descriptor's entry for one image.
 #[derive(Debug)]
-struct Entry {
+struct DescriptorEntry {
     home: BlockAddr,
     escaped: bool,
     owner: Owner,
@@ -50,11 +50,11 @@ pub struct Chain<'a> {
     map: &'a JournalMap,
     head: Head,
     bounds: Bounds,
-    checksums_hold: bool,
+    verify_checksums: bool,
     /// The number of blocks from the tail to the head.
     length: u32,
     /// The number of blocks pushed so far.
-    taken: u32,
+    pushed: u32,
     /// Sequence number of the last header.
     sequence: Option<u64>,
     expected: Expected,
@@ -66,13 +66,13 @@ impl<'a> Chain<'a> {
     ///
     /// # Errors
     /// `JournalChain` if the head's tail is outside the journal.
-    pub fn new(map: &'a JournalMap, head: Head, bounds: Bounds, checksums_hold: bool) -> Result<Self, FsError> {
+    pub fn new(map: &'a JournalMap, head: Head, bounds: Bounds, verify_checksums: bool) -> Result<Self, FsError> {
         let LogHeader { tail, blkno, .. } = head.header;
         if tail >= map.blocks() || blkno >= map.blocks() {
             return Err(map.chain_error(blkno));
         }
         let length = map.distance(tail, blkno);
-        Ok(Self { map, head, bounds, checksums_hold, length, taken: 0, sequence: None, expected: Expected::Start })
+        Ok(Self { map, head, bounds, verify_checksums, length, pushed: 0, sequence: None, expected: Expected::Start })
     }
 
     /// The number of blocks that the caller must push.
@@ -86,16 +86,16 @@ impl<'a> Chain<'a> {
     /// # Errors
     /// `JournalChain`, `JournalTarget`.
     pub fn push(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
-        if self.taken >= self.length || block.len() != self.size().bytes() {
-            return Err(self.broken());
+        if self.pushed >= self.length || block.len() != self.size().bytes() {
+            return Err(self.corruption());
         }
         match std::mem::replace(&mut self.expected, Expected::Start) {
-            Expected::Start => self.start(block, records)?,
+            Expected::Start => self.parse_descriptor_or_header(block, records)?,
             Expected::Images { metadata, mut entries } => {
                 if let Some(entry) = entries.pop() {
                     self.check_image(metadata, &entry, block)?;
-                    let Entry { home, escaped, owner } = entry;
-                    records.push(Record::Logged { home, image: Image { at: self.taken, escaped, owner } });
+                    let DescriptorEntry { home, escaped, owner } = entry;
+                    records.push(Record::Logged { home, image: Image { at: self.pushed, escaped, owner } });
                 }
                 if !entries.is_empty() {
                     self.expected = Expected::Images { metadata, entries };
@@ -103,12 +103,12 @@ impl<'a> Chain<'a> {
             }
             Expected::Revokes { left } => {
                 if meta::header(block).is_none_or(|header| header.kind.get() != BlockKind::LOG_CONTINUATION.0) {
-                    return Err(self.broken());
+                    return Err(self.corruption());
                 }
                 self.take_revokes(block.get(meta::HEADER_BYTES..), left, records);
             }
         }
-        self.taken += 1;
+        self.pushed += 1;
         Ok(())
     }
 
@@ -118,21 +118,21 @@ impl<'a> Chain<'a> {
     /// `JournalChain` if the walk has not reached the head, or the head's sequence number is not the next one.
     pub fn finish(self, records: &mut Vec<Record>) -> Result<(), FsError> {
         let follows = self.sequence.is_none_or(|before| before.checked_add(1) == Some(self.head.header.sequence));
-        if self.taken != self.length || !matches!(self.expected, Expected::Start) || !follows {
-            return Err(self.broken());
+        if self.pushed != self.length || !matches!(self.expected, Expected::Start) || !follows {
+            return Err(self.corruption());
         }
         records.push(Record::Committed { owners_named: self.head.owners_named });
         Ok(())
     }
 
-    fn start(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
+    fn parse_descriptor_or_header(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
         let Some((kind, length, count)) = log::parse_descriptor(block) else {
-            return self.pass_header(block, records);
+            return self.parse_header(block, records);
         };
         // The log ends at the head, so a descriptor that reaches beyond it is left from an earlier pass over the
         // journal.
-        if length == 0 || length > self.length - self.taken {
-            return Err(self.broken());
+        if length == 0 || length > self.length - self.pushed {
+            return Err(self.corruption());
         }
         let (length, count) = (length as usize, count as usize);
         let size = self.size();
@@ -140,9 +140,9 @@ impl<'a> Chain<'a> {
         match kind {
             DescriptorKind::METADATA if count <= size.descriptor_pointers() && length == count + 1 => {
                 let numbers = |from: usize| numbers(payload.get(from..).unwrap_or_default());
-                self.announce(
+                self.expect_images(
                     true,
-                    numbers(0).zip(owners(payload, 8, count)).take(count).map(|(home, owner)| Entry {
+                    numbers(0).zip(owners(payload, 8, count)).take(count).map(|(home, owner)| DescriptorEntry {
                         home: BlockAddr(home),
                         escaped: false,
                         owner,
@@ -154,34 +154,34 @@ impl<'a> Chain<'a> {
                 let entries = pairs.iter().zip(owners(payload, 16, count)).take(count).map(|(pair, owner)| {
                     let mut pair = numbers(pair);
                     let (home, escape) = (pair.next().unwrap_or(0), pair.next().unwrap_or(0));
-                    Entry { home: BlockAddr(home), escaped: escape != 0, owner }
+                    DescriptorEntry { home: BlockAddr(home), escaped: escape != 0, owner }
                 });
-                self.announce(false, entries)
+                self.expect_images(false, entries)
             }
             DescriptorKind::REVOKE if length == revoke_blocks(size, count) => {
                 self.take_revokes(Some(payload), count, records);
                 Ok(())
             }
             // An unknown kind is an error too, because skipping it would leave its changes undone.
-            _ => Err(self.broken()),
+            _ => Err(self.corruption()),
         }
     }
 
-    fn pass_header(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
-        let head = Head::parse(block, self.position()).ok_or_else(|| self.broken())?;
+    fn parse_header(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
+        let head = Head::parse(block, self.position()).ok_or_else(|| self.corruption())?;
         let sequence = head.header.sequence;
         // Where a write was lost, a header from an earlier pass over the journal remains.
         let follows = self.sequence.is_none_or(|before| before.checked_add(1) == Some(sequence));
         if !follows || sequence >= self.head.header.sequence {
-            return Err(self.broken());
+            return Err(self.corruption());
         }
         self.sequence = Some(sequence);
         records.push(Record::Committed { owners_named: head.owners_named });
         Ok(())
     }
 
-    fn announce(&mut self, metadata: bool, entries: impl Iterator<Item = Entry>) -> Result<(), FsError> {
-        let mut entries: Vec<Entry> = entries.collect();
+    fn expect_images(&mut self, metadata: bool, entries: impl Iterator<Item = DescriptorEntry>) -> Result<(), FsError> {
+        let mut entries: Vec<DescriptorEntry> = entries.collect();
         for entry in &entries {
             let within = (self.bounds.first..self.bounds.end).contains(&entry.home);
             if !within || self.map.contains(entry.home) {
@@ -196,14 +196,14 @@ impl<'a> Chain<'a> {
         Ok(())
     }
 
-    fn check_image(&self, metadata: bool, entry: &Entry, block: &[u8]) -> Result<(), FsError> {
-        let sound = if metadata {
-            meta::header(block).is_some() && (!self.checksums_hold || meta::verify(entry.home, block).is_ok())
+    fn check_image(&self, metadata: bool, entry: &DescriptorEntry, block: &[u8]) -> Result<(), FsError> {
+        let is_valid = if metadata {
+            meta::header(block).is_some() && (!self.verify_checksums || meta::verify(entry.home, block).is_ok())
         } else {
             // Escaping has zeroed the first four bytes, so a block without those zeroes is not the announced image.
             !entry.escaped || block.starts_with(&[0; 4])
         };
-        if sound { Ok(()) } else { Err(self.broken()) }
+        if is_valid { Ok(()) } else { Err(self.corruption()) }
     }
 
     fn take_revokes(&mut self, payload: Option<&[u8]>, left: usize, records: &mut Vec<Record>) {
@@ -221,10 +221,10 @@ impl<'a> Chain<'a> {
     }
 
     fn position(&self) -> u32 {
-        self.map.advance(self.head.header.tail, self.taken)
+        self.map.advance(self.head.header.tail, self.pushed)
     }
 
-    fn broken(&self) -> FsError {
+    fn corruption(&self) -> FsError {
         self.map.chain_error(self.position())
     }
 }

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::{FromBytes, FromZeros};
 
 use super::owner::Owner;
-use super::pending::Pending;
+use super::pending::PendingChanges;
 use crate::alloc::rgrps::BitRun;
 use crate::blocks::BlockImage;
 use crate::format::log::StatfsDelta;
 use crate::format::system_files::RawQuotaChange;
-use crate::quota::{Kind, QuotaId};
+use crate::quota::{QuotaId, QuotaKind};
 use crate::types::{BlockAddr, InodeNo};
 
 /// The kind of log descriptor under which a block is logged.
@@ -71,7 +71,7 @@ impl SlotChange {
         *raw = RawQuotaChange::new_zeroed();
         if sum != 0 {
             raw.change = sum.into();
-            raw.flags = if self.id.kind == Kind::User { RawQuotaChange::USER } else { 0 }.into();
+            raw.flags = if self.id.kind == QuotaKind::User { RawQuotaChange::USER } else { 0 }.into();
             raw.id = self.id.id.into();
         }
     }
@@ -102,7 +102,7 @@ pub struct Change {
 
 /// The transaction that operations join, until a log flush seals it.
 #[derive(Debug, Default)]
-pub(super) struct Running {
+pub(super) struct RunningTransaction {
     /// Rises by one with each transaction.
     pub(super) number: u64,
     /// Blocks that changed; their content is in the cache.
@@ -115,17 +115,17 @@ pub(super) struct Running {
     pub(super) ordered: BTreeMap<BlockAddr, InodeNo>,
     /// Logged blocks that this transaction has allocated. Until it commits, their location on the disk is unused.
     pub(super) allocated: BTreeSet<BlockAddr>,
-    pub(super) pending: Pending,
+    pub(super) pending: PendingChanges,
     /// The statfs counters have changed, so the node's `statfs_change` file is logged with this transaction.
-    pub(super) counted: bool,
+    pub(super) has_statfs_change: bool,
 }
 
-impl Running {
+impl RunningTransaction {
     pub(super) fn next(number: u64) -> Self {
         Self { number, ..Self::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.blocks.is_empty() && self.revokes.is_empty() && self.freed.is_empty() && !self.counted
+        self.blocks.is_empty() && self.revokes.is_empty() && self.freed.is_empty() && !self.has_statfs_change
     }
 }

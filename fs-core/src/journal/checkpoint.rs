@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::log::{CHECKPOINT_BLOCKS_MAX, Journal, State, less_remaining};
+use super::log::{CHECKPOINT_BLOCKS_MAX, Journal, State, decrement_remaining};
 use super::owner::Owner;
 use crate::error::FsError;
 use crate::types::BlockAddr;
 
 /// Selects the blocks of the oldest transactions that await their checkpoint, about `CHECKPOINT_BLOCKS_MAX` of them.
-fn oldest(state: &State) -> Vec<BlockAddr> {
+fn oldest_blocks(state: &State) -> Vec<BlockAddr> {
     let (mut upto, mut count) = (0, 0);
     for flushed in &state.flushed {
         upto = flushed.number;
@@ -21,7 +21,7 @@ fn oldest(state: &State) -> Vec<BlockAddr> {
             break;
         }
     }
-    state.due.iter().filter(|(_, due)| due.flush <= upto).map(|(addr, _)| *addr).collect()
+    state.to_checkpoint.iter().filter(|(_, entry)| entry.transaction <= upto).map(|(addr, _)| *addr).collect()
 }
 
 impl Journal {
@@ -30,18 +30,18 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn checkpoint(&self) -> Result<bool, FsError> {
-        let written = self.write_back(oldest).await?;
+        let written = self.write_back(oldest_blocks).await?;
         if written > 0 {
             self.disk.flush().await?;
         }
-        Ok(written >= CHECKPOINT_BLOCKS_MAX && !self.state.lock().due.is_empty())
+        Ok(written >= CHECKPOINT_BLOCKS_MAX && !self.state.lock().to_checkpoint.is_empty())
     }
 
     /// Writes in place all blocks that are committed at the time of the call.
     pub(super) async fn checkpoint_all(&self) -> Result<(), FsError> {
         let Some(last) = self.state.lock().flushed.back().map(|flushed| flushed.number) else { return Ok(()) };
-        let is_left = || self.state.lock().flushed.front().is_some_and(|flushed| flushed.number <= last);
-        while is_left() && self.write_back(oldest).await? > 0 {}
+        let has_remaining = || self.state.lock().flushed.front().is_some_and(|flushed| flushed.number <= last);
+        while has_remaining() && self.write_back(oldest_blocks).await? > 0 {}
         Ok(())
     }
 
@@ -59,11 +59,11 @@ impl Journal {
     /// Writes those of the selected blocks that await their checkpoint, and returns their number. `select` returns
     /// sorted addresses.
     async fn write_back(&self, select: impl FnOnce(&State) -> Vec<BlockAddr>) -> Result<usize, FsError> {
-        let _turn = self.checkpointing.write().await;
+        let _guard = self.checkpointing.write().await;
         let (mut blocks, flushes): (Vec<_>, Vec<_>) = {
             let state = self.state.lock();
-            let due = select(&state).into_iter().filter_map(|addr| Some((addr, state.due.get(&addr)?)));
-            due.map(|(addr, due)| ((addr, Arc::clone(&due.image)), (addr, due.flush))).unzip()
+            let due = select(&state).into_iter().filter_map(|addr| Some((addr, state.to_checkpoint.get(&addr)?)));
+            due.map(|(addr, due)| ((addr, Arc::clone(&due.image)), (addr, due.transaction))).unzip()
         };
         if blocks.is_empty() {
             return Ok(0);
@@ -75,10 +75,10 @@ impl Journal {
         let mut state = self.state.lock();
         let state = &mut *state;
         for (addr, flush) in &flushes {
-            if state.due.get(addr).is_some_and(|due| due.flush == *flush) {
-                state.due.remove(addr);
+            if state.to_checkpoint.get(addr).is_some_and(|due| due.transaction == *flush) {
+                state.to_checkpoint.remove(addr);
                 self.cache.unpin(*addr);
-                less_remaining(&mut state.flushed, *flush);
+                decrement_remaining(&mut state.flushed, *flush);
             }
         }
         if state.sealed.is_none() {

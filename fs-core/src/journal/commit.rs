@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::change::{Change, LogClass};
 use super::encode;
-use super::flush::Header;
+use super::flush::HeaderReason;
 use super::log::{Journal, SLACK_BLOCKS, State};
 use super::owner::{Owner, OwnerKind};
 use crate::alloc::rgrps::{BitRun, Rgrps};
@@ -21,19 +21,19 @@ impl Journal {
     /// `Withdrawn`; device errors while freeing log space; `Corrupt` if the bitmaps contradict the change, which
     /// withdraws the node.
     pub async fn commit(&self, mut change: Change) -> Result<u64, FsError> {
-        if self.is_loaded() {
-            Box::pin(self.relieve()).await?;
+        if self.is_cache_half_dirty() {
+            Box::pin(self.write_back_all()).await?;
         }
         if let Some(number) = self.try_apply(&mut change, false)? {
             return Ok(number);
         }
-        let _place = Queued::at_the_end_of(self);
-        let _turn = self.room.lock().await;
+        let _waiter = SpaceWaiter::enqueue(self);
+        let _guard = self.space_queue.lock().await;
         // Try as is, then after flushing the running transaction, then after emptying the log. The queue keeps other
         // operations from filling it meanwhile.
         for attempt in 0..3 {
             if attempt > 0 {
-                Box::pin(self.make_room(attempt > 1)).await?;
+                Box::pin(self.flush_running(attempt > 1)).await?;
             }
             if let Some(number) = self.try_apply(&mut change, true)? {
                 return Ok(number);
@@ -46,7 +46,7 @@ impl Journal {
     fn try_apply(&self, change: &mut Change, first_in_queue: bool) -> Result<Option<u64>, FsError> {
         self.disk.health.check()?;
         let mut state = self.state.lock();
-        if (state.queued > 0 && !first_in_queue) || !self.has_room(&state, change) {
+        if (state.queued > 0 && !first_in_queue) || !self.has_space(&state, change) {
             return Ok(None);
         }
         let change = std::mem::take(change);
@@ -59,14 +59,14 @@ impl Journal {
     }
 
     /// Whether more than half of the cache waits to be written.
-    fn is_loaded(&self) -> bool {
+    fn is_cache_half_dirty(&self) -> bool {
         let state = self.state.lock();
-        state.dirty_count + state.due.len() + state.running.blocks.len() > self.cache.limit_blocks() / 2
+        state.dirty_count + state.to_checkpoint.len() + state.running.blocks.len() > self.cache.limit_blocks() / 2
     }
 
     /// Whether the running transaction with `change` fits into the free log space. Unless `change` is its first, it
     /// must also stay within two fifths of the journal.
-    fn has_room(&self, state: &State, change: &Change) -> bool {
+    fn has_space(&self, state: &State, change: &Change) -> bool {
         let (size, free) = (self.map.blocks() as usize, self.free_blocks(state));
         let fits = |needed| needed + SLACK_BLOCKS <= free && (state.running.is_empty() || needed <= size / 5 * 2);
         fits(self.blocks_needed_at_most(state, change)) || fits(self.blocks_needed(state, change))
@@ -83,7 +83,7 @@ impl Journal {
     }
 
     /// Whether the running transaction fits into the log after a record of `blocks`.
-    pub(super) fn has_room_behind(&self, state: &State, blocks: usize) -> bool {
+    pub(super) fn has_space_after(&self, state: &State, blocks: usize) -> bool {
         blocks + self.blocks_needed(state, &Change::default()) + SLACK_BLOCKS <= self.free_blocks(state)
     }
 
@@ -125,12 +125,14 @@ impl Journal {
         let trimmed: Vec<BlockAddr> =
             change.trimmed.iter().filter_map(|number| self.rgrps.mark_trimmed(*number)).collect();
         trimmed.iter().copied().for_each(add);
-        let groups = change.bits.iter().filter_map(|run| Some(self.rgrps.place(run.group)?.addr)).chain(trimmed);
+        let groups = change.bits.iter().filter_map(|run| Some(self.rgrps.location(run.group)?.addr)).chain(trimmed);
         state.running.pending.record(&change, groups.map(|header| Owner::new(OwnerKind::RGRP, header)), &self.cache);
         let is_allocation =
             |run: &&BitRun| run.to == BlockState::Used || run.to == BlockState::Dinode && change.delta.dinodes > 0;
         for run in change.bits.iter().filter(is_allocation) {
-            let Some(first) = self.rgrps.place(run.group).map(|place| place.block_at(run.index)) else { continue };
+            let Some(first) = self.rgrps.location(run.group).map(|location| location.block_at(run.index)) else {
+                continue;
+            };
             let logged = change.blocks.range(first..BlockAddr(first.0 + u64::from(run.len)));
             state.running.allocated.extend(logged.map(|(addr, _)| *addr));
         }
@@ -183,21 +185,21 @@ impl Journal {
             self.rgrps.release(&std::mem::take(&mut state.running.freed));
         }
         if change.delta != StatfsDelta::default() {
-            state.local.total = state.local.total.wrapping_add(change.delta.total);
-            state.local.free = state.local.free.wrapping_add(change.delta.free);
-            state.local.dinodes = state.local.dinodes.wrapping_add(change.delta.dinodes);
-            state.running.counted = true;
+            state.local_statfs.total = state.local_statfs.total.wrapping_add(change.delta.total);
+            state.local_statfs.free = state.local_statfs.free.wrapping_add(change.delta.free);
+            state.local_statfs.dinodes = state.local_statfs.dinodes.wrapping_add(change.delta.dinodes);
+            state.running.has_statfs_change = true;
         }
         Ok(state.running.number)
     }
 
     /// Makes the running transaction durable. With `also_checkpoint`, this also empties the log and moves its tail.
-    pub(super) async fn make_room(&self, thorough: bool) -> Result<(), FsError> {
+    pub(super) async fn flush_running(&self, also_checkpoint: bool) -> Result<(), FsError> {
         let number = self.state.lock().running.number;
         self.flush(number).await?;
-        if thorough {
+        if also_checkpoint {
             self.checkpoint_all().await?;
-            self.write_log(Header::Tail, 0).await?;
+            self.write_log(HeaderReason::Tail, 0).await?;
         }
         Ok(())
     }
@@ -210,10 +212,10 @@ impl Journal {
     /// On return, a recovery finds the journal by its current writer, or the journal is clean.
     pub(crate) async fn record_writer(&self) -> Result<(), FsError> {
         // An empty log that no operation fills has space for the header.
-        let _place = Queued::at_the_end_of(self);
-        let _turn = self.room.lock().await;
-        self.make_room(true).await?;
-        self.write_log(Header::Writer, 0).await
+        let _waiter = SpaceWaiter::enqueue(self);
+        let _guard = self.space_queue.lock().await;
+        self.flush_running(true).await?;
+        self.write_log(HeaderReason::Writer, 0).await
     }
 
     /// Commits and checkpoints everything, so that a replay would write nothing that was applied before the call.
@@ -221,28 +223,28 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn empty(&self) -> Result<(), FsError> {
-        self.make_room(true).await
+        self.flush_running(true).await
     }
 
     /// Writes back all dirty data, and commits and checkpoints all metadata.
-    async fn relieve(&self) -> Result<(), FsError> {
+    async fn write_back_all(&self) -> Result<(), FsError> {
         self.write_data(None).await?;
-        self.make_room(false).await?;
+        self.flush_running(false).await?;
         self.checkpoint_all().await
     }
 }
 
 /// Counts an operation in the queue for log space.
-struct Queued<'a>(&'a Journal);
+struct SpaceWaiter<'a>(&'a Journal);
 
-impl<'a> Queued<'a> {
-    fn at_the_end_of(journal: &'a Journal) -> Self {
+impl<'a> SpaceWaiter<'a> {
+    fn enqueue(journal: &'a Journal) -> Self {
         journal.state.lock().queued += 1;
         Self(journal)
     }
 }
 
-impl Drop for Queued<'_> {
+impl Drop for SpaceWaiter<'_> {
     fn drop(&mut self) {
         let queued = &mut self.0.state.lock().queued;
         *queued = queued.saturating_sub(1);
@@ -250,6 +252,6 @@ impl Drop for Queued<'_> {
 }
 
 fn rgrp_owner(rgrps: &Rgrps, addr: BlockAddr) -> Owner {
-    let header = rgrps.place(rgrps.near(addr)).map_or(addr, |place| place.addr);
+    let header = rgrps.location(rgrps.near(addr)).map_or(addr, |location| location.addr);
     Owner::new(OwnerKind::RGRP, header)
 }

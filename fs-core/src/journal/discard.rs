@@ -17,7 +17,7 @@ impl Journal {
 
     /// Called when the transaction that freed `runs` is durable. Returns them to the allocator, or queues them for
     /// discard.
-    pub(super) fn freed(&self, state: &mut State, runs: &[BitRun]) {
+    pub(super) fn release_freed(&self, state: &mut State, runs: &[BitRun]) {
         if self.discards.load(Ordering::Relaxed) && state.to_discard.len() < WAITING_MAX {
             state.to_discard.extend_from_slice(runs);
             if mutant!(DiscardedLate) {
@@ -37,7 +37,7 @@ impl Journal {
     /// # Errors
     /// `Withdrawn`.
     pub async fn discard_freed(&self) -> Result<(), FsError> {
-        let _turn = self.discarding.lock().await;
+        let _guard = self.discarding.lock().await;
         let runs = std::mem::take(&mut self.state.lock().to_discard);
         let mut sorted = runs.clone();
         sorted.sort_unstable_by_key(|run| (run.group, run.index));
@@ -55,11 +55,11 @@ impl Journal {
             });
             let count = count.count().max(1);
             rest = rest.get(count..).unwrap_or_default();
-            let Some(place) = self.rgrps.place(first.group) else { continue };
+            let Some(location) = self.rgrps.location(first.group) else { continue };
             if !self.discards.load(Ordering::Relaxed) {
                 break;
             }
-            match self.disk.discard(place.block_at(first.index), u64::from(end - first.index)).await {
+            match self.disk.discard(location.block_at(first.index), u64::from(end - first.index)).await {
                 Ok(()) => {}
                 Err(error @ FsError::DiscardFailed(_)) => {
                     tracing::warn!(error = %one_line(&error), "discard failed; online discard is disabled for this mount");

@@ -18,7 +18,7 @@ fn number(bytes: &[u8], at: usize) -> u64 {
 }
 
 #[test]
-fn the_number_of_blocks_is_known_beforehand() {
+fn blocks_needed_matches_the_encoder() {
     for size in sizes() {
         let one = image(7, size, 1);
         let (meta, jdata) = (metadata_per_descriptor(size), jdata_per_descriptor(size));
@@ -38,7 +38,7 @@ fn the_number_of_blocks_is_known_beforehand() {
 }
 
 #[test]
-fn descriptors_name_the_blocks_behind_them_in_the_kernels_order() {
+fn descriptors_list_the_following_blocks_in_the_kernels_order() {
     let size = BlockSize::MAX;
     let metadata = [image(30, size, 1), image(20, size, 2)];
     let mut plain = image(40, size, 3);
@@ -77,7 +77,7 @@ fn descriptors_name_the_blocks_behind_them_in_the_kernels_order() {
 }
 
 #[test]
-fn a_full_descriptor_has_room_for_all_owners() {
+fn full_descriptor_has_space_for_all_owners() {
     for size in sizes() {
         let count = metadata_per_descriptor(size);
         let metadata: Vec<LogImage> = (1..=count as u64).map(|addr| image(addr, size, 1)).collect();

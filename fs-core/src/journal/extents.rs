@@ -63,7 +63,7 @@ impl JournalMap {
         }
         let map = Self::with_any_size(jid, inode, block_size, extents)?;
         let size = u64::from(map.blocks) << block_size.shift();
-        if (SIZE_BYTES_MIN..=SIZE_BYTES_MAX).contains(&size) { Ok(map) } else { Err(shape(jid, inode)) }
+        if (SIZE_BYTES_MIN..=SIZE_BYTES_MAX).contains(&size) { Ok(map) } else { Err(shape_error(jid, inode)) }
     }
 
     /// As [`Self::new`], but a handful of blocks is enough: for tests of wrapping.
@@ -74,8 +74,8 @@ impl JournalMap {
         let mut runs: Vec<Run> = Vec::with_capacity(extents.len());
         let mut blocks = 0_u32;
         for extent in extents {
-            let run = next_run(blocks, extent).ok_or_else(|| shape(jid, inode))?;
-            blocks = blocks.checked_add(run.count).ok_or_else(|| shape(jid, inode))?;
+            let run = next_run(blocks, extent).ok_or_else(|| shape_error(jid, inode))?;
+            blocks = blocks.checked_add(run.count).ok_or_else(|| shape_error(jid, inode))?;
             match runs.last_mut() {
                 Some(last) if last.addr.checked_add(u64::from(last.count)) == Some(run.addr) => last.count += run.count,
                 _ => runs.push(run),
@@ -86,7 +86,7 @@ impl JournalMap {
         occupied.sort_unstable();
         let overlapping = occupied.windows(2).any(|pair| matches!(pair, [(_, last), (first, _)] if last >= first));
         if overlapping || blocks < BLOCKS_MIN {
-            return Err(shape(jid, inode));
+            return Err(shape_error(jid, inode));
         }
         Ok(Self { jid, inode, block_size, blocks, runs: runs.into(), occupied: occupied.into() })
     }
@@ -202,7 +202,7 @@ impl JournalMap {
     }
 }
 
-fn shape(jid: u32, inode: InodeNo) -> FsError {
+fn shape_error(jid: u32, inode: InodeNo) -> FsError {
     CorruptKind::JournalShape { jid }.at(inode.addr())
 }
 

@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 use block::device::{Durability, IoBuf};
 use futures_util::future::join;
 
-use super::change::{LogClass, Running};
+use super::change::{LogClass, RunningTransaction};
 use super::encode::{self, Encoder, LogImage};
-use super::log::{Due, Flushed, Journal, State, less_remaining};
+use super::log::{CheckpointEntry, FlushedTransaction, Journal, State, decrement_remaining};
 use super::owner::{Owner, OwnerKind};
-use super::pending::Pending;
-use super::writeback::Batch;
+use super::pending::PendingChanges;
+use super::writeback::DataBatch;
 use crate::alloc::rgrps::BitRun;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
@@ -23,7 +23,7 @@ use crate::types::BlockAddr;
 
 /// Why a header is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Header {
+pub(super) enum HeaderReason {
     /// Commits a transaction, if there is one.
     IfNeeded,
     /// Moves the tail, also without a transaction.
@@ -37,13 +37,13 @@ pub(super) enum Header {
 /// A log record that is being written: a sealed transaction, or revokes alone with the number of the preceding
 /// transaction.
 #[derive(Default)]
-struct Sealed {
+struct SealedRecord {
     number: u64,
     metadata: Vec<LogImage>,
     jdata: Vec<LogImage>,
     revokes: Vec<BlockAddr>,
     freed: Vec<BitRun>,
-    ordered: Batch,
+    ordered: DataBatch,
     start: u32,
     header_position: u32,
     sequence: u64,
@@ -57,18 +57,18 @@ struct Sealed {
 
 /// Withdraws the node if a log flush ends midway, by a panic or because its future is dropped. The sealed transaction
 /// exists nowhere else, and later ones would build on changes that the log lacks.
-struct Unfinished<'a> {
+struct FlushGuard<'a> {
     health: &'a Health,
     done: bool,
 }
 
-impl Unfinished<'_> {
+impl FlushGuard<'_> {
     fn done(mut self) {
         self.done = true;
     }
 }
 
-impl Drop for Unfinished<'_> {
+impl Drop for FlushGuard<'_> {
     fn drop(&mut self) {
         if !self.done {
             self.health.withdraw(&FsError::Bug("a journal commit was abandoned midway"));
@@ -85,41 +85,41 @@ impl Journal {
         if self.durable.load(Ordering::Acquire) >= number {
             return self.disk.health.check();
         }
-        self.write_log(Header::IfNeeded, number).await
+        self.write_log(HeaderReason::IfNeeded, number).await
     }
 
     /// Performs one log flush: seals the running transaction, and writes its ordered data, its blocks and the header.
-    pub(super) async fn write_log(&self, header: Header, number: u64) -> Result<(), FsError> {
-        let _turn = self.flushing.lock().await;
-        if header == Header::IfNeeded && self.durable.load(Ordering::Acquire) >= number {
+    pub(super) async fn write_log(&self, header: HeaderReason, number: u64) -> Result<(), FsError> {
+        let _guard = self.flushing.lock().await;
+        if header == HeaderReason::IfNeeded && self.durable.load(Ordering::Acquire) >= number {
             return self.disk.health.check();
         }
         self.disk.health.check()?;
         // Held until the ordered data is written, so that no other writer has older data of it in flight.
-        let data_turn = self.writing_data.of_all().await;
-        let unfinished = Unfinished { health: &self.disk.health, done: false };
-        let data_turn = Some(data_turn).filter(|_| !mutant!(DataWritersOverlap));
+        let data_lock = self.writing_data.lock_all().await;
+        let flush_guard = FlushGuard { health: &self.disk.health, done: false };
+        let data_lock = Some(data_lock).filter(|_| !mutant!(DataWritersOverlap));
         let Some(sealed) = self.seal(header) else {
-            unfinished.done();
+            flush_guard.done();
             return Ok(());
         };
         let write_ordered = async {
             if !mutant!(OrderedDataSkipped) {
                 self.write_batch(&sealed.ordered).await?;
             }
-            drop(data_turn);
+            drop(data_lock);
             Ok::<_, FsError>(())
         };
         let (ordered, logged) = join(write_ordered, self.write_blocks(&sealed)).await;
         self.finish(sealed, ordered.and(logged)).await?;
-        unfinished.done();
+        flush_guard.done();
         Ok(())
     }
 
     /// Writes the committed blocks of `owners` in place and logs their revokes, without touching the running
     /// transaction. Returns false if the log has no space for the revokes.
     pub(super) async fn write_revokes(&self, owners: &BTreeSet<Owner>) -> Result<bool, FsError> {
-        let _turn = self.flushing.lock().await;
+        let _guard = self.flushing.lock().await;
         self.disk.health.check()?;
         let sealed = {
             let mut state = self.state.lock();
@@ -130,24 +130,28 @@ impl Journal {
             }
             // The running transaction must still fit after this record and its header.
             let needed = encode::blocks_needed(self.block_size(), 0, 0, revokes.len()) + 1;
-            if !self.has_room_behind(&state, needed) {
+            if !self.has_space_after(&state, needed) {
                 return Ok(false);
             }
             let number = state.running.number - 1;
-            state.sealed = Some((number, Pending::default()));
-            self.place(&mut state, Header::Tail, Sealed { number, revokes, ..Sealed::default() })
+            state.sealed = Some((number, PendingChanges::default()));
+            self.assign_position(
+                &mut state,
+                HeaderReason::Tail,
+                SealedRecord { number, revokes, ..SealedRecord::default() },
+            )
         };
-        let unfinished = Unfinished { health: &self.disk.health, done: false };
+        let flush_guard = FlushGuard { health: &self.disk.health, done: false };
         // The two can run concurrently: the revokes take effect only with the header, which follows both and a device
         // flush.
         let (in_place, logged) = join(self.write_back_glocks(owners), self.write_blocks(&sealed)).await;
         self.finish(sealed, in_place.and(logged)).await?;
-        unfinished.done();
+        flush_guard.done();
         Ok(true)
     }
 
     /// Commits a record with its header, if its blocks and its ordered data have been `written`.
-    async fn finish(&self, sealed: Sealed, written: Result<(), FsError>) -> Result<(), FsError> {
+    async fn finish(&self, sealed: SealedRecord, written: Result<(), FsError>) -> Result<(), FsError> {
         let committed = async {
             written?;
             // The log blocks and the ordered data must be durable before the header.
@@ -167,25 +171,25 @@ impl Journal {
 
     /// Replaces the running transaction by an empty one, takes images of all its blocks, and assigns it a position in
     /// the log. Returns `None` if there is nothing to write.
-    fn seal(&self, header: Header) -> Option<Sealed> {
+    fn seal(&self, header: HeaderReason) -> Option<SealedRecord> {
         let mut state = self.state.lock();
         let state = &mut *state;
         state.group.seal(state.running.is_empty());
-        let nothing = state.running.is_empty();
+        let is_empty = state.running.is_empty();
         let needless = match header {
-            Header::IfNeeded => nothing,
-            Header::Tail => nothing && state.tail == state.tail_next,
-            Header::Clean | Header::Writer => nothing && state.clean,
+            HeaderReason::IfNeeded => is_empty,
+            HeaderReason::Tail => is_empty && state.tail == state.tail_next,
+            HeaderReason::Clean | HeaderReason::Writer => is_empty && state.clean,
         };
         if needless {
             // The running transaction is empty, so everything that the caller needs is durable.
             return None;
         }
-        if state.running.counted && !mutant!(StatfsNotLogged) {
-            self.put_local(state);
+        if state.running.has_statfs_change && !mutant!(StatfsNotLogged) {
+            self.log_statfs_change(state);
         }
         let number = state.running.number;
-        let running = std::mem::replace(&mut state.running, Running::next(number + 1));
+        let running = std::mem::replace(&mut state.running, RunningTransaction::next(number + 1));
         let (mut metadata, mut jdata) = (Vec::new(), Vec::new());
         for (addr, (owner, class)) in &running.blocks {
             let jid = self.map.jid();
@@ -203,20 +207,20 @@ impl Journal {
         if mutant!(RevokesForgotten) {
             revokes.clear();
         }
-        let mut ordered = Batch::default();
+        let mut ordered = DataBatch::default();
         running.ordered.iter().for_each(|(addr, ino)| self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino));
 
         state.sealed = Some((number, running.pending));
-        state.local_sealed = state.local;
+        state.local_statfs_sealed = state.local_statfs;
         state.orphans_sealed = self.rgrps.orphans.groups();
         let freed = running.freed;
-        let sealed = Sealed { number, metadata, jdata, revokes, freed, ordered, ..Sealed::default() };
-        Some(self.place(state, header, sealed))
+        let sealed = SealedRecord { number, metadata, jdata, revokes, freed, ordered, ..SealedRecord::default() };
+        Some(self.assign_position(state, header, sealed))
     }
 
     /// Assigns `sealed` the next position in the log, and fills in the values of its header.
-    fn place(&self, state: &mut State, header: Header, sealed: Sealed) -> Sealed {
-        let Sealed { number, metadata, jdata, revokes, .. } = &sealed;
+    fn assign_position(&self, state: &mut State, header: HeaderReason, sealed: SealedRecord) -> SealedRecord {
+        let SealedRecord { number, metadata, jdata, revokes, .. } = &sealed;
         let blocks = encode::blocks_needed(self.block_size(), metadata.len(), jdata.len(), revokes.len());
         let start = state.next;
         let header_position = self.map.advance(start, u32::try_from(blocks).unwrap_or(u32::MAX));
@@ -234,10 +238,11 @@ impl Journal {
             }
         };
         // Any change that has arrived meanwhile keeps the journal dirty.
-        state.clean = header == Header::Clean && blocks == 0 && (state.flushed.is_empty() || mutant!(CleanTooEarly));
+        state.clean =
+            header == HeaderReason::Clean && blocks == 0 && (state.flushed.is_empty() || mutant!(CleanTooEarly));
         state.check_record(&self.map, start, blocks);
-        let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_sealed, state.clean);
-        Sealed {
+        let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_statfs_sealed, state.clean);
+        SealedRecord {
             start,
             header_position,
             sequence,
@@ -251,9 +256,9 @@ impl Journal {
     }
 
     /// Brings the node's statfs_change file up to date, as part of the running transaction.
-    fn put_local(&self, state: &mut State) {
+    fn log_statfs_change(&self, state: &mut State) {
         let addr = self.statfs_change.addr();
-        let bytes = system_files::RawStatfs::new(state.local);
+        let bytes = system_files::RawStatfs::new(state.local_statfs);
         let owner = Owner::new(OwnerKind::INODE, addr);
         let fresh = state.running.blocks.insert(addr, (owner, LogClass::Metadata)).is_none();
         self.cache.change(addr, fresh, |block| {
@@ -264,7 +269,7 @@ impl Journal {
     }
 
     /// Writes the log blocks of a sealed transaction.
-    async fn write_blocks(&self, sealed: &Sealed) -> Result<(), FsError> {
+    async fn write_blocks(&self, sealed: &SealedRecord) -> Result<(), FsError> {
         let encoder = Encoder::new(self.map.jid(), self.block_size(), &sealed.metadata, &sealed.jdata, &sealed.revokes);
         let count = encoder.block_count();
         #[cfg(debug_assertions)]
@@ -288,7 +293,7 @@ impl Journal {
 
     /// For mutants: performs writes and discards before the header that they should follow.
     #[cfg(debug_assertions)]
-    async fn write_early(&self, sealed: &Sealed) -> Result<(), FsError> {
+    async fn write_early(&self, sealed: &SealedRecord) -> Result<(), FsError> {
         let is_rgrp = |image: &LogImage| {
             meta::header(&image.image).is_some_and(|header| header.kind.get() == meta::BlockKind::RGRP.0)
         };
@@ -299,15 +304,15 @@ impl Journal {
         early.sort_unstable_by_key(|(addr, _)| *addr);
         if mutant!(DiscardedEarly) {
             for run in sealed.freed.iter().filter(|_| self.discards.load(Ordering::Relaxed)) {
-                if let Some(place) = self.rgrps.place(run.group) {
-                    self.disk.discard(place.block_at(run.index), u64::from(run.len)).await?;
+                if let Some(location) = self.rgrps.location(run.group) {
+                    self.disk.discard(location.block_at(run.index), u64::from(run.len)).await?;
                 }
             }
         }
         if early.is_empty() { Ok(()) } else { self.disk.write_sorted(&early).await }
     }
 
-    async fn write_header(&self, sealed: &Sealed) -> Result<(), FsError> {
+    async fn write_header(&self, sealed: &SealedRecord) -> Result<(), FsError> {
         let position = sealed.header_position;
         let Some(addr) = self.map.addr(position) else {
             return Err(FsError::Invalid("log position outside the journal"));
@@ -349,9 +354,9 @@ impl Journal {
     }
 
     /// Called when the header is durable. Queues the images for their checkpoint, and makes the freed blocks available.
-    async fn complete(&self, sealed: Sealed) {
+    async fn complete(&self, sealed: SealedRecord) {
         // A running checkpoint may be writing a block that was freed. That write must end before the block is reused.
-        let checkpoint = if sealed.freed.is_empty() || mutant!(FreedBlockUnderWay) {
+        let checkpoint = if sealed.freed.is_empty() || mutant!(FreedBlockInFlight) {
             None
         } else {
             Some(self.checkpointing.write().await)
@@ -365,20 +370,20 @@ impl Journal {
         }
         let mut remaining = 0;
         for image in sealed.metadata.into_iter().chain(sealed.jdata) {
-            let due = Due { image: image.image, flush: sealed.number };
-            if let Some(old) = state.due.insert(image.addr, due) {
+            let entry = CheckpointEntry { image: image.image, transaction: sealed.number };
+            if let Some(old) = state.to_checkpoint.insert(image.addr, entry) {
                 self.cache.unpin(image.addr);
-                less_remaining(&mut state.flushed, old.flush);
+                decrement_remaining(&mut state.flushed, old.transaction);
             }
             remaining += 1;
         }
         if remaining > 0 {
-            state.flushed.push_back(Flushed { number: sealed.number, start: sealed.start, remaining });
+            state.flushed.push_back(FlushedTransaction { number: sealed.number, start: sealed.start, remaining });
         }
         for addr in sealed.revokes.iter().filter(|_| !mutant!(FreedBlockCheckpointed)) {
-            if let Some(old) = state.due.remove(addr) {
+            if let Some(old) = state.to_checkpoint.remove(addr) {
                 self.cache.unpin(*addr);
-                less_remaining(&mut state.flushed, old.flush);
+                decrement_remaining(&mut state.flushed, old.transaction);
             }
         }
         state.tail = sealed.tail;
@@ -387,7 +392,7 @@ impl Journal {
         state.sealed = None;
         state.group.complete(self.env.monotonic(), state.pace.latency.unwrap_or_default());
         self.durable.store(sealed.number, Ordering::Release);
-        self.freed(state, &sealed.freed);
+        self.release_freed(state, &sealed.freed);
         drop(checkpoint);
     }
 

@@ -15,7 +15,7 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct CommitGroup {
     /// The number of syncs that wait for the running transaction, and for the sealed one.
     running: usize,
     sealed: usize,
@@ -24,7 +24,7 @@ pub(super) struct Group {
     deadline: Duration,
 }
 
-impl Group {
+impl CommitGroup {
     pub(super) fn seal(&mut self, is_empty: bool) {
         (self.sealed, self.running) = (if is_empty { 0 } else { self.running }, 0);
     }
@@ -39,7 +39,7 @@ impl Group {
 impl Journal {
     /// Whether syncs wait for a commit, or one has only just completed them.
     pub(crate) fn has_syncs(&self) -> bool {
-        let Group { running, sealed, expected, deadline } = self.state.lock().group;
+        let CommitGroup { running, sealed, expected, deadline } = self.state.lock().group;
         running + sealed > 0 || expected > 0 && self.env.monotonic() < deadline
     }
 

@@ -94,9 +94,9 @@ impl Search {
 /// # Errors
 /// `JournalNoHead`, `JournalChain` for a number that no log ever reaches, `Device`.
 pub async fn find(device: &dyn BlockDevice, map: &JournalMap) -> Result<Head, FsError> {
-    let head = match shortcut(device, map, Reach::new(map)).await? {
+    let head = match binary_search(device, map, SearchLimits::new(map)).await? {
         Some(head) => Some(head),
-        None => scan(device, map).await?,
+        None => linear_scan(device, map).await?,
     };
     let head = head.ok_or_else(|| CorruptKind::JournalNoHead { jid: map.jid() }.at(map.inode().addr()))?;
     if head.header.sequence > SEQUENCE_MAX {
@@ -119,7 +119,7 @@ pub(crate) async fn orphan_groups(
 }
 
 /// Finds the head by a linear scan from block 0.
-async fn scan(device: &dyn BlockDevice, map: &JournalMap) -> Result<Option<Head>, FsError> {
+async fn linear_scan(device: &dyn BlockDevice, map: &JournalMap) -> Result<Option<Head>, FsError> {
     let mut search = Search::default();
     search.read_to(device, map, map.blocks()).await?;
     Ok(search.finish())
@@ -127,26 +127,30 @@ async fn scan(device: &dyn BlockDevice, map: &JournalMap) -> Result<Option<Head>
 
 /// How much the binary search reads, in blocks.
 #[derive(Debug, Clone, Copy)]
-struct Reach {
+struct SearchLimits {
     /// Ranges up to this size are scanned linearly: the journal's start, and the surroundings of the head.
-    whole: u32,
+    linear_blocks: u32,
     /// The size of the first read that looks for a header after a position. If it finds none, larger reads follow.
     probe: u32,
     /// The size of the largest such read.
     probe_max: u32,
 }
 
-impl Reach {
+impl SearchLimits {
     const fn new(map: &JournalMap) -> Self {
         let shift = map.block_size().shift();
-        Self { whole: (256 << 10) >> shift, probe: (32 << 10) >> shift, probe_max: (1 << 20) >> shift }
+        Self { linear_blocks: (256 << 10) >> shift, probe: (32 << 10) >> shift, probe_max: (1 << 20) >> shift }
     }
 }
 
 /// Finds the head by binary search. `None` if the result cannot be trusted.
-async fn shortcut(device: &dyn BlockDevice, map: &JournalMap, reach: Reach) -> Result<Option<Head>, FsError> {
+async fn binary_search(
+    device: &dyn BlockDevice,
+    map: &JournalMap,
+    limits: SearchLimits,
+) -> Result<Option<Head>, FsError> {
     let mut start = Search::default();
-    start.read_to(device, map, reach.whole.min(map.blocks())).await?;
+    start.read_to(device, map, limits.linear_blocks.min(map.blocks())).await?;
     let (Some(first), Some(mut good)) = (start.first, start.best) else { return Ok(None) };
     if start.end.is_some() {
         return Ok(Some(good));
@@ -154,9 +158,9 @@ async fn shortcut(device: &dyn BlockDevice, map: &JournalMap, reach: Reach) -> R
     // The head is at or after `good`, and before `end`.
     let mut end = map.blocks();
     let mut before: Option<Head> = None;
-    while end - good.header.blkno > reach.whole {
+    while end - good.header.blkno > limits.linear_blocks {
         let middle = good.header.blkno + (end - good.header.blkno) / 2;
-        let Some(found) = first_header(device, map, middle, end, reach).await? else {
+        let Some(found) = first_header(device, map, middle, end, limits).await? else {
             end = middle;
             continue;
         };
@@ -180,10 +184,10 @@ async fn shortcut(device: &dyn BlockDevice, map: &JournalMap, reach: Reach) -> R
         return Ok(None);
     };
     // The header after the head must belong to the previous pass, and its number must lead to the start of this pass.
-    let sound = near.end.or(before).is_some_and(|before| {
+    let is_consistent = near.end.or(before).is_some_and(|before| {
         before.header.sequence < first.header.sequence && follows(map, before, first) && follows(map, before, head)
     });
-    Ok(sound.then_some(head))
+    Ok(is_consistent.then_some(head))
 }
 
 /// The first header in the positions `from..to`.
@@ -192,9 +196,9 @@ async fn first_header(
     map: &JournalMap,
     from: u32,
     to: u32,
-    reach: Reach,
+    limits: SearchLimits,
 ) -> Result<Option<Head>, FsError> {
-    let (mut at, mut count) = (from, reach.probe.max(1));
+    let (mut at, mut count) = (from, limits.probe.max(1));
     while at < to {
         let blocks = map.read(device, at, count.min(to - at)).await?;
         let mut found = (at..).zip(blocks.chunks_exact(map.block_size().bytes()));
@@ -202,7 +206,7 @@ async fn first_header(
             return Ok(Some(head));
         }
         at = at.saturating_add(count);
-        count = count.saturating_mul(2).min(reach.probe_max.max(1));
+        count = count.saturating_mul(2).min(limits.probe_max.max(1));
     }
     Ok(None)
 }
@@ -211,8 +215,8 @@ async fn first_header(
 /// between them.
 fn follows(map: &JournalMap, earlier: Head, later: Head) -> bool {
     let numbers = later.header.sequence.checked_sub(earlier.header.sequence);
-    let places = u64::from(map.distance(earlier.header.blkno, later.header.blkno));
-    numbers.is_some_and(|numbers| numbers > 0 && numbers <= places)
+    let positions = u64::from(map.distance(earlier.header.blkno, later.header.blkno));
+    numbers.is_some_and(|numbers| numbers > 0 && numbers <= positions)
 }
 
 #[cfg(test)]
@@ -224,7 +228,7 @@ mod tests {
     fn header(position: u32, sequence: u64) -> Vec<u8> {
         let mut block = vec![0; 512];
         let new = NewHeader {
-            writer: Writer::ALONE,
+            writer: Writer::SINGLE_NODE,
             jid: 0,
             sequence,
             flags: flags::UNMOUNT,
@@ -241,7 +245,7 @@ mod tests {
         block
     }
 
-    fn found(sequences: &[u64]) -> Option<u32> {
+    fn head_position(sequences: &[u64]) -> Option<u32> {
         let mut search = Search::default();
         for (position, sequence) in (0..).zip(sequences) {
             // Zero stands for a block that is no header.
@@ -253,17 +257,17 @@ mod tests {
 
     #[test]
     fn the_head_is_the_last_header_before_the_numbers_fall() {
-        assert_eq!(found(&[5, 6, 7, 8]), Some(3));
-        assert_eq!(found(&[9, 6, 7, 8]), Some(0));
-        assert_eq!(found(&[9, 10, 7, 8]), Some(1));
-        assert_eq!(found(&[0, 9, 0, 10, 0, 0, 7, 11]), Some(3));
-        assert_eq!(found(&[0, 0, 4, 0]), Some(2));
-        assert_eq!(found(&[0, 0]), None);
-        assert_eq!(found(&[]), None);
+        assert_eq!(head_position(&[5, 6, 7, 8]), Some(3));
+        assert_eq!(head_position(&[9, 6, 7, 8]), Some(0));
+        assert_eq!(head_position(&[9, 10, 7, 8]), Some(1));
+        assert_eq!(head_position(&[0, 9, 0, 10, 0, 0, 7, 11]), Some(3));
+        assert_eq!(head_position(&[0, 0, 4, 0]), Some(2));
+        assert_eq!(head_position(&[0, 0]), None);
+        assert_eq!(head_position(&[]), None);
     }
 
     #[test]
-    fn a_header_that_belongs_elsewhere_does_not_count() {
+    fn header_with_a_wrong_position_is_ignored() {
         let mut search = Search::default();
         search.push(&header(0, 5));
         search.push(&header(7, 99));
@@ -310,16 +314,16 @@ mod tests {
         log
     }
 
-    async fn both(log: &[u64]) -> (Option<Head>, Option<Head>, Option<Head>) {
+    async fn search_all_ways(log: &[u64]) -> (Option<Head>, Option<Head>, Option<Head>) {
         let (device, map) = journal(u32::try_from(log.len()).unwrap());
         for (position, sequence) in (0..).zip(log) {
             let block = if *sequence == 0 { vec![0x55; 512] } else { header(position, *sequence) };
             device.write(u64::from(position) * 512, IoBuf::copied_from(&block), Durability::Cached).await.unwrap();
         }
-        let reach = Reach { whole: 8, probe: 2, probe_max: 8 };
+        let limits = SearchLimits { linear_blocks: 8, probe: 2, probe_max: 8 };
         (
-            shortcut(&device, &map, reach).await.unwrap(),
-            scan(&device, &map).await.unwrap(),
+            binary_search(&device, &map, limits).await.unwrap(),
+            linear_scan(&device, &map).await.unwrap(),
             find(&device, &map).await.ok(),
         )
     }
@@ -328,7 +332,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn the_shortcut_finds_what_reading_everything_finds(
+        fn binary_search_agrees_with_the_linear_scan(
             blocks in 8_usize..300,
             formatted in proptest::bool::ANY,
             start in 0_usize..300,
@@ -342,14 +346,14 @@ mod tests {
                 }
             }
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let (shortcut, scan, found) = runtime.block_on(both(&log));
-            prop_assert!(shortcut.is_none() || shortcut == scan, "{:?} {:?}", shortcut, scan);
+            let (binary_search, scan, found) = runtime.block_on(search_all_ways(&log));
+            prop_assert!(binary_search.is_none() || binary_search == scan, "{:?} {:?}", binary_search, scan);
             prop_assert_eq!(found, scan);
         }
 
         /// Some blocks keep their previous content, because the device has lost writes that it had confirmed.
         #[test]
-        fn the_shortcut_is_never_behind_on_a_device_that_lost_writes(
+        fn binary_search_finds_no_older_head_after_lost_writes(
             blocks in 8_usize..300,
             formatted in proptest::bool::ANY,
             start in 0_usize..300,
@@ -365,9 +369,9 @@ mod tests {
             let to = (from + count).min(blocks);
             log[from..to].copy_from_slice(&old[from..to]);
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let (shortcut, scan, _) = runtime.block_on(both(&log));
+            let (binary_search, scan, _) = runtime.block_on(search_all_ways(&log));
             let number = |head: Option<Head>| head.map_or(0, |head| head.header.sequence);
-            prop_assert!(shortcut.is_none() || number(shortcut) >= number(scan), "{:?} {:?}", shortcut, scan);
+            prop_assert!(binary_search.is_none() || number(binary_search) >= number(scan), "{:?} {:?}", binary_search, scan);
         }
     }
 

@@ -52,7 +52,7 @@ fn header(image: &[u8]) -> Result<RawDinode, FsError> {
 }
 
 /// A copy of `image` with `header`, but without a checksum.
-fn unchecked(image: &[u8], header: RawDinode) -> IoBuf {
+fn without_checksum(image: &[u8], header: RawDinode) -> IoBuf {
     let header = RawDinode { meta: RawMetaHeader { version: 0.into(), crc32c: 0.into(), ..header.meta }, ..header };
     let mut block = IoBuf::copied_from(image);
     // A block is larger than a dinode's header.
@@ -64,7 +64,7 @@ fn unchecked(image: &[u8], header: RawDinode) -> IoBuf {
 /// the file's data goes with the first. `None` is a step for the data alone.
 fn steps(image: &[u8], before: RawDinode, after: RawDinode, scope: Scope) -> Vec<Option<IoBuf>> {
     let (mut steps, is_stuffed) = (Vec::new(), before.height.get() == 0);
-    let mut cleared = unchecked(image, before);
+    let mut cleared = without_checksum(image, before);
     let end = usize::try_from(before.size.get()).map_or(usize::MAX, |size| size.saturating_add(HEADER_BYTES));
     // These bytes were zeroes, and may change only once the checksum is gone.
     let appended = cleared.get_mut(end..).filter(|_| is_stuffed && scope == Scope::Size).unwrap_or_default();
@@ -74,12 +74,12 @@ fn steps(image: &[u8], before: RawDinode, after: RawDinode, scope: Scope) -> Vec
         steps.push(Some(cleared));
     }
     if has_appended {
-        steps.push(Some(unchecked(image, before)));
+        steps.push(Some(without_checksum(image, before)));
     }
     if steps.is_empty() && scope == Scope::Size {
         steps.push(None);
     }
-    steps.push(Some(unchecked(image, after)));
+    steps.push(Some(without_checksum(image, after)));
     steps
 }
 
@@ -94,7 +94,7 @@ impl Journal {
             self.write_demoted_data(ino).await?;
         }
         // A commit may log the dinode meanwhile. Its checkpoint must not overlap with these writes.
-        let _turn = self.checkpointing.read().await;
+        let _guard = self.checkpointing.read().await;
         let Some((before, scope, image)) = self.seal_dinode(ino, checksum) else {
             return self.write_demoted_data(ino).await;
         };

@@ -16,26 +16,26 @@ impl State {
             self.flushed.front().is_none_or(|oldest| oldest.start == self.tail_next),
             "the log tail passes a transaction that is not checkpointed"
         );
-        invariant!(!self.clean || self.due.is_empty(), "a clean log header precedes the checkpoint");
+        invariant!(!self.clean || self.to_checkpoint.is_empty(), "a clean log header precedes the checkpoint");
     }
 
     /// Checks, after a commit, the per-transaction counts from which the tail is computed.
     pub(super) fn check_counts(&self) {
         invariant!(
-            self.flushed.iter().map(|flushed| flushed.remaining).sum::<usize>() == self.due.len(),
+            self.flushed.iter().map(|flushed| flushed.remaining).sum::<usize>() == self.to_checkpoint.len(),
             "the transactions in the log miscount the blocks that await their checkpoint"
         );
     }
 
     /// Checks that the glock `owner` can be demoted: a peer must find all its blocks in place.
-    pub(super) fn check_released(&self, owner: Owner) {
+    pub(super) fn check_demotable(&self, owner: Owner) {
         invariant!(self.uncommitted(owner, |_| true) == 0, "glock {owner} is demoted with uncommitted changes");
         invariant!(self.replayable.of(owner).next().is_none(), "glock {owner} is demoted with blocks in the log");
     }
 
     /// The same for an inode, with its data.
-    pub(super) fn check_inode_released(&self, ino: InodeNo) {
-        self.check_released(owner_of(ino));
+    pub(super) fn check_inode_demotable(&self, ino: InodeNo) {
+        self.check_demotable(owner_of(ino));
         invariant!(
             self.dirty.get(&ino).is_none_or(|blocks| blocks.is_empty()),
             "inode {ino} is demoted with dirty data"

@@ -23,18 +23,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::activity::Activity;
-use super::change::Running;
+use super::activity::ChangeActivity;
+use super::change::RunningTransaction;
+use super::demotion::Demotions;
 use super::extents::JournalMap;
-use super::flush::Header;
-use super::group::Group;
-use super::hand_over::Demotions;
+use super::flush::HeaderReason;
+use super::group::CommitGroup;
 use super::owner::Owner;
 use super::pace::Pace;
-use super::pending::{Entry, Pending};
+use super::pending::{PendingChange, PendingChanges};
 use super::replayable::Replayable;
 use super::sync::Syncs;
-use super::writeback::DataTurns;
+use super::writeback::DataWriteLocks;
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::blocks::BlockImage;
 use crate::cache::Cache;
@@ -58,31 +58,31 @@ pub(super) const DATA_BLOCKS_MAX: usize = 4096;
 const RUNNING_BLOCKS_MAX: usize = 1024;
 
 /// A committed image that awaits its checkpoint, with the number of the transaction that logged it.
-pub(super) struct Due {
+pub(super) struct CheckpointEntry {
     pub(super) image: BlockImage,
-    pub(super) flush: u64,
+    pub(super) transaction: u64,
 }
 
 /// A transaction in the log, of which `remaining` blocks await their checkpoint.
-pub(super) struct Flushed {
+pub(super) struct FlushedTransaction {
     pub(super) number: u64,
     pub(super) start: u32,
     pub(super) remaining: usize,
 }
 
 pub(super) struct State {
-    pub(super) running: Running,
+    pub(super) running: RunningTransaction,
     /// Number of the transaction that is being flushed, with its changes.
-    pub(super) sealed: Option<(u64, Pending)>,
-    pub(super) due: BTreeMap<BlockAddr, Due>,
-    pub(super) flushed: VecDeque<Flushed>,
+    pub(super) sealed: Option<(u64, PendingChanges)>,
+    pub(super) to_checkpoint: BTreeMap<BlockAddr, CheckpointEntry>,
+    pub(super) flushed: VecDeque<FlushedTransaction>,
     /// Dirty file data; the content is in the cache.
     pub(super) dirty: HashMap<InodeNo, BTreeSet<BlockAddr>>,
     pub(super) dirty_count: usize,
     /// This node's changes of the statfs counters that are not yet in the statfs file.
-    pub(super) local: StatfsDelta,
+    pub(super) local_statfs: StatfsDelta,
     /// The same without the running transaction.
-    pub(super) local_sealed: StatfsDelta,
+    pub(super) local_statfs_sealed: StatfsDelta,
     /// The groups with orphans as of the last sealed transaction.
     pub(super) orphans_sealed: OrphanGroups,
     /// The position of the next log block.
@@ -102,14 +102,14 @@ pub(super) struct State {
     pub(super) replayable: Replayable,
     pub(super) demotions: Demotions,
     pub(super) pace: Pace,
-    pub(super) group: Group,
+    pub(super) group: CommitGroup,
     pub(super) syncs: Syncs,
 }
 
 impl State {
     /// The last uncommitted transaction that has changes under the glock `owner` for which `counts` holds; 0 if none.
-    pub(super) fn uncommitted(&self, owner: Owner, counts: impl Fn(&Entry) -> bool) -> u64 {
-        let sealed = self.sealed.iter().filter(|_| !mutant!(FsyncOfFlushUnderWay));
+    pub(super) fn uncommitted(&self, owner: Owner, counts: impl Fn(&PendingChange) -> bool) -> u64 {
+        let sealed = self.sealed.iter().filter(|_| !mutant!(FsyncOfFlushInFlight));
         let mut transactions = [(self.running.number, &self.running.pending)]
             .into_iter()
             .chain(sealed.map(|(number, pending)| (*number, pending)));
@@ -146,15 +146,15 @@ pub struct Journal {
     pub(super) flushing: tokio::sync::Mutex<()>,
     /// Held exclusively by a checkpoint, and shared by the demotions that write one dinode in place.
     pub(super) checkpointing: tokio::sync::RwLock<()>,
-    pub(super) writing_data: DataTurns,
+    pub(super) writing_data: DataWriteLocks,
     /// One block of padding.
     pub(super) zeroes: BlockImage,
     /// Queues the operations that wait for log space.
-    pub(super) room: tokio::sync::Mutex<()>,
+    pub(super) space_queue: tokio::sync::Mutex<()>,
     /// Number of the last transaction that is durable.
     pub(super) durable: AtomicU64,
     /// Held by the demotion that writes blocks in place and revokes them.
-    pub(super) handing_over: tokio::sync::Mutex<()>,
+    pub(super) revoking: tokio::sync::Mutex<()>,
     /// The number of completed writes of file data, and how many of them a device flush has covered.
     pub(super) data_written: AtomicU64,
     pub(super) data_flushed: AtomicU64,
@@ -171,7 +171,7 @@ pub struct Journal {
     /// Wakes all of its waiters after a commit.
     pub(super) committed: tokio::sync::Notify,
     /// Reports changes to the idle commit.
-    pub(crate) activity: Activity,
+    pub(crate) activity: ChangeActivity,
 }
 
 /// The per-node system files that log headers refer to.
@@ -197,14 +197,14 @@ impl Journal {
     ) -> Self {
         let next = map.advance(start.head, 1);
         let state = State {
-            running: Running::next(1),
+            running: RunningTransaction::next(1),
             sealed: None,
-            due: BTreeMap::new(),
+            to_checkpoint: BTreeMap::new(),
             flushed: VecDeque::new(),
             dirty: HashMap::default(),
             dirty_count: 0,
-            local: start.local,
-            local_sealed: start.local,
+            local_statfs: start.local,
+            local_statfs_sealed: start.local,
             orphans_sealed: OrphanGroups::all(),
             next,
             sequence: start.sequence,
@@ -216,7 +216,7 @@ impl Journal {
             replayable: Replayable::default(),
             demotions: Demotions::default(),
             pace: Pace::default(),
-            group: Group::default(),
+            group: CommitGroup::default(),
             syncs: Syncs::default(),
         };
         Self {
@@ -227,16 +227,16 @@ impl Journal {
             env,
             map,
             writer: Mutex::new(start.writer),
-            is_shared: start.writer != Writer::ALONE,
+            is_shared: start.writer != Writer::SINGLE_NODE,
             statfs_change: files.statfs_change,
             quota_change: files.quota_change,
             state: Mutex::new(state),
             flushing: tokio::sync::Mutex::new(()),
             checkpointing: tokio::sync::RwLock::new(()),
-            writing_data: DataTurns::default(),
-            room: tokio::sync::Mutex::new(()),
+            writing_data: DataWriteLocks::default(),
+            space_queue: tokio::sync::Mutex::new(()),
             durable: AtomicU64::new(0),
-            handing_over: tokio::sync::Mutex::new(()),
+            revoking: tokio::sync::Mutex::new(()),
             data_written: AtomicU64::new(0),
             data_flushed: AtomicU64::new(0),
             discards: AtomicBool::new(false),
@@ -245,7 +245,7 @@ impl Journal {
             pressure: tokio::sync::Notify::new(),
             written: tokio::sync::Notify::new(),
             committed: tokio::sync::Notify::new(),
-            activity: Activity::default(),
+            activity: ChangeActivity::default(),
         }
     }
 
@@ -268,7 +268,7 @@ impl Journal {
     /// This node's changes of the statfs counters that are not yet in the statfs file.
     #[must_use]
     pub fn local(&self) -> StatfsDelta {
-        self.state.lock().local
+        self.state.lock().local_statfs
     }
 
     /// Whether there may be freed blocks that become available only after a log flush or a discard.
@@ -303,7 +303,7 @@ impl Journal {
             self.write_data(None).await?;
         }
         if self.state.lock().running.blocks.len() > RUNNING_BLOCKS_MAX {
-            self.make_room(false).await?;
+            self.flush_running(false).await?;
         }
         if self.log_is_half_full(&self.state.lock()) {
             while self.checkpoint().await? {}
@@ -330,10 +330,10 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn tell_of_orphans(&self) -> Result<(), FsError> {
+    pub async fn record_orphans(&self) -> Result<(), FsError> {
         self.leave_orphans(true);
         self.write_clean_header();
-        self.write_log(Header::Clean, 0).await
+        self.write_log(HeaderReason::Clean, 0).await
     }
 
     /// Writes everything in place, and then a header that marks the journal clean.
@@ -346,7 +346,7 @@ impl Journal {
             if !mutant!(CleanTooEarly) {
                 self.checkpoint_all().await?;
             }
-            self.write_log(Header::Clean, 0).await?;
+            self.write_log(HeaderReason::Clean, 0).await?;
             if self.state.lock().clean {
                 return self.discard_freed().await;
             }
@@ -355,7 +355,7 @@ impl Journal {
 }
 
 /// Records that one block fewer of transaction `number` awaits its checkpoint.
-pub(super) fn less_remaining(flushed: &mut VecDeque<Flushed>, number: u64) {
+pub(super) fn decrement_remaining(flushed: &mut VecDeque<FlushedTransaction>, number: u64) {
     if let Ok(index) = flushed.binary_search_by_key(&number, |flushed| flushed.number)
         && let Some(flushed) = flushed.get_mut(index)
     {

@@ -23,7 +23,7 @@ pub(super) enum Scope {
 }
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct PendingChange {
     pub(super) scope: Scope,
     /// For a scope below [`Scope::Other`], the dinode's header before the transaction.
     pub(super) before: Option<Box<RawDinode>>,
@@ -31,20 +31,20 @@ pub(super) struct Entry {
     pub(super) is_waived: bool,
 }
 
-impl Entry {
+impl PendingChange {
     const OTHER: Self = Self { scope: Scope::Other, before: None, is_waived: false };
 }
 
 /// The changes of one transaction.
 #[derive(Debug, Default)]
-pub(super) struct Pending(HashMap<Owner, Entry>);
+pub(super) struct PendingChanges(HashMap<Owner, PendingChange>);
 
 pub(super) const fn owner_of(ino: InodeNo) -> Owner {
     Owner::new(OwnerKind::INODE, ino.addr())
 }
 
-impl Pending {
-    pub(super) fn get(&self, owner: Owner) -> Option<&Entry> {
+impl PendingChanges {
+    pub(super) fn get(&self, owner: Owner) -> Option<&PendingChange> {
         self.0.get(&owner)
     }
 
@@ -66,7 +66,7 @@ impl Pending {
         }
         let inodes = change.inodes.iter().copied().chain(change.quota.iter().map(|slot| slot.file));
         let owners = change.blocks.values().map(|block| block.owner).chain(inodes.map(owner_of)).chain(groups);
-        self.0.extend(owners.map(|owner| (owner, Entry::OTHER)));
+        self.0.extend(owners.map(|owner| (owner, PendingChange::OTHER)));
     }
 
     pub(super) fn waive_times(&mut self, owner: Owner) {
@@ -77,7 +77,7 @@ impl Pending {
 }
 
 /// The entry for a change that logs nothing but the timestamps or the growth of one dinode.
-fn header_only(change: &Change, cache: &Cache) -> Option<(Owner, Entry)> {
+fn header_only(change: &Change, cache: &Cache) -> Option<(Owner, PendingChange)> {
     let Change { blocks, bits, revokes, freed_data, data: _, trimmed, delta, quota, inodes } = change;
     let ino = *inodes.first()?;
     let block = blocks.get(&ino.addr()).filter(|block| blocks.len() == 1 && block.owner == owner_of(ino))?;
@@ -99,5 +99,5 @@ fn header_only(change: &Change, cache: &Cache) -> Option<(Owner, Entry)> {
     if !new_payload.starts_with(kept) || beyond.iter().fold(0, |any, byte| any | byte) != 0 {
         return None;
     }
-    Some((block.owner, Entry { scope, before: Some(Box::new(before)), is_waived: false }))
+    Some((block.owner, PendingChange { scope, before: Some(Box::new(before)), is_waived: false }))
 }

@@ -15,7 +15,7 @@ const CHUNK_BYTES: u32 = 1 << 20;
 /// Requests in flight.
 const DEPTH: usize = 4;
 
-type Chunk<'a> = Pin<Box<dyn Future<Output = Result<(u32, IoBuf), FsError>> + Send + 'a>>;
+type ChunkFuture<'a> = Pin<Box<dyn Future<Output = Result<(u32, IoBuf), FsError>> + Send + 'a>>;
 
 /// The chunks of a part of the log, in order.
 pub(super) struct ReadAhead<'a> {
@@ -23,7 +23,7 @@ pub(super) struct ReadAhead<'a> {
     map: &'a JournalMap,
     position: u32,
     left: u32,
-    in_flight: FuturesOrdered<Chunk<'a>>,
+    in_flight: FuturesOrdered<ChunkFuture<'a>>,
 }
 
 impl<'a> ReadAhead<'a> {

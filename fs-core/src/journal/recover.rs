@@ -115,7 +115,7 @@ impl Recovery<'_> {
         records.drain(..).for_each(|record| replay.push(record));
         #[cfg(debug_assertions)]
         if mutant!(ReplayWithoutEnd) {
-            go_beyond(self.device, self.journal, &head, &mut replay).await?;
+            replay_beyond_head(self.device, self.journal, &head, &mut replay).await?;
         }
         Ok(Log { head, plan: replay.finish() })
     }
@@ -129,7 +129,7 @@ impl Recovery<'_> {
         // The log may have been read from the device's volatile cache. Make it durable first, or a power cut could
         // leave a partial replay and no log to complete it from.
         self.device.flush().await?;
-        let header = self.close(head);
+        let header = self.closing_header(head);
         let orphans =
             super::head::orphan_groups(self.device, self.journal, head.header.blkno, head.header.sequence).await?;
         if mutant!(ReplayClosesFirst) {
@@ -175,10 +175,10 @@ impl Recovery<'_> {
     }
 
     /// The header that closes a log which ended at `head`.
-    fn close(&self, head: &Head) -> NewHeader {
+    fn closing_header(&self, head: &Head) -> NewHeader {
         let blkno = self.journal.advance(head.header.blkno, 1);
         NewHeader {
-            writer: Writer::ALONE,
+            writer: Writer::SINGLE_NODE,
             jid: self.writer_jid,
             sequence: head.header.sequence.wrapping_add(1),
             flags: flags::UNMOUNT | flags::RECOVERY,
@@ -238,7 +238,7 @@ impl Recovery<'_> {
 
 /// A mutant: treats the transaction after the head as committed.
 #[cfg(debug_assertions)]
-async fn go_beyond(
+async fn replay_beyond_head(
     device: &dyn BlockDevice,
     journal: &JournalMap,
     head: &Head,

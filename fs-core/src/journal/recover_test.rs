@@ -113,7 +113,7 @@ async fn replay_that_was_interrupted_anywhere_ends_the_same_when_it_is_repeated(
 }
 
 #[tokio::test]
-async fn a_damaged_log_is_named_and_nothing_is_written() {
+async fn corrupt_log_reports_its_position_and_writes_nothing() {
     let length = {
         let mut volume = Volume::new(BlockSize::MIN, 50).await;
         for flush in mixture() {
@@ -165,7 +165,7 @@ async fn an_image_must_not_go_onto_the_superblock_out_of_the_volume_or_into_the_
 }
 
 #[tokio::test]
-async fn the_owners_are_those_of_what_is_copied() {
+async fn plan_names_the_glocks_of_the_replayed_blocks() {
     let mut volume = Volume::new(BlockSize::MAX, 60).await;
     for flush in mixture() {
         volume.flush(&flush).await;
@@ -177,7 +177,7 @@ async fn the_owners_are_those_of_what_is_copied() {
 }
 
 #[tokio::test]
-async fn an_image_with_a_wrong_checksum_is_damage_where_checksums_hold() {
+async fn image_with_a_wrong_checksum_fails_only_if_checksums_are_trusted() {
     let mut volume = Volume::new(BlockSize::MIN, 0).await;
     volume.flush(&Flush { metadata: vec![1], ..Flush::default() }).await;
     let mut image = volume.map.read(&*volume.device, 1, 1).await.unwrap();
@@ -224,7 +224,7 @@ async fn a_dirty_journal_of_a_read_only_device_stays_dirty() {
 }
 
 #[tokio::test]
-async fn a_log_of_bare_headers_is_closed_behind_the_last() {
+async fn log_of_bare_headers_is_closed_after_the_last() {
     let volume = Volume::new(BlockSize::MIN, JOURNAL_BLOCKS - 1).await;
     volume.header(volume.position, volume.position, flags::FLUSH_NORMAL).await;
     let done = replayed(recover(volume.recovery()).await);
@@ -232,7 +232,7 @@ async fn a_log_of_bare_headers_is_closed_behind_the_last() {
 }
 
 #[tokio::test]
-async fn a_header_of_an_earlier_turn_inside_the_log_is_damage() {
+async fn header_of_an_earlier_pass_inside_the_log_is_corruption() {
     let mut volume = Volume::new(BlockSize::MIN, 10).await;
     for flush in mixture() {
         volume.flush(&flush).await;
@@ -302,14 +302,14 @@ proptest! {
     fn garbage_neither_panics_nor_loops(
         position in 0..JOURNAL_BLOCKS,
         flushes in proptest::collection::vec(any_flush(), 1..8),
-        strokes in proptest::collection::vec((0..JOURNAL_BLOCKS, 0..64_usize, any::<u32>(), 0..9_u32), 1..12),
+        mutations in proptest::collection::vec((0..JOURNAL_BLOCKS, 0..64_usize, any::<u32>(), 0..9_u32), 1..12),
     ) {
         run(async {
             let mut volume = Volume::new(BlockSize::MIN, position).await;
             for flush in &flushes {
                 volume.flush(flush).await;
             }
-            for (at, word, value, small) in strokes {
+            for (at, word, value, small) in mutations {
                 let mut block = volume.map.read(&*volume.device, at, 1).await.unwrap();
                 let value = match small {
                     0 => value,

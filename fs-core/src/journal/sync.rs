@@ -51,7 +51,7 @@ impl Journal {
     }
 
     /// Syncs the whole node if `ino` is marked as shared memory, because its content may refer to any earlier change.
-    pub(crate) async fn sync_described(&self, ino: InodeNo) -> Result<(), FsError> {
+    pub(crate) async fn sync_if_shared_memory(&self, ino: InodeNo) -> Result<(), FsError> {
         let is_marked = self.state.lock().syncs.shared_memory.contains_key(&ino);
         if is_marked { Box::pin(self.sync()).await } else { Ok(()) }
     }
@@ -82,7 +82,7 @@ impl Journal {
 
     /// Commits only for changes of at least `scope`.
     async fn sync_from(&self, ino: InodeNo, scope: Scope) -> Result<(), FsError> {
-        self.sync_described(ino).await?;
+        self.sync_if_shared_memory(ino).await?;
         self.state.lock().pace.note_sync(ino, self.env.monotonic());
         if !mutant!(FsyncBeforeCommit)
             && let Some(number) = self.order_data(ino, scope)

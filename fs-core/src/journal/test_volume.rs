@@ -78,7 +78,7 @@ impl Volume {
     pub(super) async fn header(&self, position: u32, tail: u32, flags: u32) {
         let mut block = vec![0; self.size().bytes()];
         let new = NewHeader {
-            writer: Writer::ALONE,
+            writer: Writer::SINGLE_NODE,
             jid: 1,
             sequence: self.sequence,
             flags,

@@ -18,17 +18,17 @@ const GROUPS: usize = 16;
 /// The locks for writing file data, so that two writes of one block with different content are never in flight
 /// together.
 #[derive(Debug, Default)]
-pub(super) struct DataTurns {
+pub(super) struct DataWriteLocks {
     all: RwLock<()>,
     groups: [Mutex<()>; GROUPS],
 }
 
-impl DataTurns {
-    pub(super) async fn of_all(&self) -> RwLockWriteGuard<'_, ()> {
+impl DataWriteLocks {
+    pub(super) async fn lock_all(&self) -> RwLockWriteGuard<'_, ()> {
         self.all.write().await
     }
 
-    async fn of(&self, ino: InodeNo) -> (RwLockReadGuard<'_, ()>, MutexGuard<'_, ()>) {
+    async fn lock_inode(&self, ino: InodeNo) -> (RwLockReadGuard<'_, ()>, MutexGuard<'_, ()>) {
         let group = usize::try_from(ino.get() % GROUPS as u64).unwrap_or(0);
         (self.all.read().await, self.groups[group].lock().await)
     }
@@ -36,14 +36,14 @@ impl DataTurns {
 
 /// File data that is written together, in order of address.
 #[derive(Default)]
-pub(super) struct Batch {
+pub(super) struct DataBatch {
     blocks: Vec<(BlockAddr, BlockImage)>,
     /// The owner of each block; `None` for padding.
     owners: Vec<Option<InodeNo>>,
     requests: usize,
 }
 
-impl Batch {
+impl DataBatch {
     fn data(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage, InodeNo)> {
         self.blocks.iter().zip(&self.owners).filter_map(|((addr, image), ino)| Some((*addr, image, (*ino)?)))
     }
@@ -86,7 +86,7 @@ impl Journal {
         todo.sort_unstable();
         let mut rest = todo.as_slice();
         while !rest.is_empty() {
-            rest = self.write_first(rest, only, &streams).await?;
+            rest = self.write_next_batch(rest, only, &streams).await?;
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Journal {
     /// batch.
     pub(crate) async fn throttle(&self, ino: InodeNo) -> Result<(), FsError> {
         if let Some(todo) = self.excess(ino) {
-            Box::pin(self.write_first(&todo, None, &[ino])).await?;
+            Box::pin(self.write_next_batch(&todo, None, &[ino])).await?;
         }
         Ok(())
     }
@@ -113,18 +113,18 @@ impl Journal {
     }
 
     /// Writes one batch of those blocks of `todo` that are still dirty, and returns the rest.
-    async fn write_first<'a>(
+    async fn write_next_batch<'a>(
         &self,
         mut todo: &'a [(BlockAddr, InodeNo)],
         only: Option<InodeNo>,
         streams: &[InodeNo],
     ) -> Result<&'a [(BlockAddr, InodeNo)], FsError> {
-        let turn = match only {
-            Some(ino) => (Some(self.writing_data.of(ino).await), None),
-            None => (None, Some(self.writing_data.of_all().await)),
+        let data_lock = match only {
+            Some(ino) => (Some(self.writing_data.lock_inode(ino).await), None),
+            None => (None, Some(self.writing_data.lock_all().await)),
         };
-        let mut batch = Batch::default();
-        let cost = |batch: &Batch| batch.blocks.len().max(batch.requests * self.disk.request_cost_blocks());
+        let mut batch = DataBatch::default();
+        let cost = |batch: &DataBatch| batch.blocks.len().max(batch.requests * self.disk.request_cost_blocks());
         {
             let state = self.state.lock();
             while cost(&batch) < state.pace.batch_blocks
@@ -138,7 +138,7 @@ impl Journal {
         let began = self.env.monotonic();
         self.write_batch(&batch).await?;
         self.state.lock().pace.note_batch(cost(&batch), self.env.monotonic().saturating_sub(began));
-        drop(turn);
+        drop(data_lock);
         batch.data().filter(|(.., ino)| streams.contains(ino)).for_each(|(addr, ..)| self.cache.forget(addr));
         Ok(todo)
     }
@@ -148,7 +148,7 @@ impl Journal {
     /// transaction from committing.
     pub(super) fn add_to_batch(
         &self,
-        batch: &mut Batch,
+        batch: &mut DataBatch,
         allocated: &BTreeSet<BlockAddr>,
         addr: BlockAddr,
         ino: InodeNo,
@@ -166,7 +166,7 @@ impl Journal {
     }
 
     /// Writes `batch`, and marks those of its blocks clean that have not changed meanwhile.
-    pub(super) async fn write_batch(&self, batch: &Batch) -> Result<(), FsError> {
+    pub(super) async fn write_batch(&self, batch: &DataBatch) -> Result<(), FsError> {
         if batch.blocks.is_empty() {
             return Ok(());
         }

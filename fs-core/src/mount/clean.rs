@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::{counts, survey};
+use super::{counts, orphan_scan};
 use crate::error::{FsError, one_line, unless_unreadable};
 use crate::format::log::StatfsDelta;
 use crate::inode::delete::FORGET_MAX;
-use crate::interrupt::patiently;
+use crate::interrupt::with_lock_timeout;
 use crate::ops::directory_quota::maintenance;
 use crate::quota;
 use crate::stage::Stage;
 use crate::volume::Volume;
 
 /// How long to wait for each lock in a step that a peer or the next mount can do as well.
-const SETTLE_MAX: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an unmount waits for peers to release an orphan. If they unmount too, no node would try again, so a slow
 /// reply must not count as a use.
-const LAST_FORGET_MAX: Duration = Duration::from_secs(1);
+const LAST_ORPHAN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Leaves the volume clean, skipping the steps that an unrecovered failed node blocks. All operations must have ended.
 ///
@@ -29,60 +29,60 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
     }
     if volume.glocks.is_shared()
         && !volume.is_read_only()
-        && let Err(error) = patiently(&volume.env, SETTLE_MAX, counts::take_over(volume)).await
+        && let Err(error) = with_lock_timeout(&volume.env, LOCK_TIMEOUT, counts::clean_up_after_peers(volume)).await
     {
         tracing::warn!("cannot clean up after failed nodes; the next mount will do it: {}", one_line(&error));
     }
-    if patiently(&volume.env, SETTLE_MAX, crate::peers::deferred::release_all(volume)).await?.is_none() {
+    if with_lock_timeout(&volume.env, LOCK_TIMEOUT, crate::peers::deferred::demote_all(volume)).await?.is_none() {
         tracing::warn!("a failed node blocks the mtime update of files that several nodes have written with O_DIRECT");
     }
     volume.refs.drop_all();
-    unless_unreadable(patiently(&volume.env, SETTLE_MAX, survey::survey(volume)).await)?;
-    settle_within(volume, LAST_FORGET_MAX).await
+    unless_unreadable(with_lock_timeout(&volume.env, LOCK_TIMEOUT, orphan_scan::run(volume)).await)?;
+    make_clean_within(volume, LAST_ORPHAN_TIMEOUT).await
 }
 
 /// Writes everything in place and marks the journal clean. No operation may run meanwhile.
 ///
 /// # Errors
 /// Device errors, `Corrupt`, `Withdrawn`. The journal then stays dirty.
-pub async fn settle(volume: &Volume) -> Result<(), FsError> {
-    settle_within(volume, FORGET_MAX).await
+pub async fn make_clean(volume: &Volume) -> Result<(), FsError> {
+    make_clean_within(volume, FORGET_MAX).await
 }
 
 /// `orphan_timeout` applies to the last attempt to free the orphans that peers may use.
-async fn settle_within(volume: &Volume, patience: Duration) -> Result<(), FsError> {
+async fn make_clean_within(volume: &Volume, orphan_timeout: Duration) -> Result<(), FsError> {
     let freed = async {
         // One attempt makes the peers drop their unused references, so the next one can succeed. An orphan that a peer
         // really uses is left to a later scan.
-        let mut vain = 0;
-        while vain < 2 {
-            volume.refs.look_elsewhere();
-            let is_freed = vain > 0 && volume.delete_orphans_within(patience).await?;
-            vain = if volume.reclaim().await? || is_freed { 0 } else { vain + 1 };
+        let mut failed_attempts = 0;
+        while failed_attempts < 2 {
+            volume.refs.requeue_used_elsewhere();
+            let is_freed = failed_attempts > 0 && volume.delete_orphans_within(orphan_timeout).await?;
+            failed_attempts = if volume.reclaim().await? || is_freed { 0 } else { failed_attempts + 1 };
         }
         Ok(())
     };
     if !volume.is_read_only() {
-        patiently(&volume.env, SETTLE_MAX, crate::peers::inode::restore_checksums(volume)).await?;
+        with_lock_timeout(&volume.env, LOCK_TIMEOUT, crate::peers::inode::restore_checksums(volume)).await?;
     }
-    let is_given_up = patiently(&volume.env, SETTLE_MAX, freed).await?.is_none();
-    let is_searched = volume.survey_due.try_lock().is_ok_and(|due| due.is_none());
+    let has_timed_out = with_lock_timeout(&volume.env, LOCK_TIMEOUT, freed).await?.is_none();
+    let is_scanned = volume.survey_due.try_lock().is_ok_and(|due| due.is_none());
     // A mount of a copy of this volume needs the flag too.
-    volume.journal.leave_orphans(is_given_up || !is_searched || volume.refs.has_unlinked());
+    volume.journal.leave_orphans(has_timed_out || !is_scanned || volume.refs.has_unlinked());
     // A remount to read-only has done this already. Changes that do not reach the quota file stay in this node's
     // `quota_change` file.
     if !volume.is_read_only() {
-        unless_unreadable(patiently(&volume.env, SETTLE_MAX, quota::sync(volume)).await)?;
-        if let Err(error) = patiently(&volume.env, SETTLE_MAX, maintenance::correct_format(volume)).await {
+        unless_unreadable(with_lock_timeout(&volume.env, LOCK_TIMEOUT, quota::sync(volume)).await)?;
+        if let Err(error) = with_lock_timeout(&volume.env, LOCK_TIMEOUT, maintenance::correct_format(volume)).await {
             tracing::warn!("cannot update the format version; the next mount will do it: {}", one_line(&error));
         }
     }
     let local = volume.journal.local();
     if volume.glocks.is_shared() {
-        unless_unreadable(patiently(&volume.env, SETTLE_MAX, counts::fold(volume)).await)?;
+        unless_unreadable(with_lock_timeout(&volume.env, LOCK_TIMEOUT, counts::fold(volume)).await)?;
     } else if local != StatfsDelta::default() {
-        let truth = volume.counts();
-        unless_unreadable(counts::write_master(volume, Stage::new(volume, volume.statfs_file), truth, local).await)?;
+        let totals = volume.counts();
+        unless_unreadable(counts::write_master(volume, Stage::new(volume, volume.statfs_file), totals, local).await)?;
     }
     volume.journal.close().await
 }

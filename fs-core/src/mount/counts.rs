@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use zerocopy::FromBytes;
 
-use super::system::SystemFiles;
+use super::system::SystemInodes;
 use crate::blocks::{Blocks, Edit, read_dinode};
 use crate::error::{CorruptKind, FsError, unless_unreadable};
 use crate::format::dinode;
@@ -13,15 +13,18 @@ use crate::format::meta::BlockKind;
 use crate::format::system_files::RawStatfs;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{self, Steps, patiently};
-use crate::mount::{jindex, survey};
+use crate::interrupt::{self, InterruptibleSteps, with_lock_timeout};
+use crate::mount::{jindex, orphan_scan};
 use crate::quota::{directory, leftover};
 use crate::stage::Stage;
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
+#[doc(hidden)]
+pub use crate::compat::mount_counts::*;
+
 /// How long a query of the free space waits for the glock of the statfs file.
-const GLANCE_MAX: Duration = Duration::from_secs(1);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The bytes of the counters in the dinode of a statfs file.
 fn counts_in(block: &[u8]) -> Option<&[u8]> {
@@ -30,12 +33,12 @@ fn counts_in(block: &[u8]) -> Option<&[u8]> {
 
 pub(super) async fn read(blocks: &impl Blocks, ino: InodeNo) -> Result<StatfsDelta, FsError> {
     let dinode = read_dinode(blocks, ino).await?;
-    let wrong = CorruptKind::SystemFileShape { name: "statfs" }.at(ino.addr());
+    let corruption = CorruptKind::SystemFileShape { name: "statfs" }.at(ino.addr());
     if !dinode.is_stuffed() || dinode.size < size_of::<RawStatfs>() as u64 {
-        return Err(wrong);
+        return Err(corruption);
     }
     let block = blocks.meta(ino.addr(), BlockKind::DINODE).await?;
-    let raw = counts_in(&block).and_then(|bytes| RawStatfs::read_from_bytes(bytes).ok()).ok_or(wrong)?;
+    let raw = counts_in(&block).and_then(|bytes| RawStatfs::read_from_bytes(bytes).ok()).ok_or(corruption)?;
     Ok(raw.get())
 }
 
@@ -51,17 +54,17 @@ async fn put(stage: &mut Stage<'_>, ino: InodeNo, counts: StatfsDelta) -> Result
 
 /// Adds the changes that earlier mounts have left to the statfs file, or recounts it, and clears their `statfs_change`
 /// files. No peer has the volume mounted. `own` is this node's journal.
-pub(super) async fn settle(
+pub(super) async fn reconcile(
     volume: &Volume,
     local: StatfsDelta,
-    files: &SystemFiles,
+    files: &SystemInodes,
     own: usize,
     recount: bool,
 ) -> Result<(), FsError> {
     if !recount && local == StatfsDelta::default() {
         return Ok(());
     }
-    let truth = if recount {
+    let totals = if recount {
         let survey = volume.rgrps.survey().await?;
         let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         StatfsDelta {
@@ -77,7 +80,7 @@ pub(super) async fn settle(
     for (_, ino) in files.statfs_changes.iter().enumerate().filter(|(jid, _)| *jid != own) {
         put(&mut stage, *ino, StatfsDelta::default()).await?;
     }
-    write_master(volume, stage, truth, local).await
+    write_master(volume, stage, totals, local).await
 }
 
 /// Moves this node's statfs changes into the statfs file, under that file's glock.
@@ -91,11 +94,11 @@ pub async fn fold(volume: &Volume) -> Result<(), FsError> {
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;
     *volume.statfs_master.lock() = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
     // Add only this node's changes to the value just read. Each peer adds its own.
-    let (truth, local) = {
+    let (totals, local) = {
         let (master, local) = (*volume.statfs_master.lock(), volume.journal.local());
         (master.plus(local), local)
     };
-    write_master(volume, Stage::new(volume, volume.statfs_file), truth, local).await
+    write_master(volume, Stage::new(volume, volume.statfs_file), totals, local).await
 }
 
 /// Cleans up after nodes that have left or failed: merges their statfs and quota changes, and schedules the scan for
@@ -103,7 +106,7 @@ pub async fn fold(volume: &Volume) -> Result<(), FsError> {
 ///
 /// # Errors
 /// Errors of reading and of the journal.
-pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
+pub async fn clean_up_after_peers(volume: &Volume) -> Result<(), FsError> {
     // No mounting node may look for a free journal while this function holds their glocks.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
     let files = jindex::node_files(volume, "statfs_change").await?;
@@ -113,7 +116,7 @@ pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
     // replayed first.
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;
     let mut journals = Vec::new();
-    let (steps, mut is_changed) = (Steps::begin(), false);
+    let (steps, mut is_changed) = (InterruptibleSteps::begin(), false);
     let added = async {
         is_changed = add_counters(volume, files, &mut journals).await?;
         // The glock of the quota file may wait for a failed node.
@@ -127,13 +130,13 @@ pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
     };
     let added = added.await;
     if is_changed {
-        interrupt::bind();
+        interrupt::mark_uninterruptible();
         // A node that takes one of these journals reads its counters from the disk.
         volume.journal.empty().await?;
     }
-    journals.into_iter().for_each(|journal| journal.give_back(Mode::Unlocked));
+    journals.into_iter().for_each(|journal| journal.demote(Mode::Unlocked));
     added?;
-    survey::look(volume).await
+    orphan_scan::schedule(volume).await
 }
 
 /// Adds the statfs changes of unused journals to the statfs file, and returns whether there were any. A journal's glock
@@ -144,22 +147,22 @@ async fn add_counters<'v>(
     journals: &mut Vec<GlockGuard<'v>>,
 ) -> Result<bool, FsError> {
     let statfs = volume.statfs_file;
-    let mut truth = read(&volume.blocks(statfs), statfs).await?;
+    let mut totals = read(&volume.blocks(statfs), statfs).await?;
     let (mut stage, mut found) = (Stage::new(volume, statfs), false);
     for (jid, ino) in files.into_iter().filter(|(jid, _)| *jid != volume.journal.jid()) {
         let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? else { continue };
         journals.push(journal);
         // Bypass the cache, because the journal's node has changed the file without its inode glock.
-        let now = volume.cache.since(volume.cache.ages().next());
-        let change = read(&now, ino).await?;
+        let on_disk = volume.cache.since(volume.cache.ages().next());
+        let change = read(&on_disk, ino).await?;
         if change != StatfsDelta::default() {
-            truth = truth.plus(change);
+            totals = totals.plus(change);
             put(&mut stage, ino, StatfsDelta::default()).await?;
             found = true;
         }
     }
     if found {
-        write_master(volume, stage, truth, StatfsDelta::default()).await?;
+        write_master(volume, stage, totals, StatfsDelta::default()).await?;
     }
     Ok(found)
 }
@@ -168,7 +171,7 @@ async fn add_counters<'v>(
 ///
 /// # Errors
 /// Errors of reading.
-pub async fn look(volume: &Volume) -> Result<(), FsError> {
+pub async fn refresh(volume: &Volume) -> Result<(), FsError> {
     if volume.glocks.is_shared() {
         let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Shared).await?;
         let counts = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
@@ -181,8 +184,9 @@ pub async fn look(volume: &Volume) -> Result<(), FsError> {
 ///
 /// # Errors
 /// Errors of reading.
-pub async fn glance(volume: &Volume) -> Result<(), FsError> {
-    let is_up_to_date = unless_unreadable(patiently(&volume.env, GLANCE_MAX, look(volume)).await)?.flatten().is_some();
+pub async fn refresh_with_timeout(volume: &Volume) -> Result<(), FsError> {
+    let is_up_to_date =
+        unless_unreadable(with_lock_timeout(&volume.env, REFRESH_TIMEOUT, refresh(volume)).await)?.flatten().is_some();
     if !is_up_to_date && *volume.statfs_master.lock() == StatfsDelta::default() {
         let on_disk = volume.cache.since(volume.cache.ages().next());
         // Ignore errors: without the glock, a peer may be writing the block.
@@ -197,10 +201,10 @@ pub async fn glance(volume: &Volume) -> Result<(), FsError> {
 pub(super) async fn write_master(
     volume: &Volume,
     mut stage: Stage<'_>,
-    truth: StatfsDelta,
+    totals: StatfsDelta,
     local: StatfsDelta,
 ) -> Result<(), FsError> {
-    put(&mut stage, volume.statfs_file, truth).await?;
+    put(&mut stage, volume.statfs_file, totals).await?;
     let local = if mutant!(StatfsAddedTwice) { StatfsDelta::default() } else { local };
     stage.add_counts(StatfsDelta {
         total: local.total.wrapping_neg(),
@@ -208,6 +212,6 @@ pub(super) async fn write_master(
         dinodes: local.dinodes.wrapping_neg(),
     });
     stage.commit().await?;
-    *volume.statfs_master.lock() = truth;
+    *volume.statfs_master.lock() = totals;
     Ok(())
 }

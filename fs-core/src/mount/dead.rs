@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use block::device::BlockDevice;
 
-use super::journals::{self, Found, first_logged, read_marker};
+use super::journals::{self, FoundJournals, first_replay_target, read_marker};
 use super::read_superblock;
 use crate::disk::Disk;
 use crate::error::FsError;
@@ -20,20 +20,23 @@ use crate::journal::owner::Owners;
 use crate::journal::recover::{Log, Recovery, Replayed};
 use crate::types::{BlockAddr, Timestamp};
 
+#[doc(hidden)]
+pub use crate::compat::mount_dead::*;
+
 /// The journals of a volume.
 pub struct Journals {
     disk: Disk,
-    found: Found,
+    found: FoundJournals,
     marker: Option<RawMarker>,
 }
 
 /// A journal that must be replayed.
-pub struct Dead<'a> {
+pub struct DirtyJournal<'a> {
     map: &'a JournalMap,
     log: Log,
 }
 
-impl Dead<'_> {
+impl DirtyJournal<'_> {
     /// Its number.
     #[must_use]
     pub const fn jid(&self) -> u32 {
@@ -64,12 +67,12 @@ impl Journals {
     ///
     /// # Errors
     /// `JournalChain`, `JournalTarget`, `Device`.
-    pub async fn inspect(&self, writer: Writer) -> Result<Option<Dead<'_>>, FsError> {
+    pub async fn inspect(&self, writer: Writer) -> Result<Option<DirtyJournal<'_>>, FsError> {
         for map in &self.found.maps {
             let head = head::find(&**self.disk.device(), map).await?;
             if head.header.writer == writer && !head.header.is_clean() {
                 let log = self.recovery(map, Timestamp { sec: 0, nsec: 0 }).inspect(head).await?;
-                return Ok(Some(Dead { map, log }));
+                return Ok(Some(DirtyJournal { map, log }));
             }
         }
         // The journal that could not be mapped may be the writer's.
@@ -80,8 +83,8 @@ impl Journals {
     ///
     /// # Errors
     /// `Device`. The journal then stays dirty.
-    pub async fn replay(&self, dead: &Dead<'_>, now: Timestamp) -> Result<Replayed, FsError> {
-        self.recovery(dead.map, now).apply(&dead.log).await
+    pub async fn replay(&self, dirty: &DirtyJournal<'_>, now: Timestamp) -> Result<Replayed, FsError> {
+        self.recovery(dirty.map, now).apply(&dirty.log).await
     }
 
     fn recovery<'a>(&'a self, journal: &'a JournalMap, now: Timestamp) -> Recovery<'a> {
@@ -89,7 +92,7 @@ impl Journals {
             device: &**self.disk.device(),
             journal,
             bounds: Bounds {
-                first: first_logged(self.marker.as_ref(), self.disk.block_size()),
+                first: first_replay_target(self.marker.as_ref(), self.disk.block_size()),
                 end: BlockAddr(self.disk.block_count()),
             },
             // Only lunfs nodes share a volume, so no other implementation has written this log.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use block::device::{BlockDevice, Durability, IoBuf};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 
-use super::ask;
+use super::journal_request;
 use super::system::system_file;
 use crate::blocks::read_dinode;
 use crate::cache::Cache;
@@ -32,16 +32,16 @@ use crate::quota::certificate;
 use crate::types::options::{MountOptions, Replay};
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
-use crate::volume::searched::{LogEnd, Searched};
+use crate::volume::orphan_scan::{LogEnd, OrphanScan};
 
 /// How often a mount retries after a transient failure, and the longest delay between attempts.
 const ATTEMPTS_MAX: u32 = 10;
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Journals whose heads are searched at once.
 const SEARCHES_MAX: usize = 16;
 
 /// The journals that `jindex` lists on the disk.
-pub(super) struct Found {
+pub(super) struct FoundJournals {
     /// Indexed by journal number.
     pub(super) maps: Vec<JournalMap>,
     /// The error for one further, last journal that is incomplete. A peer may be adding it, or a crash has interrupted
@@ -49,11 +49,11 @@ pub(super) struct Found {
     pub(super) unfinished: Option<FsError>,
 }
 
-pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Result<Found, FsError> {
+pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Result<FoundJournals, FsError> {
     let cache = Cache::new(Arc::new(disk.again()), 4 << 20);
     let master = read_dinode(&cache, superblock.master).await?;
     let jindex = system_file(&cache, &master, "jindex").await?;
-    let mut found = Found { maps: Vec::new(), unfinished: None };
+    let mut found = FoundJournals { maps: Vec::new(), unfinished: None };
     for jid in 0..JOURNALS_MAX {
         let name = format!("journal{jid}");
         let link = match dir::lookup(&cache, &jindex, name.as_bytes()).await {
@@ -69,8 +69,8 @@ pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Resul
         if let Some(error) = found.unfinished.take() {
             return Err(error);
         }
-        let journal = journal(disk, &cache, link.ino, jid).await;
-        match journal.and_then(|map| check_apart(map, &found.maps)) {
+        let journal = read_journal_map(disk, &cache, link.ino, jid).await;
+        match journal.and_then(|map| check_no_overlap(map, &found.maps)) {
             Ok(map) => found.maps.push(map),
             Err(error @ FsError::Corrupt { .. }) if jid > 0 => found.unfinished = Some(error),
             Err(error) => return Err(error),
@@ -83,14 +83,14 @@ pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Resul
 }
 
 /// Checks that `journal` shares no block with `others`. That also bounds their total size by the device's.
-fn check_apart(journal: JournalMap, others: &[JournalMap]) -> Result<JournalMap, FsError> {
+fn check_no_overlap(journal: JournalMap, others: &[JournalMap]) -> Result<JournalMap, FsError> {
     if others.iter().any(|other| journal.overlaps(other)) {
         return Err(CorruptKind::JournalShape { jid: journal.jid() }.at(journal.inode().addr()));
     }
     Ok(journal)
 }
 
-async fn journal(disk: &Disk, cache: &Cache, ino: InodeNo, jid: u32) -> Result<JournalMap, FsError> {
+async fn read_journal_map(disk: &Disk, cache: &Cache, ino: InodeNo, jid: u32) -> Result<JournalMap, FsError> {
     let dinode = read_dinode(cache, ino).await?;
     let blocks = dinode.size / disk.block_size().bytes_u64();
     if dinode.size > 1 << 30 {
@@ -130,21 +130,21 @@ pub(super) struct Recovered {
 
 /// Returns the orphan scan that is needed for nodes that are gone, if any. Their journals are flagged, by a replay or
 /// by the nodes themselves.
-pub(super) async fn left(volume: &Volume) -> Result<Option<Searched>, FsError> {
+pub(super) async fn needed_orphan_scan(volume: &Volume) -> Result<Option<OrphanScan>, FsError> {
     let mut others = Vec::new();
     // A current peer frees its own orphans.
-    let living = volume.glocks.neighbours().map(|neighbours| neighbours.others).unwrap_or_default();
+    let peers = volume.glocks.journal_writers().map(|writers| writers.others).unwrap_or_default();
     for journal in find_journals(&volume.disk, &volume.superblock).await?.maps {
         if journal.jid() != volume.journal.jid() {
             let header = head::find(&**volume.disk.device(), &journal).await?.header;
             let end = LogEnd::of(&header);
             let is_scanned = volume.refs.has_scanned(journal.jid(), end.sequence);
-            if end.leaves_orphans && !living.contains(&header.writer) && !is_scanned {
+            if end.leaves_orphans && !peers.contains(&header.writer) && !is_scanned {
                 others.push((journal, end));
             }
         }
     }
-    Ok((!others.is_empty()).then_some(Searched { others, next_group: 0 }))
+    Ok((!others.is_empty()).then_some(OrphanScan { journals: others, next_group: 0 }))
 }
 
 /// Replays every dirty journal except those of peers. A read-only mount does so too, because the blocks in place are
@@ -160,9 +160,9 @@ async fn recover_journals(
 ) -> Result<Option<Recovered>, FsError> {
     let device = &**disk.device();
     if options.replay == Replay::Never {
-        return look_at_journals(device, superblock, journals).await.map(Some);
+        return inspect_journals(device, superblock, journals).await.map(Some);
     }
-    let others = glocks.neighbours().map(|neighbours| neighbours.others).unwrap_or_default();
+    let others = glocks.journal_writers().map(|writers| writers.others).unwrap_or_default();
     let searches: Vec<_> = journals.iter().map(|journal| head::find(device, journal).boxed()).collect();
     let heads: Vec<Head> = futures_util::stream::iter(searches).buffered(SEARCHES_MAX).try_collect().await?;
     // A peer that resumes after an eviction keeps its journal and its glock under a new name, which `others` may lack.
@@ -221,7 +221,7 @@ async fn recover_journals(
             device,
             journal,
             bounds: Bounds {
-                first: first_logged(marker.as_ref(), superblock.block_size),
+                first: first_replay_target(marker.as_ref(), superblock.block_size),
                 end: BlockAddr(disk.block_count()),
             },
             checksums_hold: checksums,
@@ -254,25 +254,25 @@ async fn is_unused(
     let Some(lock) = glocks.lock_at_once(Name::journal(journal.jid()), Mode::Exclusive).await? else {
         return Ok(false);
     };
-    lock.give_back(Mode::Unlocked);
+    lock.demote(Mode::Unlocked);
     Ok(head::find(device, journal).await? == *head)
 }
 
 /// Reads the heads of the journals without replaying them, for `norecovery`. An unreadable journal does not fail the
 /// mount.
-async fn look_at_journals(
+async fn inspect_journals(
     device: &dyn BlockDevice,
     superblock: &Superblock,
     journals: &[JournalMap],
 ) -> Result<Recovered, FsError> {
     let mut checksums = read_marker(device, superblock).await?.is_some();
-    let (mut heads, mut left) = (Vec::new(), Vec::new());
+    let (mut heads, mut unreplayed) = (Vec::new(), Vec::new());
     for journal in journals {
         let end = match head::find(device, journal).await {
             Ok(head) => {
                 checksums &= head.header.stamped;
                 if !head.header.is_clean() {
-                    left.push(journal.jid().to_string());
+                    unreplayed.push(journal.jid().to_string());
                 }
                 LogEnd::of(&head.header)
             }
@@ -284,11 +284,11 @@ async fn look_at_journals(
         };
         heads.push(end);
     }
-    if !left.is_empty() {
+    if !unreplayed.is_empty() {
         tracing::warn!(
             "not replayed: journal {}. Files and directories may be older than their last commit, or appear corrupt, \
              until the volume is mounted without norecovery",
-            left.join(", ")
+            unreplayed.join(", ")
         );
     }
     Ok(Recovered { heads, checksums, orphans_likely: false, recount: false, foreign: false, follows_kernel: false })
@@ -304,7 +304,7 @@ pub(super) async fn read_marker(
 
 /// The first block to which replay may write: after the superblock, and after the gap for the cluster area if the
 /// volume has one.
-pub(super) fn first_logged(marker: Option<&RawMarker>, size: BlockSize) -> BlockAddr {
+pub(super) fn first_replay_target(marker: Option<&RawMarker>, size: BlockSize) -> BlockAddr {
     let gap_end = marker.map_or(0, |marker| marker.area_offset_bytes.get().saturating_add(marker.area_len_bytes.get()));
     BlockAddr((Superblock::addr(size).0 + 1).max(gap_end >> size.shift()))
 }
@@ -316,7 +316,7 @@ async fn remove_marker(device: &dyn BlockDevice) -> Result<(), FsError> {
 
 /// Replays the dirty journals and takes a free one. If all are in use, it asks the peers to add one. Returns all
 /// journals, their state, and the number of this node's.
-pub(super) async fn take(
+pub(super) async fn recover_and_take(
     disk: &Disk,
     superblock: &Superblock,
     glocks: &Glocks,
@@ -330,19 +330,19 @@ pub(super) async fn take(
                 tracing::warn!("the mount waits for the glock of a journal that needs replay; see 'lunfs status'");
             }
             refusals = refusals.saturating_add(1);
-            env.sleep(LOOK_AGAIN).await;
+            env.sleep(RETRY_DELAY).await;
             continue;
         };
         if found.unfinished.is_some() && attempts < ATTEMPTS_MAX {
             // The replay has completed the last journal, or the peer that is adding it soon will.
             attempts += 1;
-            env.sleep(LOOK_AGAIN.min(Duration::from_millis(2 << attempts))).await;
+            env.sleep(RETRY_DELAY.min(Duration::from_millis(2 << attempts))).await;
             continue;
         }
         if let Some(error) = found.unfinished {
             return Err(error);
         }
-        if let Some(own) = free_journal(disk, glocks, &found.maps, &mut recovered).await? {
+        if let Some(own) = take_free_journal(disk, glocks, &found.maps, &mut recovered).await? {
             return Ok((found.maps, recovered, own));
         }
         let journals = found.maps.len();
@@ -351,7 +351,7 @@ pub(super) async fn take(
             // Try-locks fail during the recovery of a failed node, and a peer that adds a journal holds its glock
             // briefly.
             attempts += 1;
-            env.sleep(LOOK_AGAIN.min(Duration::from_millis(2 << attempts))).await;
+            env.sleep(RETRY_DELAY.min(Duration::from_millis(2 << attempts))).await;
             continue;
         }
         if has_asked && journals > others.len() {
@@ -360,7 +360,7 @@ pub(super) async fn take(
                 tracing::warn!("the mount waits for a journal until a failed node is recovered; see 'lunfs status'");
             }
             attempts = ATTEMPTS_MAX + 1;
-            env.sleep(LOOK_AGAIN).await;
+            env.sleep(RETRY_DELAY).await;
             continue;
         }
         if has_asked {
@@ -370,12 +370,12 @@ pub(super) async fn take(
             )));
         }
         (has_asked, attempts) = (true, 0);
-        ask::for_a_journal(glocks, env, u32::try_from(journals).unwrap_or(u32::MAX)).await;
+        journal_request::request_from_peers(glocks, env, u32::try_from(journals).unwrap_or(u32::MAX)).await;
     }
 }
 
 /// Takes a journal that no node uses, and returns its number.
-async fn free_journal(
+async fn take_free_journal(
     disk: &Disk,
     glocks: &Glocks,
     journals: &[JournalMap],
@@ -397,7 +397,7 @@ async fn free_journal(
             recovered.orphans_likely |= end.leaves_orphans;
             return Ok(Some(index));
         }
-        lock.give_back(Mode::Unlocked);
+        lock.demote(Mode::Unlocked);
     }
     Ok(None)
 }
@@ -407,12 +407,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_log_changes_the_gap() {
+    fn replay_never_writes_to_the_cluster_area() {
         let size = BlockSize::MAX;
         let gap = RawMarker::new([7; 16], Some((128 << 10, (1 << 20) - (128 << 10))));
-        assert_eq!(first_logged(Some(&gap), size), BlockAddr(256));
+        assert_eq!(first_replay_target(Some(&gap), size), BlockAddr(256));
         for marker in [None, Some(&RawMarker::new([7; 16], None))] {
-            assert_eq!(first_logged(marker, size), BlockAddr(17));
+            assert_eq!(first_replay_target(marker, size), BlockAddr(17));
         }
     }
 }

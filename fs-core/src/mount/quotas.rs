@@ -1,6 +1,6 @@
 //! Prepares the quota accounts of a mount.
 
-use super::system::SystemFiles;
+use super::system::SystemInodes;
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::mount::jindex;
@@ -12,7 +12,7 @@ use crate::volume::Volume;
 /// `is_first`: the cluster has no other member. `follows_kernel`: kernel GFS2 wrote the head of a journal.
 pub(super) async fn prepare(
     volume: &Volume,
-    files: &SystemFiles,
+    files: &SystemInodes,
     is_first: bool,
     follows_kernel: bool,
 ) -> Result<(), FsError> {
@@ -47,7 +47,7 @@ pub(super) async fn prepare(
 async fn is_only_mount(volume: &Volume) -> Result<bool, FsError> {
     for jid in (0..jindex::count(volume).await?).filter(|jid| *jid != volume.journal.jid()) {
         match volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
-            Some(journal) => journal.give_back(Mode::Unlocked),
+            Some(journal) => journal.demote(Mode::Unlocked),
             None => return Ok(false),
         }
     }

@@ -37,7 +37,7 @@ async fn named_system_file(cache: &Cache, dir: &Dinode, name: &[u8], kind: &'sta
 }
 
 /// System files that a mount works with.
-pub(super) struct SystemFiles {
+pub(super) struct SystemInodes {
     pub(super) rindex: Dinode,
     pub(super) statfs: InodeNo,
     /// The `statfs_change` file of every journal.
@@ -49,13 +49,13 @@ pub(super) struct SystemFiles {
     pub(super) quota_change: InodeNo,
 }
 
-impl SystemFiles {
+impl SystemInodes {
     /// Finds the system files of a volume with `journals` journals, of which `own` is this node's.
     pub(super) async fn find(
         cache: &Cache,
         superblock: &Superblock,
         (own, journals): (usize, u32),
-        quota: quota::Mode,
+        quota: quota::QuotaMode,
     ) -> Result<Self, FsError> {
         let master = read_dinode(cache, superblock.master).await?;
         let per_node = system_file(cache, &master, "per_node").await?;
@@ -70,11 +70,11 @@ impl SystemFiles {
             *statfs_changes.get(own).ok_or(FsError::Bug("this node's journal number is out of range"))?;
         // The quota file must be a system file, exempt from accounting. Otherwise it would change its own records
         // whenever it grows.
-        let serves = |dinode: &Dinode| {
+        let is_usable = |dinode: &Dinode| {
             dinode.kind == FileKind::Regular && (!quota.accounts() || dinode.flags & dinode::flags::SYSTEM != 0)
         };
         let quota = match system_file(cache, &master, "quota").await {
-            Ok(dinode) if serves(&dinode) => Some(dinode.ino),
+            Ok(dinode) if is_usable(&dinode) => Some(dinode.ino),
             Ok(_) | Err(FsError::Corrupt { .. }) if !quota.accounts() => None,
             Ok(dinode) => return Err(CorruptKind::SystemFileShape { name: "quota" }.at(dinode.ino.addr())),
             Err(error) => return Err(error),

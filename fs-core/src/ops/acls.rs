@@ -8,14 +8,19 @@ use crate::format::xattr::Namespace;
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, Setgid};
 use crate::volume::Volume;
-use crate::xattr::{self, Name, change};
+use crate::xattr::{self, XattrName, change};
 
-const ACCESS: Name<'static> = Name { namespace: Namespace::System, text: acl::ACCESS };
-const DEFAULT: Name<'static> = Name { namespace: Namespace::System, text: acl::DEFAULT };
+const ACCESS: XattrName<'static> = XattrName { namespace: Namespace::System, text: acl::ACCESS };
+const DEFAULT: XattrName<'static> = XattrName { namespace: Namespace::System, text: acl::DEFAULT };
 const SETGID: u32 = 0o2000;
 
 /// Reads the access or the default ACL of an inode.
-async fn read(volume: &Volume, blocks: &impl Blocks, dinode: &Dinode, name: Name<'_>) -> Result<Option<Acl>, FsError> {
+async fn read(
+    volume: &Volume,
+    blocks: &impl Blocks,
+    dinode: &Dinode,
+    name: XattrName<'_>,
+) -> Result<Option<Acl>, FsError> {
     let Some(found) = xattr::find(blocks, dinode, volume.superblock.fs_format, name).await? else { return Ok(None) };
     let value = xattr::value(blocks, &found).await?;
     Acl::parse(&value).map_err(|_| CorruptKind::AccessList.at(found.block))
@@ -30,33 +35,33 @@ async fn read(volume: &Volume, blocks: &impl Blocks, dinode: &Dinode, name: Name
 pub(super) async fn set(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
-    name: Name<'_>,
+    name: XattrName<'_>,
     value: &[u8],
     setgid: &Setgid,
     caller: Caller,
 ) -> Result<(), FsError> {
-    let list = Acl::parse(value)?;
-    if list.as_ref().is_some_and(|list| list.len() > acl::entries_max(stage.block_size())) {
+    let acl = Acl::parse(value)?;
+    if acl.as_ref().is_some_and(|acl| acl.len() > acl::entries_max(stage.block_size())) {
         return Err(FsError::ListTooLong("the ACL has too many entries"));
     }
-    if name == DEFAULT && list.is_some() && dinode.kind != FileKind::Directory {
+    if name == DEFAULT && acl.is_some() && dinode.kind != FileKind::Directory {
         return Err(FsError::Denied("only directories can have a default ACL"));
     }
-    let Some(list) = list else {
+    let Some(acl) = acl else {
         change::remove(stage, dinode, name).await?;
         return Ok(());
     };
     if name == ACCESS {
-        dinode.permissions = (dinode.permissions & !0o777) | list.mode();
+        dinode.permissions = (dinode.permissions & !0o777) | acl.mode();
         if !keeps_setgid(setgid, dinode, caller) {
             dinode.permissions &= !SETGID;
         }
-        if list.is_mode() {
+        if acl.is_mode() {
             change::remove(stage, dinode, name).await?;
             return Ok(());
         }
     }
-    change::set(stage, dinode, name, &list.to_bytes()).await
+    change::set(stage, dinode, name, &acl.to_bytes()).await
 }
 
 /// As for chmod: only members of the file's group, and root, can make or keep a file setgid (POSIX chmod).
@@ -73,19 +78,19 @@ fn keeps_setgid(setgid: &Setgid, dinode: &Dinode, caller: Caller) -> bool {
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub(super) async fn follow_mode(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
+pub(super) async fn update_for_mode(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
     let volume = stage.volume();
     if !volume.options.acl || dinode.eattr.is_none() || dinode.kind == FileKind::Symlink {
         return Ok(());
     }
-    let Some(mut list) = read(volume, &*stage, dinode, ACCESS).await? else { return Ok(()) };
-    list.set_mode(dinode.permissions);
-    change::set(stage, dinode, ACCESS, &list.to_bytes()).await
+    let Some(mut acl) = read(volume, &*stage, dinode, ACCESS).await? else { return Ok(()) };
+    acl.set_mode(dinode.permissions);
+    change::set(stage, dinode, ACCESS, &acl.to_bytes()).await
 }
 
 /// The permissions and ACLs that a new inode gets from its directory and its creator.
 #[derive(Debug)]
-pub(super) struct Inherited {
+pub(super) struct InheritedPermissions {
     /// The nine permission bits, and setuid, setgid and sticky as requested.
     pub(super) permissions: u32,
     access: Option<Acl>,
@@ -103,8 +108,8 @@ pub(super) async fn inherit(
     kind: FileKind,
     permissions: u32,
     umask: u32,
-) -> Result<Inherited, FsError> {
-    let plain = |permissions| Inherited { permissions, access: None, default: None };
+) -> Result<InheritedPermissions, FsError> {
+    let plain = |permissions| InheritedPermissions { permissions, access: None, default: None };
     if kind == FileKind::Symlink {
         return Ok(plain(permissions));
     }
@@ -112,7 +117,7 @@ pub(super) async fn inherit(
     let Some(default) = default else { return Ok(plain(permissions & !(umask & 0o777))) };
     let access = default.inherited(permissions);
     let permissions = (permissions & !0o777) | access.mode();
-    Ok(Inherited {
+    Ok(InheritedPermissions {
         permissions,
         access: (!access.is_mode()).then_some(access),
         default: (kind == FileKind::Directory).then_some(default),
@@ -123,10 +128,14 @@ pub(super) async fn inherit(
 ///
 /// # Errors
 /// `NoSpace`; read errors.
-pub(super) async fn give(stage: &mut Stage<'_>, dinode: &mut Dinode, inherited: &Inherited) -> Result<(), FsError> {
-    for (name, list) in [(ACCESS, &inherited.access), (DEFAULT, &inherited.default)] {
-        if let Some(list) = list {
-            change::set(stage, dinode, name, &list.to_bytes()).await?;
+pub(super) async fn store_inherited(
+    stage: &mut Stage<'_>,
+    dinode: &mut Dinode,
+    inherited: &InheritedPermissions,
+) -> Result<(), FsError> {
+    for (name, acl) in [(ACCESS, &inherited.access), (DEFAULT, &inherited.default)] {
+        if let Some(acl) = acl {
+            change::set(stage, dinode, name, &acl.to_bytes()).await?;
         }
     }
     Ok(())

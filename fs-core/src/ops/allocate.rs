@@ -8,19 +8,22 @@ use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
-use crate::inode::{allocate, behind, content, map, punch, truncate};
-use crate::interrupt::{Steps, yield_now};
+use crate::inode::{allocate, beyond_eof, content, map, punch, truncate};
+use crate::interrupt::{InterruptibleSteps, yield_now};
 use crate::mount::counts;
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::data::check_regular;
-use crate::ops::shortage::Shortage;
+use crate::ops::space_retry::SpaceRetry;
 use crate::quota::{self, Quota, QuotaId, directory};
 use crate::stage::Stage;
 use crate::types::{Allocation, Caller, InodeNo};
 use crate::volume::{Volume, touch};
 
+#[doc(hidden)]
+pub use crate::compat::ops_allocate::*;
+
 /// Returns whether a long operation should continue; false once its caller has been interrupted.
-pub type GoOn<'a> = &'a (dyn Fn() -> bool + Send + Sync);
+pub type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 
 /// Applies `how` to the byte range `range` in steps, between which other operations may use the file. After an error
 /// the range is partly done: each byte and the size have either their old or their new value.
@@ -34,7 +37,7 @@ pub async fn fallocate(
     range: Range<u64>,
     how: Allocation,
     caller: Caller,
-    go_on: GoOn<'_>,
+    should_continue: ShouldContinue<'_>,
 ) -> Result<(), FsError> {
     volume.check_writable()?;
     if range.is_empty() {
@@ -43,25 +46,25 @@ pub async fn fallocate(
     if range.end > i64::MAX.unsigned_abs() {
         return Err(FsError::TooLarge);
     }
-    let mut shortage = Shortage::new(volume);
-    while let Some(lack) = lack_of_room(volume, ino, &range, how).await? {
+    let mut retry = SpaceRetry::new(volume);
+    while let Some(error) = predict_space_error(volume, ino, &range, how).await? {
         let _passage = volume.gate.pass().await?;
         volume.check_writable()?;
         // This node or a peer may have just removed a file.
-        shortage.relieve(lack, &mut 1).await?;
-        counts::glance(volume).await?;
+        retry.prepare(error, &mut 1).await?;
+        counts::refresh_with_timeout(volume).await?;
     }
-    drop(shortage);
+    drop(retry);
     if let Allocation::Allocate { keep_size: false } | Allocation::Zero { keep_size: false } = how {
         // Once is enough: only a crash leaves data beyond EOF.
         let _passage = volume.gate.pass().await?;
         volume.check_writable()?;
         let (_guard, dinode) = lock_to_change(volume, ino).await?;
-        behind::clear(volume, &dinode, range.end).await?;
+        beyond_eof::clear(volume, &dinode, range.end).await?;
     }
-    let (mut at, steps) = (Some(range.start), Steps::begin());
+    let (mut at, steps) = (Some(range.start), InterruptibleSteps::begin());
     while let Some(start) = at {
-        if !go_on() {
+        if !should_continue() {
             return Err(FsError::Interrupted);
         }
         at = step(volume, ino, start..range.end, how, caller).await?;
@@ -72,12 +75,12 @@ pub async fn fallocate(
     }
     let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     drop(guard);
-    volume.settle(&dinode).await
+    volume.sync_if_synchronous(&dinode).await
 }
 
 /// Returns the error to report if the range does not fit the free space or the directory quota. The call can thus fail
 /// before it has filled the volume.
-async fn lack_of_room(
+async fn predict_space_error(
     volume: &Volume,
     ino: InodeNo,
     range: &Range<u64>,
@@ -145,7 +148,7 @@ async fn step(
     check(&dinode, how)?;
     check_privileges(&dinode, caller, false)?;
     let mut blocks = crate::mutants::step_blocks(allocate::blocks_max(&dinode));
-    let mut shortage = Shortage::new(volume);
+    let mut retry = SpaceRetry::new(volume);
     loop {
         let mut dinode = dinode.clone();
         let mut stage = Stage::new(volume, ino).on_behalf_of(caller);
@@ -158,7 +161,7 @@ async fn step(
             Ok(next) => {
                 #[cfg(debug_assertions)]
                 if mutant!(PunchNotRevoked) && how == Allocation::Punch {
-                    stage.forget_revokes();
+                    stage.clear_revokes();
                 }
                 touch(&mut dinode, stage.time());
                 drop_privileges(&mut stage, &mut dinode, caller, false).await?;
@@ -172,7 +175,7 @@ async fn step(
         };
         match done {
             Ok(next) => return Ok(next),
-            Err(error) => shortage.relieve(error, &mut blocks).await?,
+            Err(error) => retry.prepare(error, &mut blocks).await?,
         }
     }
 }

@@ -9,13 +9,13 @@ use crate::format::meta::BlockKind;
 use crate::format::xattr::Namespace;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
-use crate::inode::{behind, truncate};
-use crate::ops::shortage::Shortage;
+use crate::inode::{beyond_eof, truncate};
+use crate::ops::space_retry::SpaceRetry;
 use crate::ops::{acls, glimpse};
 use crate::stage::Stage;
 use crate::types::{Attr, Caller, FileKind, InodeNo, NewTime, OpenFlags, Ownership, SetAttr, Timestamp};
 use crate::volume::Volume;
-use crate::xattr::{Name, change};
+use crate::xattr::{XattrName, change};
 
 /// # Errors
 /// `NotPermitted` for an immutable inode.
@@ -50,17 +50,17 @@ pub async fn drop_privileges(
 ) -> Result<(), FsError> {
     if caller.uid != 0 || always {
         let credentials = stage.volume().disk.credentials.get().filter(|_| dinode.permissions & 0o2000 != 0);
-        let is_outsider = credentials.is_some_and(|it| caller.gid != dinode.gid && !it.is_in_group(dinode.gid));
-        if is_outsider && dinode.flags & flags::APPENDONLY != 0 {
+        let is_outside_group = credentials.is_some_and(|it| caller.gid != dinode.gid && !it.is_in_group(dinode.gid));
+        if is_outside_group && dinode.flags & flags::APPENDONLY != 0 {
             return Err(FsError::NotPermitted("cannot clear the setgid bit of an append-only inode"));
         }
-        clear_privileges(stage.volume(), dinode, is_outsider);
+        clear_privileges(stage.volume(), dinode, is_outside_group);
     }
     drop_capabilities(stage, dinode).await
 }
 
 /// The attribute that a change of content removes.
-pub(super) const CAPABILITY: Name<'static> = Name { namespace: Namespace::Security, text: b"capability" };
+pub(super) const CAPABILITY: XattrName<'static> = XattrName { namespace: Namespace::Security, text: b"capability" };
 
 /// Removes the file capabilities. The kernel does so too, but not for every kind of write, and not if a peer has set
 /// them.
@@ -108,19 +108,19 @@ pub(super) fn check_sticky(volume: &Volume, dir: &Dinode, entry: Ownership) -> R
 /// # Errors
 /// `NotPermitted`.
 pub fn check_privileges(dinode: &Dinode, caller: Caller, always: bool) -> Result<(), FsError> {
-    let has_some = dinode.permissions & 0o4000 != 0 || dinode.permissions & 0o2010 == 0o2010;
-    if dinode.flags & flags::APPENDONLY != 0 && has_some && (caller.uid != 0 || always) {
+    let is_privileged = dinode.permissions & 0o4000 != 0 || dinode.permissions & 0o2010 == 0o2010;
+    if dinode.flags & flags::APPENDONLY != 0 && is_privileged && (caller.uid != 0 || always) {
         return Err(FsError::NotPermitted("cannot clear the setuid or setgid bit of an append-only inode"));
     }
     Ok(())
 }
 
-fn clear_privileges(volume: &Volume, dinode: &mut Dinode, is_outsider: bool) {
+fn clear_privileges(volume: &Volume, dinode: &mut Dinode, is_outside_group: bool) {
     let before = dinode.permissions;
     dinode.permissions &= !0o4000;
     // Without group execute permission, setgid means mandatory locking, not privilege. It then stays if the caller is
     // in the group.
-    if dinode.permissions & 0o010 != 0 || is_outsider {
+    if dinode.permissions & 0o010 != 0 || is_outside_group {
         dinode.permissions &= !0o2000;
     }
     if dinode.permissions != before {
@@ -137,7 +137,7 @@ const fn time(new: NewTime, now: Timestamp) -> Timestamp {
 
 /// Whether only the owner may make `change`. Write permission suffices to set the size, to set the times to now, and to
 /// clear setuid and setgid, which kernels before 5.11 send as a mode change with a write.
-fn is_for_owner(change: &SetAttr, dinode: &Dinode) -> bool {
+fn requires_owner(change: &SetAttr, dinode: &Dinode) -> bool {
     let is_set = |time| matches!(time, Some(NewTime::At(_)));
     let only_loses = |new: u32| new & !dinode.permissions == 0 && dinode.permissions & !new & !0o6000 == 0;
     change.permissions.is_some_and(|new| !only_loses(new & 0o7777))
@@ -157,7 +157,7 @@ fn is_touch(change: &SetAttr) -> bool {
 /// # Errors
 /// Read errors.
 pub async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
-    Ok(glimpse::see(volume, ino).await?.attr)
+    Ok(glimpse::stat(volume, ino).await?.attr)
 }
 
 /// # Errors
@@ -169,7 +169,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
         Some(_) => truncate::lock_finished(volume, ino).await?,
         None => volume.lock_inode(ino, Mode::Exclusive).await?,
     };
-    if is_for_owner(change, &dinode) {
+    if requires_owner(change, &dinode) {
         let sets_gid = change.permissions.is_some_and(|permissions| permissions & 0o2000 != 0);
         check_owner(volume, &dinode, caller, change.counts_as, sets_gid)?;
     }
@@ -179,7 +179,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     }
 
     if let Some(size) = change.size_bytes.filter(|_| dinode.kind == FileKind::Regular) {
-        behind::clear(volume, &dinode, size).await?;
+        beyond_eof::clear(volume, &dinode, size).await?;
     }
     let mut stage = Stage::new(volume, ino).on_behalf_of(caller);
     let now = stage.time();
@@ -195,7 +195,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     }
     if let Some(permissions) = change.permissions {
         dinode.permissions = permissions & 0o7777;
-        acls::follow_mode(&mut stage, &mut dinode).await?;
+        acls::update_for_mode(&mut stage, &mut dinode).await?;
     }
     if change.uid.is_some() || change.gid.is_some() {
         // As in GFS2, not even root can exceed the new owner's quota with a chown.
@@ -209,10 +209,10 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
     stage.commit().await?;
     if dinode.flags & flags::TRUNC_IN_PROG != 0 {
-        (guard, dinode) = Box::pin(free_the_rest(volume, guard, ino)).await?;
+        (guard, dinode) = Box::pin(finish_truncation(volume, guard, ino)).await?;
     }
     if change.size_bytes.is_some() {
-        volume.settle(&dinode).await?;
+        volume.sync_if_synchronous(&dinode).await?;
     }
     let attr = volume.attr(&dinode);
     drop(guard);
@@ -221,14 +221,14 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
 
 /// Finishes a truncation whose size is committed, with its own retries. If it returned ENOSPC or `Contended`, the whole
 /// operation would restart and set the size again, after other operations have written to the file.
-async fn free_the_rest<'v>(
+async fn finish_truncation<'v>(
     volume: &'v Volume,
     guard: GlockGuard<'v>,
     ino: InodeNo,
 ) -> Result<(GlockGuard<'v>, Dinode), FsError> {
-    let (mut shortage, mut finished) = (Shortage::new(volume), truncate::finish_in_turns(volume, guard, ino).await);
+    let (mut retry, mut finished) = (SpaceRetry::new(volume), truncate::finish_yielding(volume, guard, ino).await);
     while let Err(error) = finished {
-        finished = match shortage.relieve(error, &mut 1).await {
+        finished = match retry.prepare(error, &mut 1).await {
             Ok(()) => truncate::lock_finished(volume, ino).await,
             // The next change of the file finishes the truncation.
             Err(FsError::NoSpace) => return volume.lock_inode(ino, Mode::Exclusive).await,

@@ -6,14 +6,17 @@ use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
-use crate::inode::{behind, content, map, truncate};
-use crate::ops::allocate::{self, GoOn};
+use crate::inode::{beyond_eof, content, map, truncate};
+use crate::ops::allocate::{self, ShouldContinue};
 use crate::ops::attrs::{check_changeable, drop_privileges};
 use crate::ops::data::{accessed, check_regular};
-use crate::ops::shortage::Shortage;
+use crate::ops::space_retry::SpaceRetry;
 use crate::stage::Stage;
 use crate::types::{Caller, InodeNo};
 use crate::volume::{Volume, touch};
+
+#[doc(hidden)]
+pub use crate::compat::ops_copy::*;
 
 /// The most bytes that one call copies, not counting holes. It then returns a short count, as any call may, so that
 /// other users of the two files do not wait long.
@@ -23,7 +26,7 @@ const STEPS_MAX: usize = 4096;
 
 /// A position in a file.
 #[derive(Debug, Clone, Copy)]
-pub struct Spot {
+pub struct FilePosition {
     /// The file.
     pub ino: InodeNo,
     /// The offset in bytes.
@@ -39,11 +42,11 @@ pub struct Spot {
 /// `NotPermitted` make the copy short instead.
 pub async fn copy(
     volume: &Volume,
-    source: Spot,
-    target: Spot,
+    source: FilePosition,
+    target: FilePosition,
     len: u64,
     caller: Caller,
-    go_on: GoOn<'_>,
+    should_continue: ShouldContinue<'_>,
 ) -> Result<u64, FsError> {
     volume.check_writable()?;
     // Checks the types with one glock at a time. Holding both is safe only if neither is a directory, which precedes
@@ -53,15 +56,15 @@ pub async fn copy(
     let len = len.min(source_size.saturating_sub(source.offset));
     let (mut done, mut copied) = (0, 0);
     for _ in 0..STEPS_MAX {
-        if done == len || copied >= COPY_BYTES_MAX || (done > 0 && !go_on()) {
+        if done == len || copied >= COPY_BYTES_MAX || (done > 0 && !should_continue()) {
             break;
         }
-        let at = |spot: Spot| {
-            let offset = spot.offset.checked_add(done).ok_or(FsError::TooLarge)?;
-            Ok::<_, FsError>(Spot { offset, ..spot })
+        let at = |position: FilePosition| {
+            let offset = position.offset.checked_add(done).ok_or(FsError::TooLarge)?;
+            Ok::<_, FsError>(FilePosition { offset, ..position })
         };
         match step(volume, at(source)?, at(target)?, len - done, caller).await {
-            Ok(Step { done: 0, .. }) => break,
+            Ok(CopyProgress { done: 0, .. }) => break,
             Ok(step) => {
                 volume.journal.throttle(target.ino).await?;
                 done += step.done;
@@ -81,7 +84,7 @@ pub async fn copy(
     accessed(volume, &dinode).await?;
     let (guard, dinode) = volume.lock_inode(target.ino, Mode::Shared).await?;
     drop(guard);
-    volume.settle(&dinode).await?;
+    volume.sync_if_synchronous(&dinode).await?;
     Ok(done)
 }
 
@@ -92,16 +95,16 @@ async fn regular_size(volume: &Volume, ino: InodeNo) -> Result<u64, FsError> {
 }
 
 /// Both files, locked in the order of their inode numbers, or once if they are the same.
-struct Locked<'v> {
+struct LockedFiles<'v> {
     _guards: Vec<GlockGuard<'v>>,
     source: Dinode,
     target: Dinode,
 }
 
-async fn lock(volume: &Volume, source: InodeNo, target: InodeNo) -> Result<Locked<'_>, FsError> {
+async fn lock(volume: &Volume, source: InodeNo, target: InodeNo) -> Result<LockedFiles<'_>, FsError> {
     if source == target {
         let (guard, dinode) = allocate::lock_to_change(volume, target).await?;
-        return Ok(Locked { _guards: vec![guard], source: dinode.clone(), target: dinode });
+        return Ok(LockedFiles { _guards: vec![guard], source: dinode.clone(), target: dinode });
     }
     let lock_source = async || {
         let (guard, dinode) = volume.lock_inode(source, Mode::Shared).await?;
@@ -111,28 +114,34 @@ async fn lock(volume: &Volume, source: InodeNo, target: InodeNo) -> Result<Locke
     if source < target {
         let (guard, source) = lock_source().await?;
         let (other, target) = allocate::lock_to_change(volume, target).await?;
-        Ok(Locked { _guards: vec![guard, other], source, target })
+        Ok(LockedFiles { _guards: vec![guard, other], source, target })
     } else {
         let (other, target) = allocate::lock_to_change(volume, target).await?;
         let (guard, source) = lock_source().await?;
-        Ok(Locked { _guards: vec![guard, other], source, target })
+        Ok(LockedFiles { _guards: vec![guard, other], source, target })
     }
 }
 
 /// The result of one transaction.
-struct Step {
+struct CopyProgress {
     /// The bytes copied; 0 at the end of the source.
     done: u64,
     /// They are a hole.
     hole: bool,
 }
 
-async fn step(volume: &Volume, from: Spot, to: Spot, len: u64, caller: Caller) -> Result<Step, FsError> {
-    let Locked { _guards, source, target } = lock(volume, from.ino, to.ino).await?;
+async fn step(
+    volume: &Volume,
+    from: FilePosition,
+    to: FilePosition,
+    len: u64,
+    caller: Caller,
+) -> Result<CopyProgress, FsError> {
+    let LockedFiles { _guards, source, target } = lock(volume, from.ino, to.ino).await?;
     check_changeable(&target)?;
     let len = len.min(source.size.saturating_sub(from.offset));
     if len == 0 {
-        return Ok(Step { done: 0, hole: true });
+        return Ok(CopyProgress { done: 0, hole: true });
     }
     if from.ino == to.ino && from.offset.abs_diff(to.offset) < len {
         return Err(FsError::Invalid("source and destination ranges overlap"));
@@ -140,9 +149,9 @@ async fn step(volume: &Volume, from: Spot, to: Spot, len: u64, caller: Caller) -
     if to.offset.checked_add(len).is_none_or(|end| end > i64::MAX.unsigned_abs()) {
         return Err(FsError::TooLarge);
     }
-    behind::clear(volume, &target, to.offset).await?;
+    beyond_eof::clear(volume, &target, to.offset).await?;
     let mut blocks = content::WRITE_BLOCKS_MAX;
-    let mut shortage = Shortage::new(volume);
+    let mut retry = SpaceRetry::new(volume);
     loop {
         let mut dinode = target.clone();
         let mut stage = Stage::new(volume, to.ino).on_behalf_of(caller);
@@ -160,7 +169,7 @@ async fn step(volume: &Volume, from: Spot, to: Spot, len: u64, caller: Caller) -
         };
         match done {
             Ok(step) => return Ok(step),
-            Err(error) => shortage.relieve(error, &mut blocks).await?,
+            Err(error) => retry.prepare(error, &mut blocks).await?,
         }
     }
 }
@@ -175,35 +184,35 @@ async fn transfer(
     to: u64,
     len: u64,
     blocks_max: u64,
-) -> Result<Step, FsError> {
+) -> Result<CopyProgress, FsError> {
     let volume = stage.volume();
     let block_bytes = stage.block_size().bytes_u64();
-    let mut room = len;
+    let mut data_len = len;
     if !source.is_stuffed() {
         let (first, end) = (from / block_bytes, (from + len).div_ceil(block_bytes));
         let extent = map::extent_at(&volume.blocks(source.ino), source, first, end).await?;
         let bytes_to = |block: u64| block.saturating_mul(block_bytes).saturating_sub(from).min(len);
         if extent.addr.is_none() {
             let hole = bytes_to(extent.first.saturating_add(extent.count));
-            let done = leave_out(stage, target, to, hole).await?;
-            return Ok(Step { done, hole: true });
+            let done = copy_hole(stage, target, to, hole).await?;
+            return Ok(CopyProgress { done, hole: true });
         }
         let window = map::extents(&volume.blocks(source.ino), source, first, (end - first).min(blocks_max)).await?;
         let data = window.iter().take_while(|extent| extent.addr.is_some()).last();
-        room = data.map_or(0, |extent| bytes_to(extent.first.saturating_add(extent.count)));
+        data_len = data.map_or(0, |extent| bytes_to(extent.first.saturating_add(extent.count)));
     }
-    let data = content::read(volume, source, from, u32::try_from(room).unwrap_or(u32::MAX)).await?;
+    let data = content::read(volume, source, from, u32::try_from(data_len).unwrap_or(u32::MAX)).await?;
     content::write(stage, target, to, &data).await?;
     #[cfg(debug_assertions)]
     if mutant!(CopyNotOrdered) {
-        stage.forget_order();
+        stage.clear_ordered();
     }
-    Ok(Step { done: data.len() as u64, hole: false })
+    Ok(CopyProgress { done: data.len() as u64, hole: false })
 }
 
 /// Punches a hole of `len` bytes in the target, or as much of it as fits one transaction. Partial blocks are zeroed.
 /// Returns the number of bytes done.
-async fn leave_out(stage: &mut Stage<'_>, target: &mut Dinode, to: u64, len: u64) -> Result<u64, FsError> {
+async fn copy_hole(stage: &mut Stage<'_>, target: &mut Dinode, to: u64, len: u64) -> Result<u64, FsError> {
     let mut done = len;
     // This precedes the extension, because a transaction cannot free a block that it has allocated.
     if let Some(next) = allocate::punch(stage, target, &(to..to + len)).await? {

@@ -10,7 +10,7 @@ use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::patiently;
+use crate::interrupt::with_lock_timeout;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_not_immutable};
 use crate::ops::lookup::check_directory;
@@ -22,7 +22,7 @@ use crate::volume::{Volume, one_more_link, touch};
 
 /// How long a create waits for the glock of a new inode while it holds the directory. By now, or on a corrupt volume,
 /// the block may hold an ancestor of that directory, so an unbounded wait could deadlock.
-const AWAITED_MAX: Duration = Duration::from_secs(1);
+const NEW_GLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The type of a new inode.
 #[derive(Debug, Clone, Copy)]
@@ -54,7 +54,7 @@ impl New<'_> {
 ///
 /// # Errors
 /// `NotDirectory`, `NotFound` for a directory that was removed, `NotPermitted`, `Exists`.
-async fn lock_for_name<'v>(
+async fn lock_for_new_entry<'v>(
     volume: &'v Volume,
     parent: InodeNo,
     name: &[u8],
@@ -73,7 +73,7 @@ async fn lock_for_name<'v>(
 }
 
 /// The block of a new inode, and the transaction that has allocated it.
-struct Place<'v> {
+struct AllocatedInode<'v> {
     stage: Stage<'v>,
     ino: InodeNo,
     generation: u64,
@@ -85,34 +85,39 @@ struct Place<'v> {
 ///
 /// # Errors
 /// `NoSpace`, `Contended`; errors from reading a group.
-async fn find_place(volume: &Volume, parent: InodeNo, goal: BlockAddr, caller: Caller) -> Result<Place<'_>, FsError> {
+async fn allocate_and_lock(
+    volume: &Volume,
+    parent: InodeNo,
+    goal: BlockAddr,
+    caller: Caller,
+) -> Result<AllocatedInode<'_>, FsError> {
     let mut awaited: Option<GlockGuard<'_>> = None;
     loop {
         let mut stage = Stage::new(volume, parent).on_behalf_of(caller);
         let (ino, generation) = stage.allocate_inode(goal).await?;
         if !volume.glocks.is_shared() {
-            return Ok(Place { stage, ino, generation, new_guard: None });
+            return Ok(AllocatedInode { stage, ino, generation, new_guard: None });
         }
         let lock = Name::inode(ino);
         let new_guard = match awaited.take().filter(|guard| guard.name() == lock) {
             Some(guard) => Some(guard),
             None => {
                 if volume.glocks.has(lock, Mode::Exclusive) {
-                    volume.glocks.demands().continue_prefetch(ino);
+                    volume.glocks.demote_queue().continue_create_prefetch(ino);
                 } else {
-                    volume.glocks.demands().foresee(ino);
+                    volume.glocks.demote_queue().request_create_prefetch(ino);
                 }
                 volume.glocks.lock_at_once(lock, Mode::Exclusive).await?
             }
         };
         if new_guard.is_some() {
-            return Ok(Place { stage, ino, generation, new_guard });
+            return Ok(AllocatedInode { stage, ino, generation, new_guard });
         }
         // The wait must not hold the resource group: a peer may hold this glock while it checks in the bitmap whether
         // the block's previous inode is freed. It does hold the directory: otherwise a peer's next create there would
         // pick the same block, and take its glock from this node.
         drop(stage);
-        awaited = patiently(&volume.env, AWAITED_MAX, volume.glocks.lock(lock, Mode::Exclusive)).await?;
+        awaited = with_lock_timeout(&volume.env, NEW_GLOCK_TIMEOUT, volume.glocks.lock(lock, Mode::Exclusive)).await?;
         if awaited.is_none() {
             return Err(FsError::Contended { lock });
         }
@@ -141,8 +146,8 @@ pub async fn create(
             return Err(FsError::NameTooLong);
         }
     }
-    let (_guard, mut dir) = lock_for_name(volume, parent, name).await?;
-    let Staged { mut stage, inode, new_guard } =
+    let (_guard, mut dir) = lock_for_new_entry(volume, parent, name).await?;
+    let StagedInode { mut stage, inode, new_guard } =
         stage_inode(volume, &dir, Some(name), permissions, caller, new).await?;
     let (ino, generation) = (inode.ino, inode.formal);
 
@@ -151,17 +156,17 @@ pub async fn create(
         one_more_link(&mut dir)?;
     }
     let link = Link { ino, formal: generation, kind: inode.kind };
-    add_name(&mut stage, &mut dir, name, link).await?;
+    add_entry(&mut stage, &mut dir, name, link).await?;
     volume.refs.take(ino);
     volume.note_entry(ino, parent, name);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
-    new_guard.iter().for_each(GlockGuard::is_of_new_inode);
-    volume.settle(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
+    new_guard.iter().for_each(GlockGuard::mark_new_inode);
+    volume.sync_if_synchronous(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
     Ok(volume.attr(&inode))
 }
 
 /// A new inode in a transaction that is not committed yet.
-pub(super) struct Staged<'v> {
+pub(super) struct StagedInode<'v> {
     pub(super) stage: Stage<'v>,
     pub(super) inode: Dinode,
     /// The inode's glock on a shared volume, to be held until the commit.
@@ -180,12 +185,12 @@ pub(super) async fn stage_inode<'v>(
     permissions: u32,
     caller: Caller,
     new: New<'_>,
-) -> Result<Staged<'v>, FsError> {
+) -> Result<StagedInode<'v>, FsError> {
     let (uid, permissions) = owner(volume, dir, new.kind(), permissions, caller);
     let inherited = acls::inherit(volume, dir, new.kind(), permissions, caller.umask).await?;
     let tag = directory::tag_of(volume, dir.ino).await?.inherited();
-    let Place { mut stage, ino, generation, new_guard } =
-        find_place(volume, dir.ino, goal(volume, dir, name.unwrap_or_default(), new.kind()), caller).await?;
+    let AllocatedInode { mut stage, ino, generation, new_guard } =
+        allocate_and_lock(volume, dir.ino, goal(volume, dir, name.unwrap_or_default(), new.kind()), caller).await?;
     let mut inode = new_dinode(&stage, dir, ino, generation, inherited.permissions, Caller { uid, ..caller }, new);
     if name.is_none() {
         inode.nlink = 0;
@@ -204,9 +209,9 @@ pub(super) async fn stage_inode<'v>(
         }
         New::Node { .. } => {}
     }
-    acls::give(&mut stage, &mut inode, &inherited).await?;
+    acls::store_inherited(&mut stage, &mut inode, &inherited).await?;
     inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
-    Ok(Staged { stage, inode, new_guard })
+    Ok(StagedInode { stage, inode, new_guard })
 }
 
 /// Creates an unlinked regular file (`O_TMPFILE`) with one reference. It inherits from `parent`. It is freed with its
@@ -223,11 +228,11 @@ pub async fn tmpfile(volume: &Volume, parent: InodeNo, permissions: u32, caller:
     }
     check_not_immutable(&dir)?;
     let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
-    let Staged { stage, inode, new_guard } = stage_inode(volume, &dir, None, permissions, caller, new).await?;
+    let StagedInode { stage, inode, new_guard } = stage_inode(volume, &dir, None, permissions, caller, new).await?;
     volume.refs.take(inode.ino);
     stage.commit().await.inspect_err(|_| volume.refs.put(inode.ino, 1))?;
     volume.refs.created_unlinked(inode.ino);
-    new_guard.iter().for_each(GlockGuard::is_of_new_inode);
+    new_guard.iter().for_each(GlockGuard::mark_new_inode);
     Ok(volume.attr(&inode))
 }
 
@@ -235,7 +240,7 @@ pub async fn tmpfile(volume: &Volume, parent: InodeNo, permissions: u32, caller:
 ///
 /// # Errors
 /// As [`dir::insert`].
-pub(super) async fn add_name(stage: &mut Stage<'_>, dir: &mut Dinode, name: &[u8], link: Link) -> Result<(), FsError> {
+pub(super) async fn add_entry(stage: &mut Stage<'_>, dir: &mut Dinode, name: &[u8], link: Link) -> Result<(), FsError> {
     dir::insert(stage, dir, name, link).await?;
     touch(dir, stage.time());
     dir.write_to(stage.edit(dir.ino.addr(), BlockKind::DINODE).await?);
@@ -249,16 +254,16 @@ fn goal(volume: &Volume, dir: &Dinode, name: &[u8], kind: FileKind) -> BlockAddr
     if kind == FileKind::Directory && spread {
         let groups = volume.rgrps.count().max(1);
         let number = usize::try_from(crate::format::dirent::hash(name)).unwrap_or(0) % groups;
-        return volume.rgrps.place(number).map_or(dir.ino.addr(), |place| place.data0);
+        return volume.rgrps.location(number).map_or(dir.ino.addr(), |location| location.data0);
     }
     dir.ino.addr()
 }
 
 /// The owner of a new inode in `dir`, and its permissions. With `suiddir`, a setuid directory passes on its owner.
 fn owner(volume: &Volume, dir: &Dinode, kind: FileKind, permissions: u32, caller: Caller) -> (u32, u32) {
-    let hands_down =
+    let inherits_owner =
         volume.options.new_owner == NewOwner::SetuidDirectory && dir.permissions & 0o4000 != 0 && dir.uid != 0;
-    if !hands_down {
+    if !inherits_owner {
         return (caller.uid, permissions);
     }
     let permissions = match kind {
@@ -279,7 +284,7 @@ fn new_dinode(
     ino: InodeNo,
     generation: u64,
     permissions: u32,
-    maker: Caller,
+    creator: Caller,
     new: New<'_>,
 ) -> Dinode {
     use crate::blocks::Blocks;
@@ -307,8 +312,8 @@ fn new_dinode(
         formal: generation,
         kind,
         permissions: (permissions & 0o7777) | if inherits_group && is_directory { 0o2000 } else { 0 },
-        uid: maker.uid,
-        gid: if inherits_group { dir.gid } else { maker.gid },
+        uid: creator.uid,
+        gid: if inherits_group { dir.gid } else { creator.gid },
         nlink: if is_directory { 2 } else { 1 },
         size,
         blocks: 1,
@@ -344,10 +349,10 @@ pub async fn link(
     if volume.lock_inode(ino, Mode::Shared).await?.1.kind == FileKind::Directory {
         return Err(FsError::NotPermitted("directories cannot have hard links"));
     }
-    let (_dir_guard, mut dir) = lock_for_name(volume, parent, name).await?;
+    let (_dir_guard, mut dir) = lock_for_new_entry(volume, parent, name).await?;
     let (_guard, mut inode) = volume.lock_inode(ino, Mode::Exclusive).await?;
-    let is_first_name = inode.nlink == 0;
-    if is_first_name && !volume.refs.is_linkable(ino) {
+    let is_first_link = inode.nlink == 0;
+    if is_first_link && !volume.refs.is_linkable(ino) {
         return Err(FsError::NotFound);
     }
     check_changeable(&inode)?;
@@ -355,18 +360,18 @@ pub async fn link(
 
     let tag = directory::tag_of(volume, parent).await?.inherited();
     let changes_quota = directory::tag_of(volume, ino).await? != tag;
-    if changes_quota && tag.account().is_some() && !is_first_name {
+    if changes_quota && tag.account().is_some() && !is_first_link {
         return Err(FsError::CROSSES_QUOTA);
     }
 
     let mut stage = Stage::new(volume, parent).on_behalf_of(caller);
     let link = Link { ino, formal: inode.formal, kind: inode.kind };
-    add_name(&mut stage, &mut dir, name, link).await?;
+    add_entry(&mut stage, &mut dir, name, link).await?;
     stage.set_owner(ino);
-    if is_first_name {
+    if is_first_link {
         stage.set_inode_state(ino, BlockState::Unlinked, BlockState::Dinode).await?;
     }
-    if changes_quota && is_first_name {
+    if changes_quota && is_first_link {
         directory::stage_tag(&mut stage, ino, tag).await?;
     }
     inode.ctime = stage.time();
@@ -374,9 +379,9 @@ pub async fn link(
     volume.refs.take(ino);
     volume.note_entry(ino, parent, name);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
-    if is_first_name {
+    if is_first_link {
         volume.refs.linked(ino);
     }
-    volume.settle(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
+    volume.sync_if_synchronous(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
     Ok(volume.attr(&inode))
 }

@@ -6,17 +6,20 @@ use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
-use crate::inode::{behind, content, map, truncate};
+use crate::inode::{beyond_eof, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::deferred;
 use crate::ops::overwrite::{DINODE, overwrite};
-use crate::ops::shortage::Shortage;
+use crate::ops::space_retry::SpaceRetry;
 use crate::prefetch::data as prefetch;
-use crate::ranges::Access;
+use crate::ranges::RangeAccess;
 use crate::stage::Stage;
 use crate::types::read_data::ReadData;
 use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
 use crate::volume::{Volume, touch};
+
+#[doc(hidden)]
+pub use crate::compat::ops_data::*;
 
 /// The age, in seconds, at which `relatime` always updates an access time.
 const RELATIME_MAX_SECONDS: i64 = 24 * 60 * 60;
@@ -66,10 +69,10 @@ pub(crate) async fn read_as(
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     if kind != ReadKind::Direct && offset == 0 {
-        prefetch::follow_scan(volume, ino).await;
+        prefetch::on_first_read(volume, ino).await;
     }
     if kind == ReadKind::Uncached {
-        prefetch::follow_stream(volume, &dinode, offset, len).await?;
+        prefetch::on_stream_read(volume, &dinode, offset, len).await?;
     }
     let data = content::read(volume, &dinode, offset, len).await?;
     volume.disk.meter.file_read(data.len());
@@ -97,11 +100,11 @@ pub async fn read_pages(
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     if offset == 0 {
-        prefetch::follow_scan(volume, ino).await;
+        prefetch::on_first_read(volume, ino).await;
     }
     let data = content::read(volume, &dinode, offset, len).await?;
     volume.disk.meter.file_read(data.len());
-    volume.glocks.lend(name, offset..offset.saturating_add(len.into()));
+    volume.glocks.cache_pages(name, offset..offset.saturating_add(len.into()));
     drop(guard);
     // The access time is not updated. A demotion that invalidates the pages waits for this reply, so the read must not
     // wait for a glock again.
@@ -136,7 +139,7 @@ pub(super) fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
         AtimePolicy::Relatime => {
             // An update by the first reader on each node would take the glock from all peers. Unless this node already
             // holds the glock for a change, it updates only once a day.
-            let is_cheap = !volume.glocks.is_shared() || volume.glocks.has_for_changes(Name::inode(dinode.ino));
+            let is_cheap = !volume.glocks.is_shared() || volume.glocks.is_held_for_changes(Name::inode(dinode.ino));
             (is_cheap && (dinode.atime <= dinode.mtime || dinode.atime <= dinode.ctime))
                 || now.sec.saturating_sub(dinode.atime.sec) >= RELATIME_MAX_SECONDS
         }
@@ -159,8 +162,8 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     }
     // Takes the same locks as a direct overwrite, so that neither waits for the other's I/O.
     let guard = volume.glocks.lock_for_node(Name::inode(dinode.ino)).await?;
-    let _times = volume.disk.ranges.lock(dinode.ino, DINODE, Access::Write).await;
-    guard.count_change();
+    let _times = volume.disk.ranges.lock(dinode.ino, DINODE, RangeAccess::Write).await;
+    guard.note_change();
     let mut dinode = volume.dinode(dinode.ino).await?;
     let mut stage = Stage::new(volume, dinode.ino);
     dinode.atime = stage.time();
@@ -221,7 +224,7 @@ pub(crate) async fn write_as(
     let (guard, dinode) = truncate::lock_finished(volume, ino).await?;
     check_regular(&dinode)?;
     if is_cached {
-        volume.glocks.lend(Name::inode(ino), offset..offset.saturating_add(data.len() as u64));
+        volume.glocks.cache_pages(Name::inode(ino), offset..offset.saturating_add(data.len() as u64));
     }
     // As on ext4, the immutable flag also stops descriptors that were opened earlier. Writeback comes too late to be
     // refused.
@@ -241,27 +244,27 @@ pub(crate) async fn write_as(
         return Err(FsError::TooLarge);
     }
     let given = data.len();
-    let data = if how.from_cache { within(data, start, dinode.size) } else { data };
-    behind::clear(volume, &dinode, start).await?;
+    let data = if how.from_cache { before_eof(data, start, dinode.size) } else { data };
+    beyond_eof::clear(volume, &dinode, start).await?;
     let (mut done, mut failed) = (0, None);
     while done < data.len() {
         let at = start + done as u64;
-        match write_piece(volume, ino, at, data.get(done..).unwrap_or_default(), how, caller).await {
+        match write_step(volume, ino, at, data.get(done..).unwrap_or_default(), how, caller).await {
             Ok(len) => done += len,
             // Writeback continues with the next block, which may already be allocated. The kernel will not send the
             // data again.
-            Err(error) if how.from_cache && (is_local(&error) || matches!(error, FsError::TooLarge)) => {
+            Err(error) if how.from_cache && (is_block_specific(&error) || matches!(error, FsError::TooLarge)) => {
                 failed.get_or_insert(error);
                 let block = volume.block_size().bytes();
                 done += block - usize::try_from(at % block as u64).unwrap_or(0);
             }
             // The kernel would turn a short direct write into EIO. Other writes become short, and the call for the rest
             // reports the error: returning it here might restart the whole operation.
-            Err(error) if how.direct && done > 0 && is_local(&error) => {
+            Err(error) if how.direct && done > 0 && is_block_specific(&error) => {
                 restore_size(volume, ino, dinode.size).await?;
                 return Err(error);
             }
-            Err(error) if done > 0 && is_local(&error) => break,
+            Err(error) if done > 0 && is_block_specific(&error) => break,
             Err(FsError::TooLarge | FsError::Corrupt { .. } | FsError::Stale) if done > 0 => break,
             Err(error) => return Err(error),
         }
@@ -313,7 +316,7 @@ async fn restore_size(volume: &Volume, ino: InodeNo, size: u64) -> Result<(), Fs
 }
 
 /// Whether `error` concerns only some blocks of a write, so that others can succeed.
-fn is_local(error: &FsError) -> bool {
+fn is_block_specific(error: &FsError) -> bool {
     matches!(error, FsError::NoSpace | FsError::QuotaExceeded { .. }) || error.is_unreadable()
 }
 
@@ -323,14 +326,14 @@ fn is_synchronous(dinode: &Dinode, how: WriteFlags) -> bool {
 
 /// The part of `data` that lies before EOF. A mapping never extends a file (mmap(2)), and a page may predate a
 /// truncation.
-fn within(data: &[u8], start: u64, size: u64) -> &[u8] {
+fn before_eof(data: &[u8], start: u64, size: u64) -> &[u8] {
     let len = usize::try_from(size.saturating_sub(start)).unwrap_or(usize::MAX);
     data.get(..len).unwrap_or(data)
 }
 
 /// Writes as much of `data` as fits one transaction, or as little as one block if space is short. Returns the number of
 /// bytes written.
-async fn write_piece(
+async fn write_step(
     volume: &Volume,
     ino: InodeNo,
     offset: u64,
@@ -341,14 +344,14 @@ async fn write_piece(
     let block_bytes = volume.block_size().bytes_u64();
     let touched = offset.saturating_add(data.len() as u64).div_ceil(block_bytes) - offset / block_bytes;
     let mut blocks = touched.min(content::WRITE_BLOCKS_MAX);
-    let mut shortage = Shortage::new(volume);
+    let mut retry = SpaceRetry::new(volume);
     loop {
         // Each attempt ends at a block boundary.
         let end = (offset / block_bytes).saturating_add(blocks).saturating_mul(block_bytes);
         let len = usize::try_from(end - offset).unwrap_or(usize::MAX).min(data.len());
         match try_write(volume, ino, offset, data.get(..len).unwrap_or_default(), how, caller).await {
             Ok(()) => return Ok(len),
-            Err(error) => shortage.relieve(error, &mut blocks).await?,
+            Err(error) => retry.prepare(error, &mut blocks).await?,
         }
     }
 }
@@ -382,7 +385,7 @@ async fn try_write(
 pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget) -> Result<u64, FsError> {
     let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
     // Direct writes fill holes under the shared glock, and the walk checks the tree against the block count.
-    let _tree = volume.disk.ranges.lock(ino, DINODE, Access::Read).await;
+    let _tree = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Read).await;
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     let hole = target == SeekTarget::Hole;
@@ -394,7 +397,7 @@ pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget
 ///
 /// # Errors
 /// `IsDirectory`, `Invalid` for anything but a regular file; read errors.
-pub async fn place(volume: &Volume, ino: InodeNo, offset: u64) -> Result<Option<u64>, FsError> {
+pub async fn device_offset(volume: &Volume, ino: InodeNo, offset: u64) -> Result<Option<u64>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_regular(&dinode)?;
     if dinode.is_stuffed() || dinode.is_journaled() || offset >= dinode.size {

@@ -8,23 +8,23 @@
 use block::device::Durability;
 
 use super::data::is_access_time_due;
-use super::overwrite::Write;
-use crate::cache::Since;
+use super::overwrite::DirectWrite;
+use crate::cache::CacheView;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::glock::service::{Mode, Name};
-use crate::glock::{GlockGuard, Stamp};
+use crate::glock::{GlockGuard, PendingTimestamp};
 use crate::inode::content;
 use crate::types::options::Synchronous;
 use crate::types::read_data::ReadData;
 use crate::types::{FileKind, InodeNo};
 use crate::volume::{Volume, groups};
 
-async fn lock(volume: &Volume, ino: InodeNo, offset: u64) -> Result<(GlockGuard<'_>, Since<'_>, Dinode), FsError> {
+async fn lock(volume: &Volume, ino: InodeNo, offset: u64) -> Result<(GlockGuard<'_>, CacheView<'_>, Dinode), FsError> {
     let mut guard = volume.glocks.lock(Name::deferred(ino), Mode::Shared).await?;
     guard.note_read(offset);
-    groups::look(volume).await?;
-    let blocks = volume.cache.since(volume.glocks.since(guard.name())).of(ino);
+    groups::refresh(volume).await?;
+    let blocks = volume.cache.since(volume.glocks.grant_seq(guard.name())).for_inode(ino);
     Ok((guard, blocks, blocks.dinode(ino).await?))
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn write(volume: &Volume, ino: InodeNo, offset: u64, data: &[u8
 
 async fn try_write(volume: &Volume, ino: InodeNo, offset: u64, data: &[u8]) -> Result<Option<Dinode>, FsError> {
     let may_defer_times = volume.options.synchronous != Synchronous::Everything;
-    let Some(write) = Write::new(volume, ino, offset, data).filter(|_| may_defer_times) else { return Ok(None) };
+    let Some(write) = DirectWrite::new(volume, ino, offset, data).filter(|_| may_defer_times) else { return Ok(None) };
     let (_guard, blocks, dinode) = lock(volume, ino, offset).await?;
     let Some(extents) = write.map(blocks, &dinode).await? else { return Ok(None) };
     if dinode.flags & flags::SYNC != 0 || extents.iter().any(|extent| extent.addr.is_none()) {
@@ -77,6 +77,10 @@ async fn try_write(volume: &Volume, ino: InodeNo, offset: u64, data: &[u8]) -> R
     }
     let _stripes = lock_stripes(volume, ino, (offset, data.len() as u64), Mode::Exclusive).await?;
     let _range = write.transfer(&extents, Durability::Durable).await?;
-    volume.glocks.unstamped.lock().insert(ino, Stamp { written: volume.env.now(), before: dinode.ctime });
+    volume
+        .glocks
+        .pending_timestamps
+        .lock()
+        .insert(ino, PendingTimestamp { written: volume.env.now(), seen_ctime: dinode.ctime });
     Ok(Some(dinode))
 }

@@ -9,11 +9,11 @@ use futures_util::future::join_all;
 
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::patiently;
+use crate::interrupt::with_lock_timeout;
 use crate::volume::Volume;
 
 /// How long a peer may take to reply.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A glimpse also returns nothing while a glock moves between nodes or a node is being recovered.
 const ATTEMPTS_MAX: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,22 +43,22 @@ pub(crate) async fn check_size(
     needed_bytes: u64,
     unreported: Unreported,
 ) -> Result<(), FsError> {
-    if volume.glocks.neighbours().is_none_or(|neighbours| neighbours.others.is_empty()) {
+    if volume.glocks.journal_writers().is_none_or(|membership| membership.others.is_empty()) {
         return Ok(());
     }
     let others = (0..journals).filter(|jid| *jid != volume.journal.jid());
-    let answers = join_all(others.map(async |jid| (jid, ask(volume, jid).await))).await;
+    let answers = join_all(others.map(async |jid| (jid, query_size(volume, jid).await))).await;
     let mut problems = Vec::new();
     for (jid, answer) in answers {
         let problem = match answer? {
-            Answer::Size(size_bytes) if size_bytes < needed_bytes => format!(
+            SizeReply::Size(size_bytes) if size_bytes < needed_bytes => format!(
                 "sees a device of {size_bytes} bytes, but {needed_bytes} are needed; rescan the device on that node"
             ),
-            Answer::Missing if unreported == Unreported::Refuse => format!(
+            SizeReply::Missing if unreported == Unreported::Refuse => format!(
                 "did not report its device size (older lunfs release, or not responding); check that \
                  'blockdev --getsize64' shows at least {needed_bytes} on that node, then use --assume-rescanned"
             ),
-            Answer::Unused | Answer::Size(_) | Answer::Missing => continue,
+            SizeReply::Unused | SizeReply::Size(_) | SizeReply::Missing => continue,
         };
         let names = volume.glocks.holder_names(Name::journal(jid)).await;
         let node = names.first().map_or_else(|| format!("the node using journal {jid}"), |name| format!("node {name}"));
@@ -70,32 +70,32 @@ pub(crate) async fn check_size(
     Err(FsError::NotMountable(format!("volume not grown: {}", problems.join("; "))))
 }
 
-enum Answer {
+enum SizeReply {
     /// No node uses the journal.
     Unused,
     Size(u64),
     Missing,
 }
 
-async fn ask(volume: &Volume, jid: u32) -> Result<Answer, FsError> {
+async fn query_size(volume: &Volume, jid: u32) -> Result<SizeReply, FsError> {
     for attempt in 0..ATTEMPTS_MAX {
         if attempt > 0 {
             volume.env.sleep(RETRY_INTERVAL).await;
         }
         let ask_once = async {
             if let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
-                journal.give_back(Mode::Unlocked);
-                return Ok(Answer::Unused);
+                journal.demote(Mode::Unlocked);
+                return Ok(SizeReply::Unused);
             }
             let report = volume.glocks.glimpse(Name::node(jid)).await?;
             let size = report.and_then(|report| report.first_chunk().copied());
-            Ok(size.map_or(Answer::Missing, |size| Answer::Size(u64::from_le_bytes(size))))
+            Ok(size.map_or(SizeReply::Missing, |size| SizeReply::Size(u64::from_le_bytes(size))))
         };
-        match patiently(&volume.env, ANSWER_MAX, ask_once).await? {
-            Some(Answer::Missing) => {}
+        match with_lock_timeout(&volume.env, REPLY_TIMEOUT, ask_once).await? {
+            Some(SizeReply::Missing) => {}
             Some(answer) => return Ok(answer),
             None => break,
         }
     }
-    Ok(Answer::Missing)
+    Ok(SizeReply::Missing)
 }

@@ -16,7 +16,7 @@ use crate::volume::Volume;
 pub async fn get(volume: &Volume, ino: InodeNo) -> Result<InodeFlags, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_kind(&dinode)?;
-    Ok(shown(&dinode))
+    Ok(visible_flags(&dinode))
 }
 
 fn check_kind(dinode: &Dinode) -> Result<(), FsError> {
@@ -48,7 +48,7 @@ fn bits(kind: FileKind) -> impl Iterator<Item = (InodeFlags, u32)> {
     BITS.into_iter().chain([(InodeFlags::JOURNALED, journaled_bit(kind))])
 }
 
-fn shown(dinode: &Dinode) -> InodeFlags {
+fn visible_flags(dinode: &Dinode) -> InodeFlags {
     let mut found = InodeFlags::default();
     for (flag, bit) in bits(dinode.kind).chain([(InodeFlags::HASHED, flags::EXHASH)]) {
         if dinode.flags & bit != 0 {
@@ -97,7 +97,7 @@ pub async fn set(
         return Err(FsError::NotPermitted("the inode is immutable"));
     }
     if changed & flags::JDATA != 0 {
-        change_of_way(volume, &dinode).await?;
+        prepare_journaling_change(volume, &dinode).await?;
     }
     let mut stage = Stage::new(volume, ino);
     let mut dinode = volume.dinode(ino).await?;
@@ -110,7 +110,7 @@ pub async fn set(
 
 /// Completes the file's pending writes before data journaling is switched on or off. The caller holds its glock, so no
 /// write intervenes.
-async fn change_of_way(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
+async fn prepare_journaling_change(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     if dinode.is_journaled() {
         if mutant!(UnjournaledTooEarly) {
             return Ok(());

@@ -20,9 +20,12 @@ use crate::glock::service::{Kind, Mode, Name};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use crate::volume::Volume;
 
+#[doc(hidden)]
+pub use crate::compat::ops_glimpse::*;
+
 /// The attributes of an inode, from a glimpse or read under its glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct InodeStat {
     /// Its formal number, which its directory entries have as well.
     pub formal: u64,
     /// The attributes that `stat` returns.
@@ -32,7 +35,7 @@ pub struct Seen {
 /// The wire format of a glimpse reply. The version of the lock protocol covers it, so both ends agree on it.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct Told {
+struct GlimpseReply {
     formal: U64,
     generation: U64,
     mode: U32,
@@ -42,30 +45,30 @@ struct Told {
     rdev: [U32; 2],
     size_bytes: U64,
     sectors: U64,
-    times: [Time; 3],
+    times: [WireTime; 3],
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct Time {
+struct WireTime {
     sec: U64,
     nsec: U32,
 }
 
-impl From<Timestamp> for Time {
+impl From<Timestamp> for WireTime {
     fn from(time: Timestamp) -> Self {
         Self { sec: U64::new(time.sec.cast_unsigned()), nsec: U32::new(time.nsec) }
     }
 }
 
-impl Time {
+impl WireTime {
     fn read(self) -> Option<Timestamp> {
         let nsec = Some(self.nsec.get()).filter(|nsec| *nsec < 1_000_000_000)?;
         Some(Timestamp { sec: self.sec.get().cast_signed(), nsec })
     }
 }
 
-impl Told {
+impl GlimpseReply {
     fn new(formal: u64, attr: &Attr) -> Self {
         Self {
             formal: U64::new(formal),
@@ -77,12 +80,12 @@ impl Told {
             rdev: [U32::new(attr.rdev.0), U32::new(attr.rdev.1)],
             size_bytes: U64::new(attr.size_bytes),
             sectors: U64::new(attr.sectors),
-            times: [attr.atime, attr.mtime, attr.ctime].map(Time::from),
+            times: [attr.atime, attr.mtime, attr.ctime].map(WireTime::from),
         }
     }
 
     /// Decodes the reply. Returns `None` if it is invalid.
-    fn read(&self, ino: InodeNo, block_size_bytes: u32) -> Option<Seen> {
+    fn read(&self, ino: InodeNo, block_size_bytes: u32) -> Option<InodeStat> {
         let mode = self.mode.get();
         let [atime, mtime, ctime] = self.times;
         let attr = Attr {
@@ -102,7 +105,7 @@ impl Told {
             ctime: ctime.read()?,
             is_passing: true,
         };
-        Some(Seen { formal: self.formal.get(), attr })
+        Some(InodeStat { formal: self.formal.get(), attr })
     }
 }
 
@@ -111,29 +114,29 @@ impl Told {
 ///
 /// # Errors
 /// `Corrupt` if the block is no longer a dinode; read errors.
-pub async fn see(volume: &Volume, ino: InodeNo) -> Result<Seen, FsError> {
-    see_as(volume, ino, false).await
+pub async fn stat(volume: &Volume, ino: InodeNo) -> Result<InodeStat, FsError> {
+    stat_with(volume, ino, false).await
 }
 
 /// As `stat`, for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's glock
 /// is therefore left to the next request, so that the glocks of a directory's files move between nodes concurrently.
-pub(super) async fn see_entry(volume: &Volume, link: Link) -> Result<Seen, FsError> {
-    see_as(volume, link.ino, link.kind == FileKind::Regular).await
+pub(super) async fn stat_entry(volume: &Volume, link: Link) -> Result<InodeStat, FsError> {
+    stat_with(volume, link.ino, link.kind == FileKind::Regular).await
 }
 
-async fn see_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Seen, FsError> {
+async fn stat_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<InodeStat, FsError> {
     // A holder that queued behind a demotion would have to request the glock again, and wait for the peer's minimum
     // hold time.
     let name = Name::inode(ino);
     let _guard = match volume.glocks.lock_if_granted(name, Mode::Shared).await? {
         Some(guard) => guard,
-        None => match look_as(volume, ino, always_glimpses).await? {
+        None => match request_with(volume, ino, always_glimpses).await? {
             Some(seen) => return Ok(seen),
             None => volume.glocks.lock(name, Mode::Shared).await?,
         },
     };
     let dinode = volume.dinode(ino).await?;
-    Ok(Seen { formal: dinode.formal, attr: volume.attr(&dinode) })
+    Ok(InodeStat { formal: dinode.formal, attr: volume.attr(&dinode) })
 }
 
 /// Sends a glimpse to the peer that may be changing the inode. Returns `None` if the caller must take the glock
@@ -141,37 +144,37 @@ async fn see_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<
 ///
 /// # Errors
 /// `Interrupted`; errors of the lock service.
-pub async fn look(volume: &Volume, ino: InodeNo) -> Result<Option<Seen>, FsError> {
-    look_as(volume, ino, false).await
+pub async fn request(volume: &Volume, ino: InodeNo) -> Result<Option<InodeStat>, FsError> {
+    request_with(volume, ino, false).await
 }
 
-async fn look_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Option<Seen>, FsError> {
+async fn request_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Option<InodeStat>, FsError> {
     if !volume.glocks.is_shared() || volume.glocks.has(Name::inode(ino), Mode::Shared) {
         return Ok(None);
     }
     // While this is held, no peer can free the inode.
     let Some(_in_use) = volume.glocks.lock_if_granted(Name::iopen(ino), Mode::Shared).await? else { return Ok(None) };
     let (glocks, name) = (&volume.glocks, Name::inode(ino));
-    let told = if always_glimpses { glocks.glimpse_anyway(name).await? } else { glocks.glimpse(name).await? };
-    let told = told.and_then(|told| Told::read_from_bytes(&told).ok());
-    Ok(told.and_then(|told| told.read(ino, volume.block_size().bytes_u32())))
+    let message = if always_glimpses { glocks.glimpse_anyway(name).await? } else { glocks.glimpse(name).await? };
+    let message = message.and_then(|message| GlimpseReply::read_from_bytes(&message).ok());
+    Ok(message.and_then(|message| message.read(ino, volume.block_size().bytes_u32())))
 }
 
 /// If the inode has not changed for this many seconds, the holder declines a glimpse and demotes instead.
-const QUIET_SEC: u64 = 1;
+const IDLE_SEC: u64 = 1;
 
 /// Replies to a peer's glimpse. `None` declines it, and the peer then requests the glock.
-pub async fn tell(volume: &Volume, name: Name) -> Option<Vec<u8>> {
+pub async fn reply(volume: &Volume, name: Name) -> Option<Vec<u8>> {
     let ino = InodeNo::new(name.number).filter(|_| name.kind == Kind::Inode)?;
     // This holder excludes local changes, so the reply shows no partial change.
-    let _unchanged = volume.glocks.lock_to_tell(name).await.ok()??;
+    let _unchanged = volume.glocks.lock_for_glimpse(name).await.ok()??;
     let dinode = volume.dinode(ino).await.ok()?;
-    let is_quiet = volume.env.now().sec.abs_diff(dinode.ctime.sec) > QUIET_SEC;
-    if is_quiet {
+    let is_idle = volume.env.now().sec.abs_diff(dinode.ctime.sec) > IDLE_SEC;
+    if is_idle {
         return None;
     }
-    let told = Told::new(dinode.formal, &volume.attr(&dinode));
-    volume.glocks.is_in_force().then(|| told.as_bytes().to_vec())
+    let message = GlimpseReply::new(dinode.formal, &volume.attr(&dinode));
+    volume.glocks.is_lease_valid().then(|| message.as_bytes().to_vec())
 }
 
 #[cfg(test)]
@@ -200,22 +203,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_what_is_read() {
-        let seen = Seen { formal: 77, attr: attr() };
-        let told = Told::new(seen.formal, &seen.attr);
-        assert_eq!(told.read(InodeNo::FIRST, 4096), Some(seen));
+    fn reply_round_trips() {
+        let seen = InodeStat { formal: 77, attr: attr() };
+        let message = GlimpseReply::new(seen.formal, &seen.attr);
+        assert_eq!(message.read(InodeNo::FIRST, 4096), Some(seen));
         // The reply must fit a lock value block.
-        assert!(size_of::<Told>() <= 96);
+        assert!(size_of::<GlimpseReply>() <= 96);
     }
 
     #[test]
-    fn nonsense_is_not_believed() {
-        let sane = Told::new(77, &attr());
-        let no_kind = Told { mode: U32::new(0o777), ..sane };
-        let no_time = Told { times: [Time { sec: U64::ZERO, nsec: U32::new(1_000_000_000) }; 3], ..sane };
-        for told in [no_kind, no_time] {
-            assert_eq!(told.read(InodeNo::FIRST, 4096), None);
+    fn invalid_reply_is_rejected() {
+        let sane = GlimpseReply::new(77, &attr());
+        let no_kind = GlimpseReply { mode: U32::new(0o777), ..sane };
+        let no_time = GlimpseReply { times: [WireTime { sec: U64::ZERO, nsec: U32::new(1_000_000_000) }; 3], ..sane };
+        for message in [no_kind, no_time] {
+            assert_eq!(message.read(InodeNo::FIRST, 4096), None);
         }
-        assert!(Told::read_from_bytes(&sane.as_bytes()[1..]).is_err());
+        assert!(GlimpseReply::read_from_bytes(&sane.as_bytes()[1..]).is_err());
     }
 }

@@ -61,7 +61,7 @@ async fn find(volume: &Volume, ino: InodeNo, generation: Option<u64>, orphan: Or
 /// `Stale` unless the bitmap shows a linked dinode, or an unlinked one that `orphan` accepts; errors from reading the
 /// bitmap.
 async fn check_in_use(volume: &Volume, ino: InodeNo, orphan: Orphan) -> Result<(), FsError> {
-    groups::look(volume).await?;
+    groups::refresh(volume).await?;
     // A number outside the resource groups is bad input, not corruption.
     if volume.rgrps.locate(ino.addr()).is_err() {
         return Err(FsError::Stale);

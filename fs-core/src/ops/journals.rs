@@ -19,8 +19,8 @@ use crate::inode::map::{self, Extent};
 use crate::mount::counts;
 pub use crate::mount::jindex::{JOURNALS_MAX, count};
 use crate::mount::jindex::{child, count_in, name_of};
-use crate::ops::create::add_name;
-use crate::ops::shortage::Shortage;
+use crate::ops::create::add_entry;
+use crate::ops::space_retry::SpaceRetry;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
@@ -49,17 +49,17 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
     // node has requested the journal and waits for it.
     let _mounting =
         if when == When::Always { Some(volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?) } else { None };
-    let _turn = volume.settling.lock().await;
+    let _settling = volume.settling.lock().await;
     if volume.gate.is_open_for_good() {
         return Err(FsError::Unmounting);
     }
     let _passage = volume.gate.try_pass().ok_or(FsError::Frozen)?;
-    counts::look(volume).await?;
+    counts::refresh(volume).await?;
     let master = volume.superblock.master;
     let (jindex, per_node) = (child(volume, master, "jindex").await?, child(volume, master, "per_node").await?);
-    let mut shortage = Shortage::new(volume);
-    while let Err(error) = make(volume, jindex, per_node, when).await {
-        shortage.relieve(error, &mut 1).await?;
+    let mut retry = SpaceRetry::new(volume);
+    while let Err(error) = try_add(volume, jindex, per_node, when).await {
+        retry.prepare(error, &mut 1).await?;
     }
     Ok(())
 }
@@ -68,14 +68,14 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
 async fn is_one_free(volume: &Volume, count: u32) -> Result<bool, FsError> {
     for jid in (0..count).filter(|jid| *jid != volume.journal.jid()) {
         if let Some(lock) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
-            lock.give_back(Mode::Unlocked);
+            lock.demote(Mode::Unlocked);
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-async fn make(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -> Result<(), FsError> {
+async fn try_add(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -> Result<(), FsError> {
     let first = volume.lock_inode(jindex.min(per_node), Mode::Exclusive).await?;
     let second = volume.lock_inode(jindex.max(per_node), Mode::Exclusive).await?;
     let ((_first, first), (_second, second)) = (first, second);
@@ -92,15 +92,16 @@ async fn make(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -
     if u64::try_from(volume.counts().free).unwrap_or(0) < 2 * journal_blocks {
         return Err(FsError::NoSpace);
     }
-    let mut new = New { stage: Stage::new(volume, jindex.ino), guards: Vec::new() };
+    let mut new = NewSystemFiles { stage: Stage::new(volume, jindex.ino), guards: Vec::new() };
     new.stage.ignore_limits();
 
-    let (journal, log) = new.file(&mut jindex, &name_of(jid), Content::Blocks(journal_blocks)).await?;
+    let (journal, log) = new.file(&mut jindex, &name_of(jid), InitialContent::Blocks(journal_blocks)).await?;
     for (name, bytes) in [("inum_range", size_of::<RawInumRange>()), ("statfs_change", size_of::<RawStatfs>())] {
-        new.file(&mut per_node, &format!("{name}{jid}"), Content::Zeroes(bytes as u64)).await?;
+        new.file(&mut per_node, &format!("{name}{jid}"), InitialContent::Zeroes(bytes as u64)).await?;
     }
     let quota_blocks = QUOTA_CHANGE_BYTES / volume.block_size().bytes_u64();
-    let (_, changes) = new.file(&mut per_node, &format!("quota_change{jid}"), Content::Blocks(quota_blocks)).await?;
+    let (_, changes) =
+        new.file(&mut per_node, &format!("quota_change{jid}"), InitialContent::Blocks(quota_blocks)).await?;
     for addr in changes.iter().filter_map(|extent| Some(extent.addr?.0..extent.end_addr()?.0)).flatten() {
         new.stage.create(BlockAddr(addr), BlockKind::QUOTA_CHANGE);
     }
@@ -118,7 +119,7 @@ async fn make(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -
 
 /// The initial content of a new system file.
 #[derive(Debug, Clone, Copy)]
-enum Content {
+enum InitialContent {
     /// This many zero bytes, stuffed in the dinode.
     Zeroes(u64),
     /// This many blocks, which the caller fills.
@@ -126,19 +127,19 @@ enum Content {
 }
 
 /// A transaction that creates system files.
-struct New<'v> {
+struct NewSystemFiles<'v> {
     stage: Stage<'v>,
     /// The glocks of their inodes.
     guards: Vec<GlockGuard<'v>>,
 }
 
-impl New<'_> {
+impl NewSystemFiles<'_> {
     /// Creates a system file, and returns its inode and extents.
     async fn file(
         &mut self,
         dir: &mut Dinode,
         name: &str,
-        content: Content,
+        content: InitialContent,
     ) -> Result<(InodeNo, Vec<Extent>), FsError> {
         let stage = &mut self.stage;
         let (ino, generation) = stage.allocate_inode(dir.ino.addr()).await?;
@@ -153,12 +154,12 @@ impl New<'_> {
         let new = Dinode::of_root(ino, generation, FileKind::Regular, stage.time());
         let mut file = Dinode { flags: flags::SYSTEM, ..new };
         let extents = match content {
-            Content::Zeroes(bytes) => {
+            InitialContent::Zeroes(bytes) => {
                 file.size = bytes;
                 file.flags |= flags::JDATA;
                 Vec::new()
             }
-            Content::Blocks(blocks) => {
+            InitialContent::Blocks(blocks) => {
                 map::unstuff(stage, &mut file).await?;
                 file.size = blocks * stage.block_size().bytes_u64();
                 map::map_for_write(stage, &mut file, 0, blocks).await?
@@ -166,7 +167,7 @@ impl New<'_> {
         };
         file.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
         stage.set_owner(dir.ino);
-        add_name(stage, dir, name.as_bytes(), Link { ino, formal: generation, kind: file.kind }).await?;
+        add_entry(stage, dir, name.as_bytes(), Link { ino, formal: generation, kind: file.kind }).await?;
         Ok((ino, extents))
     }
 }

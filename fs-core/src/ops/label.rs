@@ -88,7 +88,7 @@ pub async fn set(volume: &Volume, label: &[u8], capabilities: Capabilities) -> R
     }
     let text = check(label)?;
     check_protocol(&volume.superblock)?;
-    let _turn = volume.labelling.lock().await;
+    let _labelling = volume.labelling.lock().await;
     let addr = Superblock::addr(volume.block_size());
     let mut block = volume.disk.read(addr, 1).await?;
     if Superblock::parse(&block)?.uuid != volume.superblock.uuid {

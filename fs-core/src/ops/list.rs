@@ -3,10 +3,10 @@
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::glock::service::{Mode, Name};
-use crate::ops::ahead;
 use crate::ops::data::accessed;
 use crate::ops::lookup::{check_directory, lookup};
-use crate::prefetch::inodes as prefetch;
+use crate::ops::statahead;
+use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, DirEntry, InodeNo};
 use crate::volume::Volume;
 
@@ -57,7 +57,7 @@ pub async fn readdirplus(
         let named: Vec<_> =
             entries.iter().map(|entry| (entry, (!entry.is_special()).then(|| volume.refs.hold(entry.ino)))).collect();
         entries.iter().for_each(|entry| volume.note_entry(entry.ino, ino, &entry.name));
-        let since = volume.glocks.since(Name::inode(ino));
+        let since = volume.glocks.grant_seq(Name::inode(ino));
         let inodes = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino);
         let missing: Vec<_> = inodes.filter(|ino| !prefetch::is_cached(volume, *ino)).collect();
         // The kernel asks for further attributes only if the program has used the first ones.
@@ -66,11 +66,11 @@ pub async fn readdirplus(
         }
         drop(guard);
         if !is_first_request && !missing.is_empty() {
-            Box::pin(prefetch::around(volume, &missing)).await;
+            Box::pin(prefetch::fetch_neighbourhoods(volume, &missing)).await;
         }
-        let mut seen = ahead::look_at_all(volume, missing.iter().copied()).await;
+        let mut seen = statahead::glimpse_or_lock_all(volume, missing.iter().copied()).await;
         if after == 0 {
-            prefetch::follow_tree(volume, ino, &entries, missing.is_empty());
+            prefetch::on_readdir_start(volume, ino, &entries, missing.is_empty());
         }
         for (entry, held) in named {
             let seen = seen.remove(&entry.ino).filter(|attr| attr.kind == entry.kind && !entry.is_special());
@@ -78,7 +78,7 @@ pub async fn readdirplus(
                 Some(attr) => Ok(attr),
                 None => attr_of(volume, &dir, entry).await,
             };
-            if !volume.glocks.has_kept(Name::inode(ino), since) && !entry.is_special() {
+            if !volume.glocks.has_held_since(Name::inode(ino), since) && !entry.is_special() {
                 // A peer may have removed the entry and freed the inode before this node locked it. The following
                 // entries are read again too.
                 match lookup(volume, ino, &entry.name).await {

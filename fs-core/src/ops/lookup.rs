@@ -8,14 +8,14 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::patiently;
-use crate::ops::{ahead, glimpse, handle};
-use crate::prefetch::inodes as prefetch;
+use crate::interrupt::with_lock_timeout;
+use crate::ops::{glimpse, handle, statahead};
+use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, FileKind, InodeNo};
 use crate::volume::Volume;
 
 /// How long a lookup waits for the child's glock while it holds the directory.
-const TOGETHER_MAX: Duration = Duration::from_millis(100);
+const CHILD_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// # Errors
 /// `NotDirectory`.
@@ -78,26 +78,26 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
         return Err(FsError::Stale);
     }
     let link = find(volume, &dir, name).await?;
-    let (held, since) = (volume.refs.hold(link.ino), volume.glocks.since(Name::inode(parent)));
+    let (held, since) = (volume.refs.hold(link.ino), volume.glocks.grant_seq(Name::inode(parent)));
     volume.note_entry(link.ino, parent, name);
-    let (mut next, needed) = ahead::after(volume, &dir, name, link.ino).await;
-    let has_neighbours =
-        !prefetch::is_cached(volume, link.ino) && Box::pin(prefetch::follow_lookup(volume, link.ino)).await;
-    if has_neighbours && needed == Mode::Shared {
+    let (mut next, needed) = statahead::after(volume, &dir, name, link.ino).await;
+    let has_prefetched_nearby =
+        !prefetch::is_cached(volume, link.ino) && Box::pin(prefetch::on_lookup(volume, link.ino)).await;
+    if has_prefetched_nearby && needed == Mode::Shared {
         // Their own lookups will prefetch them, with the inodes near them on the disk.
         next.clear();
     }
     // The wait is short while the directory is locked, because on a corrupt volume the entry may lead to an ancestor.
-    let early = patiently(&volume.env, TOGETHER_MAX, glimpse::see_entry(volume, link)).await;
+    let early = with_lock_timeout(&volume.env, CHILD_LOCK_TIMEOUT, glimpse::stat_entry(volume, link)).await;
     drop(guard);
-    ahead::lock_all(volume, next, needed).await;
+    statahead::lock_all(volume, next, needed).await;
     let seen = match early.transpose() {
         Some(seen) => seen,
-        None => glimpse::see_entry(volume, link).await,
+        None => glimpse::stat_entry(volume, link).await,
     };
     // Before this node locked the inode, a peer may have removed the entry and freed the inode, whose block still looks
     // valid. From then on the glocks protect the reference, so one more check of the entry suffices.
-    if !volume.glocks.has_kept(Name::inode(parent), since) {
+    if !volume.glocks.has_held_since(Name::inode(parent), since) {
         let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
         if dir.nlink == 0 || find(volume, &dir, name).await? != link {
             return Ok(None);

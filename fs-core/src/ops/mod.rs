@@ -2,10 +2,10 @@
 //! order.
 
 mod acls;
-pub mod ahead;
 pub mod allocate;
 pub mod attrs;
 pub mod child;
+pub mod contiguous;
 pub mod copy;
 pub mod create;
 pub mod data;
@@ -21,9 +21,12 @@ pub mod label;
 pub mod list;
 pub mod lookup;
 mod overwrite;
-pub mod piece;
 pub mod rename;
-pub mod shortage;
+pub mod space_retry;
+pub mod statahead;
 pub mod trim;
 pub mod unlink;
 pub mod xattrs;
+
+#[doc(hidden)]
+pub use crate::compat::ops::*;

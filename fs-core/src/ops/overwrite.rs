@@ -13,7 +13,7 @@ use block::device::{Durability, IoBuf};
 use futures_util::future::join_all;
 
 use crate::blocks::Edit;
-use crate::cache::Since;
+use crate::cache::CacheView;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
@@ -22,7 +22,7 @@ use crate::inode::map::{self, Extent};
 use crate::inode::{content, placement};
 use crate::interrupt;
 use crate::ops::attrs::CAPABILITY;
-use crate::ranges::{Access, RangeGuard};
+use crate::ranges::{RangeAccess, RangeGuard};
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo};
 use crate::volume::{Volume, touch};
@@ -44,7 +44,8 @@ pub(super) async fn overwrite(
 ) -> Result<Option<Dinode>, FsError> {
     let name = Name::inode(ino);
     // If the node lacks the exclusive glock, no other write is running that this one could overlap with.
-    let Some(write) = Write::new(volume, ino, offset, data).filter(|_| volume.glocks.has(name, Mode::Exclusive)) else {
+    let Some(write) = DirectWrite::new(volume, ino, offset, data).filter(|_| volume.glocks.has(name, Mode::Exclusive))
+    else {
         return Ok(None);
     };
     let guard = volume.glocks.lock_for_node(name).await?;
@@ -58,7 +59,7 @@ pub(super) async fn overwrite(
         // If the allocation failed, the existing blocks would have changed already.
         return Ok(None);
     } else {
-        let steps = interrupt::Steps::begin();
+        let steps = interrupt::InterruptibleSteps::begin();
         match Box::pin(write.allocate(&dinode, caller)).await {
             Ok(None) | Err(FsError::NoSpace | FsError::QuotaExceeded { .. } | FsError::Contended { .. }) => {
                 steps.done();
@@ -67,18 +68,18 @@ pub(super) async fn overwrite(
             written => written?,
         }
     };
-    guard.count_change();
+    guard.note_change();
     Ok(written)
 }
 
-pub(super) struct Write<'a> {
+pub(super) struct DirectWrite<'a> {
     volume: &'a Volume,
     ino: InodeNo,
     blocks: Range<u64>,
     data: &'a [u8],
 }
 
-impl<'a> Write<'a> {
+impl<'a> DirectWrite<'a> {
     /// `None` unless the write consists of whole blocks.
     pub(super) fn new(volume: &'a Volume, ino: InodeNo, offset: u64, data: &'a [u8]) -> Option<Self> {
         let (block_bytes, len) = (volume.block_size().bytes_u64(), data.len() as u64);
@@ -93,7 +94,7 @@ impl<'a> Write<'a> {
     }
 
     /// The extents of the write, if it can share the glock.
-    pub(super) async fn map(&self, blocks: Since<'_>, dinode: &Dinode) -> Result<Option<Vec<Extent>>, FsError> {
+    pub(super) async fn map(&self, blocks: CacheView<'_>, dinode: &Dinode) -> Result<Option<Vec<Extent>>, FsError> {
         let (volume, Range { start, end }) = (self.volume, self.blocks.clone());
         if !can_share_glock(dinode, end.saturating_mul(volume.block_size().bytes_u64()))
             || end > map::capacity_blocks(volume.block_size(), dinode.height)
@@ -116,8 +117,8 @@ impl<'a> Write<'a> {
     /// Locks the range and writes the data to `extents`, which have no holes.
     pub(super) async fn transfer(&self, extents: &[Extent], durability: Durability) -> Result<RangeGuard<'_>, FsError> {
         let Self { volume, ino, blocks, data } = self;
-        interrupt::bind();
-        let range = volume.disk.ranges.lock(*ino, blocks.clone(), Access::Write).await;
+        interrupt::mark_uninterruptible();
+        let range = volume.disk.ranges.lock(*ino, blocks.clone(), RangeAccess::Write).await;
         let position =
             |block: u64| usize::try_from((block - blocks.start) << volume.block_size().shift()).unwrap_or(usize::MAX);
         let write = |extent: &Extent| {
@@ -150,7 +151,7 @@ impl<'a> Write<'a> {
         }
         let _blocks = self.transfer(&extents, Durability::Cached).await?;
         volume.disk.note_staged_write();
-        let _dinode = volume.disk.ranges.lock(ino, DINODE, Access::Write).await;
+        let _dinode = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Write).await;
         let mut dinode = volume.dinode(ino).await?;
         for extent in &extents {
             if !map::fill_hole(&mut stage, &mut dinode, extent).await? {
@@ -178,7 +179,7 @@ async fn update_times(volume: &Volume, ino: InodeNo) -> Result<Dinode, FsError> 
     if dinode.mtime == dinode.ctime && dinode.ctime.as_ms() == now_ms && is_unseen {
         return Ok(dinode);
     }
-    let _dinode = volume.disk.ranges.lock(ino, DINODE, Access::Write).await;
+    let _dinode = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Write).await;
     Box::pin(commit(Stage::new(volume, ino), volume.dinode(ino).await?)).await
 }
 

@@ -11,7 +11,7 @@ use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::ops::attrs::{check_changeable, check_not_immutable, check_sticky};
 use crate::ops::child::{Below, lineage};
-use crate::ops::create::{New, Staged, stage_inode};
+use crate::ops::create::{New, StagedInode, stage_inode};
 use crate::ops::directory_quota;
 use crate::ops::lookup::{check_directory, check_target};
 use crate::ops::unlink::drop_link;
@@ -19,9 +19,12 @@ use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, Ownership, RenameMode};
 use crate::volume::{Volume, one_link_less, one_more_link, touch};
 
+#[doc(hidden)]
+pub use crate::compat::ops_rename::*;
+
 /// The location of a directory entry: a directory and a name in it.
 #[derive(Debug, Clone, Copy)]
-pub struct Place<'a> {
+pub struct EntryLocation<'a> {
     /// The directory.
     pub dir: InodeNo,
     /// The name.
@@ -29,14 +32,14 @@ pub struct Place<'a> {
 }
 
 /// The inodes that the rename has locked exclusively, with its working copies of their dinodes.
-struct Locked<'v> {
+struct LockedInodes<'v> {
     volume: &'v Volume,
     caller: Caller,
     guards: Vec<GlockGuard<'v>>,
     dinodes: BTreeMap<InodeNo, Dinode>,
 }
 
-impl<'v> Locked<'v> {
+impl<'v> LockedInodes<'v> {
     async fn lock(&mut self, ino: InodeNo) -> Result<(), FsError> {
         if !self.dinodes.contains_key(&ino) {
             let (guard, dinode) = self.volume.lock_inode(ino, Mode::Exclusive).await?;
@@ -62,14 +65,14 @@ impl<'v> Locked<'v> {
     }
 
     /// Checks that the directory of `location` still exists, and looks up the entry.
-    async fn find(&mut self, place: Place<'_>) -> Result<Option<Link>, FsError> {
+    async fn find(&mut self, location: EntryLocation<'_>) -> Result<Option<Link>, FsError> {
         let volume = self.volume;
-        let dir = self.get(place.dir)?;
+        let dir = self.get(location.dir)?;
         check_directory(dir)?;
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
-        dir::lookup(&volume.blocks(dir.ino), dir, place.name).await
+        dir::lookup(&volume.blocks(dir.ino), dir, location.name).await
     }
 }
 
@@ -80,12 +83,12 @@ impl<'v> Locked<'v> {
 /// `NotPermitted`, `NoSpace`, `QuotaExceeded`, `ReadOnly`; read and journal errors.
 pub async fn rename(
     volume: &Volume,
-    from: Place<'_>,
-    to: Place<'_>,
+    from: EntryLocation<'_>,
+    to: EntryLocation<'_>,
     mode: RenameMode,
     caller: Caller,
 ) -> Result<(), FsError> {
-    rename_as(volume, from, to, How { mode, whiteout: false }, caller).await
+    rename_as(volume, from, to, RenameOptions { mode, whiteout: false }, caller).await
 }
 
 /// As [`rename`]. In the same transaction, `from` becomes a whiteout for overlayfs (a character device 0:0).
@@ -94,41 +97,47 @@ pub async fn rename(
 /// As [`rename`]; `Invalid` for an exchange.
 pub async fn rename_with_whiteout(
     volume: &Volume,
-    from: Place<'_>,
-    to: Place<'_>,
+    from: EntryLocation<'_>,
+    to: EntryLocation<'_>,
     mode: RenameMode,
     caller: Caller,
 ) -> Result<(), FsError> {
     if mode == RenameMode::Exchange {
         return Err(FsError::Invalid("an exchange cannot leave a whiteout"));
     }
-    rename_as(volume, from, to, How { mode, whiteout: true }, caller).await
+    rename_as(volume, from, to, RenameOptions { mode, whiteout: true }, caller).await
 }
 
 #[derive(Clone, Copy)]
-struct How {
+struct RenameOptions {
     mode: RenameMode,
     whiteout: bool,
 }
 
-async fn rename_as(volume: &Volume, from: Place<'_>, to: Place<'_>, how: How, caller: Caller) -> Result<(), FsError> {
+async fn rename_as(
+    volume: &Volume,
+    from: EntryLocation<'_>,
+    to: EntryLocation<'_>,
+    how: RenameOptions,
+    caller: Caller,
+) -> Result<(), FsError> {
     volume.check_writable()?;
     let mut below = Below::default();
-    let mut excludes_others = from.dir != to.dir;
+    let mut needs_rename_glock = from.dir != to.dir;
     loop {
-        match attempt(volume, from, to, how, caller, (&below, excludes_others)).await? {
-            Attempt::Done => return Ok(()),
-            Attempt::Unchecked(place) => below.check(volume, place.dir, place.name).await?,
-            Attempt::TwoDirectories => excludes_others = true,
+        match attempt(volume, from, to, how, caller, (&below, needs_rename_glock)).await? {
+            RenameOutcome::Done => return Ok(()),
+            RenameOutcome::Unchecked(location) => below.check(volume, location.dir, location.name).await?,
+            RenameOutcome::TwoDirectories => needs_rename_glock = true,
         }
     }
 }
 
 /// The outcome of an attempt. Unless it is `Done`, nothing has changed and the caller tries again.
-enum Attempt<'a> {
+enum RenameOutcome<'a> {
     Done,
     /// This entry must first be verified to lead down the tree.
-    Unchecked(Place<'a>),
+    Unchecked(EntryLocation<'a>),
     /// The rename must lock two directories of which neither is an ancestor of the other. That needs the rename glock.
     TwoDirectories,
 }
@@ -137,13 +146,14 @@ enum Attempt<'a> {
 /// other operation locks two unrelated directories.
 async fn attempt<'a>(
     volume: &Volume,
-    from: Place<'a>,
-    to: Place<'a>,
-    How { mode, whiteout }: How,
+    from: EntryLocation<'a>,
+    to: EntryLocation<'a>,
+    RenameOptions { mode, whiteout }: RenameOptions,
     caller: Caller,
-    (below, excludes_others): (&Below, bool),
-) -> Result<Attempt<'a>, FsError> {
-    let _rename = if excludes_others { Some(volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?) } else { None };
+    (below, needs_rename_glock): (&Below, bool),
+) -> Result<RenameOutcome<'a>, FsError> {
+    let _rename =
+        if needs_rename_glock { Some(volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?) } else { None };
     let ((above_from, quota), (above_to, quota_to)) = if from.dir != to.dir {
         (lineage(volume, from.dir).await?, lineage(volume, to.dir).await?)
     } else {
@@ -153,7 +163,7 @@ async fn attempt<'a>(
         return Err(FsError::CROSSES_QUOTA);
     }
 
-    let mut locked = Locked { volume, caller, guards: Vec::new(), dinodes: BTreeMap::new() };
+    let mut locked = LockedInodes { volume, caller, guards: Vec::new(), dinodes: BTreeMap::new() };
     for dir in parents_in_order(from.dir, to.dir, &above_from, &above_to) {
         locked.lock(dir).await?;
     }
@@ -163,7 +173,7 @@ async fn attempt<'a>(
         (RenameMode::NoReplace, Some(_)) => return Err(FsError::Exists),
         (RenameMode::Exchange, None) => return Err(FsError::NotFound),
         // Two links to one inode: the rename does nothing (POSIX `rename`).
-        (_, Some(target)) if target.ino == source.ino => return Ok(Attempt::Done),
+        (_, Some(target)) if target.ino == source.ino => return Ok(RenameOutcome::Done),
         _ => {}
     }
     if source.kind == FileKind::Directory && above_to.contains(&source.ino) {
@@ -189,22 +199,25 @@ async fn attempt<'a>(
         }
     }
     let is_directory = |link: &Link| link.kind == FileKind::Directory;
-    if !excludes_others && is_directory(&source) && target.as_ref().is_some_and(is_directory) {
-        return Ok(Attempt::TwoDirectories);
+    if !needs_rename_glock && is_directory(&source) && target.as_ref().is_some_and(is_directory) {
+        return Ok(RenameOutcome::TwoDirectories);
     }
-    let mut inodes: Vec<(Place<'_>, Link)> = target.iter().map(|link| (to, *link)).chain([(from, source)]).collect();
+    let mut inodes: Vec<(EntryLocation<'_>, Link)> =
+        target.iter().map(|link| (to, *link)).chain([(from, source)]).collect();
     inodes.sort_by_key(|(_, link)| (link.kind != FileKind::Directory, link.ino));
-    for (place, link) in inodes {
-        if !locked.lock_child(place.dir, &link, below).await? {
-            return Ok(Attempt::Unchecked(place));
+    for (location, link) in inodes {
+        if !locked.lock_child(location.dir, &link, below).await? {
+            return Ok(RenameOutcome::Unchecked(location));
         }
         let inode = locked.get(link.ino)?;
         check_target(&link, inode)?;
         check_changeable(inode)?;
         let owner = Ownership { uid: inode.uid, gid: inode.gid };
-        check_sticky(volume, locked.get(place.dir)?, owner)?;
+        check_sticky(volume, locked.get(location.dir)?, owner)?;
         let is_moved = link.ino == source.ino || mode == RenameMode::Exchange;
-        if is_moved && volume.disk.credentials.get().is_some_and(|it| !it.may_move(place.dir, place.name, link.ino)) {
+        if is_moved
+            && volume.disk.credentials.get().is_some_and(|it| !it.may_move(location.dir, location.name, link.ino))
+        {
             return Err(FsError::Stale);
         }
         if let Some(top) = quota.filter(|_| is_moved) {
@@ -225,7 +238,7 @@ async fn attempt<'a>(
     if let (RenameMode::Exchange, Some(target)) = (mode, target) {
         volume.note_entry(target.ino, from.dir, from.name);
     }
-    Ok(Attempt::Done)
+    Ok(RenameOutcome::Done)
 }
 
 /// The lock order of the two parents: an ancestor first, otherwise by inode number.
@@ -241,7 +254,7 @@ fn parents_in_order(from: InodeNo, to: InodeNo, above_from: &[InodeNo], above_to
 }
 
 /// Stages the changed dinodes.
-async fn write_back(locked: &mut Locked<'_>, stage: &mut Stage<'_>, inos: &[InodeNo]) -> Result<(), FsError> {
+async fn stage_dinodes(locked: &mut LockedInodes<'_>, stage: &mut Stage<'_>, inos: &[InodeNo]) -> Result<(), FsError> {
     for ino in inos {
         stage.set_owner(*ino);
         let inode = locked.get(*ino)?;
@@ -252,8 +265,8 @@ async fn write_back(locked: &mut Locked<'_>, stage: &mut Stage<'_>, inos: &[Inod
 
 /// Updates the ctime of a moved inode. For a directory with a new parent, it also updates `..` and the parents' link
 /// counts.
-async fn moved(
-    locked: &mut Locked<'_>,
+async fn update_moved(
+    locked: &mut LockedInodes<'_>,
     stage: &mut Stage<'_>,
     ino: InodeNo,
     old_dir: InodeNo,
@@ -274,10 +287,10 @@ async fn moved(
 }
 
 async fn replace(
-    mut locked: Locked<'_>,
-    from: Place<'_>,
+    mut locked: LockedInodes<'_>,
+    from: EntryLocation<'_>,
     source: Link,
-    to: Place<'_>,
+    to: EntryLocation<'_>,
     target: Option<Link>,
     whiteout: bool,
 ) -> Result<(), FsError> {
@@ -291,7 +304,8 @@ async fn replace(
     let (caller, dir) = (locked.caller, locked.get(from.dir)?);
     let (mut stage, whiteout_guard) = if whiteout {
         let new = New::Node { kind: FileKind::CharDevice, rdev: (0, 0) };
-        let Staged { mut stage, inode, new_guard } = stage_inode(volume, dir, Some(from.name), 0, caller, new).await?;
+        let StagedInode { mut stage, inode, new_guard } =
+            stage_inode(volume, dir, Some(from.name), 0, caller, new).await?;
         stage.set_owner(from.dir);
         dir::replace(&mut stage, dir, from.name, Link { ino: inode.ino, formal: inode.formal, kind: inode.kind })
             .await?;
@@ -302,7 +316,7 @@ async fn replace(
         (stage, None)
     };
     if mutant!(RenameInTwo) {
-        write_back(&mut locked, &mut stage, &[from.dir]).await?;
+        stage_dinodes(&mut locked, &mut stage, &[from.dir]).await?;
         let number = std::mem::replace(&mut stage, Stage::new(volume, from.dir)).commit().await?;
         volume.journal.flush(number).await?;
     }
@@ -311,7 +325,7 @@ async fn replace(
         Some(_) => drop(dir::replace(&mut stage, locked.get(to.dir)?, to.name, source).await?),
         None => dir::insert(&mut stage, locked.get(to.dir)?, to.name, source).await?,
     }
-    moved(&mut locked, &mut stage, source.ino, from.dir, to.dir).await?;
+    update_moved(&mut locked, &mut stage, source.ino, from.dir, to.dir).await?;
     let mut orphan = None;
     if let Some(target) = &target {
         if target.kind == FileKind::Directory {
@@ -324,39 +338,43 @@ async fn replace(
     let now = stage.time();
     touch(locked.get(from.dir)?, now);
     touch(locked.get(to.dir)?, now);
-    write_back(&mut locked, &mut stage, &[from.dir, to.dir, source.ino]).await?;
+    stage_dinodes(&mut locked, &mut stage, &[from.dir, to.dir, source.ino]).await?;
     stage.commit().await?;
-    whiteout_guard.iter().for_each(GlockGuard::is_of_new_inode);
+    whiteout_guard.iter().for_each(GlockGuard::mark_new_inode);
     if let Some(ino) = orphan {
         volume.refs.unlinked(ino);
     }
-    settle(&mut locked, from, to).await
+    sync_if_synchronous(&mut locked, from, to).await
 }
 
 async fn exchange(
-    mut locked: Locked<'_>,
-    from: Place<'_>,
+    mut locked: LockedInodes<'_>,
+    from: EntryLocation<'_>,
     source: Link,
-    to: Place<'_>,
+    to: EntryLocation<'_>,
     target: Link,
 ) -> Result<(), FsError> {
     let mut stage = Stage::new(locked.volume, from.dir).on_behalf_of(locked.caller);
     dir::replace(&mut stage, locked.get(from.dir)?, from.name, target).await?;
     stage.set_owner(to.dir);
     dir::replace(&mut stage, locked.get(to.dir)?, to.name, source).await?;
-    moved(&mut locked, &mut stage, source.ino, from.dir, to.dir).await?;
-    moved(&mut locked, &mut stage, target.ino, to.dir, from.dir).await?;
+    update_moved(&mut locked, &mut stage, source.ino, from.dir, to.dir).await?;
+    update_moved(&mut locked, &mut stage, target.ino, to.dir, from.dir).await?;
     let now = stage.time();
     touch(locked.get(from.dir)?, now);
     touch(locked.get(to.dir)?, now);
-    write_back(&mut locked, &mut stage, &[from.dir, to.dir, source.ino, target.ino]).await?;
+    stage_dinodes(&mut locked, &mut stage, &[from.dir, to.dir, source.ino, target.ino]).await?;
     stage.commit().await?;
-    settle(&mut locked, from, to).await
+    sync_if_synchronous(&mut locked, from, to).await
 }
 
 /// Makes the rename durable if one of the directories is synchronous.
-async fn settle(locked: &mut Locked<'_>, from: Place<'_>, to: Place<'_>) -> Result<(), FsError> {
+async fn sync_if_synchronous(
+    locked: &mut LockedInodes<'_>,
+    from: EntryLocation<'_>,
+    to: EntryLocation<'_>,
+) -> Result<(), FsError> {
     let volume = locked.volume;
-    volume.settle(locked.get(from.dir)?).await?;
-    volume.settle(locked.get(to.dir)?).await
+    volume.sync_if_synchronous(locked.get(from.dir)?).await?;
+    volume.sync_if_synchronous(locked.get(to.dir)?).await
 }

@@ -3,17 +3,17 @@
 use std::ops::Range;
 
 use crate::error::FsError;
-use crate::format::rgrp::RgrpPlace;
-use crate::gate::Passage;
-use crate::interrupt::{Steps, unless_interrupted};
-use crate::ops::allocate::GoOn;
+use crate::format::rgrp::RgrpLocation;
+use crate::freeze_barrier::ChangePermit;
+use crate::interrupt::{InterruptibleSteps, unless_interrupted};
+use crate::ops::allocate::ShouldContinue;
 use crate::stage::Stage;
 use crate::types::Capabilities;
 use crate::volume::{Volume, groups};
 
 /// The approximate size of a batch, whose blocks are unavailable during their discard. It is small enough that
 /// concurrent allocations find other blocks.
-const APART_BLOCKS: u32 = 16_384;
+const BATCH_BLOCKS: u32 = 16_384;
 
 /// Discards the free ranges of at least `min_bytes` within `range`, both in bytes of the device. Returns the number of
 /// bytes discarded. It skips a resource group in which no block was freed since it was last trimmed.
@@ -27,7 +27,7 @@ pub async fn trim(
     range: Range<u64>,
     min_bytes: u64,
     capabilities: Capabilities,
-    go_on: GoOn<'_>,
+    should_continue: ShouldContinue<'_>,
 ) -> Result<u64, FsError> {
     if !capabilities.system {
         return Err(FsError::NotPermitted("trim requires CAP_SYS_ADMIN"));
@@ -52,21 +52,21 @@ pub async fn trim(
         volume.reclaim().await?;
     }
     let mut trimmed = 0;
-    groups::look(volume).await?;
+    groups::refresh(volume).await?;
     for number in 0..volume.rgrps.count() {
-        let Some(place) = volume.rgrps.place(number) else { break };
-        let part = place.data0.0.max(blocks.start)..place.end().0.min(blocks.end);
+        let Some(location) = volume.rgrps.location(number) else { break };
+        let part = location.data0.0.max(blocks.start)..location.end().0.min(blocks.end);
         if part.is_empty() {
             continue;
         }
-        trimmed += group(volume, number, place, &part, min, go_on).await?;
+        trimmed += trim_group(volume, number, location, &part, min, should_continue).await?;
     }
     Ok(trimmed * block_bytes)
 }
 
 /// Passes the freeze barrier, unless an unmount has begun. An unmount waits for the operations that have passed, and no
 /// glock may be taken after that.
-async fn pass(volume: &Volume) -> Result<Passage<'_>, FsError> {
+async fn pass(volume: &Volume) -> Result<ChangePermit<'_>, FsError> {
     let passage = volume.gate.pass().await?;
     check_mounted(volume)?;
     volume.check_writable()?;
@@ -78,27 +78,28 @@ fn check_mounted(volume: &Volume) -> Result<(), FsError> {
 }
 
 /// Trims the blocks `part` of one group. Returns the number of blocks discarded.
-async fn group(
+async fn trim_group(
     volume: &Volume,
     number: usize,
-    place: &RgrpPlace,
+    location: &RgrpLocation,
     part: &Range<u64>,
     min: u32,
-    go_on: GoOn<'_>,
+    should_continue: ShouldContinue<'_>,
 ) -> Result<u64, FsError> {
-    let index = |block: u64| u32::try_from(block.saturating_sub(place.data0.0)).unwrap_or(place.data).min(place.data);
-    let (mut rest, mut count, steps) = (index(part.start)..index(part.end), 0, Steps::begin());
+    let index =
+        |block: u64| u32::try_from(block.saturating_sub(location.data0.0)).unwrap_or(location.data).min(location.data);
+    let (mut rest, mut count, steps) = (index(part.start)..index(part.end), 0, InterruptibleSteps::begin());
     while rest.start < rest.end {
         // Waits without holding a lock: an ENOSPC retry may need this group, and a peer may be waiting for it.
-        unless_interrupted(volume.trimming.nobody_looks()).await?;
+        unless_interrupted(volume.trimming.until_no_retry()).await?;
         // The barrier is held for at most one group, because a freeze waits for it.
         let _passage = pass(volume).await?;
-        let is_from_the_start = rest == (0..place.data);
+        let is_from_the_start = rest == (0..location.data);
         let Some(_guard) = volume.rgrps.begin_trim(number).await? else { break };
-        let result = pieces(volume, number, place, &mut rest, min, go_on).await;
+        let result = discard_batches(volume, number, location, &mut rest, min, should_continue).await;
         let marked = match result {
             Ok(discarded) if discarded > 0 && min == 1 && is_from_the_start && rest.start == rest.end => {
-                mark(volume, number).await
+                mark_trimmed(volume, number).await
             }
             _ => Ok(()),
         };
@@ -111,44 +112,44 @@ async fn group(
 }
 
 /// Discards batches from the start of `rest`, until it is empty or an ENOSPC retry begins. The group is in memory.
-async fn pieces(
+async fn discard_batches(
     volume: &Volume,
     number: usize,
-    place: &RgrpPlace,
+    location: &RgrpLocation,
     rest: &mut Range<u32>,
     min: u32,
-    go_on: GoOn<'_>,
+    should_continue: ShouldContinue<'_>,
 ) -> Result<u64, FsError> {
     let mut count = 0;
     while rest.start < rest.end {
-        if !go_on() {
+        if !should_continue() {
             return Err(FsError::Interrupted);
         }
         check_mounted(volume)?;
         // An allocation that finds no space waits for this batch before it fails.
-        let Some(_apart) = volume.trimming.set_apart().await else { break };
-        let apart = volume.rgrps.set_apart(number, rest.start, rest.end, min, APART_BLOCKS);
-        if mutant!(TrimWithinReach) {
-            volume.rgrps.put_back(number, &apart);
+        let Some(_exclusion) = volume.trimming.begin_batch().await else { break };
+        let batch = volume.rgrps.take_trim_batch(number, rest.start, rest.end, min, BATCH_BLOCKS);
+        if mutant!(TrimLeavesAllocatable) {
+            volume.rgrps.put_back(number, &batch);
         }
         let mut discarded = Ok(());
-        for (first, len) in &apart.runs {
-            discarded = volume.disk.discard(place.block_at(*first), u64::from(*len)).await;
+        for (first, len) in &batch.runs {
+            discarded = volume.disk.discard(location.block_at(*first), u64::from(*len)).await;
             if discarded.is_err() {
                 break;
             }
             count += u64::from(*len);
         }
-        if !mutant!(TrimWithinReach) {
-            volume.rgrps.put_back(number, &apart);
+        if !mutant!(TrimLeavesAllocatable) {
+            volume.rgrps.put_back(number, &batch);
         }
         discarded?;
-        rest.start = apart.next;
+        rest.start = batch.next;
     }
     Ok(count)
 }
 
-async fn mark(volume: &Volume, number: usize) -> Result<(), FsError> {
+async fn mark_trimmed(volume: &Volume, number: usize) -> Result<(), FsError> {
     let mut stage = Stage::new(volume, volume.superblock.root);
     stage.mark_trimmed(number);
     match stage.commit().await {

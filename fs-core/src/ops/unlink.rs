@@ -81,7 +81,7 @@ async fn attempt(
     if orphan {
         volume.refs.unlinked(link.ino);
     }
-    volume.settle(&dir).await?;
+    volume.sync_if_synchronous(&dir).await?;
     Ok(true)
 }
 

@@ -15,18 +15,18 @@ use crate::ops::attrs::{check_changeable, check_owner};
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, SetXattr, XattrMode};
 use crate::volume::Volume;
-use crate::xattr::{self, Name, change};
+use crate::xattr::{self, XattrName, change};
 
 /// Whether `text` names an ACL and ACLs are enabled. The `system.` namespace supports nothing else.
-fn is_list(volume: &Volume, text: &[u8]) -> bool {
+fn is_acl(volume: &Volume, text: &[u8]) -> bool {
     volume.options.acl && (text == acl::ACCESS || text == acl::DEFAULT)
 }
 
 /// Splits a full attribute name into namespace and suffix, and validates both.
-fn resolve<'a>(volume: &Volume, name: &'a [u8]) -> Result<Name<'a>, FsError> {
+fn resolve<'a>(volume: &Volume, name: &'a [u8]) -> Result<XattrName<'a>, FsError> {
     let (namespace, text) = Namespace::split(name).ok_or(FsError::Unsupported("this extended attribute namespace"))?;
     match namespace {
-        Namespace::System if !is_list(volume, text) => return Err(FsError::Unsupported("this system attribute")),
+        Namespace::System if !is_acl(volume, text) => return Err(FsError::Unsupported("this system attribute")),
         Namespace::Trusted if volume.superblock.fs_format < FORMAT_WITH_TRUSTED => {
             return Err(FsError::Unsupported("trusted attributes in this filesystem format"));
         }
@@ -34,7 +34,7 @@ fn resolve<'a>(volume: &Volume, name: &'a [u8]) -> Result<Name<'a>, FsError> {
     }
     match text.len() {
         0 => Err(FsError::Invalid("empty attribute name")),
-        1..=NAME_BYTES_MAX => Ok(Name { namespace, text }),
+        1..=NAME_BYTES_MAX => Ok(XattrName { namespace, text }),
         _ => Err(FsError::OutOfRange("attribute name too long")),
     }
 }
@@ -81,10 +81,10 @@ pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<
 pub async fn listxattr(volume: &Volume, ino: InodeNo, caller: Caller) -> Result<Vec<u8>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     let mut names = Vec::new();
-    let mut add = |name: Name<'_>| {
+    let mut add = |name: XattrName<'_>| {
         let shown = match name.namespace {
             Namespace::Trusted => caller.uid == 0,
-            Namespace::System => is_list(volume, name.text),
+            Namespace::System => is_acl(volume, name.text),
             Namespace::User | Namespace::Security => true,
         };
         if shown {
@@ -124,8 +124,8 @@ pub async fn setxattr(
     let mut stage = Stage::new(volume, ino).on_behalf_of(caller);
     if name.namespace == Namespace::System {
         check_owner(volume, &dinode, caller, how.counts_as, false)?;
-        let is_there = xattr::find(&stage, &dinode, volume.superblock.fs_format, name).await?.is_some();
-        if value.is_empty() && !is_there {
+        let exists_already = xattr::find(&stage, &dinode, volume.superblock.fs_format, name).await?.is_some();
+        if value.is_empty() && !exists_already {
             return Ok(());
         }
         acls::set(&mut stage, &mut dinode, name, value, &how.setgid, caller).await?;

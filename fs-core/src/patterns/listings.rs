@@ -83,7 +83,7 @@ pub(crate) struct Listings {
     pub(crate) lookups: Streak,
     changes: Streak,
     /// The directory and the range of cookies whose entries were last prefetched.
-    pub(crate) ahead: Option<(InodeNo, std::ops::Range<u64>)>,
+    pub(crate) prefetched_cookies: Option<(InodeNo, std::ops::Range<u64>)>,
     /// Listed subdirectories, in the order of a depth-first scan.
     subdirectories: VecDeque<InodeNo>,
     prefetched: VecDeque<InodeNo>,

@@ -10,20 +10,20 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::age::Age;
+use crate::grant_seq::GrantSeq;
 use crate::types::InodeNo;
 
 #[derive(Default)]
 pub(crate) struct Patterns {
-    pub(crate) streams: Mutex<streams::Streams>,
+    pub(crate) streams: Mutex<streams::ReadStreams>,
     pub(crate) listings: Mutex<listings::Listings>,
     /// Set once the background task runs.
-    pub(crate) jobs: OnceLock<mpsc::Sender<Job>>,
+    pub(crate) jobs: OnceLock<mpsc::Sender<PrefetchJob>>,
 }
 
 impl Patterns {
     /// Queues a job for the background task, or drops it if the queue is full.
-    pub(crate) fn submit(&self, job: Job) {
+    pub(crate) fn submit(&self, job: PrefetchJob) {
         if let Some(jobs) = self.jobs.get() {
             jobs.try_send(job).ok();
         }
@@ -31,14 +31,14 @@ impl Patterns {
 }
 
 /// A prefetch for the background task.
-pub(crate) enum Job {
+pub(crate) enum PrefetchJob {
     /// Prefetches blocks of an inode. It is skipped unless the node has kept the inode's glock since `grant`.
-    Read { ino: InodeNo, grant: Age, target: Target },
+    Read { ino: InodeNo, grant: GrantSeq, target: PrefetchTarget },
     /// Converts shared glocks to exclusive ones.
     Upgrade(Vec<InodeNo>),
 }
 
-pub(crate) enum Target {
+pub(crate) enum PrefetchTarget {
     /// These bytes of a file.
     Data(Range<u64>),
     /// The first inodes of a directory.

@@ -23,14 +23,14 @@ struct Stream {
     /// The number of consecutive reads, up to `READS_MIN`.
     reads: u32,
     /// The end of the readahead, and the size of its last step.
-    ahead: u64,
+    readahead_end: u64,
     step: u64,
 }
 
 /// The recent streams. Both queues have the latest first. Random reads pass only through `candidates`, and so displace
 /// no stream.
 #[derive(Default)]
-pub(crate) struct Streams {
+pub(crate) struct ReadStreams {
     active: VecDeque<Stream>,
     candidates: VecDeque<Stream>,
 }
@@ -41,11 +41,11 @@ fn take(queue: &mut VecDeque<Stream>, ino: InodeNo, offset: u64) -> Option<Strea
     queue.remove(index)
 }
 
-impl Streams {
+impl ReadStreams {
     /// Records a read, and returns the bytes to read ahead.
     pub(crate) fn read(&mut self, ino: InodeNo, bytes: Range<u64>, is_cached: bool) -> Option<Range<u64>> {
         let found = take(&mut self.active, ino, bytes.start).or_else(|| take(&mut self.candidates, ino, bytes.start));
-        let new = || (!is_cached).then_some(Stream { ino, position: 0, reads: 0, ahead: 0, step: 0 });
+        let new = || (!is_cached).then_some(Stream { ino, position: 0, reads: 0, readahead_end: 0, step: 0 });
         let mut stream = found.or_else(new)?;
         let is_sequential = stream.position == bytes.start;
         (stream.position, stream.reads) = (bytes.end, READS_MIN.min(stream.reads + 1));
@@ -53,18 +53,18 @@ impl Streams {
         let step = if stream.reads < READS_MIN || !is_sequential {
             None
         } else if is_cached {
-            (stream.step > 0 && stream.ahead.saturating_sub(bytes.end) < LEAD_STEPS * stream.step)
+            (stream.step > 0 && stream.readahead_end.saturating_sub(bytes.end) < LEAD_STEPS * stream.step)
                 .then_some(2 * stream.step)
         } else {
             // The first readahead, or the cache has not kept the previous one.
-            stream.ahead = 0;
+            stream.readahead_end = 0;
             Some((stream.step / 4).max(4 * len))
         };
         let next = step.map(|step| {
-            let start = stream.ahead.max(bytes.end);
+            let start = stream.readahead_end.max(bytes.end);
             stream.step = step.clamp(STEP_MIN_BYTES, STEP_MAX_BYTES);
-            stream.ahead = start.saturating_add(stream.step.max(2 * len.min(STEP_MAX_BYTES)));
-            start..stream.ahead
+            stream.readahead_end = start.saturating_add(stream.step.max(2 * len.min(STEP_MAX_BYTES)));
+            start..stream.readahead_end
         });
         let queue = if stream.step > 0 { &mut self.active } else { &mut self.candidates };
         queue.truncate(STREAMS_MAX - 1);

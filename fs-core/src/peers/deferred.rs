@@ -3,37 +3,40 @@
 use crate::error::{FsError, unless_unreadable};
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
-use crate::glock::Stamp;
+use crate::glock::PendingTimestamp;
 use crate::glock::service::{Mode, Name};
 use crate::types::InodeNo;
 use crate::volume::{Volume, touch};
 
 /// Writes the pending timestamps of `ino` in place. The caller is the exclusive local holder of [`Name::deferred`].
 pub(super) async fn write_times(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
-    let Some(Stamp { written, before }) = volume.glocks.unstamped.lock().get(&ino).copied() else { return Ok(()) };
-    let turn = volume.glocks.lock(Name::times(ino), Mode::Exclusive).await?;
+    let Some(PendingTimestamp { written, seen_ctime }) = volume.glocks.pending_timestamps.lock().get(&ino).copied()
+    else {
+        return Ok(());
+    };
+    let times_lock = volume.glocks.lock(Name::times(ino), Mode::Exclusive).await?;
     if let Some(image) = unless_unreadable(volume.disk.read_meta(ino.addr(), BlockKind::DINODE).await)? {
         let mut dinode = Dinode::parse(ino, &image, volume.block_size())?;
         // Skip this if a peer has recorded a later write.
-        if dinode.ctime == before || dinode.ctime < written {
+        if dinode.ctime == seen_ctime || dinode.ctime < written {
             touch(&mut dinode, written);
             volume.journal.write_times_in_place(&image, &dinode).await?;
         }
     }
-    volume.glocks.unstamped.lock().remove(&ino);
-    turn.give_back(Mode::Unlocked);
+    volume.glocks.pending_timestamps.lock().remove(&ino);
+    times_lock.demote(Mode::Unlocked);
     Ok(())
 }
 
 /// Leaves deferred mode for all files that this node has written. A file that peers no longer use does not return to
 /// it.
-pub(crate) async fn release_all(volume: &Volume) -> Result<(), FsError> {
-    let inodes = Vec::from_iter(volume.glocks.unstamped.lock().keys().copied());
+pub(crate) async fn demote_all(volume: &Volume) -> Result<(), FsError> {
+    let inodes = Vec::from_iter(volume.glocks.pending_timestamps.lock().keys().copied());
     for ino in inodes {
-        let lock = volume.glocks.reserve(Name::deferred(ino)).await?;
+        let lock = volume.glocks.lock_locally(Name::deferred(ino)).await?;
         write_times(volume, ino).await?;
 
-        lock.give_back(Mode::Unlocked);
+        lock.demote(Mode::Unlocked);
     }
     Ok(())
 }

@@ -18,28 +18,28 @@ pub(super) async fn write_back(
     lock: &GlockGuard<'_>,
     keep: Mode,
 ) -> Result<Option<Vec<u8>>, FsError> {
-    let (journal, blocks, unsealed) = (&volume.journal, volume.blocks(ino), lock.take_unsealed(ino));
-    let is_unsealed = unsealed.is_some();
+    let (journal, blocks, missing_checksum) = (&volume.journal, volume.blocks(ino), lock.take_missing_checksum(ino));
+    let lacks_checksum = missing_checksum.is_some();
     // The block of an unlinked inode may be free, and become another file's at any time.
     let is_linked = || {
         let dinode = blocks.get(ino.addr()).and_then(|image| Dinode::parse(ino, &image, volume.block_size()).ok());
         dinode.is_some_and(|dinode| dinode.nlink > 0 && dinode.flags & flags::SYSTEM == 0)
     };
     // The demotion of another glock may have emptied the log. A reference then shows that the block is still a dinode.
-    let was_changed = || volume.glocks.has_for_changes(lock.name()) && volume.refs.are_there(ino);
+    let was_changed = || volume.glocks.is_held_for_changes(lock.name()) && volume.refs.is_referenced(ino);
     let has_payload = volume.glocks.wants_payload(lock.name())
         && is_linked()
-        && (is_unsealed || journal.has_dinode(ino) || was_changed());
-    let mut data = unsealed.or_else(|| journal.dirty_blocks(ino, payload::DATA_BLOCKS_MAX)).unwrap_or_default();
+        && (lacks_checksum || journal.has_dinode(ino) || was_changed());
+    let mut data = missing_checksum.or_else(|| journal.dirty_blocks(ino, payload::DATA_BLOCKS_MAX)).unwrap_or_default();
     if has_payload && data.is_empty() {
         data.extend(journal.changed_leaves(ino).into_iter().take(payload::DATA_BLOCKS_MAX));
     }
     let expects_writer = keep == Mode::Unlocked || lock.follows_writer();
     let checksum = if has_payload && expects_writer { Checksum::Omit } else { Checksum::Restore };
-    journal.hand_over_inode_as(ino, checksum).await?;
-    if is_unsealed
+    journal.prepare_inode_demotion_with(ino, checksum).await?;
+    if lacks_checksum
         && checksum == Checksum::Restore
-        && let Some(_passage) = volume.gate.try_pass().filter(|_| !volume.is_read_only())
+        && let Some(_permit) = volume.gate.try_pass().filter(|_| !volume.is_read_only())
     {
         journal.restore_checksum(ino).await?;
     }
@@ -55,10 +55,10 @@ pub(super) async fn write_back(
 
 /// Restores the dinode checksums that earlier holders have left to this node. It may wait for peers.
 pub(crate) async fn restore_checksums(volume: &Volume) -> Result<(), FsError> {
-    for ino in volume.glocks.unsealed() {
+    for ino in volume.glocks.missing_checksums() {
         if volume.disk.checksums() && volume.glocks.has(Name::inode(ino), Mode::Shared) {
             let lock = volume.glocks.lock(Name::inode(ino), Mode::Exclusive).await?;
-            if lock.take_unsealed(ino).is_some() {
+            if lock.take_missing_checksum(ino).is_some() {
                 volume.journal.restore_checksum(ino).await?;
             }
         }

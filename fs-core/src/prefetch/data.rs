@@ -4,24 +4,24 @@ use std::ops::Range;
 
 use futures_util::future::join;
 
-use super::inodes::is_granted;
+use super::scan::is_granted;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::indirect::{FIRST_IN_DINODE, pointer};
 use crate::glock::GlockGuard;
 use crate::inode::map;
-use crate::patterns::Target;
+use crate::patterns::PrefetchTarget;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
 
 /// One scan prefetches at most this fraction of the prefetch budget.
-const SCANS: usize = 16;
+const SCAN_BUDGET_DIVISOR: usize = 16;
 /// The largest file whose data a scan prefetches.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
 
 /// Detects a sequential reader and queues readahead for it. Called under the glock, before a read for which the kernel
 /// does no readahead.
-pub(crate) async fn follow_stream(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<(), FsError> {
+pub(crate) async fn on_stream_read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<(), FsError> {
     let end = offset.saturating_add(len.into());
     if dinode.is_stuffed() || len == 0 || end >= dinode.size {
         return Ok(());
@@ -30,7 +30,7 @@ pub(crate) async fn follow_stream(volume: &Volume, dinode: &Dinode, offset: u64,
     let is_cached = map::extent_at(&blocks, dinode, last, last + 1).await?.addr.is_none_or(|addr| blocks.has(addr));
     let ahead = volume.disk.patterns.streams.lock().read(dinode.ino, offset..end, is_cached);
     if let Some(bytes) = ahead.filter(|bytes| bytes.start < dinode.size) {
-        super::submit(volume, dinode.ino, Target::Data(bytes));
+        super::submit(volume, dinode.ino, PrefetchTarget::Data(bytes));
     }
     Ok(())
 }
@@ -62,14 +62,14 @@ pub(super) async fn read_ahead(
 
 /// Called before a read from the start of a file. If the file is small, not cached, and was returned by a readdir, this
 /// reads it together with such files near it on the disk.
-pub(crate) async fn follow_scan(volume: &Volume, ino: InodeNo) {
+pub(crate) async fn on_first_read(volume: &Volume, ino: InodeNo) {
     let listings = &volume.disk.patterns.listings;
     let is_cached = || small_file(volume, ino).unwrap_or_default().iter().all(|addr| volume.blocks(ino).has(*addr));
     if !listings.lock().files.contains(ino) || is_cached() {
         return;
     }
     let (files, mut prefetch) = (listings.lock().files.take_around(ino), volume.cache.begin_prefetch(None));
-    let mut budget = volume.cache.prefetch_budget() / SCANS;
+    let mut budget = volume.cache.prefetch_budget() / SCAN_BUDGET_DIVISOR;
     for file in files.into_iter().filter(|file| is_granted(volume, *file)) {
         let blocks = small_file(volume, file).filter(|blocks| blocks.len() <= budget).unwrap_or_default();
         budget -= blocks.len();

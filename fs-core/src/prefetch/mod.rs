@@ -4,15 +4,15 @@
 //! in `peers/demote.rs`.
 
 pub(crate) mod data;
-pub(crate) mod inodes;
+pub(crate) mod scan;
 
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 
-use crate::age::Age;
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
-use crate::patterns::{Job, Target};
+use crate::grant_seq::GrantSeq;
+use crate::patterns::{PrefetchJob, PrefetchTarget};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
@@ -27,26 +27,26 @@ pub(crate) async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
     jobs.for_each_concurrent(JOBS_MAX, |job| run(volume, job)).await;
 }
 
-fn submit(volume: &Volume, ino: InodeNo, target: Target) {
-    volume.disk.patterns.submit(Job::Read { ino, grant: volume.glocks.since(Name::inode(ino)), target });
+fn submit(volume: &Volume, ino: InodeNo, target: PrefetchTarget) {
+    volume.disk.patterns.submit(PrefetchJob::Read { ino, grant: volume.glocks.grant_seq(Name::inode(ino)), target });
 }
 
-async fn run(volume: &Volume, job: Job) {
+async fn run(volume: &Volume, job: PrefetchJob) {
     match job {
-        Job::Read { ino, grant, target } => drop(read(volume, ino, grant, target).await),
-        Job::Upgrade(inodes) => inodes::upgrade(volume, inodes).await,
+        PrefetchJob::Read { ino, grant: grant_seq, target } => drop(read(volume, ino, grant_seq, target).await),
+        PrefetchJob::Upgrade(inodes) => scan::upgrade(volume, inodes).await,
     }
 }
 
-async fn read(volume: &Volume, ino: InodeNo, grant: Age, target: Target) -> Result<(), FsError> {
+async fn read(volume: &Volume, ino: InodeNo, grant_seq: GrantSeq, target: PrefetchTarget) -> Result<(), FsError> {
     let Some(guard) = volume.glocks.lock_if_granted(Name::inode(ino), Mode::Shared).await? else { return Ok(()) };
     // Otherwise a peer or this node may have freed the inode.
-    if !volume.glocks.has_kept(guard.name(), grant) || !volume.refs.are_there(ino) {
+    if !volume.glocks.has_held_since(guard.name(), grant_seq) || !volume.refs.is_referenced(ino) {
         return Ok(());
     }
     let dinode = volume.blocks(ino).dinode(ino).await?;
     match target {
-        Target::Data(bytes) => data::read_ahead(volume, guard, &dinode, bytes).await,
-        Target::Entries => inodes::of_directory(volume, guard, &dinode).await,
+        PrefetchTarget::Data(bytes) => data::read_ahead(volume, guard, &dinode, bytes).await,
+        PrefetchTarget::Entries => scan::fetch_first_entries(volume, guard, &dinode).await,
     }
 }

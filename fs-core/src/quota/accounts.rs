@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::charge::Postings;
 use super::{Quota, QuotaId, Record};
-use crate::age::Age;
 use crate::alloc::avail::Avail;
 use crate::error::FsError;
+use crate::grant_seq::GrantSeq;
 use crate::types::BlockAddr;
 
 /// On a shared mount, a node folds once its pending change reaches 1/`PENDING_SHARE` of an account's remaining quota.
@@ -17,27 +17,27 @@ const IDLE_MAX: usize = 4096;
 
 /// The account of one quota ID.
 #[derive(Debug, Default)]
-struct Account {
+struct QuotaAccount {
     /// The record in the quota file, as last read or written.
     record: Record,
     /// The grant of the quota glock under which `record` was read. After a later grant, a peer may have changed it.
-    since: Age,
+    since: GrantSeq,
     /// The pending change in this node's change file.
     change: i64,
     /// The blocks reserved by transactions that are not applied yet.
-    promised: i64,
+    reserved: i64,
     /// The slot of the change file.
     slot: Option<u32>,
     /// The operations that reference the account.
-    users: u32,
-    told_exceeded: bool,
-    told_warning: bool,
+    references: u32,
+    has_logged_exceeded: bool,
+    has_logged_warning: bool,
 }
 
-impl Account {
+impl QuotaAccount {
     /// Whether the account has no references and no pending change.
     const fn is_idle(&self) -> bool {
-        self.users == 0 && self.change == 0
+        self.references == 0 && self.change == 0
     }
 
     /// The usage in blocks, without reservations.
@@ -58,7 +58,7 @@ impl Account {
     fn allows(&self, change: i64) -> bool {
         // A limit above `i64::MAX` counts as no limit.
         let limit = i64::try_from(self.record.limit_blocks).unwrap_or(0);
-        limit == 0 || change <= 0 || self.used().saturating_add(self.promised).saturating_add(change) <= limit
+        limit == 0 || change <= 0 || self.used().saturating_add(self.reserved).saturating_add(change) <= limit
     }
 
     fn is_over_warning(&self) -> bool {
@@ -68,7 +68,7 @@ impl Account {
 
 /// The accounts in memory, and the free slots of the change file.
 pub(super) struct Accounts {
-    table: BTreeMap<QuotaId, Account>,
+    table: BTreeMap<QuotaId, QuotaAccount>,
     free_slots: Avail,
     /// Blocks of the change file that stay in memory.
     pinned: BTreeSet<BlockAddr>,
@@ -90,36 +90,37 @@ impl Accounts {
     }
 
     /// Takes a reference to the account. Returns false if it is not in memory.
-    pub(super) fn take(&mut self, id: QuotaId) -> bool {
+    pub(super) fn acquire(&mut self, id: QuotaId) -> bool {
         let account = self.table.get_mut(&id);
-        account.map(|account| account.users += 1).is_some()
+        account.map(|account| account.references += 1).is_some()
     }
 
     /// Takes a reference to the account, and creates it from `record` if it is not in memory.
-    pub(super) fn insert(&mut self, id: QuotaId, record: Record, since: Age) {
+    pub(super) fn insert(&mut self, id: QuotaId, record: Record, since: GrantSeq) {
         if self.table.len() >= self.sweep_at {
-            self.forget_idle();
+            self.drop_idle();
             // The remaining accounts are in use. Raise the threshold, so that not every insertion sweeps.
             self.sweep_at = IDLE_MAX.max(self.table.len().saturating_mul(2));
         }
-        self.table.entry(id).or_insert_with(|| Account { record, since, ..Account::default() }).users += 1;
+        self.table.entry(id).or_insert_with(|| QuotaAccount { record, since, ..QuotaAccount::default() }).references +=
+            1;
     }
 
     /// Replaces the record with one that was just read from the quota file.
-    pub(super) fn renew(&mut self, id: QuotaId, record: Record, since: Age) {
+    pub(super) fn refresh(&mut self, id: QuotaId, record: Record, since: GrantSeq) {
         if let Some(account) = self.table.get_mut(&id) {
             (account.record, account.since) = (record, since);
         }
     }
 
-    pub(super) fn since(&self, id: QuotaId) -> Option<Age> {
+    pub(super) fn since(&self, id: QuotaId) -> Option<GrantSeq> {
         self.table.get(&id).map(|account| account.since)
     }
 
     /// Drops a reference. An idle account releases its slot.
-    pub(super) fn put(&mut self, id: QuotaId) {
+    pub(super) fn release(&mut self, id: QuotaId) {
         if let Some(account) = self.table.get_mut(&id) {
-            account.users = account.users.saturating_sub(1);
+            account.references = account.references.saturating_sub(1);
             if account.is_idle()
                 && let Some(slot) = account.slot.take()
             {
@@ -129,14 +130,20 @@ impl Accounts {
     }
 
     /// Drops the idle accounts, which can be reloaded from the quota file.
-    fn forget_idle(&mut self) {
+    fn drop_idle(&mut self) {
         self.table.retain(|_, account| !account.is_idle());
     }
 
     /// Adds a change that the mount has found at `slot` of this node's change file. A read-only mount adds the changes
     /// of all change files, without a slot.
-    pub(super) fn found(&mut self, id: QuotaId, (record, since): (Record, Age), change: i64, slot: Option<u32>) {
-        let account = self.table.entry(id).or_insert_with(|| Account { record, since, ..Account::default() });
+    pub(super) fn add_existing_change(
+        &mut self,
+        id: QuotaId,
+        (record, since): (Record, GrantSeq),
+        change: i64,
+        slot: Option<u32>,
+    ) {
+        let account = self.table.entry(id).or_insert_with(|| QuotaAccount { record, since, ..QuotaAccount::default() });
         account.change = account.change.saturating_add(change);
         if let Some(slot) = slot {
             self.free_slots.remove(slot);
@@ -144,7 +151,7 @@ impl Accounts {
         }
     }
 
-    pub(super) fn knows(&self, id: QuotaId) -> bool {
+    pub(super) fn contains(&self, id: QuotaId) -> bool {
         self.table.contains_key(&id)
     }
 
@@ -170,7 +177,7 @@ impl Accounts {
 
     /// Reserves the blocks of all postings, or of none. Returns their slots, or `None` if there are too few free slots.
     /// The caller holds a reference to each account.
-    pub(super) fn promise(
+    pub(super) fn reserve(
         &mut self,
         postings: &Postings,
         enforce: bool,
@@ -192,7 +199,7 @@ impl Accounts {
             if posting.change == 0 {
                 continue;
             }
-            account.promised = account.promised.saturating_add(posting.change.max(0));
+            account.reserved = account.reserved.saturating_add(posting.change.max(0));
             if account.slot.is_none() {
                 account.slot = self.free_slots.next(0);
                 account.slot.iter().for_each(|slot| self.free_slots.remove(*slot));
@@ -203,39 +210,39 @@ impl Accounts {
     }
 
     /// Cancels a reservation.
-    pub(super) fn withdraw(&mut self, postings: &Postings) {
+    pub(super) fn cancel(&mut self, postings: &Postings) {
         for (id, posting) in postings {
             if let Some(account) = self.table.get_mut(id) {
-                account.promised = account.promised.saturating_sub(posting.change.max(0));
+                account.reserved = account.reserved.saturating_sub(posting.change.max(0));
             }
         }
     }
 
     /// Turns a reservation into pending changes. Returns the quotas that have newly exceeded their warning limit.
-    pub(super) fn applied(&mut self, postings: &Postings) -> Vec<Quota> {
-        self.withdraw(postings);
+    pub(super) fn apply(&mut self, postings: &Postings) -> Vec<Quota> {
+        self.cancel(postings);
         let mut warned = Vec::new();
         for (id, posting) in postings {
             let Some(account) = self.table.get_mut(id) else { continue };
             account.change = account.change.saturating_add(posting.change);
             account.record = posting.record.unwrap_or(account.record);
             if account.is_over_warning() {
-                if !std::mem::replace(&mut account.told_warning, true) {
+                if !std::mem::replace(&mut account.has_logged_warning, true) {
                     warned.push(account.quota(*id));
                 }
             } else {
-                account.told_warning = false;
+                account.has_logged_warning = false;
             }
             // Once a block is available again, the next refusal is logged again.
             if posting.record.is_some() || posting.change < 0 {
-                account.told_exceeded &= !account.allows(1);
+                account.has_logged_exceeded &= !account.allows(1);
             }
         }
         warned
     }
 
     /// Whether one of these accounts has a pending change so large that it should be folded, for peers to see.
-    pub(super) fn is_due(&self, postings: &Postings) -> bool {
+    pub(super) fn needs_fold(&self, postings: &Postings) -> bool {
         postings.keys().filter_map(|id| self.table.get(id)).any(|account| {
             let limit = account.record.limit_blocks;
             let left = limit.saturating_sub(account.record.value_blocks.max(0).unsigned_abs());
@@ -250,10 +257,10 @@ impl Accounts {
     }
 
     /// Returns the quota if its exhaustion has not been logged yet, and marks it as logged.
-    pub(super) fn tell_exceeded(&mut self, id: QuotaId) -> Option<Quota> {
+    pub(super) fn take_exceeded_report(&mut self, id: QuotaId) -> Option<Quota> {
         let account = self.table.get_mut(&id)?;
-        let told = std::mem::replace(&mut account.told_exceeded, true);
-        (!told).then(|| account.quota(id))
+        let was_logged = std::mem::replace(&mut account.has_logged_exceeded, true);
+        (!was_logged).then(|| account.quota(id))
     }
 
     pub(super) fn is_pinned(&self, block: BlockAddr) -> bool {
@@ -274,7 +281,7 @@ mod tests {
     fn accounts(limit_blocks: u64) -> (Accounts, QuotaId) {
         let mut accounts = Accounts::new(8);
         let id = QuotaId::user(7);
-        accounts.insert(id, Record { limit_blocks, warn_blocks: 5, value_blocks: 2 }, Age::START);
+        accounts.insert(id, Record { limit_blocks, warn_blocks: 5, value_blocks: 2 }, GrantSeq::START);
         (accounts, id)
     }
 
@@ -283,85 +290,85 @@ mod tests {
     }
 
     #[test]
-    fn promises_count_until_they_are_applied_or_taken_back() {
+    fn reservations_count_until_applied_or_cancelled() {
         let (mut accounts, id) = accounts(10);
         let six = postings(id, 6);
-        assert_eq!(accounts.promise(&six, true).unwrap(), Some(vec![(id, 0)]));
+        assert_eq!(accounts.reserve(&six, true).unwrap(), Some(vec![(id, 0)]));
         let three = postings(id, 3);
-        assert!(matches!(accounts.promise(&three, true), Err(FsError::QuotaExceeded { .. })));
-        accounts.withdraw(&six);
-        assert!(accounts.promise(&three, true).unwrap().is_some());
-        accounts.applied(&three);
+        assert!(matches!(accounts.reserve(&three, true), Err(FsError::QuotaExceeded { .. })));
+        accounts.cancel(&six);
+        assert!(accounts.reserve(&three, true).unwrap().is_some());
+        accounts.apply(&three);
         // A user may allocate exactly up to the limit, and root beyond it.
-        assert!(accounts.promise(&six, true).is_err());
-        assert!(accounts.promise(&postings(id, 5), true).unwrap().is_some());
-        accounts.applied(&postings(id, 5));
-        assert!(accounts.promise(&postings(id, 1), true).is_err());
-        assert!(accounts.promise(&postings(id, 1), false).unwrap().is_some());
-        accounts.applied(&postings(id, 1));
+        assert!(accounts.reserve(&six, true).is_err());
+        assert!(accounts.reserve(&postings(id, 5), true).unwrap().is_some());
+        accounts.apply(&postings(id, 5));
+        assert!(accounts.reserve(&postings(id, 1), true).is_err());
+        assert!(accounts.reserve(&postings(id, 1), false).unwrap().is_some());
+        accounts.apply(&postings(id, 1));
         // Freeing blocks is never refused.
-        assert!(accounts.promise(&postings(id, -1), true).unwrap().is_some());
+        assert!(accounts.reserve(&postings(id, -1), true).unwrap().is_some());
     }
 
     #[test]
-    fn other_nodes_hear_of_what_is_pending_long_before_one_alone_could_take_the_rest() {
+    fn fold_is_due_long_before_one_node_exhausts_the_quota() {
         let (mut accounts, id) = accounts(82);
-        accounts.applied(&postings(id, 9));
-        assert!(!accounts.is_due(&postings(id, 9)));
-        accounts.applied(&postings(id, 1));
-        assert!(accounts.is_due(&postings(id, 1)));
-        accounts.applied(&postings(id, -15));
-        assert!(!accounts.is_due(&postings(id, -15)), "a little that was given back can wait");
-        accounts.applied(&postings(id, -5));
-        assert!(accounts.is_due(&postings(id, -5)), "somebody may wait for that");
+        accounts.apply(&postings(id, 9));
+        assert!(!accounts.needs_fold(&postings(id, 9)));
+        accounts.apply(&postings(id, 1));
+        assert!(accounts.needs_fold(&postings(id, 1)));
+        accounts.apply(&postings(id, -15));
+        assert!(!accounts.needs_fold(&postings(id, -15)), "a little that was given back can wait");
+        accounts.apply(&postings(id, -5));
+        assert!(accounts.needs_fold(&postings(id, -5)), "somebody may wait for that");
     }
 
     #[test]
-    fn warnings_are_given_once_until_there_is_room_again() {
+    fn warning_repeats_only_after_usage_has_fallen_below_the_limit() {
         let (mut accounts, id) = accounts(10);
-        let mut change = |change| accounts.applied(&postings(id, change)).len();
+        let mut change = |change| accounts.apply(&postings(id, change)).len();
         assert_eq!([change(3), change(1), change(1), change(-1), change(-1), change(2)], [0, 1, 0, 0, 0, 1]);
-        assert!(accounts.tell_exceeded(id).is_some() && accounts.tell_exceeded(id).is_none());
-        accounts.applied(&postings(id, 3));
-        assert!(accounts.tell_exceeded(id).is_none());
-        accounts.applied(&postings(id, -1));
-        assert!(accounts.tell_exceeded(id).is_some());
+        assert!(accounts.take_exceeded_report(id).is_some() && accounts.take_exceeded_report(id).is_none());
+        accounts.apply(&postings(id, 3));
+        assert!(accounts.take_exceeded_report(id).is_none());
+        accounts.apply(&postings(id, -1));
+        assert!(accounts.take_exceeded_report(id).is_some());
     }
 
     #[test]
-    fn a_slot_is_free_again_when_nothing_is_pending_and_nobody_is_about_to_use_it() {
+    fn slot_is_freed_when_its_account_becomes_idle() {
         let (mut accounts, id) = accounts(0);
-        accounts.promise(&postings(id, 4), true).unwrap();
-        accounts.applied(&postings(id, 4));
-        accounts.put(id);
+        accounts.reserve(&postings(id, 4), true).unwrap();
+        accounts.apply(&postings(id, 4));
+        accounts.release(id);
         assert_eq!(accounts.free_slots.count(), 7);
-        assert!(accounts.take(id));
-        accounts.promise(&postings(id, -4), true).unwrap();
-        accounts.applied(&postings(id, -4));
+        assert!(accounts.acquire(id));
+        accounts.reserve(&postings(id, -4), true).unwrap();
+        accounts.apply(&postings(id, -4));
         assert_eq!(accounts.free_slots.count(), 7);
-        accounts.put(id);
+        accounts.release(id);
         assert_eq!(accounts.free_slots.count(), 8);
     }
 
     #[test]
-    fn when_slots_run_out_nothing_is_promised() {
+    fn reservation_without_enough_slots_reserves_nothing() {
         let mut accounts = Accounts::new(2);
         let mut all = Postings::new();
         for id in 0..3 {
-            accounts.insert(QuotaId::user(id), Record::default(), Age::START);
+            accounts.insert(QuotaId::user(id), Record::default(), GrantSeq::START);
             all.insert(QuotaId::user(id), Posting { change: 1, record: None, limits_root: false });
         }
-        assert_eq!(accounts.promise(&all, true).unwrap(), None);
+        assert_eq!(accounts.reserve(&all, true).unwrap(), None);
         assert_eq!(accounts.free_slots.count(), 2);
-        assert!(accounts.table.values().all(|account| account.promised == 0 && account.slot.is_none()));
+        assert!(accounts.table.values().all(|account| account.reserved == 0 && account.slot.is_none()));
     }
 
     #[test]
     fn idle_accounts_are_limited_in_number() {
         let mut accounts = Accounts::new(8);
         for id in 0..100_000 {
-            accounts.insert(QuotaId::group(id), Record::default(), Age::START);
-            accounts.put(QuotaId::group(id));
+            accounts.insert(QuotaId::group(id), Record::default(), GrantSeq::START);
+            accounts.release(QuotaId::group(id));
         }
         assert!(accounts.table.len() <= IDLE_MAX);
     }

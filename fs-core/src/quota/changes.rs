@@ -16,7 +16,7 @@ pub(super) struct ChangeFile {
 
 /// The location of a slot on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct SlotLocation {
     pub(super) block: BlockAddr,
     /// In the block, in bytes.
     pub(super) offset: usize,
@@ -43,10 +43,10 @@ impl ChangeFile {
     }
 
     /// The location of a slot; `None` beyond the end of the file.
-    pub(super) fn place(&self, slot: u32) -> Option<Place> {
+    pub(super) fn locate(&self, slot: u32) -> Option<SlotLocation> {
         let block = usize::try_from(slot / self.slots_per_block).ok()?;
         let index = usize::try_from(slot % self.slots_per_block).ok()?;
-        Some(Place { block: *self.blocks.get(block)?, offset: offset_in_block(index) })
+        Some(SlotLocation { block: *self.blocks.get(block)?, offset: offset_in_block(index) })
     }
 }
 
@@ -58,9 +58,9 @@ mod tests {
     fn slots_fill_one_block_after_the_other() {
         let file = ChangeFile::new(vec![BlockAddr(70), BlockAddr(90)], BlockSize::MAX);
         assert_eq!(file.slots(), 2 * 254);
-        assert_eq!(file.place(0), Some(Place { block: BlockAddr(70), offset: 24 }));
-        assert_eq!(file.place(253), Some(Place { block: BlockAddr(70), offset: 24 + 253 * 16 }));
-        assert_eq!(file.place(254), Some(Place { block: BlockAddr(90), offset: 24 }));
-        assert_eq!(file.place(508), None);
+        assert_eq!(file.locate(0), Some(SlotLocation { block: BlockAddr(70), offset: 24 }));
+        assert_eq!(file.locate(253), Some(SlotLocation { block: BlockAddr(70), offset: 24 + 253 * 16 }));
+        assert_eq!(file.locate(254), Some(SlotLocation { block: BlockAddr(90), offset: 24 }));
+        assert_eq!(file.locate(508), None);
     }
 }

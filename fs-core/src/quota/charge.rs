@@ -10,7 +10,7 @@ use crate::format::directory_quota::Tag;
 
 /// The block count of a dinode, and the accounts that it is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Charged {
+pub(crate) struct InodeCharge {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) blocks: i64,
@@ -18,7 +18,7 @@ pub(crate) struct Charged {
     pub(crate) directory: Option<(u32, u32)>,
 }
 
-impl Charged {
+impl InodeCharge {
     /// Reads the dinode in `block`; `None` for a system file, which is not charged.
     pub(crate) fn of(block: &[u8]) -> Option<Self> {
         let (raw, _) = RawDinode::ref_from_prefix(block).ok()?;
@@ -52,11 +52,11 @@ pub(crate) struct Posting {
 pub(crate) type Postings = BTreeMap<QuotaId, Posting>;
 
 /// Adds the postings for a dinode that changes from `before` to `after`.
-pub(crate) fn post(postings: &mut Postings, before: Option<Charged>, after: Option<Charged>) {
+pub(crate) fn post(postings: &mut Postings, before: Option<InodeCharge>, after: Option<InodeCharge>) {
     if before == after {
         return;
     }
-    let mut add = |charged: Charged, blocks: i64| {
+    let mut add = |charged: InodeCharge, blocks: i64| {
         for id in charged.ids() {
             let posting = postings.entry(id).or_default();
             posting.change = posting.change.saturating_add(blocks);
@@ -74,13 +74,13 @@ pub(crate) fn post(postings: &mut Postings, before: Option<Charged>, after: Opti
 /// As [`post`], for the directory quotas with `serial`.
 pub(crate) fn post_directories(
     postings: &mut Postings,
-    (before, after): (Option<Charged>, Option<Charged>),
+    (before, after): (Option<InodeCharge>, Option<InodeCharge>),
     serial: u32,
     is_limited: bool,
 ) {
     for (charged, sign) in [(before, -1), (after, 1)] {
-        if let Some(Charged { directory: Some((found, id)), blocks, .. }) = charged
-            && found == serial
+        if let Some(InodeCharge { directory: Some((tag_serial, id)), blocks, .. }) = charged
+            && tag_serial == serial
         {
             let posting = postings.entry(QuotaId::group(id)).or_default();
             posting.change = posting.change.saturating_add(blocks.saturating_mul(sign));
@@ -94,18 +94,18 @@ pub(crate) fn post_directories(
 mod tests {
     use super::*;
 
-    const fn of(uid: u32, gid: u32, blocks: i64) -> Option<Charged> {
-        Some(Charged { uid, gid, blocks, directory: None })
+    const fn of(uid: u32, gid: u32, blocks: i64) -> Option<InodeCharge> {
+        Some(InodeCharge { uid, gid, blocks, directory: None })
     }
 
-    fn changes(before: Option<Charged>, after: Option<Charged>) -> Vec<(QuotaId, i64)> {
+    fn changes(before: Option<InodeCharge>, after: Option<InodeCharge>) -> Vec<(QuotaId, i64)> {
         let mut postings = Postings::new();
         post(&mut postings, before, after);
         postings.into_iter().map(|(id, posting)| (id, posting.change)).collect()
     }
 
     #[test]
-    fn growth_is_charged_to_the_owner_and_a_new_owner_takes_over_everything() {
+    fn growth_is_charged_to_the_owner_and_chown_moves_all_blocks() {
         let (user, group) = (QuotaId::user, QuotaId::group);
         assert_eq!(changes(None, of(5, 6, 1)), [(user(5), 1), (group(6), 1)]);
         assert_eq!(changes(of(5, 6, 3), of(5, 6, 10)), [(user(5), 7), (group(6), 7)]);

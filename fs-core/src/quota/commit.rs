@@ -3,7 +3,7 @@
 //! This file and `fold.rs` call each other: a commit folds if the change file is full, and a fold commits transactions.
 
 use super::charge::Postings;
-use super::reservation::Charge;
+use super::reservation::QuotaReservation;
 use super::{QuotaId, directory, fold, load};
 use crate::error::FsError;
 use crate::stage::Stage;
@@ -19,30 +19,30 @@ impl<'v> Stage<'v> {
             directory::serial(self.volume(), false).await?;
         }
         let postings = self.postings();
-        let charge = if postings.is_empty() { None } else { Some(Box::pin(self.promise_quota(postings)).await?) };
-        self.apply(charge).await
+        let reservation = if postings.is_empty() { None } else { Some(Box::pin(self.reserve_quota(postings)).await?) };
+        self.apply(reservation).await
     }
 
     /// Reserves the blocks and the change file slots for `postings`.
     ///
     /// # Errors
     /// `QuotaExceeded`; `Contended`; `NoSpace` if the change file is full and cannot be emptied now; read errors.
-    async fn promise_quota(&self, postings: Postings) -> Result<Charge<'v>, FsError> {
+    async fn reserve_quota(&self, postings: Postings) -> Result<QuotaReservation<'v>, FsError> {
         let volume = self.volume();
         let quotas = &volume.quotas;
         let ids: Vec<QuotaId> = postings.keys().copied().collect();
-        let held = load::hold(volume, &ids, false).await?;
+        let account_refs = load::acquire(volume, &ids, false).await?;
         let enforce = self.is_limited() && quotas.mode.enforces();
-        let mut promised = quotas.accounts.lock().promise(&postings, enforce)?;
-        if promised.is_none() && volume.glocks.is_shared() {
+        let mut reserved = quotas.accounts.lock().reserve(&postings, enforce)?;
+        if reserved.is_none() && volume.glocks.is_shared() {
             // Fold in the background: the peer that holds the quota glock may need a glock of this transaction first.
-            quotas.due.notify_one();
-        } else if promised.is_none() {
+            quotas.fold_requested.notify_one();
+        } else if reserved.is_none() {
             // The change file is full. Folding frees its slots.
             Box::pin(fold::fold(volume)).await?;
-            promised = quotas.accounts.lock().promise(&postings, enforce)?;
+            reserved = quotas.accounts.lock().reserve(&postings, enforce)?;
         }
-        let slots = promised.ok_or(FsError::NoSpace)?;
-        Charge::new(volume, postings, slots, held).await
+        let slots = reserved.ok_or(FsError::NoSpace)?;
+        QuotaReservation::new(volume, postings, slots, account_refs).await
     }
 }

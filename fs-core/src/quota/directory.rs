@@ -11,7 +11,9 @@ use super::{QuotaId, Record, file, leftover, load};
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::flags;
-use crate::format::directory_quota::{Entry, HEADER_ID, Header, IDS, Tag, VERSION, extension};
+use crate::format::directory_quota::{
+    DirectoryQuotaEntry, DirectoryQuotaHeader, HEADER_ID, IDS, Tag, VERSION, extension,
+};
 use crate::format::meta::BlockKind;
 use crate::format::system_files::RawQuota;
 use crate::glock::service::{Mode, Name};
@@ -28,12 +30,12 @@ async fn read_locked(volume: &Volume, id: QuotaId) -> Result<RawQuota, FsError> 
 }
 
 /// Without `waits`, returns `Contended` instead of waiting for another node.
-pub(crate) async fn header(volume: &Volume, waits: bool) -> Result<Option<Header>, FsError> {
+pub(crate) async fn header(volume: &Volume, waits: bool) -> Result<Option<DirectoryQuotaHeader>, FsError> {
     if volume.quotas.file.is_none() {
         return Ok(None);
     }
     let _lock = volume.quotas.lock_shared(&volume.glocks, waits).await?;
-    match Header::of(&read_locked(volume, HEADER).await?) {
+    match DirectoryQuotaHeader::of(&read_locked(volume, HEADER).await?) {
         Some(header) if header.version.get() != VERSION => Err(FsError::NotMountable(format!(
             "unsupported directory quota format version {}; upgrade lunfs",
             header.version
@@ -68,7 +70,8 @@ pub(crate) async fn new_serial(volume: &Volume, count: u32) -> Result<(), FsErro
     // Using the time avoids the serial number of tags that remain from a lost quota file.
     let now = u32::try_from(volume.env.now().sec).unwrap_or(0);
     let serial = directories.known_serial().unwrap_or(0).wrapping_add(1).max(now).max(1);
-    let header = Header { version: VERSION.into(), serial: serial.into(), count: count.into(), last_id: 0.into() };
+    let header =
+        DirectoryQuotaHeader { version: VERSION.into(), serial: serial.into(), count: count.into(), last_id: 0.into() };
     leftover::open(volume).await?;
     let _lock = volume.glocks.lock(Name::QUOTAS, Mode::Exclusive).await?;
     write(volume, header, None).await?;
@@ -90,13 +93,17 @@ pub(crate) async fn stage_tag(stage: &mut Stage<'_>, ino: InodeNo, tag: Tag) -> 
     Ok(())
 }
 
-pub(crate) async fn entry(volume: &Volume, id: u32) -> Result<Entry, FsError> {
+pub(crate) async fn entry(volume: &Volume, id: u32) -> Result<DirectoryQuotaEntry, FsError> {
     let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
     Ok(extension(&read_locked(volume, QuotaId::group(id)).await?))
 }
 
 /// Up to `count_max` accounts from `from` on that have a limit or usage in the quota file.
-pub(crate) async fn entries(volume: &Volume, from: u32, count_max: usize) -> Result<Vec<(u32, Entry)>, FsError> {
+pub(crate) async fn entries(
+    volume: &Volume,
+    from: u32,
+    count_max: usize,
+) -> Result<Vec<(u32, DirectoryQuotaEntry)>, FsError> {
     let (_lock, ino) = (volume.quotas.lock_shared(&volume.glocks, true).await?, volume.quotas.file()?);
     let (blocks, dinode, mut found) = (volume.blocks(ino), volume.dinode(ino).await?, Vec::new());
     let first = file::index_of(QuotaId::group(from.max(IDS.start)));
@@ -112,7 +119,7 @@ pub(crate) async fn entries(volume: &Volume, from: u32, count_max: usize) -> Res
 }
 
 /// An ID without a quota and without usage. IDs are used in turn, since open files can outlive their quota.
-pub(crate) async fn unused_id(volume: &Volume, header: &Header) -> Result<u32, FsError> {
+pub(crate) async fn unused_id(volume: &Volume, header: &DirectoryQuotaHeader) -> Result<u32, FsError> {
     let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
     let next = header.last_id.get().saturating_add(1).clamp(IDS.start, IDS.end);
     for id in (next..IDS.end).chain(IDS.start..next) {
@@ -127,16 +134,16 @@ pub(crate) async fn unused_id(volume: &Volume, header: &Header) -> Result<u32, F
 pub(crate) async fn update(
     volume: &Volume,
     id: u32,
-    change: &(dyn Fn(&mut Record, &mut Entry) + Sync),
+    change: &(dyn Fn(&mut Record, &mut DirectoryQuotaEntry) + Sync),
 ) -> Result<(), FsError> {
     let id = QuotaId::group(id);
-    let _held = load::hold(volume, &[id], true).await?;
+    let _account_refs = load::acquire(volume, &[id], true).await?;
     let _lock = volume.glocks.lock(Name::QUOTAS, Mode::Exclusive).await?;
-    load::renew(volume, id).await?;
+    load::refresh(volume, id).await?;
     let known = volume.quotas.accounts.lock().record(id);
     let (mut record, pending) = known.ok_or(FsError::Bug("held quota account is missing"))?;
-    let mut header: Header = extension(&read_locked(volume, HEADER).await?);
-    let mut entry: Entry = extension(&read_locked(volume, id).await?);
+    let mut header: DirectoryQuotaHeader = extension(&read_locked(volume, HEADER).await?);
+    let mut entry: DirectoryQuotaEntry = extension(&read_locked(volume, id).await?);
     let existed = entry.top != 0;
     record.value_blocks = record.value_blocks.saturating_add(pending);
     change(&mut record, &mut entry);
@@ -155,7 +162,11 @@ pub(crate) async fn update(
 
 /// Writes the header, and optionally an account. The caller holds [`Name::QUOTAS`] exclusively. The number in `account`
 /// is the pending change that its record includes.
-async fn write(volume: &Volume, header: Header, account: Option<(QuotaId, Record, i64, Entry)>) -> Result<(), FsError> {
+async fn write(
+    volume: &Volume,
+    header: DirectoryQuotaHeader,
+    account: Option<(QuotaId, Record, i64, DirectoryQuotaEntry)>,
+) -> Result<(), FsError> {
     let ino = volume.quotas.file()?;
     let (mut stage, mut dinode) = (Stage::new(volume, ino), volume.dinode(ino).await?);
     dinode.flags |= flags::JDATA;
@@ -170,9 +181,9 @@ async fn write(volume: &Volume, header: Header, account: Option<(QuotaId, Record
 
 /// Ends quota `id`, if it is that of `top`.
 pub(crate) async fn end(volume: &Volume, id: u32, top: InodeNo) -> Result<(), FsError> {
-    let change = |_: &mut Record, entry: &mut Entry| {
+    let change = |_: &mut Record, entry: &mut DirectoryQuotaEntry| {
         if entry.top == top.get() {
-            *entry = Entry::default();
+            *entry = DirectoryQuotaEntry::default();
         }
     };
     update(volume, id, &change).await

@@ -5,7 +5,7 @@
 
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-use super::{Kind, QuotaId, Record};
+use super::{QuotaId, QuotaKind, Record};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode, flags};
@@ -21,15 +21,15 @@ pub(crate) const RECORD_BYTES: u64 = size_of::<RawQuota>() as u64;
 /// The index of the record of `id`.
 pub(crate) const fn index_of(id: QuotaId) -> u64 {
     let odd = match id.kind {
-        Kind::User => 0,
-        Kind::Group => 1,
+        QuotaKind::User => 0,
+        QuotaKind::Group => 1,
     };
     id.id as u64 * 2 + odd
 }
 
 /// The ID of the record at `index`; `None` beyond the last one.
 fn id_of(index: u64) -> Option<QuotaId> {
-    let kind = if index.is_multiple_of(2) { Kind::User } else { Kind::Group };
+    let kind = if index.is_multiple_of(2) { QuotaKind::User } else { QuotaKind::Group };
     u32::try_from(index / 2).ok().map(|id| QuotaId { kind, id })
 }
 
@@ -136,7 +136,7 @@ impl<'a, B: Blocks> Scan<'a, B> {
             if offset >= self.dinode.size {
                 return Ok(None);
             }
-            if let Some(index) = self.behind_hole(offset).await? {
+            if let Some(index) = self.skip_hole(offset).await? {
                 self.index = index;
                 continue;
             }
@@ -149,7 +149,7 @@ impl<'a, B: Blocks> Scan<'a, B> {
     }
 
     /// If the record at `offset` lies entirely in a hole, returns the index at which to continue.
-    async fn behind_hole(&mut self, offset: u64) -> Result<Option<u64>, FsError> {
+    async fn skip_hole(&mut self, offset: u64) -> Result<Option<u64>, FsError> {
         if self.dinode.is_stuffed() {
             return Ok(None);
         }
@@ -170,8 +170,8 @@ impl<'a, B: Blocks> Scan<'a, B> {
         if (first..first.saturating_add(count)).contains(&block) {
             return Ok(());
         }
-        let circle = CorruptKind::DinodeBlocks { blocks: self.dinode.blocks }.at(self.dinode.ino.addr());
-        self.extents_left = self.extents_left.checked_sub(1).ok_or(circle)?;
+        let corruption = CorruptKind::DinodeBlocks { blocks: self.dinode.blocks }.at(self.dinode.ino.addr());
+        self.extents_left = self.extents_left.checked_sub(1).ok_or(corruption)?;
         self.extent = map::extent_at(self.blocks, self.dinode, block, end).await?;
         Ok(())
     }
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_and_groups_take_turns() {
+    fn user_and_group_records_alternate() {
         assert_eq!(index_of(QuotaId::user(1000)), 2000);
         assert_eq!(index_of(QuotaId::group(1000)), 2001);
         assert_eq!(index_of(QuotaId::group(u32::MAX)), (1 << 33) - 1);

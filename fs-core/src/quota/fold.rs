@@ -6,7 +6,7 @@ use crate::error::FsError;
 use crate::format::dinode::flags;
 use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode as LockMode, Name};
-use crate::interrupt::Steps;
+use crate::interrupt::InterruptibleSteps;
 use crate::stage::Stage;
 use crate::types::InodeNo;
 use crate::volume::Volume;
@@ -30,7 +30,7 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
         return Ok(());
     }
     let ino = quotas.file()?;
-    let (mut left, steps) = (due.as_slice(), Steps::begin());
+    let (mut left, steps) = (due.as_slice(), InterruptibleSteps::begin());
     while !left.is_empty() {
         let (done, result) = fold_some(volume, ino, left, RECORDS_MAX).await;
         match result {
@@ -69,14 +69,14 @@ async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -
     let mut taken = 0;
     let result = async {
         // Load the accounts first, because loading takes the quota glock.
-        let _held = load::hold(volume, ids.get(..max).unwrap_or(ids), true).await?;
+        let _account_refs = load::acquire(volume, ids.get(..max).unwrap_or(ids), true).await?;
         let _lock = volume.glocks.lock(Name::QUOTAS, LockMode::Exclusive).await?;
         let mut stage = Stage::new(volume, ino);
         let mut dinode = volume.dinode(ino).await?;
         dinode.flags |= flags::JDATA;
         for id in ids.iter().take(max) {
             taken += 1;
-            load::renew(volume, *id).await?;
+            load::refresh(volume, *id).await?;
             let known = volume.quotas.accounts.lock().record(*id);
             // Skip an account that has no pending change any more, or has been dropped.
             let Some((old, change)) = known.filter(|(_, change)| *change != 0) else { continue };

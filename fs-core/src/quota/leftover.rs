@@ -3,7 +3,7 @@
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::changes::{ChangeFile, SLOT_BYTES, offset_in_block, slots_per_block};
-use super::{Kind, QuotaId, fold, load};
+use super::{QuotaId, QuotaKind, fold, load};
 use crate::blocks::{Blocks, Edit, read_dinode};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
@@ -11,7 +11,7 @@ use crate::format::meta::{self, BlockKind};
 use crate::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawQuotaChange};
 use crate::glock::service::{Mode, Name};
 use crate::inode::map;
-use crate::interrupt::Steps;
+use crate::interrupt::InterruptibleSteps;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
@@ -33,7 +33,7 @@ pub(crate) fn records(block: &[u8]) -> impl Iterator<Item = Leftover> {
     let slots = block.get(meta::HEADER_BYTES..).unwrap_or_default().chunks_exact(SLOT_BYTES);
     slots.enumerate().filter_map(|(index, slot)| {
         let raw = RawQuotaChange::ref_from_bytes(slot).ok()?;
-        let kind = if raw.flags.get() & RawQuotaChange::USER != 0 { Kind::User } else { Kind::Group };
+        let kind = if raw.flags.get() & RawQuotaChange::USER != 0 { QuotaKind::User } else { QuotaKind::Group };
         let (id, change) = (QuotaId { kind, id: raw.id.get() }, raw.change.get());
         (change != 0).then_some(Leftover { index, id, change })
     })
@@ -71,7 +71,7 @@ pub(super) async fn open(volume: &Volume) -> Result<(), FsError> {
         for addr in chunk {
             volume.rgrps.check_data(*addr, 1)?;
             let image = cache.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
-            occupied.extend(records(&image).filter_map(|left| Some(first + u32::try_from(left.index).ok()?)));
+            occupied.extend(records(&image).filter_map(|leftover| Some(first + u32::try_from(leftover.index).ok()?)));
             first += slots_per_block(volume.block_size());
         }
     }
@@ -98,11 +98,12 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
             for (at, addr) in (at..).zip(chunk) {
                 volume.rgrps.check_data(*addr, 1)?;
                 let image = volume.cache.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
-                let found: Vec<Leftover> = records(&image).filter(|left| volume.quotas.keeps(left.id)).collect();
-                let strange = adopt(volume, number == 0, at, found).await?;
-                if !strange.is_empty()
+                let found: Vec<Leftover> =
+                    records(&image).filter(|leftover| volume.quotas.keeps(leftover.id)).collect();
+                let to_move = load_changes(volume, number == 0, at, found).await?;
+                if !to_move.is_empty()
                     && !volume.is_frozen()
-                    && !take_over_in_time(volume, *ino, *addr, &strange).await?
+                    && !move_changes_with_retry(volume, *ino, *addr, &to_move).await?
                 {
                     tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
                     return Ok(());
@@ -120,24 +121,24 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
 /// `Interrupted`, `Corrupt`; device errors.
 pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool) -> Result<(), FsError> {
     // Its node has changed the file without a glock, so no cached block of it is valid.
-    let (now, steps) = (volume.cache.since(volume.cache.ages().next()), Steps::begin());
-    for chunk in blocks(&now, &now.dinode(file).await?).await?.chunks(READ_BLOCKS) {
+    let (view, steps) = (volume.cache.since(volume.cache.ages().next()), InterruptibleSteps::begin());
+    for chunk in blocks(&view, &view.dinode(file).await?).await?.chunks(READ_BLOCKS) {
         // The prefetch skips cached blocks, however old.
         chunk.iter().for_each(|addr| volume.cache.forget(*addr));
         volume.cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
         for addr in chunk {
             volume.rgrps.check_data(*addr, 1)?;
-            let image = now.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
-            let found: Vec<Leftover> = records(&image).filter(|left| volume.quotas.keeps(left.id)).collect();
+            let image = view.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
+            let found: Vec<Leftover> = records(&image).filter(|leftover| volume.quotas.keeps(leftover.id)).collect();
             if found.is_empty() {
                 continue;
             }
-            if !take_over_in_time(volume, file, *addr, &found).await? {
+            if !move_changes_with_retry(volume, file, *addr, &found).await? {
                 tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
                 return Ok(());
             }
             *is_changed = true;
-            volume.quotas.due.notify_one();
+            volume.quotas.fold_requested.notify_one();
             steps.done();
         }
     }
@@ -147,35 +148,35 @@ pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool)
 /// Adds the changes in block number `block` of a change file to the accounts, where they can stay in their slots: those
 /// of this node's file (`own`), and on a read-only mount all. Returns the rest, including duplicates, which must be
 /// moved.
-async fn adopt(volume: &Volume, own: bool, block: u32, found: Vec<Leftover>) -> Result<Vec<Leftover>, FsError> {
-    let mut strange = Vec::new();
+async fn load_changes(volume: &Volume, own: bool, block: u32, found: Vec<Leftover>) -> Result<Vec<Leftover>, FsError> {
+    let mut to_move = Vec::new();
     let per_block = slots_per_block(volume.block_size());
-    for left in found {
-        let (read_only, knows) = (volume.options.read_only, volume.quotas.accounts.lock().knows(left.id));
-        if !read_only && (!own || knows) {
-            strange.push(left);
+    for leftover in found {
+        let (read_only, is_loaded) = (volume.options.read_only, volume.quotas.accounts.lock().contains(leftover.id));
+        if !read_only && (!own || is_loaded) {
+            to_move.push(leftover);
             continue;
         }
         let record = {
             let _lock = volume.glocks.lock(Name::QUOTAS, Mode::Shared).await?;
-            load::read(volume, left.id).await?
+            load::read(volume, leftover.id).await?
         };
-        let index = u32::try_from(left.index).unwrap_or(u32::MAX);
+        let index = u32::try_from(leftover.index).unwrap_or(u32::MAX);
         let slot = (!read_only).then(|| block.saturating_mul(per_block).saturating_add(index));
-        volume.quotas.accounts.lock().found(left.id, record, left.change, slot);
+        volume.quotas.accounts.lock().add_existing_change(leftover.id, record, leftover.change, slot);
     }
-    Ok(strange)
+    Ok(to_move)
 }
 
 /// As [`move_changes`], but waits for a contended glock and retries.
-async fn take_over_in_time(
+async fn move_changes_with_retry(
     volume: &Volume,
     file: InodeNo,
     addr: BlockAddr,
     found: &[Leftover],
 ) -> Result<bool, FsError> {
     loop {
-        match take_over(volume, file, addr, found).await {
+        match move_changes(volume, file, addr, found).await {
             Err(error) => volume.wait_for_lock(error).await?,
             done => return done,
         }
@@ -184,18 +185,18 @@ async fn take_over_in_time(
 
 /// Moves changes from a block of `file` into this node's change file, in one transaction. Returns false if there is no
 /// free slot.
-async fn take_over(volume: &Volume, file: InodeNo, addr: BlockAddr, found: &[Leftover]) -> Result<bool, FsError> {
+async fn move_changes(volume: &Volume, file: InodeNo, addr: BlockAddr, found: &[Leftover]) -> Result<bool, FsError> {
     let mut stage = Stage::new(volume, file);
     // The blocks are allocated already.
     stage.ignore_limits();
     let block = stage.edit(addr, BlockKind::QUOTA_CHANGE).await?;
-    for left in found {
-        let start = offset_in_block(left.index);
+    for leftover in found {
+        let start = offset_in_block(leftover.index);
         if let Some(slot) = block.get_mut(start..start + SLOT_BYTES) {
             slot.copy_from_slice(RawQuotaChange::new_zeroed().as_bytes());
         }
     }
-    found.iter().for_each(|left| stage.add_quota(left.id, left.change));
+    found.iter().for_each(|leftover| stage.add_quota(leftover.id, leftover.change));
     match stage.commit().await {
         Ok(_) => Ok(true),
         Err(FsError::NoSpace) => Ok(false),

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use super::state::{BRIEFLY, Held};
+use super::state::{AccountRefs, QUOTAS_WITH_TIMEOUT};
 use super::{QuotaId, Record, file};
-use crate::age::Age;
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
+use crate::grant_seq::GrantSeq;
 use crate::volume::Volume;
 
 /// Loads accounts, and keeps them in memory while the result exists. The caller must not hold the quota glock unless
@@ -16,32 +16,34 @@ use crate::volume::Volume;
 ///
 /// # Errors
 /// `Unsupported` without a quota file; `Contended`; read errors.
-pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -> Result<Held<'v>, FsError> {
+pub(super) async fn acquire<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -> Result<AccountRefs<'v>, FsError> {
     let quotas = &volume.quotas;
-    let mut held = Held { quotas, ids: Vec::with_capacity(ids.len()) };
+    let mut account_refs = AccountRefs { quotas, ids: Vec::with_capacity(ids.len()) };
     for id in ids {
-        let is_known = quotas.accounts.lock().take(*id);
-        let may_be_old = is_known && !waits && id.is_directory();
+        let is_known = quotas.accounts.lock().acquire(*id);
+        let may_be_stale = is_known && !waits && id.is_directory();
         if is_known {
-            held.ids.push(*id);
-            if is_up_to_date(volume, *id) || (may_be_old && quotas.is_blocked.load(Ordering::Relaxed)) {
+            account_refs.ids.push(*id);
+            if is_up_to_date(volume, *id) || (may_be_stale && quotas.is_blocked.load(Ordering::Relaxed)) {
                 continue;
             }
         }
         // Under the glock, the quota file and the loaded accounts cannot diverge.
         let _lock = match quotas.lock_shared(&volume.glocks, waits).await {
-            Err(FsError::Contended { .. }) if may_be_old => return Err(FsError::Contended { lock: BRIEFLY }),
+            Err(FsError::Contended { .. }) if may_be_stale => {
+                return Err(FsError::Contended { lock: QUOTAS_WITH_TIMEOUT });
+            }
             locked => locked?,
         };
         if is_known {
-            renew(volume, *id).await?;
+            refresh(volume, *id).await?;
         } else {
             let (record, since) = read(volume, *id).await?;
             quotas.accounts.lock().insert(*id, record, since);
-            held.ids.push(*id);
+            account_refs.ids.push(*id);
         }
     }
-    Ok(held)
+    Ok(account_refs)
 }
 
 /// Whether no peer can have changed the quota file since the account was read.
@@ -49,12 +51,12 @@ fn is_up_to_date(volume: &Volume, id: QuotaId) -> bool {
     let glocks = &volume.glocks;
     !glocks.is_shared()
         || (glocks.has(Name::QUOTAS, LockMode::Shared)
-            && volume.quotas.accounts.lock().since(id) == Some(glocks.since(Name::QUOTAS)))
+            && volume.quotas.accounts.lock().since(id) == Some(glocks.grant_seq(Name::QUOTAS)))
 }
 
 /// Reads a record, and returns it with the grant of the quota glock, which the caller holds.
-pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(Record, Age), FsError> {
-    let (since, ino) = (volume.glocks.since(Name::QUOTAS), volume.quotas.file()?);
+pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(Record, GrantSeq), FsError> {
+    let (since, ino) = (volume.glocks.grant_seq(Name::QUOTAS), volume.quotas.file()?);
     let dinode = volume.dinode(ino).await?;
     Ok((file::read(&volume.blocks(ino), &dinode, id).await?, since))
 }
@@ -63,10 +65,10 @@ pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(Record, Age), 
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub(super) async fn renew(volume: &Volume, id: QuotaId) -> Result<(), FsError> {
+pub(super) async fn refresh(volume: &Volume, id: QuotaId) -> Result<(), FsError> {
     if !is_up_to_date(volume, id) {
         let (record, since) = read(volume, id).await?;
-        volume.quotas.accounts.lock().renew(id, record, since);
+        volume.quotas.accounts.lock().refresh(id, record, since);
     }
     Ok(())
 }

@@ -49,8 +49,11 @@ pub use state::Quotas;
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::stage::Stage;
-pub use crate::types::quota::{Kind, Mode, QuotaId};
+pub use crate::types::quota::{QuotaId, QuotaKind, QuotaMode};
 use crate::volume::Volume;
+
+#[doc(hidden)]
+pub use crate::compat::quota::*;
 
 /// The values that [`set`] changes: each field that is `Some`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -73,9 +76,9 @@ pub async fn get(volume: &Volume, id: QuotaId) -> Result<Quota, FsError> {
 
 /// As [`get`]. Without `waits`, returns `Contended` instead of waiting for another node.
 pub(crate) async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result<Quota, FsError> {
-    let held = load::hold(volume, &[id], waits).await?;
+    let account_refs = load::acquire(volume, &[id], waits).await?;
     let quota = volume.quotas.accounts.lock().quota(id);
-    drop(held);
+    drop(account_refs);
     quota.ok_or(FsError::Bug("held quota account is missing"))
 }
 
@@ -138,10 +141,10 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
     }
     let used = signed(change.used_blocks)?;
     let ino = volume.quotas.file()?;
-    let held = load::hold(volume, &[id], true).await?;
+    let account_refs = load::acquire(volume, &[id], true).await?;
     {
         let _lock = volume.glocks.lock(Name::QUOTAS, LockMode::Exclusive).await?;
-        load::renew(volume, id).await?;
+        load::refresh(volume, id).await?;
         let mut stage = Stage::new(volume, ino);
         let (old, pending) =
             volume.quotas.accounts.lock().record(id).ok_or(FsError::Bug("held quota account is missing"))?;
@@ -156,7 +159,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
         stage.commit().await?;
     }
     let quota = volume.quotas.accounts.lock().quota(id);
-    drop(held);
+    drop(account_refs);
     quota.ok_or(FsError::Bug("held quota account is missing"))
 }
 

@@ -1,7 +1,7 @@
 //! The quota reservation of one transaction: booked when the transaction is applied, and otherwise cancelled.
 
 use super::charge::Postings;
-use super::state::Held;
+use super::state::AccountRefs;
 use super::{QuotaId, Quotas};
 use crate::error::FsError;
 use crate::format::meta::BlockKind;
@@ -10,18 +10,18 @@ use crate::volume::Volume;
 
 /// A transaction's reservation in the accounts. Dropping it without [`QuotaReservation::mark_applied`] cancels it.
 #[must_use]
-pub(crate) struct Charge<'v> {
+pub(crate) struct QuotaReservation<'v> {
     quotas: &'v Quotas,
     postings: Postings,
     slots: Vec<SlotChange>,
     /// The reservation has not been applied yet.
-    open: bool,
+    is_pending: bool,
     /// Peers may allocate concurrently, so large changes must be folded early.
     is_shared: bool,
-    _held: Held<'v>,
+    _account_refs: AccountRefs<'v>,
 }
 
-impl<'v> Charge<'v> {
+impl<'v> QuotaReservation<'v> {
     /// Takes ownership of the reservation that the accounts have made for `postings`, and pins the blocks of its
     /// `slots`.
     ///
@@ -31,26 +31,27 @@ impl<'v> Charge<'v> {
         volume: &'v Volume,
         postings: Postings,
         slots: Vec<(QuotaId, u32)>,
-        held: Held<'v>,
+        account_refs: AccountRefs<'v>,
     ) -> Result<Self, FsError> {
         let quotas = &volume.quotas;
-        let (is_shared, room) = (volume.glocks.is_shared(), Vec::with_capacity(slots.len()));
-        let mut charge = Self { quotas, postings, slots: room, open: true, is_shared, _held: held };
+        let (is_shared, slot_changes) = (volume.glocks.is_shared(), Vec::with_capacity(slots.len()));
+        let mut reservation =
+            Self { quotas, postings, slots: slot_changes, is_pending: true, is_shared, _account_refs: account_refs };
         for (id, slot) in slots {
-            let place = quotas.changes.get().and_then(|changes| changes.place(slot));
-            let place = place.ok_or(FsError::Bug("slot beyond the end of the quota change file"))?;
-            if !quotas.accounts.lock().is_pinned(place.block) {
-                volume.cache.meta_pinned(place.block, BlockKind::QUOTA_CHANGE).await?;
-                if !quotas.accounts.lock().pinned(place.block) {
+            let location = quotas.changes.get().and_then(|changes| changes.locate(slot));
+            let location = location.ok_or(FsError::Bug("slot beyond the end of the quota change file"))?;
+            if !quotas.accounts.lock().is_pinned(location.block) {
+                volume.cache.meta_pinned(location.block, BlockKind::QUOTA_CHANGE).await?;
+                if !quotas.accounts.lock().pinned(location.block) {
                     // Another operation has pinned it meanwhile, and one pin is enough.
-                    volume.cache.unpin(place.block);
+                    volume.cache.unpin(location.block);
                 }
             }
-            let change = charge.postings.get(&id).map_or(0, |posting| posting.change);
+            let change = reservation.postings.get(&id).map_or(0, |posting| posting.change);
             let file = quotas.change_file;
-            charge.slots.push(SlotChange { file, addr: place.block, offset: place.offset, id, change });
+            reservation.slots.push(SlotChange { file, addr: location.block, offset: location.offset, id, change });
         }
-        Ok(charge)
+        Ok(reservation)
     }
 
     /// The transaction's updates of the change file.
@@ -59,23 +60,23 @@ impl<'v> Charge<'v> {
     }
 
     /// Turns the reservation into pending changes, when the transaction is applied.
-    pub(crate) fn applied(mut self) {
-        self.open = false;
-        let (warned, is_due) = {
+    pub(crate) fn mark_applied(mut self) {
+        self.is_pending = false;
+        let (warned, needs_fold) = {
             let mut accounts = self.quotas.accounts.lock();
-            (accounts.applied(&self.postings), self.is_shared && accounts.is_due(&self.postings))
+            (accounts.apply(&self.postings), self.is_shared && accounts.needs_fold(&self.postings))
         };
-        if is_due {
-            self.quotas.due.notify_one();
+        if needs_fold {
+            self.quotas.fold_requested.notify_one();
         }
         warned.iter().for_each(|quota| self.quotas.warn(quota));
     }
 }
 
-impl Drop for Charge<'_> {
+impl Drop for QuotaReservation<'_> {
     fn drop(&mut self) {
-        if self.open {
-            self.quotas.accounts.lock().withdraw(&self.postings);
+        if self.is_pending {
+            self.quotas.accounts.lock().cancel(&self.postings);
         }
     }
 }

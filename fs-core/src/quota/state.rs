@@ -14,45 +14,45 @@ use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::glock::{GlockGuard, Glocks};
-use crate::interrupt::patiently;
+use crate::interrupt::with_lock_timeout;
 use crate::types::InodeNo;
-use crate::types::quota::{Mode, QuotaId};
+use crate::types::quota::{QuotaId, QuotaMode};
 
 /// In `Contended`, stands for [`Name::QUOTAS`] if the caller should wait only for `GLOCK_TIMEOUT`, and then use the
 /// last known record of a directory quota. Otherwise one failed node could stop the writers in all directory quotas.
-pub(crate) const BRIEFLY: Name = Name { number: 1, ..Name::QUOTAS };
-const BRIEF_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const QUOTAS_WITH_TIMEOUT: Name = Name { number: 1, ..Name::QUOTAS };
+const GLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The quotas of a mounted volume.
 pub struct Quotas {
-    pub(super) mode: Mode,
+    pub(super) mode: QuotaMode,
     /// The quota file; `None` on a corrupt volume, which can be mounted without quotas.
     pub(super) file: Option<InodeNo>,
     pub(super) change_file: InodeNo,
     /// This node's change file. A mount without user and group quotas opens it when it meets a directory quota.
     pub(super) changes: OnceLock<ChangeFile>,
-    pub(crate) directories: Directories,
+    pub(crate) directories: DirectoryQuotaState,
     pub(super) accounts: Mutex<Accounts>,
     /// The last wait for the glock of the quota file has timed out.
     pub(crate) is_blocked: AtomicBool,
     /// Serializes folds.
     pub(super) folding: tokio::sync::Mutex<()>,
     /// Signalled to request a fold in the background.
-    pub(crate) due: tokio::sync::Notify,
+    pub(crate) fold_requested: tokio::sync::Notify,
 }
 
 impl Quotas {
-    pub(crate) fn new(mode: Mode, file: Option<InodeNo>, change_file: InodeNo) -> Self {
+    pub(crate) fn new(mode: QuotaMode, file: Option<InodeNo>, change_file: InodeNo) -> Self {
         Self {
             mode,
             file,
             change_file,
             changes: OnceLock::new(),
-            directories: Directories::default(),
+            directories: DirectoryQuotaState::default(),
             accounts: Mutex::new(Accounts::new(0)),
             is_blocked: AtomicBool::new(false),
             folding: tokio::sync::Mutex::default(),
-            due: tokio::sync::Notify::new(),
+            fold_requested: tokio::sync::Notify::new(),
         }
     }
 
@@ -63,7 +63,7 @@ impl Quotas {
 
     /// The quota mode of the mount.
     #[must_use]
-    pub const fn mode(&self) -> Mode {
+    pub const fn mode(&self) -> QuotaMode {
         self.mode
     }
 
@@ -89,52 +89,52 @@ impl Quotas {
     }
 
     /// Waits for the quota glock with a timeout; see [`QUOTAS_WITH_TIMEOUT`].
-    pub(crate) async fn wait_briefly(&self, env: &Arc<dyn Env>, glocks: &Glocks) -> Result<(), FsError> {
-        if patiently(env, BRIEF_WAIT, self.lock_shared(glocks, true)).await?.is_none() {
+    pub(crate) async fn wait_with_timeout(&self, env: &Arc<dyn Env>, glocks: &Glocks) -> Result<(), FsError> {
+        if with_lock_timeout(env, GLOCK_TIMEOUT, self.lock_shared(glocks, true)).await?.is_none() {
             self.is_blocked.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Logs that an operation has failed with EDQUOT, once until the quota allows allocations again.
-    pub(crate) fn refused(&self, id: QuotaId) {
-        if self.mode == Mode::Quiet {
+    pub(crate) fn log_exceeded(&self, id: QuotaId) {
+        if self.mode == QuotaMode::Quiet {
             return;
         }
-        let told = self.accounts.lock().tell_exceeded(id);
-        if let Some(quota) = told {
-            tracing::warn!("quota exceeded: {}", line(&quota));
+        let report = self.accounts.lock().take_exceeded_report(id);
+        if let Some(quota) = report {
+            tracing::warn!("quota exceeded: {}", describe(&quota));
         }
     }
 
     pub(super) fn warn(&self, quota: &Quota) {
-        if self.mode == Mode::On || (self.mode != Mode::Quiet && quota.id.is_directory()) {
-            tracing::warn!("quota warning: {}", line(quota));
+        if self.mode == QuotaMode::On || (self.mode != QuotaMode::Quiet && quota.id.is_directory()) {
+            tracing::warn!("quota warning: {}", describe(quota));
         }
     }
 }
 
-fn line(quota: &Quota) -> String {
+fn describe(quota: &Quota) -> String {
     let Quota { id, limit_blocks, warn_blocks, used_blocks } = quota;
     format!("{id} uses {used_blocks} blocks (limit {limit_blocks}, warning threshold {warn_blocks})")
 }
 
 /// References to accounts, which keep them in memory.
-pub(super) struct Held<'v> {
+pub(super) struct AccountRefs<'v> {
     pub(super) quotas: &'v Quotas,
     pub(super) ids: Vec<QuotaId>,
 }
 
-impl Drop for Held<'_> {
+impl Drop for AccountRefs<'_> {
     fn drop(&mut self) {
         let mut accounts = self.quotas.accounts.lock();
-        self.ids.iter().for_each(|id| accounts.put(*id));
+        self.ids.iter().for_each(|id| accounts.release(*id));
     }
 }
 
 /// The state of the volume's directory quotas on this node.
 #[derive(Default)]
-pub(crate) struct Directories {
+pub(crate) struct DirectoryQuotaState {
     /// The serial number of valid tags, or zero until this node has read one. It changes only while no peer is mounted.
     pub(super) serial: AtomicU32,
     /// The format version of the cluster area may not match the number of quotas.
@@ -144,7 +144,7 @@ pub(crate) struct Directories {
     pub(crate) names: Mutex<BTreeMap<InodeNo, Vec<u8>>>,
 }
 
-impl Directories {
+impl DirectoryQuotaState {
     pub(crate) fn known_serial(&self) -> Option<u32> {
         Some(self.serial.load(Ordering::Acquire)).filter(|serial| *serial != 0)
     }

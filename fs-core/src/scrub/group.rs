@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::view::View;
+use super::view::StepView;
 use crate::check::rule::Rule;
 use crate::error::{CorruptKind, FsError};
 use crate::format::meta::{self, BlockKind};
-use crate::format::rgrp::{self, BLOCKS_PER_BYTE, BlockState, RgrpHeader, RgrpPlace};
+use crate::format::rgrp::{self, BLOCKS_PER_BYTE, BlockState, RgrpHeader, RgrpLocation};
 use crate::glock::service::{Mode, Name};
 use crate::types::{BlockAddr, InodeNo};
 
@@ -15,14 +15,14 @@ const LOW_BITS: u8 = 0x55;
 
 /// The bitmap of a group at one moment.
 pub(super) struct Bitmap {
-    pub(super) place: RgrpPlace,
+    pub(super) location: RgrpLocation,
     bytes: Vec<u8>,
 }
 
 impl Bitmap {
     /// `None` for a block of another group.
     pub(super) fn is_linked_dinode(&self, ino: InodeNo) -> Option<bool> {
-        let index = self.place.index_of(ino.addr())?;
+        let index = self.location.index_of(ino.addr())?;
         let byte = self.bytes.get((index / BLOCKS_PER_BYTE) as usize)?;
         Some(BlockState::from_bits(byte >> (index % BLOCKS_PER_BYTE * 2)) == BlockState::Dinode)
     }
@@ -31,7 +31,7 @@ impl Bitmap {
     pub(super) fn dinodes(&self) -> Box<dyn Iterator<Item = InodeNo> + Send + '_> {
         let bytes = (0..).zip(&self.bytes).filter(|(_, byte)| **byte & !LOW_BITS != 0);
         let indices = bytes.flat_map(|(at, _)| at * BLOCKS_PER_BYTE..(at + 1) * BLOCKS_PER_BYTE);
-        let inodes = indices.filter_map(|index| InodeNo::new(self.place.block_at(index).0));
+        let inodes = indices.filter_map(|index| InodeNo::new(self.location.block_at(index).0));
         Box::new(inodes.filter(|ino| self.is_linked_dinode(*ino) == Some(true)))
     }
 
@@ -41,35 +41,36 @@ impl Bitmap {
 }
 
 /// Checks a group under its glock. `None` if that yields a finding.
-pub(super) async fn check(view: &View<'_>, number: usize) -> Result<Option<Bitmap>, FsError> {
+pub(super) async fn check(view: &StepView<'_>, number: usize) -> Result<Option<Bitmap>, FsError> {
     let glocks = &view.volume.glocks;
-    let place = *view.volume.rgrps.place(number).ok_or(FsError::Bug("scrub of an unknown resource group"))?;
-    let name = Name::rgrp(place.addr.0);
+    let location = *view.volume.rgrps.location(number).ok_or(FsError::Bug("scrub of an unknown resource group"))?;
+    let name = Name::rgrp(location.addr.0);
     let was_own = !glocks.is_shared() || glocks.has(name, Mode::Exclusive);
     let _guard = glocks.lock_for_node(name).await?;
     if !was_own {
         // Queue the glock for demotion: nodes allocate in the groups that they hold, so this one must not collect them
         // all.
-        glocks.demands().add_idle(name);
+        glocks.demote_queue().add_idle(name);
     }
-    let Some((header, bitmap)) = view.note(read(view, number, place).await)? else { return Ok(None) };
+    let Some((header, bitmap)) = view.record_finding(read(view, number, location).await)? else { return Ok(None) };
     let (free, dinodes) = (bitmap.count(|byte| !(byte | byte >> 1)), bitmap.count(|byte| byte >> 1));
     if free != header.free {
-        view.report(place.addr, CorruptKind::RgrpFreeCount { counted: header.free, found: free });
+        view.report(location.addr, CorruptKind::RgrpFreeCount { counted: header.free, found: free });
     } else if dinodes != header.dinodes {
-        view.report(place.addr, Rule::RgrpDinodeCount { counted: header.dinodes, found: dinodes });
+        view.report(location.addr, Rule::RgrpDinodeCount { counted: header.dinodes, found: dinodes });
     }
     Ok((!view.has_findings()).then_some(bitmap))
 }
 
 /// Reads the header and the bitmap while local transactions continue. Uses the block on disk unless the cached one was
 /// dirty or has changed meanwhile.
-async fn read(view: &View<'_>, number: usize, place: RgrpPlace) -> Result<(RgrpHeader, Bitmap), FsError> {
+async fn read(view: &StepView<'_>, number: usize, location: RgrpLocation) -> Result<(RgrpHeader, Bitmap), FsError> {
     let volume = view.volume;
     let snapshot = volume.rgrps.snapshot(number).await?;
-    let stored = view.read(place.addr, place.length as usize).await?;
+    let stored = view.read(location.addr, location.length as usize).await?;
     let (mut header, mut bytes) = (None, Vec::new());
-    for ((stored, pinned), addr) in stored.chunks(volume.block_size().bytes()).zip(&snapshot.blocks).zip(place.addr.0..)
+    for ((stored, pinned), addr) in
+        stored.chunks(volume.block_size().bytes()).zip(&snapshot.blocks).zip(location.addr.0..)
     {
         let addr = BlockAddr(addr);
         let (kind, start) = match header {
@@ -82,10 +83,10 @@ async fn read(view: &View<'_>, number: usize, place: RgrpPlace) -> Result<(RgrpH
             _ => volume.disk.check_meta(addr, stored, kind).map(|()| stored)?,
         };
         if header.is_none() {
-            header = Some(RgrpHeader::parse(&place, block)?);
+            header = Some(RgrpHeader::parse(&location, block)?);
         }
         bytes.extend_from_slice(block.get(start..).unwrap_or_default());
     }
-    bytes.truncate((place.data / BLOCKS_PER_BYTE) as usize);
-    Ok((header.ok_or(CorruptKind::ShortBlock.at(place.addr))?, Bitmap { place, bytes }))
+    bytes.truncate((location.data / BLOCKS_PER_BYTE) as usize);
+    Ok((header.ok_or(CorruptKind::ShortBlock.at(location.addr))?, Bitmap { location, bytes }))
 }

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
-use super::view::View;
+use super::view::StepView;
 use crate::acl::{self, Acl};
 use crate::blocks::Blocks;
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
-use crate::format::dirent::Target;
+use crate::format::dirent::DirentTarget;
 use crate::format::meta::{self, BlockKind};
 use crate::format::xattr::{Namespace, Record, records};
 use crate::inode::map;
@@ -22,19 +22,19 @@ const STEP_MAX: u64 = 16;
 /// Only a chain of leaves with colliding hashes can exceed this. The inodes of its further entries are not compared.
 const ENTRIES_MAX: usize = 8192;
 
-pub(super) type Entry = (Vec<u8>, Link);
+pub(super) type NamedLink = (Vec<u8>, Link);
 
 /// The work that a step defers until it has released the glock.
 #[derive(Default)]
-pub(super) struct Batch {
+pub(super) struct DeferredChecks {
     /// Without `.` and `..`.
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<NamedLink>,
     /// Block addresses of file data.
     pub(super) extents: Vec<Range<u64>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Position {
+enum CursorPosition {
     Tree { logical: u64 },
     Xattr { block: usize, record: usize },
     Leaf { hash: u32 },
@@ -48,7 +48,7 @@ pub(super) struct Cursor {
     pub(super) ino: InodeNo,
     /// If set, only this entry of the directory is checked.
     pub(super) name: Option<Vec<u8>>,
-    position: Position,
+    position: CursorPosition,
     /// The dinode as the first step saw it.
     first: Option<Dinode>,
     /// The inode has not changed and no part was left out, so the counts below must match it.
@@ -60,28 +60,28 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub(super) const fn all(ino: InodeNo) -> Self {
-        let position = Position::Tree { logical: 0 };
+        let position = CursorPosition::Tree { logical: 0 };
         Self { ino, name: None, position, first: None, is_exact: true, blocks: 1, entries: 0, subdirectories: 0 }
     }
 
     pub(super) fn entries(dir: InodeNo) -> Self {
-        Self { position: Position::Leaf { hash: 0 }, is_exact: false, ..Self::all(dir) }
+        Self { position: CursorPosition::Leaf { hash: 0 }, is_exact: false, ..Self::all(dir) }
     }
 
     pub(super) fn entry(dir: InodeNo, name: Vec<u8>) -> Self {
-        Self { name: Some(name), position: Position::Done, ..Self::all(dir) }
+        Self { name: Some(name), position: CursorPosition::Done, ..Self::all(dir) }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.position == Position::Done
+        self.position == CursorPosition::Done
     }
 
     pub(super) const fn finish(&mut self) {
-        self.position = Position::Done;
+        self.position = CursorPosition::Done;
     }
 
     /// Does one step. The caller holds the glock, and finishes the cursor after an error.
-    pub(super) async fn advance(&mut self, view: &View<'_>, dinode: &Dinode) -> Result<Batch, FsError> {
+    pub(super) async fn advance(&mut self, view: &StepView<'_>, dinode: &Dinode) -> Result<DeferredChecks, FsError> {
         let first = self.first.get_or_insert_with(|| dinode.clone());
         let is_unchanged = *first == Dinode { atime: first.atime, ..dinode.clone() };
         // A file can grow faster than the scrub reads.
@@ -94,17 +94,17 @@ impl Cursor {
         if dinode.nlink == 0 {
             return Err(CorruptKind::DinodeLinks { nlink: 0 }.at(self.ino.addr()));
         }
-        let mut batch = Batch::default();
+        let mut batch = DeferredChecks::default();
         for _ in 0..STEP_MAX {
             self.position = match self.position {
-                Position::Tree { logical } if logical >= end => Position::Xattr { block: 0, record: 0 },
-                Position::Tree { logical } => {
-                    Position::Tree { logical: self.array(view, dinode, logical, &mut batch).await? }
+                CursorPosition::Tree { logical } if logical >= end => CursorPosition::Xattr { block: 0, record: 0 },
+                CursorPosition::Tree { logical } => {
+                    CursorPosition::Tree { logical: self.check_pointer_array(view, dinode, logical, &mut batch).await? }
                 }
-                Position::Xattr { block, record } => self.xattr(view, dinode, block, record).await?,
-                Position::Leaf { hash } => self.leaf(view, dinode, hash, &mut batch).await?,
-                Position::Totals => self.totals(view, dinode).await.map(|()| Position::Done)?,
-                Position::Done => break,
+                CursorPosition::Xattr { block, record } => self.check_xattr(view, dinode, block, record).await?,
+                CursorPosition::Leaf { hash } => self.check_leaf(view, dinode, hash, &mut batch).await?,
+                CursorPosition::Totals => self.check_totals(view, dinode).await.map(|()| CursorPosition::Done)?,
+                CursorPosition::Done => break,
             };
             self.is_exact &= !view.has_findings();
             if view.blocks_read() >= STEP_MAX {
@@ -116,40 +116,40 @@ impl Cursor {
             if is_unchanged && self.blocks > dinode.blocks {
                 return Err(CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(self.ino.addr()));
             } else if self.blocks > view.volume.disk.block_count() {
-                self.position = Position::Totals;
+                self.position = CursorPosition::Totals;
             }
         }
         Ok(batch)
     }
 
     /// Checks the first lowest-level array of pointers from `logical` on. Returns the logical block after it.
-    async fn array(
+    async fn check_pointer_array(
         &mut self,
-        view: &View<'_>,
+        view: &StepView<'_>,
         dinode: &Dinode,
         mut logical: u64,
-        batch: &mut Batch,
+        batch: &mut DeferredChecks,
     ) -> Result<u64, FsError> {
-        let (size, mut array) = (view.block_size(), map::root(view, dinode).await?);
+        let (size, mut pointers) = (view.block_size(), map::root(view, dinode).await?);
         let mut covered = 0..u64::MAX;
         for below in (1..dinode.height).rev() {
-            let mut indices = map::digit(size, dinode.height, below, logical)..array.len();
-            let Some((index, addr)) = indices.find_map(|index| Some((index as u64, array.get(index)?))) else {
+            let mut indices = map::digit(size, dinode.height, below, logical)..pointers.len();
+            let Some((index, addr)) = indices.find_map(|index| Some((index as u64, pointers.get(index)?))) else {
                 return Ok(covered.end);
             };
             let start = covered.start.saturating_add(map::span(size, below).saturating_mul(index));
             covered = start..start.saturating_add(map::span(size, below));
             logical = logical.max(start);
             self.blocks += u64::from(logical == start);
-            match view.note(map::child(view, addr).await)? {
-                Some(child) => array = child,
+            match view.record_finding(map::child(view, addr).await)? {
+                Some(child) => pointers = child,
                 None => return Ok(covered.end),
             }
         }
-        for target in (0..array.len()).filter_map(|index| array.get(index)) {
+        for target in (0..pointers.len()).filter_map(|index| pointers.get(index)) {
             self.blocks += 1;
             if view.volume.rgrps.locate(target).is_err() {
-                view.report(array.addr, CorruptKind::PointerRange { target });
+                view.report(pointers.addr, CorruptKind::PointerRange { target });
                 break;
             }
             match batch.extents.last_mut() {
@@ -161,35 +161,41 @@ impl Cursor {
         Ok(covered.end)
     }
 
-    async fn xattr(
+    async fn check_xattr(
         &mut self,
-        view: &View<'_>,
+        view: &StepView<'_>,
         dinode: &Dinode,
         block: usize,
         index: usize,
-    ) -> Result<Position, FsError> {
-        let list = view.note(xattr::record_blocks(view, dinode).await)?.unwrap_or_default();
+    ) -> Result<CursorPosition, FsError> {
+        let list = view.record_finding(xattr::record_blocks(view, dinode).await)?.unwrap_or_default();
         let Some(&addr) = list.get(block) else {
             self.blocks +=
                 list.len() as u64 + u64::from(dinode.eattr.is_some() && dinode.flags & flags::EA_INDIRECT != 0);
-            return Ok(Position::Leaf { hash: 0 });
+            return Ok(CursorPosition::Leaf { hash: 0 });
         };
-        if let Some(image) = view.note(view.meta(addr, BlockKind::XATTR).await)?
-            && let Some(records) = view.note(records(addr, &image, view.volume.superblock.fs_format))?
+        if let Some(image) = view.record_finding(view.meta(addr, BlockKind::XATTR).await)?
+            && let Some(records) = view.record_finding(records(addr, &image, view.volume.superblock.fs_format))?
             && let Some(record) = records.get(index)
         {
             self.blocks += record.blocks(&image).len() as u64;
-            view.note(check_value(view, addr, &image, record).await)?;
-            return Ok(Position::Xattr { block, record: index + 1 });
+            view.record_finding(check_value(view, addr, &image, record).await)?;
+            return Ok(CursorPosition::Xattr { block, record: index + 1 });
         }
-        Ok(Position::Xattr { block: block + 1, record: 0 })
+        Ok(CursorPosition::Xattr { block: block + 1, record: 0 })
     }
 
-    async fn leaf(&mut self, view: &View<'_>, dir: &Dinode, hash: u32, batch: &mut Batch) -> Result<Position, FsError> {
+    async fn check_leaf(
+        &mut self,
+        view: &StepView<'_>,
+        dir: &Dinode,
+        hash: u32,
+        batch: &mut DeferredChecks,
+    ) -> Result<CursorPosition, FsError> {
         if dir.kind != FileKind::Directory {
-            return Ok(Position::Totals);
+            return Ok(CursorPosition::Totals);
         }
-        let mut visit = |target: Target<'_>| {
+        let mut visit = |target: DirentTarget<'_>| {
             self.entries += 1;
             if target.name != dir::DOT_DOT && (target.name == dir::DOT) != (target.ino == dir.ino) {
                 view.report(dir.ino.addr(), CorruptKind::DirentTarget);
@@ -201,11 +207,11 @@ impl Cursor {
             }
         };
         let (leaves, next) = dir::verify::leaf(view, dir, hash, &mut visit).await;
-        self.blocks += view.note(leaves)?.unwrap_or(0);
-        Ok(next.map_or(Position::Totals, |hash| Position::Leaf { hash }))
+        self.blocks += view.record_finding(leaves)?.unwrap_or(0);
+        Ok(next.map_or(CursorPosition::Totals, |hash| CursorPosition::Leaf { hash }))
     }
 
-    async fn totals(&self, view: &View<'_>, dinode: &Dinode) -> Result<(), FsError> {
+    async fn check_totals(&self, view: &StepView<'_>, dinode: &Dinode) -> Result<(), FsError> {
         let (is_directory, Dinode { blocks, entries, nlink, .. }) =
             (dinode.kind == FileKind::Directory, dinode.clone());
         let rule = match self.is_exact {
@@ -226,7 +232,7 @@ pub(super) fn check_link(link: &Link, dinode: &Dinode) -> Result<(), FsError> {
     if dinode.nlink == 0 { Err(CorruptKind::DinodeLinks { nlink: 0 }.at(link.ino.addr())) } else { Ok(()) }
 }
 
-async fn check_value(view: &View<'_>, addr: BlockAddr, image: &[u8], record: &Record) -> Result<(), FsError> {
+async fn check_value(view: &StepView<'_>, addr: BlockAddr, image: &[u8], record: &Record) -> Result<(), FsError> {
     let mut value = record.value(image).unwrap_or_default().to_vec();
     for block in record.blocks(image) {
         let block = view.meta(block, BlockKind::XATTR_DATA).await?;
@@ -239,10 +245,10 @@ async fn check_value(view: &View<'_>, addr: BlockAddr, image: &[u8], record: &Re
 }
 
 /// Checks that the index on the disk lists exactly the groups that this node uses.
-async fn check_rindex(view: &View<'_>, rindex: &Dinode) -> Result<(), FsError> {
+async fn check_rindex(view: &StepView<'_>, rindex: &Dinode) -> Result<(), FsError> {
     let rgrps = &view.volume.rgrps;
     match groups::read(view, rindex, &view.volume.disk).await {
-        Ok(places) if places.iter().eq((0..rgrps.count()).filter_map(|number| rgrps.place(number))) => Ok(()),
+        Ok(locations) if locations.iter().eq((0..rgrps.count()).filter_map(|number| rgrps.location(number))) => Ok(()),
         Ok(_) | Err(FsError::NotMountable(_)) => {
             Err(CorruptKind::SystemFileShape { name: "rindex" }.at(rindex.ino.addr()))
         }

@@ -17,10 +17,10 @@ use std::collections::BTreeSet;
 
 use futures_util::{StreamExt, stream};
 
-use self::inode::{Cursor, Entry};
-pub use self::state::{FINDINGS_MAX, Finding, Progress, Scrub};
+use self::inode::{Cursor, NamedLink};
+pub use self::state::{FINDINGS_MAX, Scrub, ScrubFinding, ScrubProgress};
 use self::step::Stepper;
-use self::view::View;
+use self::view::StepView;
 use crate::blocks::read_dinode;
 use crate::disk::TRANSFER_BYTES_MAX;
 use crate::error::FsError;
@@ -36,7 +36,12 @@ pub(crate) async fn run(volume: &Volume, scrub: &Scrub) -> Result<(), FsError> {
     let result = check_volume(volume, scrub).await;
     // Only corruption of the resource index ends a scrub.
     if let Err(FsError::Corrupt { addr, kind }) = result {
-        scrub.add(Finding { block: addr, inode: Some(volume.rindex), path: None, corruption: Some(kind.to_string()) });
+        scrub.add(ScrubFinding {
+            block: addr,
+            inode: Some(volume.rindex),
+            path: None,
+            corruption: Some(kind.to_string()),
+        });
     }
     result
 }
@@ -44,7 +49,7 @@ pub(crate) async fn run(volume: &Volume, scrub: &Scrub) -> Result<(), FsError> {
 async fn check_volume(volume: &Volume, scrub: &Scrub) -> Result<(), FsError> {
     let stepper = Stepper::new(volume, scrub);
     check_superblock(&stepper).await?;
-    groups::look(volume).await?;
+    groups::refresh(volume).await?;
     let count = volume.rgrps.count();
     scrub.update(|progress| progress.groups_total = count as u64);
     for number in 0..count {
@@ -55,9 +60,9 @@ async fn check_volume(volume: &Volume, scrub: &Scrub) -> Result<(), FsError> {
 }
 
 async fn check_superblock(stepper: &Stepper<'_>) -> Result<(), FsError> {
-    let (view, mounted) = (View::new(stepper.volume, None), &stepper.volume.superblock);
+    let (view, mounted) = (StepView::new(stepper.volume, None), &stepper.volume.superblock);
     let addr = Superblock::addr(mounted.block_size);
-    if let Some(block) = view.note(view.read(addr, 1).await)? {
+    if let Some(block) = view.record_finding(view.read(addr, 1).await)? {
         let layout = |superblock: &Superblock| (superblock.block_size, superblock.root, superblock.master);
         match Superblock::parse(&block) {
             Ok(found) if layout(&found) == layout(mounted) => {}
@@ -81,9 +86,9 @@ async fn check_group(stepper: &Stepper<'_>, number: usize) -> Result<(), FsError
 
 /// The files in `per_node`. The scrub skips them, because nodes write them without their glocks.
 async fn per_node_files(stepper: &Stepper<'_>) -> Result<BTreeSet<InodeNo>, FsError> {
-    let (mut master, mut files) = (paths::Listing::of(stepper.volume.superblock.master), BTreeSet::new());
+    let (mut master, mut files) = (paths::DirectoryReader::of(stepper.volume.superblock.master), BTreeSet::new());
     while let Some((name, link)) = master.next(stepper).await? {
-        let mut per_node = paths::Listing::of(link.ino);
+        let mut per_node = paths::DirectoryReader::of(link.ino);
         while name == b"per_node"
             && let Some((_, link)) = per_node.next(stepper).await?
         {
@@ -110,8 +115,8 @@ async fn check_inode(stepper: &Stepper<'_>, ino: InodeNo, skipped: &BTreeSet<Ino
 }
 
 /// Reads the entry's dinode without a glock. Only an entry that seems wrong is checked under the glocks.
-async fn check_entry(stepper: &Stepper<'_>, dir: InodeNo, (name, link): Entry) -> Result<(), FsError> {
-    let view = View::new(stepper.volume, Some(link.ino));
+async fn check_entry(stepper: &Stepper<'_>, dir: InodeNo, (name, link): NamedLink) -> Result<(), FsError> {
+    let view = StepView::new(stepper.volume, Some(link.ino));
     let seems_right = read_dinode(&view, link.ino).await.is_ok_and(|dinode| inode::check_link(&link, &dinode).is_ok());
     stepper.pace(&view).await?;
     if !seems_right {
@@ -124,9 +129,9 @@ async fn check_entry(stepper: &Stepper<'_>, dir: InodeNo, (name, link): Entry) -
 async fn read_data(stepper: &Stepper<'_>, ino: InodeNo, mut rest: std::ops::Range<u64>) -> Result<(), FsError> {
     let count_max = TRANSFER_BYTES_MAX / stepper.volume.block_size().bytes();
     while !rest.is_empty() {
-        let view = View::new(stepper.volume, Some(ino));
+        let view = StepView::new(stepper.volume, Some(ino));
         let count = usize::try_from(rest.end - rest.start).unwrap_or(count_max).min(count_max);
-        view.note(view.read(BlockAddr(rest.start), count).await)?;
+        view.record_finding(view.read(BlockAddr(rest.start), count).await)?;
         rest.start += view.blocks_read();
         stepper.accept(view).await?;
     }

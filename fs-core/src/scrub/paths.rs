@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::inode::{Cursor, Entry};
+use super::inode::{Cursor, NamedLink};
 use super::step::Stepper;
 use crate::error::FsError;
 use crate::types::{FileKind, InodeNo};
@@ -11,17 +11,17 @@ use crate::types::{FileKind, InodeNo};
 const DEPTH_MAX: usize = 256;
 
 /// The readable entries of a directory.
-pub(super) struct Listing {
+pub(super) struct DirectoryReader {
     cursor: Cursor,
-    pending: Vec<Entry>,
+    pending: Vec<NamedLink>,
 }
 
-impl Listing {
+impl DirectoryReader {
     pub(super) fn of(dir: InodeNo) -> Self {
         Self { cursor: Cursor::entries(dir), pending: Vec::new() }
     }
 
-    pub(super) async fn next(&mut self, stepper: &Stepper<'_>) -> Result<Option<Entry>, FsError> {
+    pub(super) async fn next(&mut self, stepper: &Stepper<'_>) -> Result<Option<NamedLink>, FsError> {
         while self.pending.is_empty() && !self.cursor.is_done() {
             self.pending = stepper.advance(&mut self.cursor).await?.entries;
         }
@@ -32,7 +32,7 @@ impl Listing {
 pub(super) async fn find(stepper: &Stepper<'_>) -> Result<(), FsError> {
     let (progress, superblock) = (stepper.scrub.progress(), &stepper.volume.superblock);
     let mut wanted: BTreeSet<InodeNo> = progress.findings.iter().filter_map(|finding| finding.inode).collect();
-    let name = |wanted: &mut BTreeSet<InodeNo>, ino, path: &[u8]| {
+    let set_path = |wanted: &mut BTreeSet<InodeNo>, ino, path: &[u8]| {
         if wanted.remove(&ino) {
             stepper.scrub.update(|progress| {
                 let findings = progress.findings.iter_mut().filter(|finding| finding.inode == Some(ino));
@@ -40,25 +40,27 @@ pub(super) async fn find(stepper: &Stepper<'_>) -> Result<(), FsError> {
             });
         }
     };
-    name(&mut wanted, superblock.root, b"/");
-    name(&mut wanted, superblock.master, b"<master>");
-    let mut stack =
-        vec![(Listing::of(superblock.root), Vec::new()), (Listing::of(superblock.master), b"<master>".to_vec())];
+    set_path(&mut wanted, superblock.root, b"/");
+    set_path(&mut wanted, superblock.master, b"<master>");
+    let mut stack = vec![
+        (DirectoryReader::of(superblock.root), Vec::new()),
+        (DirectoryReader::of(superblock.master), b"<master>".to_vec()),
+    ];
     // On a corrupt volume, many paths can lead to one directory.
     let mut visits_left = progress.inodes.saturating_mul(2).max(1000);
     while !wanted.is_empty()
-        && let Some((listing, parent)) = stack.last_mut()
+        && let Some((reader, parent)) = stack.last_mut()
     {
-        let Some((entry, link)) = listing.next(stepper).await? else {
+        let Some((entry, link)) = reader.next(stepper).await? else {
             stack.pop();
             continue;
         };
         let path = [parent, &b"/"[..], &entry].concat();
-        name(&mut wanted, link.ino, &path);
+        set_path(&mut wanted, link.ino, &path);
         let may_enter = link.kind == FileKind::Directory && visits_left > 0 && stack.len() < DEPTH_MAX;
-        if may_enter && stack.iter().all(|(listing, _)| listing.cursor.ino != link.ino) {
+        if may_enter && stack.iter().all(|(reader, _)| reader.cursor.ino != link.ino) {
             visits_left -= 1;
-            stack.push((Listing::of(link.ino), path));
+            stack.push((DirectoryReader::of(link.ino), path));
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ const BURST: Duration = Duration::from_millis(100);
 /// A corrupt or unreadable block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Finding {
+pub struct ScrubFinding {
     /// Its address.
     pub block: BlockAddr,
     /// `None` for the superblock and resource groups.
@@ -29,7 +29,7 @@ pub struct Finding {
 /// The work that a scrub has done.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
-pub struct Progress {
+pub struct ScrubProgress {
     /// Resource groups that are complete.
     pub groups: u64,
     /// Resource groups at the start.
@@ -39,7 +39,7 @@ pub struct Progress {
     /// Read from the disk.
     pub read_bytes: u64,
     /// In the order of discovery, one for each block.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ScrubFinding>,
     /// There are findings beyond [`FINDINGS_MAX`].
     pub is_truncated: bool,
 }
@@ -49,7 +49,7 @@ pub struct Progress {
 pub struct Scrub {
     reads_data: bool,
     bytes_per_s: Option<NonZeroU64>,
-    progress: Mutex<Progress>,
+    progress: Mutex<ScrubProgress>,
     /// The time at which the rate allows the next read.
     due: Mutex<Option<Duration>>,
 }
@@ -62,7 +62,7 @@ impl Scrub {
     }
 
     /// A snapshot of the progress.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ScrubProgress {
         self.progress.lock().clone()
     }
 
@@ -75,12 +75,12 @@ impl Scrub {
         self.reads_data
     }
 
-    pub(super) fn update(&self, change: impl FnOnce(&mut Progress)) {
+    pub(super) fn update(&self, change: impl FnOnce(&mut ScrubProgress)) {
         change(&mut self.progress.lock());
     }
 
-    pub(super) fn add(&self, finding: Finding) {
-        let Progress { findings, is_truncated, .. } = &mut *self.progress.lock();
+    pub(super) fn add(&self, finding: ScrubFinding) {
+        let ScrubProgress { findings, is_truncated, .. } = &mut *self.progress.lock();
         if findings.iter().any(|known| known.block == finding.block) {
             return;
         }

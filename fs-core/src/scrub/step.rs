@@ -11,20 +11,20 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use super::group::{self, Bitmap};
-use super::inode::{Batch, Cursor, check_link};
+use super::inode::{Cursor, DeferredChecks, check_link};
 use super::state::Scrub;
-use super::view::View;
+use super::view::StepView;
 use crate::blocks::read_dinode;
 use crate::dir;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::glock::service::{Kind, Mode, Name};
-use crate::interrupt::{self, patiently, unless_interrupted};
+use crate::interrupt::{self, unless_interrupted, with_lock_timeout};
 use crate::types::{FileKind, InodeNo};
 use crate::volume::{Volume, groups};
 
 /// How long a step waits for a second glock while holding its first. It then releases the first, waits, and retries.
-const SECOND_LOCK_MAX: Duration = Duration::from_secs(1);
+const SECOND_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shorter pauses accumulate.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 
@@ -43,7 +43,7 @@ impl<'a> Stepper<'a> {
 
     /// Checks a group and makes it the current one. `None` if its bitmap cannot be trusted.
     pub(super) async fn enter_group(&self, number: usize) -> Result<Option<Arc<Bitmap>>, FsError> {
-        let view = View::new(self.volume, None);
+        let view = StepView::new(self.volume, None);
         let bitmap = group::check(&view, number).await?.map(Arc::new);
         self.latest.lock().clone_from(&bitmap);
         self.accept(view).await.map(|()| bitmap)
@@ -54,8 +54,8 @@ impl<'a> Stepper<'a> {
     }
 
     /// Records the findings of a step, if the node's glocks were valid throughout. No glock is held.
-    pub(super) async fn accept(&self, view: View<'_>) -> Result<(), FsError> {
-        self.volume.glocks.in_force().await?;
+    pub(super) async fn accept(&self, view: StepView<'_>) -> Result<(), FsError> {
+        self.volume.glocks.wait_for_lease().await?;
         // An unmount that does not wait for the step has released its glocks.
         check_interrupt()?;
         view.take_findings().into_iter().for_each(|finding| self.scrub.add(finding));
@@ -63,21 +63,21 @@ impl<'a> Stepper<'a> {
     }
 
     /// Pauses as long as the reads of a step require. No glock is held.
-    pub(super) async fn pace(&self, view: &View<'_>) -> Result<(), FsError> {
+    pub(super) async fn pace(&self, view: &StepView<'_>) -> Result<(), FsError> {
         let Volume { env, glocks, disk, .. } = self.volume;
         let pause = self.scrub.charge(view.blocks_read() * disk.block_size().bytes_u64(), env.monotonic());
         if pause >= PAUSE_MIN {
             unless_interrupted(env.sleep(pause)).await?;
         }
-        unless_interrupted(glocks.room()).await?;
+        unless_interrupted(glocks.wait_for_send_backlog()).await?;
         disk.health.check().and_then(|()| check_interrupt())
     }
 
     /// Does the next step of `cursor`.
-    pub(super) async fn advance(&self, cursor: &mut Cursor) -> Result<Batch, FsError> {
+    pub(super) async fn advance(&self, cursor: &mut Cursor) -> Result<DeferredChecks, FsError> {
         let (glocks, mut confirms) = (&self.volume.glocks, false);
         loop {
-            let (view, mut next) = (View::new(self.volume, Some(cursor.ino)), cursor.clone());
+            let (view, mut next) = (StepView::new(self.volume, Some(cursor.ino)), cursor.clone());
             match self.attempt(&view, &mut next, confirms).boxed().await {
                 Ok(batch) if confirms || !view.has_findings() => {
                     *cursor = next;
@@ -96,51 +96,57 @@ impl<'a> Stepper<'a> {
     }
 
     /// `None` if the rest of the inode cannot be checked.
-    async fn attempt(&self, view: &View<'_>, cursor: &mut Cursor, confirms: bool) -> Result<Option<Batch>, FsError> {
+    async fn attempt(
+        &self,
+        view: &StepView<'_>,
+        cursor: &mut Cursor,
+        confirms: bool,
+    ) -> Result<Option<DeferredChecks>, FsError> {
         let (volume, ino, name) = (self.volume, cursor.ino, self.glock_of(cursor.ino));
         let _guard = match confirms {
-            true => volume.glocks.lock_undisturbed(name).await?,
+            true => volume.glocks.lock_excluding_local(name).await?,
             false => volume.glocks.lock(name, Mode::Shared).await?,
         };
         // The inode may have blocks in a group that a peer has just added.
         if ino != volume.rindex {
-            self.with_second_lock(Name::inode(volume.rindex), groups::look(volume)).await?;
-        } else if volume.glocks.is_shared() && view.note(read_dinode(view, ino).await)?.is_some() {
-            groups::look_locked(volume).await?;
+            self.with_second_lock(Name::inode(volume.rindex), groups::refresh(volume)).await?;
+        } else if volume.glocks.is_shared() && view.record_finding(read_dinode(view, ino).await)?.is_some() {
+            groups::refresh_locked(volume).await?;
         }
         if confirms && !self.is_allocated(view, ino).await? {
             return Ok(None);
         }
-        let Some(dinode) = view.note(read_dinode(view, ino).await)? else { return Ok(None) };
+        let Some(dinode) = view.record_finding(read_dinode(view, ino).await)? else { return Ok(None) };
         match &cursor.name {
-            Some(name) => view.note(self.check_entry(view, &dinode, name).await).map(|_| None),
-            None => view.note(cursor.advance(view, &dinode).await),
+            Some(name) => view.record_finding(self.check_entry(view, &dinode, name).await).map(|_| None),
+            None => view.record_finding(cursor.advance(view, &dinode).await),
         }
     }
 
     /// Whether the bitmap marks `ino` as a linked dinode. The caller holds the inode's glock, so the result stays
     /// valid.
-    async fn is_allocated(&self, view: &View<'_>, ino: InodeNo) -> Result<bool, FsError> {
-        let (rgrps, of_group) = (&self.volume.rgrps, View::new(self.volume, None));
+    async fn is_allocated(&self, view: &StepView<'_>, ino: InodeNo) -> Result<bool, FsError> {
+        let (rgrps, group_view) = (&self.volume.rgrps, StepView::new(self.volume, None));
         let Ok((number, _)) = rgrps.locate(ino.addr()) else { return Ok(false) };
-        let bitmap = self.with_second_lock(rgrps.name(number)?, group::check(&of_group, number)).await?;
-        view.absorb(&of_group);
+        let bitmap = self.with_second_lock(rgrps.name(number)?, group::check(&group_view, number)).await?;
+        view.absorb(&group_view);
         let Some(bitmap) = bitmap else { return Ok(false) };
         let is_allocated = bitmap.is_linked_dinode(ino) == Some(true);
-        if let Some(latest) = self.latest.lock().as_mut().filter(|latest| latest.place == bitmap.place) {
+        if let Some(latest) = self.latest.lock().as_mut().filter(|latest| latest.location == bitmap.location) {
             *latest = Arc::new(bitmap);
         }
         Ok(is_allocated)
     }
 
-    async fn check_entry(&self, view: &View<'_>, dir: &Dinode, name: &[u8]) -> Result<(), FsError> {
+    async fn check_entry(&self, view: &StepView<'_>, dir: &Dinode, name: &[u8]) -> Result<(), FsError> {
         let link = if dir.kind == FileKind::Directory { dir::lookup(view, dir, name).await? } else { None };
         let Some(link) = link.filter(|link| link.ino != dir.ino) else { return Ok(()) };
         self.volume.rgrps.locate(link.ino.addr())?;
-        let (lock, of_target) = (self.glock_of(link.ino), View::new(self.volume, Some(link.ino)));
-        let _guard = self.with_second_lock(lock, self.volume.glocks.lock_undisturbed(lock)).await?;
-        of_target.note(read_dinode(&of_target, link.ino).await.and_then(|dinode| check_link(&link, &dinode)))?;
-        view.absorb(&of_target);
+        let (lock, target_view) = (self.glock_of(link.ino), StepView::new(self.volume, Some(link.ino)));
+        let _guard = self.with_second_lock(lock, self.volume.glocks.lock_excluding_local(lock)).await?;
+        target_view
+            .record_finding(read_dinode(&target_view, link.ino).await.and_then(|dinode| check_link(&link, &dinode)))?;
+        view.absorb(&target_view);
         Ok(())
     }
 
@@ -150,7 +156,7 @@ impl<'a> Stepper<'a> {
         work: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
         check_interrupt()?;
-        patiently(&self.volume.env, SECOND_LOCK_MAX, work).await?.ok_or(FsError::Contended { lock })
+        with_lock_timeout(&self.volume.env, SECOND_LOCK_TIMEOUT, work).await?.ok_or(FsError::Contended { lock })
     }
 
     fn glock_of(&self, ino: InodeNo) -> Name {
@@ -159,5 +165,5 @@ impl<'a> Stepper<'a> {
 }
 
 fn check_interrupt() -> Result<(), FsError> {
-    interrupt::came().now_or_never().map_or(Ok(()), |()| Err(FsError::Interrupted))
+    interrupt::wait_for_interrupt().now_or_never().map_or(Ok(()), |()| Err(FsError::Interrupted))
 }

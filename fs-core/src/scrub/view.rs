@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use block::device::IoBuf;
 use parking_lot::Mutex;
 
-use super::state::Finding;
+use super::state::ScrubFinding;
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
@@ -17,15 +17,15 @@ use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
 /// Reads from the disk even if a block is cached, unless it is pinned: only then is the disk out of date.
-pub(super) struct View<'v> {
+pub(super) struct StepView<'v> {
     pub(super) volume: &'v Volume,
     inode: Option<InodeNo>,
     validated: Mutex<BTreeMap<BlockAddr, BlockImage>>,
-    findings: Mutex<Vec<Finding>>,
+    findings: Mutex<Vec<ScrubFinding>>,
     blocks_read: AtomicU64,
 }
 
-impl<'v> View<'v> {
+impl<'v> StepView<'v> {
     pub(super) fn new(volume: &'v Volume, inode: Option<InodeNo>) -> Self {
         Self { volume, inode, validated: Mutex::default(), findings: Mutex::default(), blocks_read: AtomicU64::new(0) }
     }
@@ -39,7 +39,7 @@ impl<'v> View<'v> {
         !self.findings.lock().is_empty()
     }
 
-    pub(super) fn take_findings(&self) -> Vec<Finding> {
+    pub(super) fn take_findings(&self) -> Vec<ScrubFinding> {
         std::mem::take(&mut self.findings.lock())
     }
 
@@ -54,12 +54,12 @@ impl<'v> View<'v> {
     }
 
     fn add(&self, block: BlockAddr, corruption: Option<String>) {
-        self.findings.lock().push(Finding { block, inode: self.inode, path: None, corruption });
+        self.findings.lock().push(ScrubFinding { block, inode: self.inode, path: None, corruption });
     }
 
     /// Records corruption or an unreadable block in `result` as a finding, and returns `None` for it. Only errors that
     /// end a scrub are returned.
-    pub(super) fn note<T>(&self, result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+    pub(super) fn record_finding<T>(&self, result: Result<T, FsError>) -> Result<Option<T>, FsError> {
         match (result, self.inode) {
             (Ok(value), _) => return Ok(Some(value)),
             (Err(FsError::Corrupt { addr, kind }), Some(ino))
@@ -96,7 +96,7 @@ impl<'v> View<'v> {
     }
 }
 
-impl Blocks for View<'_> {
+impl Blocks for StepView<'_> {
     fn block_size(&self) -> BlockSize {
         self.volume.block_size()
     }

@@ -59,7 +59,7 @@ pub struct ContendedLock {
 }
 
 #[derive(Clone, Default)]
-struct Entry {
+struct ContentionEntry {
     /// The time of the last event, to which the averages refer.
     updated: Duration,
     wait_share: f64,
@@ -73,7 +73,7 @@ fn decay(elapsed: Duration) -> f64 {
     (-elapsed.as_secs_f64() / WINDOW_SECONDS).exp()
 }
 
-impl Entry {
+impl ContentionEntry {
     /// The averages at `now`, including a wait that has lasted for `waited`.
     fn at(&self, now: Duration, waited: Duration) -> (f64, f64) {
         let kept = decay(now.saturating_sub(self.updated));
@@ -88,33 +88,33 @@ fn score((wait_share, demote_rate): (f64, f64)) -> f64 {
 #[derive(Default)]
 struct State {
     totals: LockTotals,
-    entries: BTreeMap<Name, Entry>,
+    entries: BTreeMap<Name, ContentionEntry>,
     /// The start of each request in flight. A node has at most one for each glock.
     waiting: BTreeMap<Name, Duration>,
 }
 
-type PathOf = Box<dyn Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync>;
+type InodePathFn = Box<dyn Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync>;
 
 #[derive(Default)]
-pub(crate) struct Contention {
+pub(crate) struct ContentionTable {
     clock: Stopwatch,
-    path_of: OnceLock<PathOf>,
+    path_of: OnceLock<InodePathFn>,
     state: Mutex<State>,
 }
 
-impl std::fmt::Debug for Contention {
+impl std::fmt::Debug for ContentionTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Contention").finish_non_exhaustive()
     }
 }
 
 /// A lock request in flight. Dropping it records the wait.
-pub(crate) struct Wait<'a> {
-    contention: &'a Contention,
+pub(crate) struct LockWaitTimer<'a> {
+    contention: &'a ContentionTable,
     name: Name,
 }
 
-impl Drop for Wait<'_> {
+impl Drop for LockWaitTimer<'_> {
     fn drop(&mut self) {
         let (now, mut state) = (self.contention.clock.now(), self.contention.state.lock());
         let waited = state.waiting.remove(&self.name).map_or(Duration::ZERO, |start| now.saturating_sub(start));
@@ -126,7 +126,7 @@ impl Drop for Wait<'_> {
     }
 }
 
-impl Contention {
+impl ContentionTable {
     /// The time since the mount began.
     pub(crate) fn now(&self) -> Duration {
         self.clock.now()
@@ -142,10 +142,10 @@ impl Contention {
         self.path_of.get_or_init(|| Box::new(path_of));
     }
 
-    pub(crate) fn wait(&self, name: Name) -> Wait<'_> {
+    pub(crate) fn wait(&self, name: Name) -> LockWaitTimer<'_> {
         let now = self.clock.now();
         self.state.lock().waiting.insert(name, now);
-        Wait { contention: self, name }
+        LockWaitTimer { contention: self, name }
     }
 
     pub(crate) fn demote_requested(&self, name: Name) {
@@ -186,13 +186,13 @@ impl Contention {
     /// Up to `count` of the glocks that `filter` accepts, the most contended first.
     pub(crate) fn top(&self, count: usize, filter: impl Fn(Name) -> bool) -> Vec<ContendedLock> {
         let (now, state) = (self.clock.now(), self.state.lock());
-        let untracked = Entry::default();
+        let untracked = ContentionEntry::default();
         let recent = state.entries.iter().filter(|(_, entry)| now.saturating_sub(entry.updated) < REPORTED_FOR);
-        let mut entries: BTreeMap<Name, &Entry> = recent.map(|(name, entry)| (*name, entry)).collect();
+        let mut entries: BTreeMap<Name, &ContentionEntry> = recent.map(|(name, entry)| (*name, entry)).collect();
         for (name, _) in state.waiting.iter().filter(|(_, start)| now.saturating_sub(**start) >= SLOW_GRANT) {
             entries.entry(*name).or_insert_with(|| state.entries.get(name).unwrap_or(&untracked));
         }
-        let describe = |(name, entry): (Name, &Entry)| {
+        let describe = |(name, entry): (Name, &ContentionEntry)| {
             let waiting = state.waiting.get(&name).map(|start| now.saturating_sub(*start));
             let (wait_share, demote_rate) = entry.at(now, waiting.unwrap_or_default());
             ContendedLock { name, path: None, wait_share, demote_rate, waiting }
@@ -216,12 +216,12 @@ mod tests {
     use crate::types::Timestamp;
 
     #[derive(Default)]
-    struct Host {
+    struct FakeEnv {
         now: Mutex<Duration>,
-        has_forgotten: AtomicBool,
+        paths_dropped: AtomicBool,
     }
 
-    impl Env for Host {
+    impl Env for FakeEnv {
         fn now(&self) -> Timestamp {
             Timestamp::default()
         }
@@ -233,12 +233,13 @@ mod tests {
         }
     }
 
-    fn setup() -> (Contention, Arc<Host>) {
-        let (contention, host) = (Contention::default(), Arc::<Host>::default());
-        let names = Arc::clone(&host);
-        let path_of = move |ino| (!names.has_forgotten.load(Ordering::Relaxed)).then(|| format!("/{ino}").into_bytes());
-        contention.attach(&(Arc::clone(&host) as Arc<dyn Env>), path_of);
-        (contention, host)
+    fn setup() -> (ContentionTable, Arc<FakeEnv>) {
+        let (contention, env) = (ContentionTable::default(), Arc::<FakeEnv>::default());
+        let path_source = Arc::clone(&env);
+        let path_of =
+            move |ino| (!path_source.paths_dropped.load(Ordering::Relaxed)).then(|| format!("/{ino}").into_bytes());
+        contention.attach(&(Arc::clone(&env) as Arc<dyn Env>), path_of);
+        (contention, env)
     }
 
     const fn inode(number: u64) -> Name {
@@ -247,29 +248,29 @@ mod tests {
 
     #[test]
     fn a_busy_glock_stays_first_and_keeps_its_path_during_a_scan() {
-        let (contention, host) = setup();
+        let (contention, env) = setup();
         for number in 100..20_000 {
             let wait = contention.wait(inode(if number % 50 == 0 { 7 } else { number }));
-            *host.now.lock() += Duration::from_millis(2);
+            *env.now.lock() += Duration::from_millis(2);
             drop(wait);
             contention.demote_requested(inode(number));
         }
-        host.has_forgotten.store(true, Ordering::Relaxed);
+        env.paths_dropped.store(true, Ordering::Relaxed);
         let top = contention.top(3, |_| true);
         assert_eq!((top.len(), top[0].name, top[0].path.as_deref()), (3, inode(7), Some(b"/7".as_slice())));
         assert!((0.018..0.022).contains(&top[0].wait_share), "{top:?}");
         assert!(contention.state.lock().entries.len() <= TRACKED_MAX);
-        *host.now.lock() += REPORTED_FOR;
+        *env.now.lock() += REPORTED_FOR;
         assert_eq!(contention.top(3, |_| true), []);
     }
 
     #[test]
     fn a_request_in_flight_is_reported_and_a_fast_grant_is_only_counted() {
-        let (contention, host) = setup();
+        let (contention, env) = setup();
         drop(contention.wait(inode(1)));
         let wait = contention.wait(inode(2));
         let waited = Duration::from_secs(100);
-        *host.now.lock() += waited;
+        *env.now.lock() += waited;
         let top = contention.top(9, |_| true);
         assert!(matches!(&top[..], [lock] if lock.waiting == Some(waited) && lock.wait_share > 0.99), "{top:?}");
         assert_eq!((contention.totals().waiting, contention.totals().longest_wait), (1, waited));

@@ -7,7 +7,7 @@ mod peer;
 pub use contention::{ContendedLock, LockTotals};
 pub use meter::{Io, IoTotals};
 pub use peer::{PeerStats, PeerWait};
-pub(crate) use {contention::Contention, meter::Meter};
+pub(crate) use {contention::ContentionTable, meter::Meter};
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

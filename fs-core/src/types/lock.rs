@@ -24,7 +24,7 @@ pub enum Kind {
 }
 
 /// The non-disk glock number of journal 0's node; those of the other journals follow.
-const NODES_FROM: u64 = 256;
+const NODE_NUMBER_BASE: u64 = 256;
 
 /// Bits that turn an inode number into the number of one of its further glocks.
 const DEFERRED: u64 = 1 << 63;
@@ -129,13 +129,13 @@ impl Name {
     /// have that node freeze the volume or add a journal.
     #[must_use]
     pub fn node(jid: u32) -> Self {
-        Self { kind: Kind::NonDisk, number: NODES_FROM + u64::from(jid) }
+        Self { kind: Kind::NonDisk, number: NODE_NUMBER_BASE + u64::from(jid) }
     }
 
     /// The journal ID, if this is a node glock.
     #[must_use]
     pub fn as_node(self) -> Option<u32> {
-        let number = self.number.checked_sub(NODES_FROM).filter(|_| self.kind == Kind::NonDisk)?;
+        let number = self.number.checked_sub(NODE_NUMBER_BASE).filter(|_| self.kind == Kind::NonDisk)?;
         u32::try_from(number).ok()
     }
 }

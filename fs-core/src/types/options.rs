@@ -24,7 +24,7 @@ pub struct MountOptions {
     /// ACLs are enforced and can be set. Otherwise existing ACLs are ignored and left unchanged.
     pub acl: bool,
     /// The quota mode.
-    pub quota: quota::Mode,
+    pub quota: quota::QuotaMode,
     /// Longest time before quota changes are added to the quota file.
     pub quota_quantum: Duration,
     /// How the owner of a new inode is chosen.
@@ -46,7 +46,7 @@ impl Default for MountOptions {
             cache_bytes: 256 << 20,
             discard: false,
             acl: true,
-            quota: quota::Mode::Off,
+            quota: quota::QuotaMode::Off,
             quota_quantum: Duration::from_secs(60),
             new_owner: NewOwner::Maker,
             synchronous: Synchronous::Asked,

@@ -1,5 +1,8 @@
 //! The quota mode of a mount, and the subject of a quota.
 
+#[doc(hidden)]
+pub use crate::compat::types_quota::*;
+
 /// The group whose record holds the header of directory quotas.
 #[doc(hidden)]
 pub const DIRECTORY_HEADER_ID: u32 = 0xfd1a_0000;
@@ -9,7 +12,7 @@ pub const DIRECTORY_IDS: std::ops::Range<u32> = DIRECTORY_HEADER_ID + 1..DIRECTO
 
 /// The quota mode of a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Mode {
+pub enum QuotaMode {
     /// No accounting. The usage recorded on the volume is wrong after the first change.
     #[default]
     Off,
@@ -21,7 +24,7 @@ pub enum Mode {
     Quiet,
 }
 
-impl Mode {
+impl QuotaMode {
     /// Whether usage is accounted.
     #[must_use]
     pub const fn accounts(self) -> bool {
@@ -37,7 +40,7 @@ impl Mode {
 
 /// Whether a quota belongs to a user or a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
+pub enum QuotaKind {
     /// Of a user.
     User,
     /// Of a group.
@@ -48,7 +51,7 @@ pub enum Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QuotaId {
     /// User or group.
-    pub kind: Kind,
+    pub kind: QuotaKind,
     /// The UID or GID.
     pub id: u32,
 }
@@ -57,29 +60,29 @@ impl QuotaId {
     /// The user `id`.
     #[must_use]
     pub const fn user(id: u32) -> Self {
-        Self { kind: Kind::User, id }
+        Self { kind: QuotaKind::User, id }
     }
 
     /// The group `id`.
     #[must_use]
     pub const fn group(id: u32) -> Self {
-        Self { kind: Kind::Group, id }
+        Self { kind: QuotaKind::Group, id }
     }
 
     /// Whether this ID is reserved for directory quotas.
     #[doc(hidden)]
     #[must_use]
     pub const fn is_directory(self) -> bool {
-        matches!(self.kind, Kind::Group) && DIRECTORY_HEADER_ID <= self.id && self.id < DIRECTORY_IDS.end
+        matches!(self.kind, QuotaKind::Group) && DIRECTORY_HEADER_ID <= self.id && self.id < DIRECTORY_IDS.end
     }
 }
 
 impl std::fmt::Display for QuotaId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = match self.kind {
-            Kind::User => "user",
-            Kind::Group if self.is_directory() => "directory",
-            Kind::Group => "group",
+            QuotaKind::User => "user",
+            QuotaKind::Group if self.is_directory() => "directory",
+            QuotaKind::Group => "group",
         };
         write!(f, "{kind} {}", self.id)
     }

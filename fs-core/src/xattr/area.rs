@@ -19,8 +19,8 @@ pub(super) fn is_empty(records: &[Record], block: &[u8]) -> bool {
 }
 
 /// The index of a record with `bytes` of free space. No free record may own value blocks.
-pub(super) fn find_room(records: &[Record], bytes: usize) -> Option<usize> {
-    records.iter().position(|record| record.room() >= bytes)
+pub(super) fn find_space(records: &[Record], bytes: usize) -> Option<usize> {
+    records.iter().position(|record| record.free_bytes() >= bytes)
 }
 
 /// Writes a new record into the space that [`find_space`] has found.

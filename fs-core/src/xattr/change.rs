@@ -16,7 +16,7 @@ use crate::format::xattr::{self, NewRecord, Record, Shape};
 use crate::inode::map::more_blocks;
 use crate::stage::Stage;
 use crate::types::BlockAddr;
-use crate::xattr::{Name, area, find, record_blocks};
+use crate::xattr::{XattrName, area, find, record_blocks};
 
 /// The filesystem format of the volume.
 fn format(stage: &Stage<'_>) -> u32 {
@@ -38,10 +38,10 @@ pub(super) async fn free_block(stage: &mut Stage<'_>, dinode: &mut Dinode, addr:
 ///
 /// # Errors
 /// `OutOfRange` for a record that no block can hold, `NoSpace`; `Corrupt`, read errors.
-pub async fn set(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>, value: &[u8]) -> Result<(), FsError> {
+pub async fn set(stage: &mut Stage<'_>, dinode: &mut Dinode, name: XattrName<'_>, value: &[u8]) -> Result<(), FsError> {
     let shape = Shape::of(stage.block_size(), name.text.len(), value.len());
     let shape = shape.ok_or(FsError::OutOfRange("the attribute is too large for this volume's block size"))?;
-    let (old_record, old_blocks) = take_out(stage, dinode, name).await?.unzip();
+    let (old_record, old_blocks) = remove_record(stage, dinode, name).await?.unzip();
     let blocks = blocks_for_value(stage, dinode, shape.blocks, old_blocks.unwrap_or_default()).await?;
     let payload = stage.block_size().payload_bytes();
     for (addr, part) in blocks.iter().zip(value.chunks(payload)) {
@@ -51,9 +51,9 @@ pub async fn set(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>, val
         }
     }
     let new = NewRecord { namespace: name.namespace, name: name.text, value, blocks: &blocks };
-    put_in(stage, dinode, &new, shape.record_bytes).await?;
+    insert_record(stage, dinode, &new, shape.record_bytes).await?;
     match old_record {
-        Some(block) => drop_if_empty(stage, dinode, block).await,
+        Some(block) => free_if_empty(stage, dinode, block).await,
         None => Ok(()),
     }
 }
@@ -67,7 +67,7 @@ async fn blocks_for_value(
 ) -> Result<Vec<BlockAddr>, FsError> {
     let blocks = if count <= old.len() {
         let kept: Vec<BlockAddr> = old.drain(..count).collect();
-        check_own(stage, dinode, &kept).await?;
+        check_reusable(stage, dinode, &kept).await?;
         kept
     } else {
         let new = stage.allocate_together(dinode.ino, dinode.goal, count).await?;
@@ -81,7 +81,7 @@ async fn blocks_for_value(
 }
 
 /// The disk is untrusted, so each block to be overwritten must be an attribute value block that is marked used.
-async fn check_own(stage: &Stage<'_>, dinode: &Dinode, blocks: &[BlockAddr]) -> Result<(), FsError> {
+async fn check_reusable(stage: &Stage<'_>, dinode: &Dinode, blocks: &[BlockAddr]) -> Result<(), FsError> {
     for addr in blocks {
         stage.meta(*addr, BlockKind::XATTR_DATA).await?;
         let from = stage.state_of(*addr).await?;
@@ -97,20 +97,20 @@ async fn check_own(stage: &Stage<'_>, dinode: &Dinode, blocks: &[BlockAddr]) -> 
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn remove(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>) -> Result<bool, FsError> {
-    let Some((record, blocks)) = take_out(stage, dinode, name).await? else { return Ok(false) };
+pub async fn remove(stage: &mut Stage<'_>, dinode: &mut Dinode, name: XattrName<'_>) -> Result<bool, FsError> {
+    let Some((record, blocks)) = remove_record(stage, dinode, name).await? else { return Ok(false) };
     for addr in blocks {
         free_block(stage, dinode, addr).await?;
     }
-    drop_if_empty(stage, dinode, record).await?;
+    free_if_empty(stage, dinode, record).await?;
     Ok(true)
 }
 
 /// Removes the record of an attribute. Returns the block that held it, and the blocks of its value.
-async fn take_out(
+async fn remove_record(
     stage: &mut Stage<'_>,
     dinode: &Dinode,
-    name: Name<'_>,
+    name: XattrName<'_>,
 ) -> Result<Option<(BlockAddr, Vec<BlockAddr>)>, FsError> {
     let format = format(stage);
     let Some(found) = find(&*stage, dinode, format, name).await? else { return Ok(None) };
@@ -120,10 +120,15 @@ async fn take_out(
 }
 
 /// Writes a record into the first block with enough space, or into a new block.
-async fn put_in(stage: &mut Stage<'_>, dinode: &mut Dinode, new: &NewRecord<'_>, bytes: usize) -> Result<(), FsError> {
+async fn insert_record(
+    stage: &mut Stage<'_>,
+    dinode: &mut Dinode,
+    new: &NewRecord<'_>,
+    bytes: usize,
+) -> Result<(), FsError> {
     for addr in record_blocks(&*stage, dinode).await? {
         let records = usable_records(stage, dinode, addr).await?;
-        if let Some(index) = area::find_room(&records, bytes) {
+        if let Some(index) = area::find_space(&records, bytes) {
             area::insert(&records, index, stage.edit(addr, BlockKind::XATTR).await?, new);
             return Ok(());
         }
@@ -193,14 +198,14 @@ async fn add_block(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<BlockAd
 }
 
 /// Frees a block of records if it is empty.
-async fn drop_if_empty(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAddr) -> Result<(), FsError> {
+async fn free_if_empty(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAddr) -> Result<(), FsError> {
     let image = stage.meta(addr, BlockKind::XATTR).await?;
     if !area::is_empty(&xattr::records(addr, &image, format(stage))?, &image) {
         return Ok(());
     }
     if dinode.flags & flags::EA_INDIRECT != 0 {
         let Some(list) = dinode.eattr else { return Ok(()) };
-        if take_off_list(stage, list, addr).await? {
+        if remove_from_list(stage, list, addr).await? {
             return free_block(stage, dinode, addr).await;
         }
         free_block(stage, dinode, list).await?;
@@ -212,7 +217,7 @@ async fn drop_if_empty(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAd
 
 /// Removes `addr` from the indirect block `list`, and moves the last pointer into the gap. Returns false, without a
 /// change, if it is the only pointer.
-async fn take_off_list(stage: &mut Stage<'_>, list: BlockAddr, addr: BlockAddr) -> Result<bool, FsError> {
+async fn remove_from_list(stage: &mut Stage<'_>, list: BlockAddr, addr: BlockAddr) -> Result<bool, FsError> {
     let image = stage.meta(list, BlockKind::INDIRECT).await?;
     let count = indirect::count(&image, FIRST_IN_INDIRECT);
     let listed: Vec<BlockAddr> =

@@ -6,7 +6,7 @@ use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 use crate::format::xattr;
-use crate::interrupt::Steps;
+use crate::interrupt::InterruptibleSteps;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
@@ -28,7 +28,7 @@ fn is_full(stage: &Stage<'_>) -> bool {
 /// # Errors
 /// `Corrupt`; device errors.
 pub async fn free_all(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
-    let steps = Steps::begin();
+    let steps = InterruptibleSteps::begin();
     loop {
         let mut stage = Stage::new(volume, ino);
         let mut dinode = volume.dinode(ino).await?;

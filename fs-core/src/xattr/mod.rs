@@ -24,9 +24,12 @@ pub mod free;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use crate::compat::xattr::*;
+
 /// The name of an extended attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Name<'a> {
+pub struct XattrName<'a> {
     /// The part before the first dot.
     pub namespace: Namespace,
     /// The part after it, 1 to 255 bytes.
@@ -35,7 +38,7 @@ pub struct Name<'a> {
 
 /// The record of an attribute that [`find`] has found.
 #[derive(Debug)]
-pub struct Found {
+pub struct XattrLocation {
     /// The block of its record.
     pub block: BlockAddr,
     image: BlockImage,
@@ -43,7 +46,7 @@ pub struct Found {
     index: usize,
 }
 
-impl Found {
+impl XattrLocation {
     /// Blocks of the value, if it has blocks of its own.
     #[must_use]
     pub fn blocks(&self) -> Vec<BlockAddr> {
@@ -76,14 +79,14 @@ pub async fn find(
     blocks: &impl Blocks,
     dinode: &Dinode,
     format: u32,
-    name: Name<'_>,
-) -> Result<Option<Found>, FsError> {
+    name: XattrName<'_>,
+) -> Result<Option<XattrLocation>, FsError> {
     for block in record_blocks(blocks, dinode).await? {
         let image = blocks.meta(block, BlockKind::XATTR).await?;
         let records = xattr::records(block, &image, format)?;
-        let is_it = |record: &Record| record.namespace == Some(name.namespace) && record.name(&image) == name.text;
-        if let Some(index) = records.iter().position(is_it) {
-            return Ok(Some(Found { block, image, records, index }));
+        let is_match = |record: &Record| record.namespace == Some(name.namespace) && record.name(&image) == name.text;
+        if let Some(index) = records.iter().position(is_match) {
+            return Ok(Some(XattrLocation { block, image, records, index }));
         }
     }
     Ok(None)
@@ -93,7 +96,7 @@ pub async fn find(
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn value(blocks: &impl Blocks, found: &Found) -> Result<Vec<u8>, FsError> {
+pub async fn value(blocks: &impl Blocks, found: &XattrLocation) -> Result<Vec<u8>, FsError> {
     let Some(record) = found.records.get(found.index) else { return Ok(Vec::new()) };
     if let Some(value) = record.value(&found.image) {
         return Ok(value.to_vec());
@@ -115,13 +118,13 @@ pub async fn list(
     blocks: &impl Blocks,
     dinode: &Dinode,
     format: u32,
-    emit: &mut (dyn FnMut(Name<'_>) + Send),
+    emit: &mut (dyn FnMut(XattrName<'_>) + Send),
 ) -> Result<(), FsError> {
     for block in record_blocks(blocks, dinode).await? {
         let image = blocks.meta(block, BlockKind::XATTR).await?;
         for record in xattr::records(block, &image, format)? {
             if let Some(namespace) = record.namespace {
-                emit(Name { namespace, text: record.name(&image) });
+                emit(XattrName { namespace, text: record.name(&image) });
             }
         }
     }

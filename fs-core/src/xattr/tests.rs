@@ -28,7 +28,7 @@ fn add(block: &mut [u8], size: BlockSize, namespace: Namespace, name: &[u8], val
     let shape = Shape::of(size, name.len(), value.len()).unwrap();
     let blocks: Vec<BlockAddr> = (0..shape.blocks as u64).map(|index| BlockAddr(1000 + index)).collect();
     let found = parse(block);
-    let Some(index) = area::find_room(&found, shape.record_bytes) else { return false };
+    let Some(index) = area::find_space(&found, shape.record_bytes) else { return false };
     area::insert(&found, index, block, &NewRecord { namespace, name, value, blocks: &blocks });
     true
 }
@@ -82,7 +82,7 @@ fn records_split_and_merge_as_a_model_does() {
 }
 
 #[test]
-fn values_move_out_of_their_record_where_the_kernels_do() {
+fn values_are_unstuffed_at_the_same_size_as_in_kernel_gfs2() {
     let (small, large) = (BlockSize::MIN, BlockSize::MAX);
     assert_eq!(Shape::of(large, 1, 4055), Some(Shape { record_bytes: 4072, blocks: 0 }));
     assert_eq!(Shape::of(large, 1, 4056), Some(Shape { record_bytes: 32, blocks: 1 }));
@@ -107,7 +107,7 @@ fn sample() -> Vec<u8> {
 }
 
 #[test]
-fn every_broken_rule_has_its_name() {
+fn each_corruption_is_reported_with_its_rule() {
     type Break = fn(&mut [u8]);
     let rules: [(Break, CorruptKind); 14] = [
         (|b| b[24..28].copy_from_slice(&[0; 4]), CorruptKind::XattrChain { offset: 24 }),
@@ -125,9 +125,9 @@ fn every_broken_rule_has_its_name() {
         (|b| b[80..88].copy_from_slice(&[0; 8]), CorruptKind::XattrBlocks { offset: 56 }),
         (|b| b.copy_within(80..88, 88), CorruptKind::XattrBlocks { offset: 56 }),
     ];
-    for (number, (damage, rule)) in rules.into_iter().enumerate() {
+    for (number, (corrupt, rule)) in rules.into_iter().enumerate() {
         let mut block = sample();
-        damage(&mut block);
+        corrupt(&mut block);
         match records(ADDR, &block, 1802) {
             Err(FsError::Corrupt { addr, kind }) => assert_eq!((addr, kind), (ADDR, rule), "number {number}"),
             other => panic!("number {number}: {other:?}"),
@@ -138,7 +138,7 @@ fn every_broken_rule_has_its_name() {
 }
 
 #[test]
-fn no_bytes_make_it_panic_or_go_on_for_ever() {
+fn random_corruption_never_panics_or_hangs() {
     let mut seed = 1;
     for _ in 0..20_000 {
         let mut block = sample();
@@ -151,7 +151,7 @@ fn no_bytes_make_it_panic_or_go_on_for_ever() {
             for record in &found {
                 let (_, _, _) = (record.name(&block), record.value(&block), record.blocks(&block));
             }
-            if let Some(index) = area::find_room(&found, 24) {
+            if let Some(index) = area::find_space(&found, 24) {
                 let new = NewRecord { namespace: Namespace::User, name: b"n", value: b"", blocks: &[] };
                 area::insert(&found, index, &mut block, &new);
                 assert!(records(ADDR, &block, 1802).is_ok());

@@ -29,8 +29,8 @@ pub(crate) const CASES: &[Case] = &[
         lab.put(disk, lab.sub, lab.entry(disk, lab.sub, "file").offset + 20, 2, 41);
     }),
     (&["dirent-free-in-middle", "unnamed"], |lab, disk| {
-        let place = lab.entry(disk, lab.sub, "file");
-        lab.put(disk, lab.sub, place.offset + 8, 8, 0);
+        let entry = lab.entry(disk, lab.sub, "file");
+        lab.put(disk, lab.sub, entry.offset + 8, 8, 0);
     }),
     (&["dirent-name", "unnamed"], |lab, disk| {
         lab.put(disk, lab.sub, lab.entry(disk, lab.sub, "file").offset + 22, 2, 0);
@@ -44,7 +44,7 @@ pub(crate) const CASES: &[Case] = &[
     (&["dirent-target"], |lab, disk| lab.add(disk, lab.sub, lab.entry(disk, lab.sub, "file").offset, 8, 1)),
     (&["dirent-leaf"], |lab, disk| {
         // The first leaf gets a name whose hash belongs to the last slots of the table.
-        let (name, place) = lab.entries(disk, lab.leaf).pop().unwrap();
+        let (name, entry) = lab.entries(disk, lab.leaf).pop().unwrap();
         let mut number = 0;
         let other = loop {
             number += 1;
@@ -53,7 +53,7 @@ pub(crate) const CASES: &[Case] = &[
                 break other;
             }
         };
-        assert_eq!(place.block, lab.leaf);
+        assert_eq!(entry.block, lab.leaf);
         lab.rename(disk, lab.leaf, &name, &other);
     }),
     // The renamed `.` becomes an ordinary entry.

@@ -45,7 +45,7 @@ pub(crate) const CASES: &[Case] = &[
     (&["bad-magic", "referenced-state"], |lab, disk| {
         lab.set_state(disk, lab.pointer(disk, lab.file, PAYLOAD, 1), BlockState::Dinode);
     }),
-    (&["leaked", "referenced-outside"], |lab, disk| lab.put(disk, lab.file, PAYLOAD, 8, lab.places[0].addr.0)),
+    (&["leaked", "referenced-outside"], |lab, disk| lab.put(disk, lab.file, PAYLOAD, 8, lab.rgrps[0].addr.0)),
     (&["leaked", "pointer-range"], |lab, disk| lab.put(disk, lab.file, PAYLOAD, 8, 1 << 40)),
     (&["leaked", "pointer-range"], |lab, disk| lab.put(disk, lab.file, PAYLOAD, 8, 64)),
     (&["leaked", "referenced-twice"], |lab, disk| {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dirent;
-use fs_core::format::rgrp::{BlockState, RawRindexEntry, RgrpPlace};
+use fs_core::format::rgrp::{BlockState, RawRindexEntry, RgrpLocation};
 use fs_core::fs::Fs;
 use zerocopy::FromBytes;
 
@@ -18,7 +18,7 @@ pub(crate) const PAYLOAD: usize = 232;
 
 /// The location and the target of a directory entry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct Dirent {
     pub(crate) block: u64,
     pub(crate) offset: usize,
     /// Offset of the previous entry.
@@ -30,7 +30,7 @@ pub(crate) struct Place {
 pub(crate) struct Lab {
     pub(crate) disk: ForkDisk,
     pub(crate) size: BlockSize,
-    pub(crate) places: Vec<RgrpPlace>,
+    pub(crate) rgrps: Vec<RgrpLocation>,
     /// The dinode addresses of the system files by name, including the journal and its per-node files.
     pub(crate) system: BTreeMap<String, u64>,
     pub(crate) root: u64,
@@ -90,16 +90,16 @@ impl Lab {
             files,
             disk,
             size,
-            places: Vec::new(),
+            rgrps: Vec::new(),
             system: BTreeMap::new(),
             leaf: 0,
             free: 0,
         };
-        lab.survey();
+        lab.locate_structures();
         lab
     }
 
-    fn survey(&mut self) {
+    fn locate_structures(&mut self) {
         let master = get(&self.disk.block(64, self.size), 56, 8);
         let mut system = BTreeMap::from([("master".to_owned(), master)]);
         for dir in ["master", "jindex", "per_node"] {
@@ -108,13 +108,13 @@ impl Lab {
         let rindex = self.disk.block(system["rindex"], self.size);
         let bytes = get(&rindex, 56, 8) as usize;
         let entries = rindex[PAYLOAD..PAYLOAD + bytes].chunks(96);
-        self.places = entries
+        self.rgrps = entries
             .map(|entry| RawRindexEntry::ref_from_bytes(entry).unwrap())
-            .map(|raw| RgrpPlace::parse(BlockAddr(0), raw, self.size).unwrap())
+            .map(|raw| RgrpLocation::parse(BlockAddr(0), raw, self.size).unwrap())
             .collect();
         self.system = system;
         self.leaf = self.pointer(&self.disk, self.many, PAYLOAD, 0);
-        let last = self.places.last().unwrap();
+        let last = self.rgrps.last().unwrap();
         let blocks = (0..last.data).map(|index| last.block_at(index).0);
         self.free = blocks.rev().find(|block| self.state(&self.disk, *block) == BlockState::Free).unwrap();
     }
@@ -131,13 +131,13 @@ impl Lab {
     }
 
     /// Adds to a field.
-    pub(crate) fn add(&self, disk: &ForkDisk, block: u64, at: usize, len: usize, more: i64) {
-        self.put(disk, block, at, len, self.get(disk, block, at, len).wrapping_add_signed(more));
+    pub(crate) fn add(&self, disk: &ForkDisk, block: u64, at: usize, len: usize, delta: i64) {
+        self.put(disk, block, at, len, self.get(disk, block, at, len).wrapping_add_signed(delta));
     }
 
     /// Sets a field in the header of the first resource group, and zeroes its CRC, which means "not set".
     pub(crate) fn put_rgrp(&self, disk: &ForkDisk, at: usize, len: usize, value: u64) {
-        let addr = self.places[0].addr.0;
+        let addr = self.rgrps[0].addr.0;
         self.put(disk, addr, at, len, value);
         self.put(disk, addr, 64, 4, 0);
     }
@@ -148,7 +148,7 @@ impl Lab {
     }
 
     /// The entries of a linear directory or of a leaf.
-    pub(crate) fn entries(&self, disk: &ForkDisk, block: u64) -> Vec<(String, Place)> {
+    pub(crate) fn entries(&self, disk: &ForkDisk, block: u64) -> Vec<(String, Dirent)> {
         let image = disk.block(block, self.size);
         let mut at = if get(&image, 4, 4) == 6 { 104 } else { PAYLOAD };
         let (mut previous, mut found) = (at, Vec::new());
@@ -156,8 +156,8 @@ impl Lab {
             let name = &image[at + 40..at + 40 + get(&image, at + 22, 2) as usize];
             let target = get(&image, at + 8, 8);
             if target != 0 {
-                let place = Place { block, offset: at, previous, target };
-                found.push((String::from_utf8(name.to_vec()).unwrap(), place));
+                let entry = Dirent { block, offset: at, previous, target };
+                found.push((String::from_utf8(name.to_vec()).unwrap(), entry));
             }
             previous = at;
             at += get(&image, at + 20, 2) as usize;
@@ -166,42 +166,42 @@ impl Lab {
     }
 
     fn list(&self, disk: &ForkDisk, dir: u64) -> Vec<(String, u64)> {
-        self.entries(disk, dir).into_iter().map(|(name, place)| (name, place.target)).collect()
+        self.entries(disk, dir).into_iter().map(|(name, entry)| (name, entry.target)).collect()
     }
 
-    pub(crate) fn entry(&self, disk: &ForkDisk, dir: u64, name: &str) -> Place {
+    pub(crate) fn entry(&self, disk: &ForkDisk, dir: u64, name: &str) -> Dirent {
         self.entries(disk, dir).into_iter().find(|(found, _)| found == name).unwrap().1
     }
 
     /// Points an entry of a linear directory to another inode, with that inode's formal number and type.
     pub(crate) fn retarget(&self, disk: &ForkDisk, dir: u64, name: &str, target: u64) {
-        let place = self.entry(disk, dir, name);
-        self.put(disk, dir, place.offset, 8, self.get(disk, target, 24, 8));
-        self.put(disk, dir, place.offset + 8, 8, target);
-        self.put(disk, dir, place.offset + 24, 2, self.get(disk, target, 40, 4) >> 12);
+        let entry = self.entry(disk, dir, name);
+        self.put(disk, dir, entry.offset, 8, self.get(disk, target, 24, 8));
+        self.put(disk, dir, entry.offset + 8, 8, target);
+        self.put(disk, dir, entry.offset + 24, 2, self.get(disk, target, 40, 4) >> 12);
     }
 
     /// Gives an entry of a linear directory another name of the same length.
     pub(crate) fn rename(&self, disk: &ForkDisk, dir: u64, name: &str, to: &str) {
-        let place = self.entry(disk, dir, name);
+        let entry = self.entry(disk, dir, name);
         let mut image = disk.block(dir, self.size);
-        image[place.offset + 40..place.offset + 40 + to.len()].copy_from_slice(to.as_bytes());
-        put(&mut image, place.offset + 16, 4, u64::from(dirent::hash(to.as_bytes())));
+        image[entry.offset + 40..entry.offset + 40 + to.len()].copy_from_slice(to.as_bytes());
+        put(&mut image, entry.offset + 16, 4, u64::from(dirent::hash(to.as_bytes())));
         disk.poke(dir << self.size.shift(), &image);
     }
 
     /// Removes an entry from a linear directory, and decrements the directory's entry count.
     pub(crate) fn remove(&self, disk: &ForkDisk, dir: u64, name: &str) {
-        let place = self.entry(disk, dir, name);
-        let len = self.get(disk, dir, place.offset + 20, 2) as i64;
-        self.add(disk, dir, place.previous + 20, 2, len);
+        let entry = self.entry(disk, dir, name);
+        let len = self.get(disk, dir, entry.offset + 20, 2) as i64;
+        self.add(disk, dir, entry.previous + 20, 2, len);
         self.add(disk, dir, 148, 4, -1);
     }
 
     fn bits(&self, block: u64) -> (u64, usize, u32) {
-        let place = self.places.iter().find(|place| place.index_of(BlockAddr(block)).is_some()).unwrap();
-        let at = place.bit_position(place.index_of(BlockAddr(block)).unwrap(), self.size);
-        (place.addr.0 + u64::from(at.header_block), at.byte, at.shift)
+        let group = self.rgrps.iter().find(|group| group.index_of(BlockAddr(block)).is_some()).unwrap();
+        let at = group.bit_position(group.index_of(BlockAddr(block)).unwrap(), self.size);
+        (group.addr.0 + u64::from(at.header_block), at.byte, at.shift)
     }
 
     pub(crate) fn state(&self, disk: &ForkDisk, block: u64) -> BlockState {
@@ -215,15 +215,15 @@ impl Lab {
         let (header, byte, shift) = self.bits(block);
         let rest = self.get(disk, header, byte, 1) & !(3 << shift);
         self.put(disk, header, byte, 1, rest | (state as u64) << shift);
-        let place = self.places.iter().find(|place| place.index_of(BlockAddr(block)).is_some()).unwrap();
+        let group = self.rgrps.iter().find(|group| group.index_of(BlockAddr(block)).is_some()).unwrap();
         let is_dinode = |state| i64::from(matches!(state, BlockState::Dinode | BlockState::Unlinked));
         let is_free = |state| i64::from(state == BlockState::Free);
-        for (more, rgrp, statfs) in
+        for (delta, rgrp, statfs) in
             [(is_free(state) - is_free(old), 28, PAYLOAD + 8), (is_dinode(state) - is_dinode(old), 32, PAYLOAD + 16)]
         {
-            self.add(disk, place.addr.0, rgrp, 4, more);
-            self.add(disk, self.system["statfs"], statfs, 8, more);
+            self.add(disk, group.addr.0, rgrp, 4, delta);
+            self.add(disk, self.system["statfs"], statfs, 8, delta);
         }
-        self.put(disk, place.addr.0, 64, 4, 0);
+        self.put(disk, group.addr.0, 64, 4, 0);
     }
 }

@@ -51,7 +51,7 @@ fn each_reference_is_reported_once_with_its_role() {
     ] {
         assert!(blocks.contains(&expected), "{expected:?}");
     }
-    assert_eq!(owners.groups.into_inner(), lab.places.iter().map(|place| (place.addr, place.length)).collect());
+    assert_eq!(owners.groups.into_inner(), lab.rgrps.iter().map(|rgrp| (rgrp.addr, rgrp.length)).collect());
 }
 
 /// The paths of each inode, sorted and separated by spaces.

@@ -26,30 +26,30 @@ pub(crate) const CASES: &[Case] = &[
     (&["rgrp-free-count"], |lab, disk| lab.put_rgrp(disk, 28, 4, 1)),
     (&["rgrp-dinode-count"], |lab, disk| lab.put_rgrp(disk, 32, 4, 3)),
     (&["rgrp-counts"], |lab, disk| lab.put_rgrp(disk, 28, 4, 1 << 31)),
-    (&["rgrp-crc"], |lab, disk| lab.put(disk, lab.places[0].addr.0, 64, 4, 77)),
+    (&["rgrp-crc"], |lab, disk| lab.put(disk, lab.rgrps[0].addr.0, 64, 4, 77)),
     (&["rgrp-copy"], |lab, disk| lab.put_rgrp(disk, 56, 4, 12)),
     (&["rgrp-copy"], |lab, disk| lab.put_rgrp(disk, 24, 4, 1 << 31)),
     (&["rgrp-skip"], |lab, disk| lab.put_rgrp(disk, 36, 4, 5)),
     // The state of the group's blocks is then unknown, so they cause no further findings.
-    (&["bad-magic"], |lab, disk| lab.put(disk, lab.places[0].addr.0, 0, 4, 1)),
-    (&["wrong-kind"], |lab, disk| lab.put(disk, lab.places[0].addr.0 + 1, 4, 4, 9)),
+    (&["bad-magic"], |lab, disk| lab.put(disk, lab.rgrps[0].addr.0, 0, 4, 1)),
+    (&["wrong-kind"], |lab, disk| lab.put(disk, lab.rgrps[0].addr.0 + 1, 4, 4, 9)),
     // Shrinks the last group by 8 blocks, and writes a resource group header to the first of them.
     (&["rgrp-unlisted"], |lab, disk| {
-        let place = lab.places.last().unwrap();
-        let (rindex, at) = (lab.system["rindex"], PAYLOAD + 96 * (lab.places.len() - 1));
+        let rgrp = lab.rgrps.last().unwrap();
+        let (rindex, at) = (lab.system["rindex"], PAYLOAD + 96 * (lab.rgrps.len() - 1));
         lab.add(disk, rindex, at + 24, 4, -8);
         lab.add(disk, rindex, at + 28, 4, -2);
-        lab.add(disk, place.addr.0, 28, 4, -8);
+        lab.add(disk, rgrp.addr.0, 28, 4, -8);
         for (offset, len) in [(48, 8), (56, 4), (60, 4), (64, 4)] {
-            lab.put(disk, place.addr.0, offset, len, 0);
+            lab.put(disk, rgrp.addr.0, offset, len, 0);
         }
         for offset in [0, 8] {
             lab.add(disk, lab.system["statfs"], PAYLOAD + offset, 8, -8);
         }
-        let header = disk.block(lab.places[0].addr.0, lab.size);
-        disk.poke((place.end().0 - 8) << lab.size.shift(), &header);
-        lab.put(disk, place.end().0 - 8, 48, 8, place.end().0);
-        lab.put(disk, place.end().0 - 8, 64, 4, 1);
+        let header = disk.block(lab.rgrps[0].addr.0, lab.size);
+        disk.poke((rgrp.end().0 - 8) << lab.size.shift(), &header);
+        lab.put(disk, rgrp.end().0 - 8, 48, 8, rgrp.end().0);
+        lab.put(disk, rgrp.end().0 - 8, 64, 4, 1);
     }),
     (&["rindex-size"], |lab, disk| lab.add(disk, lab.system["rindex"], 56, 8, -1)),
     (&["rindex-geometry"], |lab, disk| lab.add(disk, lab.system["rindex"], PAYLOAD + 8, 4, 1)),
@@ -61,7 +61,7 @@ pub(crate) const CASES: &[Case] = &[
         }
     }),
     (&["beyond-device"], |lab, disk| {
-        let at = PAYLOAD + 96 * (lab.places.len() - 1);
+        let at = PAYLOAD + 96 * (lab.rgrps.len() - 1);
         for field in [at, at + 16] {
             lab.add(disk, lab.system["rindex"], field, 8, 1 << 20);
         }

@@ -49,7 +49,7 @@ fn put_header(lab: &Lab, disk: &ForkDisk, position: usize, sequence: u64, tail: 
     let mut block = vec![0; lab.size.bytes()];
     let addr = log_block(lab, disk, position);
     let new = NewHeader {
-        writer: Writer::ALONE,
+        writer: Writer::SINGLE_NODE,
         jid: 0,
         sequence,
         flags,
@@ -100,13 +100,13 @@ pub(crate) const CASES: &[Case] = &[
     }),
     (&["journal-names", "system-flag"], |lab, disk| {
         // Adds an entry to `jindex`, in the free space after `journal0`. It is a second link to the empty file.
-        let place = lab.entry(disk, lab.system["jindex"], "journal0");
+        let entry = lab.entry(disk, lab.system["jindex"], "journal0");
         let jindex = lab.system["jindex"];
-        let rest = lab.get(disk, jindex, place.offset + 20, 2);
-        lab.put(disk, jindex, place.offset + 20, 2, 48);
+        let rest = lab.get(disk, jindex, entry.offset + 20, 2);
+        lab.put(disk, jindex, entry.offset + 20, 2, 48);
         let mut block = disk.block(jindex, lab.size);
         let name = *b"x";
-        let at = place.offset + 48;
+        let at = entry.offset + 48;
         for (offset, len, value) in [
             (0, 8, lab.get(disk, lab.empty, 24, 8)),
             (8, 8, lab.empty),

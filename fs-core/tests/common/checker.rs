@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 
 /// Collects the findings.
 #[derive(Default)]
-struct Keep(Mutex<Vec<Finding>>);
+struct Collector(Mutex<Vec<Finding>>);
 
-impl Watch for Keep {
+impl Watch for Collector {
     fn finding(&self, finding: &Finding) {
         self.0.lock().push(finding.clone());
     }
@@ -27,9 +27,9 @@ pub(crate) async fn findings(device: Arc<dyn BlockDevice>) -> (Report, Vec<Findi
 
 /// Checks a volume with `options`, except that `findings_max` is always 20.
 pub(crate) async fn findings_with(device: Arc<dyn BlockDevice>, options: Options) -> (Report, Vec<Finding>) {
-    let keep = Keep::default();
-    let report = check(device, Options { findings_max: 20, ..options }, &keep).await;
-    (report, keep.0.into_inner())
+    let collector = Collector::default();
+    let report = check(device, Options { findings_max: 20, ..options }, &collector).await;
+    (report, collector.0.into_inner())
 }
 
 /// The errors of a volume, including wrong quota usage. Every mount of the volume must have had quota accounting on.

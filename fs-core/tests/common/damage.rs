@@ -165,7 +165,7 @@ impl Base {
 impl Base {
     /// The magic number and type that `disk` has in the superblock and in each resource group header and bitmap block.
     /// The addresses come from the resource index of the uncorrupted volume.
-    pub(crate) fn landmarks(&self, disk: &ForkDisk) -> Vec<Vec<u8>> {
+    pub(crate) fn fixed_headers(&self, disk: &ForkDisk) -> Vec<Vec<u8>> {
         let mut addrs = vec![Superblock::addr(self.size).0];
         for (addr, start) in &self.rindex {
             let block = self.disk.block(*addr, self.size);
@@ -326,7 +326,7 @@ pub(crate) fn seal(addr: u64, block: &mut [u8]) {
         let Ok((raw, _)) = RawLogHeader::read_from_prefix(block) else { return };
         let stamped = log::stamp(block).is_some();
         let new = NewHeader {
-            writer: Writer::ALONE,
+            writer: Writer::SINGLE_NODE,
             jid: raw.meta.jid.get(),
             sequence: raw.sequence.get(),
             flags: raw.flags.get(),
@@ -384,6 +384,6 @@ pub(crate) fn damage(rng: &mut Rng, base: &Base, disk: &ForkDisk) -> (String, bo
         seal(addr, &mut block);
     }
     disk.poke(addr << base.size.shift(), &block);
-    let revealed = BlockKind(kind).is_checksummed() && !sealed && get(&block, 8, 4) != 0;
-    (format!("kind {kind} block {addr}: {what}, sealed {sealed}"), revealed)
+    let detectable = BlockKind(kind).is_checksummed() && !sealed && get(&block, 8, 4) != 0;
+    (format!("kind {kind} block {addr}: {what}, sealed {sealed}"), detectable)
 }

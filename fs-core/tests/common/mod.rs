@@ -166,9 +166,9 @@ pub(crate) async fn names(fs: &Fs, ino: InodeNo, caller: Caller) -> Vec<Vec<u8>>
     list.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
 }
 
-pub(crate) fn assert_sound(disk: &ForkDisk, story: &str) {
+pub(crate) fn assert_fsck_clean(disk: &ForkDisk, context: &str) {
     if let Some(complaint) = fsck_objects(disk) {
-        panic!("{story}:\n{complaint}");
+        panic!("{context}:\n{complaint}");
     }
 }
 
@@ -217,12 +217,12 @@ fn watch() {
 }
 
 /// Unmounts, and asserts that neither the checker nor `fsck.gfs2` finds an error.
-pub(crate) async fn close(fs: Arc<Fs>, disk: &Arc<ForkDisk>, story: &str) {
+pub(crate) async fn close(fs: Arc<Fs>, disk: &Arc<ForkDisk>, context: &str) {
     fs.unmount().await.unwrap();
     drop(fs);
     let errors = checker::errors(disk.clone()).await;
-    assert!(errors.is_empty(), "{story}: {errors:#?}");
-    assert_sound(disk, story);
+    assert!(errors.is_empty(), "{context}: {errors:#?}");
+    assert_fsck_clean(disk, context);
 }
 
 /// A new volume with about `groups` resource groups of 32 MiB.

@@ -126,7 +126,7 @@ pub(crate) struct Log {
 struct State {
     image: Image,
     log: Log,
-    under_way: Vec<(u64, u64)>,
+    in_flight: Vec<(u64, u64)>,
     rng: Rng,
     /// The percentage of slow requests, and the most yields that one takes. Many other requests can complete meanwhile.
     slow: (u64, u64),
@@ -162,7 +162,7 @@ impl Disk {
     fn with(image: Image, mut rng: Rng, recording: bool) -> Self {
         let slow = *rng.pick(&[(4, 600), (4, 600), (15, 4000)]);
         let size_bytes = image.size_bytes();
-        let state = State { image, log: Log::default(), under_way: Vec::new(), rng, slow };
+        let state = State { image, log: Log::default(), in_flight: Vec::new(), rng, slow };
         Self { state: Arc::new(Mutex::new(state)), size_bytes, recording, slow_reads: recording }
     }
 
@@ -183,11 +183,11 @@ impl Disk {
     /// flight.
     fn begin(&self, write: Write, early: impl FnOnce(&mut Image, &mut Rng)) -> usize {
         let mut state = self.state.lock();
-        let State { image, log, under_way, rng, .. } = &mut *state;
+        let State { image, log, in_flight, rng, .. } = &mut *state;
         let range = (write.offset, write.offset + write.len as u64);
-        let overlaps = under_way.iter().any(|(start, end)| *start < range.1 && range.0 < *end);
-        assert!(!overlaps, "two writes of bytes {range:?} at once: {under_way:?}");
-        under_way.push(range);
+        let overlaps = in_flight.iter().any(|(start, end)| *start < range.1 && range.0 < *end);
+        assert!(!overlaps, "two writes of bytes {range:?} at once: {in_flight:?}");
+        in_flight.push(range);
         early(image, rng);
         let number = log.writes.len();
         log.writes.push(write);
@@ -197,12 +197,12 @@ impl Disk {
 
     fn end(&self, number: usize, put: impl FnOnce(&mut Image)) {
         let mut state = self.state.lock();
-        let State { image, log, under_way, .. } = &mut *state;
+        let State { image, log, in_flight, .. } = &mut *state;
         // The log may have been taken meanwhile.
         let Some(write) = log.writes.get(number) else { return };
         let range = (write.offset, write.offset + write.len as u64);
         put(image);
-        under_way.retain(|other| *other != range);
+        in_flight.retain(|other| *other != range);
         log.events.push(Event::Done(number));
     }
 
@@ -214,7 +214,7 @@ impl Disk {
         let turns = {
             let State { rng, slow, .. } = &mut *self.state.lock();
             match rng.below(100) {
-                die if die < slow.0 => rng.below(slow.1),
+                roll if roll < slow.0 => rng.below(slow.1),
                 0..35 => rng.below(12),
                 _ => 0,
             }

@@ -90,7 +90,7 @@ impl<'a> Medium<'a> {
                 Event::Done(number) => {
                     self.done[number] = true;
                     if self.log.writes[number].durable {
-                        self.settle(number);
+                        self.make_durable(number);
                     }
                 }
                 Event::FlushBegun(flush) => {
@@ -99,7 +99,7 @@ impl<'a> Medium<'a> {
                 }
                 Event::FlushDone(flush) => {
                     for number in self.flushes.remove(&flush).unwrap() {
-                        self.settle(number);
+                        self.make_durable(number);
                     }
                 }
             }
@@ -118,7 +118,7 @@ impl<'a> Medium<'a> {
     }
 
     /// Makes a write durable, and drops the older cached versions of its sectors.
-    fn settle(&mut self, number: usize) {
+    fn make_durable(&mut self, number: usize) {
         for sector in self.sectors(number) {
             let data = self.sector(number, sector);
             let Some(versions) = self.cached.get_mut(&sector) else { continue };
@@ -148,14 +148,14 @@ impl<'a> Medium<'a> {
         let (lost, torn) = [(0, 0), (100, 0), (50, 0), (50, 20), (10, 80), (90, 5), (0, 0), (100, 0)][kind as usize];
         let shreds = rng.chance(30);
         let mut fate = |number: usize| {
-            let die = rng.below(100);
+            let roll = rng.below(100);
             match kind {
                 // Kinds 6 and 7 keep or lose all writes but one.
                 6 if number == one => Fate::Lost,
                 7 if number == one => Fate::Kept,
-                _ if die < lost => Fate::Lost,
-                _ if die < lost + torn && shreds => Fate::Shredded(rng.next_u64()),
-                _ if die < lost + torn => Fate::Torn(rng.next_u64()),
+                _ if roll < lost => Fate::Lost,
+                _ if roll < lost + torn && shreds => Fate::Shredded(rng.next_u64()),
+                _ if roll < lost + torn => Fate::Torn(rng.next_u64()),
                 _ => Fate::Kept,
             }
         };
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn flushes_keep_what_was_complete_and_cuts_lose_the_rest() {
+    fn flush_keeps_completed_writes_and_a_power_cut_may_lose_the_rest() {
         let base = Image::new(8 * SECTOR as u64);
         let disk = Disk::recording(base.clone(), Rng::new(1));
         let put = async |sector: u64, byte: u8, durability| {

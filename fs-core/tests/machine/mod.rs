@@ -24,13 +24,13 @@
 
 pub(crate) mod clock;
 pub(crate) mod disk;
-pub(crate) mod judge;
+pub(crate) mod history;
 pub(crate) mod medium;
+pub(crate) mod oracle;
 pub(crate) mod plan;
 pub(crate) mod run;
 pub(crate) mod search;
-pub(crate) mod see;
-pub(crate) mod story;
+pub(crate) mod view;
 pub(crate) mod volume;
 
 pub(crate) use test_kit::seeds::setting;

@@ -17,9 +17,9 @@ use test_kit::Rng;
 
 use super::clock::Clock;
 use super::disk::{Disk, Image, Log};
-use super::judge;
-use super::run::{ROOT, Runner, same};
-use super::story::Story;
+use super::history::History;
+use super::oracle;
+use super::run::{ROOT, Runner, outcomes_match};
 use super::volume;
 
 /// Permissions of the directories that workers work in.
@@ -30,9 +30,9 @@ pub(crate) const WORKER_MODE: u32 = 0o755;
 pub(crate) struct Focus {
     pub(crate) favourites: &'static [Favourite],
     pub(crate) flags: Flags,
-    pub(crate) chores_permille: u64,
+    pub(crate) admin_permille: u64,
     /// Whether every plan, or none, has `Plan::extends_eof`.
-    pub(crate) returns: bool,
+    pub(crate) extends_eof: bool,
     /// The first operations of each worker, given the block size in bytes.
     pub(crate) opening: fn(u64) -> Vec<Op>,
 }
@@ -52,7 +52,7 @@ pub(crate) struct Limits {
 /// The options of every mount of a volume, during the workload and after it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Options {
-    pub(crate) quota: quota::Mode,
+    pub(crate) quota: quota::QuotaMode,
     /// Freed blocks are discarded.
     discard: bool,
 }
@@ -73,16 +73,16 @@ pub(crate) struct Plan {
     cache_bytes: u64,
     pub(crate) options: Options,
     /// Quota limits of some users and groups, in blocks. Empty unless quotas are enforced.
-    limits: Vec<(QuotaId, u64)>,
+    quota_limits: Vec<(QuotaId, u64)>,
     /// How many steps in a thousand are followed by an administrative operation: a trim, a quota sync or a new limit.
-    chores_permille: u64,
+    admin_permille: u64,
     /// Steps between two background commits; `None` if no background task runs.
     interval: Option<u64>,
     unmounts: bool,
     /// How many steps in a thousand run before a first power cut. The rest runs on the image that this cut leaves.
-    first_life_permille: usize,
+    first_mount_permille: usize,
     /// The first power cut interrupts an append, and the next mount extends the file again at once.
-    returns: bool,
+    extends_eof: bool,
     /// The steps of each worker.
     pub(crate) workers: Vec<Vec<Step>>,
 }
@@ -93,13 +93,15 @@ impl Plan {
         let block_bytes = *rng.pick(&[512, 1024, 2048, 4096]);
         let most = *rng.pick(&[20, 60, 200]);
         let free_blocks = rng.chance(25).then(|| 4 + rng.below(most));
-        let quota = *rng.pick(&[quota::Mode::Off, quota::Mode::Account, quota::Mode::On, quota::Mode::On]);
+        let quota =
+            *rng.pick(&[quota::QuotaMode::Off, quota::QuotaMode::Account, quota::QuotaMode::On, quota::QuotaMode::On]);
         let options = Options { quota, discard: rng.chance(40) };
-        let limits = if quota.enforces() { limits(&mut rng) } else { Vec::new() };
-        let first_life_permille = if within.short_journals { 0 } else { *rng.pick(&[0, 0, 300, 700]) };
-        let returns = within.focus.map_or_else(|| first_life_permille > 0 && rng.chance(30), |focus| focus.returns);
+        let quota_limits = if quota.enforces() { quota_limits(&mut rng) } else { Vec::new() };
+        let first_mount_permille = if within.short_journals { 0 } else { *rng.pick(&[0, 0, 300, 700]) };
+        let extends_eof =
+            within.focus.map_or_else(|| first_mount_permille > 0 && rng.chance(30), |focus| focus.extends_eof);
         // The steps of `eof_extension_steps` need free space.
-        let free_blocks = free_blocks.filter(|_| !returns);
+        let free_blocks = free_blocks.filter(|_| !extends_eof);
         let count = 1 + rng.below(3) as usize;
         let steps = (20 + rng.below(within.steps)) as usize / count;
         let profile = Profile {
@@ -110,7 +112,7 @@ impl Plan {
             users: true,
             syncs: *rng.pick(&[0, 1, 4, 10, 25]),
             names_max: *rng.pick(&[8, 25, 60]),
-            single_blocks: free_blocks.is_some() || !limits.is_empty(),
+            single_blocks: free_blocks.is_some() || !quota_limits.is_empty(),
             flags: within.focus.map_or(Flags::ALL, |focus| focus.flags),
             favourites: within.focus.map_or(&[], |focus| focus.favourites),
         };
@@ -135,13 +137,13 @@ impl Plan {
             free_blocks,
             cache_bytes: *rng.pick(&[1, 1 << 20, 16 << 20]),
             options,
-            limits,
-            chores_permille: (*rng.pick(&[0, 10, 30])).max(within.focus.map_or(0, |focus| focus.chores_permille)),
+            quota_limits,
+            admin_permille: (*rng.pick(&[0, 10, 30])).max(within.focus.map_or(0, |focus| focus.admin_permille)),
             interval: rng.chance(65).then(|| 3 + rng.below(60)),
             unmounts: rng.chance(50),
             workers: (0..count).map(|_| worker(&mut rng)).collect(),
-            first_life_permille: if returns { first_life_permille.max(300) } else { first_life_permille },
-            returns,
+            first_mount_permille: if extends_eof { first_mount_permille.max(300) } else { first_mount_permille },
+            extends_eof,
         }
     }
 
@@ -161,11 +163,11 @@ impl Plan {
             self.interval.map_or_else(|| "none".to_owned(), |steps| format!("every {steps} steps")),
             self.unmounts,
             self.options.quota,
-            self.limits,
+            self.quota_limits,
             self.options.discard,
-            self.chores_permille,
-            self.first_life_permille,
-            self.returns
+            self.admin_permille,
+            self.first_mount_permille,
+            self.extends_eof
         );
         for (number, steps) in self.workers.iter().enumerate() {
             text += &format!("  worker {number}:\n{}", listing(steps));
@@ -180,7 +182,7 @@ impl Plan {
 
     /// Whether the first power cut falls near the end of the recording.
     pub(crate) const fn cuts_late(&self) -> bool {
-        self.returns
+        self.extends_eof
     }
 
     /// Whether the journal is shorter than that of any real volume, so that a single operation may not fit into it.
@@ -195,20 +197,20 @@ impl Plan {
 }
 
 /// Draws quota limits for some users and a group.
-fn limits(rng: &mut Rng) -> Vec<(QuotaId, u64)> {
-    let mut limits = Vec::new();
+fn quota_limits(rng: &mut Rng) -> Vec<(QuotaId, u64)> {
+    let mut quota_limits = Vec::new();
     for user in USERS.iter().filter(|user| !user.is_root()) {
         if rng.chance(70) {
-            limits.push((QuotaId::user(user.uid), limit(rng)));
+            quota_limits.push((QuotaId::user(user.uid), quota_limit(rng)));
         }
     }
     if rng.chance(40) {
-        limits.push((QuotaId::group(*rng.pick(&GROUPS[1..])), limit(rng)));
+        quota_limits.push((QuotaId::group(*rng.pick(&GROUPS[1..])), quota_limit(rng)));
     }
-    limits
+    quota_limits
 }
 
-fn limit(rng: &mut Rng) -> u64 {
+fn quota_limit(rng: &mut Rng) -> u64 {
     let most = *rng.pick(&[6, 20, 60]);
     2 + rng.below(most)
 }
@@ -227,14 +229,14 @@ pub(crate) async fn mount(
 
 /// The numbers of steps that ENOSPC or EDQUOT failed or cut short.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Refused {
+pub(crate) struct RefusalCounts {
     pub(crate) by_space: u64,
     pub(crate) by_quota: u64,
 }
 
 /// The tree after a step that lacked space, and therefore failed or copied only a part. `None` if a lack of space
 /// cannot explain the result.
-pub(crate) fn cut_short(before: &Tree, step: &Step, expected: &Outcome, found: &Outcome) -> Option<Tree> {
+pub(crate) fn tree_after_refusal(before: &Tree, step: &Step, expected: &Outcome, found: &Outcome) -> Option<Tree> {
     let mut tree = before.clone();
     match (&step.op, expected, found) {
         (_, Ok(_), Err(ENOSPC | EDQUOT | EOPNOTSUPP)) => {}
@@ -254,19 +256,19 @@ pub(crate) struct Recording {
     pub(crate) log: Log,
     /// The workers' directories.
     pub(crate) roots: Vec<InodeNo>,
-    pub(crate) stories: Vec<Story>,
+    pub(crate) histories: Vec<History>,
     /// The steps that lacked space on the volume or within a quota.
-    pub(crate) refused: Refused,
+    pub(crate) refused: RefusalCounts,
 }
 
 /// The last steps before a power cut and the first steps after it, which exercise stale data beyond EOF.
 ///
 /// The cut can leave the data of an append on the disk without the larger size. Afterwards, a write that ends exactly
 /// at the old EOF zeroes the rest of its block in memory only, and a write at a higher offset extends the file.
-fn longer(block_bytes: u64) -> (Vec<Step>, Vec<Step>) {
+fn eof_extension_steps(block_bytes: u64) -> (Vec<Step>, Vec<Step>) {
     let named = |name: &str| Path(vec![name.to_owned()]);
     let file = || Target::Named(named("longer"));
-    let (size, places) = (block_bytes + block_bytes / 4, 16 * block_bytes);
+    let (size, allocated) = (block_bytes + block_bytes / 4, 16 * block_bytes);
     let write =
         |at: u64, len: u64, tag| Op::Write { target: file(), at: Some(at), len: len as usize, tag, sync: false };
     let create = |name| Op::Create { path: named(name), kind: Kind::File, mode: 0o644, rdev: (0, 0) };
@@ -274,14 +276,14 @@ fn longer(block_bytes: u64) -> (Vec<Step>, Vec<Step>) {
     let before = vec![
         create("longer"),
         write(0, size, 1),
-        Op::Allocate { target: file(), how: Allocation::Places { keep_size: true }, at: 0, len: places },
+        Op::Allocate { target: file(), how: Allocation::Blocks { keep_size: true }, at: 0, len: allocated },
         Op::Fsync { target: file() },
-        write(size, places - size, 2),
+        write(size, allocated - size, 2),
         Op::Fsync { target: file() },
     ];
     let after = vec![
         write(size - 10, 10, 3),
-        write(places, 3, 4),
+        write(allocated, 3, 4),
         create("another"),
         Op::Fsync { target: Target::Named(named("another")) },
     ];
@@ -303,7 +305,7 @@ async fn prepare(plan: &Plan) -> Result<(Image, Vec<InodeNo>), FsError> {
         let attr = fs.mkdir(fs.root(), name.as_bytes(), WORKER_MODE, ROOT).await?;
         roots.push(attr.ino);
     }
-    for (id, blocks) in &plan.limits {
+    for (id, blocks) in &plan.quota_limits {
         fs.set_quota(*id, &SetQuota { limit_blocks: Some(*blocks), ..SetQuota::default() }).await?;
     }
     if let Some(free) = plan.free_blocks {
@@ -337,24 +339,25 @@ pub(crate) async fn record(plan: &Plan) -> Result<Recording, String> {
     let mut rng = Rng::new(plan.seed ^ 0x5eed);
     let (mut first, mut rest) = (Vec::new(), Vec::new());
     for steps in &plan.workers {
-        let (before, after) = steps.split_at(steps.len() * plan.first_life_permille / 1000);
-        let (last, next) = if plan.returns { longer(u64::from(plan.block_bytes)) } else { Default::default() };
+        let (before, after) = steps.split_at(steps.len() * plan.first_mount_permille / 1000);
+        let (last, next) =
+            if plan.extends_eof { eof_extension_steps(u64::from(plan.block_bytes)) } else { Default::default() };
         first.push([before, &last].concat());
         rest.push([&next, after].concat());
     }
     let new = roots.iter().map(|_| Tree::new(Surface::Filesystem, WORKER_MODE)).collect();
-    if plan.first_life_permille == 0 {
-        return live(plan, base, roots, new, rest, plan.unmounts, &mut rng).await;
+    if plan.first_mount_permille == 0 {
+        return record_mount(plan, base, roots, new, rest, plan.unmounts, &mut rng).await;
     }
-    let recording = live(plan, base, roots, new, first, false, &mut rng).await?;
-    let (left, trees) = judge::cut_once(plan, &recording, &mut rng)
+    let recording = record_mount(plan, base, roots, new, first, false, &mut rng).await?;
+    let (image, trees) = oracle::cut_once(plan, &recording, &mut rng)
         .await
         .map_err(|reason| format!("after a first power cut: {reason}"))?;
-    live(plan, left, recording.roots, trees, rest, plan.unmounts, &mut rng).await
+    record_mount(plan, image, recording.roots, trees, rest, plan.unmounts, &mut rng).await
 }
 
 /// Mounts `base` and records one run, in which each worker executes its `steps`, starting from its tree in `trees`.
-async fn live(
+async fn record_mount(
     plan: &Plan,
     base: Image,
     roots: Vec<InodeNo>,
@@ -370,9 +373,9 @@ async fn live(
         .map_err(|error| format!("mounting: {error}"))?;
     let background = plan.interval.map(|_| tokio::spawn(Arc::clone(&fs).background()));
 
-    let stories: Vec<_> = trees.into_iter().map(Story::new).collect();
-    let stories = Arc::new(Mutex::new(stories));
-    let refused = Arc::new(Mutex::new(Refused::default()));
+    let histories: Vec<_> = trees.into_iter().map(History::new).collect();
+    let histories = Arc::new(Mutex::new(histories));
+    let refused = Arc::new(Mutex::new(RefusalCounts::default()));
     let workers: Vec<_> = steps
         .into_iter()
         .enumerate()
@@ -383,12 +386,12 @@ async fn live(
                 runner: Runner::new(Arc::clone(&fs), roots[number]),
                 disk: disk.clone(),
                 clock: Arc::clone(&clock),
-                stories: Arc::clone(&stories),
+                histories: Arc::clone(&histories),
                 refused: Arc::clone(&refused),
                 full: plan.is_full(),
                 is_short: plan.is_short(),
-                limits: plan.limits.clone(),
-                chores_permille: plan.chores_permille,
+                quota_limits: plan.quota_limits.clone(),
+                admin_permille: plan.admin_permille,
                 options: plan.options,
                 rng: rng.fork(),
             };
@@ -404,7 +407,7 @@ async fn live(
     if unmounts {
         fs.unmount().await.map_err(|error| format!("unmounting: {error}"))?;
         let position = disk.position();
-        stories.lock().iter_mut().for_each(|story| story.all_durable(position));
+        histories.lock().iter_mut().for_each(|history| history.all_durable(position));
     }
     if let Some(error) = fs.withdrawn() {
         return Err(format!("the node has withdrawn: {error}"));
@@ -416,10 +419,10 @@ async fn live(
         let _ = background.await;
     }
     drop(fs);
-    let mut stories = std::mem::take(&mut *stories.lock());
-    stories.iter_mut().for_each(Story::finish);
+    let mut histories = std::mem::take(&mut *histories.lock());
+    histories.iter_mut().for_each(History::finish);
     let refused = *refused.lock();
-    Ok(Recording { base, log, roots, stories, refused })
+    Ok(Recording { base, log, roots, histories, refused })
 }
 
 /// A task that executes steps in its own directory, and records them in its history.
@@ -429,13 +432,13 @@ struct Worker {
     runner: Runner,
     disk: Disk,
     clock: Arc<Clock>,
-    stories: Arc<Mutex<Vec<Story>>>,
-    refused: Arc<Mutex<Refused>>,
+    histories: Arc<Mutex<Vec<History>>>,
+    refused: Arc<Mutex<RefusalCounts>>,
     full: bool,
     /// See [`Plan::is_short`].
     is_short: bool,
-    limits: Vec<(QuotaId, u64)>,
-    chores_permille: u64,
+    quota_limits: Vec<(QuotaId, u64)>,
+    admin_permille: u64,
     options: Options,
     rng: Rng,
 }
@@ -446,8 +449,10 @@ impl Worker {
             let done = self.step(&step).await;
             done.map_err(|reason| format!("worker {}, step {number}, {step}: {reason}", self.number))?;
             self.clock.step();
-            if self.rng.below(1000) < self.chores_permille {
-                self.chore().await.map_err(|error| format!("after step {number}, work on the volume: {error}"))?;
+            if self.rng.below(1000) < self.admin_permille {
+                self.run_admin_operation()
+                    .await
+                    .map_err(|error| format!("after step {number}, work on the volume: {error}"))?;
             }
             if self.rng.chance(20) {
                 tokio::task::yield_now().await;
@@ -457,13 +462,13 @@ impl Worker {
     }
 
     /// Runs a random administrative operation, which changes no tree.
-    async fn chore(&mut self) -> Result<(), FsError> {
+    async fn run_admin_operation(&mut self) -> Result<(), FsError> {
         let fs = self.runner.fs();
         match self.rng.below(4) {
             0 if self.options.quota.accounts() => fs.sync_quotas().await,
-            1 if !self.limits.is_empty() => {
-                let id = self.rng.pick(&self.limits).0;
-                let change = SetQuota { limit_blocks: Some(limit(&mut self.rng)), ..SetQuota::default() };
+            1 if !self.quota_limits.is_empty() => {
+                let id = self.rng.pick(&self.quota_limits).0;
+                let change = SetQuota { limit_blocks: Some(quota_limit(&mut self.rng)), ..SetQuota::default() };
                 match fs.set_quota(id, &change).await {
                     Err(FsError::NoSpace) if self.full => Ok(()),
                     result => result.map(drop),
@@ -478,26 +483,26 @@ impl Worker {
     }
 
     /// Whether the plan permits this result as a lack of space: on the volume, within a quota or in the journal.
-    fn finds_no_room(&self, found: &Outcome) -> bool {
+    fn may_lack_space(&self, found: &Outcome) -> bool {
         match found {
             Err(ENOSPC) => self.full,
-            Err(EDQUOT) => !self.limits.is_empty(),
+            Err(EDQUOT) => !self.quota_limits.is_empty(),
             Err(EOPNOTSUPP) => self.is_short,
-            _ => self.full || !self.limits.is_empty(),
+            _ => self.full || !self.quota_limits.is_empty(),
         }
     }
 
     async fn step(&mut self, step: &Step) -> Result<(), String> {
-        let (mut tree, others) = {
-            let stories = self.stories.lock();
-            let others: Vec<usize> = stories.iter().map(Story::done).collect();
-            (stories[self.number].tree().clone(), others)
+        let (mut tree, steps_done) = {
+            let histories = self.histories.lock();
+            let steps_done: Vec<usize> = histories.iter().map(History::done).collect();
+            (histories[self.number].tree().clone(), steps_done)
         };
         let synced = match &step.op {
             Op::Fsync { target } | Op::Write { target, sync: true, .. } => tree.find(target).ok(),
             _ => None,
         };
-        let in_parts = match &step.op {
+        let partial_file = match &step.op {
             Op::Copy { to, .. } => tree.find(&to.target).ok(),
             // With a short journal, an fallocate takes several transactions.
             Op::Allocate { target, .. } if fs_core::mutants::journal_blocks().is_some() => tree.find(target).ok(),
@@ -506,17 +511,19 @@ impl Worker {
         let before = tree.clone();
         let synchronous = synchronous(&before, &step.op);
         let expected = tree.apply(step);
-        self.stories.lock()[self.number].begin(tree.clone(), in_parts, self.disk.position());
+        self.histories.lock()[self.number].begin(tree.clone(), partial_file, self.disk.position());
         let found = self.runner.run(step).await.map_err(|error| error.to_string())?;
         let position = self.disk.position();
-        let mut stories = self.stories.lock();
-        if same(&expected, &found) {
-            stories[self.number].end(position);
-        } else if let Some(tree) = cut_short(&before, step, &expected, &found).filter(|_| self.finds_no_room(&found)) {
+        let mut histories = self.histories.lock();
+        if outcomes_match(&expected, &found) {
+            histories[self.number].end(position);
+        } else if let Some(tree) =
+            tree_after_refusal(&before, step, &expected, &found).filter(|_| self.may_lack_space(&found))
+        {
             let mut refused = self.refused.lock();
             let count = if found == Err(EDQUOT) { &mut refused.by_quota } else { &mut refused.by_space };
             *count += 1;
-            stories[self.number].end_as(tree, position);
+            histories[self.number].end_as(tree, position);
             if found.is_err() {
                 return Ok(());
             }
@@ -527,16 +534,16 @@ impl Worker {
             return Ok(());
         }
         if step.op == Op::Sync {
-            for (story, done) in stories.iter_mut().zip(others) {
-                story.synced(done, position);
+            for (history, done) in histories.iter_mut().zip(steps_done) {
+                history.synced(done, position);
             }
         }
-        let story = &mut stories[self.number];
+        let history = &mut histories[self.number];
         if let Some(id) = synced {
-            story.fsynced(id, position);
+            history.fsynced(id, position);
         }
         for id in synchronous {
-            story.changed_synchronously(id, position);
+            history.changed_synchronously(id, position);
         }
         Ok(())
     }

@@ -32,24 +32,24 @@ pub(crate) struct Runner {
 }
 
 /// The inode references that a step has taken. Dropping it forgets them.
-struct Looked<'a> {
+struct Lookups<'a> {
     fs: &'a Fs,
     inos: Vec<InodeNo>,
 }
 
-impl Drop for Looked<'_> {
+impl Drop for Lookups<'_> {
     fn drop(&mut self) {
         self.inos.iter().for_each(|ino| self.fs.forget(*ino, 1));
     }
 }
 
 /// An errno that the system call returns, or a failure of the filesystem itself.
-enum Failed {
+enum StepError {
     Answer(Errno),
     Fatal(Fatal),
 }
 
-impl From<FsError> for Failed {
+impl From<FsError> for StepError {
     fn from(error: FsError) -> Self {
         match Errno(error.errno()) {
             EIO => Self::Fatal(error),
@@ -58,7 +58,7 @@ impl From<FsError> for Failed {
     }
 }
 
-impl From<Errno> for Failed {
+impl From<Errno> for StepError {
     fn from(errno: Errno) -> Self {
         Self::Answer(errno)
     }
@@ -91,7 +91,7 @@ pub(crate) fn stat_of(attr: &Attr) -> Stat {
 }
 
 /// Whether two results are equal in the fields that the model knows.
-pub(crate) fn same(expected: &Outcome, found: &Outcome) -> bool {
+pub(crate) fn outcomes_match(expected: &Outcome, found: &Outcome) -> bool {
     match (expected, found) {
         (Ok(Answer::Stat(expected)), Ok(Answer::Stat(found))) => same_stat(expected, found),
         _ => expected == found,
@@ -125,7 +125,7 @@ fn inode_flags(wanted: Flags) -> InodeFlags {
 
 const fn allocation(how: op::Allocation) -> Allocation {
     match how {
-        op::Allocation::Places { keep_size } => Allocation::Allocate { keep_size },
+        op::Allocation::Blocks { keep_size } => Allocation::Allocate { keep_size },
         op::Allocation::Zeroes { keep_size } => Allocation::Zero { keep_size },
         op::Allocation::Hole => Allocation::Punch,
     }
@@ -155,34 +155,38 @@ impl Runner {
     /// Executes one step.
     pub(crate) async fn run(&mut self, step: &Step) -> Result<Outcome, Fatal> {
         let fs = Arc::clone(&self.fs);
-        let mut looked = Looked { fs: &fs, inos: Vec::new() };
-        match self.step(&mut looked, step).await {
+        let mut lookups = Lookups { fs: &fs, inos: Vec::new() };
+        match self.step(&mut lookups, step).await {
             Ok(answer) => Ok(Ok(answer)),
-            Err(Failed::Answer(errno)) => Ok(Err(errno)),
-            Err(Failed::Fatal(error)) => Err(error),
+            Err(StepError::Answer(errno)) => Ok(Err(errno)),
+            Err(StepError::Fatal(error)) => Err(error),
         }
     }
 
-    async fn lookup(&self, looked: &mut Looked<'_>, dir: InodeNo, name: &str) -> Result<Attr, Failed> {
+    async fn lookup(&self, lookups: &mut Lookups<'_>, dir: InodeNo, name: &str) -> Result<Attr, StepError> {
         let attr = self.fs.lookup(dir, name.as_bytes()).await?;
-        looked.inos.push(attr.ino);
+        lookups.inos.push(attr.ino);
         Ok(attr)
     }
 
-    async fn resolve(&self, looked: &mut Looked<'_>, path: &Path) -> Result<Attr, Failed> {
+    async fn resolve(&self, lookups: &mut Lookups<'_>, path: &Path) -> Result<Attr, StepError> {
         let mut at = self.fs.getattr(self.root).await?;
         for name in &path.0 {
             if at.kind != FileKind::Directory {
                 return Err(ENOTDIR.into());
             }
-            at = self.lookup(looked, at.ino, name).await?;
+            at = self.lookup(lookups, at.ino, name).await?;
         }
         Ok(at)
     }
 
-    async fn place<'p>(&self, looked: &mut Looked<'_>, path: &'p Path) -> Result<(InodeNo, &'p [u8]), Failed> {
+    async fn resolve_parent<'p>(
+        &self,
+        lookups: &mut Lookups<'_>,
+        path: &'p Path,
+    ) -> Result<(InodeNo, &'p [u8]), StepError> {
         let (name, parents) = path.0.split_last().ok_or(EINVAL)?;
-        let dir = self.resolve(looked, &Path(parents.to_vec())).await?;
+        let dir = self.resolve(lookups, &Path(parents.to_vec())).await?;
         if dir.kind != FileKind::Directory {
             return Err(ENOTDIR.into());
         }
@@ -191,16 +195,16 @@ impl Runner {
 
     async fn open(
         &self,
-        looked: &mut Looked<'_>,
+        lookups: &mut Lookups<'_>,
         target: &Target,
         flags: OpenFlags,
         caller: Caller,
-    ) -> Result<InodeNo, Failed> {
+    ) -> Result<InodeNo, StepError> {
         let path = match target {
             Target::Named(path) => path,
             Target::Open(slot) => return Ok(self.slots[*slot].ok_or(EBADF)?),
         };
-        let attr = self.resolve(looked, path).await?;
+        let attr = self.resolve(lookups, path).await?;
         match attr.kind {
             FileKind::Regular => self.fs.open(attr.ino, flags, caller).await?,
             FileKind::Directory => return Err(EISDIR.into()),
@@ -209,46 +213,46 @@ impl Runner {
         Ok(attr.ino)
     }
 
-    async fn step(&mut self, looked: &mut Looked<'_>, step: &Step) -> Result<Answer, Failed> {
+    async fn step(&mut self, lookups: &mut Lookups<'_>, step: &Step) -> Result<Answer, StepError> {
         let fs = Arc::clone(&self.fs);
         let user = step.user();
         let caller = caller(user);
         match &step.op {
             Op::Create { path, kind, mode, rdev } => {
-                let (dir, name) = self.place(looked, path).await?;
-                looked.inos.push(fs.mknod(dir, name, kind.bits() | mode, *rdev, caller).await?.ino);
+                let (dir, name) = self.resolve_parent(lookups, path).await?;
+                lookups.inos.push(fs.mknod(dir, name, kind.bits() | mode, *rdev, caller).await?.ino);
             }
             Op::Mkdir { path, mode } => {
-                let (dir, name) = self.place(looked, path).await?;
-                looked.inos.push(fs.mkdir(dir, name, *mode, caller).await?.ino);
+                let (dir, name) = self.resolve_parent(lookups, path).await?;
+                lookups.inos.push(fs.mkdir(dir, name, *mode, caller).await?.ino);
             }
             Op::Symlink { path, text } => {
-                let (dir, name) = self.place(looked, path).await?;
-                looked.inos.push(fs.symlink(dir, name, text.as_bytes(), caller).await?.ino);
+                let (dir, name) = self.resolve_parent(lookups, path).await?;
+                lookups.inos.push(fs.symlink(dir, name, text.as_bytes(), caller).await?.ino);
             }
             Op::Link { from, to } => {
-                let (old_dir, old_name) = self.place(looked, from).await?;
-                let (dir, name) = self.place(looked, to).await?;
-                let ino = self.lookup(looked, old_dir, std::str::from_utf8(old_name).unwrap()).await?.ino;
+                let (old_dir, old_name) = self.resolve_parent(lookups, from).await?;
+                let (dir, name) = self.resolve_parent(lookups, to).await?;
+                let ino = self.lookup(lookups, old_dir, std::str::from_utf8(old_name).unwrap()).await?.ino;
                 // The kernel looks the new name up first.
-                match self.lookup(looked, dir, std::str::from_utf8(name).unwrap()).await {
-                    Err(Failed::Answer(ENOENT)) => {}
+                match self.lookup(lookups, dir, std::str::from_utf8(name).unwrap()).await {
+                    Err(StepError::Answer(ENOENT)) => {}
                     Err(other) => return Err(other),
                     Ok(_) => return Err(EEXIST.into()),
                 }
-                looked.inos.push(fs.link(ino, dir, name, caller).await?.ino);
+                lookups.inos.push(fs.link(ino, dir, name, caller).await?.ino);
             }
             Op::Unlink { path } => {
-                let (dir, name) = self.place(looked, path).await?;
+                let (dir, name) = self.resolve_parent(lookups, path).await?;
                 fs.unlink(dir, name).await?;
             }
             Op::Rmdir { path } => {
-                let (dir, name) = self.place(looked, path).await?;
+                let (dir, name) = self.resolve_parent(lookups, path).await?;
                 fs.rmdir(dir, name).await?;
             }
             Op::Rename { from, to, mode } => {
-                let (from_dir, from_name) = self.place(looked, from).await?;
-                let (to_dir, to_name) = self.place(looked, to).await?;
+                let (from_dir, from_name) = self.resolve_parent(lookups, from).await?;
+                let (to_dir, to_name) = self.resolve_parent(lookups, to).await?;
                 let mode = match mode {
                     op::Rename::Replace => RenameMode::Replace,
                     op::Rename::NoReplace => RenameMode::NoReplace,
@@ -257,35 +261,37 @@ impl Runner {
                 fs.rename(from_dir, from_name, to_dir, to_name, mode, caller).await?;
             }
             Op::Write { target, at, len, tag, sync } => {
-                let ino = self.open(looked, target, OpenFlags { append: at.is_none(), ..WRITE }, caller).await?;
+                let ino = self.open(lookups, target, OpenFlags { append: at.is_none(), ..WRITE }, caller).await?;
                 let flags = WriteFlags { append: at.is_none(), sync: *sync, ..WriteFlags::default() };
                 let done = fs.write(ino, at.unwrap_or(0), bytes(*tag, *len), flags, caller).await?;
                 return Ok(Answer::Wrote(done as usize));
             }
             Op::Read { target, at, len } => {
-                let ino = self.open(looked, target, READ, caller).await?;
+                let ino = self.open(lookups, target, READ, caller).await?;
                 let data = fs.read(ino, *at, *len as u32).await?;
                 return Ok(Answer::Bytes(data.to_vec()));
             }
             Op::Truncate { target, size } => {
-                let ino = self.open(looked, target, WRITE, caller).await?;
+                let ino = self.open(lookups, target, WRITE, caller).await?;
                 let change = SetAttr { size_bytes: Some(*size), ..SetAttr::default() };
                 fs.setattr(ino, &change, caller).await?;
             }
             Op::Allocate { target, how, at, len } => {
-                let ino = self.open(looked, target, WRITE, caller).await?;
+                let ino = self.open(lookups, target, WRITE, caller).await?;
                 fs.fallocate(ino, *at, *len, allocation(*how), caller, &|| true).await?;
             }
             Op::Copy { from, to, len } => {
-                let source = self.open(looked, &from.target, READ, caller).await?;
-                let target = self.open(looked, &to.target, WRITE, caller).await?;
-                let (source, target) =
-                    (copy::Spot { ino: source, offset: from.at }, copy::Spot { ino: target, offset: to.at });
+                let source = self.open(lookups, &from.target, READ, caller).await?;
+                let target = self.open(lookups, &to.target, WRITE, caller).await?;
+                let (source, target) = (
+                    copy::FilePosition { ino: source, offset: from.at },
+                    copy::FilePosition { ino: target, offset: to.at },
+                );
                 let done = fs.copy_range(source, target, *len, caller, &|| true).await?;
                 return Ok(Answer::Wrote(done as usize));
             }
             Op::Chmod { path, mode } => {
-                let attr = self.resolve(looked, path).await?;
+                let attr = self.resolve(lookups, path).await?;
                 if attr.kind == FileKind::Symlink {
                     return Err(EOPNOTSUPP.into());
                 }
@@ -293,18 +299,18 @@ impl Runner {
                 fs.setattr(attr.ino, &change, caller).await?;
             }
             Op::Chown { path, uid, gid } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 let change = SetAttr { uid: *uid, gid: *gid, ..SetAttr::default() };
                 fs.setattr(ino, &change, caller).await?;
             }
             Op::Utimes { path, mtime } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 let time = NewTime::At(Timestamp { sec: *mtime, nsec: 0 });
                 let change = SetAttr { mtime: Some(time), ..SetAttr::default() };
                 fs.setattr(ino, &change, caller).await?;
             }
             Op::SetXattr { path, name, len, tag, mode } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 let mode = match mode {
                     op::XattrMode::Any => XattrMode::Any,
                     op::XattrMode::Create => XattrMode::Create,
@@ -314,11 +320,11 @@ impl Runner {
                 fs.setxattr(ino, format!("user.{name}").as_bytes(), &bytes(*tag, *len), &how, caller).await?;
             }
             Op::RemoveXattr { path, name } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 fs.removexattr(ino, format!("user.{name}").as_bytes()).await?;
             }
             Op::SetAcl { path, default, acl } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 let name = if *default { DEFAULT } else { ACCESS };
                 let how = SetXattr { setgid: Setgid::KeepIfMember(user.groups.to_vec()), ..SetXattr::default() };
                 match acl.as_ref().map(Acl::to_bytes) {
@@ -327,17 +333,17 @@ impl Runner {
                 }
             }
             Op::SetFlags { path, flags } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 let capabilities = if user.is_root() { Capabilities::ALL } else { Capabilities::default() };
                 fs.set_flags(ino, inode_flags(*flags), inode_flags(Flags::ALL), caller, capabilities).await?;
             }
-            Op::Stat { path } => return Ok(Answer::Stat(stat_of(&self.resolve(looked, path).await?))),
+            Op::Stat { path } => return Ok(Answer::Stat(stat_of(&self.resolve(lookups, path).await?))),
             Op::Readlink { path } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 return Ok(Answer::Bytes(fs.readlink(ino).await?));
             }
             Op::List { path } => {
-                let ino = self.resolve(looked, path).await?.ino;
+                let ino = self.resolve(lookups, path).await?.ino;
                 let mut names = Vec::new();
                 fs.readdir(ino, 0, &mut |entry| {
                     names.push(String::from_utf8(entry.name.clone()).unwrap());
@@ -349,10 +355,10 @@ impl Runner {
                 return Ok(Answer::Names(names));
             }
             Op::Open { path, slot } => {
-                let ino = self.open(looked, &Target::Named(path.clone()), WRITE, caller).await?;
+                let ino = self.open(lookups, &Target::Named(path.clone()), WRITE, caller).await?;
                 self.close(*slot);
                 // The slot keeps the reference of the lookup.
-                looked.inos.pop();
+                lookups.inos.pop();
                 self.slots[*slot] = Some(ino);
             }
             Op::Close { slot } => {
@@ -361,7 +367,7 @@ impl Runner {
                 }
             }
             Op::Fsync { target: Target::Named(path) } => {
-                let attr = self.resolve(looked, path).await?;
+                let attr = self.resolve(lookups, path).await?;
                 if !matches!(attr.kind, FileKind::Regular | FileKind::Directory) {
                     return Err(EINVAL.into());
                 }

@@ -9,16 +9,16 @@ use posix_model::shrink::shrink;
 use test_kit::Rng;
 
 use super::disk::{Event, Image};
-use super::judge::{Judges, judge};
 use super::medium::{Fate, Fates, Medium};
 use super::on_this_thread;
+use super::oracle::{Oracles, check_image};
 use super::plan::{Limits, Plan, Recording, record};
 
 /// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Search {
     pub(crate) limits: Limits,
-    pub(crate) judges: Judges,
+    pub(crate) oracles: Oracles,
     /// The seed of the first workload.
     pub(crate) seed: u64,
     /// Images in total, at most.
@@ -65,12 +65,12 @@ pub(crate) struct Failure {
 
 /// The position of the power cut in image `index` of a workload, and the generator for the image's other random
 /// choices.
-fn moment(seed: u64, index: u64, events: usize) -> (usize, Rng) {
+fn cut_point(seed: u64, index: u64, events: usize) -> (usize, Rng) {
     let mut rng = Rng::new(seed.wrapping_mul(0x1_0000_0001) ^ index << 20);
     (rng.below(events as u64 + 1) as usize, rng)
 }
 
-fn quietly<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
@@ -80,40 +80,40 @@ fn quietly<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 
 /// Records a workload and checks its images `which`, up to the first failure. It takes them in log order, because a
 /// `Medium` only moves forward.
-pub(crate) fn try_plan(plan: &Plan, judges: Judges, which: &[u64], tally: &mut Tally) -> Result<(), Box<Failure>> {
+pub(crate) fn try_plan(plan: &Plan, oracles: Oracles, which: &[u64], tally: &mut Tally) -> Result<(), Box<Failure>> {
     let fail = |image, reason| Box::new(Failure { plan: plan.clone(), image, reason });
-    let recording = quietly(|| on_this_thread(record(plan))).map_err(|reason| fail(None, reason))?;
+    let recording = catch_panic(|| on_this_thread(record(plan))).map_err(|reason| fail(None, reason))?;
     tally.workloads += 1;
     tally.refused_by_space += recording.refused.by_space;
     tally.refused_by_quota += recording.refused.by_quota;
     tally.discards += recording.log.writes.iter().filter(|write| write.is_discard()).count() as u64;
     let events = recording.log.events.len();
-    let mut moments: Vec<(usize, u64)> =
-        which.iter().map(|index| (moment(plan.seed, *index, events).0, *index)).collect();
-    moments.sort_unstable();
+    let mut cuts: Vec<(usize, u64)> =
+        which.iter().map(|index| (cut_point(plan.seed, *index, events).0, *index)).collect();
+    cuts.sort_unstable();
     let mut medium = Medium::new(&recording.base, &recording.log);
-    for (cut, index) in moments {
-        let (_, mut rng) = moment(plan.seed, index, events);
+    for (cut, index) in cuts {
+        let (_, mut rng) = cut_point(plan.seed, index, events);
         medium.advance(cut);
         let fates = medium.fates(&mut rng);
         tally.images += 1;
         tally.with_losses += u64::from(fates.values().any(|fate| *fate != Fate::Kept));
-        tally.with_promises += u64::from(recording.stories.iter().any(|story| story.possible(cut).durable > 0));
+        tally.with_promises += u64::from(recording.histories.iter().any(|history| history.possible(cut).durable > 0));
         let image = medium.image(&fates);
-        judge_quietly(plan, &recording, cut, image, rng, judges).map_err(|reason| fail(Some(index), reason))?;
+        try_image(plan, &recording, cut, image, rng, oracles).map_err(|reason| fail(Some(index), reason))?;
     }
     Ok(())
 }
 
-fn judge_quietly(
+fn try_image(
     plan: &Plan,
     recording: &Recording,
     cut: usize,
     image: Image,
     rng: Rng,
-    judges: Judges,
+    oracles: Oracles,
 ) -> Result<(), String> {
-    quietly(|| on_this_thread(judge(plan, recording, cut, image, rng, judges)))
+    catch_panic(|| on_this_thread(check_image(plan, recording, cut, image, rng, oracles)))
 }
 
 /// Checks images until `search.images` have passed or one fails.
@@ -133,7 +133,7 @@ pub(crate) fn search(search: Search) -> (Tally, Option<Box<Failure>>) {
                     let plan = Plan::new(search.seed + number, search.limits);
                     let which: Vec<u64> = (0..left).collect();
                     let mut tally = Tally::default();
-                    let result = try_plan(&plan, search.judges, &which, &mut tally);
+                    let result = try_plan(&plan, search.oracles, &which, &mut tally);
                     total.lock().add(tally);
                     if let Err(found) = result {
                         failure.lock().get_or_insert(found);
@@ -151,19 +151,19 @@ const SHRINK_IMAGES: u64 = 100;
 const SHRINK_TRIES: usize = 50;
 
 /// Shrinks a failure and describes it: first to fewer steps, then to an earlier cut, then to fewer lost writes.
-pub(crate) fn explain(failure: &Failure, judges: Judges) -> String {
+pub(crate) fn explain(failure: &Failure, oracles: Oracles) -> String {
     let seed = failure.plan.seed;
     let mut text = format!("seed {seed}, image {:?}: {}\n", failure.image, failure.reason);
-    let plan = fewer_steps(failure, judges);
+    let plan = fewer_steps(failure, oracles);
     text += &format!("\nshortened to {} steps:\n{}", plan.steps(), plan.describe());
-    match quietly(|| on_this_thread(record(&plan))) {
+    match catch_panic(|| on_this_thread(record(&plan))) {
         Err(reason) => text += &format!("the workload itself goes wrong: {reason}\n"),
-        Ok(recording) => text += &explain_cut(&plan, &recording, judges),
+        Ok(recording) => text += &explain_cut(&plan, &recording, oracles),
     }
     text
 }
 
-fn fewer_steps(failure: &Failure, judges: Judges) -> Plan {
+fn fewer_steps(failure: &Failure, oracles: Oracles) -> Plan {
     let plan = &failure.plan;
     let all: Vec<(usize, Step)> = plan
         .workers
@@ -179,7 +179,7 @@ fn fewer_steps(failure: &Failure, judges: Judges) -> Plan {
     };
     let mut which: Vec<u64> = (0..SHRINK_IMAGES).collect();
     which.extend(failure.image.filter(|image| *image >= SHRINK_IMAGES));
-    let fails = |list: &[(usize, Step)]| match try_plan(&with(list), judges, &which, &mut Tally::default()) {
+    let fails = |list: &[(usize, Step)]| match try_plan(&with(list), oracles, &which, &mut Tally::default()) {
         // Shrinking must not turn the failure of an image into a failure of the workload, or the reverse.
         Err(found) => found.image.is_some() == failure.image.is_some(),
         Ok(()) => false,
@@ -187,24 +187,24 @@ fn fewer_steps(failure: &Failure, judges: Judges) -> Plan {
     with(&shrink(all, SHRINK_TRIES, fails))
 }
 
-fn explain_cut(plan: &Plan, recording: &Recording, judges: Judges) -> String {
+fn explain_cut(plan: &Plan, recording: &Recording, oracles: Oracles) -> String {
     let events = recording.log.events.len();
-    let mut moments: Vec<(usize, u64)> =
-        (0..2 * SHRINK_IMAGES).map(|index| (moment(plan.seed, index, events).0, index)).collect();
-    moments.sort_unstable();
+    let mut cuts: Vec<(usize, u64)> =
+        (0..2 * SHRINK_IMAGES).map(|index| (cut_point(plan.seed, index, events).0, index)).collect();
+    cuts.sort_unstable();
     let mut medium = Medium::new(&recording.base, &recording.log);
-    for (cut, index) in moments {
-        let (_, mut rng) = moment(plan.seed, index, events);
+    for (cut, index) in cuts {
+        let (_, mut rng) = cut_point(plan.seed, index, events);
         medium.advance(cut);
         let mut fates = medium.fates(&mut rng);
-        let judged =
-            |fates: &Fates| judge_quietly(plan, recording, cut, medium.image(fates), rng.clone(), judges).err();
-        let Some(mut reason) = judged(&fates) else { continue };
+        let failure_with =
+            |fates: &Fates| try_image(plan, recording, cut, medium.image(fates), rng.clone(), oracles).err();
+        let Some(mut reason) = failure_with(&fates) else { continue };
         for number in medium.pending() {
             let fewer =
                 Fates::from_iter(fates.iter().map(|(at, fate)| (*at, if *at == number { Fate::Kept } else { *fate })));
             if fates != fewer
-                && let Some(same) = judged(&fewer)
+                && let Some(same) = failure_with(&fewer)
             {
                 (fates, reason) = (fewer, same);
             }

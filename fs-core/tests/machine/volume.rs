@@ -77,7 +77,7 @@ async fn rotate(disk: &Disk, size: BlockSize, before_end: u64, journal_blocks: O
     let head = blocks - 1 - before_end % blocks;
     for (position, addr) in (0..).zip(&journal) {
         let header = NewHeader {
-            writer: Writer::ALONE,
+            writer: Writer::SINGLE_NODE,
             jid: 0,
             sequence: if position <= head { 2 * blocks + position } else { blocks + position },
             flags: flags::UNMOUNT,

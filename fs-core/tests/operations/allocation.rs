@@ -10,7 +10,7 @@ use fs_core::attr::{Allocation, Caller, SeekTarget, SetAttr, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
-use fs_core::ops::copy::Spot;
+use fs_core::ops::copy::FilePosition;
 
 use crate::common::{ForkDisk, Maker, ROOT, Rng, close, mount, new_volume, pattern, read_whole, run, write_all};
 
@@ -50,7 +50,7 @@ async fn used_volume(maker: Maker, bytes: u32) -> Arc<ForkDisk> {
 
 /// Like a write, fallocate can use the blocks of a deleted file that are not free yet.
 #[test]
-fn what_was_just_removed_can_be_allocated() {
+fn fallocate_uses_the_space_of_a_just_deleted_file() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -170,14 +170,14 @@ async fn change(fs: &Fs, ino: InodeNo, content: &mut Vec<u8>, rng: &mut Rng, blo
 }
 
 #[test]
-fn content_is_what_the_calls_say_in_all_block_sizes() {
+fn content_matches_the_model_in_all_block_sizes() {
     let seed = std::env::var("LUNFS_SEED").map_or(test_kit::seeds::first(), |text| text.parse().unwrap());
     for (round, (maker, bytes)) in
         [(Maker::Lunfs, 512), (Maker::Lunfs, 1024), (Maker::Gfs2, 2048), (Maker::Lunfs, 4096), (Maker::Gfs2, 4096)]
             .into_iter()
             .enumerate()
     {
-        let story = format!("LUNFS_SEED={seed}: {maker:?} {bytes}");
+        let context = format!("LUNFS_SEED={seed}: {maker:?} {bytes}");
         run(async {
             let disk = used_volume(maker, bytes).await;
             let mut rng = Rng::from_state(seed * 1000 + round as u64);
@@ -195,7 +195,7 @@ fn content_is_what_the_calls_say_in_all_block_sizes() {
                 change(&fs, inos[file], &mut contents[file], &mut rng, block).await;
                 if rng.one_in(60) {
                     fs.sync().await.unwrap();
-                    close(fs, &disk, &story).await;
+                    close(fs, &disk, &context).await;
                     fs = mount(disk.clone(), 1 << 20, false).await.unwrap();
                     for (ino, name) in inos.iter_mut().zip(names) {
                         *ino = fs.lookup(fs.root(), name.as_bytes()).await.unwrap().ino;
@@ -207,20 +207,20 @@ fn content_is_what_the_calls_say_in_all_block_sizes() {
                         (0..found.len().max(contents[file].len())).find(|at| found.get(*at) != contents[file].get(*at))
                 {
                     panic!(
-                        "{story}, step {step}: byte {at} of {} is {:?}, should be {:?}",
+                        "{context}, step {step}: byte {at} of {} is {:?}, should be {:?}",
                         names[file],
                         found.get(at),
                         contents[file].get(at)
                     );
                 }
             }
-            close(fs, &disk, &story).await;
+            close(fs, &disk, &context).await;
         });
     }
 }
 
 #[test]
-fn what_is_allocated_takes_space_and_what_is_punched_gives_it_back() {
+fn allocation_takes_blocks_and_punching_frees_them() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -297,7 +297,7 @@ fn a_huge_range_is_punched_in_little_time_and_memory() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_at_once_and_what_fits_is_there_for_good() {
+fn oversized_fallocate_fails_at_once_and_preallocated_space_stays_writable() {
     run(async {
         let disk = used_volume(Maker::Lunfs, 4096).await;
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -337,15 +337,16 @@ fn what_does_not_fit_is_refused_at_once_and_what_fits_is_there_for_good() {
 }
 
 #[test]
-fn an_interruption_ends_it_and_leaves_a_sound_file() {
+fn interrupted_fallocate_leaves_a_consistent_file() {
     run(async {
         let disk = used_volume(Maker::Lunfs, 4096).await;
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
         let ino = new_file(&fs, "file").await;
         write_all(&fs, ino, 0, b"content").await.unwrap();
         let left = AtomicU64::new(2);
-        let go_on = || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
-        let ended = fs.fallocate(ino, 0, 12 << 20, ALLOCATE, ROOT, &go_on).await;
+        let should_continue =
+            || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+        let ended = fs.fallocate(ino, 0, 12 << 20, ALLOCATE, ROOT, &should_continue).await;
         assert!(matches!(ended, Err(FsError::Interrupted)), "{ended:?}");
         assert_eq!(read_whole(&fs, ino).await.unwrap(), b"content", "the size is the old one until all is done");
         assert!(fs.getattr(ino).await.unwrap().sectors > 8 << 10, "what has been done stays");
@@ -358,7 +359,7 @@ fn an_interruption_ends_it_and_leaves_a_sound_file() {
 }
 
 #[test]
-fn setuid_goes_and_times_move_with_every_mode() {
+fn every_mode_clears_setuid_and_updates_timestamps() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -380,7 +381,7 @@ fn setuid_goes_and_times_move_with_every_mode() {
 
 /// Returns a crashed volume with a file that has preallocated blocks beyond EOF. The power failed during a write to
 /// them: the data is on the disk, but the larger size is not.
-async fn cut_off_behind_the_end(bytes: u32, blocks: u64) -> Arc<ForkDisk> {
+async fn crashed_with_data_beyond_eof(bytes: u32, blocks: u64) -> Arc<ForkDisk> {
     let disk = used_volume(Maker::Lunfs, bytes).await;
     let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
     let ino = new_file(&fs, "f").await;
@@ -417,20 +418,21 @@ async fn a_crash_after_a_truncation_leaves_no_zeroes_within_the_file() {
 }
 
 #[test]
-fn a_file_does_not_grow_over_what_a_crash_has_left_behind_its_end() {
+fn extending_a_file_exposes_no_data_that_a_crash_left_beyond_eof() {
     run(async {
         for bytes in [512, 4096] {
             let block = u64::from(bytes);
             for way in ["write", "truncate", "allocate", "copy", "copy of a hole", "zero"] {
                 // More blocks than one transaction handles.
-                let crashed = cut_off_behind_the_end(bytes, 700).await;
+                let crashed = crashed_with_data_beyond_eof(bytes, 700).await;
                 let fs = mount(crashed.clone(), 8 << 20, false).await.unwrap();
                 let ino = fs.lookup(fs.root(), b"f").await.unwrap().ino;
                 let other = new_file(&fs, "other").await;
                 write_all(&fs, other, 9 * block, b"end").await.unwrap();
                 let at = 600 * block + 7;
                 let copy = async |from: u64, len: u64| {
-                    let (source, target) = (Spot { ino: other, offset: from }, Spot { ino, offset: at });
+                    let (source, target) =
+                        (FilePosition { ino: other, offset: from }, FilePosition { ino, offset: at });
                     assert_eq!(fs.copy_range(source, target, len, ROOT, &always).await.unwrap(), len);
                 };
                 let mut wanted = vec![0; at as usize];

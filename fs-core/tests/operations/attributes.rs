@@ -16,7 +16,8 @@ use fs_core::fs::Fs;
 use parking_lot::Mutex;
 
 use crate::common::{
-    ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, Step, assert_sound, mount, names, new_volume, pattern, run, write_all,
+    ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, Step, assert_fsck_clean, mount, names, new_volume, pattern, run,
+    write_all,
 };
 
 const CACHE_BYTES: u64 = 8 << 20;
@@ -27,7 +28,7 @@ type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 /// The expected attributes of each file, by file name.
 type Model = BTreeMap<Vec<u8>, Attributes>;
 
-async fn found(fs: &Fs, ino: InodeNo) -> Attributes {
+async fn read_attributes(fs: &Fs, ino: InodeNo) -> Attributes {
     let mut found = Attributes::new();
     for name in names(fs, ino, ROOT).await {
         let value = fs.getxattr(ino, &name).await.unwrap();
@@ -39,7 +40,7 @@ async fn found(fs: &Fs, ino: InodeNo) -> Attributes {
 async fn check(fs: &Fs, model: &Model) {
     for (name, attributes) in model {
         let ino = fs.lookup(fs.root(), name).await.unwrap().ino;
-        let found = found(fs, ino).await;
+        let found = read_attributes(fs, ino).await;
         assert_eq!(found.keys().collect::<Vec<_>>(), attributes.keys().collect::<Vec<_>>());
         assert!(found == *attributes, "values of {}", String::from_utf8_lossy(name));
         fs.forget(ino, 1);
@@ -127,8 +128,8 @@ async fn free_blocks(fs: &Fs) -> u64 {
 }
 
 async fn random_run(maker: Maker, size: BlockSize, seed: u64) {
-    let story = format!("{maker:?} blocks of {} seed {seed}", size.bytes());
-    let _step = Step::new(story.clone());
+    let context = format!("{maker:?} blocks of {} seed {seed}", size.bytes());
+    let _step = Step::new(context.clone());
     let mut rng = Rng::from_state(seed);
     let disk = Arc::new(new_volume(maker, size).await);
     let mut model = Model::new();
@@ -142,7 +143,7 @@ async fn random_run(maker: Maker, size: BlockSize, seed: u64) {
         check(&fs, &model).await;
         if round % 2 == 0 {
             fs.unmount().await.unwrap();
-            assert_sound(&disk, &story);
+            assert_fsck_clean(&disk, &context);
             fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
         } else {
             // Simulates a crash after a sync: mounting the copy replays the log.
@@ -151,7 +152,7 @@ async fn random_run(maker: Maker, size: BlockSize, seed: u64) {
             let again = mount(copy.clone(), CACHE_BYTES, false).await.unwrap();
             check(&again, &model).await;
             again.unmount().await.unwrap();
-            assert_sound(&copy, &format!("{story}, replayed"));
+            assert_fsck_clean(&copy, &format!("{context}, replayed"));
         }
     }
     // All blocks are freed, whether the attributes are removed one by one or together with their inode.
@@ -168,14 +169,14 @@ async fn random_run(maker: Maker, size: BlockSize, seed: u64) {
         fs.unlink(fs.root(), format!("file{index}").as_bytes()).await.unwrap();
     }
     fs.unmount().await.unwrap();
-    assert_sound(&disk, &format!("{story}, emptied"));
+    assert_fsck_clean(&disk, &format!("{context}, emptied"));
     let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
-    assert!(free_blocks(&fs).await + 2 >= free_before, "{story}: blocks are lost");
+    assert!(free_blocks(&fs).await + 2 >= free_before, "{context}: blocks are lost");
     fs.unmount().await.unwrap();
 }
 
 #[test]
-fn attributes_are_what_the_model_says_in_every_block_size() {
+fn xattrs_match_the_model_in_every_block_size() {
     let seed = std::env::var("LUNFS_XATTR_SEED").ok().map(|text| text.parse().unwrap());
     for bytes in [512, 1024, 2048, 4096] {
         for maker in [Maker::Lunfs, Maker::Gfs2] {
@@ -212,7 +213,7 @@ fn a_full_volume_refuses_and_changes_nothing() {
             check(&fs, &model).await;
             fs.forget(filler, 1);
             fs.unmount().await.unwrap();
-            assert_sound(&disk, &format!("full volume, {bytes}"));
+            assert_fsck_clean(&disk, &format!("full volume, {bytes}"));
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
             check(&fs, &model).await;
             fs.unmount().await.unwrap();
@@ -223,7 +224,7 @@ fn a_full_volume_refuses_and_changes_nothing() {
 /// Sets as many attributes as the indirect block can list, and removes them by name or with the inode, in a journal of
 /// the minimum size.
 #[test]
-fn the_list_of_blocks_fills_up_and_goes_away() {
+fn full_indirect_xattr_block_is_freed_by_removal_or_unlink() {
     run(async {
         let _step = Step::new("the largest set of attributes".into());
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MIN).await);
@@ -250,7 +251,7 @@ fn the_list_of_blocks_fills_up_and_goes_away() {
             fs.unlink(fs.root(), b"file").await.unwrap();
             fs.forget(ino, 1);
             fs.unmount().await.unwrap();
-            assert_sound(&disk, "after the largest set of attributes");
+            assert_fsck_clean(&disk, "after the largest set of attributes");
         }
     });
 }
@@ -290,7 +291,7 @@ impl BlockDevice for Recorder {
 
 /// If a power cut interrupts the freeing of an inode's attributes after any write, the next mount frees the inode.
 #[test]
-fn freeing_attributes_goes_on_after_a_power_cut() {
+fn freeing_xattrs_resumes_after_a_power_cut() {
     run(async {
         for bytes in [512, 4096] {
             let size = BlockSize::new(bytes).unwrap();
@@ -316,7 +317,7 @@ fn freeing_attributes_goes_on_after_a_power_cut() {
             };
             let (unmounted, ()) = tokio::join!(fs.unmount(), syncs);
             unmounted.unwrap();
-            assert_sound(&recorder.disk, "freed");
+            assert_fsck_clean(&recorder.disk, "freed");
             let states = std::mem::take(&mut *recorder.states.lock());
             assert!(states.len() > 12, "only {} writes", states.len());
             for (number, state) in states.into_iter().enumerate() {
@@ -326,7 +327,7 @@ fn freeing_attributes_goes_on_after_a_power_cut() {
                 let fs = mount(state.clone(), CACHE_BYTES, true).await.unwrap();
                 assert_eq!(fs.statfs().await.unwrap().blocks_free, free_before, "write {number}");
                 if number % 8 == 0 {
-                    assert_sound(&state, &format!("a power cut after write {number}, blocks of {bytes}"));
+                    assert_fsck_clean(&state, &format!("a power cut after write {number}, blocks of {bytes}"));
                 }
             }
         }
@@ -354,7 +355,7 @@ fn blocks_of_a_value_that_the_kernel_has_half_replaced_are_freed() {
             assert_eq!((block[24 + 9], block[24 + 11]), (1, 10), "a user attribute with ten blocks");
             block[24 + 9] = 0;
             disk.poke(addr << size.shift(), &block);
-            assert_sound(&disk, "half replaced");
+            assert_fsck_clean(&disk, "half replaced");
 
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
             let ino = fs.lookup(fs.root(), b"file").await.unwrap().ino;
@@ -366,7 +367,7 @@ fn blocks_of_a_value_that_the_kernel_has_half_replaced_are_freed() {
             fs.unlink(fs.root(), b"file").await.unwrap();
             fs.forget(ino, 1);
             fs.unmount().await.unwrap();
-            assert_sound(&disk, "half replaced, then freed");
+            assert_fsck_clean(&disk, "half replaced, then freed");
             let fs = mount(disk, CACHE_BYTES, true).await.unwrap();
             assert_eq!(fs.statfs().await.unwrap().blocks_free, free_before);
         }
@@ -375,7 +376,7 @@ fn blocks_of_a_value_that_the_kernel_has_half_replaced_are_freed() {
 
 /// `ls -l` requests attributes of every file, so a file without any must cost no read.
 #[test]
-fn an_inode_without_attributes_answers_from_memory() {
+fn getxattr_on_an_inode_without_xattrs_reads_nothing() {
     run(async {
         let disk = new_volume(Maker::Lunfs, BlockSize::MAX).await;
         let recorder = Arc::new(Recorder { disk, states: Mutex::default(), reads: AtomicU64::new(0) });

@@ -14,7 +14,7 @@ use crate::common::{ForkDisk, Rng, checker, fixture, mount, run};
 const MIB: u64 = 1 << 20;
 
 /// Asserts that the checker has no finding, not even a note.
-fn assert_nothing(disk: ForkDisk, what: &str) {
+fn assert_no_findings(disk: ForkDisk, what: &str) {
     let (report, findings) = run(checker::findings(Arc::new(disk)));
     let lines: Vec<String> = findings.iter().map(checker::line).collect();
     assert!(lines.is_empty() && report.complete, "{what}: {lines:#?}");
@@ -52,27 +52,27 @@ fn new_volumes_of_all_block_sizes_and_shapes() {
                 ..Default::default()
             };
             let what = format!("{bytes} {size_bytes} {journals}");
-            assert_nothing(made_by_lunfs(size_bytes, &options), &format!("mkfs.lunfs {what}"));
+            assert_no_findings(made_by_lunfs(size_bytes, &options), &format!("mkfs.lunfs {what}"));
             let arguments = ["-b".to_owned(), bytes.to_string(), "-j".to_owned(), journals.to_string()];
-            assert_nothing(made_by_gfs2(size_bytes, &arguments), &format!("mkfs.gfs2 {what}"));
+            assert_no_findings(made_by_gfs2(size_bytes, &arguments), &format!("mkfs.gfs2 {what}"));
         }
     }
     // The older format, resource groups aligned to RAID stripes, and small resource groups.
     for arguments in ["-o format=1801", "-o swidth=262144,sunit=65536", "-r 32"] {
         let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
-        assert_nothing(made_by_gfs2(300 * MIB, &arguments), &format!("{arguments:?}"));
+        assert_no_findings(made_by_gfs2(300 * MIB, &arguments), &format!("{arguments:?}"));
     }
 }
 
 #[test]
-fn volumes_of_the_kernel_that_were_unmounted() {
+fn unmounted_kernel_volumes_have_no_findings() {
     for name in ["features-512", "features-1024", "features-4096"] {
-        assert_nothing(fixture(name), name);
+        assert_no_findings(fixture(name), name);
     }
 }
 
 #[test]
-fn volumes_of_the_kernel_after_replay() {
+fn crashed_kernel_volumes_are_clean_after_replay() {
     for name in ["crash-1", "crash-2", "crash-3", "crash-4", "pair-1", "pair-2"] {
         let disk = Arc::new(fixture(name));
         let (report, _) = run(checker::findings(disk.clone()));
@@ -90,7 +90,7 @@ fn volumes_of_the_kernel_after_replay() {
 
 /// The findings do not depend on which thread reaches a block first.
 #[test]
-fn several_threads_find_what_one_finds() {
+fn findings_do_not_depend_on_the_thread_count() {
     let disk = Arc::new(fixture("features-4096"));
     let (blocks, mut rng) = (disk.blocks(BlockSize::MAX), Rng::from_state(7));
     let on = |threads| {

@@ -8,7 +8,7 @@ use fs_core::attr::{Caller, SetAttr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
-use fs_core::ops::copy::Spot;
+use fs_core::ops::copy::FilePosition;
 
 use crate::common::{Maker, ROOT, Rng, close, mount, new_volume, pattern, read_whole, run, write_all};
 
@@ -17,17 +17,17 @@ async fn new_file(fs: &Fs, name: &str) -> InodeNo {
 }
 
 async fn copy(fs: &Fs, source: (InodeNo, u64), target: (InodeNo, u64), len: u64) -> Result<u64, FsError> {
-    let spot = |(ino, offset)| Spot { ino, offset };
+    let spot = |(ino, offset)| FilePosition { ino, offset };
     fs.copy_range(spot(source), spot(target), len, ROOT, &|| true).await
 }
 
 #[test]
-fn copies_are_what_a_model_says_in_all_block_sizes() {
+fn copies_match_the_model_in_all_block_sizes() {
     let seed = std::env::var("LUNFS_SEED").map_or(test_kit::seeds::first(), |text| text.parse().unwrap());
     for (round, (maker, bytes)) in
         [(Maker::Lunfs, 512), (Maker::Gfs2, 1024), (Maker::Lunfs, 2048), (Maker::Lunfs, 4096)].into_iter().enumerate()
     {
-        let story = format!("LUNFS_SEED={seed}: {maker:?} {bytes}");
+        let context = format!("LUNFS_SEED={seed}: {maker:?} {bytes}");
         let block = u64::from(bytes);
         run(async {
             let disk = Arc::new(new_volume(maker, BlockSize::new(bytes).unwrap()).await);
@@ -64,9 +64,9 @@ fn copies_are_what_a_model_says_in_all_block_sizes() {
                         let data = contents[source].get(from as usize..(from + have) as usize).unwrap_or(&[]).to_vec();
                         let result = copy(&fs, (inos[source], from), (inos[target], to), len).await;
                         if source == target && from.abs_diff(to) < have {
-                            assert!(matches!(result, Err(FsError::Invalid(_))), "{story}, step {step}: {result:?}");
+                            assert!(matches!(result, Err(FsError::Invalid(_))), "{context}, step {step}: {result:?}");
                         } else {
-                            assert_eq!(result.unwrap(), have, "{story}, step {step}");
+                            assert_eq!(result.unwrap(), have, "{context}, step {step}");
                             if have > 0 {
                                 let end = to as usize + data.len();
                                 let size = contents[target].len().max(end);
@@ -77,9 +77,9 @@ fn copies_are_what_a_model_says_in_all_block_sizes() {
                     }
                 }
                 let found = read_whole(&fs, inos[target]).await.unwrap();
-                assert!(found == contents[target], "{story}: content after step {step}");
+                assert!(found == contents[target], "{context}: content after step {step}");
             }
-            close(fs, &disk, &story).await;
+            close(fs, &disk, &context).await;
         });
     }
 }
@@ -114,10 +114,10 @@ fn one_call_never_takes_long_and_ends_when_its_process_is_interrupted() {
         for at in 0..9 {
             write_all(&fs, source, at << 20, &pattern(at, 1 << 20)).await.unwrap();
         }
-        let spot = |ino| Spot { ino, offset: 0 };
+        let spot = |ino| FilePosition { ino, offset: 0 };
         let interrupted = AtomicBool::new(false);
-        let go_on = || !interrupted.swap(true, Ordering::Relaxed);
-        let done = fs.copy_range(spot(source), spot(target), 9 << 20, ROOT, &go_on).await.unwrap();
+        let should_continue = || !interrupted.swap(true, Ordering::Relaxed);
+        let done = fs.copy_range(spot(source), spot(target), 9 << 20, ROOT, &should_continue).await.unwrap();
         assert_eq!(done, 2 << 20, "one step before it was asked for the first time, one after it");
         assert_eq!(copy(&fs, (source, 0), (target, 0), u64::MAX / 2).await.unwrap(), 9 << 20);
         assert!(read_whole(&fs, source).await.unwrap() == read_whole(&fs, target).await.unwrap());
@@ -126,7 +126,7 @@ fn one_call_never_takes_long_and_ends_when_its_process_is_interrupted() {
 }
 
 #[test]
-fn what_is_not_reported_as_copied_is_as_it_was() {
+fn short_copy_leaves_the_rest_of_the_target_unchanged() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -137,7 +137,7 @@ fn what_is_not_reported_as_copied_is_as_it_was() {
         fs.setattr(source, &size, ROOT).await.unwrap();
         let before = pattern(1, 9 << 20);
         write_all(&fs, target, 0, &before).await.unwrap();
-        let (from, to) = (Spot { ino: source, offset: 0 }, Spot { ino: target, offset: 0 });
+        let (from, to) = (FilePosition { ino: source, offset: 0 }, FilePosition { ino: target, offset: 0 });
         let done = fs.copy_range(from, to, hole, ROOT, &|| false).await.unwrap() as usize;
         assert!(done > 0 && (done as u64) < hole, "{done} bytes: not what this test is about");
         let after = read_whole(&fs, target).await.unwrap();
@@ -148,7 +148,7 @@ fn what_is_not_reported_as_copied_is_as_it_was() {
 }
 
 #[test]
-fn what_cannot_be_copied_is_refused_and_a_full_volume_says_so() {
+fn invalid_copies_fail_and_a_full_volume_returns_enospc() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -169,7 +169,7 @@ fn what_cannot_be_copied_is_refused_and_a_full_volume_says_so() {
         let user = Caller { uid: 1000, gid: 1000, umask: 0 };
         let permissions = SetAttr { permissions: Some(0o6755), ..SetAttr::default() };
         fs.setattr(target, &permissions, ROOT).await.unwrap();
-        let spot = |ino| Spot { ino, offset: 0 };
+        let spot = |ino| FilePosition { ino, offset: 0 };
         fs.copy_range(spot(source), spot(target), 10, user, &|| true).await.unwrap();
         assert_eq!(fs.getattr(target).await.unwrap().permissions, 0o755);
         close(fs, &disk, "refused").await;
@@ -178,7 +178,7 @@ fn what_cannot_be_copied_is_refused_and_a_full_volume_says_so() {
 
 /// Tasks repeatedly copy two files onto each other at the same time.
 #[test]
-fn copies_in_both_directions_do_not_wait_for_each_other() {
+fn copies_in_both_directions_do_not_deadlock() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_time().build().unwrap();
     runtime.block_on(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);

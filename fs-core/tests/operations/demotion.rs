@@ -10,7 +10,7 @@ use fs_core::glock::service::{Mode, Name};
 use fs_core::types::InodeNo;
 use parking_lot::Mutex;
 
-use super::others::Others;
+use super::peers::Peers;
 use crate::common::{
     ForkDisk, ROOT, Rng, Step, TickingEnv, checker, mount, new_volume_of, pattern, read_whole, write_all,
 };
@@ -102,19 +102,19 @@ fn after_power_cut(base: &ForkDisk, events: &[Event], rng: &mut Rng) -> Arc<Fork
 struct Node {
     fs: Arc<Fs>,
     disk: Arc<Recorder>,
-    others: Arc<Others>,
+    peers: Arc<Peers>,
 }
 
 impl Node {
     async fn new(size_bytes: u64) -> Self {
         let disk = new_volume_of(size_bytes, BlockSize::MAX, 1).await;
         let disk = Arc::new(Recorder { disk, is_on: AtomicBool::new(false), events: Mutex::default() });
-        let (others, commit_interval) = (Others::new(), std::time::Duration::from_millis(20));
+        let (peers, commit_interval) = (Peers::new(), std::time::Duration::from_millis(20));
         let options = MountOptions { cache_bytes: 512 << 20, commit_interval, ..MountOptions::default() };
         let env = Arc::new(TickingEnv::default());
-        let fs = Fs::mount_with(disk.clone(), options, env, Arc::<Others>::clone(&others)).await.unwrap();
+        let fs = Fs::mount_with(disk.clone(), options, env, Arc::<Peers>::clone(&peers)).await.unwrap();
         tokio::spawn(Arc::clone(&fs).share());
-        Self { fs, disk, others }
+        Self { fs, disk, peers }
     }
 
     async fn create(&self, dir: InodeNo, name: &str, content: &[u8]) -> InodeNo {
@@ -124,7 +124,7 @@ impl Node {
     }
 
     async fn demote(&self, ino: InodeNo) {
-        self.others.take(Name::inode(ino)).await;
+        self.peers.take(Name::inode(ino)).await;
     }
 
     fn has_checksum(&self, ino: InodeNo) -> bool {
@@ -191,13 +191,13 @@ async fn append_to_a_stuffed_file_survives_torn_sectors() {
 async fn omitted_checksum_is_restored_in_time_and_at_unmount() {
     for occasion in ["timer", "timer beside a reader", "unmount"] {
         let node = Node::new(32 << 20).await;
-        node.others.payloads.get_or_init(Mutex::default);
+        node.peers.payloads.get_or_init(Mutex::default);
         let file = node.create(node.fs.root(), "file", &pattern(1, 5000)).await;
         node.demote(file).await;
         node.write_and_demote(file, 0, b"new").await;
         assert_eq!(*node.fs.read_pages(file, 0, 3, true).await.unwrap(), *b"new");
         if occasion == "timer beside a reader" {
-            node.others.demote(Name::inode(file), Mode::Shared).await;
+            node.peers.demote(Name::inode(file), Mode::Shared).await;
         }
         assert!(!node.has_checksum(file));
         match occasion {
@@ -218,7 +218,7 @@ async fn omitted_checksum_is_restored_in_time_and_at_unmount() {
 async fn cut_demotions(size: usize, writes: &[(usize, usize)], has_payloads: bool) {
     let node = Node::new(32 << 20).await;
     if has_payloads {
-        node.others.payloads.get_or_init(Mutex::default);
+        node.peers.payloads.get_or_init(Mutex::default);
     }
     let mut old = pattern(1, size);
     let file = node.create(node.fs.root(), "file", &old).await;

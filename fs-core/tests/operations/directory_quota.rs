@@ -10,18 +10,18 @@ use fs_core::check::rule::Rule;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::quota::{Mode, QuotaId, SetQuota, request_recount};
+use fs_core::quota::{QuotaId, QuotaMode, SetQuota, request_recount};
 
 use crate::common::checker::{errors_with_quotas, findings};
-use crate::common::{ForkDisk, Maker, ROOT, Rng, TickingEnv, assert_sound, new_volume, run};
+use crate::common::{ForkDisk, Maker, ROOT, Rng, TickingEnv, assert_fsck_clean, new_volume, run};
 
-async fn mount(disk: &Arc<ForkDisk>, quota: Mode) -> Arc<Fs> {
+async fn mount(disk: &Arc<ForkDisk>, quota: QuotaMode) -> Arc<Fs> {
     Fs::mount(disk.clone(), MountOptions { quota, ..MountOptions::default() }, Arc::new(TickingEnv::default()))
         .await
         .unwrap()
 }
 
-async fn new(block_bytes: u32, quota: Mode) -> (Arc<ForkDisk>, Arc<Fs>, InodeNo) {
+async fn new(block_bytes: u32, quota: QuotaMode) -> (Arc<ForkDisk>, Arc<Fs>, InodeNo) {
     let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::new(block_bytes).unwrap()).await);
     let fs = mount(&disk, quota).await;
     let top = mkdir(&fs, fs.root(), "top").await;
@@ -71,7 +71,7 @@ async fn assert_consistent(fs: &Fs, disk: &Arc<ForkDisk>) {
 #[test]
 fn the_limit_is_exact_and_applies_to_root_in_every_mode() {
     run(async {
-        for (block_bytes, mode) in [(4096, Mode::Off), (512, Mode::Account), (1024, Mode::On)] {
+        for (block_bytes, mode) in [(4096, QuotaMode::Off), (512, QuotaMode::Account), (1024, QuotaMode::On)] {
             let (disk, fs, top) = new(block_bytes, mode).await;
             limit(&fs, top, 30).await.unwrap();
             let file = create(&fs, mkdir(&fs, top, "sub").await, "file").await.unwrap();
@@ -93,8 +93,8 @@ fn the_limit_is_exact_and_applies_to_root_in_every_mode() {
             limit(&fs, top, 40).await.unwrap();
             assert_eq!(write().await.unwrap(), 32 * block_bytes);
             assert_consistent(&fs, &disk).await;
-            assert!(mode == Mode::Off || errors_with_quotas(disk.clone()).await.is_empty());
-            assert_sound(&disk, "a directory quota");
+            assert!(mode == QuotaMode::Off || errors_with_quotas(disk.clone()).await.is_empty());
+            assert_fsck_clean(&disk, "a directory quota");
         }
     });
 }
@@ -102,7 +102,7 @@ fn the_limit_is_exact_and_applies_to_root_in_every_mode() {
 #[test]
 fn nothing_enters_or_leaves_a_quota_uncharged() {
     run(async {
-        let (disk, fs, top) = new(4096, Mode::Off).await;
+        let (disk, fs, top) = new(4096, QuotaMode::Off).await;
         let (root, other) = (fs.root(), mkdir(&fs, fs.root(), "other").await);
         let (outside, unnamed) = (create(&fs, root, "out").await.unwrap(), fs.tmpfile(top, 0o600, ROOT).await.unwrap());
         limit(&fs, top, 100).await.unwrap();
@@ -134,7 +134,7 @@ fn nothing_enters_or_leaves_a_quota_uncharged() {
 #[test]
 fn the_first_quota_finds_space_that_was_just_freed() {
     run(async {
-        let (_disk, fs, top) = new(4096, Mode::Off).await;
+        let (_disk, fs, top) = new(4096, QuotaMode::Off).await;
         let file = create(&fs, fs.root(), "fill").await.unwrap();
         let mut size = 0;
         while let Ok(len) = fs.write(file, size, vec![1; 1 << 20], WriteFlags::default(), ROOT).await {
@@ -182,11 +182,11 @@ impl Tree {
 }
 
 #[test]
-fn a_count_misses_nothing_beside_renames_or_after_a_crash() {
+fn count_is_exact_with_concurrent_renames_and_after_a_crash() {
     run(async {
         let mut resumed = 0;
         for seed in 1..=20 {
-            let (disk, fs, top) = new(1024, Mode::Off).await;
+            let (disk, fs, top) = new(1024, QuotaMode::Off).await;
             let mut tree = Tree { rng: Rng::from_state(seed), directories: vec![top], names: Vec::new() };
             for _ in 0..100 {
                 tree.change(&fs).await;
@@ -211,7 +211,7 @@ fn a_count_misses_nothing_beside_renames_or_after_a_crash() {
             if seed % 2 == 0 {
                 request_recount(&*crashed).await.unwrap();
             }
-            let fs = mount(&crashed, Mode::Off).await;
+            let fs = mount(&crashed, QuotaMode::Off).await;
             resumed += seed % 2 * u64::from(!fs.directory_quota(top).await.unwrap().unwrap().is_counted);
             fs.count_directory_quotas().await.unwrap();
             assert_eq!(used(&fs, top).await, du(&fs, top).await.values().sum::<u64>(), "seed {seed}, crashed");
@@ -227,7 +227,7 @@ fn a_count_misses_nothing_beside_renames_or_after_a_crash() {
 #[test]
 fn a_second_quota_cannot_take_a_linked_file_from_the_first() {
     run(async {
-        let (disk, fs, top) = new(4096, Mode::Off).await;
+        let (disk, fs, top) = new(4096, QuotaMode::Off).await;
         let (other, file) = (mkdir(&fs, fs.root(), "other").await, create(&fs, top, "file").await.unwrap());
         fs.link(file, other, b"link", ROOT).await.unwrap();
         limit(&fs, top, 30).await.unwrap();

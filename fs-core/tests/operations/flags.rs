@@ -9,7 +9,7 @@ use fs_core::format::block_size::BlockSize;
 use crate::common::{Maker, ROOT, mount, new_volume, run};
 
 #[test]
-fn what_is_immutable_keeps_its_other_flags() {
+fn immutable_inode_refuses_changes_of_other_flags() {
     run(async {
         let fs = mount(Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await), 16 << 20, false).await.unwrap();
         let ino = fs.mknod(fs.root(), b"f", 0o100_600, (0, 0), ROOT).await.unwrap().ino;
@@ -30,7 +30,7 @@ fn what_is_immutable_keeps_its_other_flags() {
 }
 
 #[test]
-fn flags_are_looked_at_before_what_stands_in_a_directory() {
+fn rename_reports_eperm_for_flags_before_enotempty() {
     run(async {
         let fs = mount(Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await), 16 << 20, false).await.unwrap();
         let dir = async |parent, name: &'static [u8]| fs.mkdir(parent, name, 0o755, ROOT).await.unwrap().ino;

@@ -7,12 +7,12 @@ use fs_core::attr::{Allocation, Capabilities, InodeFlags, OpenFlags, RenameMode,
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, OpFuture};
-use fs_core::ops::copy::Spot;
+use fs_core::ops::copy::FilePosition;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use crate::common::{
-    ForkDisk, Maker, ROOT, assert_sound, checker, mount, new_volume, new_volume_of, read_whole, run, write_all,
+    ForkDisk, Maker, ROOT, assert_fsck_clean, checker, mount, new_volume, new_volume_of, read_whole, run, write_all,
 };
 
 const CACHE_BYTES: u64 = 16 << 20;
@@ -35,7 +35,7 @@ async fn changes(fs: &Fs) -> Vec<(&'static str, OpFuture<'_, ()>)> {
     let root = fs.root();
     let (one, two) = (fs.lookup(root, b"one").await.unwrap().ino, fs.lookup(root, b"two").await.unwrap().ino);
     let shorter = SetAttr { size_bytes: Some(5), ..SetAttr::default() };
-    let [from, to] = [one, two].map(|ino| Spot { ino, offset: 0 });
+    let [from, to] = [one, two].map(|ino| FilePosition { ino, offset: 0 });
     let emptied = OpenFlags { write: true, truncate: true, append: false };
     vec![
         ("mknod", Box::pin(async move { fs.mknod(root, b"new", 0o100_644, (0, 0), ROOT).await.map(drop) })),
@@ -59,7 +59,7 @@ async fn changes(fs: &Fs) -> Vec<(&'static str, OpFuture<'_, ()>)> {
 
 async fn assert_looks_unmounted(disk: &ForkDisk) {
     let copy = disk.fork();
-    assert_sound(&copy, "a copy");
+    assert_fsck_clean(&copy, "a copy");
     let errors = checker::errors(Arc::new(disk.fork())).await;
     assert!(errors.is_empty(), "{errors:#?}");
     // A write-protected device mounts only if no journal needs a replay.
@@ -102,7 +102,7 @@ fn while_a_volume_is_frozen_it_is_clean_and_changes_wait() {
 }
 
 #[test]
-fn unmounting_a_frozen_volume_lets_those_who_wait_end() {
+fn unmounting_a_frozen_volume_completes_blocked_operations() {
     run(async {
         let (disk, fs) = used_volume().await;
         fs.freeze().await.unwrap();
@@ -145,7 +145,7 @@ fn a_volume_can_be_made_read_only_and_writable_again() {
 }
 
 #[test]
-fn who_freezes_waits_for_a_step_of_a_long_allocation_and_not_for_all() {
+fn freeze_waits_for_only_one_step_of_a_long_fallocate() {
     run(async {
         let (disk, fs) = used_volume().await;
         let one = fs.lookup(fs.root(), b"one").await.unwrap().ino;
@@ -170,7 +170,7 @@ fn who_freezes_waits_for_a_step_of_a_long_allocation_and_not_for_all() {
 }
 
 #[test]
-fn who_freezes_waits_for_a_group_of_a_trim_and_not_for_all() {
+fn freeze_waits_for_only_one_resource_group_of_a_trim() {
     run(async {
         let disk = Arc::new(new_volume_of(256 << 20, BlockSize::MIN, 1).await);
         let fs = mount(Arc::clone(&disk) as _, CACHE_BYTES, false).await.unwrap();

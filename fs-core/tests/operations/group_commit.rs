@@ -10,13 +10,13 @@ use fs_core::fs::{Fs, MountOptions};
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
-use super::others::Others;
+use super::peers::Peers;
 use crate::common::{ForkDisk, ROOT, volume_of_groups, write_all};
 
 /// A disk whose writes take 5 ms each, and a clock that only those writes advance.
-struct Distant(Arc<ForkDisk>, Mutex<Duration>);
+struct SlowDisk(Arc<ForkDisk>, Mutex<Duration>);
 
-impl BlockDevice for Distant {
+impl BlockDevice for SlowDisk {
     fn geometry(&self) -> Geometry {
         self.0.geometry()
     }
@@ -25,7 +25,7 @@ impl BlockDevice for Distant {
     }
     fn write(&self, offset: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
-            think(20).await;
+            yield_times(20).await;
             *self.1.lock() += Duration::from_millis(5);
             self.0.write(offset, data, durability).await
         })
@@ -38,7 +38,7 @@ impl BlockDevice for Distant {
     }
 }
 
-impl Env for Distant {
+impl Env for SlowDisk {
     fn now(&self) -> Timestamp {
         Timestamp { sec: 1_700_000_000, nsec: 0 }
     }
@@ -46,11 +46,11 @@ impl Env for Distant {
         *self.1.lock()
     }
     fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(think(4 * duration.as_millis()))
+        Box::pin(yield_times(4 * duration.as_millis()))
     }
 }
 
-async fn think(steps: u128) {
+async fn yield_times(steps: u128) {
     for _ in 0..steps {
         tokio::task::yield_now().await;
     }
@@ -58,12 +58,12 @@ async fn think(steps: u128) {
 
 #[tokio::test]
 async fn threads_that_sync_in_a_loop_need_one_commit_per_round() {
-    let disk = Arc::new(Distant(volume_of_groups(4).await, Mutex::default()));
-    let fs = Fs::mount_with(disk.clone(), MountOptions::default(), disk, Others::new()).await.unwrap();
+    let disk = Arc::new(SlowDisk(volume_of_groups(4).await, Mutex::default()));
+    let fs = Fs::mount_with(disk.clone(), MountOptions::default(), disk, Peers::new()).await.unwrap();
     let append = async |thread: u8| {
         let ino = fs.mknod(fs.root(), &[b'a' + thread], 0o100_644, (0, 0), ROOT).await.unwrap().ino;
         for round in 0..50 {
-            think((3 + thread).into()).await;
+            yield_times((3 + thread).into()).await;
             write_all(&fs, ino, round * 4096, &[thread; 4096]).await.unwrap();
             fs.fdatasync(ino).await.unwrap();
         }

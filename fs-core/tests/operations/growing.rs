@@ -10,18 +10,18 @@ use fs_core::format::block_size::BlockSize;
 use test_kit::disk::VolatileDisk;
 
 use crate::common::{
-    ForkDisk, Maker, ROOT, Rng, assert_sound, checker, close, mount, new_volume, new_volume_of, pattern, read_whole,
-    run, write_all,
+    ForkDisk, Maker, ROOT, Rng, assert_fsck_clean, checker, close, mount, new_volume, new_volume_of, pattern,
+    read_whole, run, write_all,
 };
 
 const MIB: u64 = 1 << 20;
 const CACHE_BYTES: u64 = 8 << 20;
 
 #[test]
-fn a_full_volume_gets_the_room_behind_it() {
+fn full_volume_grows_into_the_added_space() {
     for (maker, bytes) in [(Maker::Lunfs, 512), (Maker::Lunfs, 4096), (Maker::Gfs2, 1024), (Maker::Gfs2, 4096)] {
         run(async {
-            let story = format!("{maker:?}, blocks of {bytes} bytes");
+            let context = format!("{maker:?}, blocks of {bytes} bytes");
             let small = new_volume(maker, BlockSize::new(bytes).unwrap()).await;
             let disk = Arc::new(small.enlarged(150 * MIB));
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
@@ -32,25 +32,25 @@ fn a_full_volume_gets_the_room_behind_it() {
             while matches!(fill(end).await, Ok(written) if written as usize == content.len()) {
                 end += MIB;
             }
-            assert_eq!(fs.statfs().await.unwrap().blocks_free, 0, "{story}");
+            assert_eq!(fs.statfs().await.unwrap().blocks_free, 0, "{context}");
             let added = fs.grow().await.unwrap();
-            assert!(added > 110 * MIB, "{story}: {added}");
-            assert_eq!(fs.grow().await.unwrap(), 0, "{story}: there is nothing more");
+            assert!(added > 110 * MIB, "{context}: {added}");
+            assert_eq!(fs.grow().await.unwrap(), 0, "{context}: there is nothing more");
             let after = fs.statfs().await.unwrap();
-            assert_eq!((after.blocks_total - before.blocks_total) * u64::from(bytes), added, "{story}");
+            assert_eq!((after.blocks_total - before.blocks_total) * u64::from(bytes), added, "{context}");
             for _ in 0..100 {
                 write_all(&fs, file, end, &content).await.unwrap();
                 end += MIB;
             }
             fs.sync().await.unwrap();
             let crashed = Arc::new(disk.fork());
-            close(fs, &disk, &story).await;
+            close(fs, &disk, &context).await;
 
             let again = mount(crashed.clone(), CACHE_BYTES, false).await.unwrap();
-            assert_eq!(again.statfs().await.unwrap().blocks_total, after.blocks_total, "{story}");
+            assert_eq!(again.statfs().await.unwrap().blocks_total, after.blocks_total, "{context}");
             let found = read_whole(&again, file).await.unwrap();
-            assert!(found.chunks(1 << 20).take(end as usize >> 20).all(|part| part == content), "{story}");
-            close(again, &crashed, &format!("{story}, after a crash")).await;
+            assert!(found.chunks(1 << 20).take(end as usize >> 20).all(|part| part == content), "{context}");
+            close(again, &crashed, &format!("{context}, after a crash")).await;
         });
     }
 }
@@ -74,7 +74,7 @@ fn a_volume_becomes_many_times_as_large() {
 }
 
 #[test]
-fn a_power_cut_leaves_the_volume_as_large_as_it_was_or_as_it_was_to_be() {
+fn power_cut_during_grow_leaves_the_old_or_the_new_size() {
     run(async {
         let small = new_volume(Maker::Lunfs, BlockSize::MAX).await;
         let old = mount(Arc::new(small.fork()), CACHE_BYTES, false).await.unwrap().statfs().await.unwrap().blocks_total;
@@ -86,10 +86,10 @@ fn a_power_cut_leaves_the_volume_as_large_as_it_was_or_as_it_was_to_be() {
             device.fail_from(Operation::Write, writes);
             let is_done = fs.grow().await.is_ok();
             let disk: Arc<ForkDisk> = Arc::new(volatile.after_some_power_cut(&mut rng));
-            let story = format!("{writes} writes");
+            let context = format!("{writes} writes");
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
             sizes.push(fs.statfs().await.unwrap().blocks_total);
-            close(fs, &disk, &story).await;
+            close(fs, &disk, &context).await;
             if is_done {
                 break;
             }
@@ -101,7 +101,7 @@ fn a_power_cut_leaves_the_volume_as_large_as_it_was_or_as_it_was_to_be() {
 }
 
 #[test]
-fn a_volume_does_not_grow_while_nothing_may_change() {
+fn read_only_or_frozen_volume_refuses_to_grow() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await.enlarged(100 * MIB));
         let fs = mount(disk.clone(), CACHE_BYTES, true).await.unwrap();
@@ -112,6 +112,6 @@ fn a_volume_does_not_grow_while_nothing_may_change() {
         assert!(matches!(fs.grow().await, Err(FsError::Frozen)));
         fs.thaw();
         fs.unmount().await.unwrap();
-        assert_sound(&disk, "as it was");
+        assert_fsck_clean(&disk, "as it was");
     });
 }

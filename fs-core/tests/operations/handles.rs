@@ -29,7 +29,7 @@ async fn is_stale(fs: &Fs, ino: InodeNo) -> bool {
 }
 
 #[test]
-fn exactly_the_inodes_that_have_names_are_found_and_no_number_does_harm() {
+fn linked_inodes_are_found_and_every_other_number_is_stale() {
     run(async {
         for maker in [Maker::Lunfs, Maker::Gfs2] {
             let disk = Arc::new(new_volume(maker, BlockSize::MAX).await);
@@ -64,27 +64,27 @@ fn exactly_the_inodes_that_have_names_are_found_and_no_number_does_harm() {
 }
 
 #[test]
-fn an_inode_in_the_place_of_another_has_another_generation() {
+fn reused_inode_number_has_a_new_generation() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let mut generations = BTreeSet::new();
-        let mut place = None;
+        let mut reused = None;
         for round in 0..20 {
             let fs = mounted(&disk).await;
             let made = fs.mknod(fs.root(), b"file", 0o100_600, (0, 0), ROOT).await.unwrap();
-            assert_eq!(*place.get_or_insert(made.ino), made.ino, "the same block each time, or this proves nothing");
+            assert_eq!(*reused.get_or_insert(made.ino), made.ino, "the same block each time, or this proves nothing");
             assert!(generations.insert(made.generation), "{} in round {round}", made.generation);
             assert_eq!(by_number(&fs, made.ino).await.unwrap().generation, made.generation);
             fs.unlink(fs.root(), b"file").await.unwrap();
             fs.unmount().await.unwrap();
         }
         let fs = mounted(&disk).await;
-        assert!(is_stale(&fs, place.unwrap()).await);
+        assert!(is_stale(&fs, reused.unwrap()).await);
     });
 }
 
 #[test]
-fn what_is_found_by_its_number_stays_while_it_is_held() {
+fn inode_found_by_number_survives_unlink_while_referenced() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mounted(&disk).await;
@@ -106,7 +106,7 @@ fn what_is_found_by_its_number_stays_while_it_is_held() {
 }
 
 #[test]
-fn above_a_directory_is_its_parent_until_it_is_removed() {
+fn dotdot_is_the_parent_until_the_directory_is_removed() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mounted(&disk).await;

@@ -7,7 +7,7 @@ use fs_core::attr::{Caller, Timestamp};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::glock::service::{Answer, Demands, Grant, Kind, LockService, Mode, Name, Neighbours};
+use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
 use fs_core::mount::dead::Journals;
 use fs_core::mount::{self, counts};
 use fs_core::quota::{self, QuotaId};
@@ -30,14 +30,14 @@ struct Locks {
 }
 
 impl LockService for Locks {
-    fn neighbours(&self) -> Option<Neighbours> {
-        let others = self.cluster.lock().members.iter().copied().filter(|node| *node != self.me).collect();
-        Some(Neighbours { me: self.me, others })
+    fn neighbours(&self) -> Option<JournalWriters> {
+        let peers = self.cluster.lock().members.iter().copied().filter(|node| *node != self.me).collect();
+        Some(JournalWriters { me: self.me, others: peers })
     }
 
-    fn ask_by(&self, _: Arc<Demands>) {}
+    fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
-    fn acquire(&self, name: Name, _: Mode, _: bool) -> Answer<'_> {
+    fn acquire(&self, name: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         let is_refused =
             name.kind == Kind::Journal && *self.cluster.lock().journals.entry(name).or_insert(self.me) != self.me;
         let grant = match is_refused {
@@ -65,7 +65,7 @@ const fn writer(slot: u32) -> Writer {
 }
 
 fn options(read_only: bool) -> MountOptions {
-    MountOptions { cache_bytes: 8 << 20, quota: quota::Mode::Account, read_only, ..MountOptions::default() }
+    MountOptions { cache_bytes: 8 << 20, quota: quota::QuotaMode::Account, read_only, ..MountOptions::default() }
 }
 
 impl Nodes {
@@ -114,7 +114,7 @@ async fn a_survivor_counts_the_quota_usage_of_a_failed_node_once() {
     let survivor = nodes.join(1, false).await;
     nodes.fail_one().await;
     for _ in 0..2 {
-        counts::take_over(&survivor).await.unwrap();
+        counts::clean_up_after_peers(&survivor).await.unwrap();
         assert_eq!(used(&survivor).await, 3);
     }
     let successor = nodes.join(2, true).await;
@@ -126,9 +126,9 @@ async fn a_survivor_counts_the_quota_usage_of_a_failed_node_once() {
 
 /// Runs a node's reaction to a membership change. Returns whether an orphan scan was due, and marks it as complete.
 async fn scans(node: &Volume) -> bool {
-    counts::take_over(node).await.unwrap();
+    counts::clean_up_after_peers(node).await.unwrap();
     let Some(scan) = node.survey_due.lock().await.take() else { return false };
-    scan.settle(node).await.unwrap();
+    scan.finish(node).await.unwrap();
     true
 }
 
@@ -143,12 +143,12 @@ async fn a_join_starts_no_scan_for_a_recovered_journal_that_an_idle_peer_uses() 
     first.journal.close().await.unwrap();
     nodes.remove(1);
 
-    let heir = nodes.join(2, false).await;
-    assert!(scans(&heir).await);
+    let successor = nodes.join(2, false).await;
+    assert!(scans(&successor).await);
     let peer = nodes.join(3, false).await;
     assert!(!scans(&peer).await, "the joining node");
     let _last = nodes.join(4, false).await;
-    assert!(!scans(&peer).await && !scans(&heir).await, "the mounted nodes");
+    assert!(!scans(&peer).await && !scans(&successor).await, "the mounted nodes");
 
     // The journal's request for a scan takes effect again once the node that uses the journal is gone.
     nodes.remove(2);

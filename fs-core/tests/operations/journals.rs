@@ -5,7 +5,9 @@ use std::sync::Arc;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 
-use crate::common::{Maker, ROOT, assert_sound, checker, close, mount, new_volume_of, new_volume_with, run, write_all};
+use crate::common::{
+    Maker, ROOT, assert_fsck_clean, checker, close, mount, new_volume_of, new_volume_with, run, write_all,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -35,7 +37,7 @@ fn a_volume_gets_more_journals_while_it_is_used() {
 }
 
 #[test]
-fn a_journal_takes_no_room_that_others_need() {
+fn adding_a_journal_fails_if_space_is_short_or_the_volume_is_frozen() {
     run(async {
         let disk = Arc::new(new_volume_with(Maker::Gfs2, BlockSize::MAX, 1).await);
         let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
@@ -47,6 +49,6 @@ fn a_journal_takes_no_room_that_others_need() {
         fs.thaw();
         fs.unmount().await.unwrap();
         assert_eq!(checker::errors(disk.clone()).await, Vec::<String>::new());
-        assert_sound(&disk, "after one more journal");
+        assert_fsck_clean(&disk, "after one more journal");
     });
 }

@@ -9,10 +9,12 @@ use fs_core::attr::{Allocation, Caller, RenameMode, SetAttr, SetXattr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions, NewOwner, OpFuture, Replay, Synchronous};
-use fs_core::quota::Mode;
+use fs_core::quota::QuotaMode;
 use test_kit::disk::VolatileDisk;
 
-use crate::common::{ForkDisk, Maker, ROOT, TickingEnv, assert_sound, mount, new_volume, read_whole, run, write_all};
+use crate::common::{
+    ForkDisk, Maker, ROOT, TickingEnv, assert_fsck_clean, mount, new_volume, read_whole, run, write_all,
+};
 
 const CACHE_BYTES: u64 = 16 << 20;
 
@@ -26,7 +28,7 @@ async fn fresh() -> Arc<ForkDisk> {
 }
 
 #[test]
-fn a_setuid_directory_hands_down_its_owner_where_that_is_asked_for() {
+fn with_suiddir_new_inodes_inherit_the_owner_of_a_setuid_directory() {
     const OWNER: Caller = Caller { uid: 2000, gid: 2000, umask: 0 };
     const OTHER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
     run(async {
@@ -119,7 +121,7 @@ async fn state(device: Arc<dyn BlockDevice>) -> Vec<String> {
 }
 
 #[test]
-fn a_mount_says_which_changes_are_durable_when_they_return() {
+fn sync_and_dirsync_decide_which_changes_are_durable_on_return() {
     run(async {
         for synchronous in [Synchronous::Asked, Synchronous::Names, Synchronous::Everything] {
             let disk = Arc::new(VolatileDisk::new(&*fresh().await));
@@ -128,25 +130,25 @@ fn a_mount_says_which_changes_are_durable_when_they_return() {
             let file = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
             fs.sync().await.unwrap();
             let mut before = state(Arc::new(disk.after_power_cut())).await;
-            for (change, of_names, done) in changes(&fs, file) {
+            for (change, changes_entries, done) in changes(&fs, file) {
                 done.await.unwrap();
                 let after = state(Arc::new(disk.after_power_cut())).await;
                 let durable = match synchronous {
                     Synchronous::Asked => false,
-                    Synchronous::Names => of_names,
+                    Synchronous::Names => changes_entries,
                     Synchronous::Everything => true,
                 };
                 assert_eq!(after != before, durable, "{synchronous:?}, {change}: {after:?}");
                 before = after;
             }
             fs.unmount().await.unwrap();
-            assert_sound(&disk.after_power_cut(), "unmounted");
+            assert_fsck_clean(&disk.after_power_cut(), "unmounted");
         }
     });
 }
 
 /// A crashed volume, whose journal needs a replay.
-async fn left_volume() -> ForkDisk {
+async fn crashed_volume() -> ForkDisk {
     let disk = fresh().await;
     let fs = mount(Arc::clone(&disk) as _, CACHE_BYTES, false).await.unwrap();
     let file = fs.mknod(fs.root(), b"settled", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
@@ -159,18 +161,18 @@ async fn left_volume() -> ForkDisk {
     disk.fork()
 }
 
-const LOOK: fn() -> MountOptions =
-    || MountOptions { replay: Replay::Never, quota: Mode::On, ..MountOptions::default() };
+const NO_RECOVERY: fn() -> MountOptions =
+    || MountOptions { replay: Replay::Never, quota: QuotaMode::On, ..MountOptions::default() };
 
 #[test]
-fn who_does_not_replay_changes_not_a_byte() {
+fn norecovery_mount_writes_nothing() {
     run(async {
-        let left = left_volume().await;
+        let crashed = crashed_volume().await;
         for protected in [false, true] {
-            let disk = Arc::new(if protected { left.write_protected() } else { left.fork() });
-            let fs = mounted(Arc::clone(&disk) as _, LOOK()).await.unwrap();
+            let disk = Arc::new(if protected { crashed.write_protected() } else { crashed.fork() });
+            let fs = mounted(Arc::clone(&disk) as _, NO_RECOVERY()).await.unwrap();
             tokio::spawn(Arc::clone(&fs).background());
-            assert!(fs.is_read_only() && fs.quota_mode() == Mode::Off);
+            assert!(fs.is_read_only() && fs.quota_mode() == QuotaMode::Off);
             let settled = fs.lookup(fs.root(), b"settled").await.unwrap().ino;
             assert_eq!(read_whole(&fs, settled).await.unwrap(), [1; 20_000]);
             assert!(matches!(fs.lookup(fs.root(), b"logged").await, Err(FsError::NotFound)), "only the log has it");
@@ -180,24 +182,24 @@ fn who_does_not_replay_changes_not_a_byte() {
             fs.freeze().await.unwrap();
             assert!(fs.thaw());
             fs.unmount().await.unwrap();
-            assert_eq!(disk.differing(&left), [], "written to, although nothing was to be");
+            assert_eq!(disk.differing(&crashed), [], "written to, although nothing was to be");
         }
         let refused =
-            mounted(Arc::new(left.write_protected()), MountOptions { read_only: true, ..MountOptions::default() });
+            mounted(Arc::new(crashed.write_protected()), MountOptions { read_only: true, ..MountOptions::default() });
         let Err(FsError::NotMountable(line)) = refused.await else { panic!("replayed on a disk that takes no write") };
         assert!(line.contains("-o norecovery"), "{line}");
         // A later mount that replays the journal finds the logged file.
-        let fs = mount(Arc::new(left.fork()), CACHE_BYTES, false).await.unwrap();
+        let fs = mount(Arc::new(crashed.fork()), CACHE_BYTES, false).await.unwrap();
         let logged = fs.lookup(fs.root(), b"logged").await.unwrap().ino;
         assert_eq!(read_whole(&fs, logged).await.unwrap(), [2; 20_000]);
     });
 }
 
 #[test]
-fn a_journal_that_cannot_be_read_stops_only_those_who_need_it() {
+fn corrupt_journal_does_not_prevent_a_norecovery_mount() {
     const LOG_HEADER: [u8; 8] = [1, 0x16, 0x19, 0x70, 0, 0, 0, 8];
     run(async {
-        let disk = left_volume().await;
+        let disk = crashed_volume().await;
         for addr in 0..disk.blocks(BlockSize::MAX) {
             if disk.block(addr, BlockSize::MAX).starts_with(&LOG_HEADER) {
                 disk.poke(addr << BlockSize::MAX.shift(), &[0; 4096]);
@@ -205,22 +207,22 @@ fn a_journal_that_cannot_be_read_stops_only_those_who_need_it() {
         }
         let refused = mount(Arc::new(disk.fork()), CACHE_BYTES, false).await;
         assert!(matches!(refused, Err(FsError::Corrupt { .. })));
-        let fs = mounted(Arc::new(disk.fork()), LOOK()).await.unwrap();
+        let fs = mounted(Arc::new(disk.fork()), NO_RECOVERY()).await.unwrap();
         let settled = fs.lookup(fs.root(), b"settled").await.unwrap().ino;
         assert_eq!(read_whole(&fs, settled).await.unwrap(), [1; 20_000]);
     });
 }
 
 #[test]
-fn what_does_not_fit_together_without_the_log_fails_alone() {
+fn with_norecovery_corruption_fails_only_the_operation() {
     run(async {
-        let disk = left_volume().await;
-        let fs = mounted(Arc::new(disk.fork()), LOOK()).await.unwrap();
+        let disk = crashed_volume().await;
+        let fs = mounted(Arc::new(disk.fork()), NO_RECOVERY()).await.unwrap();
         let ino = fs.mknod(fs.root(), b"x", 0o100_644, (0, 0), ROOT).await;
         assert!(matches!(ino, Err(FsError::ReadOnly)));
         let settled = fs.lookup(fs.root(), b"settled").await.unwrap().ino;
         disk.poke(settled.get() << BlockSize::MAX.shift(), &[0xff; 4096]);
-        for (options, withdraws) in [(LOOK(), false), (MountOptions::default(), true)] {
+        for (options, withdraws) in [(NO_RECOVERY(), false), (MountOptions::default(), true)] {
             let fs = mounted(Arc::new(disk.fork()), options).await.unwrap();
             assert!(matches!(fs.lookup(fs.root(), b"settled").await, Err(FsError::Corrupt { .. })));
             assert_eq!(fs.withdrawn().is_some(), withdraws);

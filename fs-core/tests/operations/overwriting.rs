@@ -19,19 +19,19 @@ const BLOCK: usize = 4096;
 const BLOCKS: usize = 24;
 
 /// A disk whose writes can be held back.
-struct HeldDisk {
+struct StallingDisk {
     disk: VolatileDisk,
     is_held: watch::Sender<bool>,
 }
 
-impl HeldDisk {
+impl StallingDisk {
     /// The number of writes that are held back.
     fn held(&self) -> usize {
         self.is_held.receiver_count()
     }
 }
 
-impl BlockDevice for HeldDisk {
+impl BlockDevice for StallingDisk {
     fn geometry(&self) -> Geometry {
         self.disk.geometry()
     }
@@ -57,8 +57,8 @@ impl BlockDevice for HeldDisk {
 }
 
 /// A volume with a synced file of [`BLOCKS`] blocks of zeroes, which are also in the block cache.
-async fn with_file(volume: &ForkDisk) -> (Arc<HeldDisk>, Arc<Fs>, InodeNo) {
-    let disk = Arc::new(HeldDisk { disk: VolatileDisk::new(volume), is_held: watch::Sender::new(false) });
+async fn with_file(volume: &ForkDisk) -> (Arc<StallingDisk>, Arc<Fs>, InodeNo) {
+    let disk = Arc::new(StallingDisk { disk: VolatileDisk::new(volume), is_held: watch::Sender::new(false) });
     let fs = mount(Arc::clone(&disk) as _, 16 << 20, false).await.unwrap();
     let ino = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
     write_all(&fs, ino, 0, &vec![0; BLOCKS * BLOCK]).await.unwrap();
@@ -114,8 +114,8 @@ fn writes_into_holes_reach_the_device_together_and_appear_only_when_written() {
         make_sparse(&fs, ino, 1100).await;
         disk.is_held.send_replace(true);
         // The third needs two new indirect blocks and a request for each, and the last overlaps the first.
-        let places = [(0, 1), (8, 2), (507, 3), (1050, 4), (2, 5)];
-        let mut writes = pin!(join_all(places.map(|(block, byte)| direct(&fs, ino, block, vec![byte; 4 * BLOCK]))));
+        let ranges = [(0, 1), (8, 2), (507, 3), (1050, 4), (2, 5)];
+        let mut writes = pin!(join_all(ranges.map(|(block, byte)| direct(&fs, ino, block, vec![byte; 4 * BLOCK]))));
         assert!(poll!(&mut writes).is_pending());
         assert_eq!(disk.held(), 5);
 
@@ -127,13 +127,13 @@ fn writes_into_holes_reach_the_device_together_and_appear_only_when_written() {
 
         assert!(writes.await.into_iter().all(|len| len.unwrap() as usize == 4 * BLOCK));
         fs.fdatasync(ino).await.unwrap();
-        places.into_iter().for_each(|(block, byte)| expected[block * BLOCK..][..4 * BLOCK].fill(byte));
+        ranges.into_iter().for_each(|(block, byte)| expected[block * BLOCK..][..4 * BLOCK].fill(byte));
         assert!(after_replay(disk.disk.after_power_cut()).await == expected);
     });
 }
 
 #[test]
-fn a_seek_beside_writes_into_holes_finds_no_corruption() {
+fn seek_during_writes_into_holes_finds_no_corruption() {
     run(async {
         let (disk, fs, ino) = with_file(&new_volume(Maker::Lunfs, BlockSize::MAX).await).await;
         make_sparse(&fs, ino, 1100).await;

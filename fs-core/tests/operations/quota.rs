@@ -11,18 +11,18 @@ use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta;
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::quota::{Kind, Mode, Quota, QuotaId, SetQuota};
+use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
 
 use crate::common::checker::errors_with_quotas;
 use crate::common::{
-    ForkDisk, Maker, ROOT, Rng, Step, TickingEnv, assert_sound, fixture, new_volume, new_volume_of, new_volume_with,
-    read_whole, run,
+    ForkDisk, Maker, ROOT, Rng, Step, TickingEnv, assert_fsck_clean, fixture, new_volume, new_volume_of,
+    new_volume_with, read_whole, run,
 };
 
 const CACHE_BYTES: u64 = 8 << 20;
 const SIZES: [u32; 4] = [512, 1024, 2048, 4096];
 
-async fn mount(disk: &Arc<ForkDisk>, quota: Mode, read_only: bool) -> Arc<Fs> {
+async fn mount(disk: &Arc<ForkDisk>, quota: QuotaMode, read_only: bool) -> Arc<Fs> {
     let device: Arc<dyn block::device::BlockDevice> = disk.clone();
     let options = MountOptions { cache_bytes: CACHE_BYTES, quota, read_only, ..MountOptions::default() };
     Fs::mount(device, options, Arc::new(TickingEnv::default())).await.unwrap()
@@ -41,7 +41,7 @@ async fn used(fs: &Fs, id: QuotaId) -> u64 {
     fs.quota(id).await.unwrap().used_blocks
 }
 
-async fn all(fs: &Fs, kind: Kind) -> Vec<Quota> {
+async fn all(fs: &Fs, kind: QuotaKind) -> Vec<Quota> {
     let (mut found, mut from) = (Vec::new(), 0);
     while let Some(quota) = fs.quota_next(QuotaId { kind, id: from }).await.unwrap() {
         assert!(quota.id.kind == kind && quota.id.id >= from);
@@ -55,15 +55,15 @@ async fn all(fs: &Fs, kind: Kind) -> Vec<Quota> {
 }
 
 /// Asserts that an unmounted volume is consistent, and that its quota usage equals a recount.
-async fn assert_counted(disk: &Arc<ForkDisk>, story: &str) {
+async fn assert_counted(disk: &Arc<ForkDisk>, context: &str) {
     let errors = errors_with_quotas(disk.clone()).await;
-    assert!(errors.is_empty(), "{story}: {errors:#?}");
-    assert_sound(disk, story);
+    assert!(errors.is_empty(), "{context}: {errors:#?}");
+    assert_fsck_clean(disk, context);
 }
 
 /// Makes a random change as a random user. `refused` counts the changes that fail with EDQUOT.
 async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, refused: &mut u64) {
-    let who = caller(rng.below(6) as u32 * 700, rng.below(4) as u32 * 333);
+    let requester = caller(rng.below(6) as u32 * 700, rng.below(4) as u32 * 333);
     let is_new = names.is_empty() || rng.one_in(4);
     let name = if is_new { format!("n{}", rng.next_u64()).into_bytes() } else { rng.pick(names).clone() };
     let inode = match fs.lookup(fs.root(), &name).await {
@@ -72,21 +72,23 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
         Err(error) => panic!("{error}"),
     };
     let result = match (inode, rng.below(9)) {
-        (None, 0..3) => fs.mkdir(fs.root(), &name, 0o755, who).await.map(|attr| fs.forget(attr.ino, 1)),
-        (None, 3) => fs.symlink(fs.root(), &name, b"target", who).await.map(|attr| fs.forget(attr.ino, 1)),
-        (None, _) => fs.mknod(fs.root(), &name, 0o100_644, (0, 0), who).await.map(|attr| fs.forget(attr.ino, 1)),
+        (None, 0..3) => fs.mkdir(fs.root(), &name, 0o755, requester).await.map(|attr| fs.forget(attr.ino, 1)),
+        (None, 3) => fs.symlink(fs.root(), &name, b"target", requester).await.map(|attr| fs.forget(attr.ino, 1)),
+        (None, _) => fs.mknod(fs.root(), &name, 0o100_644, (0, 0), requester).await.map(|attr| fs.forget(attr.ino, 1)),
         (Some(ino), 0..3) => {
             let len = 1 + rng.below(40 * block);
-            fs.write(ino, rng.below(300 * block), vec![1; len as usize], WriteFlags::default(), who).await.map(drop)
+            fs.write(ino, rng.below(300 * block), vec![1; len as usize], WriteFlags::default(), requester)
+                .await
+                .map(drop)
         }
         (Some(ino), 3) => {
             let value = vec![7; rng.below(5 * block.min(3000)) as usize];
             let name = format!("user.{}", rng.below(5));
-            fs.setxattr(ino, name.as_bytes(), &value, &SetXattr::default(), who).await
+            fs.setxattr(ino, name.as_bytes(), &value, &SetXattr::default(), requester).await
         }
         (Some(ino), 4) => {
             let size_bytes = Some(rng.below(200 * block));
-            fs.setattr(ino, &SetAttr { size_bytes, ..SetAttr::default() }, who).await.map(drop)
+            fs.setattr(ino, &SetAttr { size_bytes, ..SetAttr::default() }, requester).await.map(drop)
         }
         (Some(ino), 5) => {
             let (uid, gid) = (Some(rng.below(6) as u32 * 700), Some(rng.below(4) as u32 * 333));
@@ -96,11 +98,11 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
         }
         (Some(_), 6) => {
             let to = rng.pick(names).clone();
-            fs.rename(fs.root(), &name, fs.root(), &to, RenameMode::Replace, who).await
+            fs.rename(fs.root(), &name, fs.root(), &to, RenameMode::Replace, requester).await
         }
         (Some(ino), 7) => {
             let to = format!("l{}", rng.next_u64()).into_bytes();
-            let linked = fs.link(ino, fs.root(), &to, who).await.map(|attr| fs.forget(attr.ino, 1));
+            let linked = fs.link(ino, fs.root(), &to, requester).await.map(|attr| fs.forget(attr.ino, 1));
             names.push(to);
             linked
         }
@@ -136,11 +138,11 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
 
 /// Returns the number of changes that failed with EDQUOT.
 async fn random_run(maker: Maker, size: BlockSize, seed: u64) -> u64 {
-    let story = format!("{maker:?} blocks of {} seed {seed}", size.bytes());
-    let _step = Step::new(story.clone());
+    let context = format!("{maker:?} blocks of {} seed {seed}", size.bytes());
+    let _step = Step::new(context.clone());
     let (mut rng, mut names, mut refused) = (Rng::from_state(seed), Vec::new(), 0);
     let disk = Arc::new(new_volume(maker, size).await);
-    let mut fs = mount(&disk, Mode::On, false).await;
+    let mut fs = mount(&disk, QuotaMode::On, false).await;
     assert_eq!([used(&fs, QuotaId::user(0)).await, used(&fs, QuotaId::group(0)).await], [1, 1], "the root directory");
     limit(&fs, QuotaId::user(700), 150).await;
     limit(&fs, QuotaId::group(333), 400).await;
@@ -153,24 +155,24 @@ async fn random_run(maker: Maker, size: BlockSize, seed: u64) -> u64 {
         }
         if round % 2 == 0 {
             fs.unmount().await.unwrap();
-            assert_counted(&disk, &story).await;
-            fs = mount(&disk, Mode::On, false).await;
+            assert_counted(&disk, &context).await;
+            fs = mount(&disk, QuotaMode::On, false).await;
         } else {
             // Simulates a crash after a sync: mounting the copy replays the log and applies the pending quota changes.
             fs.sync().await.unwrap();
             let copy = Arc::new(disk.fork());
-            let again = mount(&copy, Mode::Account, false).await;
+            let again = mount(&copy, QuotaMode::Account, false).await;
             again.unmount().await.unwrap();
-            assert_counted(&copy, &format!("{story}, replayed")).await;
+            assert_counted(&copy, &format!("{context}, replayed")).await;
         }
     }
     fs.unmount().await.unwrap();
-    assert_counted(&disk, &story).await;
+    assert_counted(&disk, &context).await;
     refused
 }
 
 #[test]
-fn usage_is_what_a_recount_finds_in_every_block_size() {
+fn usage_equals_a_recount_in_every_block_size() {
     let seed = std::env::var("LUNFS_QUOTA_SEED").ok().map(|text| text.parse().unwrap());
     let mut refused = 0;
     for bytes in SIZES {
@@ -181,12 +183,12 @@ fn usage_is_what_a_recount_finds_in_every_block_size() {
     assert!(refused > 20 || seed.is_some(), "only {refused} were refused");
 }
 
-async fn file_of(fs: &Fs, name: &[u8], who: Caller) -> InodeNo {
-    fs.mknod(fs.root(), name, 0o100_600, (0, 0), who).await.unwrap().ino
+async fn file_of(fs: &Fs, name: &[u8], owner: Caller) -> InodeNo {
+    fs.mknod(fs.root(), name, 0o100_600, (0, 0), owner).await.unwrap().ino
 }
 
-async fn write(fs: &Fs, ino: InodeNo, offset: u64, len: u64, who: Caller) -> Result<u32, FsError> {
-    fs.write(ino, offset, vec![3; len as usize], WriteFlags::default(), who).await
+async fn write(fs: &Fs, ino: InodeNo, offset: u64, len: u64, owner: Caller) -> Result<u32, FsError> {
+    fs.write(ino, offset, vec![3; len as usize], WriteFlags::default(), owner).await
 }
 
 fn is_refused<T>(result: &Result<T, FsError>) -> bool {
@@ -198,26 +200,26 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
     for bytes in SIZES {
         run(async {
             let size = BlockSize::new(bytes).unwrap();
-            let (block, user, who) = (size.bytes_u64(), QuotaId::user(7), caller(7, 8));
+            let (block, user, owner) = (size.bytes_u64(), QuotaId::user(7), caller(7, 8));
             let disk = Arc::new(new_volume(Maker::Lunfs, size).await);
-            let fs = mount(&disk, Mode::On, false).await;
-            let file = file_of(&fs, b"file", who).await;
+            let fs = mount(&disk, QuotaMode::On, false).await;
+            let file = file_of(&fs, b"file", owner).await;
             let other = file_of(&fs, b"other", caller(9, 9)).await;
-            let dir = fs.mkdir(fs.root(), b"dir", 0o777, who).await.unwrap().ino;
+            let dir = fs.mkdir(fs.root(), b"dir", 0o777, owner).await.unwrap().ino;
             limit(&fs, user, 100).await;
-            let holes = file_of(&fs, b"holes", who).await;
-            write(&fs, holes, 3 * block, block, who).await.unwrap();
-            write(&fs, holes, 0, 1, who).await.unwrap();
+            let holes = file_of(&fs, b"holes", owner).await;
+            write(&fs, holes, 3 * block, block, owner).await.unwrap();
+            write(&fs, holes, 0, 1, owner).await.unwrap();
             // A write that exceeds the limit is short.
-            let written = u64::from(write(&fs, file, 0, 4000 * block, who).await.unwrap());
+            let written = u64::from(write(&fs, file, 0, 4000 * block, owner).await.unwrap());
             assert!(written.is_multiple_of(block) && written > 80 * block, "{written}");
             assert_eq!(used(&fs, user).await, 100);
             // Every further allocation fails, but overwrites succeed.
-            assert!(is_refused(&write(&fs, file, written, 1, who).await));
-            assert!(is_refused(&write(&fs, file, 1 << 30, 1, who).await));
-            assert_eq!(write(&fs, file, 0, block, who).await.unwrap(), bytes);
+            assert!(is_refused(&write(&fs, file, written, 1, owner).await));
+            assert!(is_refused(&write(&fs, file, 1 << 30, 1, owner).await));
+            assert_eq!(write(&fs, file, 0, block, owner).await.unwrap(), bytes);
             let flags = WriteFlags { append: true, ..WriteFlags::default() };
-            assert!(is_refused(&fs.write(file, 0, vec![1], flags, who).await));
+            assert!(is_refused(&fs.write(file, 0, vec![1], flags, owner).await));
             // Writeback of a mapping does not identify the writer, so the limit applies to root too.
             let flags = WriteFlags { from_cache: true, ..WriteFlags::default() };
             assert!(is_refused(&fs.write(holes, block, vec![1], flags, ROOT).await));
@@ -230,10 +232,10 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
                 let expected = if [0, 3].contains(&index) { 7 } else { 0 };
                 assert!(found.iter().all(|byte| *byte == expected), "block {index}");
             }
-            assert!(is_refused(&fs.mknod(fs.root(), b"new", 0o100_600, (0, 0), who).await));
-            assert!(is_refused(&fs.mkdir(fs.root(), b"new", 0o700, who).await));
-            assert!(is_refused(&fs.symlink(fs.root(), b"new", b"target", who).await));
-            assert!(is_refused(&fs.setxattr(file, b"user.a", b"1", &SetXattr::default(), who).await));
+            assert!(is_refused(&fs.mknod(fs.root(), b"new", 0o100_600, (0, 0), owner).await));
+            assert!(is_refused(&fs.mkdir(fs.root(), b"new", 0o700, owner).await));
+            assert!(is_refused(&fs.symlink(fs.root(), b"new", b"target", owner).await));
+            assert!(is_refused(&fs.setxattr(file, b"user.a", b"1", &SetXattr::default(), owner).await));
             let give = SetAttr { uid: Some(7), ..SetAttr::default() };
             assert!(
                 is_refused(&fs.setattr(other, &give, ROOT).await),
@@ -255,7 +257,7 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
             assert!(is_refused(&renamed.await));
             // An extension that allocates no block succeeds.
             let larger = SetAttr { size_bytes: Some(1 << 40), ..SetAttr::default() };
-            fs.setattr(file, &larger, who).await.unwrap();
+            fs.setattr(file, &larger, owner).await.unwrap();
             assert_eq!(used(&fs, user).await, 100, "nothing of what was refused has happened");
             // Root may exceed the limit, and the owner is charged.
             write(&fs, file, 200 * block, block, ROOT).await.unwrap();
@@ -263,12 +265,12 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
             // The quota of a deleted file is available at once, even if the inode is still queued to be freed.
             fs.unlink(fs.root(), b"file").await.unwrap();
             fs.forget(file, 1);
-            let again = fs.mknod(fs.root(), b"again", 0o100_600, (0, 0), who).await.unwrap().ino;
-            assert_eq!(u64::from(write(&fs, again, 0, 20 * block, who).await.unwrap()), 20 * block);
+            let again = fs.mknod(fs.root(), b"again", 0o100_600, (0, 0), owner).await.unwrap().ino;
+            assert_eq!(u64::from(write(&fs, again, 0, 20 * block, owner).await.unwrap()), 20 * block);
             // A group limit also applies to a chgrp into that group.
             limit(&fs, QuotaId::group(50), 5).await;
             let give = SetAttr { gid: Some(50), ..SetAttr::default() };
-            assert!(is_refused(&fs.setattr(again, &give, who).await));
+            assert!(is_refused(&fs.setattr(again, &give, owner).await));
             fs.setattr(other, &give, caller(9, 9)).await.unwrap();
             assert_eq!([used(&fs, QuotaId::group(50)).await, used(&fs, QuotaId::user(9)).await], [1, made + 1]);
             for ino in [other, dir, again] {
@@ -281,19 +283,19 @@ fn a_limit_is_reached_exactly_and_holds_for_every_kind_of_growth() {
 }
 
 #[test]
-fn truncation_upwards_is_refused_where_it_takes_a_block() {
+fn extending_truncate_is_refused_if_it_needs_a_block_beyond_the_limit() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
-        let fs = mount(&disk, Mode::On, false).await;
-        let (who, size_bytes) = (caller(7, 8), Some(1 << 20));
-        let file = file_of(&fs, b"file", who).await;
-        write(&fs, file, 0, 100, who).await.unwrap();
+        let fs = mount(&disk, QuotaMode::On, false).await;
+        let (owner, size_bytes) = (caller(7, 8), Some(1 << 20));
+        let file = file_of(&fs, b"file", owner).await;
+        write(&fs, file, 0, 100, owner).await.unwrap();
         limit(&fs, QuotaId::group(8), 1).await;
         let larger = SetAttr { size_bytes, ..SetAttr::default() };
-        assert!(is_refused(&fs.setattr(file, &larger, who).await));
+        assert!(is_refused(&fs.setattr(file, &larger, owner).await));
         assert_eq!(fs.getattr(file).await.unwrap().size_bytes, 100);
         limit(&fs, QuotaId::group(8), 2).await;
-        assert_eq!(fs.setattr(file, &larger, who).await.unwrap().size_bytes, 1 << 20);
+        assert_eq!(fs.setattr(file, &larger, owner).await.unwrap().size_bytes, 1 << 20);
         fs.unmount().await.unwrap();
         assert_counted(&disk, "truncation").await;
     });
@@ -303,16 +305,16 @@ fn truncation_upwards_is_refused_where_it_takes_a_block() {
 fn accounting_counts_and_refuses_nothing_and_off_does_neither() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
-        let who = caller(7, 8);
-        let fs = mount(&disk, Mode::Account, false).await;
+        let owner = caller(7, 8);
+        let fs = mount(&disk, QuotaMode::Account, false).await;
         limit(&fs, QuotaId::user(7), 3).await;
-        let file = file_of(&fs, b"file", who).await;
-        write(&fs, file, 0, 4096 * 10, who).await.unwrap();
+        let file = file_of(&fs, b"file", owner).await;
+        write(&fs, file, 0, 4096 * 10, owner).await.unwrap();
         assert_eq!(used(&fs, QuotaId::user(7)).await, 11);
         fs.unmount().await.unwrap();
         assert_counted(&disk, "accounting").await;
-        let fs = mount(&disk, Mode::Off, false).await;
-        write(&fs, file, 4096 * 10, 4096, who).await.unwrap();
+        let fs = mount(&disk, QuotaMode::Off, false).await;
+        write(&fs, file, 4096 * 10, 4096, owner).await.unwrap();
         // With quotas off, limits can still be read and set.
         limit(&fs, QuotaId::user(7), 4).await;
         assert_eq!(used(&fs, QuotaId::user(7)).await, 11);
@@ -320,23 +322,23 @@ fn accounting_counts_and_refuses_nothing_and_off_does_neither() {
         let errors = errors_with_quotas(disk.clone()).await;
         assert!(errors.len() == 2 && errors.iter().all(|error| error.starts_with("quota-usage")), "{errors:?}");
         // After a recount, an operator can correct the usage.
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         for id in [QuotaId::user(7), QuotaId::group(8)] {
             let change = SetQuota { used_blocks: Some(12), ..SetQuota::default() };
             assert_eq!(fs.set_quota(id, &change).await.unwrap().used_blocks, 12);
         }
-        assert!(is_refused(&write(&fs, file, 4096 * 11, 1, who).await));
+        assert!(is_refused(&write(&fs, file, 4096 * 11, 1, owner).await));
         fs.unmount().await.unwrap();
         assert_counted(&disk, "set right").await;
     });
 }
 
 #[test]
-fn operations_side_by_side_do_not_get_past_a_limit_together() {
+fn concurrent_operations_do_not_exceed_a_limit() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_time().build().unwrap();
     runtime.block_on(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         limit(&fs, QuotaId::user(7), 200).await;
         let tasks: Vec<_> = (0..8)
             .map(|number| {
@@ -364,29 +366,30 @@ fn operations_side_by_side_do_not_get_past_a_limit_together() {
 }
 
 #[test]
-fn the_largest_numbers_have_their_place_in_the_quota_file() {
+fn quota_file_stores_the_largest_ids() {
     for bytes in SIZES {
         for maker in [Maker::Lunfs, Maker::Gfs2] {
             run(async {
                 let disk = Arc::new(new_volume(maker, BlockSize::new(bytes).unwrap()).await);
-                let fs = mount(&disk, Mode::On, false).await;
+                let fs = mount(&disk, QuotaMode::On, false).await;
                 let ids = [0, 5, 6, 46, 1000, 65_534, 1 << 20, u32::MAX - 1, u32::MAX];
                 for id in ids {
                     limit(&fs, QuotaId::group(id), u64::from(id) + 100).await;
                     file_of(&fs, format!("of {id}").as_bytes(), caller(id, id)).await;
                 }
                 for _ in 0..2 {
-                    let found: Vec<u32> = all(&fs, Kind::User).await.iter().map(|quota| quota.id.id).collect();
+                    let found: Vec<u32> = all(&fs, QuotaKind::User).await.iter().map(|quota| quota.id.id).collect();
                     assert_eq!(found, ids);
-                    let found: Vec<u64> = all(&fs, Kind::Group).await.iter().map(|quota| quota.limit_blocks).collect();
+                    let found: Vec<u64> =
+                        all(&fs, QuotaKind::Group).await.iter().map(|quota| quota.limit_blocks).collect();
                     assert_eq!(found, ids.map(|id| u64::from(id) + 100));
                     fs.sync_quotas().await.unwrap();
                 }
                 fs.unmount().await.unwrap();
                 assert_counted(&disk, &format!("{maker:?}, blocks of {bytes}")).await;
                 // Reading the report writes nothing.
-                let fs = mount(&disk, Mode::Account, true).await;
-                assert_eq!(all(&fs, Kind::User).await.len(), ids.len());
+                let fs = mount(&disk, QuotaMode::Account, true).await;
+                assert_eq!(all(&fs, QuotaKind::User).await.len(), ids.len());
                 fs.unmount().await.unwrap();
             });
         }
@@ -394,25 +397,25 @@ fn the_largest_numbers_have_their_place_in_the_quota_file() {
 }
 
 #[test]
-fn more_users_than_the_change_file_has_slots_get_in_turn() {
+fn more_ids_than_change_file_slots_are_all_accounted() {
     run(async {
         // 30 slots in each of 2048 blocks; each file takes two.
         let _step = Step::new("many users".to_owned());
         let disk = Arc::new(new_volume_of(96 << 20, BlockSize::MIN, 1).await);
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         let mut dir = fs.root();
         for number in 0..31_000_u32 {
             if number.is_multiple_of(250) {
                 dir = fs.mkdir(fs.root(), format!("d{number}").as_bytes(), 0o755, ROOT).await.unwrap().ino;
             }
-            let who = caller(10 + number, 10 + number);
-            let attr = fs.mknod(dir, number.to_string().as_bytes(), 0o100_600, (0, 0), who).await.unwrap();
+            let owner = caller(10 + number, 10 + number);
+            let attr = fs.mknod(dir, number.to_string().as_bytes(), 0o100_600, (0, 0), owner).await.unwrap();
             fs.forget(attr.ino, 1);
         }
         // Most changes have reached the quota file, although no quota sync was requested.
         fs.sync().await.unwrap();
-        let copy = mount(&Arc::new(disk.fork()), Mode::Off, true).await;
-        assert!(all(&copy, Kind::User).await.len() > 10_000);
+        let copy = mount(&Arc::new(disk.fork()), QuotaMode::Off, true).await;
+        assert!(all(&copy, QuotaKind::User).await.len() > 10_000);
         fs.unmount().await.unwrap();
         assert_counted(&disk, "many users").await;
     });
@@ -422,7 +425,7 @@ fn more_users_than_the_change_file_has_slots_get_in_turn() {
 fn a_full_volume_leaves_changes_pending_and_loses_none() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         let ballast = file_of(&fs, b"ballast", caller(1, 1)).await;
         let small = file_of(&fs, b"small", caller(1, 1)).await;
         fs.sync_quotas().await.unwrap();
@@ -438,16 +441,16 @@ fn a_full_volume_leaves_changes_pending_and_loses_none() {
         assert_eq!(used(&fs, QuotaId::user(4_000_000_000)).await, 1);
         fs.unmount().await.unwrap();
         assert_counted(&disk, "full").await;
-        for quota in [Mode::Off, Mode::Account] {
+        for quota in [QuotaMode::Off, QuotaMode::Account] {
             let fs = mount(&disk, quota, false).await;
-            assert_eq!(used(&fs, QuotaId::user(4_000_000_000)).await, u64::from(quota == Mode::Account));
+            assert_eq!(used(&fs, QuotaId::user(4_000_000_000)).await, u64::from(quota == QuotaMode::Account));
             fs.unmount().await.unwrap();
             assert_counted(&disk, "full, mounted again").await;
         }
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         fs.unlink(fs.root(), b"ballast").await.unwrap();
         fs.unmount().await.unwrap();
-        let fs = mount(&disk, Mode::Off, false).await;
+        let fs = mount(&disk, QuotaMode::Off, false).await;
         assert_eq!(used(&fs, QuotaId::group(3_000_000_000)).await, 1, "it is in the quota file now");
         fs.unmount().await.unwrap();
         assert_counted(&disk, "room again").await;
@@ -466,13 +469,13 @@ fn put_slot(disk: &ForkDisk, block: u64, index: u64, change: i64, flags: u32, id
 }
 
 #[test]
-fn what_other_nodes_left_in_their_change_files_is_gathered() {
+fn mount_applies_the_change_files_of_other_nodes() {
     run(async {
         let disk = Arc::new(new_volume_with(Maker::Gfs2, BlockSize::MAX, 2).await);
         let blocks = change_blocks(&disk, BlockSize::MAX);
         assert_eq!(blocks.len(), 512);
         // The limit does not apply to pending changes, whose blocks are already allocated.
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         limit(&fs, QuotaId::user(77), 20).await;
         fs.unmount().await.unwrap();
         put_slot(&disk, blocks[0], 3, 5, 1, 77);
@@ -481,24 +484,24 @@ fn what_other_nodes_left_in_their_change_files_is_gathered() {
         put_slot(&disk, blocks[255], 253, 10, 1, 77);
         put_slot(&disk, blocks[256], 0, 100, 1, 77);
         put_slot(&disk, blocks[511], 253, 7, 0, 77);
-        let read_only = mount(&Arc::new(disk.fork()), Mode::On, true).await;
+        let read_only = mount(&Arc::new(disk.fork()), QuotaMode::On, true).await;
         assert_eq!([used(&read_only, QuotaId::user(77)).await, used(&read_only, QuotaId::group(77)).await], [115, 5]);
-        assert_eq!(all(&read_only, Kind::User).await.last().unwrap().id, QuotaId::user(77));
-        let fs = mount(&disk, Mode::On, false).await;
+        assert_eq!(all(&read_only, QuotaKind::User).await.last().unwrap().id, QuotaId::user(77));
+        let fs = mount(&disk, QuotaMode::On, false).await;
         assert_eq!([used(&fs, QuotaId::user(77)).await, used(&fs, QuotaId::group(77)).await], [115, 5]);
         fs.unmount().await.unwrap();
         for block in blocks {
             assert!(disk.block(block, BlockSize::MAX)[24..].iter().all(|byte| *byte == 0), "block {block}");
         }
-        let fs = mount(&disk, Mode::Off, false).await;
+        let fs = mount(&disk, QuotaMode::Off, false).await;
         assert_eq!([used(&fs, QuotaId::user(77)).await, used(&fs, QuotaId::group(77)).await], [115, 5]);
         fs.unmount().await.unwrap();
-        assert_sound(&disk, "gathered");
+        assert_fsck_clean(&disk, "gathered");
     });
 }
 
 #[test]
-fn values_that_make_no_sense_are_limits_of_their_own() {
+fn extreme_change_values_saturate_and_an_oversized_limit_is_refused() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Gfs2, BlockSize::MAX).await);
         let blocks = change_blocks(&disk, BlockSize::MAX);
@@ -506,7 +509,7 @@ fn values_that_make_no_sense_are_limits_of_their_own() {
         put_slot(&disk, blocks[0], 1, i64::MAX, 0, 5);
         put_slot(&disk, blocks[0], 2, i64::MAX, 0xffff_fffe, 6);
         put_slot(&disk, blocks[1], 2, i64::MAX, 0xffff_fffe, 6);
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         assert_eq!(used(&fs, QuotaId::user(5)).await, 0);
         assert_eq!(used(&fs, QuotaId::group(6)).await, i64::MAX as u64);
         let file = file_of(&fs, b"file", caller(5, 6)).await;
@@ -521,11 +524,11 @@ fn values_that_make_no_sense_are_limits_of_their_own() {
 }
 
 #[test]
-fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
+fn corrupt_quota_files_cause_no_panic_or_hang() {
     run(async {
         let base = new_volume(Maker::Gfs2, BlockSize::MAX).await;
         let disk = Arc::new(base.fork());
-        let fs = mount(&disk, Mode::On, false).await;
+        let fs = mount(&disk, QuotaMode::On, false).await;
         for id in [3, 5000, 4_000_000_000] {
             limit(&fs, QuotaId::user(id), 1000).await;
             file_of(&fs, format!("of {id}").as_bytes(), caller(id, id)).await;
@@ -554,7 +557,7 @@ fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
                 copy.poke(addr * 4096 + offset, &value.to_be_bytes());
             }
             let device: Arc<dyn block::device::BlockDevice> = copy.clone();
-            let options = MountOptions { cache_bytes: CACHE_BYTES, quota: Mode::On, ..MountOptions::default() };
+            let options = MountOptions { cache_bytes: CACHE_BYTES, quota: QuotaMode::On, ..MountOptions::default() };
             let Ok(fs) = Fs::mount(device, options, Arc::new(TickingEnv::default())).await else {
                 failed += 1;
                 continue;
@@ -568,8 +571,8 @@ fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
                     }
                 }
                 fs.set_quota(QuotaId::group(5000), &SetQuota { warn_blocks: Some(5), ..SetQuota::default() }).await?;
-                let who = caller(5000, 3);
-                fs.mknod(fs.root(), b"new", 0o100_600, (0, 0), who).await?;
+                let owner = caller(5000, 3);
+                fs.mknod(fs.root(), b"new", 0o100_600, (0, 0), owner).await?;
                 fs.sync_quotas().await?;
                 fs.unmount().await
             };
@@ -586,7 +589,7 @@ fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
 /// The quota file must be a system file, which is charged to no user: its own growth would otherwise have to be
 /// recorded in it.
 #[test]
-fn a_quota_file_that_belongs_to_somebody_is_damage_for_those_who_count() {
+fn quota_file_without_the_system_flag_fails_only_mounts_with_quotas() {
     const SYSTEM: u32 = 0x200;
     run(async {
         let disk = Arc::new(new_volume(Maker::Gfs2, BlockSize::MAX).await);
@@ -604,10 +607,10 @@ fn a_quota_file_that_belongs_to_somebody_is_damage_for_those_who_count() {
         disk.poke(at, &(flags & !SYSTEM).to_be_bytes());
         let options = |quota| MountOptions { cache_bytes: CACHE_BYTES, quota, ..MountOptions::default() };
         let device: Arc<dyn block::device::BlockDevice> = disk.clone();
-        let refused = Fs::mount(device, options(Mode::On), Arc::new(TickingEnv::default())).await;
+        let refused = Fs::mount(device, options(QuotaMode::On), Arc::new(TickingEnv::default())).await;
         let Err(FsError::Corrupt { kind, .. }) = refused else { panic!("it is mounted, and counts") };
         assert_eq!(kind, CorruptKind::SystemFileShape { name: "quota" });
-        mount(&disk, Mode::Off, false).await.unmount().await.unwrap();
+        mount(&disk, QuotaMode::Off, false).await.unmount().await.unwrap();
     });
 }
 
@@ -636,10 +639,10 @@ fn quotas_of_the_kernel_are_read() {
             wanted.sort_unstable();
             assert!(wanted.len() > 10);
             let disk = Arc::new(fixture(&name));
-            for (quota, read_only) in [(Mode::Off, true), (Mode::On, true), (Mode::On, false)] {
+            for (quota, read_only) in [(QuotaMode::Off, true), (QuotaMode::On, true), (QuotaMode::On, false)] {
                 let fs = mount(&disk, quota, read_only).await;
-                let mut found = all(&fs, Kind::User).await;
-                found.extend(all(&fs, Kind::Group).await);
+                let mut found = all(&fs, QuotaKind::User).await;
+                found.extend(all(&fs, QuotaKind::Group).await);
                 let found: Vec<_> = found
                     .iter()
                     .filter(|quota| quota.id.id != 0)
@@ -648,7 +651,7 @@ fn quotas_of_the_kernel_are_read() {
                 assert_eq!(found, wanted, "{name}");
                 fs.unmount().await.unwrap();
             }
-            assert_sound(&disk, &name);
+            assert_fsck_clean(&disk, &name);
         });
     }
 }

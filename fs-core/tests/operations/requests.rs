@@ -10,7 +10,7 @@ use fs_core::ops::data::ReadKind;
 use futures_util::StreamExt;
 use test_kit::disk::YieldingDisk;
 
-use super::others::Others;
+use super::peers::Peers;
 use crate::common::{ForkDisk, ROOT, TickingEnv, close, mount, pattern, volume_of_groups, write_all};
 
 const PAGE: usize = 8192;
@@ -23,7 +23,7 @@ async fn create(fs: &Fs, name: usize, content: &[u8]) -> InodeNo {
 }
 
 /// A shared mount with a cold cache, of a volume with `count` files of `size` bytes.
-async fn cold(count: usize, size: usize) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Others>) {
+async fn cold(count: usize, size: usize) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Peers>) {
     let disk = volume_of_groups(4).await;
     let fs = mount(disk.clone(), 256 << 20, false).await.unwrap();
     for name in 0..count {
@@ -32,16 +32,16 @@ async fn cold(count: usize, size: usize) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Others>
     remount(fs, disk).await
 }
 
-async fn remount(fs: Arc<Fs>, disk: Arc<ForkDisk>) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Others>) {
+async fn remount(fs: Arc<Fs>, disk: Arc<ForkDisk>) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Peers>) {
     close(fs, &disk, "files").await;
-    let (device, others) = (Arc::new(YieldingDisk(Arc::clone(&disk))), Others::new());
+    let (device, peers) = (Arc::new(YieldingDisk(Arc::clone(&disk))), Peers::new());
     let env = Arc::new(TickingEnv::default());
-    let fs = Fs::mount_with(device, MountOptions::default(), env, Arc::<Others>::clone(&others)).await.unwrap();
+    let fs = Fs::mount_with(device, MountOptions::default(), env, Arc::<Peers>::clone(&peers)).await.unwrap();
     tokio::spawn(Arc::clone(&fs).share());
     tokio::spawn(Arc::clone(&fs).background());
     // The first background work reads too.
     settle(&fs).await;
-    (fs, disk, others)
+    (fs, disk, peers)
 }
 
 async fn settle(fs: &Fs) {
@@ -92,16 +92,16 @@ async fn random_and_direct_reads_are_not_read_ahead() {
 
 #[tokio::test]
 async fn readahead_hides_no_write_of_this_node_or_a_peer() {
-    let (fs, disk, others) = cold(1, PAGES * PAGE).await;
+    let (fs, disk, peers) = cold(1, PAGES * PAGE).await;
     let (ino, mut content) = (fs.lookup(fs.root(), b"0").await.unwrap().ino, pattern(0, PAGES * PAGE));
     for page in 0..PAGES - 300 {
         assert!(read_page(&fs, ino, page, ReadKind::Uncached).await == content[page * PAGE..][..PAGE], "page {page}");
         let (offset, data) = ((page + 1 + page * 7 % 23) * PAGE, pattern(page as u64 + 1, 4096));
         content[offset..][..4096].copy_from_slice(&data);
         if page % 50 == 49 {
-            let place = fs.place(ino, offset as u64).await.unwrap().unwrap();
-            others.take(Name::inode(ino)).await;
-            disk.poke(place, &data);
+            let disk_offset = fs.device_offset(ino, offset as u64).await.unwrap().unwrap();
+            peers.take(Name::inode(ino)).await;
+            disk.poke(disk_offset, &data);
         } else {
             let how = WriteFlags { direct: page % 3 > 0, ..WriteFlags::default() };
             fs.write(ino, offset as u64, data, how, ROOT).await.unwrap();
@@ -137,16 +137,16 @@ async fn a_backup_reads_leaves_dinodes_and_data_in_bulk() {
 }
 
 #[tokio::test]
-async fn a_long_listing_reads_its_dinodes_in_bulk() {
+async fn long_readdirplus_reads_its_dinodes_in_bulk() {
     let ((fs, ..), mut after, mut count) = (cold(10_000, 0).await, 0, 0);
     let list = async {
         for end in (200..=10_000).step_by(200) {
             let (from, mut emit) = (after, |entry: &DirEntry, _: &Attr| {
-                let has_room = count < end;
-                if has_room {
+                let fits = count < end;
+                if fits {
                     (after, count) = (entry.cookie, count + 1);
                 }
-                has_room
+                fits
             });
             fs.readdirplus(fs.root(), from, &mut emit).await.unwrap();
         }
@@ -178,7 +178,7 @@ async fn a_recursive_chown_reads_and_locks_in_bulk() {
             fs.mknod(dir, &name, 0o100_644, (0, 0), ROOT).await.unwrap();
         }
     }
-    let (fs, _, others) = remount(fs, disk).await;
+    let (fs, _, peers) = remount(fs, disk).await;
     let chown = async {
         for dir in children(&fs, fs.root()).await {
             for file in children(&fs, dir).await {
@@ -187,7 +187,7 @@ async fn a_recursive_chown_reads_and_locks_in_bulk() {
             }
         }
     };
-    let ((requests, _), waits) = (reads(&fs, chown).await, *others.waits.lock());
+    let ((requests, _), waits) = (reads(&fs, chown).await, *peers.waits.lock());
     assert!(requests < 150 && waits < 300, "{requests} reads and {waits} lock waits for 1,000 files");
 }
 
@@ -204,7 +204,7 @@ async fn the_data_of_new_small_files_shares_writes() {
 }
 
 #[tokio::test]
-async fn a_commit_beside_a_copy_writes_at_most_one_batch_of_it() {
+async fn commit_during_a_copy_writes_at_most_one_batch_of_it() {
     let fs = mount(volume_of_groups(8).await, 256 << 20, false).await.unwrap();
     let (log, copy) = (create(&fs, 0, &[1; 5000]).await, create(&fs, 1, &[]).await);
     fs.fsync(log).await.unwrap();

@@ -11,7 +11,7 @@ use fs_core::attr::{Attr, DirEntry, SetAttr};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::glock::service::{Answer, Demands, Grant, Kind, LockService, Mode, Name, Neighbours};
+use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
 use parking_lot::Mutex;
 
 use crate::common::{ForkDisk, ROOT, Step, TickingEnv, mount, new_volume_of};
@@ -28,13 +28,13 @@ struct CountingLocks {
 }
 
 impl LockService for CountingLocks {
-    fn neighbours(&self) -> Option<Neighbours> {
-        Some(Neighbours { me: Writer { slot: 0, generation: 1 }, others: [].into() })
+    fn neighbours(&self) -> Option<JournalWriters> {
+        Some(JournalWriters { me: Writer { slot: 0, generation: 1 }, others: [].into() })
     }
 
-    fn ask_by(&self, _: Arc<Demands>) {}
+    fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
-    fn acquire(&self, name: Name, _: Mode, _: bool) -> Answer<'_> {
+    fn acquire(&self, name: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         self.requests.fetch_add(u64::from(name.kind == Kind::Inode), Ordering::Relaxed);
         let is_new = self.held.lock().insert(name);
         Box::pin(std::future::ready(Ok(if is_new { Grant::Anew } else { Grant::Still })))

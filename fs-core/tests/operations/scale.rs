@@ -28,18 +28,18 @@ async fn resize(fs: &Fs, ino: InodeNo, size: u64) {
 }
 
 /// Counts the extents of a file. A gap for indirect blocks does not start a new one.
-async fn pieces(fs: &Fs, ino: InodeNo) -> usize {
+async fn count_extents(fs: &Fs, ino: InodeNo) -> usize {
     let (mut count, mut last) = (0, 0);
     for offset in (0..fs.getattr(ino).await.unwrap().size_bytes).step_by(4096) {
-        let place = fs.place(ino, offset).await.unwrap().unwrap();
-        count += usize::from(!(last..=last + 3 * 4096).contains(&place));
-        last = place;
+        let disk_offset = fs.device_offset(ino, offset).await.unwrap().unwrap();
+        count += usize::from(!(last..=last + 3 * 4096).contains(&disk_offset));
+        last = disk_offset;
     }
     count
 }
 
 #[test]
-fn concurrent_appenders_get_large_pieces() {
+fn concurrent_appenders_get_large_extents() {
     run(async {
         let disk = volume_of_groups(8).await;
         let fs = remount(&disk).await;
@@ -48,7 +48,7 @@ fn concurrent_appenders_get_large_pieces() {
             write_all(&fs, ino, turn << 16, &vec![1; 1 << 16]).await.unwrap();
         }
         for ino in files {
-            assert!(pieces(&fs, ino).await <= 10, "{}", pieces(&fs, ino).await);
+            assert!(count_extents(&fs, ino).await <= 10, "{}", count_extents(&fs, ino).await);
         }
         close(fs, &disk, "appenders").await;
     });
@@ -74,7 +74,7 @@ fn random_writes_keep_two_images_thin_and_contiguous_across_a_remount() {
                 fs = remount(&disk).await;
             }
             for ino in images {
-                assert!(pieces(&fs, ino).await <= 9, "direct={direct}: {}", pieces(&fs, ino).await);
+                assert!(count_extents(&fs, ino).await <= 9, "direct={direct}: {}", count_extents(&fs, ino).await);
             }
         });
     }
@@ -95,7 +95,7 @@ fn large_file_avoids_a_group_of_small_holes() {
         let fs = remount(&disk).await;
         let large = create(&fs, 0, 0).await;
         write_all(&fs, large, 0, &vec![1; 8 << 20]).await.unwrap();
-        assert!(pieces(&fs, large).await <= 4, "{}", pieces(&fs, large).await);
+        assert!(count_extents(&fs, large).await <= 4, "{}", count_extents(&fs, large).await);
     });
 }
 
@@ -159,7 +159,7 @@ async fn yields(work: impl Future<Output = ()>) -> usize {
 /// The disk completes requests at once, like the cache, so only explicit yields count. A file of 64 MiB takes 16
 /// transactions.
 #[test]
-fn freeing_many_blocks_or_inodes_does_not_keep_the_thread() {
+fn freeing_many_blocks_or_inodes_yields_to_other_tasks() {
     run(async {
         let fs = mount(volume_of_groups(16).await, 64 << 20, false).await.unwrap();
         // statfs frees the orphans if the background task has started. The test does not poll that task again.

@@ -44,10 +44,10 @@ fn discarded(disk: &ForkDisk) -> usize {
 }
 
 #[test]
-fn all_that_is_free_is_trimmed_once_and_nothing_else() {
+fn trim_discards_exactly_the_free_blocks_once() {
     run(async {
         for (maker, bytes) in [(Maker::Lunfs, 4096), (Maker::Gfs2, 1024), (Maker::Lunfs, 512)] {
-            let story = format!("{maker:?} {bytes}");
+            let context = format!("{maker:?} {bytes}");
             let disk = Arc::new(new_volume(maker, BlockSize::new(bytes).unwrap()).await);
             let fs = mount(disk.clone(), false).await;
             let kept = new_file(&fs, "kept", 3 << 20).await;
@@ -56,26 +56,26 @@ fn all_that_is_free_is_trimmed_once_and_nothing_else() {
             // The trim first makes recent frees durable, so that it covers them too.
             let first = trim(&fs).await;
             let statfs = fs.statfs().await.unwrap();
-            assert_eq!(first, statfs.blocks_free * u64::from(statfs.block_size_bytes), "{story}");
-            assert_eq!(trim(&fs).await, 0, "{story}: a second time");
+            assert_eq!(first, statfs.blocks_free * u64::from(statfs.block_size_bytes), "{context}");
+            assert_eq!(trim(&fs).await, 0, "{context}: a second time");
             let ino = new_file(&fs, "one", 1 << 20).await;
-            assert_eq!(trim(&fs).await, 0, "{story}: nothing was freed");
+            assert_eq!(trim(&fs).await, 0, "{context}: nothing was freed");
             remove(&fs, "one", ino).await;
-            assert!(trim(&fs).await >= 1 << 20, "{story}: something was");
-            assert!(read_whole(&fs, kept).await.unwrap() == pattern(3 << 20, 3 << 20), "{story}");
-            close(fs, &disk, &story).await;
+            assert!(trim(&fs).await >= 1 << 20, "{context}: something was");
+            assert!(read_whole(&fs, kept).await.unwrap() == pattern(3 << 20, 3 << 20), "{context}");
+            close(fs, &disk, &context).await;
             // The trimmed state is stored on the disk.
             let fs = mount(disk.clone(), false).await;
-            assert_eq!(trim(&fs).await, 0, "{story}: after a remount");
+            assert_eq!(trim(&fs).await, 0, "{context}: after a remount");
             let kept = fs.lookup(fs.root(), b"kept").await.unwrap().ino;
-            assert!(read_whole(&fs, kept).await.unwrap() == pattern(3 << 20, 3 << 20), "{story}");
-            close(fs, &disk, &story).await;
+            assert!(read_whole(&fs, kept).await.unwrap() == pattern(3 << 20, 3 << 20), "{context}");
+            close(fs, &disk, &context).await;
         }
     });
 }
 
 #[test]
-fn a_range_and_a_least_length_are_honoured() {
+fn trim_honours_range_and_minimum_length() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), false).await;
@@ -99,8 +99,8 @@ fn a_range_and_a_least_length_are_honoured() {
         assert_eq!(trim(&fs).await, all);
         assert_eq!(trim(&fs).await, 0);
         assert!(matches!(fs.trim(1 << 40, 4096, 0, ALL, &|| true).await, Err(FsError::Invalid(_))));
-        let nobody = fs.trim(0, u64::MAX, 0, Capabilities::default(), &|| true).await;
-        assert!(matches!(nobody, Err(FsError::NotPermitted(_))));
+        let unprivileged = fs.trim(0, u64::MAX, 0, Capabilities::default(), &|| true).await;
+        assert!(matches!(unprivileged, Err(FsError::NotPermitted(_))));
         let ino = new_file(&fs, "last", 1 << 20).await;
         remove(&fs, "last", ino).await;
         assert!(matches!(fs.trim(0, u64::MAX, 0, ALL, &|| false).await, Err(FsError::Interrupted)));
@@ -128,7 +128,7 @@ fn a_range_shorter_than_one_block_is_invalid() {
 }
 
 #[test]
-fn what_is_freed_is_discarded_once_that_is_durable() {
+fn freed_blocks_are_discarded_only_after_the_commit() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
         let fs = mount(disk.clone(), true).await;
@@ -178,7 +178,7 @@ fn a_device_that_fails_to_discard_loses_nothing() {
 
 /// On a nearly full volume that is trimmed continuously, writers find as much space as without trims.
 #[test]
-fn trims_take_no_space_from_those_who_write() {
+fn concurrent_trims_take_no_space_from_writers() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_time().build().unwrap();
     runtime.block_on(async {
         for discard in [false, true] {

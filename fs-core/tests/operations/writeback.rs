@@ -10,7 +10,7 @@ use fs_core::fs::{DataOrder, Fs, MountOptions};
 use test_kit::disk::VolatileDisk;
 
 use crate::common::{
-    ForkDisk, Maker, ROOT, Rng, TickingEnv, assert_sound, checker, mount, new_volume, pattern, read_whole, run,
+    ForkDisk, Maker, ROOT, Rng, TickingEnv, assert_fsck_clean, checker, mount, new_volume, pattern, read_whole, run,
     write_all,
 };
 
@@ -52,7 +52,7 @@ async fn used_volume() -> ForkDisk {
 }
 
 #[test]
-fn only_with_writeback_a_crash_shows_what_was_there_before() {
+fn crash_exposes_stale_data_only_with_writeback() {
     run(async {
         for (data, is_whole) in [(DataOrder::Ordered, true), (DataOrder::Writeback, false)] {
             let disk = Arc::new(VolatileDisk::new(&used_volume().await));
@@ -74,7 +74,7 @@ fn only_with_writeback_a_crash_shows_what_was_there_before() {
 }
 
 #[test]
-fn what_was_in_the_inode_is_not_lost_when_it_moves_out() {
+fn synced_data_survives_a_crash_after_unstuffing() {
     run(async {
         let extend = SetAttr { size_bytes: Some(1 << 20), ..SetAttr::default() };
         for by_write in [true, false] {
@@ -99,7 +99,7 @@ fn what_was_in_the_inode_is_not_lost_when_it_moves_out() {
 
 /// The model of one file in the random test: the content that fsync has acknowledged, and the parts that have changed
 /// since.
-struct Known {
+struct FileModel {
     name: String,
     ino: InodeNo,
     now: Vec<u8>,
@@ -109,25 +109,25 @@ struct Known {
     cut_to: usize,
 }
 
-impl Known {
+impl FileModel {
     fn touch(&mut self, from: usize, to: usize) {
         for flag in self.touched.iter_mut().take(to).skip(from) {
             *flag = true;
         }
     }
 
-    fn check(&self, found: &[u8], story: &str) {
+    fn check(&self, found: &[u8], context: &str) {
         for (at, byte) in self.acknowledged.iter().enumerate().take(self.cut_to) {
             if !self.touched[at] {
                 let (name, len, was) = (&self.name, found.len(), self.acknowledged.len());
-                assert_eq!(found.get(at), Some(byte), "{story}: byte {at} of {name}, {len} bytes long, once {was}");
+                assert_eq!(found.get(at), Some(byte), "{context}: byte {at} of {name}, {len} bytes long, once {was}");
             }
         }
     }
 }
 
 #[test]
-fn what_fsync_acknowledged_survives_whatever_else_is_lost() {
+fn fsynced_data_survives_random_power_cuts() {
     run(async {
         for seed in 0..40 {
             let mut rng = Rng::from_state(seed);
@@ -137,7 +137,7 @@ fn what_fsync_acknowledged_survives_whatever_else_is_lost() {
             for number in 0..6 {
                 let name = format!("file{number}");
                 let ino = new_file(&fs, &name).await;
-                files.push(Known { name, ino, now: vec![], acknowledged: vec![], touched: vec![], cut_to: 0 });
+                files.push(FileModel { name, ino, now: vec![], acknowledged: vec![], touched: vec![], cut_to: 0 });
             }
             fs.sync().await.unwrap();
             for step in 0..120 {
@@ -181,7 +181,7 @@ fn what_fsync_acknowledged_survives_whatever_else_is_lost() {
             fs.unmount().await.unwrap();
             let found = contents(disk.after_power_cut(), &["file0"]).await;
             assert_eq!(found[0], files[0].now, "seed {seed}");
-            assert_sound(&disk.after_power_cut(), &format!("seed {seed}"));
+            assert_fsck_clean(&disk.after_power_cut(), &format!("seed {seed}"));
         }
     });
 }

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, IoBuf};
-use cluster::area::beat::State;
+use cluster::area::heartbeat::State;
 use cluster::area::survey::Slot;
 use cluster::area::{Area, AreaError, Extent, Flaw};
 use cluster::epoch::Epoch;
@@ -23,7 +23,7 @@ use crate::locate;
 use crate::locate::superblock::Identity;
 use crate::report::Problem;
 
-enum Found {
+enum AreaState {
     Present(Area),
     /// The volume has space for an area, but no valid header there.
     Missing(Extent),
@@ -34,7 +34,7 @@ enum Found {
 /// The state of a volume's cluster area.
 pub struct Inspection {
     device: Arc<dyn BlockDevice>,
-    found: Found,
+    state: AreaState,
     /// Offsets of corrupt copies of the header.
     corrupt_headers: Vec<u64>,
     /// Problems that only a new area solves.
@@ -47,9 +47,9 @@ impl Inspection {
     /// # Errors
     /// `Undecided` for an area of a newer release; `Device`.
     pub fn new(device: &Arc<dyn BlockDevice>, identity: &Identity) -> Result<Self> {
-        let found = find(device, identity)?;
+        let state = find(device, identity)?;
         let (mut corrupt_headers, mut fatal) = (Vec::new(), Vec::new());
-        if let Found::Present(area) = &found {
+        if let AreaState::Present(area) = &state {
             let survey = block_on(area.survey())?;
             let corrupt = survey.headers.iter().filter(|copy| copy.record.as_ref() != Ok(area.header()));
             corrupt_headers.extend(corrupt.map(|copy| copy.offset_bytes));
@@ -59,14 +59,14 @@ impl Inspection {
             }
             fatal.extend(lack_of_slots(&survey.slots, survey.epoch().unwrap_or(&Epoch::none(Lease::DEFAULT))));
         }
-        Ok(Self { device: Arc::clone(device), found, corrupt_headers, fatal })
+        Ok(Self { device: Arc::clone(device), state, corrupt_headers, fatal })
     }
 
     /// The area, if it has a valid header.
     #[must_use]
     pub const fn area(&self) -> Option<&Area> {
-        match &self.found {
-            Found::Present(area) => Some(area),
+        match &self.state {
+            AreaState::Present(area) => Some(area),
             _ => None,
         }
     }
@@ -74,7 +74,7 @@ impl Inspection {
     /// Whether the volume should have an area, and both copies of its header are corrupt.
     #[must_use]
     pub const fn is_missing(&self) -> bool {
-        matches!(self.found, Found::Missing(_))
+        matches!(self.state, AreaState::Missing(_))
     }
 
     /// Whether the volume has an area that a repair keeps, so that the repairing node can join it.
@@ -92,8 +92,8 @@ impl Inspection {
     /// It also shows heartbeats that cannot be decoded because the key is lost.
     #[must_use]
     pub fn activity_checksum(&self) -> u32 {
-        let area = match &self.found {
-            Found::Missing(extent) => Some(range_of(*extent)),
+        let area = match &self.state {
+            AreaState::Missing(extent) => Some(range_of(*extent)),
             _ => self.bytes(),
         };
         area.into_iter().chain(Some(0..OFFSET_BYTES + 4096)).fold(0, |crc, range| {
@@ -113,7 +113,7 @@ impl Inspection {
     }
 }
 
-fn find(device: &Arc<dyn BlockDevice>, identity: &Identity) -> Result<Found> {
+fn find(device: &Arc<dyn BlockDevice>, identity: &Identity) -> Result<AreaState> {
     let accept = |opened: std::result::Result<Area, AreaError>| match opened {
         Ok(area) => Ok(Some(area).filter(|area| identity.uuid.is_none_or(|uuid| uuid == area.header().seal.cluster))),
         Err(error @ AreaError::Header(Flaw::Version(_))) => Err(Error::Undecided(error.to_string())),
@@ -121,18 +121,19 @@ fn find(device: &Arc<dyn BlockDevice>, identity: &Identity) -> Result<Found> {
         Err(_) => Ok(None),
     };
     if let Some(area) = accept(block_on(Area::open(Arc::clone(device), &[])))? {
-        return Ok(Found::Present(area));
+        return Ok(AreaState::Present(area));
     }
     if !identity.is_lunfs() {
-        return Ok(Found::Absent);
+        return Ok(AreaState::Absent);
     }
     // The pointer to the file of an adopted volume may be lost, and the superblock with it.
     let disk = Disk::new(Arc::clone(device), identity.size, &());
     let root = locate::system_files(&disk, identity)?.root;
     let Some(extent) = root.and_then(|root| extent::in_file(&disk, root.link())) else {
-        return Ok(extent::apparent_gap(&disk, identity).map_or(Found::Absent, Found::Missing));
+        return Ok(extent::apparent_gap(&disk, identity).map_or(AreaState::Absent, AreaState::Missing));
     };
-    Ok(accept(block_on(Area::find(Arc::clone(device), extent, &[])))?.map_or(Found::Missing(extent), Found::Present))
+    Ok(accept(block_on(Area::find(Arc::clone(device), extent, &[])))?
+        .map_or(AreaState::Missing(extent), AreaState::Present))
 }
 
 /// Reports a problem if the area has no free slot, or if failures have left most of its slots unusable.

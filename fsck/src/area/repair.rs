@@ -18,7 +18,7 @@ use crate::report::{Action, Risk};
 /// Repairs the area by writing to the overlay of `disk`, whose filesystem is consistent. `first_group` is the byte
 /// offset of the first resource group.
 pub(crate) fn repair(
-    found: &Inspection,
+    inspection: &Inspection,
     disk: &Disk<'_>,
     identity: &Identity,
     first_group: u64,
@@ -26,10 +26,11 @@ pub(crate) fn repair(
     let (file, gap) = (identity.root().and_then(|root| extent::in_file(disk, root)), extent::gap_before(first_group));
     let write = |offset: u64, sector: &[u8]| disk.changes.put(offset >> disk.size.shift(), sector);
     let zeroes = vec![0; to_usize(SECTOR_BYTES)];
-    let has_room = |area: &&Area| [file, gap].iter().flatten().any(|it| it.offset_bytes == area.extent().offset_bytes);
+    let has_extent =
+        |area: &&Area| [file, gap].iter().flatten().any(|it| it.offset_bytes == area.extent().offset_bytes);
 
-    if let Some(area) = found.area().filter(has_room).filter(|_| found.is_joinable()) {
-        for at in &found.corrupt_headers {
+    if let Some(area) = inspection.area().filter(has_extent).filter(|_| inspection.is_joinable()) {
+        for at in &inspection.corrupt_headers {
             let keys = block_on(area.keys()).map_err(|error| Error::Undecided(error.to_string()))?;
             let has_directory_quotas =
                 block_on(area.has_directory_quotas()).map_err(|error| Error::Undecided(error.to_string()))?;
@@ -37,14 +38,14 @@ pub(crate) fn repair(
         }
         let action =
             Action::new(Risk::Safe, "restore-area-header", "restore the cluster area header from its other copy");
-        return Ok((!found.corrupt_headers.is_empty()).then_some(action));
+        return Ok((!inspection.corrupt_headers.is_empty()).then_some(action));
     }
     if let Some(extent) = file.or(gap).filter(|_| identity.is_lunfs()) {
         // With a new key, a late write of a failed node does not count as a record.
         let seal = Seal { cluster: identity.uuid.unwrap_or_default(), key: cluster::area::random_key() };
-        let lease = found.area().map_or(Lease::DEFAULT, |area| area.header().lease);
+        let lease = inspection.area().map_or(Lease::DEFAULT, |area| area.header().lease);
         let device: Arc<dyn BlockDevice> = disk.changes.clone();
-        let stored = found.area().and_then(|area| block_on(area.policy()).ok());
+        let stored = inspection.area().and_then(|area| block_on(area.policy()).ok());
         let policy = stored.filter(|stored| stored.corruption.is_none()).map(|stored| stored.policy);
         let area = block_on(Area::create_in(device, extent, seal, lease, &[]))
             .map_err(|error| Error::Undecided(error.to_string()))?;
@@ -64,7 +65,7 @@ pub(crate) fn repair(
             },
         )));
     }
-    let Some(area) = found.area() else { return Ok(None) };
+    let Some(area) = inspection.area() else { return Ok(None) };
     // The area has no extent left, so it is erased: heartbeats would overwrite blocks that its file no longer owns.
     let start = area.extent().offset_bytes;
     [POINTER_BYTES, start, start + area.header().layout.header_b]

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
-use fs_core::format::rgrp::{self, BLOCKS_PER_BYTE, BlockState, RgrpPlace};
+use fs_core::format::rgrp::{self, BLOCKS_PER_BYTE, BlockState, RgrpLocation};
 use roaring::RoaringTreemap;
 
 use crate::disk::{Condition, Disk};
@@ -23,7 +23,7 @@ pub(crate) struct BitmapBlock {
     pub(crate) described: Range<u64>,
 }
 
-pub(crate) fn bitmap_blocks(size: BlockSize, group: &RgrpPlace) -> impl Iterator<Item = BitmapBlock> + use<> {
+pub(crate) fn bitmap_blocks(size: BlockSize, group: &RgrpLocation) -> impl Iterator<Item = BitmapBlock> + use<> {
     let (header, end, mut next) = (group.addr.0, group.end().0, group.data0.0);
     (header..group.data0.0).map(move |addr| {
         let (kind, offset) = if addr == header {
@@ -49,7 +49,7 @@ pub(crate) struct Bitmaps {
 }
 
 impl Bitmaps {
-    pub(crate) fn read(disk: &Disk<'_>, groups: &[RgrpPlace]) -> Result<Self> {
+    pub(crate) fn read(disk: &Disk<'_>, groups: &[RgrpLocation]) -> Result<Self> {
         let mut bitmaps = Self::default();
         for group in groups {
             disk.proceed()?;

@@ -17,7 +17,7 @@ use crate::salvage::tree::{Extents, Tree};
 const ADDR_LIMIT: u64 = 1 << 56;
 
 /// A journal whose blocks have been found.
-pub(crate) struct Journal {
+pub(crate) struct LocatedJournal {
     /// The pointer tree as it is on the disk, without the pointers that cannot be right.
     pub(crate) tree: Tree,
     /// Every block of the journal: the data blocks of `tree`, with lost and wrong addresses inferred.
@@ -28,7 +28,7 @@ pub(crate) struct Journal {
     pub(crate) head: Option<Head>,
 }
 
-impl Journal {
+impl LocatedJournal {
     /// Locates journal `jid`, whose inode is `inode`. `None` if too little of its pointer tree is left.
     fn locate(disk: &Disk<'_>, jid: u32, inode: &Inode) -> Option<Self> {
         // The block count in a dinode includes the dinode itself.
@@ -121,8 +121,8 @@ fn infer_blocks(data: &Extents, length: u64) -> Option<Extents> {
 }
 
 /// Locates the journals in `inodes`. Both lists are indexed by journal number; `None` stands for a lost journal.
-pub(crate) fn all(disk: &Disk<'_>, inodes: &[Option<Inode>]) -> Vec<Option<Journal>> {
-    (0..).zip(inodes).map(|(jid, inode)| Journal::locate(disk, jid, inode.as_ref()?)).collect()
+pub(crate) fn locate_all(disk: &Disk<'_>, inodes: &[Option<Inode>]) -> Vec<Option<LocatedJournal>> {
+    (0..).zip(inodes).map(|(jid, inode)| LocatedJournal::locate(disk, jid, inode.as_ref()?)).collect()
 }
 
 /// Whether the checksums of the volume's metadata blocks can be trusted.
@@ -130,7 +130,7 @@ pub(crate) fn all(disk: &Disk<'_>, inodes: &[Option<Inode>]) -> Vec<Option<Journ
 /// Only lunfs maintains them, so no other implementation may have written the volume. The GFS2 tools erase the marker,
 /// and kernel GFS2 writes log headers without the stamp of lunfs. The checksums are therefore trusted if the marker is
 /// valid or was lost to corruption, and every log head that was found has the stamp.
-pub(crate) fn checksums_hold(identity: &Identity, journals: &[Option<Journal>]) -> bool {
+pub(crate) fn are_checksums_valid(identity: &Identity, journals: &[Option<LocatedJournal>]) -> bool {
     let heads: Vec<Head> = journals.iter().flatten().filter_map(|journal| journal.head).collect();
     // A marker that keeps its magic number, or that is gone together with the superblock, was not erased by a tool. At
     // least one log head must then show that lunfs wrote the volume.

@@ -6,7 +6,7 @@ use fs_core::addr::BlockAddr;
 use fs_core::attr::FileKind;
 use fs_core::format::dinode::flags;
 use fs_core::format::meta::{self, BlockKind};
-use fs_core::format::rgrp::{RawRindexEntry, RgrpPlace};
+use fs_core::format::rgrp::{RawRindexEntry, RgrpLocation};
 use fs_core::format::system_files::RawQuota;
 use fs_core::journal::extents::SIZE_BYTES_MIN;
 use mkfs::options::JOURNALS_MAX;
@@ -168,7 +168,7 @@ fn role_of(disk: &Disk<'_>, inode: &Inode) -> Option<Role> {
         return (inode.dinode.size >= SIZE_BYTES_MIN && !is_quota_change).then_some(Role::Journal);
     }
     let entry = RawRindexEntry::ref_from_prefix(start);
-    let is_rindex = entry.is_ok_and(|(raw, _)| RgrpPlace::parse(BlockAddr(0), raw, disk.size).is_ok());
+    let is_rindex = entry.is_ok_and(|(raw, _)| RgrpLocation::parse(BlockAddr(0), raw, disk.size).is_ok());
     let has_records = inode.dinode.size > 0 && inode.dinode.size.is_multiple_of(size_of::<RawQuota>() as u64);
     (has_records && !is_rindex).then_some(Role::Quota)
 }

@@ -5,7 +5,7 @@ use fs_core::attr::FileKind;
 use fs_core::dir::{DOT, DOT_DOT};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::{DIR_DEPTH_MAX, flags};
-use fs_core::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, Target};
+use fs_core::format::dirent::{self, DirentTarget, LEAF_HEADER_BYTES, Leaf};
 use fs_core::format::meta::{self, BlockKind};
 
 use super::{Pass, tree, xattr};
@@ -69,7 +69,7 @@ impl Directory {
         let attributes = pass.attributes(inode);
         let dots = [(DOT, inode.link()), (DOT_DOT, parent)];
         let named = dots.into_iter().chain(self.entries.iter().map(|(name, link)| (name.as_slice(), *link)));
-        let mut targets: Vec<Target<'_>> = named.filter_map(|(name, link)| target(name, link)).collect();
+        let mut targets: Vec<DirentTarget<'_>> = named.filter_map(|(name, link)| target(name, link)).collect();
         inode.dinode.entries = u32::try_from(targets.len()).unwrap_or(u32::MAX);
         inode.dinode.nlink = self.link_count();
         let is_linear = space_for(&targets) <= inode.body().len();
@@ -90,7 +90,7 @@ impl Directory {
     }
 
     /// `targets` is sorted by hash. Returns the number of blocks.
-    fn write_hashed(&self, pass: &mut Pass<'_>, inode: &mut Inode, targets: &[Target<'_>]) -> Result<u64> {
+    fn write_hashed(&self, pass: &mut Pass<'_>, inode: &mut Inode, targets: &[DirentTarget<'_>]) -> Result<u64> {
         let (disk, mut own, mut blocks) = (pass.disk, self.blocks.iter().copied(), 0);
         let mut buckets = Vec::new();
         split(disk.size, targets, 0, &mut buckets);
@@ -124,8 +124,8 @@ impl Directory {
     }
 }
 
-fn target(name: &[u8], link: Link) -> Option<Target<'_>> {
-    Some(Target {
+fn target(name: &[u8], link: Link) -> Option<DirentTarget<'_>> {
+    Some(DirentTarget {
         ino: InodeNo::new(link.addr)?,
         formal: link.formal,
         hash: dirent::hash(name),
@@ -134,12 +134,12 @@ fn target(name: &[u8], link: Link) -> Option<Target<'_>> {
     })
 }
 
-fn space_for(targets: &[Target<'_>]) -> usize {
+fn space_for(targets: &[DirentTarget<'_>]) -> usize {
     targets.iter().map(|target| dirent::space_for(target.name.len())).sum()
 }
 
 /// An area of `len` bytes with `targets`, which must fit.
-fn records(targets: &[Target<'_>], len: usize) -> Vec<u8> {
+fn records(targets: &[DirentTarget<'_>], len: usize) -> Vec<u8> {
     let (mut area, mut offset) = (vec![0; len], 0);
     dirent::clear(&mut area);
     for (number, target) in (1..).zip(targets) {
@@ -151,7 +151,12 @@ fn records(targets: &[Target<'_>], len: usize) -> Vec<u8> {
 }
 
 /// Splits `targets`, whose hashes share `depth` bits, until each bucket fits a leaf or has the greatest depth.
-fn split<'a, 'n>(size: BlockSize, targets: &'a [Target<'n>], depth: u16, buckets: &mut Vec<(u16, &'a [Target<'n>])>) {
+fn split<'a, 'n>(
+    size: BlockSize,
+    targets: &'a [DirentTarget<'n>],
+    depth: u16,
+    buckets: &mut Vec<(u16, &'a [DirentTarget<'n>])>,
+) {
     if depth == DIR_DEPTH_MAX || space_for(targets) <= size.leaf_bytes() {
         return buckets.push((depth, targets));
     }
@@ -161,11 +166,11 @@ fn split<'a, 'n>(size: BlockSize, targets: &'a [Target<'n>], depth: u16, buckets
 }
 
 /// Distributes a bucket over one or more leaves.
-fn chain<'a, 'n>(size: BlockSize, mut bucket: &'a [Target<'n>]) -> Vec<&'a [Target<'n>]> {
+fn chain<'a, 'n>(size: BlockSize, mut bucket: &'a [DirentTarget<'n>]) -> Vec<&'a [DirentTarget<'n>]> {
     let mut leaves = Vec::new();
     while leaves.is_empty() || !bucket.is_empty() {
         let mut used = 0;
-        let fits = |target: &&Target<'_>| {
+        let fits = |target: &&DirentTarget<'_>| {
             used += dirent::space_for(target.name.len());
             used <= size.leaf_bytes()
         };

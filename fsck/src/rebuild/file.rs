@@ -56,15 +56,15 @@ fn correct_shape(pass: &mut Pass<'_>, inode: &mut Inode, tree: &Tree) {
     }
     if inode.dinode.check_shape(size).is_err() {
         inode.dinode.kind = FileKind::Regular;
-        pass.act(Risk::Review, "change-type", addr, "convert the invalid symbolic link to a regular file");
+        pass.record_action(Risk::Review, "change-type", addr, "convert the invalid symbolic link to a regular file");
     }
     if tree.height != before.height {
         let message = format!("change the tree height from {} to {}", before.height, tree.height);
-        pass.act(Risk::Review, "correct-height", addr, message);
+        pass.record_action(Risk::Review, "correct-height", addr, message);
     }
     if inode.dinode.size != before.size {
         let message = format!("change the size from {} to {} bytes", before.size, inode.dinode.size);
-        pass.act(Risk::Review, "correct-size", addr, message);
+        pass.record_action(Risk::Review, "correct-size", addr, message);
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) fn rewrite(pass: &mut Pass<'_>, inode: &mut Inode) -> Result<()> {
     if inode.has_flag(flags::TRUNC_IN_PROG) {
         end = inode.dinode.size.div_ceil(disk.size.bytes_u64());
         inode.set_flag(flags::TRUNC_IN_PROG, false);
-        pass.act(Risk::Routine, "finish-truncate", addr, "complete the interrupted truncate");
+        pass.record_action(Risk::Routine, "finish-truncate", addr, "complete the interrupted truncate");
     }
     let (mut data, mut copies) = (Extents::default(), 0);
     for (logical, source) in old.data.iter().take_while(|(logical, _)| *logical < end) {
@@ -91,13 +91,18 @@ pub(super) fn rewrite(pass: &mut Pass<'_>, inode: &mut Inode) -> Result<()> {
     }
     if copies > 0 {
         let message = format!("copy {copies} block(s) that were referenced twice; one of the files has wrong content");
-        pass.act(Risk::Review, "copy-shared-blocks", addr, message);
+        pass.record_action(Risk::Review, "copy-shared-blocks", addr, message);
     }
     if old.dropped > 0 {
         let message = format!("remove {} invalid block pointer(s); that content now reads as zeroes", old.dropped);
-        pass.act(Risk::Review, "remove-pointers", addr, message);
+        pass.record_action(Risk::Review, "remove-pointers", addr, message);
     } else if old.is_corrupt {
-        pass.act(Risk::Review, "reset-indirect-header", addr, "rewrite corrupt indirect blocks; content may be wrong");
+        pass.record_action(
+            Risk::Review,
+            "reset-indirect-header",
+            addr,
+            "rewrite corrupt indirect blocks; content may be wrong",
+        );
     }
     let blocks = if old.height == 0 { 0 } else { tree::write(pass, inode, &data, &old)? };
     let blocks = blocks + xattr::repair(pass, inode, &attributes)?;

@@ -3,7 +3,7 @@
 use fs_core::addr::BlockAddr;
 use fs_core::format::log::StatfsDelta;
 use fs_core::format::meta::BlockKind;
-use fs_core::format::rgrp::{self, BlockState, FLAG_TRIMMED, RawRgrpHeader, RgrpHeader, RgrpPlace};
+use fs_core::format::rgrp::{self, BlockState, FLAG_TRIMMED, RawRgrpHeader, RgrpHeader, RgrpLocation};
 use zerocopy::FromBytes;
 
 use super::Pass;
@@ -23,8 +23,8 @@ const FLAGS: u32 = 0x1f;
 pub(super) struct Generations(Vec<u64>);
 
 impl Generations {
-    pub(super) fn read(disk: &Disk<'_>, groups: &[RgrpPlace]) -> Self {
-        let next = |group: &RgrpPlace| {
+    pub(super) fn read(disk: &Disk<'_>, groups: &[RgrpLocation]) -> Self {
+        let next = |group: &RgrpLocation| {
             let block = disk.read(group.addr.0)?;
             let (raw, _) = RawRgrpHeader::ref_from_prefix(&block).ok()?;
             let is_header = disk.condition(group.addr.0, &block, BlockKind::RGRP) != Condition::Foreign;
@@ -102,7 +102,7 @@ pub(super) fn repair(pass: &mut Pass<'_>) -> Result<StatfsDelta> {
 }
 
 /// Puts the header in front of the bitmap in `block`. Optional fields that `old` leaves unset stay unset.
-fn fill_header(block: &mut [u8], old: Option<&[u8]>, group: &RgrpPlace, header: RgrpHeader, skip: u64) {
+fn fill_header(block: &mut [u8], old: Option<&[u8]>, group: &RgrpLocation, header: RgrpHeader, skip: u64) {
     RgrpHeader::start(group, skip, block);
     header.write_to(block);
     let Some(Ok((old, _))) = old.map(RawRgrpHeader::ref_from_prefix) else { return };

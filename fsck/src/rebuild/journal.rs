@@ -7,18 +7,18 @@ use fs_core::journal::extents::SIZE_BYTES_MIN;
 
 use super::{Pass, system, tree};
 use crate::error::Result;
-use crate::locate::journal::Journal;
+use crate::locate::journal::LocatedJournal;
 use crate::report::Risk;
 use crate::salvage::inode::{Inode, Link};
 use crate::salvage::tree::{Extents, Tree};
 
 /// A journal, and those of its blocks that it could claim because they had no other owner.
-pub(super) struct Claimed {
-    pub(super) journal: Journal,
+pub(super) struct ClaimedJournal {
+    pub(super) journal: LocatedJournal,
     owned: Extents,
 }
 
-pub(super) fn claim(pass: &mut Pass<'_>, journal: Journal) -> Claimed {
+pub(super) fn claim(pass: &mut Pass<'_>, journal: LocatedJournal) -> ClaimedJournal {
     let mut owned = Extents::default();
     for (logical, addr) in journal.blocks.iter() {
         if pass.space.may_own(pass.disk, addr) && pass.space.claimed.insert(addr) {
@@ -26,7 +26,7 @@ pub(super) fn claim(pass: &mut Pass<'_>, journal: Journal) -> Claimed {
         }
     }
     pass.space.reserve(journal.tree.indirect.values().copied());
-    Claimed { journal, owned }
+    ClaimedJournal { journal, owned }
 }
 
 /// Repairs the journal `found`, whose inode is `inode`. Without `found`, creates a journal of about `blocks` blocks.
@@ -34,12 +34,12 @@ pub(super) fn repair(
     pass: &mut Pass<'_>,
     jid: u32,
     inode: Option<Inode>,
-    found: Option<&Claimed>,
+    found: Option<&ClaimedJournal>,
     blocks: u64,
 ) -> Result<Link> {
     let (writes, mut data) = (pass.disk.writes(), Extents::default());
     match found {
-        Some(Claimed { journal, owned }) => {
+        Some(ClaimedJournal { journal, owned }) => {
             for logical in 0..journal.blocks.end() {
                 data.push(logical, owned.addr_of(logical).map_or_else(|| pass.space.allocate(), Ok)?);
             }
@@ -64,10 +64,10 @@ pub(super) fn repair(
     }
     if found.is_none_or(|journal| journal.head.is_none()) {
         let message = format!("recreate journal {jid}; if its node had crashed, that node's last changes are lost");
-        pass.act(Risk::Review, "recreate-journal", inode.addr(), message);
+        pass.record_action(Risk::Review, "recreate-journal", inode.addr(), message);
     } else if pass.disk.writes() != writes {
         let verb = if is_usable { "correct the inode of" } else { "reinitialize" };
-        pass.act(Risk::Safe, "repair-journal", inode.addr(), format!("{verb} journal {jid}"));
+        pass.record_action(Risk::Safe, "repair-journal", inode.addr(), format!("{verb} journal {jid}"));
     }
     Ok(inode.link())
 }

@@ -108,7 +108,7 @@ impl Lost {
             pass.space.reserve([addr]);
             self.directories.insert(addr, listing.parent.map(|parent| parent.addr));
             let message = "recreate the destroyed directory from its leaves, with owner root and mode 0700";
-            pass.act(Risk::Review, "recreate-directory", addr, message);
+            pass.record_action(Risk::Review, "recreate-directory", addr, message);
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl Lost {
     pub(super) fn into_files(mut self, pass: &mut Pass<'_>) -> Vec<u64> {
         for addr in self.orphans {
             if !pass.space.dinodes.contains(addr) {
-                pass.act(Risk::Routine, "free-orphan", addr, "free the unlinked inode");
+                pass.record_action(Risk::Routine, "free-orphan", addr, "free the unlinked inode");
             }
         }
         self.files.retain(|addr| !pass.space.dinodes.contains(*addr));

@@ -74,8 +74,8 @@ pub(crate) struct Input<'a> {
 pub(crate) fn run(disk: &mut Disk<'_>, input: &Input<'_>, actions: &mut Actions) -> Result<Runs> {
     let identity = input.identity;
     let files = locate::system_files(disk, identity)?;
-    let journals = locate::journal::all(disk, &files.journals);
-    disk.checksums = locate::journal::checksums_hold(identity, &journals);
+    let journals = locate::journal::locate_all(disk, &files.journals);
+    disk.checksums = locate::journal::are_checksums_valid(identity, &journals);
     let disk = &*disk;
     // The files were read before the checksum policy was known.
     let files = files.verified(disk);
@@ -116,7 +116,7 @@ pub(crate) fn run(disk: &mut Disk<'_>, input: &Input<'_>, actions: &mut Actions)
 }
 
 impl Pass<'_> {
-    fn act(&mut self, risk: Risk, kind: &'static str, ino: u64, message: impl Into<String>) {
+    fn record_action(&mut self, risk: Risk, kind: &'static str, ino: u64, message: impl Into<String>) {
         self.actions.push(Action::new(risk, kind, message).of(ino));
     }
 
@@ -152,10 +152,15 @@ impl Pass<'_> {
     fn correct_fields(&mut self, inode: &mut Inode, is_system: bool) {
         let (addr, before) = (inode.addr(), inode.dinode.clone());
         if inode.is_corrected {
-            self.act(Risk::Review, "correct-inode-byte", addr, "correct one byte of the inode by its checksum");
+            self.record_action(
+                Risk::Review,
+                "correct-inode-byte",
+                addr,
+                "correct one byte of the inode by its checksum",
+            );
         } else if !inode.is_intact() && !is_system {
             let message = "reset the header and checksum; size, owner, mode, times or inline content may be wrong";
-            self.act(Risk::Review, "reset-inode-header", addr, message);
+            self.record_action(Risk::Review, "reset-inode-header", addr, message);
         }
         inode.set_flag(flags::SYSTEM, is_system);
         if inode.is_directory() {
@@ -175,7 +180,7 @@ impl Pass<'_> {
         }
         inode.dinode.generation = self.generations.admit(group, inode.dinode.generation);
         if inode.dinode != before {
-            self.act(Risk::Safe, "correct-inode", addr, "correct the flags, allocation goal or generation");
+            self.record_action(Risk::Safe, "correct-inode", addr, "correct the flags, allocation goal or generation");
         }
     }
 
@@ -204,7 +209,7 @@ impl Pass<'_> {
             let (risk, note) =
                 if found < counted { (Risk::Review, "; blocks may be missing") } else { (Risk::Safe, "") };
             let message = format!("change the block count from {counted} to {found}{note}");
-            self.act(risk, "correct-block-count", inode.addr(), message);
+            self.record_action(risk, "correct-block-count", inode.addr(), message);
         }
         self.finish(inode, blocks);
     }
@@ -212,7 +217,7 @@ impl Pass<'_> {
     fn set_link_count(&mut self, inode: &mut Inode, found: u32) {
         let counted = std::mem::replace(&mut inode.dinode.nlink, found);
         if counted != found {
-            self.act(
+            self.record_action(
                 Risk::Safe,
                 "correct-link-count",
                 inode.addr(),

@@ -40,7 +40,7 @@ struct Deferred {
 }
 
 /// The link count that an inode records, and the number of directory entries found for it.
-struct Names {
+struct LinkCounts {
     counted: u32,
     found: u32,
 }
@@ -56,7 +56,7 @@ pub(super) struct Namespace {
     /// Files that need rewriting.
     files: Vec<u64>,
     /// Only files with a link count other than one, or with several names.
-    names: BTreeMap<u64, Names>,
+    names: BTreeMap<u64, LinkCounts>,
     doubtful_directories: Vec<Doubtful>,
     doubtful_files: Vec<Doubtful>,
     lost: Lost,
@@ -127,7 +127,7 @@ impl Namespace {
             return Some(inode.link());
         }
         if inode.dinode.nlink != 1 {
-            self.names.insert(addr, Names { counted: inode.dinode.nlink, found: 1 });
+            self.names.insert(addr, LinkCounts { counted: inode.dinode.nlink, found: 1 });
         }
         if !file::survey(pass, &mut inode) {
             self.files.push(addr);
@@ -193,7 +193,7 @@ impl Namespace {
     fn add_name(&mut self, pass: &Pass<'_>, addr: u64, is_certain: bool) -> Option<Link> {
         let is_file = |inode: &Inode| !inode.is_directory() && !self.system.contains(addr);
         let inode = Inode::load(pass.disk, addr, None).filter(is_file)?;
-        let names = self.names.entry(addr).or_insert(Names { counted: 1, found: 1 });
+        let names = self.names.entry(addr).or_insert(LinkCounts { counted: 1, found: 1 });
         (is_certain || names.found < names.counted).then(|| {
             names.found = names.found.saturating_add(1);
             inode.link()
@@ -284,7 +284,7 @@ impl Namespace {
             let parent = parent.unwrap_or(lost_and_found);
             if !directory.keep(pass, &mut inode, parent) {
                 let message = format!("rewrite the directory, keeping {} name(s)", directory.entries.len());
-                pass.act(Risk::Safe, "rewrite-directory", *addr, message);
+                pass.record_action(Risk::Safe, "rewrite-directory", *addr, message);
                 directory.rewrite(pass, &mut inode, parent)?;
             }
         }
@@ -295,7 +295,7 @@ impl Namespace {
     fn create(&mut self, pass: &mut Pass<'_>, parent: Option<Link>, permissions: u32, message: &str) -> Result<Link> {
         let mut inode = pass.new_inode(FileKind::Directory, permissions)?;
         inode.store(pass.disk);
-        pass.act(Risk::Review, "create-directory", inode.addr(), message);
+        pass.record_action(Risk::Review, "create-directory", inode.addr(), message);
         let deferred = Deferred { directory: Directory::default(), parent: parent.or(Some(inode.link())) };
         self.directories.insert(inode.addr(), deferred);
         Ok(inode.link())
@@ -320,7 +320,7 @@ impl Namespace {
             if let Some(deferred) = self.directories.get_mut(&dir.addr) {
                 deferred.directory.insert(&name, link);
             }
-            pass.act(Risk::Review, "reconnect", link.addr, "connect the inode to lost+found");
+            pass.record_action(Risk::Review, "reconnect", link.addr, "connect the inode to lost+found");
         }
         Ok(dir)
     }

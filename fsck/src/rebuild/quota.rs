@@ -1,7 +1,7 @@
 //! Repairs the quota file and the quota change files. Limits are kept; usage is recomputed if quotas are in use.
 
 use fs_core::format::dinode::flags;
-use fs_core::format::directory_quota::{CERTIFICATE_OFFSET_BYTES, HEADER_ID, Header};
+use fs_core::format::directory_quota::{CERTIFICATE_OFFSET_BYTES, DirectoryQuotaHeader, HEADER_ID};
 use fs_core::format::meta::BlockKind;
 use fs_core::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawQuota, RawQuotaChange};
 use fs_core::quota::QuotaId;
@@ -81,14 +81,14 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree, had_cha
     };
     usage.retain(|(index, _)| !is_directory(*index));
     usage.extend(records.iter().filter(|(index, _)| is_directory(*index)).map(|(index, _)| (*index, 0)));
-    if let Some(header) = Header::of(&content.record(group_record(HEADER_ID))) {
+    if let Some(header) = DirectoryQuotaHeader::of(&content.record(group_record(HEADER_ID))) {
         let valid = pass.tagged.iter().filter(|((serial, _), _)| *serial == header.serial());
         usage.extend(valid.map(|((_, id), blocks)| (group_record(*id), *blocks)));
         // Files may have moved to lost+found or lost their tags. The next mount then walks each tree.
         if pass.suspects.directory_quotas || pass.actions.count(Risk::Review) > 0 || !old.is_intact() {
             pass.disk.update(CERTIFICATE_OFFSET_BYTES >> pass.disk.size.shift(), &pass.disk.zeroes());
             let message = "correct the usage of directory quotas; the next mount recounts their trees";
-            pass.act(Risk::Safe, "recount-directory-quotas", inode.addr(), message);
+            pass.record_action(Risk::Safe, "recount-directory-quotas", inode.addr(), message);
         }
     }
     let mut size =

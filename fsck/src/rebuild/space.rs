@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use fs_core::addr::BlockAddr;
-use fs_core::format::rgrp::RgrpPlace;
+use fs_core::format::rgrp::RgrpLocation;
 use roaring::RoaringTreemap;
 
 use crate::disk::Disk;
@@ -19,7 +19,7 @@ pub(crate) type Runs = VecDeque<Range<u64>>;
 
 #[derive(Default)]
 pub(super) struct Space {
-    pub(super) groups: Vec<RgrpPlace>,
+    pub(super) groups: Vec<RgrpLocation>,
     pub(super) recorded: Bitmaps,
     /// Blocks that have their final owner. These become the new bitmaps.
     pub(super) claimed: RoaringTreemap,
@@ -34,7 +34,7 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub(super) fn new(groups: Vec<RgrpPlace>, recorded: Bitmaps) -> Self {
+    pub(super) fn new(groups: Vec<RgrpLocation>, recorded: Bitmaps) -> Self {
         Self { groups, recorded, ..Self::default() }
     }
 

@@ -14,7 +14,7 @@ use super::directory::Directory;
 use super::file::{self, File};
 use super::{Pass, groups, journal, quota, tree};
 use crate::error::Result;
-use crate::locate::journal::Journal;
+use crate::locate::journal::LocatedJournal;
 use crate::locate::system::{Children, SystemFiles};
 use crate::report::Risk;
 use crate::salvage::content::Content;
@@ -24,14 +24,18 @@ use crate::salvage::tree::Tree;
 
 pub(super) struct System {
     files: SystemFiles,
-    journals: Vec<Option<journal::Claimed>>,
+    journals: Vec<Option<journal::ClaimedJournal>>,
     /// The repaired journals.
     jindex: Entries,
 }
 
 impl System {
     /// Claims the dinodes and the blocks of the journals, which must stay contiguous, and reserves the other blocks.
-    pub(super) fn claim(pass: &mut Pass<'_>, mut files: SystemFiles, mut journals: Vec<Option<Journal>>) -> Self {
+    pub(super) fn claim(
+        pass: &mut Pass<'_>,
+        mut files: SystemFiles,
+        mut journals: Vec<Option<LocatedJournal>>,
+    ) -> Self {
         for (inode, journal) in files.journals.iter_mut().zip(&mut journals) {
             *inode = inode.take().filter(|inode| pass.space.claim_dinode(inode.addr()));
             *journal = journal.take().filter(|_| inode.is_some());
@@ -66,7 +70,7 @@ impl System {
 
     /// Repairs all other system files and the resource groups. Returns the master directory.
     pub(super) fn repair(self, pass: &mut Pass<'_>) -> Result<Link> {
-        let (mut per_node, mut had_changes) = (Members::new(self.files.per_node), false);
+        let (mut per_node, mut had_changes) = (SystemDirectory::new(self.files.per_node), false);
         for jid in 0..self.journals.len() {
             per_node.file(pass, format!("inum_range{jid}"), Risk::Safe, keep_inline(size_of::<RawInumRange>()))?;
             per_node.file(pass, format!("statfs_change{jid}"), Risk::Routine, statfs(StatfsDelta::default()))?;
@@ -76,9 +80,9 @@ impl System {
                 Ok(blocks)
             })?;
         }
-        per_node.release_others(pass);
+        per_node.free_remaining(pass);
 
-        let mut shared = Members::new(self.files.shared);
+        let mut shared = SystemDirectory::new(self.files.shared);
         let master = prepare(pass, self.files.master, FileKind::Directory)?;
         for (name, entries) in [("jindex", self.jindex), ("per_node", per_node.entries)] {
             let inode = prepare(pass, shared.found.remove(name.as_bytes()), FileKind::Directory)?;
@@ -93,7 +97,7 @@ impl System {
         // The totals include the statfs inode and the master directory, so both get their blocks first.
         let counters = prepare(pass, shared.found.remove(&b"statfs"[..]), FileKind::Regular)?;
         shared.entries.insert("statfs".into(), counters.link());
-        shared.keep_others(pass)?;
+        shared.keep_remaining(pass)?;
         let link = master.link();
         directory(pass, master, shared.entries, link)?;
         let totals = groups::repair(pass)?;
@@ -137,18 +141,18 @@ fn update_file(
     let blocks = fill(pass, &mut inode, &old)?;
     pass.finish(&mut inode, blocks);
     if pass.disk.writes() != writes {
-        pass.act(risk, "update-system-file", inode.addr(), format!("{verb} the system file {name}"));
+        pass.record_action(risk, "update-system-file", inode.addr(), format!("{verb} the system file {name}"));
     }
     Ok(inode.link())
 }
 
 /// The files of one system directory: those found and not yet repaired, and the entries of the repaired ones.
-struct Members {
+struct SystemDirectory {
     found: Children,
     entries: Entries,
 }
 
-impl Members {
+impl SystemDirectory {
     const fn new(found: Children) -> Self {
         Self { found, entries: BTreeMap::new() }
     }
@@ -166,7 +170,7 @@ impl Members {
     }
 
     /// Frees the remaining files, which this version does not expect in the directory.
-    fn release_others(&mut self, pass: &mut Pass<'_>) {
+    fn free_remaining(&mut self, pass: &mut Pass<'_>) {
         for inode in std::mem::take(&mut self.found).values() {
             pass.space.claimed.remove(inode.addr());
             pass.space.dinodes.remove(inode.addr());
@@ -174,7 +178,7 @@ impl Members {
     }
 
     /// Keeps the remaining regular files, because a newer release may have created them. Frees the rest.
-    fn keep_others(&mut self, pass: &mut Pass<'_>) -> Result<()> {
+    fn keep_remaining(&mut self, pass: &mut Pass<'_>) -> Result<()> {
         for (name, mut inode) in self.found.extract_if(.., |_, inode| inode.dinode.kind == FileKind::Regular) {
             pass.correct_fields(&mut inode, true);
             pass.set_link_count(&mut inode, 1);
@@ -183,7 +187,7 @@ impl Members {
             }
             self.entries.insert(name, inode.link());
         }
-        self.release_others(pass);
+        self.free_remaining(pass);
         Ok(())
     }
 }
@@ -223,7 +227,7 @@ fn directory(pass: &mut Pass<'_>, mut inode: Inode, entries: Entries, parent: Li
     directory.is_changed |= listing.entries != entries;
     directory.entries = entries;
     if !directory.keep(pass, &mut inode, parent) {
-        pass.act(Risk::Safe, "rewrite-directory", inode.addr(), "rewrite the system directory");
+        pass.record_action(Risk::Safe, "rewrite-directory", inode.addr(), "rewrite the system directory");
         directory.rewrite(pass, &mut inode, parent)?;
     }
     Ok(inode.link())

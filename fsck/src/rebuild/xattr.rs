@@ -20,7 +20,7 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, found: &Attributes)
         return Ok(found.blocks.len() as u64);
     }
     let message = format!("rewrite the extended attributes; {} are kept, others may be lost", found.list.len());
-    pass.act(Risk::Review, "rewrite-attributes", inode.addr(), message);
+    pass.record_action(Risk::Review, "rewrite-attributes", inode.addr(), message);
     let (disk, mut own, mut count) = (pass.disk, found.blocks.iter().copied(), 0);
     let mut put = |kind: BlockKind, mut block: Vec<u8>| {
         let addr = pass.space.reuse(own.next())?;
@@ -59,17 +59,17 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, found: &Attributes)
 
 /// Distributes the attributes over blocks, in their order.
 fn pack(size: BlockSize, attributes: &[Attribute]) -> Vec<Vec<(&Attribute, Shape)>> {
-    let (mut blocks, mut room) = (Vec::<Vec<_>>::new(), 0);
+    let (mut blocks, mut free_bytes) = (Vec::<Vec<_>>::new(), 0);
     for attribute in attributes {
         let Some(shape) = Shape::of(size, attribute.name.len(), attribute.value.len()) else { continue };
         match blocks.last_mut() {
-            Some(records) if shape.record_bytes <= room => records.push((attribute, shape)),
+            Some(records) if shape.record_bytes <= free_bytes => records.push((attribute, shape)),
             _ => {
                 blocks.push(vec![(attribute, shape)]);
-                room = size.payload_bytes();
+                free_bytes = size.payload_bytes();
             }
         }
-        room -= shape.record_bytes;
+        free_bytes -= shape.record_bytes;
     }
     blocks
 }

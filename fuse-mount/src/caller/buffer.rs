@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, StatxFlags};
 use serde::{Deserialize, Serialize};
 use support::proc;
 
-use super::syscall::{Abi, Form, Kind};
+use super::syscall::{Abi, IoForm, SyscallKind};
 use super::thread::system_call;
 
 /// `UIO_MAXIOV`.
@@ -20,7 +20,7 @@ const VECTORS_MAX: u64 = 1024;
 /// A READ or WRITE request of `thread` for `len` bytes at `offset` of the file `ino`. `fs` is the device number of the
 /// mount.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Transfer {
+pub(crate) struct DataRequest {
     pub(crate) fs: (u32, u32),
     pub(crate) thread: u32,
     pub(crate) ino: u64,
@@ -41,7 +41,7 @@ pub struct Destination {
 
 /// A shared, writable mapping.
 #[derive(Debug, PartialEq, Eq)]
-struct Mapping {
+struct SharedMapping {
     addresses: Range<u64>,
     ino: u64,
     offset: u64,
@@ -49,13 +49,13 @@ struct Mapping {
 
 /// Returns the parts of a transfer of `len` bytes that lie in `mappings`. The transfer starts `skip` bytes into
 /// `buffers`.
-fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mapping]) -> Vec<Destination> {
+fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[SharedMapping]) -> Vec<Destination> {
     let (mut parts, mut done) = (Vec::new(), 0);
     for buffer in buffers {
         let start = buffer.start.saturating_add(skip).min(buffer.end);
         let end = start.saturating_add(len - done).min(buffer.end);
         skip -= start - buffer.start;
-        for Mapping { addresses, ino, offset } in mappings {
+        for SharedMapping { addresses, ino, offset } in mappings {
             let (from, to) = (start.max(addresses.start), end.min(addresses.end));
             if from < to {
                 let (offset, first) = (offset.saturating_add(from - addresses.start), done + (from - start));
@@ -67,30 +67,31 @@ fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mappin
     parts
 }
 
-impl Transfer {
+impl DataRequest {
     /// Returns the parts of this READ that go to shared, writable mappings of this mount. `None`: the thread has such
     /// mappings but is not in a read call on the file, so the read is asynchronous.
     pub(crate) fn destinations(self) -> Option<Vec<Destination>> {
         let found = proc::Mapping::all(self.thread, self.fs).into_iter().filter(|it| it.can_store);
         let mappings =
-            Vec::from_iter(found.map(|it| Mapping { addresses: it.addresses, ino: it.ino, offset: it.offset }));
+            Vec::from_iter(found.map(|it| SharedMapping { addresses: it.addresses, ino: it.ino, offset: it.offset }));
         if mappings.is_empty() {
             return Some(Vec::new());
         }
-        let (buffers, position) = self.call(Kind::Read)?;
+        let (buffers, position) = self.current_buffers(SyscallKind::Read)?;
         Some(intersect(&buffers, self.offset.checked_sub(position)?, self.len, &mappings))
     }
 
     /// Copies the data of this WRITE from the buffer of the thread's write call.
     pub(crate) fn source(self) -> Option<Vec<u8>> {
         let ((buffers, position), memory) =
-            (self.call(Kind::Write)?, Mapping { addresses: 0..u64::MAX, ino: 0, offset: 0 });
+            (self.current_buffers(SyscallKind::Write)?, SharedMapping { addresses: 0..u64::MAX, ino: 0, offset: 0 });
         let parts = intersect(&buffers, self.offset.checked_sub(position)?, self.len, &[memory]);
-        let parts: Option<Vec<_>> = parts.iter().map(|it| self.copy(it.offset, it.part.end - it.part.start)).collect();
+        let parts: Option<Vec<_>> =
+            parts.iter().map(|it| self.read_memory(it.offset, it.part.end - it.part.start)).collect();
         Some(parts?.concat())
     }
 
-    fn copy(&self, address: u64, len: u64) -> Option<Vec<u8>> {
+    fn read_memory(&self, address: u64, len: u64) -> Option<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(len).ok()?];
         File::open(proc::path(self.thread, "mem")).ok()?.read_exact_at(&mut bytes, address).ok()?;
         Some(bytes)
@@ -98,21 +99,21 @@ impl Transfer {
 
     /// Returns the buffers of the thread's current call, and the file position at which that call began. `None` unless
     /// it is a call of this `direction` on this file.
-    fn call(&self, direction: fn(Form) -> Kind) -> Option<(Vec<Range<u64>>, u64)> {
-        let call = system_call(self.thread)?;
-        let number = call.number?;
-        let [fd, address, count, position] = *call.registers.first_chunk()?;
+    fn current_buffers(&self, direction: fn(IoForm) -> SyscallKind) -> Option<(Vec<Range<u64>>, u64)> {
+        let syscall = system_call(self.thread)?;
+        let number = syscall.number?;
+        let [fd, address, count, position] = *syscall.registers.first_chunk()?;
         let fd = fd & u64::from(u32::MAX);
-        let form_in = |abi| Form::ALL.into_iter().find(|form| number.is(direction(*form), abi));
+        let form_in = |abi| IoForm::ALL.into_iter().find(|form| number.is(direction(*form), abi));
         let (form, position, word_bytes) = match form_in(Abi::Compat) {
-            Some(form) => (form, *call.registers.get(4)? << 32 | position, 4),
+            Some(form) => (form, *syscall.registers.get(4)? << 32 | position, 4),
             None => (form_in(Abi::Native)?, position, 8),
         };
         let (is_vector, has_position) = match form {
-            Form::Plain => (false, false),
-            Form::Positioned => (false, true),
-            Form::Vectored => (true, false),
-            Form::VectoredPositioned => (true, position != u64::MAX),
+            IoForm::Plain => (false, false),
+            IoForm::Positioned => (false, true),
+            IoForm::Vectored => (true, false),
+            IoForm::VectoredPositioned => (true, position != u64::MAX),
         };
         let link = proc::path(self.thread, &format!("fd/{fd}"));
         let file = rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
@@ -127,7 +128,7 @@ impl Transfer {
 
     /// Reads an array of `struct iovec`.
     fn vectors(&self, address: u64, count: u64, word_bytes: u64) -> Option<Vec<Range<u64>>> {
-        let bytes = self.copy(address, count.min(VECTORS_MAX) * 2 * word_bytes)?;
+        let bytes = self.read_memory(address, count.min(VECTORS_MAX) * 2 * word_bytes)?;
         let words: Vec<u64> = match word_bytes {
             4 => bytes.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word).into()).collect(),
             _ => bytes.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect(),
@@ -155,13 +156,13 @@ mod tests {
             (skip, len) in (0_u64..30, 0_u64..60),
         ) {
             let buffers: Vec<_> = buffers.into_iter().map(|(start, len)| span(start, len)).collect();
-            let mappings = [Mapping { addresses: 10..30, ino: 1, offset: 100 }, Mapping { addresses: 30..45, ino: 2, offset: 0 }];
-            let place = |address| {
+            let mappings = [SharedMapping { addresses: 10..30, ino: 1, offset: 100 }, SharedMapping { addresses: 30..45, ino: 2, offset: 0 }];
+            let file_position = |address| {
                 let mapping = mappings.iter().find(|mapping| mapping.addresses.contains(&address))?;
                 Some((mapping.ino, mapping.offset + address - mapping.addresses.start))
             };
             let addresses = buffers.iter().cloned().flatten().skip(skip.try_into().unwrap());
-            let expected: Vec<_> = (0..len).zip(addresses).filter_map(|(index, address)| Some((index, place(address)?))).collect();
+            let expected: Vec<_> = (0..len).zip(addresses).filter_map(|(index, address)| Some((index, file_position(address)?))).collect();
             let bytes = |it: Destination| it.part.zip((it.offset..).map(move |offset| (it.ino, offset)));
             let found: Vec<_> = intersect(&buffers, skip, len, &mappings).into_iter().flat_map(bytes).collect();
             prop_assert_eq!(found, expected);

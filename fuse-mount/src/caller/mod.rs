@@ -8,8 +8,8 @@ mod buffer;
 mod syscall;
 mod thread;
 
+pub(crate) use buffer::DataRequest;
 pub use buffer::Destination;
-pub(crate) use buffer::Transfer;
 pub(crate) use thread::{
     has_applied_reply, is_in_rename, is_in_stat, is_in_sync, truncates_in_write, waits_for_directory,
 };

@@ -7,22 +7,22 @@ use support::proc;
 
 /// How a read or write call takes its buffer and its position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum IoForm {
     Plain,
     Positioned,
     Vectored,
     VectoredPositioned,
 }
 
-impl Form {
+impl IoForm {
     pub(super) const ALL: [Self; 4] = [Self::Plain, Self::Positioned, Self::Vectored, Self::VectoredPositioned];
 }
 
 /// The groups of system calls that the daemon distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    Read(Form),
-    Write(Form),
+pub(super) enum SyscallKind {
+    Read(IoForm),
+    Write(IoForm),
     IoSubmit,
     /// Can truncate a file.
     Truncate,
@@ -41,57 +41,61 @@ pub(super) enum Abi {
 
 /// The system call numbers of each kind and ABI. /proc does not show the ABI, so a number can match a native row and a
 /// compat row.
-const CALLS: &[(Kind, Abi, &[c_long])] = &[
-    (Kind::Read(Form::Plain), Abi::Native, &[libc::SYS_read]),
-    (Kind::Read(Form::Positioned), Abi::Native, &[libc::SYS_pread64]),
-    (Kind::Read(Form::Vectored), Abi::Native, &[libc::SYS_readv]),
-    (Kind::Read(Form::VectoredPositioned), Abi::Native, &[libc::SYS_preadv, libc::SYS_preadv2]),
-    (Kind::Write(Form::Plain), Abi::Native, &[libc::SYS_write]),
-    (Kind::Write(Form::Positioned), Abi::Native, &[libc::SYS_pwrite64]),
-    (Kind::Write(Form::Vectored), Abi::Native, &[libc::SYS_writev]),
-    (Kind::Write(Form::VectoredPositioned), Abi::Native, &[libc::SYS_pwritev, libc::SYS_pwritev2]),
-    (Kind::IoSubmit, Abi::Native, &[libc::SYS_io_submit]),
-    (Kind::Truncate, Abi::Native, &[libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2]),
-    (Kind::Stat, Abi::Native, &[libc::SYS_statx, libc::SYS_newfstatat]),
-    (Kind::Sync, Abi::Native, &[libc::SYS_sync, libc::SYS_fsconfig]),
+const CALLS: &[(SyscallKind, Abi, &[c_long])] = &[
+    (SyscallKind::Read(IoForm::Plain), Abi::Native, &[libc::SYS_read]),
+    (SyscallKind::Read(IoForm::Positioned), Abi::Native, &[libc::SYS_pread64]),
+    (SyscallKind::Read(IoForm::Vectored), Abi::Native, &[libc::SYS_readv]),
+    (SyscallKind::Read(IoForm::VectoredPositioned), Abi::Native, &[libc::SYS_preadv, libc::SYS_preadv2]),
+    (SyscallKind::Write(IoForm::Plain), Abi::Native, &[libc::SYS_write]),
+    (SyscallKind::Write(IoForm::Positioned), Abi::Native, &[libc::SYS_pwrite64]),
+    (SyscallKind::Write(IoForm::Vectored), Abi::Native, &[libc::SYS_writev]),
+    (SyscallKind::Write(IoForm::VectoredPositioned), Abi::Native, &[libc::SYS_pwritev, libc::SYS_pwritev2]),
+    (SyscallKind::IoSubmit, Abi::Native, &[libc::SYS_io_submit]),
+    (
+        SyscallKind::Truncate,
+        Abi::Native,
+        &[libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2],
+    ),
+    (SyscallKind::Stat, Abi::Native, &[libc::SYS_statx, libc::SYS_newfstatat]),
+    (SyscallKind::Sync, Abi::Native, &[libc::SYS_sync, libc::SYS_fsconfig]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Truncate, Abi::Native, &[libc::SYS_open, libc::SYS_creat]),
+    (SyscallKind::Truncate, Abi::Native, &[libc::SYS_open, libc::SYS_creat]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Rename, Abi::Native, &[libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2]),
+    (SyscallKind::Rename, Abi::Native, &[libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2]),
     // The first is renameat(2), and also rename(2) of 32-bit programs.
     #[cfg(target_arch = "aarch64")]
-    (Kind::Rename, Abi::Native, &[38, libc::SYS_renameat2]),
+    (SyscallKind::Rename, Abi::Native, &[38, libc::SYS_renameat2]),
     // No native call with one of these numbers sleeps with a descriptor of the file as its first argument.
     #[cfg(target_arch = "x86_64")]
-    (Kind::Read(Form::Plain), Abi::Compat, &[3]),
+    (SyscallKind::Read(IoForm::Plain), Abi::Compat, &[3]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Read(Form::Positioned), Abi::Compat, &[180]),
+    (SyscallKind::Read(IoForm::Positioned), Abi::Compat, &[180]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Read(Form::Vectored), Abi::Compat, &[145]),
+    (SyscallKind::Read(IoForm::Vectored), Abi::Compat, &[145]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Read(Form::VectoredPositioned), Abi::Compat, &[333, 378]),
+    (SyscallKind::Read(IoForm::VectoredPositioned), Abi::Compat, &[333, 378]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Write(Form::Plain), Abi::Compat, &[4]),
+    (SyscallKind::Write(IoForm::Plain), Abi::Compat, &[4]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Write(Form::Positioned), Abi::Compat, &[181]),
+    (SyscallKind::Write(IoForm::Positioned), Abi::Compat, &[181]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Write(Form::Vectored), Abi::Compat, &[146]),
+    (SyscallKind::Write(IoForm::Vectored), Abi::Compat, &[146]),
     #[cfg(target_arch = "x86_64")]
-    (Kind::Write(Form::VectoredPositioned), Abi::Compat, &[334, 379]),
+    (SyscallKind::Write(IoForm::VectoredPositioned), Abi::Compat, &[334, 379]),
     // No native write has one of these numbers.
     #[cfg(target_arch = "x86_64")]
-    (Kind::Truncate, Abi::Compat, &[5, 8, 92, 93, 193, 194, 295]),
+    (SyscallKind::Truncate, Abi::Compat, &[5, 8, 92, 93, 193, 194, 295]),
     // No native call with one of these numbers looks up a name.
     #[cfg(target_arch = "x86_64")]
-    (Kind::Rename, Abi::Compat, &[38, 302, 353]),
+    (SyscallKind::Rename, Abi::Compat, &[38, 302, 353]),
     #[cfg(target_arch = "aarch64")]
-    (Kind::Rename, Abi::Compat, &[329, 382]),
+    (SyscallKind::Rename, Abi::Compat, &[329, 382]),
 ];
 
 /// Marks the numbers of the x32 ABI.
 const X32_BIT: c_long = 1 << 30;
 
-impl Kind {
+impl SyscallKind {
     /// Whether the table has calls of this kind for this architecture.
     pub(super) fn is_listed(self) -> bool {
         CALLS.iter().any(|(kind, ..)| *kind == self)
@@ -100,19 +104,19 @@ impl Kind {
 
 /// The number of a system call.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Number(c_long);
+pub(super) struct SyscallNumber(c_long);
 
-impl Number {
-    pub(super) fn kinds(self, abi: Abi) -> impl Iterator<Item = Kind> {
+impl SyscallNumber {
+    pub(super) fn kinds(self, abi: Abi) -> impl Iterator<Item = SyscallKind> {
         let rows = CALLS.iter().filter(move |(_, row_abi, numbers)| *row_abi == abi && numbers.contains(&self.0));
         rows.map(|(kind, ..)| *kind)
     }
 
-    pub(super) fn is(self, kind: Kind, abi: Abi) -> bool {
+    pub(super) fn is(self, kind: SyscallKind, abi: Abi) -> bool {
         self.kinds(abi).any(|other| other == kind)
     }
 
-    pub(super) fn is_in_any_abi(self, kind: Kind) -> bool {
+    pub(super) fn is_in_any_abi(self, kind: SyscallKind) -> bool {
         self.is(kind, Abi::Native) || self.is(kind, Abi::Compat)
     }
 }
@@ -121,7 +125,7 @@ impl Number {
 #[derive(Debug)]
 pub(super) struct SystemCall {
     /// The raw number. `None` if the text is malformed.
-    pub(super) number: Option<Number>,
+    pub(super) number: Option<SyscallNumber>,
     /// The arguments, followed by the stack pointer and the program counter.
     pub(super) registers: Vec<u64>,
 }
@@ -138,18 +142,18 @@ impl SystemCall {
 
     pub(super) fn parse(text: &str) -> Self {
         let mut words = text.split_ascii_whitespace();
-        let number = words.next().and_then(|word| word.parse().ok()).map(Number);
+        let number = words.next().and_then(|word| word.parse().ok()).map(SyscallNumber);
         let registers = words.map_while(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok()).collect();
         Self { number, registers }
     }
 
     /// The number without the x32 bit, if the thread has made the call from user space.
-    pub(super) fn user_number(&self) -> Option<Number> {
+    pub(super) fn user_number(&self) -> Option<SyscallNumber> {
         // A kernel thread has no user stack, and an io_uring worker shows the call number of the thread that started
         // it.
         if self.registers.ends_with(&[0, 0]) {
             return None;
         }
-        self.number.map(|Number(number)| Number(number & !X32_BIT))
+        self.number.map(|SyscallNumber(number)| SyscallNumber(number & !X32_BIT))
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use support::proc::{self, Stat};
 
-use super::syscall::{Abi, Kind, SystemCall};
+use super::syscall::{Abi, SyscallKind, SystemCall};
 
 /// The interval at which a running thread is inspected again.
 const POLL: Duration = Duration::from_millis(1);
@@ -89,14 +89,14 @@ pub(crate) fn truncates_in_write(thread: u32) -> Option<bool> {
 /// `Some(true)` for a write call, `Some(false)` for a call that truncates, and `None` if the number proves neither.
 fn is_write(call: &SystemCall) -> Option<bool> {
     let number = call.user_number()?;
-    let is_write = number.kinds(Abi::Native).any(|kind| matches!(kind, Kind::Write(_) | Kind::IoSubmit));
-    (is_write || number.is_in_any_abi(Kind::Truncate)).then_some(is_write)
+    let is_write = number.kinds(Abi::Native).any(|kind| matches!(kind, SyscallKind::Write(_) | SyscallKind::IoSubmit));
+    (is_write || number.is_in_any_abi(SyscallKind::Truncate)).then_some(is_write)
 }
 
 /// Whether `thread` is in rename(2) or a variant of it. `None`: unknown.
 pub(crate) fn is_in_rename(thread: u32) -> Option<bool> {
     match system_call(thread)?.user_number() {
-        Some(number) => Kind::Rename.is_listed().then(|| number.is_in_any_abi(Kind::Rename)),
+        Some(number) => SyscallKind::Rename.is_listed().then(|| number.is_in_any_abi(SyscallKind::Rename)),
         // Only its kernel stack shows the operation of an io_uring worker.
         None => functions(&proc::text(thread, "stack").ok()?).any(|it| it == "io_renameat").then_some(true),
     }
@@ -104,16 +104,16 @@ pub(crate) fn is_in_rename(thread: u32) -> Option<bool> {
 
 /// Whether `thread` is blocked in statx(2) or fstatat(2).
 pub(crate) fn is_in_stat(thread: u32) -> bool {
-    is_blocked_in(thread, Kind::Stat)
+    is_blocked_in(thread, SyscallKind::Stat)
 }
 
 /// Whether `thread` is in sync(2), or in the fsconfig(2) by which the daemon evicts inodes. Both discard errors.
 pub(crate) fn is_in_sync(thread: u32) -> bool {
-    is_blocked_in(thread, Kind::Sync)
+    is_blocked_in(thread, SyscallKind::Sync)
 }
 
 /// Recognises only native calls, and does not wait for a running thread to sleep.
-fn is_blocked_in(thread: u32, kind: Kind) -> bool {
+fn is_blocked_in(thread: u32, kind: SyscallKind) -> bool {
     let number = SystemCall::of(thread).ok().flatten().and_then(|call| call.number);
     number.is_some_and(|number| number.is(kind, Abi::Native))
 }

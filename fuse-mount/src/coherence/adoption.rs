@@ -12,11 +12,11 @@ use fs_core::attr::FileKind;
 use fs_core::ops::handle::Orphan;
 
 use super::cache::KernelCache;
-use super::handles::{KIND_BITS, LISTING, MAPPER, READER, WRITER, kind_of};
+use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
 use super::pages::ALL;
-use super::{Coherence, Policy};
-use crate::kernel::{Errno, NodeId};
-use crate::takeover::{Field, Inherited, Inventory, Ledger, StoredDentry, Tracker};
+use super::{CachePolicy, Coherence};
+use crate::kernel::{Errno, FuseNodeId};
+use crate::takeover::{HeaderField, InheritedInode, Inventory, Ledger, StoredDentry, Tracker};
 
 /// The kernel starts a timeout when the requester wakes up, which is later than the reply.
 const EXPIRY_SLACK: Duration = Duration::from_millis(250);
@@ -25,19 +25,19 @@ impl Coherence {
     /// Starts to use the connection's ledger. Called before the first request.
     pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
         self.opens.store(Tracker::first_handle(ledger) >> KIND_BITS, Ordering::Relaxed);
-        ledger.set(Field::OmitsOpens, self.omits_opens.into());
+        ledger.set(HeaderField::OmitsOpens, self.omits_opens.into());
         match &self.policy {
-            Policy::Shared(cache) => {
+            CachePolicy::Shared(cache) => {
                 cache.table.lock().pages.set_last_inherited(ledger.last_request());
                 cache.table.lock().open_store(ledger, cache.now());
                 cache.ledger.set(Arc::clone(ledger)).ok();
             }
-            Policy::Unshared(policy) => _ = policy.inventory.set(Inventory::new(Arc::clone(ledger))),
+            CachePolicy::Unshared(policy) => _ = policy.inventory.set(Inventory::new(Arc::clone(ledger))),
         }
     }
 
     /// Called when this daemon has left the connection to the next one.
-    pub(crate) fn handed_over(&self) {
+    pub(crate) fn on_handover(&self) {
         if let Some(cache) = self.shared() {
             cache.table.lock().close_store();
             cache.is_handed_over.send_replace(true);
@@ -46,8 +46,9 @@ impl Coherence {
 
     /// Invalidates the pages that the kernel may have from an earlier daemon, unless this daemon counts the file as
     /// open.
-    pub(super) async fn drop_inherited_pages(&self, node: NodeId) {
-        let is_inherited = |cache: &KernelCache| cache.ledger.get().is_some_and(|it| it.get(Field::Incarnation) > 0);
+    pub(super) async fn drop_inherited_pages(&self, node: FuseNodeId) {
+        let is_inherited =
+            |cache: &KernelCache| cache.ledger.get().is_some_and(|it| it.get(HeaderField::Incarnation) > 0);
         let cache = self.shared().filter(|cache| is_inherited(cache) && !cache.is_open(node));
         if let Some((cache, kernel)) = cache.zip(self.kernel.get()) {
             cache.while_serving(kernel.invalidate_pages(node, ALL)).await;
@@ -55,17 +56,17 @@ impl Coherence {
     }
 
     /// Verifies an inherited inode, takes one reference to it, and treats the kernel's cached copy as stale.
-    pub(crate) async fn adopt(&self, ino: InodeNo, inherited: Inherited, orphan: Orphan) -> Result<(), Errno> {
+    pub(crate) async fn adopt(&self, ino: InodeNo, inherited: InheritedInode, orphan: Orphan) -> Result<(), Errno> {
         let (Some(cache), node) = (self.shared(), inherited.node) else { return Err(Errno::STALE) };
         let attr = match node {
-            NodeId::ROOT => self.fs.getattr(ino).await?,
+            FuseNodeId::ROOT => self.fs.getattr(ino).await?,
             _ => self.fs.reopen(ino, inherited.generation, orphan).await?,
         };
         cache.inherit(node, &attr);
         cache.table.lock().adopt_dentries(node, cache.now());
         let kinds = || inherited.handles.iter().map(|handle| kind_of(*handle));
         if attr.kind == FileKind::Directory {
-            cache.table.lock().inherit_listing(node, kinds().filter(|kind| *kind == LISTING).count());
+            cache.table.lock().inherit_readdir_cache(node, kinds().filter(|kind| *kind == READDIR_CACHE).count());
         } else if attr.kind == FileKind::Regular && !inherited.is_open {
             // The guardian or the previous daemon has already invalidated the open files. Symlinks are skipped: the
             // target never changes, and a READLINK holds its page locked.
@@ -100,8 +101,9 @@ impl KernelCache {
 
     /// How long the kernel may still use a dentry with a short timeout. Such dentries are not in the ledger, so the
     /// next daemon cannot check them.
-    pub(crate) fn until_expiry(&self, ledger: &Ledger) -> Duration {
-        (Duration::from_micros(ledger.get(Field::CacheExpiry)) + EXPIRY_SLACK).saturating_sub(self.env.monotonic())
+    pub(crate) fn time_until_expiry(&self, ledger: &Ledger) -> Duration {
+        (Duration::from_micros(ledger.get(HeaderField::CacheExpiry)) + EXPIRY_SLACK)
+            .saturating_sub(self.env.monotonic())
     }
 
     /// The dentries with a long timeout, except those involved in a local change in progress. `None`: the ledger has no

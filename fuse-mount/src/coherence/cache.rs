@@ -11,18 +11,18 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::dentries::Relocations;
-use super::kernel::{Kernel, Probe};
-use super::table::Table;
-use super::timeouts::{TIMEOUT_MAX, Time};
-use crate::kernel::{NodeId, TICK_MAX};
-use crate::takeover::{Field, Ledger};
+use super::kernel::{Kernel, MountProbe};
+use super::table::CacheTable;
+use super::timeouts::{CacheTime, TIMEOUT_MAX};
+use crate::kernel::{FuseNodeId, TICK_MAX};
+use crate::takeover::{HeaderField, Ledger};
 
 /// The interval of polls for something that the kernel does not signal.
 pub(super) const POLL: Duration = Duration::from_millis(1);
 
 /// Whether other nodes can change the volume, and so what the kernel may cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum CacheMode {
     /// No other node can change it. Nothing expires.
     Private,
     /// No other node can change it while this node has its lease. Nothing expires; the daemon invalidates on a lease
@@ -37,7 +37,7 @@ pub(crate) enum Mode {
     Cached,
 }
 
-impl Mode {
+impl CacheMode {
     pub(crate) const fn is_shared(self) -> bool {
         matches!(self, Self::Strict | Self::Cached)
     }
@@ -51,11 +51,11 @@ pub(crate) struct KernelCache {
     /// The node's lease, which no cache timeout may outlast.
     pub(crate) lease: OnceLock<Arc<Gate>>,
     /// The connection, the inode that the kernel knows as [`NodeId::ROOT`], and the mode.
-    connection: OnceLock<(Arc<dyn Kernel>, u64, Mode)>,
-    pub(super) table: Mutex<Table>,
+    connection: OnceLock<(Arc<dyn Kernel>, u64, CacheMode)>,
+    pub(super) table: Mutex<CacheTable>,
     /// Signalled when a READ or an invalidation of pages ends.
     pub(super) changed: Notify,
-    pub(super) probes: Mutex<Vec<Weak<Probe>>>,
+    pub(super) probes: Mutex<Vec<Weak<MountProbe>>>,
     pub(super) has_warned_of_probes: AtomicBool,
     pub(super) ledger: OnceLock<Arc<Ledger>>,
     /// A daemon restart is waiting for the timeouts to expire, so replies get none.
@@ -74,7 +74,7 @@ impl KernelCache {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         let (lease, connection, changed, probes, has_warned_of_probes, ledger, is_uncached, relocations) =
             Default::default();
-        let table = Mutex::new(Table::new());
+        let table = Mutex::new(CacheTable::new());
         Self {
             env: clock.env(),
             clock,
@@ -92,7 +92,7 @@ impl KernelCache {
     }
 
     /// Called before the first request.
-    pub(super) fn connect(&self, kernel: Arc<dyn Kernel>, root: u64, mode: Mode) {
+    pub(super) fn connect(&self, kernel: Arc<dyn Kernel>, root: u64, mode: CacheMode) {
         self.connection.set((kernel, root, mode)).ok();
     }
 
@@ -100,22 +100,29 @@ impl KernelCache {
         self.connection.get().map(|(kernel, ..)| &**kernel)
     }
 
-    pub(super) fn now(&self) -> Time {
-        Time::from_micros(self.clock.now().0)
+    pub(super) fn now(&self) -> CacheTime {
+        CacheTime::from_micros(self.clock.now().0)
     }
 
-    pub(crate) fn node_of(&self, number: u64) -> NodeId {
-        if self.connection.get().is_some_and(|(_, root, _)| *root == number) { NodeId::ROOT } else { NodeId(number) }
+    pub(crate) fn node_of(&self, number: u64) -> FuseNodeId {
+        if self.connection.get().is_some_and(|(_, root, _)| *root == number) {
+            FuseNodeId::ROOT
+        } else {
+            FuseNodeId(number)
+        }
     }
 
     /// The longest timeout that a reply may get now. Four fifths of a lease is how long peers on the same host wait
     /// after a daemon has died without its guardian.
     pub(super) fn timeout_limit(&self) -> Duration {
-        let caches = matches!(self.connection.get(), Some((.., Mode::Cached)));
+        let caches = matches!(self.connection.get(), Some((.., CacheMode::Cached)));
         let lease = self.lease.get().filter(|_| caches && !self.is_uncached.load(Ordering::SeqCst));
-        let limit = (lease.map_or(Duration::ZERO, |lease| lease.rest()) * 4 / 5).min(TIMEOUT_MAX);
+        let limit = (lease.map_or(Duration::ZERO, |lease| lease.remaining()) * 4 / 5).min(TIMEOUT_MAX);
         if let Some(ledger) = self.ledger.get().filter(|_| !limit.is_zero()) {
-            ledger.raise(Field::CacheExpiry, u64::try_from((self.env.monotonic() + limit).as_micros()).unwrap_or(0));
+            ledger.raise(
+                HeaderField::CacheExpiry,
+                u64::try_from((self.env.monotonic() + limit).as_micros()).unwrap_or(0),
+            );
         }
         limit.saturating_sub(TICK_MAX)
     }

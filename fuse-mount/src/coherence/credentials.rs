@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::Ownership;
-use fs_core::credentials::Credentials;
+use fs_core::credentials::CallerCredentials;
 
 use super::cache::KernelCache;
 use crate::kernel::requester;
 
 /// The credentials of the thread that sent the running request. Holds the cache if the mount is shared.
 #[derive(Debug)]
-pub(super) struct Requester(pub(super) Option<Arc<KernelCache>>);
+pub(super) struct RequesterCredentials(pub(super) Option<Arc<KernelCache>>);
 
-impl Credentials for Requester {
+impl CallerCredentials for RequesterCredentials {
     fn is_in_group(&self, gid: u32) -> bool {
         requester::process().is_member(gid) || mutant!(KeepSetgid)
     }

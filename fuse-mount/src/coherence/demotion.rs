@@ -4,53 +4,53 @@ use std::sync::Arc;
 
 use fs_core::glock::service::{self, Done};
 
-use super::attributes::Timeout;
+use super::attributes::AttributeTimeout;
 use super::cache::{KernelCache, POLL};
-use super::grant::CONTENDED;
+use super::glock_history::CONTENDED;
 use super::kernel::Kernel;
-use super::pages::{ALL, Recall};
-use super::table::{Inode, Table};
-use super::timeouts::Time;
-use crate::kernel::{NodeId, TICK_MAX};
+use super::pages::{ALL, PageInvalidation};
+use super::table::{CacheTable, CachedInode};
+use super::timeouts::CacheTime;
+use crate::kernel::{FuseNodeId, TICK_MAX};
 
-impl Table {
+impl CacheTable {
     /// Records that a peer may change the inode: replies in flight get no timeout, and a directory's dentries must be
     /// checked.
-    pub(super) fn lose(&mut self, node: NodeId, now: Time) {
-        self.track(node).grant.lost = self.tick();
+    pub(super) fn note_glock_loss(&mut self, node: FuseNodeId, now: CacheTime) {
+        self.track(node).glock.lost = self.tick();
         if let Some(inode) = self.inodes.get_mut(&node) {
-            inode.dentries.lose(now);
+            inode.dentries.note_glock_loss(now);
         }
     }
 
     /// Records that a peer is about to get the glock exclusively. The attributes must be invalidated next.
-    pub(super) fn begin_demotion(&mut self, node: NodeId, now: Time) {
-        self.lose(node, now);
+    pub(super) fn begin_demotion(&mut self, node: FuseNodeId, now: CacheTime) {
+        self.note_glock_loss(node, now);
         let inode = self.track(node);
-        inode.grant.demotions += 1;
+        inode.glock.demotions += 1;
         inode.timeout.take_acl();
     }
 
     /// Called just before the glock is demoted, while no operation holds it. Returns whether the attributes must be
     /// invalidated (again).
-    pub(super) fn complete_demotion(&mut self, node: NodeId, keeps_shared: bool, now: Time) -> bool {
-        self.grant(node).into_iter().for_each(|grant| grant.wanted_until = now + CONTENDED);
+    pub(super) fn complete_demotion(&mut self, node: FuseNodeId, keeps_shared: bool, now: CacheTime) -> bool {
+        self.glock_history(node).into_iter().for_each(|glock| glock.requested_until = now + CONTENDED);
         // A peer that only reads may see a local change that the kernel has not applied yet.
         let is_unapplied = self.has_unapplied_change(node, now);
         if is_unapplied {
-            self.lose(node, now);
+            self.note_glock_loss(node, now);
         }
-        let has_acl = !keeps_shared && self.timeout(node).is_some_and(Timeout::take_acl);
+        let has_acl = !keeps_shared && self.timeout(node).is_some_and(AttributeTimeout::take_acl);
         is_unapplied || has_acl
     }
 
     /// Asserts that the kernel must send a request before it uses anything of an inode that a peer is about to change.
-    fn check_released(&self, node: NodeId) {
-        let Some(Inode { grant, timeout, dentries, file, .. }) = self.inodes.get(&node).map(Box::as_ref) else {
+    fn check_invalidated(&self, node: FuseNodeId) {
+        let Some(CachedInode { glock, timeout, dentries, file, .. }) = self.inodes.get(&node).map(Box::as_ref) else {
             return;
         };
         let inode = node.0;
-        invariant!(grant.demotions > 0, "inode {inode} can get timeouts during its demotion");
+        invariant!(glock.demotions > 0, "inode {inode} can get timeouts during its demotion");
         invariant!(timeout.is_cleared(), "inode {inode} is demoted with cached attributes");
         invariant!(file.as_ref().is_none_or(|file| !file.has_pages()), "inode {inode} is demoted with cached pages");
         invariant!(
@@ -60,11 +60,11 @@ impl Table {
     }
 
     /// Ends `begin_demotion`.
-    pub(super) fn end_demotion(&mut self, node: NodeId, now: Time) {
-        self.lose(node, now);
-        let grant = &mut self.track(node).grant;
-        (grant.demotions, grant.contended_until) = (grant.demotions - 1, now + CONTENDED);
-        self.tidy(node);
+    pub(super) fn end_demotion(&mut self, node: FuseNodeId, now: CacheTime) {
+        self.note_glock_loss(node, now);
+        let glock = &mut self.track(node).glock;
+        (glock.demotions, glock.contended_until) = (glock.demotions - 1, now + CONTENDED);
+        self.drop_unused(node);
     }
 }
 
@@ -75,7 +75,7 @@ impl KernelCache {
         if !keeps_shared {
             self.table.lock().begin_demotion(node, self.now());
         }
-        let mut pages = self.recall(node, ALL, keeps_shared);
+        let mut pages = self.begin_invalidation(node, ALL, keeps_shared);
         pages.passes_inode_lock = true;
         Demotion { cache: self, node, keeps_shared, pages }
     }
@@ -83,7 +83,7 @@ impl KernelCache {
     /// Called when the FUSE session has ended. Returns when the kernel serves nothing from its caches, so that the
     /// glocks can be unlocked.
     pub(crate) async fn drain(self: &Arc<Self>) {
-        drop(self.recall_pages().await);
+        drop(self.invalidate_open_files().await);
         if self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
             self.invalidate_all_attributes();
         }
@@ -101,9 +101,9 @@ impl KernelCache {
 /// dropped.
 pub(crate) struct Demotion<'a> {
     cache: &'a Arc<KernelCache>,
-    node: NodeId,
+    node: FuseNodeId,
     keeps_shared: bool,
-    pages: Recall,
+    pages: PageInvalidation,
 }
 
 impl Demotion<'_> {
@@ -124,7 +124,7 @@ impl Demotion<'_> {
             return false;
         }
         if cfg!(debug_assertions) && !self.keeps_shared && self.cache.kernel().is_some() {
-            self.cache.table.lock().check_released(self.node);
+            self.cache.table.lock().check_invalidated(self.node);
         }
         let is_cached = self.cache.table.lock().complete_demotion(self.node, self.keeps_shared, self.cache.now());
         if let Some(kernel) = self.cache.kernel().filter(|_| is_cached) {
@@ -134,7 +134,7 @@ impl Demotion<'_> {
     }
 }
 
-impl service::Recall for Demotion<'_> {
+impl service::CacheInvalidation for Demotion<'_> {
     fn taken_back(&mut self) -> Done<'_> {
         Box::pin(self.invalidate())
     }

@@ -20,12 +20,12 @@
 //! | 6.16 | The reply | `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
 //! | 6.18 | The reply | `PRUNE` | `Kernel::prune` evicts all unused inodes |
 
-use crate::kernel::requester::{Access, Intent};
-use crate::kernel::{Protocol, supports_shared_mappings};
+use crate::kernel::requester::{AccessMode, Intent};
+use crate::kernel::{FuseProtocol, supports_shared_mappings};
 
 /// How a kernel can provide `MAP_SHARED` on a shared mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mappings {
+pub(super) enum MmapSupport {
     /// Any open can be mapped, including a direct one.
     Direct,
     /// Only on opens that use the page cache, whose writes then go through it.
@@ -34,8 +34,8 @@ pub(super) enum Mappings {
     ReadOnly,
 }
 
-impl Mappings {
-    pub(super) fn of(protocol: Protocol) -> Self {
+impl MmapSupport {
+    pub(super) fn of(protocol: FuseProtocol) -> Self {
         if protocol.maps_direct_opens && !mutant!(NoDirectMappings) {
             Self::Direct
         } else if supports_shared_mappings(protocol.minor) && protocol.orders_writeback {
@@ -46,13 +46,13 @@ impl Mappings {
     }
 
     /// Whether an open uses the page cache. `is_worthwhile` says whether cached reads would be useful.
-    pub(super) fn caches(self, intent: Intent, pays: bool) -> bool {
+    pub(super) fn caches(self, intent: Intent, is_worthwhile: bool) -> bool {
         match intent.access {
             _ if intent.is_direct => false,
-            Access::Read => pays || self != Self::Direct,
-            Access::ReadWrite => self == Self::WriteThrough || pays && self == Self::Direct,
+            AccessMode::Read => is_worthwhile || self != Self::Direct,
+            AccessMode::ReadWrite => self == Self::WriteThrough || is_worthwhile && self == Self::Direct,
             // The kernel would split an append at a page boundary, and cache it at an outdated offset.
-            Access::Write | Access::ReadAppend => false,
+            AccessMode::Write | AccessMode::ReadAppend => false,
         }
     }
 }

@@ -7,7 +7,7 @@ pub(super) const WRITER: u64 = 2;
 /// A writer that can also map the file for writing.
 pub(super) const MAPPER: u64 = 3;
 /// A directory handle that uses the kernel's readdir cache.
-pub(super) const LISTING: u64 = 4;
+pub(super) const READDIR_CACHE: u64 = 4;
 
 pub(super) const fn kind_of(handle: u64) -> u64 {
     handle & ((1 << KIND_BITS) - 1)

@@ -12,51 +12,51 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub use crate::caller::Destination;
-use crate::kernel::{Errno, NodeId, Protocol};
+use crate::kernel::{Errno, FuseNodeId, FuseProtocol};
 
 /// A call into the kernel that can wait for a lock that a request holds. It has already started, and continues if this
 /// future is dropped.
-pub type Call<T> = BoxFuture<'static, T>;
+pub type KernelCall<T> = BoxFuture<'static, T>;
 
 /// One FUSE connection. An invalidation does nothing if the kernel does not know the inode.
 pub trait Kernel: std::fmt::Debug + Send + Sync {
-    fn protocol(&self) -> Protocol;
+    fn protocol(&self) -> FuseProtocol;
     /// Invalidates the attributes without blocking. Returns whether the kernel knows the inode.
-    fn invalidate_attributes(&self, node: NodeId) -> bool;
+    fn invalidate_attributes(&self, node: FuseNodeId) -> bool;
     /// Invalidates the attributes, and writes back and drops the pages of `range`.
-    fn invalidate_pages(&self, node: NodeId, range: Range<u64>) -> Call<()>;
+    fn invalidate_pages(&self, node: FuseNodeId, range: Range<u64>) -> KernelCall<()>;
     /// Drops dentries, each under the inode lock of `parent`.
-    fn invalidate_entries(&self, parent: NodeId, names: Vec<Box<[u8]>>) -> Call<()>;
+    fn invalidate_entries(&self, parent: FuseNodeId, names: Vec<Box<[u8]>>) -> KernelCall<()>;
     /// Waits for the replies to the writeback of `range` that the kernel has sent. `None` on a kernel whose
     /// invalidation already waits for them.
-    fn await_writeback(&self, node: NodeId, range: Range<u64>) -> Option<Call<()>>;
+    fn await_writeback(&self, node: FuseNodeId, range: Range<u64>) -> Option<KernelCall<()>>;
     /// Returns when the daemon has started every request that the kernel has queued. The kernel must know one of
     /// `files`.
-    fn await_queued(&self, files: Vec<NodeId>) -> Call<()>;
+    fn await_queued(&self, files: Vec<FuseNodeId>) -> KernelCall<()>;
     /// Copies `range` from the page cache without locking a page, up to `i_size` or the first absent page.
-    fn retrieve(&self, node: NodeId, range: Range<u64>) -> Call<Vec<u8>>;
+    fn retrieve(&self, node: FuseNodeId, range: Range<u64>) -> KernelCall<Vec<u8>>;
     /// Starts to evict inodes. A FORGET follows for each that is not in use.
-    fn prune(&self, nodes: Vec<NodeId>);
-    fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>>;
+    fn prune(&self, nodes: Vec<FuseNodeId>);
+    fn probe(&self, probe: Arc<MountProbe>) -> KernelCall<Result<AttributeSnapshot, ProbeError>>;
     /// Has a thread look up [`MountProbe::name`], so that the kernel drops that dentry. Returns true when the thread
     /// has revalidated the dentry, although it may still wait for the directory's inode lock.
-    fn force_lookup(&self, probe: Arc<Probe>) -> Call<bool>;
+    fn force_lookup(&self, probe: Arc<MountProbe>) -> KernelCall<bool>;
     /// Whether `thread` is known to have applied the replies that were sent to it.
-    fn has_applied_reply(&self, thread: u32) -> Call<bool>;
+    fn has_applied_reply(&self, thread: u32) -> KernelCall<bool>;
     /// The parts of the buffer of a direct READ of `thread` that are shared, writable mappings of this mount.
-    fn read_destination(&self, thread: u32, node: NodeId, offset: u64, len: usize) -> Call<Vec<Destination>>;
+    fn read_destination(&self, thread: u32, node: FuseNodeId, offset: u64, len: usize) -> KernelCall<Vec<Destination>>;
     /// The data for `range` of the file in the buffer of the write call of `thread`.
-    fn write_source(&self, thread: u32, node: NodeId, range: Range<u64>) -> Call<Option<Vec<u8>>>;
+    fn write_source(&self, thread: u32, node: FuseNodeId, range: Range<u64>) -> KernelCall<Option<Vec<u8>>>;
     /// Whether the truncation that `thread` waits for comes from the kernel, inside a write call. `None`: the daemon
     /// cannot see the thread, or does not know its call.
-    fn truncates_in_write(&self, thread: u32) -> Call<Option<bool>>;
+    fn truncates_in_write(&self, thread: u32) -> KernelCall<Option<bool>>;
     /// Whether `thread` is known to be in statx(2) or fstatat(2).
-    fn is_in_stat(&self, _thread: u32) -> Call<bool> {
+    fn is_in_stat(&self, _thread: u32) -> KernelCall<bool> {
         Box::pin(std::future::ready(false))
     }
 
     /// Whether `thread` is in rename(2) or a variant of it, if the daemon can see its call.
-    fn is_in_rename(&self, thread: u32) -> Call<Option<bool>>;
+    fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>>;
     /// Whether the connection has ended while a process may still use the mount.
     fn is_aborted_and_mounted(&self) -> bool;
 }
@@ -64,8 +64,8 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
 /// A *probe*: system calls that the daemon has a thread make on its own mount. FUSE never tells a server whether the
 /// kernel applied a reply, but the thread that made the request can read the cached result.
 #[derive(Debug)]
-pub struct Probe {
-    pub node: NodeId,
+pub struct MountProbe {
+    pub node: FuseNodeId,
     pub ino: u64,
     pub generation: u64,
     /// The thread whose request waits for the probe.
@@ -74,15 +74,15 @@ pub struct Probe {
     /// The probing thread, which [`Kernel::probe`] sets while that runs. Otherwise 0.
     pub thread: AtomicU32,
     /// A size that the kernel is known to hold, or 0.
-    pub(super) held_size: u64,
+    pub(super) kernel_size: u64,
     /// The attributes that the daemon has replied to the probing thread.
-    pub(super) reported: Mutex<Option<Finding>>,
+    pub(super) reported: Mutex<Option<AttributeSnapshot>>,
     /// The entry name of a forced lookup, and the number of its permission checks of the directory.
     pub name: Option<Box<[u8]>>,
     pub(super) checks: AtomicU32,
 }
 
-impl Probe {
+impl MountProbe {
     /// Whether the kernel is repeating a forced lookup, and so trusts no timeout.
     #[must_use]
     pub fn is_revalidating(&self) -> bool {
@@ -102,7 +102,7 @@ pub enum Action {
 
 /// The attributes that the kernel acts on without a request, as a probe has read them or a reply has carried them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Finding {
+pub struct AttributeSnapshot {
     pub size: u64,
     pub owner: Ownership,
     /// The mode without the file type.
@@ -112,7 +112,7 @@ pub struct Finding {
 
 /// Why a probe failed.
 #[derive(Debug)]
-pub enum Failure {
+pub enum ProbeError {
     /// The daemon cannot open the inode.
     Unreachable(io::Error),
     /// The probe's request failed.

@@ -34,7 +34,7 @@ mod credentials;
 mod demotion;
 mod dentries;
 mod generations;
-mod grant;
+mod glock_history;
 mod handles;
 #[doc(hidden)]
 pub(crate) mod kernel;
@@ -52,25 +52,25 @@ use std::sync::{Arc, OnceLock};
 
 use fs_core::fs::Fs;
 
-use crate::kernel::NodeId;
+use crate::kernel::FuseNodeId;
 use attributes::FailedWrites;
-pub(crate) use cache::{KernelCache, Mode};
+pub(crate) use cache::{CacheMode, KernelCache};
 use kernel::Kernel;
 pub(crate) use linux::{Linux, Uptime, execute_probe};
 pub(crate) use pages::ALL;
 pub use timeouts::TIMEOUT_MAX;
 use unshared::Unshared;
 
-enum Policy {
+enum CachePolicy {
     Unshared(Unshared),
     Shared(Arc<KernelCache>),
 }
 
 /// Decides what the kernel may cache of each reply.
 pub(crate) struct Coherence {
-    pub(crate) mode: Mode,
+    pub(crate) mode: CacheMode,
     fs: Arc<Fs>,
-    policy: Policy,
+    policy: CachePolicy,
     kernel: OnceLock<Arc<dyn Kernel>>,
     failed_writes: FailedWrites,
     /// Numbers the open file descriptions.
@@ -83,9 +83,9 @@ pub(crate) struct Coherence {
 
 impl Coherence {
     /// `cache` is present if this node is a cluster member.
-    pub(crate) fn new(fs: Arc<Fs>, mode: Mode, cache: Option<Arc<KernelCache>>) -> Self {
-        let unshared = || Policy::Unshared(Unshared::new(mode));
-        let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, Policy::Shared);
+    pub(crate) fn new(fs: Arc<Fs>, mode: CacheMode, cache: Option<Arc<KernelCache>>) -> Self {
+        let unshared = || CachePolicy::Unshared(Unshared::new(mode));
+        let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, CachePolicy::Shared);
         let (kernel, failed_writes, opens, has_warned_of_mappings) = Default::default();
         Self {
             mode,
@@ -103,14 +103,14 @@ impl Coherence {
     /// The cache, if peers can change the volume.
     const fn shared(&self) -> Option<&Arc<KernelCache>> {
         match &self.policy {
-            Policy::Shared(cache) => Some(cache),
-            Policy::Unshared(_) => None,
+            CachePolicy::Shared(cache) => Some(cache),
+            CachePolicy::Unshared(_) => None,
         }
     }
 
     /// Called before the first request.
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
-        self.fs.check_credentials(Box::new(credentials::Requester(self.shared().cloned())));
+        self.fs.check_credentials(Box::new(credentials::RequesterCredentials(self.shared().cloned())));
         if let Some(cache) = self.shared() {
             cache.table.lock().dentries.set_records_max(self.fs.inode_budget().saturating_mul(3) / 2);
             cache.connect(Arc::clone(&kernel), self.fs.root().get(), self.mode);
@@ -120,14 +120,14 @@ impl Coherence {
 
     /// Lets the kernel open files without sending OPEN, if it may cache them. Call this before any other method.
     pub(crate) fn omit_opens(&mut self) {
-        self.omits_opens = self.mode == Mode::Cached;
+        self.omits_opens = self.mode == CacheMode::Cached;
         if let Some(cache) = self.shared() {
             cache.table.lock().omits_opens = self.omits_opens;
         }
     }
 
     /// Invalidates the attributes of `node`, after a request has changed them in a way that the kernel does not expect.
-    pub(crate) fn invalidate_attributes(&self, node: NodeId) {
+    pub(crate) fn invalidate_attributes(&self, node: FuseNodeId) {
         if let Some(kernel) = self.kernel.get() {
             kernel.invalidate_attributes(node);
         }

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, Caller, OpenFlags};
 
-use super::cache::Mode;
-use super::generations::Mappings;
-use super::handles::{KIND_BITS, LISTING, MAPPER, READER, WRITER, kind_of};
-use super::{Coherence, Policy};
-use crate::kernel::requester::{self, Access};
-use crate::kernel::{Errno, NodeId, Opened};
+use super::cache::CacheMode;
+use super::generations::MmapSupport;
+use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
+use super::{CachePolicy, Coherence};
+use crate::kernel::requester::{self, AccessMode};
+use crate::kernel::{Errno, FuseNodeId, Opened};
 
 impl Coherence {
     pub(super) fn handle(&self, kind: u64) -> u64 {
@@ -22,7 +22,7 @@ impl Coherence {
         if self.omits_opens {
             return Err(Errno::NOSYS);
         }
-        let (node, opened) = (NodeId(ino.get()), self.open_without_barrier(ino, flags, caller).await?);
+        let (node, opened) = (FuseNodeId(ino.get()), self.open_without_barrier(ino, flags, caller).await?);
         if let Some(cache) = self.shared() {
             cache.repeat_missed_invalidations();
             cache.attribute_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
@@ -33,7 +33,7 @@ impl Coherence {
     /// Opens, for a CREATE, a file that a peer has created since the kernel's lookup. The reply sets the size, so no
     /// barrier is needed.
     pub(crate) async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
-        let node = NodeId(found.ino.get());
+        let node = FuseNodeId(found.ino.get());
         let Some(cache) = self.shared() else { return self.open_without_barrier(found.ino, flags, caller).await };
         // The request does not refer to this inode, so the kernel may not hold it, or this daemon may not have adopted
         // it yet.
@@ -49,14 +49,14 @@ impl Coherence {
     }
 
     async fn open_without_barrier(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
-        let node = NodeId(ino.get());
+        let node = FuseNodeId(ino.get());
         // Registered first: a lease loss then either invalidates the file's pages or delays this open.
         let mut opened = self.register(node);
         let checked = async {
             self.fs.open(ino, flags, caller).await?;
             self.choose_caching(node, &mut opened, flags, false).await;
             // Cached reads do not reach the daemon, so the open updates atime.
-            let reads_cache = self.mode == Mode::Cached && !opened.direct;
+            let reads_cache = self.mode == CacheMode::Cached && !opened.direct;
             if reads_cache && !requester::intent().keeps_atime && self.fs.access(ino).await? {
                 self.invalidate_attributes(node);
             }
@@ -66,38 +66,38 @@ impl Coherence {
     }
 
     /// Opens the file that CREATE or TMPFILE has just made.
-    pub(crate) async fn open_new(&self, node: NodeId, flags: OpenFlags, is_temporary: bool) -> Opened {
+    pub(crate) async fn open_new(&self, node: FuseNodeId, flags: OpenFlags, is_temporary: bool) -> Opened {
         let mut opened = self.register(node);
         self.choose_caching(node, &mut opened, flags, is_temporary).await;
         opened
     }
 
-    fn register(&self, node: NodeId) -> Opened {
+    fn register(&self, node: FuseNodeId) -> Opened {
         match &self.policy {
-            Policy::Unshared(unshared) => return unshared.open(node),
-            Policy::Shared(cache) => cache.open(node),
+            CachePolicy::Unshared(unshared) => return unshared.open(node),
+            CachePolicy::Shared(cache) => cache.open(node),
         }
         Opened { keep_cache: true, direct: true, handle: self.handle(READER) }
     }
 
-    async fn choose_caching(&self, node: NodeId, opened: &mut Opened, flags: OpenFlags, is_temporary: bool) {
+    async fn choose_caching(&self, node: FuseNodeId, opened: &mut Opened, flags: OpenFlags, is_temporary: bool) {
         let Some((cache, kernel)) = self.shared().zip(self.kernel.get()) else { return };
-        let (mappings, intent) = (Mappings::of(kernel.protocol()), requester::intent());
-        let can_map = matches!(intent.access, Access::ReadWrite | Access::ReadAppend);
+        let (mappings, intent) = (MmapSupport::of(kernel.protocol()), requester::intent());
+        let can_map = matches!(intent.access, AccessMode::ReadWrite | AccessMode::ReadAppend);
         if flags.write {
             cache.add_writer(node, can_map).await;
             opened.handle = self.handle(if can_map { MAPPER } else { WRITER });
         }
-        if self.mode == Mode::Cached {
+        if self.mode == CacheMode::Cached {
             let has_writers = cache.has_writers(node);
-            let pays = if flags.write {
+            let is_worthwhile = if flags.write {
                 // A writer's pages need the exclusive glock, so even a peer that only reads would invalidate them.
-                let is_wanted = cache.table.lock().is_wanted_by_peer(node, cache.now());
+                let is_requested = cache.table.lock().is_requested_by_peer(node, cache.now());
                 // If the daemon cannot see the thread, it cannot restore data that a writeback zeroes during the
                 // thread's write.
                 let is_hidden = requester::thread() == 0;
                 self.caches_read_write
-                    && !(is_wanted
+                    && !(is_requested
                         || is_hidden
                         || is_temporary
                         || self.fs.records_each_access(false)
@@ -108,22 +108,22 @@ impl Coherence {
             // On a frozen volume, READs for pages that a mapping could dirty wait for the thaw.
             let needs_daemon =
                 !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
-            opened.direct = needs_daemon || !mappings.caches(intent, pays);
+            opened.direct = needs_daemon || !mappings.caches(intent, is_worthwhile);
         }
-        if can_map && opened.direct && mappings != Mappings::Direct {
+        if can_map && opened.direct && mappings != MmapSupport::Direct {
             self.warn_of_mappings(node, mappings);
         }
     }
 
     /// Logs once that `MAP_SHARED` would fail on this open. The kernel refuses such a mapping without a request, so the
     /// daemon can only explain it in advance.
-    fn warn_of_mappings(&self, node: NodeId, mappings: Mappings) {
+    fn warn_of_mappings(&self, node: FuseNodeId, mappings: MmapSupport) {
         if self.has_warned_of_mappings.swap(true, Ordering::Relaxed) {
             return;
         }
         let (cause, remedy) = match mappings {
-            _ if self.mode == Mode::Strict => ("the mount has coherence=strict", "mount without that option"),
-            Mappings::WriteThrough => ("it is open with O_APPEND or O_DIRECT", "map a descriptor without them"),
+            _ if self.mode == CacheMode::Strict => ("the mount has coherence=strict", "mount without that option"),
+            MmapSupport::WriteThrough => ("it is open with O_APPEND or O_DIRECT", "map a descriptor without them"),
             _ => ("this kernel's writeback cannot be ordered", "mount with -o single"),
         };
         tracing::info!(
@@ -134,13 +134,13 @@ impl Coherence {
     }
 
     /// Serves RELEASE and RELEASEDIR.
-    pub(crate) fn close(&self, node: NodeId, handle: u64) {
+    pub(crate) fn close(&self, node: FuseNodeId, handle: u64) {
         let cache = match &self.policy {
-            Policy::Unshared(unshared) => return unshared.close(node, handle),
-            Policy::Shared(cache) => cache,
+            CachePolicy::Unshared(unshared) => return unshared.close(node, handle),
+            CachePolicy::Shared(cache) => cache,
         };
         match kind_of(handle) {
-            LISTING => cache.table.lock().close_listing(node),
+            READDIR_CACHE => cache.table.lock().close_readdir_cache(node),
             kind @ (READER | WRITER | MAPPER) => cache.close(node, kind != READER, kind == MAPPER),
             _ => {}
         }

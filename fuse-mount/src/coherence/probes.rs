@@ -8,15 +8,15 @@ use std::time::Duration;
 use fs_core::interrupt;
 
 use super::cache::KernelCache;
-use super::kernel::{Action, Failure, Finding, Probe};
-use crate::kernel::{Errno, NodeId, requester};
+use super::kernel::{Action, AttributeSnapshot, MountProbe, ProbeError};
+use crate::kernel::{Errno, FuseNodeId, requester};
 
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 
 impl KernelCache {
     /// The probe that has sent the running request.
-    pub(super) fn running_probe(&self) -> Option<Arc<Probe>> {
-        let is_requester = |probe: &Arc<Probe>| probe.thread.load(Ordering::SeqCst) == requester::thread();
+    pub(super) fn running_probe(&self) -> Option<Arc<MountProbe>> {
+        let is_requester = |probe: &Arc<MountProbe>| probe.thread.load(Ordering::SeqCst) == requester::thread();
         self.probes.lock().iter().filter_map(Weak::upgrade).find(is_requester).filter(|_| requester::thread() != 0)
     }
 
@@ -26,7 +26,7 @@ impl KernelCache {
 
     /// Whether the running request is that of a probe which lowers the kernel's size to `size`.
     pub(super) fn lowers_size(&self, size: u64) -> bool {
-        self.running_probe().is_some_and(|probe| size < probe.held_size)
+        self.running_probe().is_some_and(|probe| size < probe.kernel_size)
     }
 
     /// Runs a probe. Returns the attributes that the kernel holds, and those that the daemon has replied to the probe's
@@ -34,23 +34,33 @@ impl KernelCache {
     /// guarantee.
     pub(super) async fn probe(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         action: Action,
-    ) -> Result<Option<(Finding, Option<Finding>)>, Errno> {
+    ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
         self.probe_from(0, node, action).await
     }
 
     pub(super) fn new_probe(
         &self,
-        held_size: u64,
-        node: NodeId,
+        kernel_size: u64,
+        node: FuseNodeId,
         action: Action,
         name: Option<Box<[u8]>>,
-    ) -> Option<Arc<Probe>> {
-        let (ino, generation) = self.with_held(node, |held| held.identity())?;
+    ) -> Option<Arc<MountProbe>> {
+        let (ino, generation) = self.with_attributes(node, |cached| cached.identity())?;
         let (requester, (thread, reported, checks)) = (requester::thread(), Default::default());
-        let probe =
-            Arc::new(Probe { node, ino, generation, requester, action, thread, held_size, reported, name, checks });
+        let probe = Arc::new(MountProbe {
+            node,
+            ino,
+            generation,
+            requester,
+            action,
+            thread,
+            kernel_size,
+            reported,
+            name,
+            checks,
+        });
         self.probes.lock().retain(|probe| probe.strong_count() > 0);
         self.probes.lock().push(Arc::downgrade(&probe));
         Some(probe)
@@ -58,17 +68,17 @@ impl KernelCache {
 
     pub(super) async fn probe_from(
         &self,
-        held_size: u64,
-        node: NodeId,
+        kernel_size: u64,
+        node: FuseNodeId,
         action: Action,
-    ) -> Result<Option<(Finding, Option<Finding>)>, Errno> {
-        let Some((kernel, probe)) = self.kernel().zip(self.new_probe(held_size, node, action, None)) else {
+    ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
+        let Some((kernel, probe)) = self.kernel().zip(self.new_probe(kernel_size, node, action, None)) else {
             return Ok(None);
         };
         match self.while_serving(kernel.probe(Arc::clone(&probe))).await.ok_or(Errno::IO)? {
             Ok(found) => Ok(Some((found, *probe.reported.lock()))),
-            Err(Failure::Request(errno)) => Err(errno),
-            Err(Failure::Unreachable(error)) => {
+            Err(ProbeError::Request(errno)) => Err(errno),
+            Err(ProbeError::Unreachable(error)) => {
                 if !self.has_warned_of_probes.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         inode = probe.ino,
@@ -88,6 +98,6 @@ pub(super) async fn unless_killed<T>(work: impl Future<Output = Result<T, Errno>
     tokio::select! {
         biased;
         done = work => done,
-        () = interrupt::came() => Err(Errno::INTR),
+        () = interrupt::wait_for_interrupt() => Err(Errno::INTR),
     }
 }

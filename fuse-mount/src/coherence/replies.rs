@@ -11,16 +11,16 @@ use fs_core::fs::Fs;
 use futures_util::future::OptionFuture;
 
 use super::cache::KernelCache;
-use super::dentries::{Name, Verdict};
-use super::grant::Ticket;
-use super::timeouts::{FOREVER, SHORT, TIMEOUT_LONG, Time};
-use super::{Coherence, Policy};
-use crate::kernel::{Attributes, Entry, Errno, Found, NodeId, requester};
+use super::dentries::{DentryKey, LookupDecision};
+use super::glock_history::Ticket;
+use super::timeouts::{CacheTime, FOREVER, SHORT, TIMEOUT_LONG};
+use super::{CachePolicy, Coherence};
+use crate::kernel::{Attributes, Entry, Errno, FuseNodeId, LookupResult, requester};
 
 impl KernelCache {
     /// Waits for a directory's barrier, or for the invalidation of a file's stale tail. Await this between reading
     /// attributes and replying with them.
-    async fn barriers(&self, fs: &Fs, attr: &Attr, ticket: Ticket, is_lookup: bool) -> Result<(), Errno> {
+    async fn await_barriers(&self, fs: &Fs, attr: &Attr, ticket: Ticket, is_lookup: bool) -> Result<(), Errno> {
         let node = self.node_of(attr.ino.get());
         match attr.kind {
             FileKind::Directory => {
@@ -49,26 +49,26 @@ impl Coherence {
     /// The timeout of a reply that no glock covers.
     pub(super) const fn plain_timeout(&self) -> Duration {
         match &self.policy {
-            Policy::Unshared(unshared) => unshared.timeout,
-            Policy::Shared(_) => Duration::ZERO,
+            CachePolicy::Unshared(unshared) => unshared.timeout,
+            CachePolicy::Shared(_) => Duration::ZERO,
         }
     }
 
     /// Sets the dentry timeout of `entry`. Its attributes get a long timeout only if the dentry has one, and so is in
     /// the ledger.
-    fn name_entry(&self, name: Name<'_>, entry: &mut Entry, ticket: Ticket, is_listed: bool) {
+    fn set_dentry_timeout(&self, name: DentryKey<'_>, entry: &mut Entry, ticket: Ticket, is_readdirplus: bool) {
         entry.valid = self.dentry_timeout(name, Some((entry.node, &entry.attr)), ticket);
         let Some(cache) = self.shared().filter(|_| entry.attr.kind != FileKind::Directory) else { return };
         if entry.valid == TIMEOUT_LONG {
-            entry.attr_valid = cache.retained(entry.node, &entry.attr, entry.attr_valid, is_listed);
+            entry.attr_valid = cache.retain_attributes(entry.node, &entry.attr, entry.attr_valid, is_readdirplus);
         }
         if entry.attr_valid != TIMEOUT_LONG {
             cache.table.lock().note_short_entry(name.0);
         }
     }
 
-    pub(super) fn node_of(&self, ino: InodeNo) -> NodeId {
-        if ino == self.fs.root() { NodeId::ROOT } else { NodeId(ino.get()) }
+    pub(super) fn node_of(&self, ino: InodeNo) -> FuseNodeId {
+        if ino == self.fs.root() { FuseNodeId::ROOT } else { FuseNodeId(ino.get()) }
     }
 
     /// Builds a reply that passes one of the filesystem's inode references to the kernel. `limit` bounds the
@@ -76,33 +76,33 @@ impl Coherence {
     pub(super) fn entry(&self, attr: Attr, ticket: Ticket, limit: Duration) -> Entry {
         let node = self.node_of(attr.ino);
         let attr_valid = match &self.policy {
-            Policy::Unshared(unshared) => {
+            CachePolicy::Unshared(unshared) => {
                 unshared.count_lookup(node);
                 unshared.timeout
             }
-            Policy::Shared(cache) => {
+            CachePolicy::Shared(cache) => {
                 cache.report(node, &attr, 1);
                 cache.attribute_timeout(node, &attr, ticket, limit)
             }
         };
         // The kernel's root has generation 0, and the kernel would treat any other generation as a different inode.
-        let attr = if node == NodeId::ROOT { Attr { generation: 0, ..attr } } else { attr };
+        let attr = if node == FuseNodeId::ROOT { Attr { generation: 0, ..attr } } else { attr };
         Entry { node, attr, valid: self.plain_timeout(), attr_valid }
     }
 
     /// Serves FORGET.
-    pub(crate) fn forget(&self, node: NodeId, count: u64) {
+    pub(crate) fn forget(&self, node: FuseNodeId, count: u64) {
         // The kernel never returns its first reference to the root.
-        let Some(ino) = InodeNo::new(node.0).filter(|_| node != NodeId::ROOT) else { return };
+        let Some(ino) = InodeNo::new(node.0).filter(|_| node != FuseNodeId::ROOT) else { return };
         match &self.policy {
-            Policy::Unshared(unshared) => unshared.forget(node, count),
-            Policy::Shared(cache) => cache.table.lock().forget(node, count),
+            CachePolicy::Unshared(unshared) => unshared.forget(node, count),
+            CachePolicy::Shared(cache) => cache.table.lock().forget(node, count),
         }
         self.fs.forget(ino, count);
     }
 
     /// Serves GETATTR.
-    pub(crate) async fn attributes(&self, node: NodeId, ino: InodeNo) -> Result<Attributes, Errno> {
+    pub(crate) async fn getattr(&self, node: FuseNodeId, ino: InodeNo) -> Result<Attributes, Errno> {
         let read = async { self.fs.getattr(ino).await.map_err(Errno::from) };
         let Some(cache) = self.shared() else {
             return Ok(Attributes { attr: read.await?, valid: self.plain_timeout() });
@@ -117,7 +117,7 @@ impl Coherence {
         let cached_mtime = cache.mtime_of_pages(node);
         let read = async { read.await.map(|attr| Attr { mtime: cached_mtime.unwrap_or(attr.mtime), ..attr }) };
         let attr = cache.read_and_report(node, read).await?;
-        cache.barriers(&self.fs, &attr, ticket, false).await?;
+        cache.await_barriers(&self.fs, &attr, ticket, false).await?;
         // The barrier would last as long as a local truncation, and stat(2) takes its result from the reply.
         if let Some(kernel) = cache.kernel().filter(|_| cache.is_truncating(node) && !cache.serves_probe())
             && kernel.is_in_stat(requester::thread()).await
@@ -128,75 +128,75 @@ impl Coherence {
         let limit = if cached_mtime.is_some() { Duration::ZERO } else { FOREVER };
         Ok(Attributes {
             attr,
-            valid: cache.retained(node, &attr, cache.attribute_timeout(node, &attr, ticket, limit), false),
+            valid: cache.retain_attributes(node, &attr, cache.attribute_timeout(node, &attr, ticket, limit), false),
         })
     }
 
     /// Begins a LOOKUP, and returns its ticket and start time. Fails a forced lookup with ESTALE, so that the kernel
     /// drops the dentry.
-    pub(crate) async fn begin_lookup(&self) -> Result<(Ticket, Time), Errno> {
+    pub(crate) async fn begin_lookup(&self) -> Result<(Ticket, CacheTime), Errno> {
         if let Some(cache) = self.shared() {
             if cache.serves_forced_lookup() {
                 return Err(Errno::STALE);
             }
             cache.await_relocations().await;
         }
-        Ok((self.ticket(), self.shared().map_or(Time::ZERO, |cache| cache.now())))
+        Ok((self.ticket(), self.shared().map_or(CacheTime::ZERO, |cache| cache.now())))
     }
 
     /// Builds the reply to a LOOKUP that has found an inode. It consumes the reference to the inode, even if it fails.
-    pub(crate) async fn found(
+    pub(crate) async fn lookup_reply(
         &self,
-        name: Name<'_>,
+        name: DentryKey<'_>,
         attr: Attr,
-        (ticket, began): (Ticket, Time),
-    ) -> Result<Found, Errno> {
-        let Some(cache) = self.shared() else { return Ok(Found::Entry(self.entry(attr, ticket, FOREVER))) };
-        let verdict = cache.judge_lookup(name, &attr, began).await;
-        if verdict != Verdict::Show {
+        (ticket, began): (Ticket, CacheTime),
+    ) -> Result<LookupResult, Errno> {
+        let Some(cache) = self.shared() else { return Ok(LookupResult::Entry(self.entry(attr, ticket, FOREVER))) };
+        let decision = cache.decide_lookup(name, &attr, began).await;
+        if decision != LookupDecision::Show {
             self.fs.forget(attr.ino, 1);
             self.invalidate_attributes(name.0);
-            return if verdict == Verdict::Hide {
-                Ok(Found::Nothing { valid: Duration::ZERO })
+            return if decision == LookupDecision::Hide {
+                Ok(LookupResult::Nothing { valid: Duration::ZERO })
             } else {
                 Err(Errno::STALE)
             };
         }
-        cache.barriers(&self.fs, &attr, ticket, true).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
+        cache.await_barriers(&self.fs, &attr, ticket, true).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
         let mut entry = self.entry(attr, ticket, FOREVER);
-        cache.locate(name, &entry).await;
-        self.name_entry(name, &mut entry, ticket, false);
+        cache.update_location(name, &entry).await;
+        self.set_dentry_timeout(name, &mut entry, ticket, false);
         if entry.valid.is_zero() {
-            cache.table.lock().refute(name);
+            cache.table.lock().note_zero_timeout(name);
         }
-        Ok(Found::Entry(entry))
+        Ok(LookupResult::Entry(entry))
     }
 
     /// Builds the reply to a LOOKUP that has found nothing.
-    pub(crate) fn not_found(&self, name: Name<'_>, ticket: Ticket) -> Found {
+    pub(crate) fn negative_reply(&self, name: DentryKey<'_>, ticket: Ticket) -> LookupResult {
         if let Some(cache) = self.shared() {
             cache.table.lock().note_missing(requester::thread(), name, cache.now());
         }
-        Found::Nothing { valid: self.dentry_timeout(name, None, ticket) }
+        LookupResult::Nothing { valid: self.dentry_timeout(name, None, ticket) }
     }
 
     /// Builds the reply for a new inode.
-    pub(crate) async fn created(&self, name: Name<'_>, attr: Attr, ticket: Ticket) -> Entry {
+    pub(crate) async fn create_reply(&self, name: DentryKey<'_>, attr: Attr, ticket: Ticket) -> Entry {
         let entry = self.entry(attr, ticket, SHORT);
-        OptionFuture::from(self.shared().map(|cache| cache.locate(name, &entry))).await;
+        OptionFuture::from(self.shared().map(|cache| cache.update_location(name, &entry))).await;
         entry
     }
 
     /// Await this for each inode of a READDIRPLUS, before the first call of [`Coherence::add_readdirplus_entry`].
-    pub(crate) async fn prepare_listed(&self, attr: &Attr) {
+    pub(crate) async fn prepare_readdirplus_entry(&self, attr: &Attr) {
         // This fails only if the requester was killed, which then gets no reply.
         self.await_tail(self.node_of(attr.ino)).await.ok();
     }
 
     /// Passes one entry of a READDIRPLUS to `add`, and returns its result. It consumes the reference to the inode.
-    pub(crate) fn listed(
+    pub(crate) fn add_readdirplus_entry(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         (name, attr): (&DirEntry, Attr),
         ticket: Ticket,
         add: impl FnOnce(&Entry) -> bool,
@@ -211,9 +211,9 @@ impl Coherence {
             return add(&Entry::omitted(attr));
         }
         let mut entry = self.entry(attr, ticket, FOREVER);
-        self.name_entry((parent, &name.name), &mut entry, ticket, true);
+        self.set_dentry_timeout((parent, &name.name), &mut entry, ticket, true);
         if let Some(cache) = directory {
-            cache.table.lock().note_listed(node, parent, &name.name);
+            cache.table.lock().note_readdirplus(node, parent, &name.name);
         }
         let is_added = add(&entry);
         if !is_added {

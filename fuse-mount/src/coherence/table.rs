@@ -2,38 +2,38 @@
 
 use fs_core::types::fast::{HashMap, make_room, shrink};
 
-use super::attributes::{AttributeState, Held, Timeout};
+use super::attributes::{AttributeState, AttributeTimeout, CachedAttributes};
 use super::dentries::{DentryState, InodeDentries};
-use super::grant::{Grant, Ticket};
-use super::pages::{File, PageState};
-use super::timeouts::Time;
-use crate::kernel::NodeId;
+use super::glock_history::{GlockHistory, Ticket};
+use super::pages::{CachedFile, PageState};
+use super::timeouts::CacheTime;
+use crate::kernel::FuseNodeId;
 
 #[derive(Debug, Default)]
-pub(super) struct Inode {
+pub(super) struct CachedInode {
     /// The kernel's lookup count: the replies that gave it a reference, less the references that FORGET has returned.
     pub(super) lookups: u64,
-    pub(super) grant: Grant,
+    pub(super) glock: GlockHistory,
     /// The timeout of the attributes.
-    pub(super) timeout: Timeout,
+    pub(super) timeout: AttributeTimeout,
     /// The attributes that the kernel holds.
-    pub(super) held: Option<Held>,
+    pub(super) attributes: Option<CachedAttributes>,
     pub(super) dentries: InodeDentries,
     /// Open file descriptions and pages.
-    pub(super) file: Option<Box<File>>,
+    pub(super) file: Option<Box<CachedFile>>,
     /// The kernel opens this file without sending OPEN.
-    pub(super) opens_unseen: bool,
+    pub(super) omits_opens: bool,
 }
 
-impl Inode {
+impl CachedInode {
     pub(super) fn is_open(&self) -> bool {
-        self.opens_unseen && self.lookups > 0 || self.file.as_ref().is_some_and(|file| file.is_open())
+        self.omits_opens && self.lookups > 0 || self.file.as_ref().is_some_and(|file| file.is_open())
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Table {
-    pub(super) inodes: HashMap<NodeId, Box<Inode>>,
+pub(super) struct CacheTable {
+    pub(super) inodes: HashMap<FuseNodeId, Box<CachedInode>>,
     pub(super) dentries: DentryState,
     pub(super) attributes: AttributeState,
     pub(super) pages: PageState,
@@ -44,30 +44,32 @@ pub(super) struct Table {
     pub(super) omits_opens: bool,
 }
 
-impl Table {
+impl CacheTable {
     pub(super) fn new() -> Self {
         // The kernel holds a reference to the root from the start.
         Self {
-            inodes: [(NodeId::ROOT, Box::new(Inode { lookups: 1, ..Inode::default() }))].into_iter().collect(),
+            inodes: [(FuseNodeId::ROOT, Box::new(CachedInode { lookups: 1, ..CachedInode::default() }))]
+                .into_iter()
+                .collect(),
             dentries: DentryState::new(),
             ..Self::default()
         }
     }
 
-    pub(super) fn track(&mut self, node: NodeId) -> &mut Inode {
-        make_room(&mut self.inodes)
-            .entry(node)
-            .or_insert_with(|| Box::new(Inode { grant: Grant::since(self.untracked_lost), ..Inode::default() }))
+    pub(super) fn track(&mut self, node: FuseNodeId) -> &mut CachedInode {
+        make_room(&mut self.inodes).entry(node).or_insert_with(|| {
+            Box::new(CachedInode { glock: GlockHistory::since(self.untracked_lost), ..CachedInode::default() })
+        })
     }
 
     /// Drops the parts of a record that are no longer in use, and with the last one the record.
-    pub(super) fn tidy(&mut self, node: NodeId) {
+    pub(super) fn drop_unused(&mut self, node: FuseNodeId) {
         let Some(inode) = self.inodes.get_mut(&node) else { return };
         inode.file.take_if(|file| file.is_idle());
         if inode.lookups == 0 && !inode.is_open() {
-            inode.held = None;
-            if inode.grant.demotions == 0 && inode.file.is_none() {
-                self.untracked_lost = self.untracked_lost.max(inode.grant.lost);
+            inode.attributes = None;
+            if inode.glock.demotions == 0 && inode.file.is_none() {
+                self.untracked_lost = self.untracked_lost.max(inode.glock.lost);
                 self.inodes.remove(&node);
                 shrink(&mut self.inodes);
             }
@@ -75,7 +77,7 @@ impl Table {
     }
 
     /// Returns `count` of the kernel's references. With the last one, the kernel has dropped all caches of the inode.
-    pub(super) fn forget(&mut self, node: NodeId, count: u64) {
+    pub(super) fn forget(&mut self, node: FuseNodeId, count: u64) {
         let Some(inode) = self.inodes.get_mut(&node) else { return };
         inode.lookups = inode.lookups.saturating_sub(count);
         if inode.lookups == 0 {
@@ -84,11 +86,11 @@ impl Table {
             inode.file.iter_mut().for_each(|file| file.evict());
             self.attributes.forget(node);
             self.dentries.forget(node);
-            self.tidy(node);
+            self.drop_unused(node);
         }
     }
 
-    pub(super) fn is_known(&self, node: NodeId) -> bool {
+    pub(super) fn is_known(&self, node: FuseNodeId) -> bool {
         self.inodes.get(&node).is_some_and(|inode| inode.lookups > 0)
     }
 
@@ -97,24 +99,24 @@ impl Table {
         self.clock
     }
 
-    pub(super) fn grant(&mut self, node: NodeId) -> Option<&mut Grant> {
-        self.inodes.get_mut(&node).map(|inode| &mut inode.grant)
+    pub(super) fn glock_history(&mut self, node: FuseNodeId) -> Option<&mut GlockHistory> {
+        self.inodes.get_mut(&node).map(|inode| &mut inode.glock)
     }
 
-    pub(super) fn is_held_since(&self, node: NodeId, ticket: Ticket) -> bool {
-        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_held_since(ticket))
+    pub(super) fn is_held_since(&self, node: FuseNodeId, ticket: Ticket) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.glock.is_held_since(ticket))
     }
 
-    pub(super) fn is_contended(&self, node: NodeId, now: Time) -> bool {
-        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now))
+    pub(super) fn is_contended(&self, node: FuseNodeId, now: CacheTime) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.glock.is_contended(now))
     }
 
-    pub(super) fn is_wanted_by_peer(&self, node: NodeId, now: Time) -> bool {
-        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now) || now < inode.grant.wanted_until)
+    pub(super) fn is_requested_by_peer(&self, node: FuseNodeId, now: CacheTime) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.glock.is_contended(now) || now < inode.glock.requested_until)
     }
 
     /// The inodes that satisfy `condition`, sorted so that simulations are deterministic.
-    pub(super) fn select(&self, condition: impl Fn(&Inode) -> bool) -> Vec<NodeId> {
+    pub(super) fn select(&self, condition: impl Fn(&CachedInode) -> bool) -> Vec<FuseNodeId> {
         let selected = self.inodes.iter().filter(|(_, inode)| condition(inode));
         let mut nodes: Vec<_> = selected.map(|(node, _)| *node).collect();
         nodes.sort_unstable_by_key(|node| node.0);

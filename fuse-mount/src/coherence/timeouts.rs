@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// A point in time on the clock that measures the cache timeouts.
-pub(super) type Time = Duration;
+pub(super) type CacheTime = Duration;
 
 /// The longest *short* timeout, which must also end within the lease.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(2);

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::cache::Mode;
+use super::cache::CacheMode;
 use super::handles::MAPPER;
 use super::kernel::Kernel;
 use super::pages::ALL;
 use super::timeouts::{FOREVER, SHORT};
-use crate::kernel::requester::{self, Access};
-use crate::kernel::{NodeId, Opened};
+use crate::kernel::requester::{self, AccessMode};
+use crate::kernel::{FuseNodeId, Opened};
 use crate::takeover::Inventory;
 
 #[derive(Debug)]
@@ -24,32 +24,32 @@ pub(super) struct Unshared {
     /// The list of the kernel's inodes, for their invalidation when the lease ends. Set on a `single` mount.
     pub(super) inventory: OnceLock<Inventory>,
     /// The files of which the kernel has written back a mapping.
-    pub(super) written_back: Mutex<HashSet<NodeId>>,
+    pub(super) written_back: Mutex<HashSet<FuseNodeId>>,
     /// For each file, the number of open file descriptions that can be mapped for writing.
-    mappers: Mutex<HashMap<NodeId, usize>>,
+    mappers: Mutex<HashMap<FuseNodeId, usize>>,
     /// Files with an invalidation in progress, once for each.
-    invalidating: Arc<Mutex<Vec<NodeId>>>,
+    invalidating: Arc<Mutex<Vec<FuseNodeId>>>,
 }
 
 impl Unshared {
-    pub(super) fn new(mode: Mode) -> Self {
+    pub(super) fn new(mode: CacheMode) -> Self {
         let timeout = match mode {
-            Mode::Private | Mode::Single => FOREVER,
-            Mode::Unseen => SHORT,
-            Mode::Strict | Mode::Cached => Duration::ZERO,
+            CacheMode::Private | CacheMode::Single => FOREVER,
+            CacheMode::Unseen => SHORT,
+            CacheMode::Strict | CacheMode::Cached => Duration::ZERO,
         };
         let (inventory, written_back, mappers, invalidating) = Default::default();
         Self { timeout, inventory, written_back, mappers, invalidating }
     }
 
     /// Records that a reply is about to give the kernel a reference to `node`.
-    pub(super) fn count_lookup(&self, node: NodeId) {
+    pub(super) fn count_lookup(&self, node: FuseNodeId) {
         if let Some(inventory) = self.inventory.get() {
             inventory.count_lookup(node);
         }
     }
 
-    pub(super) fn forget(&self, node: NodeId, count: u64) {
+    pub(super) fn forget(&self, node: FuseNodeId, count: u64) {
         self.written_back.lock().remove(&node);
         if let Some(inventory) = self.inventory.get() {
             inventory.forget(node, count);
@@ -57,8 +57,8 @@ impl Unshared {
     }
 
     /// Counts an open. If it could overtake an invalidation in progress, its reply has the kernel drop the pages.
-    pub(super) fn open(&self, node: NodeId) -> Opened {
-        let can_map = matches!(requester::intent().access, Access::ReadWrite | Access::ReadAppend);
+    pub(super) fn open(&self, node: FuseNodeId) -> Opened {
+        let can_map = matches!(requester::intent().access, AccessMode::ReadWrite | AccessMode::ReadAppend);
         if can_map {
             *self.mappers.lock().entry(node).or_default() += 1;
         }
@@ -66,7 +66,7 @@ impl Unshared {
         Opened { keep_cache: !self.invalidating.lock().contains(&node), direct: false, handle }
     }
 
-    pub(super) fn close(&self, node: NodeId, handle: u64) {
+    pub(super) fn close(&self, node: FuseNodeId, handle: u64) {
         let mut mappers = self.mappers.lock();
         match mappers.get_mut(&node).filter(|_| handle == MAPPER) {
             Some(1) => _ = mappers.remove(&node),
@@ -76,7 +76,7 @@ impl Unshared {
     }
 
     /// Has the kernel write back all dirty mappings.
-    pub(super) async fn collect_all_stores(&self, kernel: &dyn Kernel) {
+    pub(super) async fn write_back_all_mappings(&self, kernel: &dyn Kernel) {
         let nodes = Vec::from_iter(self.mappers.lock().keys().copied());
         for node in nodes {
             kernel.invalidate_pages(node, ALL).await;
@@ -85,7 +85,7 @@ impl Unshared {
 
     /// Invalidates the pages of a cached write that is about to fail, because Linux 7.3 would keep showing its data.
     /// The invalidation completes when the kernel unlocks the pages after the reply.
-    pub(super) fn write_failed(&self, kernel: &dyn Kernel, node: NodeId, range: Range<u64>) {
+    pub(super) fn write_failed(&self, kernel: &dyn Kernel, node: FuseNodeId, range: Range<u64>) {
         let files = Arc::clone(&self.invalidating);
         files.lock().push(node);
         let invalidation = kernel.invalidate_pages(node, range);

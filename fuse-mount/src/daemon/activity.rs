@@ -14,7 +14,7 @@ use crate::control::activity::{
     Activity, BLOCKING_LOCK_REQUEST, ContendedLock, Contention, DiskIo, Holder, NodeCounters, Waiter,
 };
 use crate::control::{LINE_MAX_BYTES, NodeState, NodeStatus, Nodes};
-use crate::kernel::UnderWay;
+use crate::kernel::InFlightRequests;
 
 const LOCKS_MAX: usize = 20;
 /// A node that has waited for a smaller share of the time is not listed as a waiter.
@@ -22,7 +22,7 @@ const WAIT_SHARE_MIN: f64 = 0.005;
 /// The bytes of a reply's line that are reserved for the JSON around the result.
 const ENVELOPE_BYTES: u64 = 100;
 
-pub(super) fn activity(fs: &Fs, requests: &UnderWay) -> Activity {
+pub(super) fn activity(fs: &Fs, requests: &InFlightRequests) -> Activity {
     let stats = fs.stats();
     let disk = [("read", stats.io.reads), ("write", stats.io.writes), ("flush", stats.io.flushes)];
     let disk_io = |(kind, io): (&str, Io)| {
@@ -57,22 +57,22 @@ pub(super) async fn contention(
 ) -> Contention {
     let Some(local) = nodes.nodes.iter().find(|node| node.is_asked) else { return Contention::default() };
     let only = inode.map(|number| Name { kind: Kind::Inode, number });
-    let is_wanted = |name: Name| only.is_none_or(|only| only == name);
-    let mut locks: BTreeMap<Name, ContendedLock> = only.map(|name| (name, unused(fs, name))).into_iter().collect();
+    let is_selected = |name: Name| only.is_none_or(|only| only == name);
+    let mut locks: BTreeMap<Name, ContendedLock> = only.map(|name| (name, blank_entry(fs, name))).into_iter().collect();
     let mut paths = BTreeMap::new();
 
-    for lock in fs.contended_locks(LOCKS_MAX, is_wanted) {
+    for lock in fs.contended_locks(LOCKS_MAX, is_selected) {
         let waiters = waiter(local, lock.wait_share, lock.waiting).into_iter().collect();
-        locks.insert(lock.name, ContendedLock { demote_rate: lock.demote_rate, waiters, ..unused(fs, lock.name) });
+        locks.insert(lock.name, ContendedLock { demote_rate: lock.demote_rate, waiters, ..blank_entry(fs, lock.name) });
         paths.extend(lock.path.map(|path| (lock.name, path)));
     }
     let mut counters = vec![local_counters(fs, local)];
     let peers = nodes.nodes.iter().filter(|node| !node.is_asked && node.is_heard && node.state == NodeState::Member);
     let replies = join_all(peers.map(async |node| Some((node, fs.peer_stats(node.journal?).await?)))).await;
     for (node, peer) in replies.into_iter().flatten() {
-        for wait in peer.waits.iter().filter(|wait| is_wanted(wait.name)) {
+        for wait in peer.waits.iter().filter(|wait| is_selected(wait.name)) {
             if let Some(waiter) = waiter(node, wait.wait_share, wait.waiting) {
-                locks.entry(wait.name).or_insert_with(|| unused(fs, wait.name)).waiters.push(waiter);
+                locks.entry(wait.name).or_insert_with(|| blank_entry(fs, wait.name)).waiters.push(waiter);
             }
         }
         counters.push(NodeCounters {
@@ -110,7 +110,7 @@ fn is_notable(lock: &ContendedLock) -> bool {
     !lock.waiters.is_empty() || lock.demote_rate > 0.5
 }
 
-fn unused(fs: &Fs, name: Name) -> ContendedLock {
+fn blank_entry(fs: &Fs, name: Name) -> ContendedLock {
     let kind = match name.kind {
         Kind::Inode if name == fs.statfs_lock() => "statfs file",
         Kind::Inode => "inode",

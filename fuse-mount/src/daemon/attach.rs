@@ -12,29 +12,29 @@ use fs_core::fs::Fs;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use node::linux::clock::now;
-use node::runtime::Sharing;
+use node::runtime::ClusterNode;
 use node::runtime::platform::Clock;
 use rustix::mount::UnmountFlags;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-use super::plan::{Plan, Role};
+use super::plan::{DaemonRole, MountPlan};
 use super::registry::Record;
 use super::superblock;
-use super::takeover::reclaim::follow_epochs;
-use super::takeover::{Description, Inheritance, Takeover};
-use super::volume::Volume;
+use super::takeover::reclaim::record_membership;
+use super::takeover::{Inheritance, InheritedConnection, MountDescription};
+use super::volume::MountedVolume;
 use crate::control::loss::Loss;
 use crate::error::MountError;
 use crate::file_locks::FileLocks;
+use crate::frontend::FuseFrontend;
 use crate::handlers::Handlers;
-use crate::kernel::{Lock, LockKind, NodeId, Session, TransportOptions};
-use crate::kernel_host::KernelHost;
+use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind, Session, TransportOptions};
 use crate::system::leftover;
 use crate::system::mountinfo::FsId;
 use crate::system::options::{Options, flags_of};
 use crate::system::syscall::{self, FsType};
-use crate::takeover::{Ledger, Peers, Tracker};
+use crate::takeover::{Ledger, SurvivorLocks, Tracker};
 
 /// The log lists at most this many lost files, and this many processes.
 const LOGGED_MAX: usize = 10;
@@ -59,39 +59,40 @@ fn transport_options(options: &Options) -> TransportOptions {
 
 /// Takes over the FUSE connection of an earlier daemon.
 pub(super) fn take_over(
-    plan: &Plan<'_>,
+    plan: &MountPlan<'_>,
     runtime: &Runtime,
-    volume: &Volume,
-    takeover: &Takeover,
+    volume: &MountedVolume,
+    takeover: &InheritedConnection,
 ) -> io::Result<Attached> {
-    let found = takeover.description;
-    let (fs, kind) = (found.fs(), if found.is_fuseblk { FsType::FuseBlk } else { FsType::Fuse });
+    let description = takeover.description;
+    let (fs, kind) = (description.fs(), if description.is_fuseblk { FsType::FuseBlk } else { FsType::Fuse });
     if superblock::needs_idle_commit(kind, &plan.options) {
         volume.fs.enable_idle_commit();
     }
     let handlers = handlers(plan, volume, fs);
-    let (fuse, tracker, mut inheritance) = takeover.claim(runtime, volume, &handlers)?;
+    let (fuse, tracker, mut inheritance) = takeover.take_over(runtime, volume, &handlers)?;
     inheritance.loss = apply_policy(&tracker, fs, plan);
     let ledger = Some(Arc::clone(tracker.ledger()));
     let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(&plan.options));
     let interceptor = tracker.clone().map(|it| it as _);
     let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
-    Ok(Attached { session, fs, mount_id: found.mount_id, kind, ledger, tracker, inheritance })
+    Ok(Attached { session, fs, mount_id: description.mount_id, kind, ledger, tracker, inheritance })
 }
 
-fn handlers(plan: &Plan<'_>, volume: &Volume, fs: FsId) -> Arc<Handlers> {
-    let sharing = volume.sharing.as_ref().map(|sharing| (sharing, &*volume.host));
-    let mut handlers = Handlers::of_mount(Arc::clone(&volume.fs), volume.mode, sharing, plan.options.allows_idmap());
+fn handlers(plan: &MountPlan<'_>, volume: &MountedVolume, fs: FsId) -> Arc<Handlers> {
+    let cluster_node = volume.cluster_node.as_ref().map(|cluster_node| (cluster_node, &*volume.frontend));
+    let mut handlers =
+        Handlers::of_mount(Arc::clone(&volume.fs), volume.mode, cluster_node, plan.options.allows_idmap());
     handlers.coherence.caches_read_write = plan.options.term("rdwr") == Some("cached");
     if plan.options.term("locks") == Some("local") {
         handlers.use_local_locks(plan.options.fs.read_only);
     }
-    handlers.mounted_as(fs);
+    handlers.set_fs_id(fs);
     Arc::new(handlers)
 }
 
 /// Applies `on_loss=` to the changes and locks that the previous daemon of `fs` has lost, and returns the loss. Blocks.
-fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, plan: &Plan<'_>) -> Option<Loss> {
+fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, plan: &MountPlan<'_>) -> Option<Loss> {
     if !tracker.has_new_loss() {
         return None;
     }
@@ -105,22 +106,22 @@ fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, plan: &Plan<'_>) -> Option<Los
 
 /// Makes a new mount.
 pub(super) fn attach(
-    plan: &Plan<'_>,
+    plan: &MountPlan<'_>,
     runtime: &Runtime,
-    volume: &Volume,
+    volume: &MountedVolume,
     fuse: OwnedFd,
     claim: &mut Claim,
 ) -> Result<Attached, MountError> {
-    let (places, target, filesystem) = (&plan.places, &plan.places.target, &volume.fs);
+    let (paths, target, filesystem) = (&plan.paths, &plan.paths.target, &volume.fs);
     let mut options = plan.options.clone();
     // If the dead mount is gone, the operator has unmounted it.
     let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
-    let dead = matches!(plan.role, Role::Remount).then(dead).transpose()?;
+    let dead = matches!(plan.role, DaemonRole::Remount).then(dead).transpose()?;
     if let Some(dead) = &dead {
         // `mount -o remount` may have changed the flags since the first mount.
         options.flags = flags_of(dead);
     }
-    let kind = superblock::create(&fuse, claim, filesystem, places, &options)?;
+    let kind = superblock::create(&fuse, claim, filesystem, paths, &options)?;
     if let Some(dead) = &dead {
         syscall::take_place(target).map_err(MountError::system("replacing the dead mount"))?;
         Record::forget(dead.fs);
@@ -128,19 +129,19 @@ pub(super) fn attach(
     let opened = syscall::mounted_at(target).and_then(|mount| {
         let handlers = handlers(plan, volume, mount.fs);
         let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
-        if !rustix::fs::stat(&places.device).is_ok_and(|device| device.st_rdev == number) {
+        if !rustix::fs::stat(&paths.device).is_ok_and(|device| device.st_rdev == number) {
             // The superblock is not on the volume's device (see `system::anchor`), so BMAP must be refused.
-            handlers.hide_blocks();
+            handlers.refuse_bmap();
         }
-        let ledger = volume.sharing.as_ref().map(|_| Ledger::create().map(Arc::new)).transpose()?;
+        let ledger = volume.cluster_node.as_ref().map(|_| Ledger::create().map(Arc::new)).transpose()?;
         ledger.iter().filter(|_| options.single).for_each(|ledger| handlers.record_in(ledger));
         let track = |ledger: Arc<Ledger>| {
             let (fs, is_fuseblk) = ((mount.fs.major, mount.fs.minor), kind == FsType::FuseBlk);
-            let description = Description { fs, mount_id: mount.id, is_fuseblk, volume: filesystem.uuid() };
-            ledger.describe(&serde_json::to_vec(&description)?)?;
-            volume.host.record_in(&ledger);
+            let description = MountDescription { fs, mount_id: mount.id, is_fuseblk, volume: filesystem.uuid() };
+            ledger.set_description(&serde_json::to_vec(&description)?)?;
+            volume.frontend.record_in(&ledger);
             let service = handlers.successor(&ledger, volume.is_superseded(), Tick(0), HashSet::new());
-            let tracker = Arc::new(Tracker::new(ledger, service, volume.host.machine.clone()));
+            let tracker = Arc::new(Tracker::new(ledger, service, volume.frontend.platform.clone()));
             // Programs that still use the dead mount can reach the new one by path.
             if let Some(dead) = dead.as_ref().filter(|_| !options.fs.read_only) {
                 tracker.assume_loss();
@@ -170,9 +171,9 @@ pub(crate) async fn start_tracking(
     locks: &Arc<FileLocks>,
     inheritance: Option<&Inheritance>,
 ) {
-    let (clock, (protected, is_protected)) = (&tracker.host.clock, oneshot::channel());
-    clock.spawn(follow_epochs(Arc::clone(tracker), Arc::clone(&locks.witness)));
-    clock.spawn(Arc::clone(&locks.witness).testify().map(drop));
+    let (clock, (protected_sender, protected_receiver)) = (&tracker.host.clock, oneshot::channel());
+    clock.spawn(record_membership(Arc::clone(tracker), Arc::clone(&locks.witness)));
+    clock.spawn(Arc::clone(&locks.witness).serve_queries().map(drop));
     clock.spawn(Arc::clone(tracker).follow_refusal());
     let (fs, locks, tracker, commits) = (Arc::clone(fs), Arc::clone(locks), Arc::clone(tracker), Arc::clone(tracker));
     clock.spawn(async move { commits.follow_commits().await });
@@ -180,7 +181,7 @@ pub(crate) async fn start_tracking(
     clock.spawn(async move {
         if let Some(until) = orphans_until {
             let suspended = fs.suspend_deallocation().await;
-            drop(protected);
+            drop(protected_sender);
             let (clock, (running, adopted)) = (Arc::clone(&tracker.host.clock), oneshot::channel::<()>());
             clock.spawn(async move { tracker.adopt_open_files().map(|()| drop(running)).await });
             clock.timeout(Duration::from_micros(until.since(now()).0), adopted).await;
@@ -188,28 +189,28 @@ pub(crate) async fn start_tracking(
             // Also after a crash, which may have interrupted a restart.
             locks.grace.end().await;
         } else {
-            locks.grace.observe_running(&fs, protected).await;
+            locks.grace.observe_running(&fs, protected_sender).await;
         }
         locks.grace.observe(&fs).await;
     });
-    is_protected.await.ok();
+    protected_receiver.await.ok();
 }
 
 /// Gives the tracker access to the lock manager, which it needs after a peer's failure.
-struct LockManager<F> {
+struct PeerLocks<F> {
     intact_since: F,
     locks: Weak<FileLocks>,
     clock: Arc<dyn Clock>,
 }
 
-impl<F: Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync> Peers for LockManager<F> {
-    fn intact_since(&self, node: NodeId) -> BoxFuture<'static, Option<u64>> {
+impl<F: Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync> SurvivorLocks for PeerLocks<F> {
+    fn intact_since(&self, node: FuseNodeId) -> BoxFuture<'static, Option<u64>> {
         (self.intact_since)(node.0)
     }
 
-    fn unlock(&self, node: NodeId, handle: u64, lock: Lock) {
+    fn unlock(&self, node: FuseNodeId, handle: u64, lock: AdvisoryLock) {
         let Some(locks) = self.locks.upgrade() else { return };
-        let unlock = Lock { kind: LockKind::Unlock, ..lock };
+        let unlock = AdvisoryLock { kind: LockKind::Unlock, ..lock };
         let mut release = Box::pin(async move { locks.set(node, handle, unlock, None).map(drop).await });
         // The first poll releases the lock, and the rest waits for the master.
         if release.as_mut().now_or_never().is_none() {
@@ -219,15 +220,15 @@ impl<F: Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync> Peers for Lock
 }
 
 /// Makes the tracker revoke the mappings of `fs` whose stores a failed peer may have lost.
-pub(crate) fn watch_peers(node: &Sharing, host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
-    let locks = host.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
-    let peers = LockManager { intact_since: node.intact_since(), locks, clock: Arc::clone(&tracker.host.clock) };
+pub(crate) fn watch_peers(node: &ClusterNode, frontend: &FuseFrontend, tracker: &Arc<Tracker>, fs: FsId) {
+    let locks = frontend.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
+    let peers = PeerLocks { intact_since: node.intact_since(), locks, clock: Arc::clone(&tracker.host.clock) };
     tracker.peers.set((Box::new(peers), (fs.major, fs.minor))).ok();
-    host.survivor.set(Arc::downgrade(tracker)).ok();
+    frontend.peer_failure_tracker.set(Arc::downgrade(tracker)).ok();
 }
 
-pub(super) fn log_start(plan: &Plan<'_>, fs: FsId, inheritance: Option<&Inheritance>) {
-    let (device, mount_point) = (plan.places.device.display(), plan.places.target.display());
+pub(super) fn log_start(plan: &MountPlan<'_>, fs: FsId, inheritance: Option<&Inheritance>) {
+    let (device, mount_point) = (plan.paths.device.display(), plan.paths.target.display());
     match inheritance.map(|inheritance| (&inheritance.report, &inheritance.loss)) {
         Some((_, Some(loss))) => {
             let files: Vec<String> = loss.files.iter().take(LOGGED_MAX).map(|file| file.path.clone()).collect();
@@ -251,7 +252,7 @@ pub(super) fn log_start(plan: &Plan<'_>, fs: FsId, inheritance: Option<&Inherita
             %device, %mount_point, open_files = report.open_files, revoked_files = report.revoked_files,
             file_locks = report.file_locks, "a new daemon has taken over the mount; no acknowledged change or file lock was lost"
         ),
-        None if !matches!(plan.role, Role::First) => {
+        None if !matches!(plan.role, DaemonRole::First) => {
             tracing::warn!(%device, %mount_point, %fs, "remounted automatically; programs must reopen their files");
         }
         None => tracing::info!(%device, %mount_point, %fs, "mounted"),

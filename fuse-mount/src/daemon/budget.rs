@@ -9,9 +9,9 @@ use fs_core::fs::Fs;
 use tokio::task::spawn_blocking;
 
 use super::memory;
-use crate::kernel::{NodeId, Notifier};
+use crate::kernel::{FuseNodeId, Notifier};
 use crate::system::mountinfo::FsId;
-use crate::system::own_mount::Call;
+use crate::system::own_mount::MountCall;
 
 /// One round evicts this fraction of the inodes, regardless of their age. A loop over slightly too many files then
 /// still finds most of them cached.
@@ -38,12 +38,13 @@ pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) 
             let count = fs.until_inode_count_leaves(low..limit.min(peak + TRIM_INODES_MIN)).await;
             peak = peak.max(count);
             if count >= limit {
-                let left = evict(&fs, kernel.clone(), mount, round).await;
+                let remaining = evict(&fs, kernel.clone(), mount, round).await;
                 round = (round + 1) % FRACTION;
                 // Open, mapped and watched files cannot be evicted, and must not cause an endless series of evictions.
-                limit = budget.max(left.map_or(limit - limit / FRACTION, |left| left.saturating_add(budget / 2)));
+                limit = budget
+                    .max(remaining.map_or(limit - limit / FRACTION, |remaining| remaining.saturating_add(budget / 2)));
             } else if count < low {
-                settled(|| fs.inode_count() + fs.backlog()).await;
+                wait_until_settled(|| fs.inode_count() + fs.backlog()).await;
                 spawn_blocking(memory::trim).await.ok();
                 peak = fs.inode_count();
                 limit = limit.min(budget.max(peak.saturating_add(budget / 2)));
@@ -76,21 +77,21 @@ async fn trim_beyond(limit_bytes: u64) {
 /// directory with dentries. The daemon then evicts all unused inodes, and returns how many are left.
 async fn evict(fs: &Arc<Fs>, kernel: Option<Notifier>, mount: FsId, round: usize) -> Option<usize> {
     let chosen: Vec<_> = fs.known_inodes().into_iter().skip(round).step_by(FRACTION).collect();
-    let nodes: Vec<_> = chosen.iter().map(|ino| NodeId(ino.get())).collect();
+    let nodes: Vec<_> = chosen.iter().map(|ino| FuseNodeId(ino.get())).collect();
     let prune = move || kernel.is_some_and(|kernel| nodes.chunks(BATCH).all(|nodes| kernel.prune(nodes).is_ok()));
     if spawn_blocking(prune).await.unwrap_or(false)
-        && settled(|| chosen.iter().filter(|ino| fs.is_known(**ino)).count()).await < chosen.len() * 3 / 4
+        && wait_until_settled(|| chosen.iter().filter(|ino| fs.is_known(**ino)).count()).await < chosen.len() * 3 / 4
     {
         return None;
     }
-    if let Ok(Err(error)) = spawn_blocking(move || Call::ForgetUnused.on(mount)).await {
+    if let Ok(Err(error)) = spawn_blocking(move || MountCall::ForgetUnused.run_on(mount)).await {
         tracing::warn!(%error, inodes = fs.inode_count(), "cannot evict unused inodes, so the daemon's memory grows; 'mount -i -o remount' evicts them");
     }
-    Some(settled(|| fs.inode_count()).await)
+    Some(wait_until_settled(|| fs.inode_count()).await)
 }
 
 /// Waits until `count` stops falling, and returns its lowest value.
-async fn settled(count: impl Fn() -> usize) -> usize {
+async fn wait_until_settled(count: impl Fn() -> usize) -> usize {
     let mut lowest = count();
     loop {
         tokio::time::sleep(SETTLE).await;

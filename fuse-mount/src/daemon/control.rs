@@ -15,7 +15,7 @@ use fs_core::interrupt::interruptible;
 use fs_core::mount::peers::Unreported;
 use futures_util::future::{Either, select};
 use mounts::restart::Takeover;
-use node::runtime::Neighbourhood;
+use node::runtime::ClusterHandle;
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::Value;
@@ -24,21 +24,21 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::bounded::{self, Unmounting};
+use crate::bounded::{self, UnmountInterrupt};
 use crate::control::loss::Affected;
 use crate::control::{
-    Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
-    Space, Trimmed, VERSION, Volume, Waiting,
+    Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
+    Space, Trimmed, VERSION, Volume, WaitingRequest,
 };
 use crate::daemon::directory_locks::DirectoryLocks;
-use crate::daemon::faults::Keeper;
-use crate::daemon::follow::Following;
-use crate::daemon::restart::Restart;
-use crate::daemon::scrub::Scrubber;
-use crate::daemon::services::Services;
+use crate::daemon::faults::FaultPublisher;
+use crate::daemon::mount_watch::MountWatch;
+use crate::daemon::restart::DaemonRestart;
+use crate::daemon::scrub::ScrubRunner;
+use crate::daemon::services::MountServices;
 use crate::daemon::{activity, roster, symptoms, trees};
 use crate::error::NOT_UNDERSTOOD;
-use crate::kernel::{NodeId, UnderWay, Wish};
+use crate::kernel::{FuseNodeId, InFlightRequests, RequestSummary};
 use crate::system::settings::Settings;
 use crate::takeover::Tracker;
 
@@ -46,11 +46,11 @@ use crate::takeover::Tracker;
 const CLIENTS_MAX: usize = 32;
 /// How long an unprivileged client may take to send a request or to read the reply. It occupies one of the limited
 /// connections meanwhile.
-const REQUEST_MAX: Duration = Duration::from_secs(10);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// FUSE requests that have waited less than this are not listed, because a busy mount always has some.
-const WORTH_TELLING: Duration = Duration::from_secs(1);
+const LISTED_WAIT_MIN: Duration = Duration::from_secs(1);
 /// The pause after accept(2) has failed. An immediate retry would meet the same lack of resources.
-const AFTER_A_FAILURE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The share of a reply's line that one list of faults may take.
 const FAULTS_BYTES_MAX: usize = 30 << 10;
@@ -63,45 +63,45 @@ const WRITEBACK_POLL: Duration = Duration::from_millis(5);
 
 /// The listening socket. Dropping it removes the socket file.
 #[derive(Debug)]
-pub(crate) struct Socket {
+pub(crate) struct ControlSocket {
     listener: Option<UnixListener>,
     path: PathBuf,
 }
 
 /// Executes control commands, and holds the parts of the daemon that they need.
-pub(crate) struct Served {
+pub(crate) struct ControlServer {
     pub(crate) fs: Arc<Fs>,
     pub(crate) cache: Arc<crate::coherence::KernelCache>,
-    pub(crate) requests: Arc<UnderWay>,
-    pub(crate) following: Arc<Following>,
+    pub(crate) requests: Arc<InFlightRequests>,
+    pub(crate) mount_watch: Arc<MountWatch>,
     pub(crate) settings: Settings,
-    pub(crate) services: Arc<Services>,
+    pub(crate) services: Arc<MountServices>,
     pub(crate) device: PathBuf,
     pub(crate) mounted_on: PathBuf,
     /// `None`: this mount is not a cluster member.
-    pub(crate) nodes: Option<Neighbourhood>,
+    pub(crate) cluster: Option<ClusterHandle>,
     pub(crate) tracker: Option<Arc<Tracker>>,
     pub(crate) directory_locks: Option<DirectoryLocks>,
     /// `None`: the mount cannot outlive this daemon.
-    pub(crate) restart: Option<Arc<Restart>>,
+    pub(crate) restart: Option<Arc<DaemonRestart>>,
     pub(crate) takeover: Option<Takeover>,
-    pub(crate) faults: Keeper,
-    pub(crate) scrubber: Arc<Scrubber>,
+    pub(crate) faults: FaultPublisher,
+    pub(crate) scrubber: Arc<ScrubRunner>,
     /// Present if `cluster` is.
-    pub(crate) roster: Option<Arc<roster::Keeper>>,
+    pub(crate) roster: Option<Arc<roster::RosterKeeper>>,
 }
 
 /// The state of a client while one of its requests runs.
 #[derive(Debug, Default)]
-struct Client {
+struct ControlClient {
     /// The client has closed the connection, and does not wait for the reply.
-    is_gone: AtomicBool,
+    has_disconnected: AtomicBool,
     has_frozen: AtomicBool,
     /// 0 if it is unknown.
     pid: u32,
 }
 
-impl Socket {
+impl ControlSocket {
     /// Creates the socket. Must be called within the runtime.
     ///
     /// # Errors
@@ -117,49 +117,49 @@ impl Socket {
     }
 
     /// Accepts and serves connections for as long as the future is polled.
-    pub(crate) fn serve(&mut self, served: Served) -> impl Future<Output = ()> + Send + 'static {
+    pub(crate) fn serve(&mut self, server: ControlServer) -> impl Future<Output = ()> + Send + 'static {
         let listener = self.listener.take();
         async move {
             let Some(listener) = listener else { return };
-            let (served, room) = (Arc::new(served), Arc::new(Semaphore::new(CLIENTS_MAX)));
+            let (server, permits) = (Arc::new(server), Arc::new(Semaphore::new(CLIENTS_MAX)));
             loop {
                 let stream = match listener.accept().await {
                     Ok((stream, _)) => stream,
                     Err(error) => {
                         // For example EMFILE. The daemon must keep listening, or a frozen volume could never be thawed.
                         tracing::warn!(%error, "cannot accept a control connection; retrying");
-                        tokio::time::sleep(AFTER_A_FAILURE).await;
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                         continue;
                     }
                 };
                 let Ok(is_root) = stream.peer_cred().map(|peer| peer.uid() == 0) else { continue };
-                let place = match Arc::clone(&room).try_acquire_owned() {
+                let permit = match Arc::clone(&permits).try_acquire_owned() {
                     _ if is_root => None,
-                    Ok(place) => Some(place),
+                    Ok(permit) => Some(permit),
                     // The connection limit is reached. The client sees its connection closed.
                     Err(_) => continue,
                 };
-                let served = Arc::clone(&served);
+                let server = Arc::clone(&server);
                 tokio::spawn(async move {
-                    if let Err(error) = served.converse(stream, is_root).await {
+                    if let Err(error) = server.serve_connection(stream, is_root).await {
                         tracing::debug!(%error, "control client disconnected");
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
         }
     }
 }
 
-impl Drop for Socket {
+impl Drop for ControlSocket {
     fn drop(&mut self) {
         std::fs::remove_file(&self.path).ok();
     }
 }
 
-impl Served {
+impl ControlServer {
     /// Serves the requests of one client until it closes the connection.
-    async fn converse(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
+    async fn serve_connection(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
         let pid = stream.peer_cred()?.pid().map_or(0, i32::unsigned_abs);
         let (reader, mut writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
@@ -170,106 +170,111 @@ impl Served {
             if is_root {
                 read.await?;
             } else {
-                timeout(REQUEST_MAX, read).await??;
+                timeout(CLIENT_TIMEOUT, read).await??;
             }
             if line.is_empty() {
                 return Ok(());
             }
-            let is_whole = line.ends_with(b"\n");
-            let client = Client { pid, ..Client::default() };
-            let answer = pin!(self.answer(&line, is_root, &client));
+            let has_newline = line.ends_with(b"\n");
+            let client = ControlClient { pid, ..ControlClient::default() };
+            let response = pin!(self.dispatch(&line, is_root, &client));
             // End of file means that the client has given up. The request still runs to its end.
             let hung_up = pin!(async {
-                let is_over = reader.fill_buf().await.is_ok_and(<[u8]>::is_empty);
-                client.is_gone.store(is_over, Ordering::Relaxed);
+                let is_eof = reader.fill_buf().await.is_ok_and(<[u8]>::is_empty);
+                client.has_disconnected.store(is_eof, Ordering::Relaxed);
             });
-            let answered = match select(answer, hung_up).await {
-                Either::Left((answered, _)) => answered,
-                Either::Right(((), answer)) => answer.await,
+            let result = match select(response, hung_up).await {
+                Either::Left((result, _)) => result,
+                Either::Right(((), response)) => response.await,
             };
-            let outcome = match answered {
+            let outcome = match result {
                 Ok(value) => Outcome::Result(value),
-                Err(refusal) => Outcome::Error(refusal),
+                Err(error) => Outcome::Error(error),
             };
-            let mut answer = serde_json::to_vec(&Response { version: VERSION, outcome })?;
-            answer.push(b'\n');
+            let mut response = serde_json::to_vec(&Response { version: VERSION, outcome })?;
+            response.push(b'\n');
             // A client that does not read would occupy one of the limited connections indefinitely.
-            let tell = writer.write_all(&answer);
-            let told =
-                if is_root { tell.await } else { timeout(REQUEST_MAX, tell).await.map_err(io::Error::from).flatten() };
-            if told.is_err() && client.has_frozen.load(Ordering::Relaxed) {
+            let write_reply = writer.write_all(&response);
+            let written = if is_root {
+                write_reply.await
+            } else {
+                timeout(CLIENT_TIMEOUT, write_reply).await.map_err(io::Error::from).flatten()
+            };
+            if written.is_err() && client.has_frozen.load(Ordering::Relaxed) {
                 // The client has not learnt that its freeze succeeded, so it would never thaw the volume.
                 self.fs.thaw();
             }
-            told?;
-            if !is_whole {
+            written?;
+            if !has_newline {
                 return Ok(());
             }
         }
     }
 
-    async fn answer(&self, line: &[u8], is_root: bool, client: &Client) -> Result<Value, Refusal> {
-        let not_understood = |error| refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
+    async fn dispatch(&self, line: &[u8], is_root: bool, client: &ControlClient) -> Result<Value, ErrorReply> {
+        let not_understood = |error| error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
         let Request { version, command } = match serde_json::from_slice(line) {
             Ok(request) => request,
             Err(error) if error.to_string().starts_with("unknown variant") => {
                 let ExtendedRequest { version, command } = serde_json::from_slice(line).map_err(not_understood)?;
-                admit(version, is_root || !command.needs_root())?;
-                return self.answer_extended(command, is_root, client).await;
+                check_request(version, is_root || !command.needs_root())?;
+                return self.dispatch_extended(command, is_root, client).await;
             }
             Err(error) => return Err(not_understood(error)),
         };
-        admit(version, is_root || !command.needs_root())?;
+        check_request(version, is_root || !command.needs_root())?;
         match command {
             Command::Nodes => {
-                let nodes = self.nodes()?.report(&self.fs).await;
-                serde_json::to_value(nodes).map_err(|error| refusal(Errno::IO, error.to_string()))
+                let report = self.cluster()?.report(&self.fs).await;
+                serde_json::to_value(report).map_err(|error| error_reply(Errno::IO, error.to_string()))
             }
             Command::Locks => {
-                let locks = self.nodes()?.locks(self.waiting()).await;
-                serde_json::to_value(locks).map_err(|error| refusal(Errno::IO, error.to_string()))
+                let locks = self.cluster()?.locks(self.waiting()).await;
+                serde_json::to_value(locks).map_err(|error| error_reply(Errno::IO, error.to_string()))
             }
-            Command::Bury { node } => self.nodes()?.bury(&node).await.map(|()| Value::Null),
+            Command::Bury { node } => self.cluster()?.confirm_dead(&node).await.map(|()| Value::Null),
             Command::Thaw => self.thaw().await.map(|()| Value::Null),
             command => self
-                .until_unmounting(self.carry_out(command, client))
+                .until_unmounting(self.execute_fs_command(command, client))
                 .await
                 .map(|reply| if is_root { reply } else { without_secrets(reply) }),
         }
     }
 
-    async fn answer_extended(
+    async fn dispatch_extended(
         &self,
         command: ExtendedCommand,
         is_root: bool,
-        client: &Client,
-    ) -> Result<Value, Refusal> {
-        let place = self.mounted_on.to_string_lossy();
+        client: &ControlClient,
+    ) -> Result<Value, ErrorReply> {
+        let mount_point = self.mounted_on.to_string_lossy();
         match command {
             ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
             ExtendedCommand::Services => reply(self.services.overview(is_root).await?),
             ExtendedCommand::EditServices { edit, dry_run } => reply(self.services.edit(&edit, dry_run).await?),
-            ExtendedCommand::RotateKey { reset } => reply(self.nodes()?.rotate_key(reset).await?),
+            ExtendedCommand::RotateKey { reset } => reply(self.cluster()?.rotate_key(reset).await?),
             ExtendedCommand::RequestCounts => reply(self.requests.counts()),
             ExtendedCommand::Activity => reply(activity::activity(&self.fs, &self.requests)),
             ExtendedCommand::Contention { inode } => {
-                let nodes = self.nodes()?.report(&self.fs).await;
-                reply(activity::contention(&self.fs, &nodes, inode, is_root.then_some(&self.mounted_on)).await)
+                let report = self.cluster()?.report(&self.fs).await;
+                reply(activity::contention(&self.fs, &report, inode, is_root.then_some(&self.mounted_on)).await)
             }
             ExtendedCommand::Roster => reply(self.roster()?.report().await),
             ExtendedCommand::Forget { node } => reply(self.roster()?.forget(&node).await?),
             ExtendedCommand::Readiness => {
-                let none = || refusal(Errno::OPNOTSUPP, "this node runs no services".to_owned());
+                let none = || error_reply(Errno::OPNOTSUPP, "this node runs no services".to_owned());
                 let manager = self.services.manager().ok_or_else(none)?;
-                let unread = || refusal(Errno::AGAIN, "this node has not read the service definitions".to_owned());
-                reply(self.nodes()?.service_readiness(manager).ok_or_else(unread)?)
+                let unread = || error_reply(Errno::AGAIN, "this node has not read the service definitions".to_owned());
+                reply(self.cluster()?.service_readiness(manager).ok_or_else(unread)?)
             }
             ExtendedCommand::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
-            ExtendedCommand::Symptoms => reply(symptoms::collect(&self.fs, &self.requests, self.nodes.as_ref()).await),
+            ExtendedCommand::Symptoms => {
+                reply(symptoms::collect(&self.fs, &self.requests, self.cluster.as_ref()).await)
+            }
             ExtendedCommand::Takeover => reply(&self.takeover),
             ExtendedCommand::LockDirectory { inode, holder, is_sole } => {
-                let is_awaited = || !client.is_gone.load(Ordering::Relaxed);
-                reply(self.directory_locks()?.lock(NodeId(inode), (holder, is_sole), is_awaited).await?)
+                let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
+                reply(self.directory_locks()?.lock(FuseNodeId(inode), (holder, is_sole), is_awaited).await?)
             }
             ExtendedCommand::UnlockDirectory { holder } => reply(self.directory_locks()?.unlock(holder).await?),
             ExtendedCommand::Affected { directories } => reply(self.affected(directories).await?),
@@ -291,7 +296,8 @@ impl Served {
             }
             ExtendedCommand::Clear => {
                 let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
-                let mut outcome = self.faults.clear().await.ok_or_else(|| refusal(Errno::TIMEDOUT, late.to_owned()))?;
+                let mut outcome =
+                    self.faults.clear().await.ok_or_else(|| error_reply(Errno::TIMEDOUT, late.to_owned()))?;
                 outcome.cleared.fit(FAULTS_BYTES_MAX);
                 outcome.remaining.fit(FAULTS_BYTES_MAX);
                 reply(outcome)
@@ -299,104 +305,111 @@ impl Served {
             ExtendedCommand::Restart { program, ledger_versions } => {
                 let cannot =
                     "only a shared mount without 'foreground' can be restarted; unmount the volume and mount it again";
-                let restart = self.restart.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, cannot.to_owned()))?;
+                let restart = self.restart.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, cannot.to_owned()))?;
                 let stopped = restart.run(program, &ledger_versions).await;
-                stopped.map(|()| Value::Null).map_err(|message| refusal(Errno::BUSY, message))
+                stopped.map(|()| Value::Null).map_err(|message| error_reply(Errno::BUSY, message))
             }
             ExtendedCommand::Failure => {
-                let has_ended = self.nodes.as_ref().is_some_and(Neighbourhood::has_ended);
+                let has_ended = self.cluster.as_ref().is_some_and(ClusterHandle::has_ended);
                 let cause = self.fs.withdrawn().filter(|cause| !matches!(cause, FsError::Withdrawn));
                 let cause = cause.map(|cause| format!("this node has withdrawn: {}", one_line(&cause)));
                 reply(cause.or_else(|| has_ended.then(|| "this node is no longer a cluster member".to_owned())))
             }
-            ExtendedCommand::Fencing => reply(self.nodes()?.fence_report(&place)),
-            ExtendedCommand::SetFencing { methods } => reply(self.nodes()?.set_fencing(&methods, &place).await?),
-            ExtendedCommand::TestFencing { node } => reply(self.nodes()?.test_fencing(&node).await?),
+            ExtendedCommand::Fencing => reply(self.cluster()?.fence_report(&mount_point)),
+            ExtendedCommand::SetFencing { methods } => {
+                reply(self.cluster()?.set_fencing(&methods, &mount_point).await?)
+            }
+            ExtendedCommand::TestFencing { node } => reply(self.cluster()?.test_fencing(&node).await?),
             ExtendedCommand::GrowChecked { assume_rescanned } => {
                 let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
                 reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
             }
             ExtendedCommand::Sync => {
-                self.cache.collect_all_stores().await;
+                self.cache.write_back_all_mappings().await;
                 self.wait_for_writeback(client).await;
                 self.until_unmounting(self.fs.sync()).await?;
                 if let Some(tracker) = &self.tracker
                     && (tracker.take_sync_error() || tracker.refuses(client.pid, [None; 2]).await)
                 {
                     let lost = "the previous daemon has failed, and changes that it had not committed are lost";
-                    return Err(refusal(Errno::IO, lost.to_owned()));
+                    return Err(error_reply(Errno::IO, lost.to_owned()));
                 }
                 Ok(Value::Null)
             }
-            _ => Err(refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: unknown variant"))),
+            _ => Err(error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: unknown variant"))),
         }
     }
 
     /// Runs filesystem operations whose lock requests an unmount interrupts.
-    async fn until_unmounting<T>(&self, work: impl Future<Output = Result<T, FsError>> + Send) -> Result<T, Refusal> {
-        let result = interruptible(Box::new(Unmounting(Arc::clone(&self.fs))), work).await;
-        result.map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) })
+    async fn until_unmounting<T>(
+        &self,
+        work: impl Future<Output = Result<T, FsError>> + Send,
+    ) -> Result<T, ErrorReply> {
+        let result = interruptible(Box::new(UnmountInterrupt(Arc::clone(&self.fs))), work).await;
+        result.map_err(|error| ErrorReply { errno: error.errno(), message: one_line(&error) })
     }
 
     /// The FUSE requests that have been waiting for at least `LISTED_WAIT_MIN`.
-    fn waiting(&self) -> Vec<Waiting> {
-        let waiting = |(wish, waited): (Wish, Duration)| Waiting {
-            call: wish.call.to_owned(),
-            inode: if wish.node == NodeId::ROOT { self.fs.root().get() } else { wish.node.0 },
-            process: wish.pid,
+    fn waiting(&self) -> Vec<WaitingRequest> {
+        let waiting = |(request, waited): (RequestSummary, Duration)| WaitingRequest {
+            call: request.call.to_owned(),
+            inode: if request.node == FuseNodeId::ROOT { self.fs.root().get() } else { request.node.0 },
+            process: request.pid,
             waits_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
         };
-        self.requests.waiting(WORTH_TELLING).into_iter().map(waiting).collect()
+        self.requests.waiting(LISTED_WAIT_MIN).into_iter().map(waiting).collect()
     }
 
-    fn nodes(&self) -> Result<&Neighbourhood, Refusal> {
+    fn cluster(&self) -> Result<&ClusterHandle, ErrorReply> {
         let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
-        self.nodes.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, none.to_owned()))
+        self.cluster.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, none.to_owned()))
     }
 
-    fn directory_locks(&self) -> Result<&DirectoryLocks, Refusal> {
+    fn directory_locks(&self) -> Result<&DirectoryLocks, ErrorReply> {
         let none = "only a shared mount with the native transport can lock a directory";
-        self.directory_locks.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, none.to_owned()))
+        self.directory_locks.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, none.to_owned()))
     }
 
-    async fn affected(&self, directories: Vec<u64>) -> Result<Option<Affected>, Refusal> {
+    async fn affected(&self, directories: Vec<u64>) -> Result<Option<Affected>, ErrorReply> {
         let found = self.tracker.as_ref().filter(|it| !it.has_new_loss()).and_then(|tracker| tracker.affected());
         let Some((processes, inodes)) = found.filter(|it| it.0.len() <= PROCESSES_MAX) else { return Ok(None) };
-        let above = trees::above(&self.fs, directories.into_iter().map(NodeId).collect(), Vec::from_iter(inodes));
+        let above = trees::above(&self.fs, directories.into_iter().map(FuseNodeId).collect(), Vec::from_iter(inodes));
         let above = self.until_unmounting(async { Ok(above.await) }).await?;
         let mut affected = Affected::default();
         (affected.processes, affected.directories) = (processes, above.into_iter().map(|node| node.0).collect());
         Ok(Some(affected))
     }
 
-    fn roster(&self) -> Result<&Arc<roster::Keeper>, Refusal> {
-        self.nodes()?;
-        self.roster.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, "this mount keeps no list of nodes".to_owned()))
+    fn roster(&self) -> Result<&Arc<roster::RosterKeeper>, ErrorReply> {
+        self.cluster()?;
+        self.roster
+            .as_ref()
+            .ok_or_else(|| error_reply(Errno::OPNOTSUPP, "this mount keeps no list of nodes".to_owned()))
     }
 
-    async fn thaw(&self) -> Result<(), Refusal> {
+    async fn thaw(&self) -> Result<(), ErrorReply> {
         if !self.fs.thaw() {
-            let message = match (self.freezer().await, self.fs.is_frozen()) {
+            let message = match (self.frozen_by().await, self.fs.is_frozen()) {
                 (Some(node), _) => format!("node {node} has frozen the volume: thaw it there with 'lunfs thaw'"),
                 (None, true) => "another node has frozen the volume: thaw it there with 'lunfs thaw'".to_owned(),
                 (None, false) => {
                     "the volume is not frozen. A freeze ends when the freezing node fails or unmounts, so a snapshot taken since may be inconsistent".to_owned()
                 }
             };
-            return Err(refusal(Errno::INVAL, message));
+            return Err(error_reply(Errno::INVAL, message));
         }
-        self.nodes.iter().for_each(|nodes| nodes.log_event("thawed the volume"));
-        self.following.look_again();
+        self.cluster.iter().for_each(|cluster| cluster.log_event("thawed the volume"));
+        self.mount_watch.recheck();
         Ok(())
     }
 
     /// The name of the peer that has frozen the volume, if any.
-    async fn freezer(&self) -> Option<String> {
-        self.nodes.as_ref()?.freezer(&self.fs).await
+    async fn frozen_by(&self) -> Option<String> {
+        self.cluster.as_ref()?.freezer(&self.fs).await
     }
 
     /// Executes a command that concerns the filesystem and not the cluster.
-    async fn carry_out(&self, command: Command, client: &Client) -> Result<Value, FsError> {
+    async fn execute_fs_command(&self, command: Command, client: &ControlClient) -> Result<Value, FsError> {
         match command {
             Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
                 return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
@@ -407,17 +420,17 @@ impl Served {
             Command::Label { .. } if self.fs.is_frozen() => return Err(FsError::Frozen),
             Command::Label { label } => self.fs.set_label(label.as_bytes(), Capabilities::ALL).await?,
             Command::Trim { start_bytes, len_bytes, min_bytes } => {
-                let go_on = || !client.is_gone.load(Ordering::Relaxed);
-                let trimmed = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &go_on).await?;
+                let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
+                let trimmed = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &is_awaited).await?;
                 return value(Trimmed { trimmed_bytes: trimmed });
             }
             Command::Freeze => {
                 self.fs.freeze().await?;
                 client.has_frozen.store(true, Ordering::Relaxed);
-                self.nodes.iter().for_each(|nodes| nodes.log_event("froze the volume"));
+                self.cluster.iter().for_each(|cluster| cluster.log_event("froze the volume"));
             }
             Command::ReadOnly { read_only } => {
-                let _turn = self.following.turn().await;
+                let _paused = self.mount_watch.pause().await;
                 self.fs.set_read_only(read_only).await?;
             }
         }
@@ -426,13 +439,13 @@ impl Served {
 
     /// Waits for the page writeback requests that have arrived. A kernel that sends no SYNCFS may return from syncfs(2)
     /// without waiting for them.
-    async fn wait_for_writeback(&self, client: &Client) {
+    async fn wait_for_writeback(&self, client: &ControlClient) {
         // Before Linux 6.16, a page that was dirtied again during writeback is sent after the first copy is answered.
         for _ in 0..2 {
             tokio::time::sleep(WRITEBACK_POLL).await;
             let began = Instant::now();
-            let is_writeback = |(wish, _): &(Wish, Duration)| wish.call == "WRITE" && wish.pid == 0;
-            while !client.is_gone.load(Ordering::Relaxed)
+            let is_writeback = |(request, _): &(RequestSummary, Duration)| request.call == "WRITE" && request.pid == 0;
+            while !client.has_disconnected.load(Ordering::Relaxed)
                 && self.requests.waiting(began.elapsed()).iter().any(is_writeback)
             {
                 tokio::time::sleep(WRITEBACK_POLL).await;
@@ -442,7 +455,7 @@ impl Served {
 
     async fn space(&self) -> Result<Space, FsError> {
         let current = bounded::run(&self.fs, |fs| async move { Ok((fs.statfs().await?, fs.label().await?)) }).await?;
-        let is_stale = current.is_none() || self.nodes.as_ref().is_some_and(Neighbourhood::awaits_recovery);
+        let is_stale = current.is_none() || self.cluster.as_ref().is_some_and(ClusterHandle::awaits_recovery);
         let (space, label) = current.unwrap_or_else(|| (self.fs.known_statfs(), self.fs.known_label()));
         let volume = Volume {
             device: self.device.clone(),
@@ -455,21 +468,21 @@ impl Served {
             inodes_used: space.inodes_used,
             read_only: self.fs.is_read_only(),
             frozen: self.fs.is_frozen(),
-            frozen_by: self.freezer().await,
+            frozen_by: self.frozen_by().await,
             settings: self.settings.clone(),
         };
         Ok(Space { volume, is_stale })
     }
 }
 
-fn admit(version: u32, is_permitted: bool) -> Result<(), Refusal> {
+fn check_request(version: u32, is_permitted: bool) -> Result<(), ErrorReply> {
     if version != VERSION {
         let message =
             format!("control protocol version {version} is not supported; this daemon uses version {VERSION}");
-        return Err(refusal(Errno::PROTONOSUPPORT, message));
+        return Err(error_reply(Errno::PROTONOSUPPORT, message));
     }
     if !is_permitted {
-        return Err(refusal(Errno::PERM, "only root can run this command; use sudo".to_owned()));
+        return Err(error_reply(Errno::PERM, "only root can run this command; use sudo".to_owned()));
     }
     Ok(())
 }
@@ -478,8 +491,8 @@ fn value(answer: impl Serialize) -> Result<Value, FsError> {
     serde_json::to_value(answer).map_err(|_| FsError::Bug("a control reply cannot be serialised"))
 }
 
-fn reply(answer: impl Serialize) -> Result<Value, Refusal> {
-    serde_json::to_value(answer).map_err(|error| refusal(Errno::IO, error.to_string()))
+fn reply(answer: impl Serialize) -> Result<Value, ErrorReply> {
+    serde_json::to_value(answer).map_err(|error| error_reply(Errno::IO, error.to_string()))
 }
 
 /// Removes the fence agent's options, which may include a password, from the settings in a [`Volume`].
@@ -490,6 +503,6 @@ fn without_secrets(mut reply: Value) -> Value {
     reply
 }
 
-fn refusal(errno: Errno, message: String) -> Refusal {
-    Refusal { errno: errno.raw_os_error(), message }
+fn error_reply(errno: Errno, message: String) -> ErrorReply {
+    ErrorReply { errno: errno.raw_os_error(), message }
 }

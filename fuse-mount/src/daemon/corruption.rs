@@ -11,7 +11,7 @@ use fs_core::fs::{Fs, Replay};
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::OptionFuture;
 use mounts::faults::{corruption, now_s, shortened};
-use node::runtime::Neighbourhood;
+use node::runtime::ClusterHandle;
 use tokio::sync::OnceCell;
 
 use crate::control::faults::Corruption;
@@ -20,19 +20,19 @@ use crate::control::faults::Corruption;
 const WRITE_MAX: Duration = Duration::from_secs(5);
 
 /// Sets the volume's `needs_check` flag on behalf of this mount.
-pub(super) struct Flag {
+pub(super) struct CorruptionFlag {
     /// `None` if this mount must not write.
     device: Option<Arc<dyn BlockDevice>>,
-    nodes: Option<Neighbourhood>,
+    cluster: Option<ClusterHandle>,
     fs: OnceLock<Weak<Fs>>,
     written: OnceCell<()>,
 }
 
-impl Flag {
+impl CorruptionFlag {
     /// The mount writes the flag only if it replays journals. Without replay, a consistent volume can look corrupt.
-    pub(super) fn new(device: Arc<dyn BlockDevice>, replay: Replay, nodes: Option<Neighbourhood>) -> Self {
+    pub(super) fn new(device: Arc<dyn BlockDevice>, replay: Replay, cluster: Option<ClusterHandle>) -> Self {
         let may_write = replay == Replay::Always && !device.geometry().read_only;
-        Self { device: may_write.then_some(device), nodes, fs: OnceLock::new(), written: OnceCell::new() }
+        Self { device: may_write.then_some(device), cluster, fs: OnceLock::new(), written: OnceCell::new() }
     }
 
     /// Warns if a node has set the flag since the last fsck. The event log may have lost the detection by now.
@@ -40,7 +40,7 @@ impl Flag {
         let Some(device) = &self.device else { return };
         if RepairState::read(&**device).await.is_ok_and(|state| state.needs_check) {
             tracing::warn!("a node has detected corruption on this volume; unmount it on all nodes and run fsck.lunfs");
-            self.nodes.iter().for_each(|nodes| nodes.log_event("mounted the volume with unrepaired corruption"));
+            self.cluster.iter().for_each(|cluster| cluster.log_event("mounted the volume with unrepaired corruption"));
         }
     }
 
@@ -63,23 +63,23 @@ impl Flag {
     pub(super) async fn record(&self, cause: Option<&FsError>) {
         let (Some(_), Some(cause @ FsError::Corrupt { addr, kind })) = (&self.device, cause) else { return };
         let write = async || {
-            self.nodes.iter().for_each(|nodes| nodes.log_event(&format!("detected corruption: {cause}")));
-            let (node, _) = self.nodes.as_ref().map(Neighbourhood::identity).unwrap_or_default();
+            self.cluster.iter().for_each(|cluster| cluster.log_event(&format!("detected corruption: {cause}")));
+            let (node, _) = self.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
             let inode = Name { kind: Kind::Inode, number: addr.0 };
             let path = self.fs.get().and_then(|fs| fs.upgrade()?.path_of_lock(inode));
             let path = path.map(|path| shortened(&String::from_utf8_lossy(&path)));
-            let found = Corruption { node, time_s: now_s(), block: addr.0, problem: kind.to_string(), path };
-            self.write(vec![found]).await;
-            OptionFuture::from(self.nodes.as_ref().map(Neighbourhood::flush_events)).await;
+            let finding = Corruption { node, time_s: now_s(), block: addr.0, problem: kind.to_string(), path };
+            self.write(vec![finding]).await;
+            OptionFuture::from(self.cluster.as_ref().map(ClusterHandle::flush_events)).await;
         };
         self.written.get_or_init(write).await;
     }
 
     /// Sets the flag and records the corrupt blocks, unless this mount must not write. Returns false if the write has
     /// failed.
-    pub(super) async fn write(&self, found: Vec<Corruption>) -> bool {
+    pub(super) async fn write(&self, findings: Vec<Corruption>) -> bool {
         let Some(device) = &self.device else { return true };
-        match tokio::time::timeout(WRITE_MAX, corruption::record(&**device, found)).await {
+        match tokio::time::timeout(WRITE_MAX, corruption::record(&**device, findings)).await {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => {
                 tracing::warn!(error = %one_line(&error), "cannot flag the volume as corrupt; run fsck.lunfs -f")

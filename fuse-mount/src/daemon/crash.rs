@@ -7,7 +7,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::takeover::{Field, Ledger};
+use crate::takeover::{HeaderField, Ledger};
 
 const FATAL: [libc::c_int; 7] =
     [libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV, libc::SIGSYS, libc::SIGTRAP];
@@ -18,7 +18,7 @@ static LEDGER: OnceLock<Arc<Ledger>> = OnceLock::new();
 pub(super) fn record_in(ledger: &Arc<Ledger>) {
     extern "C" fn record(signal: libc::c_int) {
         if let Some(ledger) = LEDGER.get() {
-            ledger.set(Field::Crashed, std::process::id().into());
+            ledger.set(HeaderField::Crashed, std::process::id().into());
         }
         // SAFETY: the call is async-signal-safe. The action has been reset, so `signal` ends the process.
         unsafe { libc::raise(signal) };

@@ -45,7 +45,7 @@ pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
     let mut daemon = Command::new(program)
         .arg0(name)
         .args(arguments)
-        .env_remove(crate::guardian::successor::AGAIN)
+        .env_remove(crate::guardian::successor::BACKOFF_VARIABLE)
         .stdin(Stdio::null())
         .stdout(Stdio::from(sender))
         .spawn()
@@ -60,8 +60,8 @@ pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
         Some((status::OK, _)) => Ok(()),
         Some((status, message)) => Err(MountError::Reported { status, message }),
         None => {
-            let ended = daemon.wait().map_err(MountError::system("waiting for the daemon"))?;
-            Err(MountError::DaemonEnded(ended))
+            let exit_status = daemon.wait().map_err(MountError::system("waiting for the daemon"))?;
+            Err(MountError::DaemonEnded(exit_status))
         }
     }
 }
@@ -96,7 +96,7 @@ pub struct Reporter {
 impl Reporter {
     /// A reporter without a pipe, for a daemon that runs in the foreground.
     #[must_use]
-    pub fn nobody() -> Self {
+    pub fn foreground() -> Self {
         Self { pipe: None }
     }
 
@@ -112,7 +112,7 @@ impl Reporter {
     /// As [`Self::of_daemon`], but leaves the inherited descriptors in `kept` open.
     pub(super) fn of_daemon_keeping(kept: &[i32]) -> io::Result<Self> {
         close_inherited(kept);
-        leave_limits();
+        lift_resource_limits();
         let pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let null = File::options().read(true).write(true).open("/dev/null")?;
         rustix::stdio::dup2_stdout(&null)?;
@@ -149,17 +149,17 @@ impl Reporter {
         // call fails for a process group leader, such as a daemon started by hand, which has no terminal to detach from
         // either.
         rustix::process::setsid().ok();
-        let heard = pipe.write_all(format!("{status} {message}\n").as_bytes()).is_ok();
+        let is_delivered = pipe.write_all(format!("{status} {message}\n").as_bytes()).is_ok();
         if let Ok(null) = File::options().read(true).write(true).open("/dev/null") {
             rustix::stdio::dup2_stderr(&null).ok();
         }
-        heard
+        is_delivered
     }
 }
 
 /// Lifts the resource limits inherited from the shell that called mount(8). They are not meant for a daemon that serves
 /// all users, and exceeding one would end the mount.
-fn leave_limits() {
+fn lift_resource_limits() {
     use rustix::process::{Resource, Rlimit};
     for limit in [Resource::Fsize, Resource::As, Resource::Data, Resource::Cpu, Resource::Memlock] {
         let none = Rlimit { current: None, maximum: None };
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reporter_sees_that_nobody_listens_any_more() {
+    fn reporter_is_not_awaited_after_the_reader_closes() {
         let (reader, writer) = io::pipe().unwrap();
         let pipe = File::from(std::os::fd::OwnedFd::from(writer));
         let reporter = Reporter { pipe: Some(pipe) };

@@ -13,21 +13,21 @@ use fs_core::fs::Replay;
 use node::linux::{copies, progress};
 use node::runtime::Durable;
 
-use super::plan::Places;
+use super::plan::MountPaths;
 use super::registry::{Record, Registered, State};
 use crate::error::MountError;
 use crate::system::options::Options;
 use crate::system::{leftover, mountinfo, spec};
 
-impl Places {
+impl MountPaths {
     /// Fails if a live daemon serves the device, unless both mounts are shared. Waits for a daemon that is exiting, and
     /// returns whether there was one.
     pub(super) fn refuse_if_mounted(&self, options: &Options) -> Result<bool, MountError> {
         let mut waited = false;
-        while let Some(mut daemon) = Registered::in_the_way(&self.device, !options.single) {
+        while let Some(mut daemon) = Registered::conflicting(&self.device, !options.single) {
             let record = daemon.refresh().map_err(MountError::system("reading /run/lunfs"))?.clone();
             if record.state == State::Serving && !crate::kernel::is_killed(record.pid) {
-                return Err(mounted_already(record));
+                return Err(already_mounted_error(record));
             }
             let reason = format!("for the previous daemon of this device (PID {}) to finish unmounting", record.pid);
             let _reporting = progress::report(move || Some(reason.clone()));
@@ -39,7 +39,7 @@ impl Places {
 
     /// Fails if an image file is larger than `RLIMIT_FSIZE`. A write beyond that limit would kill the daemon with
     /// SIGXFSZ.
-    pub(super) fn check_limit(&self, size_bytes: u64) -> Result<(), MountError> {
+    pub(super) fn check_file_size_limit(&self, size_bytes: u64) -> Result<(), MountError> {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Fsize).current;
         match limit.filter(|limit| *limit < size_bytes) {
             Some(limit_bytes) if self.device.is_file() => {
@@ -89,7 +89,7 @@ impl Places {
                     leftover::clear_device(&self.device)?;
                     Ok((claim, open(true)?))
                 }
-                Err(better) => Err(MountError::Open(better)),
+                Err(open_error) => Err(MountError::Open(open_error)),
                 Ok(_) => Err(MountError::Claim(error)),
             },
             Err(error) => Err(error),
@@ -125,7 +125,7 @@ pub(super) fn claim_shared(device: &Path) -> Result<Claim, ClaimError> {
 
 /// The error for a device that is already mounted. It names the current mount point, because the mount may have been
 /// moved or detached.
-fn mounted_already(record: Record) -> MountError {
+fn already_mounted_error(record: Record) -> MountError {
     let mounts = mountinfo::read().unwrap_or_default();
     match mounts.iter().rev().find(|mount| mount.is_ours() && mount.source == record.device) {
         Some(mount) => {
@@ -141,17 +141,23 @@ fn mounted_already(record: Record) -> MountError {
 ///
 /// # Errors
 /// No device has that name or that volume.
-pub(super) fn device_of(spec: &Path, was: Option<[u8; 16]>, durable: Option<Durable>) -> Result<PathBuf, MountError> {
+pub(super) fn device_of(
+    spec: &Path,
+    volume_uuid: Option<[u8; 16]>,
+    durable: Option<Durable>,
+) -> Result<PathBuf, MountError> {
     let given = spec::resolve(spec);
     // An image file is identified by its path alone.
-    let Some(was) = was.filter(|_| !given.as_ref().is_ok_and(|device| device.is_file())) else { return given };
+    let Some(volume_uuid) = volume_uuid.filter(|_| !given.as_ref().is_ok_and(|device| device.is_file())) else {
+        return given;
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(MountError::system("starting threads"))?;
-    let linked = once_with(|| spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(was)))).ok());
-    let others = once_with(|| copies::with_uuid(was, spec));
+    let linked = once_with(|| spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(volume_uuid)))).ok());
+    let others = once_with(|| copies::with_uuid(volume_uuid, spec));
     let mut outdated = None;
     for device in given.iter().cloned().chain(linked.flatten()).chain(others.flatten()) {
-        if volume_on(&device) == Some(was) {
+        if volume_on(&device) == Some(volume_uuid) {
             if durable.is_none_or(|durable| runtime.block_on(copies::holds(&device, durable))) {
                 return Ok(runtime.block_on(copies::latest(device)));
             }

@@ -14,9 +14,9 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::takeover::reclaim::Reclaimed;
 use super::trees;
-use crate::control::Refusal;
+use crate::control::ErrorReply;
 use crate::file_locks::FileLocks;
-use crate::kernel::{Errno, Lock, LockKind, NodeId};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use crate::takeover::{DIRECTORY_LOCK, Ledger, Tracker};
 
 /// The number of mutexes that serialize the requests, by inode number. A request can wait for a failed node, and should
@@ -29,28 +29,28 @@ const CLOSED_EXAMINED_MAX: usize = 20_000;
 pub(crate) struct DirectoryLocks {
     locks: Arc<FileLocks>,
     tracker: Arc<Tracker>,
-    turns: Vec<Mutex<()>>,
+    stripes: Vec<Mutex<()>>,
 }
 
-fn conflict(message: &str) -> Refusal {
-    Refusal { errno: libc::EBUSY, message: message.to_owned() }
+fn conflict(message: &str) -> ErrorReply {
+    ErrorReply { errno: libc::EBUSY, message: message.to_owned() }
 }
 
-fn failure(errno: Errno) -> Refusal {
+fn failure(errno: Errno) -> ErrorReply {
     let cause = std::io::Error::from_raw_os_error(errno.0);
-    Refusal { errno: errno.0, message: format!("{cause}; a node may be failing or restarting; see 'lunfs status'") }
+    ErrorReply { errno: errno.0, message: format!("{cause}; a node may be failing or restarting; see 'lunfs status'") }
 }
 
 impl DirectoryLocks {
     pub(super) fn new(locks: Arc<FileLocks>, tracker: Arc<Tracker>) -> Self {
-        Self { locks, tracker, turns: std::iter::repeat_with(Mutex::default).take(STRIPES).collect() }
+        Self { locks, tracker, stripes: std::iter::repeat_with(Mutex::default).take(STRIPES).collect() }
     }
 
-    async fn turn(&self, node: NodeId) -> MutexGuard<'_, ()> {
-        self.turns[usize::try_from(node.0 % STRIPES as u64).unwrap_or(0)].lock().await
+    async fn lock_stripe(&self, node: FuseNodeId) -> MutexGuard<'_, ()> {
+        self.stripes[usize::try_from(node.0 % STRIPES as u64).unwrap_or(0)].lock().await
     }
 
-    fn holders(&self, node: NodeId) -> Vec<u64> {
+    fn holders(&self, node: FuseNodeId) -> Vec<u64> {
         self.tracker.ledger().directory_locks().filter(|it| it.0 == node).map(|(_, holder)| holder).collect()
     }
 
@@ -59,11 +59,11 @@ impl DirectoryLocks {
     /// sent its unlock.
     pub(super) async fn lock(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         (holder, is_sole): (u64, bool),
         is_awaited: impl Fn() -> bool,
-    ) -> Result<(), Refusal> {
-        let _turn = self.turn(node).await;
+    ) -> Result<(), ErrorReply> {
+        let _stripe = self.lock_stripe(node).await;
         let holders = self.holders(node);
         if holders.contains(&holder) {
             return Ok(());
@@ -72,10 +72,10 @@ impl DirectoryLocks {
             return Err(conflict("it is already in use on this node"));
         }
         let (kind, end) = (LockKind::Exclusive, u64::MAX);
-        let lock = Lock { owner: holder, start: 0, end, kind, pid: 0, flock: true };
+        let lock = AdvisoryLock { owner: holder, start: 0, end, kind, pid: 0, flock: true };
         let result = match self.locks.set_for_process(node, DIRECTORY_LOCK, lock, None, || async { Ok(()) }).await {
             Ok(()) if is_awaited() => {
-                self.locks.witness.granted(node, lock);
+                self.locks.witness.record_use(node, lock);
                 self.tracker.record_directory_lock(node, lock).map_err(failure)
             }
             Ok(()) => Err(failure(Errno::INTR)),
@@ -86,34 +86,34 @@ impl DirectoryLocks {
         result
     }
 
-    pub(super) async fn unlock(&self, holder: u64) -> Result<(), Refusal> {
+    pub(super) async fn unlock(&self, holder: u64) -> Result<(), ErrorReply> {
         let held: Vec<_> = self.tracker.ledger().directory_locks().filter(|it| it.1 == holder).collect();
         for (node, _) in held {
-            let _turn = self.turn(node).await;
+            let _stripe = self.lock_stripe(node).await;
             self.tracker.remove_directory_lock(node, holder).map_err(failure)?;
             self.release_if_unused(node).await;
         }
         Ok(())
     }
 
-    async fn release_if_unused(&self, node: NodeId) {
+    async fn release_if_unused(&self, node: FuseNodeId) {
         if self.holders(node).is_empty() {
-            self.locks.released(node, DIRECTORY_LOCK).await;
+            self.locks.on_release(node, DIRECTORY_LOCK).await;
         }
     }
 }
 
 /// The consequences of the directory locks that a new daemon could not reclaim.
 pub(super) struct Revocation {
-    directories: HashSet<NodeId>,
-    stale: HashSet<NodeId>,
+    directories: HashSet<FuseNodeId>,
+    stale: HashSet<FuseNodeId>,
 }
 
 impl Revocation {
     /// Finds the directory locks that were not reclaimed, and the inodes that become stale. Also releases the reclaimed
     /// locks of those inodes. `None`: no directory lock was lost.
     pub(super) async fn find(ledger: &Ledger, fs: &Fs, locks: &FileLocks, kept: &mut Reclaimed) -> Option<Self> {
-        let mut directories: HashSet<NodeId> = ledger.directory_locks().map(|(node, _)| node).collect();
+        let mut directories: HashSet<FuseNodeId> = ledger.directory_locks().map(|(node, _)| node).collect();
         kept.locks.iter().for_each(|granted| _ = directories.remove(&granted.node));
         if directories.is_empty() {
             return None;
@@ -127,7 +127,7 @@ impl Revocation {
         let mut stale = trees::below(fs, examined, directories.iter().copied().collect()).await;
         stale.extend(closed);
         for granted in kept.locks.extract_if(.., |it| stale.contains(&it.node)).collect::<Vec<_>>() {
-            locks.released(granted.node, granted.handle).await;
+            locks.on_release(granted.node, granted.handle).await;
             directories.insert(granted.node);
             if let Some(ino) = InodeNo::new(granted.node.0).filter(|ino| kept.pinned.remove(ino)) {
                 fs.forget(ino, 1);

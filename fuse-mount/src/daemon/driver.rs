@@ -11,55 +11,56 @@ use std::time::Duration;
 use fs_core::error::remedy;
 use fs_core::glock::service::LockService;
 use futures_util::future::{FutureExt, OptionFuture};
-use node::runtime::Sharing;
+use node::runtime::ClusterNode;
 use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use super::attach::{Attached, attach, take_over};
 use super::detach::Reporter;
-use super::events::Events;
-use super::lifecycle::{Action, Event, Lifecycle};
-use super::plan::{Plan, Role};
+use super::events::EventTasks;
+use super::lifecycle::{Action, DaemonEvent, Lifecycle};
+use super::plan::{DaemonRole, MountPlan};
 use super::registry::State;
-use super::serve::Mount;
+use super::serve::ActiveMount;
 use super::superblock::{self, DestroyReply};
-use super::volume::Volume;
+use super::volume::MountedVolume;
 use super::{MountRequest, memory, priority};
-use crate::coherence::{KernelCache, Mode};
+use crate::coherence::{CacheMode, KernelCache};
 use crate::error::{MountError, one_line, status};
 use crate::guardian::link::CacheNote;
 use crate::guardian::machine::{Backoff, Ending};
 use crate::guardian::successor;
-use crate::kernel::{NodeId, Notifier};
+use crate::kernel::{FuseNodeId, Notifier};
 use crate::system::mountinfo::FsId;
-use crate::system::own_mount::Call;
+use crate::system::own_mount::MountCall;
 use crate::system::{connection, syscall, utab};
 
 /// How long the kernel may take to invalidate a file: it waits for requests that may wait for the disk.
 const INVALIDATION_MAX: Duration = Duration::from_secs(5);
 
 /// Mounts and serves until the end of the mount.
-pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporter) -> Result<(), MountError> {
+pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut Reporter) -> Result<(), MountError> {
     memory::keep_large_buffers();
-    memory::stay();
+    memory::protect();
     if request.options.runs_services() {
         priority::raise();
     }
     superblock::pin_namespace();
-    let plan = &Plan::new(request, role)?;
-    let (places, fuse) = (&plan.places, syscall::open_fuse().map_err(MountError::NoFuse)?);
-    let (mut claim, device) = places.open(&plan.options)?;
-    places.check_limit(device.geometry().size_bytes)?;
+    let plan = &MountPlan::new(request, role)?;
+    let (paths, fuse) = (&plan.paths, syscall::open_fuse().map_err(MountError::NoFuse)?);
+    let (mut claim, device) = paths.open(&plan.options)?;
+    paths.check_file_size_limit(device.geometry().size_bytes)?;
     // The daemon must not keep its initial working directory busy.
     std::env::set_current_dir("/").map_err(MountError::system("changing to the root directory"))?;
 
     let runtime = node::admin::runtime()?;
     let mut signals = Signals::listen(&runtime).map_err(MountError::system("listening for signals"))?;
-    let note = Arc::new(CacheNote::create().map_err(MountError::system("setting up the record of cached inodes"))?);
-    let volume = runtime.block_on(Volume::mount(plan, device, Arc::clone(&note), signals.next()))?;
-    let events = volume.nodes().map(|nodes| Events::start(&runtime, nodes, &places.target, volume.fs.uuid()));
-    let attached = if let Role::Successor(takeover) = role {
+    let cache_note =
+        Arc::new(CacheNote::create().map_err(MountError::system("setting up the record of cached inodes"))?);
+    let volume = runtime.block_on(MountedVolume::mount(plan, device, Arc::clone(&cache_note), signals.next()))?;
+    let events = volume.cluster().map(|nodes| EventTasks::start(&runtime, nodes, &paths.target, volume.fs.uuid()));
+    let attached = if let DaemonRole::Successor(takeover) = role {
         drop(fuse);
         take_over(plan, &runtime, &volume, takeover).map_err(MountError::system("taking over the mount"))
     } else {
@@ -71,10 +72,11 @@ pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporte
         }
     };
     let (mode, lifecycle) = (volume.mode, Lifecycle::default());
-    let mut driver = Driver { plan, lifecycle, volume, events, mount: None, result: Ok(()), ending: Ending::Unmounted };
+    let mut driver =
+        DaemonDriver { plan, lifecycle, volume, events, mount: None, result: Ok(()), ending: Ending::Unmounted };
     let served = attached.and_then(|attached| driver.serve(&runtime, attached, &mut signals, reporter));
-    let reply = match served {
-        Ok(reply) => Some(reply),
+    let destroy_reply = match served {
+        Ok(destroy_reply) => Some(destroy_reply),
         Err(error) => {
             driver.result = Err(error);
             None
@@ -82,10 +84,10 @@ pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporte
     };
     // The kernel may release the device before the last write.
     claim.keep_exclusive();
-    runtime.block_on(driver.handle(Event::SessionEnded { is_handed_over: driver.is_handed_over() }));
+    runtime.block_on(driver.handle(DaemonEvent::SessionEnded { is_transferred: driver.is_transferred() }));
 
     // The order matters: close the device, drop the claim, remove the record, and only then let umount(2) return.
-    let Driver { volume, events, mount, result, ending, .. } = driver;
+    let DaemonDriver { volume, events, mount, result, ending, .. } = driver;
     let registration = mount.and_then(|mount| mount.registration);
     drop((volume, events));
     runtime.shutdown_background();
@@ -94,34 +96,34 @@ pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporte
     if let Some(registration) = registration.filter(|_| ending == Ending::Unmounted) {
         registration.take_away();
     }
-    drop(reply);
-    block::claim::await_successor(&places.device);
+    drop(destroy_reply);
+    block::claim::await_successor(&paths.device);
     match (ending, mode) {
-        (Ending::Evicted, Mode::Unseen) if plan.defers_joining && !plan.options.foreground => {
-            tracing::warn!(device = %places.device.display(), "another node has mounted the volume; remounting as a cluster member");
-            successor::remount(&plan.folder, Backoff::default(), None);
+        (Ending::Evicted, CacheMode::Unseen) if plan.defers_joining && !plan.options.foreground => {
+            tracing::warn!(device = %paths.device.display(), "another node has mounted the volume; remounting as a cluster member");
+            successor::remount(&plan.working_dir, Backoff::default(), None);
             Ok(())
         }
-        (Ending::Evicted, Mode::Unseen) => Err(MountError::Outdated { device: places.device.clone() }),
-        (Ending::Evicted, _) => Err(MountError::Expelled { device: places.device.clone() }),
+        (Ending::Evicted, CacheMode::Unseen) => Err(MountError::Outdated { device: paths.device.clone() }),
+        (Ending::Evicted, _) => Err(MountError::Expelled { device: paths.device.clone() }),
         _ => result,
     }
 }
 
-struct Driver<'a> {
-    plan: &'a Plan<'a>,
+struct DaemonDriver<'a> {
+    plan: &'a MountPlan<'a>,
     lifecycle: Lifecycle,
-    volume: Volume,
+    volume: MountedVolume,
     /// Present if the node is a cluster member.
-    events: Option<Events>,
+    events: Option<EventTasks>,
     /// `None` if the volume could not be attached.
-    mount: Option<Mount>,
+    mount: Option<ActiveMount>,
     /// The first failure.
     result: Result<(), MountError>,
     ending: Ending,
 }
 
-impl Driver<'_> {
+impl DaemonDriver<'_> {
     /// Serves requests until the session ends.
     fn serve(
         &mut self,
@@ -130,61 +132,62 @@ impl Driver<'_> {
         signals: &mut Signals,
         reporter: &mut Reporter,
     ) -> Result<DestroyReply, MountError> {
-        let Plan { places, options, role, .. } = self.plan;
-        let mount = self.mount.insert(Mount::start(self.plan, runtime, &self.volume, &attached, self.events.as_ref()));
-        let (Attached { session, fs, kind, .. }, can_hand_over) = (attached, mount.restart.is_some());
+        let MountPlan { paths, options, role, .. } = self.plan;
+        let mount =
+            self.mount.insert(ActiveMount::start(self.plan, runtime, &self.volume, &attached, self.events.as_ref()));
+        let (Attached { session, fs, kind, .. }, can_transfer) = (attached, mount.restart.is_some());
         let (kernel, (ended, mut session_end)) = (session.notifier(), oneshot::channel());
         std::thread::Builder::new()
             .name("lunfs-session".to_owned())
             .spawn(move || ended.send(session.run()))
             .inspect_err(|_| detach_now(fs))
             .map_err(MountError::system("starting threads"))?;
-        if mount.registration.is_some() && !matches!(role, Role::Successor(_)) {
-            let mut entered = options.ignored.clone();
+        if mount.registration.is_some() && !matches!(role, DaemonRole::Successor(_)) {
+            let mut utab_options = options.ignored.clone();
             // Without it, systemd would stop the network before the volume is unmounted.
-            if !options.single && entered.iter().all(|option| option != utab::NETDEV) {
-                entered.push(utab::NETDEV.to_owned());
+            if !options.single && utab_options.iter().all(|option| option != utab::NETDEV) {
+                utab_options.push(utab::NETDEV.to_owned());
             }
             // This runs a program from PATH, which may lead into the mount, so the session must run first.
-            utab::enter(kind, &places.device, &places.target, &entered);
+            utab::enter(kind, &paths.device, &paths.target, &utab_options);
         }
         if !reporter.report(status::OK, "") {
             tracing::warn!("mount command was interrupted; unmounting");
-            runtime.spawn(unmount(fs, Arc::clone(&self.volume.host.cache), true));
+            runtime.spawn(unmount(fs, Arc::clone(&self.volume.frontend.cache), true));
         }
         // If no guardian can take the connection, the eviction is acted on only once the node has invalidated the
         // caches.
-        let expelled = self.volume.sharing.as_ref().filter(|_| !can_hand_over).map(Sharing::expelled);
-        let lost = self.volume.lost.clone().map(|lost| expelled.unwrap_or(lost));
+        let replaceable = self.volume.cluster_node.as_ref().filter(|_| !can_transfer).map(ClusterNode::replaceable);
+        let lost = self.volume.lost.clone().map(|lost| replaceable.unwrap_or(lost));
         let mut evicted = pin!(async { Some(lost?.wait_for(|lost| *lost).await.is_ok()) }.fuse());
         let mut invalidated = pin!(invalidate_without_lease(&self.volume, kernel).fuse());
         let ended = runtime.block_on(async {
-            self.handle(Event::Attached { can_hand_over }).await;
+            self.handle(DaemonEvent::Attached { can_transfer }).await;
             loop {
                 let event = tokio::select! {
                     ended = &mut session_end => break ended,
-                    () = &mut invalidated => Event::CachesExpire,
-                    Some(true) = &mut evicted => Event::Evicted,
-                    () = signals.next() => Event::Signal,
+                    () = &mut invalidated => DaemonEvent::CachesExpire,
+                    Some(true) = &mut evicted => DaemonEvent::Evicted,
+                    () = signals.next() => DaemonEvent::Signal,
                 };
                 self.handle(event).await;
             }
         });
-        if !self.is_handed_over() {
-            tracing::info!(device = %places.device.display(), "unmounted; writing back dirty data");
-            self.volume.sharing.iter().for_each(Sharing::begin_unmount);
+        if !self.is_transferred() {
+            tracing::info!(device = %paths.device.display(), "unmounted; writing back dirty data");
+            self.volume.cluster_node.iter().for_each(ClusterNode::begin_unmount);
             runtime.block_on(commit_while_leased(&self.volume));
         }
         let ended = ended.unwrap_or_else(|_| Err(io::Error::other("the FUSE session thread panicked")));
         Ok(DestroyReply::new(ended.map_err(MountError::system("serving the kernel's requests"))?, !options.single))
     }
 
-    fn is_handed_over(&self) -> bool {
+    fn is_transferred(&self) -> bool {
         let tracker = self.mount.as_ref().and_then(|mount| mount.tracker.as_ref());
-        tracker.map_or(matches!(self.plan.role, Role::Successor(_)), |tracker| tracker.is_closed())
+        tracker.map_or(matches!(self.plan.role, DaemonRole::Successor(_)), |tracker| tracker.is_closed())
     }
 
-    async fn handle(&mut self, event: Event) {
+    async fn handle(&mut self, event: DaemonEvent) {
         let mut actions = VecDeque::from(self.lifecycle.handle(event));
         while let Some(action) = actions.pop_front() {
             let result = self.perform(action).await;
@@ -193,24 +196,24 @@ impl Driver<'_> {
     }
 
     /// Executes an action, and returns the event that results from it, if any.
-    async fn perform(&mut self, action: Action) -> Option<Event> {
+    async fn perform(&mut self, action: Action) -> Option<DaemonEvent> {
         let mount = self.mount.as_mut();
         match action {
             Action::Thaw => self.volume.fs.end_freezing(),
             // On `fuseblk`, umount(2) returns only after the session's end, so this runs as a task.
             Action::Unmount => {
                 let (fs, services) = mount.map(|mount| (mount.fs, Arc::clone(&mount.services)))?;
-                self.volume.sharing.iter().for_each(Sharing::begin_unmount);
-                let has_lease = self.volume.alone.as_ref().is_none_or(LockService::is_in_force);
-                let cache = Arc::clone(&self.volume.host.cache);
+                self.volume.cluster_node.iter().for_each(ClusterNode::begin_unmount);
+                let has_lease = self.volume.single_node.as_ref().is_none_or(LockService::is_lease_valid);
+                let cache = Arc::clone(&self.volume.frontend.cache);
                 tokio::spawn(async move {
                     services.drain().await;
                     unmount(fs, cache, has_lease).await;
                 });
             }
-            Action::HandOver => {
+            Action::TransferConnection => {
                 let restart = mount?.restart.clone()?;
-                tokio::task::spawn_blocking(move || restart.hand_over(Ending::Evicted));
+                tokio::task::spawn_blocking(move || restart.transfer_connection(Ending::Evicted));
             }
             Action::Abort => {
                 let fs = mount?.fs;
@@ -218,34 +221,38 @@ impl Driver<'_> {
                     tracing::error!(%error, "cannot abort the FUSE connection for a remount; unmount the volume and mount it again");
                 }
             }
-            Action::CloseVolume { is_handed_over } => return Some(self.close_volume(is_handed_over).await),
-            Action::LeaveNote => mount?.restart.as_ref()?.leave_note(),
+            Action::CloseVolume { is_transferred } => return Some(self.close_volume(is_transferred).await),
+            Action::WriteRestartNote => mount?.restart.as_ref()?.write_note(),
             Action::ReleaseLocks => super::takeover::reclaim::release_early(mount?.tracker.as_ref()?.ledger()),
-            Action::Record { has_unmounted } => self.record(has_unmounted).await,
+            Action::RecordOutcome { has_unmounted } => self.record_outcome(has_unmounted).await,
             Action::DismissGuardian(ending) => mount?.guardian.as_ref()?.dismiss(ending),
-            Action::Leave { is_clean } => self.volume.sharing.take()?.leave(is_clean).await,
+            Action::Leave { is_clean } => self.volume.cluster_node.take()?.leave(is_clean).await,
             Action::Exit(ending) => self.ending = ending,
         }
         None
     }
 
-    async fn close_volume(&mut self, is_handed_over: bool) -> Event {
-        let (Volume { fs, sharing, lost, .. }, places) = (&self.volume, &self.plan.places);
-        OptionFuture::from(self.mount.as_mut().map(|mount| mount.stop(places, is_handed_over))).await;
-        OptionFuture::from(self.events.as_ref().map(Events::flush)).await;
-        if is_handed_over {
+    async fn close_volume(&mut self, is_transferred: bool) -> DaemonEvent {
+        let (MountedVolume { fs, cluster_node, lost, .. }, paths) = (&self.volume, &self.plan.paths);
+        OptionFuture::from(self.mount.as_mut().map(|mount| mount.stop(paths, is_transferred))).await;
+        OptionFuture::from(self.events.as_ref().map(EventTasks::flush)).await;
+        if is_transferred {
             fs.keep_orphans();
         }
-        let closed = node::runtime::unmount(fs, sharing.as_ref().filter(|_| !is_handed_over)).await;
+        let closed = node::runtime::unmount(fs, cluster_node.as_ref().filter(|_| !is_transferred)).await;
         if let (Ok(()), Err(cause)) = (&self.result, &closed) {
             let problem = format!("{}; {}", one_line(cause), remedy(cause));
-            self.result = Err(MountError::NotClean { device: places.device.clone(), problem });
+            self.result = Err(MountError::NotClean { device: paths.device.clone(), problem });
         }
         let is_restart = self.mount.iter().flat_map(|mount| &mount.restart).any(|restart| restart.is_committed());
-        Event::VolumeClosed { is_clean: closed.is_ok(), is_restart, is_evicted: lost.iter().any(|lost| *lost.borrow()) }
+        DaemonEvent::VolumeClosed {
+            is_clean: closed.is_ok(),
+            is_restart,
+            is_evicted: lost.iter().any(|lost| *lost.borrow()),
+        }
     }
 
-    async fn record(&mut self, has_unmounted: bool) {
+    async fn record_outcome(&mut self, has_unmounted: bool) {
         OptionFuture::from(self.events.as_ref().map(|events| events.end(has_unmounted))).await;
         if let Some(mount) = &mut self.mount {
             if (&mut mount.background).await.is_err() {
@@ -266,9 +273,9 @@ impl Driver<'_> {
 
 /// Commits the journal of a shared mount, or returns when the lease lapses. This precedes every step of an unmount that
 /// needs a peer, and the start of the time limit of umount(2).
-async fn commit_while_leased(volume: &Volume) {
-    let Some(sharing) = volume.sharing.as_ref().filter(|_| volume.mode.is_shared()) else { return };
-    let (fs, lease) = (Arc::clone(&volume.fs), sharing.has_alone());
+async fn commit_while_leased(volume: &MountedVolume) {
+    let Some(cluster_node) = volume.cluster_node.as_ref().filter(|_| volume.mode.is_shared()) else { return };
+    let (fs, lease) = (Arc::clone(&volume.fs), cluster_node.single_node_locks());
     tokio::select! {
         // A task, because a commit must not be dropped. Closing the volume reports its error.
         _ = tokio::spawn(async move { fs.commit().await }) => {}
@@ -279,23 +286,23 @@ async fn commit_while_leased(volume: &Volume) {
 /// In single-node mode the kernel caches without timeouts, so this invalidates its caches whenever the lease lapses. No
 /// request is served without a lease, so they stay empty. Returns when the lease is lost permanently, or at once in
 /// other modes.
-fn invalidate_without_lease(volume: &Volume, kernel: Option<Notifier>) -> impl Future<Output = ()> + use<> {
-    let (fs, alone) = (Arc::clone(&volume.fs), volume.alone.clone());
+fn invalidate_without_lease(volume: &MountedVolume, kernel: Option<Notifier>) -> impl Future<Output = ()> + use<> {
+    let (fs, single_node) = (Arc::clone(&volume.fs), volume.single_node.clone());
     async move {
-        let Some((alone, kernel)) = alone.zip(kernel) else { return };
+        let Some((single_node, kernel)) = single_node.zip(kernel) else { return };
         loop {
-            alone.lapsed().await;
+            single_node.lapsed().await;
             // This fails before Linux 6.16, where invalidating the attributes of the directories must suffice.
             kernel.expire_all_entries().ok();
-            let known = fs.known_inodes().into_iter().map(|ino| NodeId(ino.get()));
-            let pages = kernel.forget(known.chain([NodeId::ROOT]).collect());
+            let known = fs.known_inodes().into_iter().map(|ino| FuseNodeId(ino.get()));
+            let pages = kernel.start_invalidating(known.chain([FuseNodeId::ROOT]).collect());
             let wait = move || std::iter::repeat_with(|| pages.recv_timeout(INVALIDATION_MAX)).find_map(Result::err);
             if let Ok(Some(RecvTimeoutError::Timeout)) = tokio::task::spawn_blocking(wait).await {
                 tracing::error!(
                     "the node has no lease, and requests block the invalidation of the page cache; programs may see stale data until they end"
                 );
             }
-            if alone.in_force().await.is_err() {
+            if single_node.wait_for_lease().await.is_err() {
                 return;
             }
         }
@@ -304,19 +311,20 @@ fn invalidate_without_lease(volume: &Volume, kernel: Option<Notifier>) -> impl F
 
 /// Unmounts after a signal or an interrupted mount command, by force if the mount is busy. If `has_lease` is false, the
 /// daemon cannot serve the writeback of dirty pages.
-async fn unmount(fs: FsId, cache: Arc<KernelCache>, answers: bool) {
+async fn unmount(fs: FsId, cache: Arc<KernelCache>, has_lease: bool) {
     let unmounted = tokio::task::spawn_blocking(move || {
-        if let Err(error) = Call::Unmount.on(fs) {
+        if let Err(error) = MountCall::Unmount.run_on(fs) {
             tracing::warn!(%error, "mount is busy; forcing the unmount, after which open files fail");
             // Pages dirtied through mmap exist only in the kernel so far.
-            if !answers {
+            if !has_lease {
                 tracing::warn!("dirty mmap pages are lost because the node has no lease");
-            } else if let Err(error) = Call::Sync.on(fs) {
+            } else if let Err(error) = MountCall::Sync.run_on(fs) {
                 tracing::warn!(%error, "cannot write back dirty mmap pages; they may be lost");
             }
             // Newer kernels accept no invalidation after the abort, and mappings would keep their pages.
-            let recalls = Handle::current().block_on(cache.clock.timeout(INVALIDATION_MAX, cache.recall_pages()));
-            if recalls.is_none() {
+            let invalidations =
+                Handle::current().block_on(cache.clock.timeout(INVALIDATION_MAX, cache.invalidate_open_files()));
+            if invalidations.is_none() {
                 tracing::error!("requests block the invalidation of the page cache; mappings may show stale data");
             }
             detach_now(fs);
@@ -329,7 +337,7 @@ async fn unmount(fs: FsId, cache: Arc<KernelCache>, answers: bool) {
 
 /// Detaches the mount and aborts the FUSE connection, even if programs use it.
 fn detach_now(fs: FsId) {
-    Call::Detach.on(fs).ok();
+    MountCall::Detach.run_on(fs).ok();
     if let Err(error) = connection::abort(fs) {
         tracing::debug!(%error, "no FUSE connection to abort");
     }

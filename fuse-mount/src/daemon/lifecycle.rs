@@ -10,14 +10,14 @@
 //! * The guardian is dismissed, and the cluster left, only after the last write.
 
 use self::Action::*;
-use self::Event::*;
+use self::DaemonEvent::*;
 use self::Phase::*;
 use crate::guardian::machine::Ending;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Event {
+pub enum DaemonEvent {
     /// Requests are being served. `can_transfer`: a guardian can hold the FUSE connection for a new daemon.
-    Attached { can_hand_over: bool },
+    Attached { can_transfer: bool },
     /// SIGTERM, SIGINT or SIGHUP.
     Signal,
     /// The peers have evicted this node, or it has stopped for another reason that requires a new daemon.
@@ -25,7 +25,7 @@ pub enum Event {
     /// From now on, everything in the kernel's caches has a timeout.
     CachesExpire,
     /// The FUSE session has ended, or never began. `is_transferred`: a guardian has the connection.
-    SessionEnded { is_handed_over: bool },
+    SessionEnded { is_transferred: bool },
     /// `is_restart`: a restart was committed. `is_evicted`: as [`DaemonEvent::Evicted`], which may not have been
     /// delivered.
     VolumeClosed { is_clean: bool, is_restart: bool, is_evicted: bool },
@@ -38,20 +38,20 @@ pub enum Action {
     /// Drains the services and unmounts, by force if the mount is busy. Ends the session.
     Unmount,
     /// Transfers the FUSE connection to the guardian. Ends the session.
-    HandOver,
+    TransferConnection,
     /// Aborts the FUSE connection, which ends the session and leaves a dead mount.
     Abort,
     /// Stops the tasks and writes everything back. If `is_transferred`, keeps unlinked open files and leaves the
     /// kernel's caches to the guardian. Result: `VolumeClosed`.
     CloseVolume {
-        is_handed_over: bool,
+        is_transferred: bool,
     },
     /// Records the file locks for the next daemon, and that no change was lost.
-    LeaveNote,
+    WriteRestartNote,
     /// Records that the file locks are released before the peers have evicted this node.
     ReleaseLocks,
     /// Records the outcome in the roster, the registry and the corruption flag.
-    Record {
+    RecordOutcome {
         has_unmounted: bool,
     },
     DismissGuardian(Ending),
@@ -79,19 +79,19 @@ enum Phase {
 #[derive(Debug, Default)]
 pub struct Lifecycle {
     phase: Phase,
-    can_hand_over: bool,
+    can_transfer: bool,
     caches_expire: bool,
     /// A signal has arrived during the invalidation. The unmount is deferred, because it may abort the connection.
     is_signalled: bool,
-    is_handed_over: bool,
+    is_transferred: bool,
 }
 
 impl Lifecycle {
-    pub fn handle(&mut self, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, event: DaemonEvent) -> Vec<Action> {
         self.caches_expire |= event == CachesExpire;
         let (phase, actions) = match (self.phase, event) {
-            (Attaching, Attached { can_hand_over }) => {
-                self.can_hand_over = can_hand_over;
+            (Attaching, Attached { can_transfer }) => {
+                self.can_transfer = can_transfer;
                 (Serving, vec![])
             }
             (Invalidating, Signal) => {
@@ -99,23 +99,25 @@ impl Lifecycle {
                 (Invalidating, vec![])
             }
             (Serving | Stopping, Signal) => (self.phase, vec![Thaw, Unmount]),
-            (Serving, Evicted) if self.can_hand_over => (Stopping, vec![Thaw, HandOver]),
+            (Serving, Evicted) if self.can_transfer => (Stopping, vec![Thaw, TransferConnection]),
             (Serving, Evicted) if self.caches_expire => (Stopping, vec![Thaw, Abort]),
             (Serving, Evicted) => (Invalidating, vec![Thaw]),
             (Invalidating, CachesExpire) if self.is_signalled => (Stopping, vec![Unmount]),
             (Invalidating, CachesExpire) => (Stopping, vec![Abort]),
-            (Attaching | Serving | Invalidating | Stopping, SessionEnded { is_handed_over }) => {
-                self.is_handed_over = is_handed_over;
-                (Closing, vec![CloseVolume { is_handed_over }])
+            (Attaching | Serving | Invalidating | Stopping, SessionEnded { is_transferred }) => {
+                self.is_transferred = is_transferred;
+                (Closing, vec![CloseVolume { is_transferred }])
             }
             (Closing, VolumeClosed { is_clean, is_restart, is_evicted }) => {
                 let ending = if is_evicted { Ending::Evicted } else { Ending::Unmounted };
-                let (ending, note) = if is_restart { (Ending::Restart, LeaveNote) } else { (ending, ReleaseLocks) };
-                let note = (is_clean && (is_restart || self.is_handed_over)).then_some(note);
-                let record = Record { has_unmounted: is_clean && !self.is_handed_over };
+                let (ending, lock_action) =
+                    if is_restart { (Ending::Restart, WriteRestartNote) } else { (ending, ReleaseLocks) };
+                let lock_action = (is_clean && (is_restart || self.is_transferred)).then_some(lock_action);
+                let record = RecordOutcome { has_unmounted: is_clean && !self.is_transferred };
                 (
                     Done,
-                    note.into_iter()
+                    lock_action
+                        .into_iter()
                         .chain([record, DismissGuardian(ending), Leave { is_clean }, Exit(ending)])
                         .collect(),
                 )

@@ -28,17 +28,17 @@ const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
 /// Locks the daemon's memory, exempts it from the OOM killer and marks it as an I/O flusher. Must be called before
 /// threads are started. Where that is not permitted, as in a container, the daemon works as long as memory suffices.
-pub(super) fn stay() {
-    stay_with(MlockAllFlags::CURRENT);
+pub(super) fn protect() {
+    protect_with(MlockAllFlags::CURRENT);
 }
 
 /// As [`protect`], for a child of the daemon. The daemon keeps the executable in memory, so the child need not fault in
 /// all of it before it can start.
-pub(super) fn stay_beside_daemon() {
-    stay_with(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
+pub(super) fn protect_child() {
+    protect_with(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
 }
 
-fn stay_with(current: MlockAllFlags) {
+fn protect_with(current: MlockAllFlags) {
     if let Err(error) = lock(current) {
         tracing::debug!(%error, "cannot lock memory; the daemon may be paged out");
     }
@@ -55,13 +55,14 @@ fn lock(current: MlockAllFlags) -> rustix::io::Result<()> {
     // Locks the current mappings, including the parts of the executable that have not run yet.
     rustix::mm::mlockall(current)?;
     // Locks future pages only when they are touched, because stacks and heaps reserve far more than they use.
-    let locked = rustix::mm::mlockall(MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).and_then(|()| go_beyond_limit());
+    let locked =
+        rustix::mm::mlockall(MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).and_then(|()| check_can_exceed_memlock());
     // Otherwise every allocation would fail once `RLIMIT_MEMLOCK` is reached.
     locked.inspect_err(|_| _ = rustix::mm::munlockall())
 }
 
 /// Checks that the process can lock more than `RLIMIT_MEMLOCK`, as it can with `CAP_IPC_LOCK`.
-fn go_beyond_limit() -> rustix::io::Result<()> {
+fn check_can_exceed_memlock() -> rustix::io::Result<()> {
     let Some(limit) = getrlimit(Resource::Memlock).current else { return Ok(()) };
     let len = usize::try_from(limit).unwrap_or(usize::MAX / 2).saturating_add(rustix::param::page_size());
     // SAFETY: the mapping is new, is never accessed, and is unmapped at once.

@@ -14,7 +14,7 @@ pub use node::linux::clock;
 use node::linux::{self, boot, progress};
 
 #[doc(hidden)]
-pub use self::session::enter_own_scope;
+pub use self::login_session::enter_own_scope;
 use crate::error::{MountError, one_line, status};
 use crate::guardian::machine::Backoff;
 use crate::guardian::successor;
@@ -35,11 +35,13 @@ mod driver;
 #[doc(hidden)]
 pub mod events;
 mod faults;
-pub(crate) mod follow;
 pub mod guardian;
+mod guardian_handle;
 #[doc(hidden)]
 pub(crate) mod lifecycle;
+mod login_session;
 mod memory;
+pub(crate) mod mount_watch;
 mod plan;
 mod priority;
 #[doc(hidden)]
@@ -49,18 +51,19 @@ mod roster;
 mod scrub;
 mod serve;
 pub mod services;
-mod session;
 mod superblock;
 mod symptoms;
 pub(crate) mod takeover;
 mod trees;
 mod vhdx;
 pub(crate) mod volume;
-mod ward;
 
 use detach::Reporter;
-use plan::{Places, Role};
-use takeover::Takeover;
+use plan::{DaemonRole, MountPaths};
+use takeover::InheritedConnection;
+
+#[doc(hidden)]
+pub use crate::compat::daemon::*;
 
 /// The status with which a daemon asks the mount helper to start another daemon. No user sees it.
 const TRY_AGAIN: u8 = u8::MAX;
@@ -84,8 +87,8 @@ pub struct MountRequest {
 /// # Errors
 /// The mount has failed.
 pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), MountError> {
-    let places = Places::find(request, Role::First)?;
-    if let Some(warning) = vhdx::checkpoint_warning(&places.device, request.options.fs.read_only) {
+    let paths = MountPaths::resolve(request, DaemonRole::First)?;
+    if let Some(warning) = vhdx::checkpoint_warning(&paths.device, request.options.fs.read_only) {
         eprintln!("mount.lunfs: warning: {warning}");
     }
     if request.fake {
@@ -93,11 +96,11 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
     }
     progress::use_terminal();
     // Reports a device that another daemon serves without starting a daemon first.
-    places.refuse_if_mounted(&request.options)?;
+    paths.refuse_if_mounted(&request.options)?;
     loop {
         match detach::start(daemon_arguments) {
             Err(MountError::Reported { status: TRY_AGAIN, .. }) => {}
-            ended => return ended,
+            result => return result,
         }
     }
 }
@@ -106,9 +109,9 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
 ///
 /// # Errors
 /// The mount has failed, or the unmount was not clean.
-pub fn run_in_front(request: &MountRequest) -> Result<(), MountError> {
+pub fn run_in_foreground(request: &MountRequest) -> Result<(), MountError> {
     support::log::start(true);
-    driver::run(request, Role::First, &mut Reporter::nobody())
+    driver::run(request, DaemonRole::First, &mut Reporter::foreground())
 }
 
 /// Detaches a process that accompanies a mount from the caller of mount(8). Call it before opening any descriptor.
@@ -117,7 +120,7 @@ pub fn detach_companion() {
     rustix::process::setsid().ok();
     std::env::set_current_dir("/").ok();
     support::log::start(false);
-    session::leave();
+    login_session::leave();
 }
 
 /// Mounts and serves as the daemon that [`start`] waits for, or as the replacement of an earlier daemon. Must be called
@@ -129,13 +132,13 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let kept = inherited.as_ref().map_or(&[][..], |descriptors| descriptors);
     let Ok(mut reporter) = Reporter::of_daemon_keeping(kept) else { return status::SYSTEM };
     support::log::start(false);
-    session::leave();
-    let ended = if let Some(backoff) = backoff {
-        replace(request, inherited, backoff, &mut reporter)
+    login_session::leave();
+    let result = if let Some(backoff) = backoff {
+        run_replacement(request, inherited, backoff, &mut reporter)
     } else {
         run_first(request, &mut reporter)
     };
-    let Err(error) = ended else { return status::OK };
+    let Err(error) = result else { return status::OK };
     let line = one_line(&error);
     if reporter.is_reporting() && backoff.is_none() {
         reporter.report(error.status(), &line);
@@ -150,37 +153,41 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
 /// restarts a machine while its storage path is still down.
 fn run_first(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError> {
     progress::use_terminal();
-    let device = boot::is_recent().then(|| Places::find(request, Role::First)).transpose()?.map(|places| places.device);
+    let device = boot::is_recent()
+        .then(|| MountPaths::resolve(request, DaemonRole::First))
+        .transpose()?
+        .map(|paths| paths.device);
     let began = Instant::now();
-    let ended = driver::run(request, Role::First, reporter);
+    let result = driver::run(request, DaemonRole::First, reporter);
     if reporter.is_reporting()
         && device.is_some_and(|device| boot::wait_for_disk(&device, began, || reporter.is_awaited()))
     {
         reporter.report(TRY_AGAIN, "");
     }
-    ended
+    result
 }
 
 /// Replaces a daemon, on its `inherited` connection or with a new mount. If this process fails to start, the retry runs
 /// in a new process, because peers need to see the exit of this one.
-fn replace(
+fn run_replacement(
     request: &MountRequest,
     inherited: Option<[i32; 3]>,
     backoff: Backoff,
     reporter: &mut Reporter,
 ) -> Result<(), MountError> {
-    let takeover = inherited.map(Takeover::receive).transpose().map_err(MountError::system("taking over the mount"))?;
-    let (folder, mount_point) = (plan::folder(), request.target.display());
+    let takeover =
+        inherited.map(InheritedConnection::receive).transpose().map_err(MountError::system("taking over the mount"))?;
+    let (working_dir, mount_point) = (plan::working_dir(), request.target.display());
     if takeover.is_none() && leftover::dead_at(&target::resolve(&request.target)?).is_none() {
         tracing::info!(%mount_point, "automatic remount cancelled: the volume has been unmounted");
         return Ok(());
     }
     if let Some(fs) = takeover.as_ref().map(|takeover| takeover.description.fs()) {
-        progress::observe(move |reason| registry::StandbySign::note_obstacle(fs, &format!("It is waiting {reason}")));
+        progress::observe(move |reason| registry::StandbyMarker::note_obstacle(fs, &format!("It is waiting {reason}")));
     }
-    match driver::run(request, takeover.as_ref().map_or(Role::Remount, Role::Successor), reporter) {
+    match driver::run(request, takeover.as_ref().map_or(DaemonRole::Remount, DaemonRole::Successor), reporter) {
         Err(MountError::Interrupted) => {
-            takeover.iter().for_each(Takeover::stop);
+            takeover.iter().for_each(InheritedConnection::stop);
             Err(MountError::Interrupted)
         }
         Err(error) if reporter.is_reporting() => {
@@ -195,14 +202,14 @@ fn replace(
             }
             if let Some(takeover) = &takeover {
                 let obstacle = format!("The last attempt failed: {}", one_line(&error));
-                registry::StandbySign::note_obstacle(takeover.description.fs(), &obstacle);
+                registry::StandbyMarker::note_obstacle(takeover.description.fs(), &obstacle);
             } else {
                 std::thread::sleep(Duration::from_micros(backoff.after_failure().delay().0));
-                successor::remount(&folder, backoff.after_failure(), Role::Remount.durable());
+                successor::remount(&working_dir, backoff.after_failure(), DaemonRole::Remount.durable());
             }
             Ok(())
         }
-        ended => ended,
+        result => result,
     }
 }
 
@@ -211,8 +218,8 @@ fn replace(
 ///
 /// # Errors
 /// A node has, or may have, the volume mounted; or the journals cannot be replayed.
-pub fn bury(device: &Path, nodes: &[String]) -> Result<(), MountError> {
+pub fn recover_dead_nodes(device: &Path, nodes: &[String]) -> Result<(), MountError> {
     let _claim = device::claim_shared(device)?;
     let opened = block::open(device, block::OpenOptions::default())?;
-    runtime()?.block_on(node::runtime::Sharing::recover(opened, &linux::Identity::at(device), nodes))
+    runtime()?.block_on(node::runtime::ClusterNode::recover(opened, &linux::Identity::at(device), nodes))
 }

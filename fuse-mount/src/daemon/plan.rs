@@ -8,9 +8,9 @@ use node::runtime::Durable;
 
 use super::device::device_of;
 use super::registry::{Record, Registered, State};
-use super::takeover::Takeover;
+use super::takeover::InheritedConnection;
 use super::{MountRequest, vhdx};
-use crate::coherence::Mode;
+use crate::coherence::CacheMode;
 use crate::error::MountError;
 use crate::guardian::successor;
 use crate::kernel::Transport;
@@ -19,16 +19,16 @@ use crate::system::{leftover, mountinfo, syscall, target};
 
 /// How a daemon gets its FUSE connection.
 #[derive(Clone, Copy)]
-pub(super) enum Role<'a> {
+pub(super) enum DaemonRole<'a> {
     /// The daemon makes a new mount.
     First,
     /// The daemon takes over the connection that a guardian holds.
-    Successor(&'a Takeover),
+    Successor(&'a InheritedConnection),
     /// The daemon makes a new mount that replaces a dead one.
     Remount,
 }
 
-impl Role<'_> {
+impl DaemonRole<'_> {
     /// The last heartbeat and commit that the earlier daemons of the mount have made durable. Releases up to 0.2.0 do
     /// not record them.
     pub(super) fn durable(self) -> Option<Durable> {
@@ -40,14 +40,14 @@ impl Role<'_> {
     }
 }
 
-pub(super) struct Plan<'a> {
-    pub(super) role: Role<'a>,
-    pub(super) places: Places,
+pub(super) struct MountPlan<'a> {
+    pub(super) role: DaemonRole<'a>,
+    pub(super) paths: MountPaths,
     /// The directory against which relative paths in this program's arguments are resolved.
-    pub(super) folder: PathBuf,
+    pub(super) working_dir: PathBuf,
     pub(super) options: Options,
     /// The cache mode if the node becomes a cluster member.
-    pub(super) mode: Mode,
+    pub(super) mode: CacheMode,
     /// A read-only mount of a VHDX file without live nodes does not join, because that would write heartbeats.
     pub(super) defers_joining: bool,
     /// The lease and `dead_after` that this mount sets for the whole cluster.
@@ -56,27 +56,27 @@ pub(super) struct Plan<'a> {
     pub(super) runs_services: bool,
 }
 
-impl<'a> Plan<'a> {
-    pub(super) fn new(request: &MountRequest, role: Role<'a>) -> Result<Self, MountError> {
-        let (places, asked) = (Places::find(request, role)?, &request.options);
-        if let Some(warning) = vhdx::checkpoint_warning(&places.device, asked.fs.read_only) {
+impl<'a> MountPlan<'a> {
+    pub(super) fn new(request: &MountRequest, role: DaemonRole<'a>) -> Result<Self, MountError> {
+        let (paths, requested) = (MountPaths::resolve(request, role)?, &request.options);
+        if let Some(warning) = vhdx::checkpoint_warning(&paths.device, requested.fs.read_only) {
             tracing::warn!("{warning}");
         }
-        asked.ignored.iter().for_each(|option| tracing::debug!(option, "mount option ignored"));
-        let defers_joining = places.is_shareable
-            && asked.fs.read_only
-            && matches!(role, Role::First)
-            && block::vhdx::is_vhdx(&places.device)
-            && !vhdx::has_live_nodes(&places.device)?;
-        let options = Options { single: asked.single || defers_joining, ..asked.clone() };
+        requested.ignored.iter().for_each(|option| tracing::debug!(option, "mount option ignored"));
+        let defers_joining = paths.is_shareable
+            && requested.fs.read_only
+            && matches!(role, DaemonRole::First)
+            && block::vhdx::is_vhdx(&paths.device)
+            && !vhdx::has_live_nodes(&paths.device)?;
+        let options = Options { single: requested.single || defers_joining, ..requested.clone() };
         Ok(Self {
             role,
-            places,
-            folder: folder(),
+            paths,
+            working_dir: working_dir(),
             mode: match options.term("coherence") {
-                _ if options.single => Mode::Single,
-                Some("strict") => Mode::Strict,
-                _ => Mode::Cached,
+                _ if options.single => CacheMode::Single,
+                Some("strict") => CacheMode::Strict,
+                _ => CacheMode::Cached,
             },
             defers_joining,
             times: options.identity.lease.zip(options.dead_after()),
@@ -88,46 +88,46 @@ impl<'a> Plan<'a> {
 }
 
 /// The working directory, which the daemon leaves after it has opened the device.
-pub(super) fn folder() -> PathBuf {
+pub(super) fn working_dir() -> PathBuf {
     std::env::current_dir().unwrap_or_else(|_| "/".into())
 }
 
 /// Device and mount point, as absolute paths.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct MountPaths {
     pub(super) device: PathBuf,
     pub(super) target: PathBuf,
     /// The request lets other nodes on this host mount the device.
     pub(super) is_shareable: bool,
     /// The UUID of the volume that an earlier daemon of this mount has served.
-    pub(super) volume: Option<[u8; 16]>,
+    pub(super) volume_uuid: Option<[u8; 16]>,
 }
 
-impl Places {
+impl MountPaths {
     /// Resolves the device and the mount point, and makes the checks that need no claim on the device. A first mount
     /// also detaches dead mounts from the mount point.
-    pub(super) fn find(request: &MountRequest, role: Role<'_>) -> Result<Self, MountError> {
+    pub(super) fn resolve(request: &MountRequest, role: DaemonRole<'_>) -> Result<Self, MountError> {
         if !rustix::process::geteuid().is_root() {
             return Err(MountError::NotRoot);
         }
-        check_shared(&request.options)?;
+        check_single_options(&request.options)?;
         syscall::open_fuse().map_err(MountError::NoFuse)?;
         let target = match target::resolve(&request.target) {
             // The mount may have been moved, or exist only in other namespaces.
-            Err(_) if matches!(role, Role::Successor(_)) => request.target.clone(),
+            Err(_) if matches!(role, DaemonRole::Successor(_)) => request.target.clone(),
             resolved => resolved?,
         };
-        let volume = match role {
-            Role::First => None,
-            Role::Successor(takeover) => Some(takeover.description.volume),
-            Role::Remount => leftover::dead_at(&target).and_then(|dead| Record::left_by(dead.fs)?.volume),
+        let volume_uuid = match role {
+            DaemonRole::First => None,
+            DaemonRole::Successor(takeover) => Some(takeover.description.volume),
+            DaemonRole::Remount => leftover::dead_at(&target).and_then(|dead| Record::left_by(dead.fs)?.volume),
         };
-        let device = device_of(&request.spec, volume, role.durable())?;
+        let device = device_of(&request.spec, volume_uuid, role.durable())?;
         block::refuse_vhd_set(&device)?;
         let is_shareable = !request.options.single;
-        if !matches!(role, Role::First) {
+        if !matches!(role, DaemonRole::First) {
             // The dead mount stays until the new one can replace it.
-            return Ok(Self { device, target, is_shareable, volume });
+            return Ok(Self { device, target, is_shareable, volume_uuid });
         }
         if !request.fake {
             leftover::wait_for_killed(&target)?;
@@ -142,16 +142,16 @@ impl Places {
             leftover::clear_target(&target)?;
             target::check(&target)?;
         }
-        let places = Self { device, target, is_shareable, volume };
-        places.refuse_if_mounted_there()?;
-        Ok(places)
+        let paths = Self { device, target, is_shareable, volume_uuid };
+        paths.refuse_if_mounted_there()?;
+        Ok(paths)
     }
 
     /// Refuses to mount the volume on top of a mount of itself. That would be a second node, with a second journal.
     fn refuse_if_mounted_there(&self) -> Result<(), MountError> {
         let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
-        let there = mountinfo::at(&mounts, &self.target).filter(|there| there.source == self.device);
-        match there.and_then(|there| Registered::of(there.fs)) {
+        let existing = mountinfo::at(&mounts, &self.target).filter(|existing| existing.source == self.device);
+        match existing.and_then(|existing| Registered::of(existing.fs)) {
             Some(Registered { record: Record { state: State::Serving, pid, .. }, .. }) => {
                 Err(MountError::MountedAlready { device: self.device.clone(), mounted_on: self.target.clone(), pid })
             }
@@ -161,7 +161,7 @@ impl Places {
 }
 
 /// Refuses options that need `single`, and `services` together with `single`.
-fn check_shared(options: &Options) -> Result<(), MountError> {
+fn check_single_options(options: &Options) -> Result<(), MountError> {
     if options.single && options.runs_services() {
         let reason = "a mount with 'single' runs no services";
         return Err(MountError::NotYet { option: "services".to_owned(), reason });
@@ -170,7 +170,7 @@ fn check_shared(options: &Options) -> Result<(), MountError> {
         ("norecovery", options.fs.replay == Replay::Never),
         ("transport=fuser", options.transport == Transport::Fuser),
     ];
-    match refused.into_iter().find(|(_, is_asked)| *is_asked && !options.single) {
+    match refused.into_iter().find(|(_, is_requested)| *is_requested && !options.single) {
         Some((option, _)) => Err(MountError::NeedsSingle { option }),
         None => Ok(()),
     }

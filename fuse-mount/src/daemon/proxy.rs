@@ -10,7 +10,7 @@ use crate::coherence::execute_probe;
 use crate::error::status;
 use crate::kernel::Notifier;
 pub use crate::proxy::ARGUMENT;
-use crate::proxy::{self, Kind, worker};
+use crate::proxy::{self, CallKind, worker};
 use crate::system::mountinfo::FsId;
 use crate::system::{connection, own_mount};
 
@@ -39,11 +39,11 @@ pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
     super::detach::close_inherited(namespace.as_ref().map(AsRawFd::as_raw_fd).as_slice());
     std::mem::forget(namespace);
     rustix::thread::set_name(c"lunfs-proxy").ok();
-    super::memory::stay_beside_daemon();
+    super::memory::protect_child();
     let watched = arguments.first().and_then(|number| number.to_str()?.parse().ok());
     let abort = || {
         // The number of a connection that has ended may belong to another mount by now.
-        if io::stdout().as_fd().try_clone_to_owned().is_ok_and(|fuse| !Notifier::over(fuse).is_over())
+        if io::stdout().as_fd().try_clone_to_owned().is_ok_and(|fuse| !Notifier::from_fd(fuse).is_disconnected())
             && let Some(number) = watched
         {
             connection::abort(connection::with_number(number)).ok();
@@ -52,10 +52,10 @@ pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
     worker::serve(execute, watched, abort).map_or(status::SYSTEM, |()| status::OK)
 }
 
-fn execute(kind: Kind, request: &[u8], fuse: Option<OwnedFd>) -> io::Result<Vec<u8>> {
+fn execute(kind: CallKind, request: &[u8], fuse: Option<OwnedFd>) -> io::Result<Vec<u8>> {
     match kind {
-        Kind::Notification => Notifier::execute(fuse.ok_or(rustix::io::Errno::BADF)?, request).map(|()| Vec::new()),
-        Kind::Probe => execute_probe(request),
-        Kind::Mount => own_mount::execute(request),
+        CallKind::Notification => Notifier::execute(fuse.ok_or(rustix::io::Errno::BADF)?, request).map(|()| Vec::new()),
+        CallKind::Probe => execute_probe(request),
+        CallKind::Mount => own_mount::execute(request),
     }
 }

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::services::Services;
-use super::ward::Guardian;
+use super::guardian_handle::GuardianHandle;
+use super::services::MountServices;
 use crate::coherence::KernelCache;
 use crate::file_locks::{FileLocks, HeldLock, Protection};
 use crate::guardian::machine::Ending;
@@ -32,7 +32,7 @@ const POLL: Duration = Duration::from_millis(1);
 /// The state that a daemon passes to the guardian and the next daemon when it exits for a restart. Its JSON belongs to
 /// the ledger's version.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Note {
+pub(super) struct RestartNote {
     /// The executable of the next daemon.
     pub(super) program: PathBuf,
     /// When requests began to wait, in microseconds on the lease clock.
@@ -43,14 +43,14 @@ pub(super) struct Note {
     pub(super) has_orphans: bool,
 }
 
-impl Note {
+impl RestartNote {
     pub(super) fn of(ledger: &Ledger) -> Option<Self> {
         serde_json::from_slice(&ledger.note()?).ok()
     }
 }
 
 /// The parts of a daemon that a restart involves.
-pub(crate) struct Restart {
+pub(crate) struct DaemonRestart {
     pub(super) fs: Arc<Fs>,
     pub(super) tracker: Arc<Tracker>,
     pub(super) kernel: Notifier,
@@ -58,14 +58,14 @@ pub(crate) struct Restart {
     pub(super) locks: Arc<FileLocks>,
     /// A mount option in use that a lunfs executable without [`Ledger::DENTRIES`] does not know.
     pub(super) recent_option: Option<&'static str>,
-    pub(super) services: Arc<Services>,
-    pub(super) guardian: Arc<Guardian>,
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) services: Arc<MountServices>,
+    pub(super) guardian: Arc<GuardianHandle>,
+    pub(super) in_progress: tokio::sync::Mutex<()>,
     /// Set when the restart can no longer be refused.
-    pub(super) note: Mutex<Option<Note>>,
+    pub(super) note: Mutex<Option<RestartNote>>,
 }
 
-impl Restart {
+impl DaemonRestart {
     /// Stops serving so that the executable `program`, which supports `ledger_versions`, can take over. Returns when
     /// the daemon has stopped serving.
     ///
@@ -85,9 +85,9 @@ impl Restart {
         {
             return Err(format!("this program does not know {option}=; unmount the volume and mount it again"));
         }
-        let _turn =
-            self.turn.try_lock().ok().filter(|_| !self.tracker.is_closed()).ok_or("a restart is in progress")?;
-        self.check()?;
+        let _in_progress =
+            self.in_progress.try_lock().ok().filter(|_| !self.tracker.is_closed()).ok_or("a restart is in progress")?;
+        self.check_healthy()?;
         tracing::info!(program = %program.display(), "restarting the daemon");
         self.cache.set_uncached(true);
         let stopped = self.stop(program, ledger_versions.contains(&Ledger::DENTRIES)).await;
@@ -99,7 +99,7 @@ impl Restart {
         stopped
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check_healthy(&self) -> Result<(), String> {
         if self.fs.is_frozen() {
             Err("the volume is frozen; run 'lunfs thaw' first".into())
         } else if self.fs.withdrawn().is_some() || !self.tracker.ledger().is_complete() {
@@ -111,7 +111,7 @@ impl Restart {
 
     async fn stop(self: &Arc<Self>, program: PathBuf, reads_dentries: bool) -> Result<(), String> {
         // Requests are still served during these waits.
-        tokio::time::sleep(self.cache.until_expiry(self.tracker.ledger())).await;
+        tokio::time::sleep(self.cache.time_until_expiry(self.tracker.ledger())).await;
         if !reads_dentries && timeout(TRY_FOR, self.expire_dentries()).await.is_err() {
             return Err("a directory is busy; see 'lunfs locks' and try again later".into());
         }
@@ -124,9 +124,9 @@ impl Restart {
                 let protection = announcement.protection.as_ref().ok().copied();
                 announcement.keep();
                 *self.note.lock() =
-                    Some(Note { program, paused_at, protection, locks: Vec::new(), has_orphans: false });
+                    Some(RestartNote { program, paused_at, protection, locks: Vec::new(), has_orphans: false });
                 let restart = Arc::clone(self);
-                let close = move || restart.hand_over(Ending::Restart);
+                let close = move || restart.transfer_connection(Ending::Restart);
                 tokio::task::spawn_blocking(close).await.map_err(|error| error.to_string())
             }
             Err(cause) => {
@@ -162,14 +162,14 @@ impl Restart {
         loop {
             let paused_at = now().0;
             self.tracker.pause();
-            let rest = async {
+            let quiesce = async {
                 self.until_idle().await;
-                let recalls = self.cache.recall_pages().await;
+                let invalidations = self.cache.invalidate_open_files().await;
                 self.until_idle().await;
-                recalls
+                invalidations
             };
-            if let Ok(recalls) = timeout(limit, rest).await {
-                self.check()?;
+            if let Ok(invalidations) = timeout(limit, quiesce).await {
+                self.check_healthy()?;
                 if let Err(absent) = protection
                     && (!self.locks.held().is_empty() || self.fs.has_orphans_in_use())
                 {
@@ -181,7 +181,7 @@ impl Restart {
                 }
                 self.cache.invalidate_all_attributes();
                 // Leaking the guards keeps the kernel from caching pages again.
-                std::mem::forget(recalls);
+                std::mem::forget(invalidations);
                 return Ok(paused_at);
             }
             if began.elapsed() > TRY_FOR {
@@ -200,7 +200,7 @@ impl Restart {
     }
 
     /// Transfers the FUSE connection to the guardian. Blocks.
-    pub(super) fn hand_over(&self, ending: Ending) {
+    pub(super) fn transfer_connection(&self, ending: Ending) {
         self.tracker.close();
         self.guardian.dismiss(ending);
     }
@@ -211,10 +211,13 @@ impl Restart {
     }
 
     /// Completes the restart note and stores it in the ledger. The volume must be closed, and no request may run.
-    pub(super) fn leave_note(&self) {
+    pub(super) fn write_note(&self) {
         let Some(note) = self.note.lock().take() else { return };
-        let note =
-            serde_json::to_vec(&Note { locks: self.locks.held(), has_orphans: self.fs.has_orphans_in_use(), ..note });
+        let note = serde_json::to_vec(&RestartNote {
+            locks: self.locks.held(),
+            has_orphans: self.fs.has_orphans_in_use(),
+            ..note
+        });
         if let Err(error) = note.map_err(Into::into).and_then(|note| self.tracker.ledger().leave_note(&note)) {
             tracing::error!(%error, "cannot pass the file locks to the new daemon; their descriptors will fail with EIO");
         }
@@ -223,7 +226,7 @@ impl Restart {
 
 #[cfg(test)]
 mod tests {
-    use super::super::takeover::Description;
+    use super::super::takeover::MountDescription;
     use super::*;
 
     #[test]
@@ -233,8 +236,8 @@ mod tests {
         let note = format!(r#"{start},"locks":[{lock}],"has_orphans":false}}"#);
         let description = r#"{"fs":[7,1],"mount_id":4,"is_fuseblk":true,"volume":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,1]}"#;
         assert_eq!(LEDGER_VERSION, 1);
-        assert_eq!(serde_json::to_string(&serde_json::from_str::<Note>(&note).unwrap()).unwrap(), note);
-        let parsed: Description = serde_json::from_str(description).unwrap();
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<RestartNote>(&note).unwrap()).unwrap(), note);
+        let parsed: MountDescription = serde_json::from_str(description).unwrap();
         assert_eq!(serde_json::to_string(&parsed).unwrap(), description);
     }
 }

@@ -11,24 +11,24 @@ use cluster::area::roster::Roster;
 use cluster::engine::notice::Notice;
 use fs_core::error::one_line;
 use mounts::faults::now_s;
-use node::runtime::Neighbourhood;
+use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::control::{self, Refusal};
+use crate::control::{self, ErrorReply};
 
 /// How long a mount, an unmount and a status command wait for the disk.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const FORGET_MAX: Duration = Duration::from_secs(10);
 /// Each member delays its write by this time per rank in the epoch, so that usually only the first one writes.
-const TURN: Duration = Duration::from_millis(100);
+const STAGGER: Duration = Duration::from_millis(100);
 /// The delay after which a write is verified, or a failed one repeated.
 const VERIFY_AFTER: Duration = Duration::from_secs(2);
 
-pub(crate) struct Keeper {
-    nodes: Neighbourhood,
+pub(crate) struct RosterKeeper {
+    cluster: ClusterHandle,
     known: Mutex<Roster>,
     io: Arc<tokio::sync::Mutex<()>>,
     changed: Notify,
@@ -36,10 +36,10 @@ pub(crate) struct Keeper {
     error: Mutex<Option<String>>,
 }
 
-impl Keeper {
-    pub(super) fn new(nodes: Neighbourhood) -> Arc<Self> {
+impl RosterKeeper {
+    pub(super) fn new(cluster: ClusterHandle) -> Arc<Self> {
         Arc::new(Self {
-            nodes,
+            cluster,
             known: Mutex::default(),
             io: Arc::default(),
             changed: Notify::new(),
@@ -49,15 +49,15 @@ impl Keeper {
 
     /// Records this node's mount, so that a failure from now on is listed.
     pub(super) async fn note_mount(self: &Arc<Self>) {
-        self.exchange(WAIT_MAX, true).await;
+        self.synchronize(WAIT_MAX, true).await;
     }
 
     /// Records that this node has unmounted cleanly. If that fails, the next epoch usually shows it as well.
     pub(super) async fn note_unmount(self: &Arc<Self>) {
-        let (epoch, _, Some(own)) = self.nodes.present() else { return };
+        let (epoch, _, Some(own)) = self.cluster.present() else { return };
         self.observe(&Roster::default());
-        self.known.lock().note_unmount(own, epoch.number, now_s());
-        self.exchange(WAIT_MAX, true).await;
+        self.known.lock().record_unmount(own, epoch.number, now_s());
+        self.synchronize(WAIT_MAX, true).await;
     }
 
     /// Notes that the membership may have changed, and wakes [`Self::run`].
@@ -69,10 +69,10 @@ impl Keeper {
     /// Stores each change, until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
-            let (epoch, _, own) = self.nodes.present();
+            let (epoch, _, own) = self.cluster.present();
             let rank = epoch.members.iter().position(|member| Some(*member) == own).unwrap_or(0);
-            sleep(TURN * u32::try_from(rank).unwrap_or(0)).await;
-            if self.exchange(FORGET_MAX, true).await == Some(false) {
+            sleep(STAGGER * u32::try_from(rank).unwrap_or(0)).await;
+            if self.synchronize(FORGET_MAX, true).await == Some(false) {
                 self.changed.notified().await;
             } else {
                 timeout(VERIFY_AFTER, self.changed.notified()).await.ok();
@@ -81,7 +81,7 @@ impl Keeper {
     }
 
     fn observe(&self, stored: &Roster) -> Roster {
-        let ((epoch, present, _), mut known) = (self.nodes.present(), self.known.lock());
+        let ((epoch, present, _), mut known) = (self.cluster.present(), self.known.lock());
         known.merge(stored);
         known.observe(&epoch, &present, now_s());
         known.clone()
@@ -89,70 +89,70 @@ impl Keeper {
 
     /// Reads the roster and, if `may_write`, writes the entries that it lacks. Returns whether it wrote, or `None`
     /// after a failure.
-    async fn exchange(self: &Arc<Self>, limit: Duration, stores: bool) -> Option<bool> {
-        if !self.nodes.has_lease() {
+    async fn synchronize(self: &Arc<Self>, limit: Duration, may_write: bool) -> Option<bool> {
+        if !self.cluster.has_lease() {
             return None;
         }
-        let exchange = async {
-            let (keeper, turn) = (Arc::clone(self), Arc::clone(&self.io).lock_owned().await);
+        let synchronize = async {
+            let (keeper, io_guard) = (Arc::clone(self), Arc::clone(&self.io).lock_owned().await);
             // The task finishes its I/O even after a timeout.
             tokio::spawn(async move {
-                let (area, _turn) = (keeper.nodes.area(), turn);
+                let (area, _io_guard) = (keeper.cluster.area(), io_guard);
                 let io = async {
                     let known = keeper.observe(&area.roster().await?);
-                    Ok::<_, DeviceError>(stores && area.merge_roster(&known).await?)
+                    Ok::<_, DeviceError>(may_write && area.merge_roster(&known).await?)
                 };
                 let result = io.await;
-                if stores || result.is_err() {
+                if may_write || result.is_err() {
                     *keeper.error.lock() = result.as_ref().err().map(|error| one_line(error));
                 }
-                if !stores && result.is_err() {
+                if !may_write && result.is_err() {
                     keeper.changed.notify_one();
                 }
                 result
             })
             .await
         };
-        timeout(limit, exchange).await.ok()?.ok()?.ok()
+        timeout(limit, synchronize).await.ok()?.ok()?.ok()
     }
 
     /// The lunfs versions of the members, and the offline nodes. If the disk does not respond, they are the last known
     /// ones.
     pub(super) async fn report(self: &Arc<Self>) -> control::roster::Roster {
-        self.exchange(WAIT_MAX, false).await;
-        let (known, (_, present, _)) = (self.observe(&Roster::default()), self.nodes.present());
+        self.synchronize(WAIT_MAX, false).await;
+        let (known, (_, present, _)) = (self.observe(&Roster::default()), self.cluster.present());
         let offline = known.absent().filter(|absent| present.iter().all(|node| node.name != absent.name));
         control::roster::Roster {
             versions: present.iter().filter_map(|it| Some((it.node.to_string(), it.version?.to_string()))).collect(),
             offline: offline.map(Into::into).collect(),
             error: self.error.lock().clone(),
             standby: Vec::new(),
-            service_events: self.nodes.service_event_counts(),
+            service_events: self.cluster.service_event_counts(),
         }
     }
 
-    pub(super) async fn forget(self: &Arc<Self>, name: &str) -> Result<(), Refusal> {
-        let refusal = |errno: Errno, message: String| Refusal { errno: errno.raw_os_error(), message };
-        let late = || {
+    pub(super) async fn forget(self: &Arc<Self>, name: &str) -> Result<(), ErrorReply> {
+        let error_reply = |errno: Errno, message: String| ErrorReply { errno: errno.raw_os_error(), message };
+        let timed_out = || {
             let message = "the disk does not respond, or this node has no lease; see 'lunfs status'";
-            refusal(Errno::TIMEDOUT, message.to_owned())
+            error_reply(Errno::TIMEDOUT, message.to_owned())
         };
-        self.exchange(FORGET_MAX, false).await.ok_or_else(late)?;
-        let (epoch, present, _) = self.nodes.present();
+        self.synchronize(FORGET_MAX, false).await.ok_or_else(timed_out)?;
+        let (epoch, present, _) = self.cluster.present();
         if let Some(node) = present.iter().find(|node| node.name == name) {
             let state = if epoch.has(node.node) { "has the volume mounted" } else { "is not recovered yet" };
-            return Err(refusal(Errno::BUSY, format!("cannot forget node {name}: it {state}; see 'lunfs status'")));
+            return Err(error_reply(Errno::BUSY, format!("cannot forget node {name}: it {state}; see 'lunfs status'")));
         }
         if !self.known.lock().forget(name, epoch.number) {
-            return Err(refusal(Errno::NOENT, format!("{name}: no such offline node; see 'lunfs status'")));
+            return Err(error_reply(Errno::NOENT, format!("{name}: no such offline node; see 'lunfs status'")));
         }
-        self.nodes.log_notice(Notice::new(
+        self.cluster.log_notice(Notice::new(
             "node_forgotten",
             name,
             &format!("node {name} was forgotten (lunfs forget)"),
         ));
-        let stored = self.exchange(FORGET_MAX, true).await;
+        let stored = self.synchronize(FORGET_MAX, true).await;
         self.changed.notify_one();
-        stored.map(drop).ok_or_else(late)
+        stored.map(drop).ok_or_else(timed_out)
     }
 }

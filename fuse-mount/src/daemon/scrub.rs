@@ -9,20 +9,20 @@ use fs_core::env::Env;
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
 use fs_core::interrupt::{Interrupt, interruptible};
-use fs_core::scrub::{self, Progress, Scrub};
+use fs_core::scrub::{self, Scrub, ScrubProgress};
 use futures_util::future::{BoxFuture, FutureExt, join};
 use mounts::faults::{now_s, shortened};
 use node::linux::clock::Clock;
-use node::runtime::Neighbourhood;
+use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use super::corruption::Flag;
-use super::faults::Keeper;
-use super::volume::Volume;
-use crate::control::Refusal;
+use super::corruption::CorruptionFlag;
+use super::faults::FaultPublisher;
+use super::volume::MountedVolume;
+use crate::control::ErrorReply;
 use crate::control::faults::Corruption;
 use crate::control::scrub::{Finding, PAGE, Report, Request, State};
 
@@ -33,21 +33,21 @@ const FINAL_ATTEMPTS_MAX: u32 = 6;
 /// How long a cancellation waits for the steps in flight. Only a hung disk or peer delays them that much.
 const CANCEL_MAX: Duration = Duration::from_secs(5);
 
-pub(crate) struct Scrubber {
+pub(crate) struct ScrubRunner {
     fs: Arc<Fs>,
-    nodes: Option<Neighbourhood>,
-    corruption: Arc<Flag>,
-    faults: Keeper,
-    slot: Mutex<Slot>,
+    cluster: Option<ClusterHandle>,
+    corruption: Arc<CorruptionFlag>,
+    faults: FaultPublisher,
+    slot: Mutex<ScrubSlot>,
 }
 
 #[derive(Default)]
-struct Slot {
-    latest: Option<Arc<Run>>,
+struct ScrubSlot {
+    latest: Option<Arc<ScrubRun>>,
     is_closed: bool,
 }
 
-struct Run {
+struct ScrubRun {
     scrub: Scrub,
     started: Instant,
     /// The settings, and the outcome once the findings are recorded.
@@ -56,7 +56,7 @@ struct Run {
     cancelled: watch::Sender<Option<&'static str>>,
 }
 
-struct Cancellation(Arc<Run>);
+struct Cancellation(Arc<ScrubRun>);
 
 impl Interrupt for Cancellation {
     fn came(&self) -> BoxFuture<'_, ()> {
@@ -66,7 +66,7 @@ impl Interrupt for Cancellation {
     }
 }
 
-impl Run {
+impl ScrubRun {
     fn is_running(&self) -> bool {
         self.report.borrow().state == State::Running
     }
@@ -77,28 +77,32 @@ impl Run {
     }
 }
 
-impl Scrubber {
-    pub(super) fn new(volume: &Volume, faults: Keeper) -> Self {
+impl ScrubRunner {
+    pub(super) fn new(volume: &MountedVolume, faults: FaultPublisher) -> Self {
         let (fs, corruption) = (Arc::clone(&volume.fs), Arc::clone(&volume.corruption));
-        Self { fs, nodes: volume.nodes(), corruption, faults, slot: Mutex::default() }
+        Self { fs, cluster: volume.cluster(), corruption, faults, slot: Mutex::default() }
     }
 
-    pub(super) async fn handle(self: &Arc<Self>, request: Request, is_root: bool) -> Result<Option<Report>, Refusal> {
+    pub(super) async fn handle(
+        self: &Arc<Self>,
+        request: Request,
+        is_root: bool,
+    ) -> Result<Option<Report>, ErrorReply> {
         let latest = self.slot.lock().latest.clone();
         let (run, first) = match request {
             Request::Start { data, rate_bytes_per_s } => (Some(self.start(data, rate_bytes_per_s)?), 0),
             Request::Status { first } => (latest, first),
             Request::Cancel => {
                 let run = latest.filter(|run| run.is_running());
-                let run = run.ok_or_else(|| refusal(Errno::SRCH, "no scrub is running on this node"))?;
+                let run = run.ok_or_else(|| error_reply(Errno::SRCH, "no scrub is running on this node"))?;
                 run.cancel("by the operator").await;
                 if run.is_running() {
                     let late = "the scrub is waiting for a peer or the disk, and ends after that; see 'lunfs status'";
-                    return Err(refusal(Errno::TIMEDOUT, late));
+                    return Err(error_reply(Errno::TIMEDOUT, late));
                 }
                 (Some(run), 0)
             }
-            _ => return Err(refusal(Errno::INVAL, "unknown scrub request")),
+            _ => return Err(error_reply(Errno::INVAL, "unknown scrub request")),
         };
         let mut report = run.map(|run| self.report(&run, first));
         report.iter_mut().filter(|_| !is_root).flat_map(|it| &mut it.findings).for_each(|finding| finding.path = None);
@@ -114,19 +118,19 @@ impl Scrubber {
         }
     }
 
-    fn start(self: &Arc<Self>, data: bool, rate_bytes_per_s: u64) -> Result<Arc<Run>, Refusal> {
+    fn start(self: &Arc<Self>, data: bool, rate_bytes_per_s: u64) -> Result<Arc<ScrubRun>, ErrorReply> {
         let mut slot = self.slot.lock();
         if slot.is_closed {
-            return Err(refusal(Errno::BUSY, "the volume is being unmounted, or its daemon restarted"));
+            return Err(error_reply(Errno::BUSY, "the volume is being unmounted, or its daemon restarted"));
         }
         if slot.latest.as_ref().is_some_and(|run| run.is_running()) {
-            return Err(refusal(Errno::BUSY, "a scrub is already running; use --status, --wait or --cancel"));
+            return Err(error_reply(Errno::BUSY, "a scrub is already running; use --status, --wait or --cancel"));
         }
-        self.fs.can_scrub().map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) })?;
+        self.fs.can_scrub().map_err(|error| ErrorReply { errno: error.errno(), message: one_line(&error) })?;
         let mut report = Report::default();
         (report.data, report.rate_bytes_per_s) = (data, rate_bytes_per_s);
         report.started_ms = as_ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
-        let run = Arc::new(Run {
+        let run = Arc::new(ScrubRun {
             scrub: Scrub::new(data, NonZeroU64::new(rate_bytes_per_s)),
             started: Instant::now(),
             report: watch::Sender::new(report),
@@ -136,7 +140,7 @@ impl Scrubber {
         Ok(Arc::clone(slot.latest.insert(run)))
     }
 
-    async fn drive(self: Arc<Self>, run: Arc<Run>) {
+    async fn drive(self: Arc<Self>, run: Arc<ScrubRun>) {
         self.log("started a scrub");
         let (end, ended) = oneshot::channel::<()>();
         let work = interruptible(Box::new(Cancellation(Arc::clone(&run))), self.fs.scrub(&run.scrub));
@@ -167,7 +171,7 @@ impl Scrubber {
             }
             // The filesystem has already recorded the unreadable blocks; only their paths may be missing.
             self.faults.add_paths(&findings.iter().filter_map(|it| it.inode.zip(it.path.as_deref())).collect());
-            let (node, _) = self.nodes.as_ref().map(Neighbourhood::identity).unwrap_or_default();
+            let (node, _) = self.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
             let corrupt =
                 Vec::from_iter(findings.iter().cloned().filter_map(|Finding { block, path, corruption, .. }| {
                     Some(Corruption { node: node.clone(), time_s: now_s(), block, problem: corruption?, path })
@@ -189,10 +193,10 @@ impl Scrubber {
 
     fn log(&self, predicate: &str) {
         tracing::info!("this node {predicate}");
-        self.nodes.iter().for_each(|nodes| nodes.log_event(predicate));
+        self.cluster.iter().for_each(|cluster| cluster.log_event(predicate));
     }
 
-    fn report(&self, run: &Run, first: usize) -> Report {
+    fn report(&self, run: &ScrubRun, first: usize) -> Report {
         let mut report = run.report.borrow().clone();
         let progress = run.scrub.progress();
         if report.state == State::Running {
@@ -208,7 +212,7 @@ impl Scrubber {
         report
     }
 
-    fn percent(&self, progress: &Progress, reads_data: bool) -> u64 {
+    fn percent(&self, progress: &ScrubProgress, reads_data: bool) -> u64 {
         let space = self.fs.known_statfs();
         let (done, rest) = match reads_data {
             // Each dinode is read once more for its directory entry.
@@ -222,7 +226,7 @@ impl Scrubber {
     }
 }
 
-fn convert(found: &scrub::Finding) -> Finding {
+fn convert(found: &scrub::ScrubFinding) -> Finding {
     let mut finding = Finding::default();
     (finding.block, finding.inode) = (found.block.0, found.inode.map(|inode| inode.get()));
     finding.path = found.path.as_ref().map(|path| shortened(&String::from_utf8_lossy(path)));
@@ -234,6 +238,6 @@ fn as_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn refusal(errno: Errno, message: &str) -> Refusal {
-    Refusal { errno: errno.raw_os_error(), message: message.to_owned() }
+fn error_reply(errno: Errno, message: &str) -> ErrorReply {
+    ErrorReply { errno: errno.raw_os_error(), message: message.to_owned() }
 }

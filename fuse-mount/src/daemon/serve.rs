@@ -8,107 +8,108 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::attach::{Attached, log_start, start_tracking, watch_peers};
-use super::control::{Served, Socket};
+use super::control::{ControlServer, ControlSocket};
 use super::directory_locks::DirectoryLocks;
-use super::events::Events;
-use super::faults::{Keeper, Sources};
-use super::follow::{Following, follow};
-use super::plan::{Places, Plan, Role};
+use super::events::EventTasks;
+use super::faults::{FaultPublisher, FaultSources};
+use super::guardian_handle::GuardianHandle;
+use super::mount_watch::{MountWatch, watch};
+use super::plan::{DaemonRole, MountPaths, MountPlan};
 use super::registry::{Record, Registration, State};
-use super::restart::Restart;
-use super::scrub::Scrubber;
-use super::services::Services;
-use super::volume::Volume;
-use super::ward::Guardian;
-use crate::coherence::Mode;
+use super::restart::DaemonRestart;
+use super::scrub::ScrubRunner;
+use super::services::MountServices;
+use super::volume::MountedVolume;
+use crate::coherence::CacheMode;
 use crate::guardian::link::Message;
 use crate::system::mountinfo::FsId;
 use crate::system::{connection, settings, utab};
 use crate::takeover::Tracker;
 
-pub(super) struct Mount {
+pub(super) struct ActiveMount {
     pub(super) fs: FsId,
     pub(super) tracker: Option<Arc<Tracker>>,
-    pub(super) guardian: Option<Arc<Guardian>>,
+    pub(super) guardian: Option<Arc<GuardianHandle>>,
     /// Present if the guardian can hold the connection for a new daemon.
-    pub(super) restart: Option<Arc<Restart>>,
-    pub(super) services: Arc<Services>,
+    pub(super) restart: Option<Arc<DaemonRestart>>,
+    pub(super) services: Arc<MountServices>,
     pub(super) registration: Option<Registration>,
-    socket: Option<Socket>,
-    faults: Keeper,
-    scrubber: Arc<Scrubber>,
-    following: Arc<Following>,
-    follower: JoinHandle<()>,
+    socket: Option<ControlSocket>,
+    faults: FaultPublisher,
+    scrubber: Arc<ScrubRunner>,
+    mount_watch: Arc<MountWatch>,
+    mount_watch_task: JoinHandle<()>,
     pub(super) background: JoinHandle<()>,
 }
 
-impl Mount {
+impl ActiveMount {
     /// Starts everything that must run before the first request.
     pub(super) fn start(
-        plan: &Plan<'_>,
+        plan: &MountPlan<'_>,
         runtime: &Runtime,
-        volume: &Volume,
+        volume: &MountedVolume,
         attached: &Attached,
-        events: Option<&Events>,
+        events: Option<&EventTasks>,
     ) -> Self {
         let (fs, tracker, inheritance) = (attached.fs, attached.tracker.clone(), attached.inheritance.as_ref());
         attached.session.notifier().iter().for_each(|kernel| super::proxy::start(kernel, fs, plan.options.single));
-        let guardian = guard(plan, runtime, volume, attached);
-        if let Role::Successor(takeover) = plan.role {
+        let guardian = start_guardian(plan, runtime, volume, attached);
+        if let DaemonRole::Successor(takeover) = plan.role {
             takeover.commit();
         }
-        if let Some((tracker, locks)) = tracker.as_ref().zip(volume.host.locks()) {
-            volume.sharing.iter().for_each(|node| watch_peers(node, &volume.host, tracker, fs));
+        if let Some((tracker, locks)) = tracker.as_ref().zip(volume.frontend.locks()) {
+            volume.cluster_node.iter().for_each(|node| watch_peers(node, &volume.frontend, tracker, fs));
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
         }
         let _entered = runtime.enter();
         runtime.spawn(super::budget::enforce(Arc::clone(&volume.fs), attached.session.notifier(), fs));
         let background = runtime.spawn(Arc::clone(&volume.fs).background());
-        let (services, following) = (Arc::<Services>::default(), Arc::<Following>::default());
+        let (services, mount_watch) = (Arc::<MountServices>::default(), Arc::<MountWatch>::default());
         let restart = guardian.as_ref().filter(|_| !plan.options.foreground).and_then(|guardian| {
-            Some(Arc::new(Restart {
+            Some(Arc::new(DaemonRestart {
                 fs: Arc::clone(&volume.fs),
                 tracker: tracker.clone()?,
                 kernel: attached.session.notifier()?,
-                cache: Arc::clone(&volume.host.cache),
-                locks: volume.host.locks()?,
+                cache: Arc::clone(&volume.frontend.cache),
+                locks: volume.frontend.locks()?,
                 recent_option: ["locks", "rdwr"].into_iter().find(|name| plan.options.term(name).is_some()),
                 services: Arc::clone(&services),
                 guardian: Arc::clone(guardian),
-                turn: tokio::sync::Mutex::default(),
+                in_progress: tokio::sync::Mutex::default(),
                 note: Mutex::default(),
             }))
         });
-        restart.iter().for_each(|restart| _ = volume.host.tracker.set(Arc::downgrade(&restart.tracker)));
-        volume.sharing.iter().for_each(|sharing| services.start(sharing, &volume.fs, fs, plan));
+        restart.iter().for_each(|restart| _ = volume.frontend.tracker.set(Arc::downgrade(&restart.tracker)));
+        volume.cluster_node.iter().for_each(|cluster_node| services.start(cluster_node, &volume.fs, fs, plan));
         let (filesystem, device) = (Arc::clone(&volume.fs), Arc::clone(&volume.device));
-        let sources = Sources { fs: filesystem, device, nodes: volume.nodes(), tracker: tracker.clone() };
-        let faults = Keeper::start(runtime, sources, &plan.places.target);
-        let scrubber = Arc::new(Scrubber::new(volume, faults.clone()));
-        let registration = register(fs, &plan.places, volume.fs.uuid());
+        let sources = FaultSources { fs: filesystem, device, cluster: volume.cluster(), tracker: tracker.clone() };
+        let faults = FaultPublisher::start(runtime, sources, &plan.paths.target);
+        let scrubber = Arc::new(ScrubRunner::new(volume, faults.clone()));
+        let registration = register(fs, &plan.paths, volume.fs.uuid());
         let socket = registration.as_ref().and_then(|registration| {
-            let served = Served {
+            let server = ControlServer {
                 fs: Arc::clone(&volume.fs),
-                cache: Arc::clone(&volume.host.cache),
-                requests: attached.session.under_way(),
-                following: Arc::clone(&following),
+                cache: Arc::clone(&volume.frontend.cache),
+                requests: attached.session.in_flight(),
+                mount_watch: Arc::clone(&mount_watch),
                 settings: settings::of(&plan.options),
                 services: Arc::clone(&services),
-                device: plan.places.device.clone(),
-                mounted_on: plan.places.target.clone(),
-                nodes: volume.nodes(),
+                device: plan.paths.device.clone(),
+                mounted_on: plan.paths.target.clone(),
+                cluster: volume.cluster(),
                 tracker: tracker.clone(),
-                directory_locks: volume.host.locks().zip(tracker.clone()).map(|it| DirectoryLocks::new(it.0, it.1)),
+                directory_locks: volume.frontend.locks().zip(tracker.clone()).map(|it| DirectoryLocks::new(it.0, it.1)),
                 restart: restart.clone(),
                 takeover: inheritance.map(|inheritance| inheritance.report.clone()),
                 faults: faults.clone(),
                 scrubber: Arc::clone(&scrubber),
                 roster: events.map(|events| Arc::clone(&events.roster)),
             };
-            listen(registration, served)
+            listen(registration, server)
         });
         log_start(plan, fs, inheritance);
-        let follower = runtime.spawn(follow(Arc::clone(&volume.fs), fs, attached.mount_id, Arc::clone(&following)));
+        let mount_watch_task =
+            runtime.spawn(watch(Arc::clone(&volume.fs), fs, attached.mount_id, Arc::clone(&mount_watch)));
         Self {
             fs,
             tracker,
@@ -119,40 +120,45 @@ impl Mount {
             socket,
             faults,
             scrubber,
-            following,
-            follower,
+            mount_watch,
+            mount_watch_task,
             background,
         }
     }
 
     /// Stops everything that uses the volume. The mount's utab entry stays if the connection `is_transferred` to the
     /// guardian.
-    pub(super) async fn stop(&mut self, places: &Places, is_handed_over: bool) {
+    pub(super) async fn stop(&mut self, paths: &MountPaths, is_transferred: bool) {
         // The socket file must be removed before the record is.
         self.socket = None;
         if let Some(registration) = &mut self.registration {
             registration.set_state(State::Stopping).ok();
-            if !is_handed_over {
-                utab::leave(&places.device, &places.target);
+            if !is_transferred {
+                utab::leave(&paths.device, &paths.target);
             }
         }
         self.services.end().await;
         self.scrubber.end().await;
         self.faults.end().await;
-        self.following.end();
-        if (&mut self.follower).await.is_err() {
+        self.mount_watch.end();
+        if (&mut self.mount_watch_task).await.is_err() {
             tracing::error!("internal error: the mount table watcher panicked; please report this bug");
         }
     }
 }
 
 /// Starts the guardian of a cluster member. Without one, the mount works until the daemon dies.
-fn guard(plan: &Plan<'_>, runtime: &Runtime, volume: &Volume, attached: &Attached) -> Option<Arc<Guardian>> {
-    let heartbeat = Box::new(volume.sharing.as_ref()?.well(|until, lease, dead_after| {
+fn start_guardian(
+    plan: &MountPlan<'_>,
+    runtime: &Runtime,
+    volume: &MountedVolume,
+    attached: &Attached,
+) -> Option<Arc<GuardianHandle>> {
+    let heartbeat = Box::new(volume.cluster_node.as_ref()?.guardian_heartbeat(|until, lease, dead_after| {
         let heartbeat = Message::Heartbeat(until.0, u64::from(lease.as_ms()) * 1000, dead_after.span().0);
-        (heartbeat, Duration::from_micros(lease.times().beat().0))
+        (heartbeat, Duration::from_micros(lease.times().heartbeat().0))
     }));
-    if let Err(error) = volume.note.set(volume.mode != Mode::Strict) {
+    if let Err(error) = volume.cache_note.set(volume.mode != CacheMode::Strict) {
         tracing::warn!(%error, "cannot tell peers on this host that this mount caches attributes");
     }
     attached.tracker.iter().filter(|_| !plan.options.foreground).for_each(|it| super::crash::record_in(it.ledger()));
@@ -162,9 +168,9 @@ fn guard(plan: &Plan<'_>, runtime: &Runtime, volume: &Volume, attached: &Attache
         tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; the mount will not outlive its daemon. Mount fusectl there and mount the volume again");
         return None;
     }
-    let (link, note, fs) = (Mutex::default(), Arc::clone(&volume.note), attached.fs);
-    let (folder, is_in_front) = (plan.folder.clone(), plan.options.foreground);
-    Guardian { link, note, ledger, heartbeat, kernel, fs, folder, is_in_front }
+    let (link, cache_note, fs) = (Mutex::default(), Arc::clone(&volume.cache_note), attached.fs);
+    let (working_dir, is_foreground) = (plan.working_dir.clone(), plan.options.foreground);
+    GuardianHandle { link, cache_note, ledger, heartbeat, kernel, fs, working_dir, is_foreground }
         .start(runtime)
         .inspect_err(
             |error| tracing::error!(%error, "cannot start the guardian process; the mount will not outlive its daemon"),
@@ -174,8 +180,8 @@ fn guard(plan: &Plan<'_>, runtime: &Runtime, volume: &Volume, attached: &Attache
 
 /// Registers the daemon in /run/lunfs. If that fails, the mount works, but commands do not find it and umount(8) does
 /// not wait for it.
-fn register(fs: FsId, places: &Places, volume: [u8; 16]) -> Option<Registration> {
-    Registration::new(fs, &Record::of_this(&places.device, &places.target, places.is_shareable, volume))
+fn register(fs: FsId, paths: &MountPaths, volume: [u8; 16]) -> Option<Registration> {
+    Registration::new(fs, &Record::of_this(&paths.device, &paths.target, paths.is_shareable, volume))
         .inspect_err(
             |error| tracing::warn!(%error, "cannot write to /run/lunfs; lunfs commands will not find this mount, and umount may return before all data is on disk"),
         )
@@ -183,9 +189,9 @@ fn register(fs: FsId, places: &Places, volume: [u8; 16]) -> Option<Registration>
 }
 
 /// Opens the control socket. If that fails, the mount works, but commands cannot reach it.
-fn listen(registration: &Registration, served: Served) -> Option<Socket> {
-    let listening = Socket::bind(&registration.socket());
+fn listen(registration: &Registration, server: ControlServer) -> Option<ControlSocket> {
+    let listening = ControlSocket::bind(&registration.socket());
     let mut socket = listening.inspect_err(|error| tracing::warn!(%error, "cannot create the control socket; lunfs commands will not reach this mount")).ok()?;
-    tokio::spawn(socket.serve(served));
+    tokio::spawn(socket.serve(server));
     Some(socket)
 }

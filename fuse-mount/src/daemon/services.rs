@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use fs_core::fs::Fs;
 use node::linux::supervisors;
-use node::runtime::Sharing;
+use node::runtime::ClusterNode;
 use rustix::io::Errno;
 use serde_json::Value;
 use service::admin::{Admin, Item, LoadError, Overview, Plan};
@@ -20,7 +20,7 @@ use service::manager::{Manager, Settings};
 use support::proc;
 use tokio::time::timeout;
 
-use crate::control::{Refusal, ServiceRequest};
+use crate::control::{ErrorReply, ServiceRequest};
 use crate::system::mountinfo::{self, FsId};
 
 /// The hidden subcommand of `lunfs service` that calls [`run_as_supervisor`].
@@ -42,15 +42,15 @@ pub fn run_as_supervisor() -> io::Result<()> {
     // The daemon passes on its standard error only if it runs in the foreground.
     let is_null = proc::link("self", "fd/2").is_ok_and(|target| target == Path::new("/dev/null"));
     support::log::start(!is_null);
-    super::memory::stay_beside_daemon();
+    super::memory::protect_child();
     service::supervisor::run()
 }
 
-fn refusal(errno: Errno) -> impl Fn(String) -> Refusal {
-    move |message| Refusal { errno: errno.raw_os_error(), message }
+fn error_reply(errno: Errno) -> impl Fn(String) -> ErrorReply {
+    move |message| ErrorReply { errno: errno.raw_os_error(), message }
 }
 
-struct Started {
+struct StartedServices {
     admin: Admin,
     /// With `-o services`: the manager, and the path of the supervisors' lock file.
     running: Option<(Manager, PathBuf)>,
@@ -60,16 +60,16 @@ struct Started {
 
 /// The services of this mount. Inert until [`Self::start`].
 #[derive(Default)]
-pub(crate) struct Services {
-    started: OnceLock<Started>,
+pub(crate) struct MountServices {
+    started: OnceLock<StartedServices>,
     drains: AtomicU64,
 }
 
-impl Services {
+impl MountServices {
     /// Starts the administration of services and, with `-o services`, their manager. Call it within the runtime, once
     /// the volume is attached to its mount point.
-    pub(super) fn start(&self, sharing: &Sharing, volume: &Arc<Fs>, fs: FsId, plan: &super::plan::Plan) {
-        let mount = &plan.places.target;
+    pub(super) fn start(&self, cluster_node: &ClusterNode, volume: &Arc<Fs>, fs: FsId, plan: &super::plan::MountPlan) {
+        let mount = &plan.paths.target;
         let locked = plan.runs_services.then(supervisors::lock).and_then(|locked| {
             locked
                 .inspect_err(|error| tracing::error!(%error, "cannot write to /run/lunfs; this node runs no services"))
@@ -83,8 +83,8 @@ impl Services {
             exit_lock,
             logs_to_stderr: plan.options.foreground,
         });
-        let (admin, manager) = sharing.services(volume, settings);
-        self.started.set(Started { admin, running: manager.zip(path), fs, mount: mount.to_owned() }).ok();
+        let (admin, manager) = cluster_node.services(volume, settings);
+        self.started.set(StartedServices { admin, running: manager.zip(path), fs, mount: mount.to_owned() }).ok();
     }
 
     /// The manager, if this node runs services.
@@ -113,15 +113,15 @@ impl Services {
         std::fs::remove_file(lock_file).ok();
     }
 
-    fn started(&self) -> Result<&Started, Refusal> {
+    fn started(&self) -> Result<&StartedServices, ErrorReply> {
         let message = "this mount is not a cluster member, so it has no services; see 'lunfs adopt'";
-        self.started.get().ok_or_else(|| refusal(Errno::OPNOTSUPP)(message.to_owned()))
+        self.started.get().ok_or_else(|| error_reply(Errno::OPNOTSUPP)(message.to_owned()))
     }
 
-    pub(super) async fn overview(&self, is_root: bool) -> Result<Overview, Refusal> {
+    pub(super) async fn overview(&self, is_root: bool) -> Result<Overview, ErrorReply> {
         let mut overview = self.started()?.admin.overview().await.map_err(|error| {
             let errno = if matches!(error, LoadError::Invalid(_)) { Errno::BADMSG } else { Errno::IO };
-            refusal(errno)(error.to_string())
+            error_reply(errno)(error.to_string())
         })?;
         // Commands, their variables and their output may contain secrets.
         for Item { report, options, .. } in overview.services.iter_mut().filter(|_| !is_root) {
@@ -133,30 +133,32 @@ impl Services {
         Ok(overview)
     }
 
-    pub(super) async fn edit(&self, edit: &Edit, dry_run: bool) -> Result<Result<Plan, Rejection>, Refusal> {
+    pub(super) async fn edit(&self, edit: &Edit, dry_run: bool) -> Result<Result<Plan, Rejection>, ErrorReply> {
         let admin = &self.started()?.admin;
         Ok(if dry_run { admin.plan(edit).await } else { admin.edit(edit).await })
     }
 
     /// Executes a control command.
-    pub(crate) async fn handle(self: &Arc<Self>, request: ServiceRequest, is_root: bool) -> Result<Value, Refusal> {
+    pub(crate) async fn handle(self: &Arc<Self>, request: ServiceRequest, is_root: bool) -> Result<Value, ErrorReply> {
         let started = self.started()?;
         match request {
             ServiceRequest::List => {
                 let items = self.overview(is_root).await?.services;
                 let reports: Vec<_> = items.into_iter().map(|item| item.report).collect();
-                return serde_json::to_value(reports).map_err(|error| refusal(Errno::IO)(error.to_string()));
+                return serde_json::to_value(reports).map_err(|error| error_reply(Errno::IO)(error.to_string()));
             }
             ServiceRequest::Review(definition) => {
-                let review = started.admin.review(&definition).await.map_err(refusal(Errno::INVAL))?;
-                return serde_json::to_value(review).map_err(|error| refusal(Errno::IO)(error.to_string()));
+                let review = started.admin.review(&definition).await.map_err(error_reply(Errno::INVAL))?;
+                return serde_json::to_value(review).map_err(|error| error_reply(Errno::IO)(error.to_string()));
             }
-            ServiceRequest::Change(change) => started.admin.change(&change).await.map_err(refusal(Errno::INVAL))?,
+            ServiceRequest::Change(change) => started.admin.change(&change).await.map_err(error_reply(Errno::INVAL))?,
             ServiceRequest::Drain => {
                 let is_drained = self.drain().await;
                 tokio::spawn(Arc::clone(self).resume_if_abandoned());
                 if !is_drained {
-                    return Err(refusal(Errno::BUSY)("a service has not stopped; see 'lunfs service list'".to_owned()));
+                    return Err(error_reply(Errno::BUSY)(
+                        "a service has not stopped; see 'lunfs service list'".to_owned(),
+                    ));
                 }
             }
             ServiceRequest::Resume => self.resume(),
@@ -166,7 +168,7 @@ impl Services {
 
     /// Accepts services again, unless the mount point is gone.
     pub(super) fn resume(&self) {
-        if let Some(Started { running: Some((manager, _)), fs, mount, .. }) = self.started.get()
+        if let Some(StartedServices { running: Some((manager, _)), fs, mount, .. }) = self.started.get()
             && mountinfo::read().is_ok_and(|mounts| mountinfo::at(&mounts, mount).is_some_and(|found| found.fs == *fs))
         {
             manager.resume();

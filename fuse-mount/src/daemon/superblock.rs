@@ -14,7 +14,7 @@ use std::time::Duration;
 use block::claim::Claim;
 use fs_core::fs::Fs;
 
-use super::plan::Places;
+use super::plan::MountPaths;
 use crate::error::MountError;
 use crate::kernel::{Ended, Transport};
 use crate::system::options::Options;
@@ -30,10 +30,10 @@ pub(super) fn create(
     fuse: &OwnedFd,
     claim: &mut Claim,
     fs: &Fs,
-    places: &Places,
+    paths: &MountPaths,
     options: &Options,
 ) -> Result<FsType, MountError> {
-    let (device, target) = (&places.device, &places.target);
+    let (device, target) = (&paths.device, &paths.target);
     let source = |kind| Source { kind, device, block_bytes: fs.block_size_bytes() };
     let is_native = options.transport == Transport::Native;
     let wants_syncfs = is_native && features::supports_syncfs();
@@ -65,7 +65,7 @@ pub(super) fn create(
     }
     if needs_idle_commit(kind, options) {
         fs.enable_idle_commit();
-        report_missing_sync(places, problem);
+        report_missing_sync(paths, problem);
     }
     Ok(kind)
 }
@@ -75,9 +75,9 @@ pub(super) fn needs_idle_commit(kind: FsType, options: &Options) -> bool {
     !options.fs.read_only && (kind == FsType::Fuse || !features::supports_syncfs())
 }
 
-fn report_missing_sync(places: &Places, problem: Option<std::io::Error>) {
+fn report_missing_sync(paths: &MountPaths, problem: Option<std::io::Error>) {
     const REMEDY: &str = "the node commits when idle; use fsync(2) or 'lunfs sync' to wait for the disk";
-    let mount_point = places.target.display();
+    let mount_point = paths.target.display();
     match problem {
         Some(error) => {
             tracing::warn!(%mount_point, %error, "sync(2) does not reach this mount: cannot mount fuseblk on a loop device; {REMEDY}");
@@ -117,17 +117,17 @@ impl DestroyReply {
         if !is_shared {
             return Self { _held: Some(ended), timer: None };
         }
-        let (now, due) = mpsc::channel();
+        let (trigger, due) = mpsc::channel();
         let reply = move || drop((due.recv_timeout(UMOUNT_WAIT_MAX), ended));
         let thread = std::thread::Builder::new().name("lunfs-destroy".to_owned()).spawn(reply);
-        Self { _held: None, timer: thread.ok().map(|thread| (now, thread)) }
+        Self { _held: None, timer: thread.ok().map(|thread| (trigger, thread)) }
     }
 }
 
 impl Drop for DestroyReply {
     fn drop(&mut self) {
-        let Some((now, thread)) = self.timer.take() else { return };
-        drop(now);
+        let Some((trigger, thread)) = self.timer.take() else { return };
+        drop(trigger);
         thread.join().ok();
     }
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use control::symptoms::{Memory, Symptoms};
 use fs_core::fs::Fs;
-use node::runtime::Neighbourhood;
+use node::runtime::ClusterHandle;
 
 use crate::bounded;
-use crate::kernel::UnderWay;
+use crate::kernel::InFlightRequests;
 
 /// If statfs takes longer than this, the last known free space is reported.
 const SPACE_MAX: Duration = Duration::from_millis(200);
 
-pub(super) async fn collect(fs: &Arc<Fs>, requests: &UnderWay, nodes: Option<&Neighbourhood>) -> Symptoms {
+pub(super) async fn collect(fs: &Arc<Fs>, requests: &InFlightRequests, cluster: Option<&ClusterHandle>) -> Symptoms {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let space = match tokio::time::timeout(SPACE_MAX, bounded::run(fs, |fs| async move { fs.statfs().await })).await {
         Ok(Ok(Some(space))) => space,
@@ -27,8 +27,8 @@ pub(super) async fn collect(fs: &Arc<Fs>, requests: &UnderWay, nodes: Option<&Ne
     symptoms.run_free_bytes = run.map(|run| run.f_bfree.saturating_mul(run.f_frsize));
     let mut waiting = requests.waiting(Duration::ZERO).into_iter();
     symptoms.request_ms = waiting.find(|(it, _)| !matches!(it.call, "SETLKW" | "IOCTL")).map_or(0, |(_, age)| ms(age));
-    symptoms.glock_ms = nodes.map_or(0, |nodes| ms(nodes.longest_lock_wait()));
-    symptoms.unstable_peers = nodes.map(Neighbourhood::unstable_peers).unwrap_or_default();
+    symptoms.glock_ms = cluster.map_or(0, |cluster| ms(cluster.longest_lock_wait()));
+    symptoms.unstable_peers = cluster.map(ClusterHandle::unstable_peers).unwrap_or_default();
     let memory = symptoms.memory.insert(Memory::default());
     (memory.resident_bytes, memory.cache_bytes) = (super::memory::resident_bytes(), fs.cache_bytes());
     (memory.inodes, memory.inodes_max) = (fs.inode_count() as u64, fs.inode_budget() as u64);

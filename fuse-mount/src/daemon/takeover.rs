@@ -21,38 +21,38 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
 use super::directory_locks::Revocation;
-use super::restart::Note;
-use super::volume::Volume;
+use super::restart::RestartNote;
+use super::volume::MountedVolume;
 use crate::control::loss::Loss;
+use crate::frontend::FuseFrontend;
 use crate::guardian::successor::{GO, READY, STOPPED};
 use crate::handlers::{Handlers, IsSuperseded};
-use crate::kernel_host::KernelHost;
 use crate::system::mountinfo::FsId;
-use crate::takeover::{Field, Ledger, Tracker};
-use reclaim::{Reclaim, Reclaimed};
+use crate::takeover::{HeaderField, Ledger, Tracker};
+use reclaim::{Reclaimed, Reclaimer};
 
 /// The identity of a mount, which its first daemon records in the ledger for all later ones. Its JSON belongs to the
 /// ledger's version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Description {
+pub(super) struct MountDescription {
     pub(super) fs: (u32, u32),
     pub(super) mount_id: u32,
     pub(super) is_fuseblk: bool,
     pub(super) volume: [u8; 16],
 }
 
-impl Description {
+impl MountDescription {
     pub(super) const fn fs(&self) -> FsId {
         FsId { major: self.fs.0, minor: self.fs.1 }
     }
 }
 
 /// The connection that this process is to take over.
-pub(super) struct Takeover {
+pub(super) struct InheritedConnection {
     guardian: UnixStream,
     fuse: OwnedFd,
     pub(super) ledger: Arc<Ledger>,
-    pub(super) description: Description,
+    pub(super) description: MountDescription,
 }
 
 /// Reads from standard input the numbers of the descriptors that a guardian has passed to this process, if it has
@@ -66,7 +66,7 @@ pub(super) fn descriptors() -> Option<[RawFd; 3]> {
     line.split_whitespace().map(|number| number.parse().ok()).collect::<Option<Vec<RawFd>>>()?.try_into().ok()
 }
 
-impl Takeover {
+impl InheritedConnection {
     /// Takes ownership of the descriptors and opens the ledger. Must be called only once, with the result of
     /// [`descriptors`].
     ///
@@ -92,14 +92,14 @@ impl Takeover {
     ///
     /// # Errors
     /// The guardian has given up.
-    pub(super) fn claim(
+    pub(super) fn take_over(
         &self,
         runtime: &Runtime,
-        volume: &Volume,
+        volume: &MountedVolume,
         handlers: &Arc<Handlers>,
     ) -> io::Result<(OwnedFd, Arc<Tracker>, Inheritance)> {
         let go = async { self.await_go() };
-        let inherited = inherit(&self.ledger, &volume.fs, &volume.host, handlers, volume.is_superseded(), go);
+        let inherited = inherit(&self.ledger, &volume.fs, &volume.frontend, handlers, volume.is_superseded(), go);
         let (tracker, inheritance) = runtime.block_on(inherited)?;
         Ok((self.fuse.try_clone()?, tracker, inheritance))
     }
@@ -113,7 +113,7 @@ impl Takeover {
     /// Makes this process the ledger's owner, so that the old guardian can exit. Called once this process has a
     /// guardian of its own.
     pub(super) fn commit(&self) {
-        self.ledger.set(Field::Owner, std::process::id().into());
+        self.ledger.set(HeaderField::Owner, std::process::id().into());
         self.guardian.shutdown(std::net::Shutdown::Both).ok();
     }
 }
@@ -122,19 +122,19 @@ impl Takeover {
 pub(crate) async fn inherit(
     ledger: &Arc<Ledger>,
     fs: &Arc<Fs>,
-    host: &KernelHost,
+    frontend: &FuseFrontend,
     handlers: &Arc<Handlers>,
     is_superseded: IsSuperseded,
     go: impl Future<Output = io::Result<()>>,
 ) -> io::Result<(Arc<Tracker>, Inheritance)> {
-    let note = Note::of(ledger);
+    let note = RestartNote::of(ledger);
     ledger.map_new_chunks()?;
-    let (clock, locks) = (&*host.machine.clock, &host.locks().ok_or(io::ErrorKind::Unsupported)?);
-    let reclaim = Reclaim { fs, locks, clock };
+    let (clock, locks) = (&*frontend.platform.clock, &frontend.locks().ok_or(io::ErrorKind::Unsupported)?);
+    let reclaim = Reclaimer { fs, locks, clock };
     let mut reclaimed = reclaim.run(ledger, note.as_ref()).await;
     let revocation = Revocation::find(ledger, fs, locks, &mut reclaimed).await;
     let Reclaimed { locks: kept, pinned, protection } = reclaimed;
-    clock.sleep(host.cache.until_expiry(ledger)).await;
+    clock.sleep(frontend.cache.time_until_expiry(ledger)).await;
     if let Err(error) = go.await {
         // Peers would otherwise keep their file lock requests waiting for the rest of the grace period.
         locks.grace.end().await;
@@ -142,12 +142,12 @@ pub(crate) async fn inherit(
     }
     ledger.reload()?;
     revocation.iter().for_each(|revocation| revocation.apply(ledger));
-    host.record_in(ledger);
+    frontend.record_in(ledger);
     let is_recorded = ledger.is_extended();
     ledger.begin_incarnation();
     let orphans_until = protection.map_or(Tick(0), |protection| protection.until());
     let service = handlers.successor(ledger, is_superseded, orphans_until, pinned);
-    let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, host.machine.clone(), note.is_some()));
+    let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, frontend.platform.clone(), note.is_some()));
     let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
     let has_all_locks = tracker.settle_locks(&restored, is_recorded) == 0 && revocation.is_none();
     let mut report = Report::default();

@@ -7,21 +7,21 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use futures_util::{StreamExt, stream};
 
-use crate::kernel::NodeId;
+use crate::kernel::FuseNodeId;
 
 const INODES_AT_ONCE: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Tree {
+enum QuotaTree {
     Quota(u32),
     NoQuota,
     Deleted,
     Unknown,
 }
 
-impl Tree {
-    async fn of(fs: &Fs, node: NodeId) -> Self {
-        let Some(ino) = InodeNo::new(node.0).filter(|_| node != NodeId::ROOT) else { return Self::NoQuota };
+impl QuotaTree {
+    async fn of(fs: &Fs, node: FuseNodeId) -> Self {
+        let Some(ino) = InodeNo::new(node.0).filter(|_| node != FuseNodeId::ROOT) else { return Self::NoQuota };
         match fs.lookup(ino, b".").await {
             Ok(_) => {}
             Err(FsError::Stale) => return Self::Deleted,
@@ -41,24 +41,29 @@ impl Tree {
     }
 }
 
-async fn locate(fs: &Fs, nodes: Vec<NodeId>) -> Vec<(NodeId, Tree)> {
-    let trees = stream::iter(nodes).map(|node| async move { (node, Tree::of(fs, node).await) });
+async fn locate(fs: &Fs, nodes: Vec<FuseNodeId>) -> Vec<(FuseNodeId, QuotaTree)> {
+    let trees = stream::iter(nodes).map(|node| async move { (node, QuotaTree::of(fs, node).await) });
     trees.buffer_unordered(INODES_AT_ONCE).collect().await
 }
 
 /// The elements of `nodes` whose tree is in `relation` with the tree of an element of `others`.
-async fn select(fs: &Fs, nodes: Vec<NodeId>, others: Vec<NodeId>, relation: fn(Tree, Tree) -> bool) -> HashSet<NodeId> {
-    let others: BTreeSet<Tree> = locate(fs, others).await.into_iter().map(|(_, tree)| tree).collect();
+async fn select(
+    fs: &Fs,
+    nodes: Vec<FuseNodeId>,
+    others: Vec<FuseNodeId>,
+    relation: fn(QuotaTree, QuotaTree) -> bool,
+) -> HashSet<FuseNodeId> {
+    let others: BTreeSet<QuotaTree> = locate(fs, others).await.into_iter().map(|(_, tree)| tree).collect();
     let nodes = locate(fs, nodes).await.into_iter();
     nodes.filter(|(_, tree)| others.iter().any(|other| relation(*tree, *other))).map(|(node, _)| node).collect()
 }
 
 /// The elements of `inodes` that may lie below one of `directories`.
-pub(super) async fn below(fs: &Fs, inodes: Vec<NodeId>, directories: Vec<NodeId>) -> HashSet<NodeId> {
+pub(super) async fn below(fs: &Fs, inodes: Vec<FuseNodeId>, directories: Vec<FuseNodeId>) -> HashSet<FuseNodeId> {
     select(fs, inodes, directories, |inode, directory| directory.may_contain(inode)).await
 }
 
 /// The elements of `directories` that may contain one of `inodes`.
-pub(super) async fn above(fs: &Fs, directories: Vec<NodeId>, inodes: Vec<NodeId>) -> HashSet<NodeId> {
-    select(fs, directories, inodes, Tree::may_contain).await
+pub(super) async fn above(fs: &Fs, directories: Vec<FuseNodeId>, inodes: Vec<FuseNodeId>) -> HashSet<FuseNodeId> {
+    select(fs, directories, inodes, QuotaTree::may_contain).await
 }

@@ -9,88 +9,95 @@ use fs_core::fs::{Fs, MountOptions, Replay};
 use fs_core::glock::service::{LocalLocks, LockService};
 use fs_core::mount::read_superblock;
 use node::admin::{keep_out, not_mounted};
-use node::linux::disk_gone::Listed;
+use node::linux::disk_gone::SysfsEntry;
 use node::linux::{self, clock, copies};
-use node::runtime::{Alone, Host, Neighbourhood, Sharing};
+use node::runtime::{ClusterHandle, ClusterNode, Frontend, SingleNodeLocks};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::corruption::Flag;
-use super::plan::{Places, Plan, Role};
-use crate::coherence::Mode;
+use super::corruption::CorruptionFlag;
+use super::plan::{DaemonRole, MountPaths, MountPlan};
+use crate::coherence::CacheMode;
 use crate::error::MountError;
+use crate::frontend::FuseFrontend;
 use crate::guardian::link::CacheNote;
 use crate::handlers::IsSuperseded;
-use crate::kernel_host::KernelHost;
 
 /// A volume that can serve requests.
-pub(super) struct Volume {
+pub(super) struct MountedVolume {
     pub(super) fs: Arc<Fs>,
     /// Accessed through the lease gate.
     pub(super) device: Arc<dyn BlockDevice>,
-    pub(super) host: Arc<KernelHost>,
-    pub(super) note: Arc<CacheNote>,
-    pub(super) mode: Mode,
+    pub(super) frontend: Arc<FuseFrontend>,
+    pub(super) cache_note: Arc<CacheNote>,
+    pub(super) mode: CacheMode,
     /// Present if the node is a cluster member.
-    pub(super) sharing: Option<Sharing>,
+    pub(super) cluster_node: Option<ClusterNode>,
     /// The lease of a node in single-node mode, or of a read-only node that watches for other nodes without joining.
-    pub(super) alone: Option<Alone>,
+    pub(super) single_node: Option<SingleNodeLocks>,
     /// Becomes true when this daemon must exit and be replaced, as after an eviction.
     pub(super) lost: Option<watch::Receiver<bool>>,
-    pub(super) corruption: Arc<Flag>,
+    pub(super) corruption: Arc<CorruptionFlag>,
 }
 
-impl Volume {
+impl MountedVolume {
     /// Joins and mounts. `stop` interrupts that; a node that has joined by then leaves cleanly.
     pub(super) async fn mount(
-        plan: &Plan<'_>,
+        plan: &MountPlan<'_>,
         device: Arc<dyn BlockDevice>,
-        note: Arc<CacheNote>,
+        cache_note: Arc<CacheNote>,
         stop: impl Future<Output = ()>,
     ) -> Result<Self, MountError> {
-        let (mut stop, mut how, path) = (pin!(stop), plan.options.fs.clone(), &plan.places.device);
-        let is_successor = !matches!(plan.role, Role::First);
-        let host =
-            Arc::new(KernelHost::new(Handle::current()).of_mount(!how.read_only, is_successor, plan.role.durable()));
-        let sharing = {
+        let (mut stop, mut fs_options, path) = (pin!(stop), plan.options.fs.clone(), &plan.paths.device);
+        let is_successor = !matches!(plan.role, DaemonRole::First);
+        let frontend = Arc::new(FuseFrontend::new(Handle::current()).of_mount(
+            !fs_options.read_only,
+            is_successor,
+            plan.role.durable(),
+        ));
+        let cluster_node = {
             let (end, ended) = watch::channel(false);
-            let mut joining = pin!(join(plan, &device, ended, &mut how, Arc::<KernelHost>::clone(&host)));
+            let mut joining = pin!(join(plan, &device, ended, &mut fs_options, Arc::<FuseFrontend>::clone(&frontend)));
             tokio::select! {
                 biased;
-                sharing = &mut joining => sharing?,
+                cluster_node = &mut joining => cluster_node?,
                 () = &mut stop => {
                     end.send_replace(true);
-                    return refuse(joining.await?, MountError::Interrupted).await;
+                    return leave_and_fail(joining.await?, MountError::Interrupted).await;
                 }
             }
         };
-        let (mode, alone, lost) = match &sharing {
-            Some(sharing) => {
-                let alone = plan.options.single.then(|| sharing.has_alone());
-                (plan.mode, alone, (!plan.options.foreground).then(|| sharing.lost()))
+        let (mode, single_node, lost) = match &cluster_node {
+            Some(cluster_node) => {
+                let single_node = plan.options.single.then(|| cluster_node.single_node_locks());
+                (plan.mode, single_node, (!plan.options.foreground).then(|| cluster_node.lost()))
             }
-            None if device.geometry().read_only && how.replay != Replay::Never => {
-                let (alone, others) = linux::others_come(Arc::clone(&device)).await;
-                (Mode::Unseen, Some(alone), Some(others))
+            None if device.geometry().read_only && fs_options.replay != Replay::Never => {
+                let (single_node, has_other_nodes) = linux::watch_for_other_nodes(Arc::clone(&device)).await;
+                (CacheMode::Unseen, Some(single_node), Some(has_other_nodes))
             }
-            None => (Mode::Private, None, None),
+            None => (CacheMode::Private, None, None),
         };
-        let device = sharing.as_ref().map_or(device, Sharing::device);
-        let corruption =
-            Arc::new(Flag::new(Arc::clone(&device), how.replay, sharing.as_ref().map(Sharing::neighbourhood)));
-        let (flag, disk) = (Arc::clone(&corruption), Listed::of(path));
+        let device = cluster_node.as_ref().map_or(device, ClusterNode::device);
+        let corruption = Arc::new(CorruptionFlag::new(
+            Arc::clone(&device),
+            fs_options.replay,
+            cluster_node.as_ref().map(ClusterNode::cluster_handle),
+        ));
+        let (flag, disk) = (Arc::clone(&corruption), SysfsEntry::of(path));
         let remounts_after = async move |cause: FsError| {
             flag.record(Some(&cause)).await;
             // If the disk is gone, the cause is unreliable, and a new daemon is tried in any case.
-            disk.is_some_and(|disk| disk.is_gone()) || may_pass(&cause)
+            disk.is_some_and(|disk| disk.is_gone()) || is_transient(&cause)
         };
-        let reporting = linux::waiting::report_mount(sharing.as_ref());
-        let mounted = if let Some(sharing) = &sharing {
-            sharing.mount(how, stop, remounts_after).await
+        let reporting = linux::waiting::report_mount(cluster_node.as_ref());
+        let mounted = if let Some(cluster_node) = &cluster_node {
+            cluster_node.mount(fs_options, stop, remounts_after).await
         } else {
-            let locks: Arc<dyn LockService> = alone.clone().map_or(Arc::new(LocalLocks), |alone| Arc::new(alone));
+            let locks: Arc<dyn LockService> =
+                single_node.clone().map_or(Arc::new(LocalLocks), |single_node| Arc::new(single_node));
             tokio::select! {
-                mounted = Fs::mount_with(Arc::clone(&device), how, Arc::new(clock::Clock), locks) => mounted.map(Some),
+                mounted = Fs::mount_with(Arc::clone(&device), fs_options, Arc::new(clock::Clock), locks) => mounted.map(Some),
                 () = stop => Ok(None),
             }
         };
@@ -99,11 +106,11 @@ impl Volume {
         let fs = mounted.map_err(|source| not_mounted(path, source))?.ok_or(MountError::Interrupted)?;
         corruption.warn_if_set().await;
         tokio::spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
-        Ok(Self { fs, device, host, note, mode, sharing, alone, lost, corruption })
+        Ok(Self { fs, device, frontend, cache_note, mode, cluster_node, single_node, lost, corruption })
     }
 
-    pub(super) fn nodes(&self) -> Option<Neighbourhood> {
-        self.sharing.as_ref().map(Sharing::neighbourhood)
+    pub(super) fn cluster(&self) -> Option<ClusterHandle> {
+        self.cluster_node.as_ref().map(ClusterNode::cluster_handle)
     }
 
     pub(super) fn is_superseded(&self) -> IsSuperseded {
@@ -112,25 +119,25 @@ impl Volume {
 }
 
 pub(crate) fn is_superseded(fs: Arc<Fs>, lost: Option<watch::Receiver<bool>>) -> IsSuperseded {
-    let has_failed = move || fs.withdrawn().is_some_and(|cause| may_pass(&cause));
+    let has_failed = move || fs.withdrawn().is_some_and(|cause| is_transient(&cause));
     Box::new(move || lost.as_ref().is_some_and(|lost| *lost.borrow() || has_failed()))
 }
 
 /// Whether the cause of a withdrawal can end without a repair, so that a new daemon is to be tried.
-fn may_pass(cause: &FsError) -> bool {
+fn is_transient(cause: &FsError) -> bool {
     let FsError::Device(error) = cause else { return false };
     matches!(&**error, DeviceError::Io { .. })
 }
 
 /// Joins the cluster, or with `single` keeps other nodes out. [`keep_out`] may change `fs_options`.
 async fn join(
-    plan: &Plan<'_>,
+    plan: &MountPlan<'_>,
     device: &Arc<dyn BlockDevice>,
     ended: watch::Receiver<bool>,
-    how: &mut MountOptions,
-    host: Arc<dyn Host>,
-) -> Result<Option<Sharing>, MountError> {
-    let Places { device: path, target, volume, .. } = &plan.places;
+    fs_options: &mut MountOptions,
+    frontend: Arc<dyn Frontend>,
+) -> Result<Option<ClusterNode>, MountError> {
+    let MountPaths { device: path, target, volume_uuid: volume, .. } = &plan.paths;
     let superblock = read_superblock(&**device).await.map_err(|error| not_mounted(path, error))?;
     if volume.is_some_and(|volume| volume != superblock.uuid) {
         return Err(MountError::AnotherVolume { device: path.clone(), target: target.clone() });
@@ -140,34 +147,34 @@ async fn join(
     let lease = identity.lease.filter(|_| plan.times.is_none());
     let identity = linux::Identity { ended: Some(ended), lease, ..identity };
     // A daemon that replaces another one only reports the problem, because programs depend on the mount.
-    let needs_flushes = !how.read_only && matches!(plan.role, Role::First);
+    let needs_flushes = !fs_options.read_only && matches!(plan.role, DaemonRole::First);
     let check_flushes = || if needs_flushes { identity.fencing.check_flushes() } else { Ok(()) };
     check_flushes()?;
-    let copies = copies::Check::before_joining(device, path, host.durable(), !how.read_only).await?;
-    let sharing = if plan.options.single {
-        keep_out(device, &identity, how, Some(host)).await?
+    let copies = copies::CopyCheck::before_joining(device, path, frontend.durable(), !fs_options.read_only).await?;
+    let cluster_node = if plan.options.single {
+        keep_out(device, &identity, fs_options, Some(frontend)).await?
     } else {
-        Some(Sharing::join_as(Arc::clone(device), &identity, Some(host)).await?)
+        Some(ClusterNode::join_as(Arc::clone(device), &identity, Some(frontend)).await?)
     };
     // Registering with the disk may have revealed its write cache.
     if let Err(error) = check_flushes() {
-        return refuse(sharing, error).await;
+        return leave_and_fail(cluster_node, error).await;
     }
     if let Some(copies) = copies
         && let Err(error) = copies.after_joining().await
     {
-        return refuse(sharing, error).await;
+        return leave_and_fail(cluster_node, error).await;
     }
-    if let (Some(sharing), Some((lease, dead_after))) = (&sharing, plan.times) {
-        sharing.set_times(lease, dead_after);
+    if let (Some(cluster_node), Some((lease, dead_after))) = (&cluster_node, plan.times) {
+        cluster_node.set_times(lease, dead_after);
     }
-    Ok(sharing)
+    Ok(cluster_node)
 }
 
 /// Leaves the cluster cleanly, and fails the mount.
-async fn refuse<T>(sharing: Option<Sharing>, error: MountError) -> Result<T, MountError> {
-    if let Some(sharing) = sharing {
-        sharing.leave(true).await;
+async fn leave_and_fail<T>(cluster_node: Option<ClusterNode>, error: MountError) -> Result<T, MountError> {
+    if let Some(cluster_node) = cluster_node {
+        cluster_node.leave(true).await;
     }
     Err(error)
 }

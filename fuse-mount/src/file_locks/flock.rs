@@ -8,95 +8,95 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlm::{Manner, Mode, ResourceName};
+use dlm::{Mode, RequestFlags, ResourceName};
 use futures_util::future::join_all;
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::node_flock::Holder;
-use super::requests::Claim;
-use super::{FLOCK, File, FileLocks, HEARD_MAX, Request, resource};
-use crate::kernel::{Errno, Lock, LockKind, NodeId};
+use super::node_flock::ProvisionalHolder;
+use super::requests::ClusterLockGuard;
+use super::{FLOCK, FileLocks, LockedFile, SetLockRequest, UNLOCK_WAIT_MAX, resource};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
-const IN_ORDER: Manner = Manner { try_only: true, alternate: None };
-const OVERTAKING: Manner = Manner::overtaking(Mode::ProtectedRead, true);
+const IN_ORDER: RequestFlags = RequestFlags { try_only: true, alternate: None };
+const OVERTAKING: RequestFlags = RequestFlags::overtaking(Mode::ProtectedRead, true);
 
 /// The interval at which a non-blocking request is repeated while a holder does not reply.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The flock(2) state of an open file description.
 #[derive(Default)]
-pub(super) struct Description {
+pub(super) struct FlockState {
     /// The lock that was acknowledged to the program.
-    pub(super) held: Option<Lock>,
+    pub(super) held: Option<AdvisoryLock>,
     /// The request in progress. `mutex` serializes the requests of a description.
-    requested: Option<Lock>,
-    turn: Arc<AsyncMutex<()>>,
+    requested: Option<AdvisoryLock>,
+    mutex: Arc<AsyncMutex<()>>,
 }
 
-impl Description {
+impl FlockState {
     /// The held lock and the request in progress, each with whether it is waiting.
-    pub(super) fn list(&self) -> impl Iterator<Item = (Lock, bool)> {
+    pub(super) fn list(&self) -> impl Iterator<Item = (AdvisoryLock, bool)> {
         self.held.map(|lock| (lock, false)).into_iter().chain(self.requested.map(|lock| (lock, true)))
     }
 }
 
 /// Lists a request as waiting until it is dropped.
-struct Listed<'a>(&'a Request<'a>);
+struct ListedRequest<'a>(&'a SetLockRequest<'a>);
 
-impl Drop for Listed<'_> {
+impl Drop for ListedRequest<'_> {
     fn drop(&mut self) {
         self.0.with_description(|description| description.requested = None);
     }
 }
 
-impl Request<'_> {
-    fn with_description<T>(&self, change: impl FnOnce(&mut Description) -> T) -> T {
+impl SetLockRequest<'_> {
+    fn with_description<T>(&self, change: impl FnOnce(&mut FlockState) -> T) -> T {
         change(self.entry.owners.lock().flocks.entry(self.handle).or_default())
     }
 
     /// Whether this is a reader that lets waiting writers go first.
     fn yields(&self) -> bool {
-        self.patience.is_of_process() && !self.entry.owners.lock().node_flock.is_held_by(self.lock.pid)
+        self.limits.is_of_process() && !self.entry.owners.lock().node_flock.is_held_by(self.lock.pid)
     }
 }
 
 impl FileLocks {
     pub(super) async fn flock(
         &self,
-        request: &Request<'_>,
+        request: &SetLockRequest<'_>,
         confirm: impl Future<Output = Result<(), Errno>>,
     ) -> Result<(), Errno> {
-        let &Request { file, entry, handle, lock, patience } = request;
-        let turn = request.with_description(|description| Arc::clone(&description.turn));
-        let take_turn = async {
-            if patience.is_blocking() {
-                return Ok(turn.lock().await);
+        let &SetLockRequest { file, entry, handle, lock, limits } = request;
+        let mutex = request.with_description(|description| Arc::clone(&description.mutex));
+        let lock_mutex = async {
+            if limits.is_blocking() {
+                return Ok(mutex.lock().await);
             }
             // A timeout means that another thread waits for a lock through this description.
-            self.clock.timeout(HEARD_MAX, turn.lock()).await.ok_or(Errno::AGAIN)
+            self.clock.timeout(UNLOCK_WAIT_MAX, mutex.lock()).await.ok_or(Errno::AGAIN)
         };
-        let _turn = patience.limit(take_turn).await?;
+        let _serialized = limits.enforce(lock_mutex).await?;
         let held = request.with_description(|description| description.held);
         if held.is_some_and(|held| held.kind == lock.kind || held.kind == LockKind::Exclusive) {
             confirm.await?;
             self.downgrade_flock(request);
             return Ok(());
         }
-        let _listed = Listed(request);
+        let _listed = ListedRequest(request);
         request.with_description(|description| description.requested = Some(lock));
         // An upgrade releases the shared lock first, as on Linux, so two readers that both upgrade do not deadlock.
-        self.end_flock(file, entry, handle);
+        self.release_flock(file, entry, handle);
         let yields = request.yields();
         let acquire = async {
             if let Some(holder) = self.share_flock(request, |_| !yields) {
                 return Ok(holder);
             }
-            if patience.is_blocking() { self.queue_for_flock(request).await } else { self.try_flock(request).await }
+            if limits.is_blocking() { self.queue_for_flock(request).await } else { self.try_flock(request).await }
         };
-        let holder = patience.limit(acquire).await?;
+        let holder = limits.enforce(acquire).await?;
         if let Err(errno) = confirm.await {
             drop(holder);
-            self.flock_heard(file).await;
+            self.await_flock_unlocks(file).await;
             return Err(errno);
         }
         std::mem::forget(holder);
@@ -105,7 +105,7 @@ impl FileLocks {
     }
 
     /// Reduces the description's lock to the requested kind, unless another thread has unlocked it meanwhile.
-    fn downgrade_flock(&self, request: &Request<'_>) {
+    fn downgrade_flock(&self, request: &SetLockRequest<'_>) {
         let mut owners = request.entry.owners.lock();
         let held = owners.flocks.get_mut(&request.handle).and_then(|description| description.held.as_mut());
         let Some(held) = held.filter(|held| held.kind != request.lock.kind) else { return };
@@ -115,49 +115,52 @@ impl FileLocks {
         self.cache_or_reduce(request.file, request.entry);
     }
 
-    async fn queue_for_flock<'a>(&'a self, request: &'a Request<'a>) -> Result<Holder<'a>, Errno> {
+    async fn queue_for_flock<'a>(&'a self, request: &'a SetLockRequest<'a>) -> Result<ProvisionalHolder<'a>, Errno> {
         let (name, grants) = (resource(FLOCK, request.file), request.entry.owners.lock().node_flock.grants);
         let _first = request.queue().await?;
         // A grant serves all readers that have waited for it.
         if let Some(holder) = self.share_flock(request, |node| node.grants != grants) {
             return Ok(holder);
         }
-        self.anchor(&request.entry.flock_anchor, name, false).await?;
-        let claim =
-            self.outside_grace(|| request.patience.is_signalled(), || self.wait_for_flock(request, name)).await?;
-        Ok(self.install_flock(request, claim))
+        self.hold_null_lock(&request.entry.flock_null_lock, name, false).await?;
+        let guard = self.outside_grace(|| request.limits.is_signalled(), || self.wait_for_flock(request, name)).await?;
+        Ok(self.install_flock(request, guard))
     }
 
     /// Requests the lock from the master and waits for it. A reader that has yielded long enough also tries to
     /// overtake. The caller must hold a permit from `Grace::permit`.
-    async fn wait_for_flock(&self, request: &Request<'_>, name: ResourceName) -> Result<Claim<'_>, Errno> {
+    async fn wait_for_flock(
+        &self,
+        request: &SetLockRequest<'_>,
+        name: ResourceName,
+    ) -> Result<ClusterLockGuard<'_>, Errno> {
         let is_shared = request.lock.kind == LockKind::Shared;
-        let mut claim = match is_shared {
-            true if request.yields() => self.request(name, Mode::ProtectedRead, Manner::default())?,
-            true => self.request(name, Mode::ProtectedRead, Manner::overtaking(Mode::ProtectedRead, false))?,
-            false => self.request(name, Mode::Exclusive, Manner::default())?,
+        let mut guard = match is_shared {
+            true if request.yields() => self.request(name, Mode::ProtectedRead, RequestFlags::default())?,
+            true => self.request(name, Mode::ProtectedRead, RequestFlags::overtaking(Mode::ProtectedRead, false))?,
+            false => self.request(name, Mode::Exclusive, RequestFlags::default())?,
         };
         let overtake = async {
-            self.clock.sleep(request.patience.yield_time_left()).await;
+            self.clock.sleep(request.limits.yield_time_left()).await;
             loop {
                 match self.acquire(name, Mode::ProtectedRead, OVERTAKING).await {
-                    Err(Errno::AGAIN) => self.clock.sleep(request.patience.yield_time()).await,
+                    Err(Errno::AGAIN) => self.clock.sleep(request.limits.yield_time()).await,
                     result => return result,
                 }
             }
         };
         tokio::select! {
             biased;
-            reply = claim.granted() => return reply.map(|()| claim),
-            () = request.patience.signal() => {}
+            reply = guard.granted() => return reply.map(|()| guard),
+            () = request.limits.signal() => {}
             () = self.grace.revoked() => {}
             overtaken = overtake, if is_shared => return overtaken,
         }
-        claim.cancel();
-        claim.granted().await.map(|()| claim)
+        guard.cancel();
+        guard.granted().await.map(|()| guard)
     }
 
-    async fn try_flock<'a>(&'a self, request: &'a Request<'a>) -> Result<Holder<'a>, Errno> {
+    async fn try_flock<'a>(&'a self, request: &'a SetLockRequest<'a>) -> Result<ProvisionalHolder<'a>, Errno> {
         // A conflict on this node needs no peer, unless the holder has already closed the file.
         let conflicts = || request.entry.owners.lock().node_flock.conflicts_with(request.lock.kind);
         if conflicts() {
@@ -168,11 +171,15 @@ impl FileLocks {
             self.reduce_flock(request.entry);
         }
         let name = resource(FLOCK, request.file);
-        self.anchor(&request.entry.flock_anchor, name, true).await?;
+        self.hold_null_lock(&request.entry.flock_null_lock, name, true).await?;
         Ok(self.install_flock(request, self.try_at_master(request, name).await?))
     }
 
-    async fn try_at_master(&self, request: &Request<'_>, name: ResourceName) -> Result<Claim<'_>, Errno> {
+    async fn try_at_master(
+        &self,
+        request: &SetLockRequest<'_>,
+        name: ResourceName,
+    ) -> Result<ClusterLockGuard<'_>, Errno> {
         if request.lock.kind == LockKind::Exclusive {
             return self.try_after_releases(request, Mode::Exclusive, IN_ORDER).await;
         }
@@ -188,22 +195,27 @@ impl FileLocks {
                 Err(Errno::AGAIN) => drop(overtaken),
                 result => return result,
             }
-            self.clock.sleep(request.patience.yield_time()).await;
+            self.clock.sleep(request.limits.yield_time()).await;
         }
         self.try_after_releases(request, Mode::ProtectedRead, OVERTAKING).await
     }
 
     /// A try-lock that disregards cached locks, and those whose open file description is already closed.
-    async fn try_after_releases(&self, request: &Request<'_>, mode: Mode, manner: Manner) -> Result<Claim<'_>, Errno> {
+    async fn try_after_releases(
+        &self,
+        request: &SetLockRequest<'_>,
+        mode: Mode,
+        flags: RequestFlags,
+    ) -> Result<ClusterLockGuard<'_>, Errno> {
         let (name, mut is_final) = (resource(FLOCK, request.file), false);
         loop {
-            match self.outside_grace(|| false, || self.acquire(name, mode, manner)).await {
+            match self.outside_grace(|| false, || self.acquire(name, mode, flags)).await {
                 Err(Errno::AGAIN) if !is_final => {}
                 result => return result,
             }
             let holders = self.releases.holders(name).await;
-            let others = join_all(holders.iter().map(|holder| self.releases.ask(*holder)));
-            let ((), confirmed) = tokio::join!(self.releases.finish(vec![request.file]), others);
+            let peer_replies = join_all(holders.iter().map(|holder| self.releases.finish_on_peer(*holder)));
+            let ((), confirmed) = tokio::join!(self.releases.finish(vec![request.file]), peer_replies);
             self.reduce_flock(request.entry);
             // The lock of a stalled or failed node may be only cached. A full list may omit holders.
             let is_incomplete = holders.len() == dlm::HOLDERS_MAX && self.releases.holders(name).await != holders;
@@ -215,19 +227,19 @@ impl FileLocks {
     }
 
     /// Releases the lock of a description. Returns whether the node's lock was converted down or unlocked.
-    pub(super) fn end_flock(&self, file: NodeId, entry: &Arc<File>, handle: u64) -> bool {
+    pub(super) fn release_flock(&self, file: FuseNodeId, entry: &Arc<LockedFile>, handle: u64) -> bool {
         let mut owners = entry.owners.lock();
         let Some(held) = owners.flocks.get_mut(&handle).and_then(|description| description.held.take()) else {
             return false;
         };
-        owners.node_flock.leave(held);
+        owners.node_flock.remove_holder(held);
         drop(owners);
         self.cache_or_reduce(file, entry)
     }
 
     /// Waits until the master has seen this node's earlier unlocks, by sending an NL request after them. The master
     /// replies in order.
-    pub(super) async fn flock_heard(&self, file: NodeId) {
-        self.clock.timeout(HEARD_MAX, self.acquire(resource(FLOCK, file), Mode::Null, IN_ORDER)).await;
+    pub(super) async fn await_flock_unlocks(&self, file: FuseNodeId) {
+        self.clock.timeout(UNLOCK_WAIT_MAX, self.acquire(resource(FLOCK, file), Mode::Null, IN_ORDER)).await;
     }
 }

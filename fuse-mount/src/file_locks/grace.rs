@@ -26,12 +26,12 @@ use node::runtime::platform::Clock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{RwLock, RwLockReadGuard, oneshot, watch};
 
-use super::node_locks::{Event, Held, NodeLocks, resource_of};
+use super::signalling::{SignallingEvent, SignallingGuard, SignallingLocks, resource_of};
 
 const CLASS: Class = Class(11);
 /// The numbers of these three resources cannot collide with that of a node's subscription.
 const END: ResourceName = ResourceName { class: CLASS, number: u64::MAX, generation: 0 };
-const TURN: ResourceName = ResourceName { class: CLASS, number: u64::MAX - 1, generation: 0 };
+const RESTARTING: ResourceName = ResourceName { class: CLASS, number: u64::MAX - 1, generation: 0 };
 const RUNNING: ResourceName = ResourceName { class: CLASS, number: u64::MAX - 2, generation: 0 };
 
 /// Peers end the grace period after this time. The restarting node relies on nine tenths of it.
@@ -39,7 +39,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// How long peers may take to confirm the beginning or the end of a grace period.
 const CONFIRM_MAX: Duration = Duration::from_secs(5);
 /// How long a restart waits for the restarts of other nodes.
-const TURN_MAX: Duration = Duration::from_secs(20);
+const OTHER_RESTARTS_MAX: Duration = Duration::from_secs(20);
 /// A node that has just joined, or ended a grace period, subscribes within this time.
 const SUBSCRIBE_MAX: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
@@ -53,9 +53,9 @@ pub(super) fn admissions(epoch: &Epoch) -> u64 {
 pub(crate) struct Grace {
     member: Member,
     clock: Arc<dyn Clock>,
-    locks: NodeLocks,
+    locks: SignallingLocks,
     /// File lock requests hold this for reading. It is write-locked during a peer's grace period.
-    passes: RwLock<()>,
+    permits: RwLock<()>,
     is_suspended: watch::Sender<bool>,
     periods: AtomicU64,
 }
@@ -78,7 +78,7 @@ impl Protection {
 
 /// A grace period that this node has begun.
 pub(crate) struct Announcement<'a> {
-    _locks: Vec<Held<'a>>,
+    _locks: Vec<SignallingGuard<'a>>,
     /// `Err`: the names of the members that do not take part.
     pub(crate) protection: Result<Protection, Vec<String>>,
 }
@@ -92,13 +92,20 @@ impl Announcement<'_> {
 
 impl Grace {
     pub(super) fn new(member: Member, clock: Arc<dyn Clock>) -> Self {
-        let (passes, is_suspended) = (RwLock::default(), watch::Sender::new(false));
-        Self { locks: NodeLocks::new(member.clone()), member, clock, passes, is_suspended, periods: AtomicU64::new(0) }
+        let (permits, is_suspended) = (RwLock::default(), watch::Sender::new(false));
+        Self {
+            locks: SignallingLocks::new(member.clone()),
+            member,
+            clock,
+            permits,
+            is_suspended,
+            periods: AtomicU64::new(0),
+        }
     }
 
     /// Waits until no grace period is in force. A file lock may be requested while the returned permit is held.
-    pub(super) async fn pass(&self) -> RwLockReadGuard<'_, ()> {
-        self.passes.read().await
+    pub(super) async fn permit(&self) -> RwLockReadGuard<'_, ()> {
+        self.permits.read().await
     }
 
     fn is_suspended(&self) -> bool {
@@ -132,21 +139,21 @@ impl Grace {
     /// Observes a grace period that began before this node joined. Drops `protected` once this node takes no file lock
     /// and deallocates nothing, or if no grace period is in force.
     pub(crate) async fn observe_running(&self, fs: &Fs, protected: oneshot::Sender<()>) {
-        let is_over = |try_only| self.locks.acquire(RUNNING, Mode::ConcurrentWrite, try_only);
+        let acquire_running = |try_only| self.locks.acquire(RUNNING, Mode::ConcurrentWrite, try_only);
         // A refused try-lock shows that peers hold `RUNNING`, unless a node awaits recovery: then it can have another
         // cause.
-        let is_running =
-            self.census().is_some() && matches!(self.clock.timeout(SUBSCRIBE_MAX, is_over(true)).await, Some(None));
+        let is_running = self.peers_and_admissions().is_some()
+            && matches!(self.clock.timeout(SUBSCRIBE_MAX, acquire_running(true)).await, Some(None));
         if !is_running {
             return;
         }
         tracing::info!("a peer is restarting its daemon; file lock requests wait until it has finished");
         self.is_suspended.send_replace(true);
-        let suspended = (self.passes.write().await, fs.suspend_deallocation().await);
+        let suspended = (self.permits.write().await, fs.suspend_deallocation().await);
         drop(protected);
         tokio::select! {
             biased;
-            _ = self.clock.timeout(PERIOD, is_over(false)) => {}
+            _ = self.clock.timeout(PERIOD, acquire_running(false)) => {}
             () = fs.until_unmounting() => {}
         }
         drop(suspended);
@@ -161,17 +168,17 @@ impl Grace {
 
     async fn observe_one(&self, fs: &Fs) -> Option<()> {
         let mut end = self.locks.acquire(END, Mode::ProtectedRead, false).await?;
-        let me = self.locks.me()?;
-        let mut subscribed = self.locks.acquire(resource_of(CLASS, me), Mode::Exclusive, false).await?;
+        let local_node = self.locks.local_node()?;
+        let mut subscribed = self.locks.acquire(resource_of(CLASS, local_node), Mode::Exclusive, false).await?;
         tokio::select! {
             biased;
-            ended = end.until(Event::Blocking) => return ended,
-            begun = subscribed.until(Event::Blocking) => begun?,
-            () = self.locks.renamed(me, &*self.clock) => return Some(()),
+            ended = end.until(SignallingEvent::Blocking) => return ended,
+            begun = subscribed.until(SignallingEvent::Blocking) => begun?,
+            () = self.locks.until_new_incarnation(local_node, &*self.clock) => return Some(()),
         }
         self.is_suspended.send_replace(true);
         let suspend = async {
-            let _suspended = (self.passes.write().await, fs.suspend_deallocation().await);
+            let _suspended = (self.permits.write().await, fs.suspend_deallocation().await);
             let _running = self.locks.acquire(RUNNING, Mode::ProtectedRead, false).await;
             drop(subscribed);
             tokio::select! {
@@ -185,7 +192,7 @@ impl Grace {
         tokio::select! {
             biased;
             () = suspend => {}
-            _ = end.until(Event::Blocking) => {}
+            _ = end.until(SignallingEvent::Blocking) => {}
         }
         self.periods.fetch_add(1, Ordering::SeqCst);
         self.is_suspended.send_replace(false);
@@ -193,11 +200,13 @@ impl Grace {
     }
 
     /// The peers with their names, and the number of admissions. `None`: a failed node is not recovered yet.
-    fn census(&self) -> Option<(Vec<(dlm::NodeId, String)>, u64)> {
-        self.member.look(|node| {
+    fn peers_and_admissions(&self) -> Option<(Vec<(dlm::NodeId, String)>, u64)> {
+        self.member.inspect(|node| {
             let (membership, epoch) = (node.membership(), node.membership().epoch());
             let peers = epoch.members.iter().filter(|peer| Some(**peer) != membership.member()).map(|peer| {
-                let name = membership.person(peer.nonce).map_or_else(|| peer.to_string(), |person| person.name.clone());
+                let name = membership
+                    .descriptor(peer.nonce)
+                    .map_or_else(|| peer.to_string(), |descriptor| descriptor.name.clone());
                 (node::lock_node(*peer), name)
             });
             epoch.victims.is_empty().then(|| (peers.collect(), admissions(epoch)))
@@ -209,14 +218,19 @@ impl Grace {
     /// # Errors
     /// The reason why no grace period can begin now.
     pub(crate) async fn begin(&self) -> Result<Announcement<'_>, &'static str> {
-        let turn = async {
-            let turn = self.locks.acquire(TURN, Mode::Exclusive, false).await?;
-            self.is_suspended.subscribe().wait_for(|is_suspended| !is_suspended).await.ok().map(|_| turn)
+        let restart_lock = async {
+            let restart_lock = self.locks.acquire(RESTARTING, Mode::Exclusive, false).await?;
+            self.is_suspended.subscribe().wait_for(|is_suspended| !is_suspended).await.ok().map(|_| restart_lock)
         };
-        let mut locks =
-            vec![self.clock.timeout(TURN_MAX, turn).await.flatten().ok_or("another node is restarting or has failed")?];
+        let mut locks = vec![
+            self.clock
+                .timeout(OTHER_RESTARTS_MAX, restart_lock)
+                .await
+                .flatten()
+                .ok_or("another node is restarting or has failed")?,
+        ];
         let announce = async {
-            let (peers, admissions) = self.census().ok_or("a failed node has not been recovered yet")?;
+            let (peers, admissions) = self.peers_and_admissions().ok_or("a failed node has not been recovered yet")?;
             let until = now().after(Span::ms(PERIOD.as_secs() * 900)).0;
             let confirmed = join_all(peers.iter().map(|(peer, _)| self.suspend(*peer))).await;
             let absent = peers.into_iter().zip(&confirmed).filter(|(_, lock)| lock.is_none());
@@ -235,7 +249,7 @@ impl Grace {
     }
 
     /// Begins the grace period on one peer, and waits for its confirmation. `None`: the peer has no subscription.
-    async fn suspend(&self, peer: dlm::NodeId) -> Option<Held<'_>> {
+    async fn suspend(&self, peer: dlm::NodeId) -> Option<SignallingGuard<'_>> {
         let name = resource_of(CLASS, peer);
         // A try-lock succeeds as long as the peer does not hold its subscription.
         let subscribed = async {
@@ -250,7 +264,7 @@ impl Grace {
     /// Whether no other node can have taken a file lock since the previous daemon of this mount left: the grace period
     /// has not expired, and this daemon is the only incarnation admitted since.
     pub(crate) fn covers(&self, protection: Protection) -> bool {
-        let admissions = self.member.look(|node| admissions(node.membership().epoch()));
+        let admissions = self.member.inspect(|node| admissions(node.membership().epoch()));
         admissions == protection.admissions + 1 && now() < protection.until()
     }
 

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
 
 use crate::coherence::kernel::Kernel;
-use crate::kernel::NodeId;
+use crate::kernel::FuseNodeId;
 
 /// The first resource class that is not a GFS2 lock type.
 const BEACON: Class = Class(10);
@@ -41,12 +41,12 @@ pub(super) struct Releases {
     pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
     /// Each is locked until its release has reached the lock's master.
     running: Mutex<Vec<Weak<AsyncMutex<()>>>>,
-    questions: Mutex<HashMap<GlimpseId, oneshot::Sender<Output>>>,
+    queries: Mutex<HashMap<GlimpseId, oneshot::Sender<Output>>>,
 }
 
 impl Releases {
     pub(super) fn new(member: Member, clock: Arc<dyn Clock>) -> Self {
-        Self { member, clock, kernel: OnceLock::new(), running: Mutex::default(), questions: Mutex::default() }
+        Self { member, clock, kernel: OnceLock::new(), running: Mutex::default(), queries: Mutex::default() }
     }
 
     /// Registers a release, which counts as running until the result is dropped. Must be called before the handler of
@@ -66,7 +66,7 @@ impl Releases {
 
     /// Returns when the releases that the kernel had queued have reached their masters. `files` are inodes that the
     /// kernel may still have open; it must know one of them.
-    pub(super) async fn finish(&self, files: Vec<NodeId>) {
+    pub(super) async fn finish(&self, files: Vec<FuseNodeId>) {
         if let Some(kernel) = self.kernel.get() {
             kernel.await_queued(files).await;
         }
@@ -81,14 +81,14 @@ impl Releases {
     }
 
     /// Replies to a peer's [`Releases::finish_on_peer`].
-    pub(super) fn reply(&self, asker: dlm::NodeId, glimpse: GlimpseId) {
+    pub(super) fn reply(&self, requester: dlm::NodeId, glimpse: GlimpseId) {
         // An error means that this node is no longer a member, and has no locks.
-        self.member.lock(Input::Show { asker, glimpse, value: Some(FINISHED.to_vec()) }).ok();
+        self.member.lock(Input::Show { asker: requester, glimpse, value: Some(FINISHED.to_vec()) }).ok();
     }
 
     /// Makes a peer finish its releases and release its cached locks. Returns whether it has confirmed that.
-    pub(super) async fn ask(&self, holder: dlm::NodeId) -> bool {
-        let reply = self.question(|glimpse| Input::Glimpse { glimpse, name: beacon(holder) }).await;
+    pub(super) async fn finish_on_peer(&self, holder: dlm::NodeId) -> bool {
+        let reply = self.query(|glimpse| Input::Glimpse { glimpse, name: beacon(holder) }).await;
         if matches!(reply, Some(Output::Glimpsed { value: None, .. })) {
             self.clock.sleep(WITHOUT_BEACON).await;
         }
@@ -97,17 +97,17 @@ impl Releases {
 
     /// The peers that hold a lock on `name`.
     pub(super) async fn holders(&self, name: ResourceName) -> Vec<dlm::NodeId> {
-        match self.question(|glimpse| Input::WhoHolds { glimpse, name }).await {
+        match self.query(|glimpse| Input::WhoHolds { glimpse, name }).await {
             Some(Output::Holders { holders, .. }) => holders,
             _ => Vec::new(),
         }
     }
 
-    async fn question(&self, input: impl FnOnce(GlimpseId) -> Input) -> Option<Output> {
+    async fn query(&self, input: impl FnOnce(GlimpseId) -> Input) -> Option<Output> {
         let (sender, reply) = oneshot::channel();
         let mut id = None;
         let sent = self.member.new_glimpse(|glimpse| {
-            self.questions.lock().insert(glimpse, sender);
+            self.queries.lock().insert(glimpse, sender);
             id = Some(glimpse);
             input(glimpse)
         });
@@ -115,14 +115,14 @@ impl Releases {
             Ok(()) => self.clock.timeout(REPLY_MAX, reply).await.and_then(Result::ok),
             Err(_) => None,
         };
-        self.questions.lock().remove(&id?);
+        self.queries.lock().remove(&id?);
         reply
     }
 
     /// Handles the reply to a query. Returns false if the query was not sent from here.
-    pub(super) fn hear(&self, news: &Output) -> bool {
-        let (Output::Glimpsed { glimpse, .. } | Output::Holders { glimpse, .. }) = news else { return false };
-        let waiting = self.questions.lock().remove(glimpse);
-        waiting.map(|waiting| waiting.send(news.clone())).is_some()
+    pub(super) fn on_reply(&self, event: &Output) -> bool {
+        let (Output::Glimpsed { glimpse, .. } | Output::Holders { glimpse, .. }) = event else { return false };
+        let waiting = self.queries.lock().remove(glimpse);
+        waiting.map(|waiting| waiting.send(event.clone())).is_some()
     }
 }

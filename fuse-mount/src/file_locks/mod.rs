@@ -9,22 +9,22 @@
 
 mod flock;
 mod grace;
+mod held_locks;
 mod lock_releases;
 mod node_flock;
-mod node_locks;
-mod patience;
 mod queues;
 mod range_set;
 mod ranges;
 mod requests;
-mod transfer;
+mod signalling;
+mod wait_limits;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use dlm::{Class, LockId, Manner, Mode, Output, RangeAnswer, Refusal, ResourceName};
+use dlm::{Class, LockId, Mode, Output, RangeAnswer, Refusal, RequestFlags, ResourceName};
 use fs_core::types::fast::HashMap;
 use node::runtime::Gate;
 use node::runtime::member::Member;
@@ -34,13 +34,13 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::coherence::kernel::Kernel;
-use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, Interruption, LockKind};
 use grace::Grace;
 pub(crate) use grace::Protection;
+pub(crate) use held_locks::HeldLock;
 use lock_releases::Releases;
-use patience::Patience;
-pub(crate) use transfer::HeldLock;
-pub(crate) use witness::{Census, Witness};
+use wait_limits::WaitLimits;
+pub(crate) use witness::{MembershipSnapshot, Witness};
 
 /// The resource classes of flock(2) and fcntl(2) locks. The numbers are those of GFS2's lock types.
 const FLOCK: Class = Class(6);
@@ -48,7 +48,7 @@ const RANGES: Class = Class(7);
 
 /// How long an unlock waits for the master to process it, so that peers can take the lock when the call returns. Also
 /// limits a non-blocking flock(2) that waits for another thread's request on the same description.
-const HEARD_MAX: Duration = Duration::from_secs(1);
+const UNLOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// All file locks that programs of this node hold or wait for.
 pub(crate) struct FileLocks {
@@ -57,11 +57,11 @@ pub(crate) struct FileLocks {
     gate: Arc<Gate>,
     /// The sequence number of the last range request. It stays locked until the request is sent, because the numbers
     /// must reach the lock manager in order.
-    last_wish: Mutex<u64>,
+    last_range_request: Mutex<u64>,
     clock: Arc<dyn Clock>,
-    table: Mutex<Table>,
+    table: Mutex<FileTable>,
     /// Any call to the lock manager may lock this, also while [`LockedFile::owners`] is locked.
-    replies: Mutex<requests::Replies>,
+    replies: Mutex<requests::PendingLockReplies>,
     releases: Releases,
     /// For each incarnation of this node, the lock through which peers reach [`Releases`].
     beacons: Mutex<BTreeMap<dlm::NodeId, Arc<OnceCell<LockId>>>>,
@@ -70,66 +70,66 @@ pub(crate) struct FileLocks {
 }
 
 #[derive(Default)]
-struct Table {
-    files: HashMap<u64, Arc<File>>,
+struct FileTable {
+    files: HashMap<u64, Arc<LockedFile>>,
     /// The files whose cluster lock for flock(2) may be stronger at the master than the local holders need.
-    cached: BTreeMap<NodeId, Arc<File>>,
+    cached: BTreeMap<FuseNodeId, Arc<LockedFile>>,
 }
 
 /// A file on which a local program holds or requests locks.
 #[derive(Default)]
-struct File {
+struct LockedFile {
     /// The NL lock that this node must hold to request ranges.
-    anchor: OnceCell<LockId>,
+    range_null_lock: OnceCell<LockId>,
     /// The NL lock on the flock(2) resource. While this node has a lock there, its messages go directly to the master,
     /// so none overtakes another.
-    flock_anchor: OnceCell<LockId>,
-    owners: Mutex<Owners>,
+    flock_null_lock: OnceCell<LockId>,
+    owners: Mutex<LockOwners>,
     queues: queues::Queues,
     /// The grants that [`FileLocks::pace`] has counted.
     paced: tokio::sync::Mutex<usize>,
 }
 
-impl File {
+impl LockedFile {
     /// Whether a program holds or requests a lock. Also true if the file's mutex is taken: waiting for it could
     /// deadlock, because its holder may be waiting for the table, which the caller holds.
     fn has_owners(&self) -> bool {
         self.owners.try_lock().is_none_or(|owners| !owners.flocks.is_empty() || !owners.ranges.is_empty())
     }
 
-    fn anchors(&self) -> impl Iterator<Item = LockId> {
-        [&self.anchor, &self.flock_anchor].into_iter().filter_map(OnceCell::get).copied()
+    fn null_locks(&self) -> impl Iterator<Item = LockId> {
+        [&self.range_null_lock, &self.flock_null_lock].into_iter().filter_map(OnceCell::get).copied()
     }
 }
 
 #[derive(Default)]
-struct Owners {
+struct LockOwners {
     /// The flock(2) state by file handle. The kernel's lock owner is no usable key: it is derived from an address that
     /// the kernel reuses before RELEASE arrives.
-    flocks: BTreeMap<u64, flock::Description>,
+    flocks: BTreeMap<u64, flock::FlockState>,
     node_flock: node_flock::NodeFlock,
     /// The lock owners that have ranges, each with the handles through which it has requested them.
     ranges: HashMap<u64, BTreeSet<u64>>,
     /// The reverse index of `ranges`: pairs of a handle and an owner.
     by_handle: BTreeSet<(u64, u64)>,
     /// The ranges and requests of each lock owner.
-    records: HashMap<u64, ranges::Record>,
+    records: HashMap<u64, ranges::OwnerRecord>,
 }
 
 /// A SETLK or SETLKW for a shared or exclusive lock.
-struct Request<'a> {
-    file: NodeId,
-    entry: &'a Arc<File>,
+struct SetLockRequest<'a> {
+    file: FuseNodeId,
+    entry: &'a Arc<LockedFile>,
     handle: u64,
-    lock: Lock,
-    patience: &'a Patience,
+    lock: AdvisoryLock,
+    limits: &'a WaitLimits,
 }
 
-fn resource(class: Class, file: NodeId) -> ResourceName {
+fn resource(class: Class, file: FuseNodeId) -> ResourceName {
     ResourceName { class, number: file.0, generation: 0 }
 }
 
-fn refused(reason: Refusal) -> Errno {
+fn refusal_errno(reason: Refusal) -> Errno {
     match reason {
         Refusal::WouldWait => Errno::AGAIN,
         Refusal::Cancelled => Errno::INTR,
@@ -147,7 +147,7 @@ impl FileLocks {
             member,
             gate,
             clock,
-            last_wish: Mutex::new(0),
+            last_range_request: Mutex::new(0),
             table: Mutex::default(),
             replies: Mutex::default(),
             releases,
@@ -161,39 +161,51 @@ impl FileLocks {
     }
 
     /// Handles an event of the lock manager. Returns true if no other part of the node needs to see it.
-    pub(crate) fn hear(self: &Arc<Self>, news: &Output) -> bool {
-        match *news {
-            Output::Show { asker, glimpse, lock } if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) => {
+    pub(crate) fn on_event(self: &Arc<Self>, event: &Output) -> bool {
+        match *event {
+            Output::Show { asker: requester, glimpse, lock }
+                if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) =>
+            {
                 let this = Arc::clone(self);
                 self.clock.spawn(async move {
                     this.releases.finish(this.open_files()).await;
                     this.release_cached().await;
                     this.releases.await_running().await;
-                    this.releases.reply(asker, glimpse);
+                    this.releases.reply(requester, glimpse);
                 });
                 true
             }
-            Output::Glimpsed { .. } | Output::Holders { .. } => self.releases.hear(news),
-            _ if self.grace.on_event(news) => true,
+            Output::Glimpsed { .. } | Output::Holders { .. } => self.releases.on_reply(event),
+            _ if self.grace.on_event(event) => true,
             Output::Blocking { lock, .. } => {
                 self.on_blocking(lock);
                 false
             }
             _ => {
-                self.handle_reply(news);
+                self.handle_reply(event);
                 false
             }
         }
     }
 
     /// The files with locks. The kernel knows each of them unless its release is complete.
-    fn open_files(&self) -> Vec<NodeId> {
-        self.table.lock().files.iter().filter(|(_, entry)| entry.has_owners()).map(|(file, _)| NodeId(*file)).collect()
+    fn open_files(&self) -> Vec<FuseNodeId> {
+        self.table
+            .lock()
+            .files
+            .iter()
+            .filter(|(_, entry)| entry.has_owners())
+            .map(|(file, _)| FuseNodeId(*file))
+            .collect()
     }
 
     /// Returns when `holder` has released the locks of the descriptions that were closed there before this call.
-    async fn finish_releases(&self, holder: dlm::NodeId, file: NodeId) {
-        if self.is_here(holder) { self.releases.finish(vec![file]).await } else { _ = self.releases.ask(holder).await }
+    async fn finish_releases(&self, holder: dlm::NodeId, file: FuseNodeId) {
+        if self.is_local(holder) {
+            self.releases.finish(vec![file]).await
+        } else {
+            _ = self.releases.finish_on_peer(holder).await
+        }
     }
 
     /// Drops all state after this node has lost its locks. Waiting requests fail.
@@ -205,7 +217,7 @@ impl FileLocks {
     }
 
     /// Whether a program here holds or requests a lock of the file.
-    pub(crate) fn has(&self, file: NodeId) -> bool {
+    pub(crate) fn has_lock(&self, file: FuseNodeId) -> bool {
         let table = self.table.lock();
         table.files.get(&file.0).is_some_and(|entry| !table.cached.contains_key(&file) || entry.has_owners())
     }
@@ -213,18 +225,18 @@ impl FileLocks {
     /// The locks that local programs hold or wait for, and the ranges of peers on the files that this node masters.
     pub(crate) fn list(&self) -> Vec<FileLock> {
         let files: Vec<_> = self.table.lock().files.iter().map(|(number, file)| (*number, Arc::clone(file))).collect();
-        let mut found = Vec::new();
+        let mut listed = Vec::new();
         for (inode, file) in files {
-            for (lock, waits) in file.owners.lock().flocks.values().flat_map(flock::Description::list) {
+            for (lock, waits) in file.owners.lock().flocks.values().flat_map(flock::FlockState::list) {
                 let (call, exclusive) = (LockCall::Flock, lock.kind == LockKind::Exclusive);
-                found.push(FileLock { inode, call, exclusive, first: 0, last: None, process: lock.pid, waits });
+                listed.push(FileLock { inode, call, exclusive, first: 0, last: None, process: lock.pid, waits });
             }
         }
-        self.member.look(|me| {
-            let Some(locks) = me.locks() else { return };
+        self.member.inspect(|node| {
+            let Some(locks) = node.locks() else { return };
             for listing in locks.ranges().filter(|listing| listing.name.class == RANGES) {
                 let held = listing.held.iter().map(|range| (range, false));
-                found.extend(held.chain(listing.waiting.iter().map(|range| (range, true))).map(|(range, waits)| {
+                listed.extend(held.chain(listing.waiting.iter().map(|range| (range, true))).map(|(range, waits)| {
                     let last = range.range.last();
                     FileLock {
                         inode: listing.name.number,
@@ -239,111 +251,112 @@ impl FileLocks {
                 }));
             }
         });
-        found.sort_by_key(|lock| (lock.inode, lock.call, lock.first, lock.waits));
-        found
+        listed.sort_by_key(|lock| (lock.inode, lock.call, lock.first, lock.waits));
+        listed
     }
 
     /// Sets a lock on the daemon's own initiative, as when it reclaims one that a process already holds. The request
     /// has no time limit, yields to no waiting request and does not involve the kernel. The future may be dropped.
     pub(crate) async fn set(
         &self,
-        file: NodeId,
+        file: FuseNodeId,
         handle: u64,
-        lock: Lock,
+        lock: AdvisoryLock,
         wait: Option<Interruption>,
     ) -> Result<(), Errno> {
-        self.apply(file, handle, lock, &Patience::of_daemon(&self.clock, wait), || async { Ok(()) }).await
+        self.apply(file, handle, lock, &WaitLimits::of_daemon(&self.clock, wait), || async { Ok(()) }).await
     }
 
     /// Serves SETLK and SETLKW. `handle` is the open file description, `wait` is present for SETLKW, and `refresh`
     /// gives the kernel the file's size.
     pub(crate) async fn set_for_process<F: Future<Output = Result<(), Errno>>>(
         &self,
-        file: NodeId,
+        file: FuseNodeId,
         handle: u64,
-        lock: Lock,
+        lock: AdvisoryLock,
         wait: Option<Interruption>,
         refresh: impl Fn() -> F,
     ) -> Result<(), Errno> {
-        self.apply(file, handle, lock, &Patience::of_process(&self.clock, file, wait), refresh).await
+        self.apply(file, handle, lock, &WaitLimits::of_process(&self.clock, file, wait), refresh).await
     }
 
     async fn apply<F: Future<Output = Result<(), Errno>>>(
         &self,
-        file: NodeId,
+        file: FuseNodeId,
         handle: u64,
-        lock: Lock,
-        patience: &Patience,
+        lock: AdvisoryLock,
+        limits: &WaitLimits,
         refresh: impl Fn() -> F,
     ) -> Result<(), Errno> {
         if lock.kind == LockKind::Unlock {
             let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return Ok(()) };
             if lock.flock {
-                if self.end_flock(file, &entry, handle) {
-                    self.flock_heard(file).await;
+                if self.release_flock(file, &entry, handle) {
+                    self.await_flock_unlocks(file).await;
                 }
                 return Ok(());
             }
             return self.unlock_range(file, &entry, lock).await;
         }
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
-        patience.limit(self.take_beacon()).await?;
+        limits.enforce(self.take_beacon()).await?;
         let confirm = || async {
-            if patience.is_blocking() {
-                patience.limit(self.pace(file, &entry, lock.kind)).await?;
+            if limits.is_blocking() {
+                limits.enforce(self.pace(file, &entry, lock.kind)).await?;
             }
-            patience.limit(self.in_force()).await?;
-            patience.interrupt(refresh()).await
+            limits.enforce(self.wait_for_lease()).await?;
+            limits.enforce_by_interrupt(refresh()).await
         };
-        let request = Request { file, entry: &entry, handle, lock, patience };
+        let request = SetLockRequest { file, entry: &entry, handle, lock, limits };
         if lock.flock { self.flock(&request, confirm()).await } else { self.lock_range(&request, confirm).await }
     }
 
     async fn take_beacon(&self) -> Result<(), Errno> {
-        let me = self.member.look(|me| me.locks().map(|locks| locks.me())).ok_or(Errno::IO)?;
+        let me = self.member.inspect(|me| me.locks().map(|locks| locks.me())).ok_or(Errno::IO)?;
         // A node that resumes after an eviction is a new incarnation.
         let beacon = Arc::clone(self.beacons.lock().entry(me).or_default());
-        let take =
-            || async { Ok(self.acquire(lock_releases::beacon(me), Mode::Exclusive, Manner::default()).await?.keep()) };
+        let take = || async {
+            Ok(self.acquire(lock_releases::beacon(me), Mode::Exclusive, RequestFlags::default()).await?.keep())
+        };
         beacon.get_or_try_init(take).await.map(|_| ())
     }
 
     /// Waits for a valid lease. A reply of the lock manager counts only then; otherwise peers may have this node's
     /// locks.
-    async fn in_force(&self) -> Result<(), Errno> {
-        self.gate.in_force().await.map_err(|_| Errno::IO)
+    async fn wait_for_lease(&self) -> Result<(), Errno> {
+        self.gate.wait_for_lease().await.map_err(|_| Errno::IO)
     }
 
     /// Serves GETLK: returns a conflicting lock, if there is one.
-    pub(crate) async fn get(&self, file: NodeId, lock: Lock) -> Result<Option<Lock>, Errno> {
+    pub(crate) async fn get(&self, file: FuseNodeId, lock: AdvisoryLock) -> Result<Option<AdvisoryLock>, Errno> {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
-        let patience = Patience::of_process(&self.clock, file, None);
-        let answer = patience.limit(self.test_after_releases(file, &entry, lock)).await?;
-        patience.limit(self.in_force()).await?;
+        let limits = WaitLimits::of_process(&self.clock, file, None);
+        let answer = limits.enforce(self.test_after_releases(file, &entry, lock)).await?;
+        limits.enforce(self.wait_for_lease()).await?;
         match answer {
-            RangeAnswer::InTheWay(found) => Ok(Some(Lock {
-                owner: found.owner.owner,
-                start: found.range.first(),
-                end: found.range.last(),
-                kind: if found.exclusive { LockKind::Exclusive } else { LockKind::Shared },
+            RangeAnswer::InTheWay(conflict) => Ok(Some(AdvisoryLock {
+                owner: conflict.owner.owner,
+                start: conflict.range.first(),
+                end: conflict.range.last(),
+                kind: if conflict.exclusive { LockKind::Exclusive } else { LockKind::Shared },
                 // A process of another node has no PID here.
-                pid: if self.is_here(found.owner.node) { found.process } else { 0 },
+                pid: if self.is_local(conflict.owner.node) { conflict.process } else { 0 },
                 flock: false,
             })),
-            RangeAnswer::Refused(reason) => Err(refused(reason)),
+            RangeAnswer::Refused(reason) => Err(refusal_errno(reason)),
             RangeAnswer::Granted | RangeAnswer::Free => Ok(None),
         }
     }
 
-    fn is_here(&self, node: dlm::NodeId) -> bool {
-        self.member.look(|me| me.locks().is_some_and(|locks| locks.me() == node))
+    fn is_local(&self, node: dlm::NodeId) -> bool {
+        self.member.inspect(|me| me.locks().is_some_and(|locks| locks.me() == node))
     }
 
     /// Releases all ranges of `owner` on the file, because the process has closed a descriptor of it.
-    pub(crate) async fn closed(&self, file: NodeId, owner: u64) {
+    pub(crate) async fn on_close(&self, file: FuseNodeId, owner: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         if self.close_ranges(file, &entry, owner) {
-            self.ranges_heard(file, owner).await;
+            self.await_range_unlocks(file, owner).await;
             // The last RELEASE may have run during the wait, and could not remove the entry while this call held it.
             drop(entry);
             self.forget_unused(file);
@@ -351,43 +364,43 @@ impl FileLocks {
     }
 
     /// Releases all locks at an unmount. The kernel does not wait for the daemon to process the last RELEASE requests.
-    pub(crate) fn give_all_back(&self) {
+    pub(crate) fn release_all(&self) {
         self.grace.close();
         let beacons = std::mem::take(&mut *self.beacons.lock());
         beacons.values().filter_map(|beacon| beacon.get()).for_each(|beacon| self.unlock(*beacon));
         let files = std::mem::take(&mut *self.table.lock()).files;
         for file in files.into_values() {
             let grant = file.owners.lock().node_flock.grant.take();
-            grant.map(|(lock, _)| lock).into_iter().chain(file.anchors()).for_each(|lock| self.unlock(lock));
+            grant.map(|(lock, _)| lock).into_iter().chain(file.null_locks()).for_each(|lock| self.unlock(lock));
         }
     }
 
     /// Releases the locks of an open file description whose last descriptor is closed. This does not depend on
     /// `FUSE_RELEASE_FLOCK_UNLOCK`, which newer kernels set only after a successful flock(2).
-    pub(crate) async fn released(&self, file: NodeId, handle: u64) {
+    pub(crate) async fn on_release(&self, file: FuseNodeId, handle: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         let _releasing = self.releases.begin();
-        let is_reduced = self.end_flock(file, &entry, handle);
+        let is_reduced = self.release_flock(file, &entry, handle);
         entry.owners.lock().flocks.remove(&handle);
         let owner = self.release_ranges(file, &entry, handle);
         if is_reduced {
-            self.flock_heard(file).await;
+            self.await_flock_unlocks(file).await;
         }
         if let Some(owner) = owner {
-            self.ranges_heard(file, owner).await;
+            self.await_range_unlocks(file, owner).await;
         }
         drop(entry);
         self.forget_unused(file);
     }
 
     /// Removes the file's entry and its NL locks, if it has no owner and no request is using it.
-    fn forget_unused(&self, file: NodeId) {
+    fn forget_unused(&self, file: FuseNodeId) {
         let unused = {
             let mut table = self.table.lock();
             let is_unused =
                 table.files.get(&file.0).is_some_and(|entry| Arc::strong_count(entry) == 1 && !entry.has_owners());
             if is_unused { table.files.remove(&file.0) } else { None }
         };
-        unused.iter().flat_map(|entry| entry.anchors()).for_each(|lock| self.unlock(lock));
+        unused.iter().flat_map(|entry| entry.null_locks()).for_each(|lock| self.unlock(lock));
     }
 }

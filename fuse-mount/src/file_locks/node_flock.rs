@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlm::{Input, LockId, Manner, Mode};
+use dlm::{Input, LockId, Mode, RequestFlags};
 use futures_util::StreamExt;
 
-use super::requests::Claim;
-use super::{File, FileLocks, Request};
-use crate::kernel::{Lock, LockKind, NodeId};
+use super::requests::ClusterLockGuard;
+use super::{FileLocks, LockedFile, SetLockRequest};
+use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 
 /// With more files than this, the node releases its cached locks.
 const CACHED_MAX: usize = 1024;
@@ -39,12 +39,12 @@ impl NodeFlock {
         self.is_held_exclusively || kind == LockKind::Exclusive && !self.holders.is_empty()
     }
 
-    fn enter(&mut self, lock: Lock) {
+    fn add_holder(&mut self, lock: AdvisoryLock) {
         *self.holders.entry(lock.pid).or_default() += 1;
         self.is_held_exclusively = lock.kind == LockKind::Exclusive;
     }
 
-    pub(super) fn leave(&mut self, lock: Lock) {
+    pub(super) fn remove_holder(&mut self, lock: AdvisoryLock) {
         match self.holders.get_mut(&lock.pid) {
             Some(count @ 2..) => *count -= 1,
             _ => _ = self.holders.remove(&lock.pid),
@@ -54,88 +54,93 @@ impl NodeFlock {
 }
 
 /// A request that counts as a holder and is not acknowledged yet. Dropping it undoes that.
-pub(super) struct Holder<'a>(&'a FileLocks, &'a Request<'a>);
+pub(super) struct ProvisionalHolder<'a>(&'a FileLocks, &'a SetLockRequest<'a>);
 
-impl Drop for Holder<'_> {
+impl Drop for ProvisionalHolder<'_> {
     fn drop(&mut self) {
-        self.1.entry.owners.lock().node_flock.leave(self.1.lock);
+        self.1.entry.owners.lock().node_flock.remove_holder(self.1.lock);
         self.0.reduce_flock(self.1.entry);
     }
 }
 
 impl FileLocks {
     /// Whether a blocking callback has arrived for this lock since it was granted. Also true for an unknown lock.
-    fn is_wanted(&self, lock: LockId) -> bool {
-        self.replies.lock().flocks.get(&lock).is_none_or(|(_, is_wanted)| *is_wanted)
+    fn is_contended(&self, lock: LockId) -> bool {
+        self.replies.lock().flocks.get(&lock).is_none_or(|(_, is_contended)| *is_contended)
     }
 
     /// Serves a request from the node's lock. If that is not possible, the node releases the part that it only caches,
     /// and the request needs the master. `overtakes` decides whether a reader may pass waiting writers.
     pub(super) fn share_flock<'a>(
         &'a self,
-        request: &'a Request<'a>,
+        request: &'a SetLockRequest<'a>,
         overtakes: impl FnOnce(&NodeFlock) -> bool,
-    ) -> Option<Holder<'a>> {
-        let node = &mut request.entry.owners.lock().node_flock;
-        let (lock, is_exclusive) = node.grant?;
+    ) -> Option<ProvisionalHolder<'a>> {
+        let node_flock = &mut request.entry.owners.lock().node_flock;
+        let (lock, is_exclusive) = node_flock.grant?;
         let is_covered = match request.lock.kind {
-            LockKind::Exclusive => is_exclusive && node.holders.is_empty() && !self.is_wanted(lock),
-            _ => !node.is_held_exclusively && (!self.is_wanted(lock) || overtakes(node)),
+            LockKind::Exclusive => is_exclusive && node_flock.holders.is_empty() && !self.is_contended(lock),
+            _ => !node_flock.is_held_exclusively && (!self.is_contended(lock) || overtakes(node_flock)),
         };
         if !is_covered {
-            self.reduce(node);
+            self.reduce(node_flock);
             return None;
         }
-        node.enter(request.lock);
-        Some(Holder(self, request))
+        node_flock.add_holder(request.lock);
+        Some(ProvisionalHolder(self, request))
     }
 
     /// Makes a granted request the node's lock. It can only replace a shared one.
-    pub(super) fn install_flock<'a>(&'a self, request: &'a Request<'a>, claim: Claim<'_>) -> Holder<'a> {
-        let node = &mut request.entry.owners.lock().node_flock;
-        if let Some((old, _)) = node.grant.replace((claim.keep(), request.lock.kind == LockKind::Exclusive)) {
+    pub(super) fn install_flock<'a>(
+        &'a self,
+        request: &'a SetLockRequest<'a>,
+        guard: ClusterLockGuard<'_>,
+    ) -> ProvisionalHolder<'a> {
+        let node_flock = &mut request.entry.owners.lock().node_flock;
+        if let Some((old, _)) = node_flock.grant.replace((guard.keep(), request.lock.kind == LockKind::Exclusive)) {
             self.unlock(old);
         }
-        node.grants += 1;
-        node.enter(request.lock);
-        Holder(self, request)
+        node_flock.grants += 1;
+        node_flock.add_holder(request.lock);
+        ProvisionalHolder(self, request)
     }
 
     /// Converts the node's lock down, or unlocks it, to the mode that its holders need. Returns whether it was
     /// stronger.
-    fn reduce(&self, node: &mut NodeFlock) -> bool {
-        match node.grant {
-            Some((lock, _)) if node.holders.is_empty() => {
-                node.grant = None;
+    fn reduce(&self, node_flock: &mut NodeFlock) -> bool {
+        match node_flock.grant {
+            Some((lock, _)) if node_flock.holders.is_empty() => {
+                node_flock.grant = None;
                 self.unlock(lock);
             }
-            Some((lock, true)) if !node.is_held_exclusively => {
-                node.grant = Some((lock, false));
+            Some((lock, true)) if !node_flock.is_held_exclusively => {
+                node_flock.grant = Some((lock, false));
                 // The master repeats its callback if the shared lock conflicts too.
-                self.replies.lock().flocks.entry(lock).and_modify(|(_, is_wanted)| *is_wanted = false);
-                let (mode, manner) = (Mode::ProtectedRead, Manner::default());
-                self.member.lock(Input::Convert { lock, mode, manner, value: None }).ok();
+                self.replies.lock().flocks.entry(lock).and_modify(|(_, is_contended)| *is_contended = false);
+                let (mode, flags) = (Mode::ProtectedRead, RequestFlags::default());
+                self.member.lock(Input::Convert { lock, mode, manner: flags, value: None }).ok();
             }
             _ => return false,
         }
         true
     }
 
-    pub(super) fn reduce_flock(&self, entry: &File) -> bool {
+    pub(super) fn reduce_flock(&self, entry: &LockedFile) -> bool {
         self.reduce(&mut entry.owners.lock().node_flock)
     }
 
     /// Whether this node may cache locks: every peer asks for cached locks, as those of release 0.2.0 and later do, and
     /// this node holds its beacon.
     pub(super) fn may_cache(&self) -> bool {
-        let me =
-            self.member.look(|node| node.locks().filter(|locks| locks.all_take_payloads()).map(|locks| locks.me()));
+        let me = self
+            .member
+            .inspect(|engine| engine.locks().filter(|locks| locks.all_take_payloads()).map(|locks| locks.me()));
         me.is_some_and(|me| self.beacons.lock().get(&me).is_some_and(|beacon| beacon.initialized()))
     }
 
     /// Caches or reduces the node's lock after a holder has released or downgraded its own. Returns whether the node's
     /// lock was reduced.
-    pub(super) fn cache_or_reduce(&self, file: NodeId, entry: &Arc<File>) -> bool {
+    pub(super) fn cache_or_reduce(&self, file: FuseNodeId, entry: &Arc<LockedFile>) -> bool {
         // The file is listed before the checks, so that the release of all cached locks at a new epoch cannot miss it.
         let mut table = self.table.lock();
         let is_full = table.cached.insert(file, Arc::clone(entry)).is_none() && table.cached.len() == CACHED_MAX + 1;
@@ -144,14 +149,14 @@ impl FileLocks {
             self.release_cached_later();
         }
         let grant = entry.owners.lock().node_flock.grant;
-        grant.is_some_and(|(lock, _)| self.is_wanted(lock) || !self.may_cache()) && self.reduce_flock(entry)
+        grant.is_some_and(|(lock, _)| self.is_contended(lock) || !self.may_cache()) && self.reduce_flock(entry)
     }
 
     /// Handles a blocking callback in a task, because the caller may hold the file's mutex.
     pub(super) fn on_blocking(self: &Arc<Self>, lock: LockId) {
         let mut replies = self.replies.lock();
-        let Some((file, is_wanted)) = replies.flocks.get_mut(&lock) else { return };
-        *is_wanted = true;
+        let Some((file, is_contended)) = replies.flocks.get_mut(&lock) else { return };
+        *is_contended = true;
         let (this, file) = (Arc::clone(self), *file);
         self.clock.spawn(async move {
             let entry = this.table.lock().cached.get(&file).cloned();
@@ -165,9 +170,9 @@ impl FileLocks {
     pub(super) async fn release_cached(&self) {
         let _releasing = self.releases.begin();
         let cached = std::mem::take(&mut self.table.lock().cached);
-        let release = |(file, entry): (NodeId, Arc<File>)| async move {
+        let release = |(file, entry): (FuseNodeId, Arc<LockedFile>)| async move {
             self.reduce_flock(&entry);
-            self.flock_heard(file).await;
+            self.await_flock_unlocks(file).await;
             drop(entry);
             self.forget_unused(file);
         };

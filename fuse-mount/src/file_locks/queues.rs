@@ -6,31 +6,31 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{File, FileLocks, Request};
-use crate::kernel::{Errno, LockKind, NodeId};
+use super::{FileLocks, LockedFile, SetLockRequest};
+use crate::kernel::{Errno, FuseNodeId, LockKind};
 
 /// While more requests than this use a file, its grants are acknowledged in batches.
-const CROWD: usize = 256;
+const PACING_THRESHOLD: usize = 256;
 const BATCH: usize = 4;
 /// The pause between two batches of readers, all of which can run at once.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Identifies a queue: whether the lock is exclusive, and for fcntl(2) its owner and range.
-type Key = (bool, Option<[u64; 3]>);
+type QueueKey = (bool, Option<[u64; 3]>);
 /// The number of requests in a queue, and the mutex that the first one holds.
-type Queue = (usize, Arc<tokio::sync::Mutex<()>>);
+type RequestQueue = (usize, Arc<tokio::sync::Mutex<()>>);
 
 #[derive(Default)]
-pub(super) struct Queues(Mutex<BTreeMap<Key, Queue>>);
+pub(super) struct Queues(Mutex<BTreeMap<QueueKey, RequestQueue>>);
 
 /// A request's membership of its queue.
-pub(super) struct Queued<'a> {
+pub(super) struct QueuedLockRequest<'a> {
     queues: &'a Queues,
-    key: Key,
-    turn: Option<tokio::sync::OwnedMutexGuard<()>>,
+    key: QueueKey,
+    guard: Option<tokio::sync::OwnedMutexGuard<()>>,
 }
 
-impl Drop for Queued<'_> {
+impl Drop for QueuedLockRequest<'_> {
     fn drop(&mut self) {
         let mut queues = self.queues.0.lock();
         match queues.get_mut(&self.key) {
@@ -40,15 +40,15 @@ impl Drop for Queued<'_> {
     }
 }
 
-impl Request<'_> {
+impl SetLockRequest<'_> {
     /// Waits until this request is the first of its queue. It stays the first until the result is dropped.
-    pub(super) async fn queue(&self) -> Result<Queued<'_>, Errno> {
+    pub(super) async fn queue(&self) -> Result<QueuedLockRequest<'_>, Errno> {
         let (queues, lock) = (&self.entry.queues, self.lock);
         let key = (lock.kind == LockKind::Exclusive, (!lock.flock).then_some([lock.owner, lock.start, lock.end]));
-        let turn =
+        let mutex =
             Arc::clone(&queues.0.lock().entry(key).and_modify(|it| it.0 += 1).or_insert_with(|| (1, Arc::default())).1);
-        let mut queued = Queued { queues, key, turn: None };
-        queued.turn = Some(self.patience.limit(async { Ok(turn.lock_owned().await) }).await?);
+        let mut queued = QueuedLockRequest { queues, key, guard: None };
+        queued.guard = Some(self.limits.enforce(async { Ok(mutex.lock_owned().await) }).await?);
         Ok(queued)
     }
 }
@@ -57,8 +57,8 @@ impl FileLocks {
     /// Delays the replies for a file with very many waiters. Thousands of processes that wake at once would fill the
     /// kernel's request queue and starve the daemon's threads. So each batch waits for the FUSE requests that the
     /// previous batches have made.
-    pub(super) async fn pace(&self, file: NodeId, entry: &Arc<File>, kind: LockKind) -> Result<(), Errno> {
-        if Arc::strong_count(entry) > CROWD {
+    pub(super) async fn pace(&self, file: FuseNodeId, entry: &Arc<LockedFile>, kind: LockKind) -> Result<(), Errno> {
+        if Arc::strong_count(entry) > PACING_THRESHOLD {
             let mut count = entry.paced.lock().await;
             *count = (*count + 1) % BATCH;
             if *count == 0 {

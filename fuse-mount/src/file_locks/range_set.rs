@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use crate::kernel::LockKind;
 
 /// The first byte, the last byte and how they are locked.
-pub(super) type Part = (u64, u64, LockKind);
+pub(super) type RangePart = (u64, u64, LockKind);
 
 /// Disjoint ranges by their first byte. Adjacent ranges of one kind are merged.
 #[derive(Debug, Default)]
 pub(super) struct RangeSet(BTreeMap<u64, (u64, LockKind)>);
 
 impl RangeSet {
-    fn overlapping(&self, start: u64, end: u64) -> impl Iterator<Item = Part> {
+    fn overlapping(&self, start: u64, end: u64) -> impl Iterator<Item = RangePart> {
         let before = self.0.range(..start).next_back().filter(|(_, (last, _))| *last >= start);
         before.into_iter().chain(self.0.range(start..=end)).map(|(first, (last, kind))| (*first, *last, *kind))
     }
 
     /// Divides `start..=end` into parts, in order. Bytes that are not locked have the kind `Unlock`.
-    pub(super) fn parts(&self, start: u64, end: u64) -> Vec<Part> {
+    pub(super) fn parts(&self, start: u64, end: u64) -> Vec<RangePart> {
         let (mut parts, mut next) = (Vec::new(), Some(start));
         for (first, last, kind) in self.overlapping(start, end) {
             parts.extend(next.filter(|next| *next < first).map(|next| (next, first - 1, LockKind::Unlock)));
@@ -31,7 +31,7 @@ impl RangeSet {
 
     /// Sets the kind of lock on `start..=end`, and splits or merges the adjacent ranges.
     pub(super) fn set(&mut self, start: u64, end: u64, kind: LockKind) {
-        let touching: Vec<Part> = self.overlapping(start.saturating_sub(1), end.saturating_add(1)).collect();
+        let touching: Vec<RangePart> = self.overlapping(start.saturating_sub(1), end.saturating_add(1)).collect();
         let (mut merged_start, mut merged_end) = (start, end);
         for (first, last, old) in touching {
             self.0.remove(&first);
@@ -75,7 +75,7 @@ mod tests {
                 set.set(base + a.min(b), base + a.max(b), kind);
                 bytes.extend((base + a.min(b)..=base + a.max(b)).map(|byte| (byte, kind)));
                 let (start, end) = (base + b.min(c), base + b.max(c));
-                let mut expected: Vec<Part> = Vec::new();
+                let mut expected: Vec<RangePart> = Vec::new();
                 for byte in start..=end {
                     let kind = bytes.get(&byte).copied().unwrap_or(LockKind::Unlock);
                     match expected.last_mut() {

@@ -3,44 +3,44 @@
 use std::collections::HashMap;
 
 use dlm::{
-    ByteRange, Input, LockId, Manner, Mode, Output, RangeAnswer, RangeId, RangeInput, RangeManner, Refusal,
+    ByteRange, Input, LockId, Mode, Output, RangeAnswer, RangeFlags, RangeId, RangeInput, Refusal, RequestFlags,
     ResourceName,
 };
 use tokio::sync::{OnceCell, oneshot};
 
-use super::{FLOCK, FileLocks, RANGES, refused, resource};
-use crate::kernel::{Errno, Lock, LockKind, NodeId};
+use super::{FLOCK, FileLocks, RANGES, refusal_errno, resource};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
 /// The requests that have no reply yet.
 #[derive(Default)]
-pub(super) struct Replies {
+pub(super) struct PendingLockReplies {
     locks: HashMap<LockId, oneshot::Sender<Result<(), Refusal>>>,
     ranges: HashMap<RangeId, oneshot::Sender<RangeAnswer>>,
     /// The requested and granted flock(2) locks: their file, and whether a blocking callback has arrived.
-    pub(super) flocks: HashMap<LockId, (NodeId, bool)>,
+    pub(super) flocks: HashMap<LockId, (FuseNodeId, bool)>,
 }
 
 /// A lock, or a request for one. Dropping it releases or cancels it.
-pub(super) struct Claim<'a> {
+pub(super) struct ClusterLockGuard<'a> {
     locks: &'a FileLocks,
     lock: LockId,
     reply: oneshot::Receiver<Result<(), Refusal>>,
-    state: State,
+    state: GuardState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum GuardState {
     Requested,
     Granted,
     /// Refused, or passed to the caller by [`ClusterLockGuard::keep`].
-    Over,
+    Finished,
 }
 
-impl Claim<'_> {
+impl ClusterLockGuard<'_> {
     /// Waits for the reply. Not to be called again once it has returned.
     pub(super) async fn granted(&mut self) -> Result<(), Errno> {
-        let reply = (&mut self.reply).await.map_err(|_| Errno::IO).and_then(|reply| reply.map_err(refused));
-        self.state = if reply.is_ok() { State::Granted } else { State::Over };
+        let reply = (&mut self.reply).await.map_err(|_| Errno::IO).and_then(|reply| reply.map_err(refusal_errno));
+        self.state = if reply.is_ok() { GuardState::Granted } else { GuardState::Finished };
         reply
     }
 
@@ -51,16 +51,16 @@ impl Claim<'_> {
 
     /// Makes the caller responsible for unlocking the granted lock.
     pub(super) fn keep(mut self) -> LockId {
-        self.state = State::Over;
+        self.state = GuardState::Finished;
         self.lock
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for ClusterLockGuard<'_> {
     fn drop(&mut self) {
         match self.state {
-            State::Granted => self.locks.unlock(self.lock),
-            State::Requested => {
+            GuardState::Granted => self.locks.unlock(self.lock),
+            GuardState::Requested => {
                 // From here on, `handle_reply` releases a grant.
                 self.reply.close();
                 match self.reply.try_recv() {
@@ -69,7 +69,7 @@ impl Drop for Claim<'_> {
                     Err(_) => self.cancel(),
                 }
             }
-            State::Over => {}
+            GuardState::Finished => {}
         }
     }
 }
@@ -77,7 +77,7 @@ impl Drop for Claim<'_> {
 /// A request for a range. Dropping it cancels it, but does not undo a grant.
 pub(super) struct RangeRequest<'a> {
     locks: &'a FileLocks,
-    wish: RangeId,
+    request_id: RangeId,
     reply: oneshot::Receiver<RangeAnswer>,
     is_answered: bool,
 }
@@ -92,7 +92,7 @@ impl RangeRequest<'_> {
 
     /// Cancels the request. The reply comes at once, and may be a grant.
     pub(super) fn cancel(&self) {
-        self.locks.member.lock(Input::Range(RangeInput::Cancel { wish: self.wish })).ok();
+        self.locks.member.lock(Input::Range(RangeInput::Cancel { wish: self.request_id })).ok();
     }
 }
 
@@ -112,8 +112,8 @@ impl FileLocks {
                 self.replies.lock().flocks.remove(lock);
                 (lock, Err(*reason))
             }
-            Output::Range { wish, answer } => {
-                let waiting = self.replies.lock().ranges.remove(wish);
+            Output::Range { wish: request_id, answer } => {
+                let waiting = self.replies.lock().ranges.remove(request_id);
                 waiting.into_iter().for_each(|waiting| _ = waiting.send(*answer));
                 return;
             }
@@ -126,28 +126,38 @@ impl FileLocks {
     }
 
     /// Sends a request for a new lock.
-    pub(super) fn request(&self, name: ResourceName, mode: Mode, manner: Manner) -> Result<Claim<'_>, Errno> {
+    pub(super) fn request(
+        &self,
+        name: ResourceName,
+        mode: Mode,
+        flags: RequestFlags,
+    ) -> Result<ClusterLockGuard<'_>, Errno> {
         let ((sender, reply), mut id) = (oneshot::channel(), None);
         let sent = self.member.new_lock(|lock| {
             self.replies.lock().locks.insert(lock, sender);
             if name.class == FLOCK {
-                self.replies.lock().flocks.insert(lock, (NodeId(name.number), false));
+                self.replies.lock().flocks.insert(lock, (FuseNodeId(name.number), false));
             }
             id = Some(lock);
-            Input::Request { lock, name, mode, manner }
+            Input::Request { lock, name, mode, manner: flags }
         });
         let lock = id.ok_or(Errno::IO)?;
         if sent.is_err() {
             self.replies.lock().locks.remove(&lock);
             return Err(Errno::IO);
         }
-        Ok(Claim { locks: self, lock, reply, state: State::Requested })
+        Ok(ClusterLockGuard { locks: self, lock, reply, state: GuardState::Requested })
     }
 
     /// Requests a new lock and waits for it.
-    pub(super) async fn acquire(&self, name: ResourceName, mode: Mode, manner: Manner) -> Result<Claim<'_>, Errno> {
-        let mut claim = self.request(name, mode, manner)?;
-        claim.granted().await.map(|()| claim)
+    pub(super) async fn acquire(
+        &self,
+        name: ResourceName,
+        mode: Mode,
+        flags: RequestFlags,
+    ) -> Result<ClusterLockGuard<'_>, Errno> {
+        let mut guard = self.request(name, mode, flags)?;
+        guard.granted().await.map(|()| guard)
     }
 
     pub(super) fn unlock(&self, lock: LockId) {
@@ -159,15 +169,15 @@ impl FileLocks {
     /// Takes the NL lock by which this node keeps a resource, unless `null_lock` has it already. Masters of earlier
     /// releases queue it behind waiting requests, so concurrent callers each make their own request instead of waiting
     /// for the first.
-    pub(super) async fn anchor(
+    pub(super) async fn hold_null_lock(
         &self,
-        anchor: &OnceCell<LockId>,
+        null_lock: &OnceCell<LockId>,
         name: ResourceName,
         try_only: bool,
     ) -> Result<(), Errno> {
-        if !anchor.initialized() {
-            let claim = self.acquire(name, Mode::Null, Manner::overtaking(Mode::Null, try_only)).await?;
-            anchor.get_or_init(|| async { claim.keep() }).await;
+        if !null_lock.initialized() {
+            let guard = self.acquire(name, Mode::Null, RequestFlags::overtaking(Mode::Null, try_only)).await?;
+            null_lock.get_or_init(|| async { guard.keep() }).await;
         }
         Ok(())
     }
@@ -175,24 +185,32 @@ impl FileLocks {
     /// Sends a request for the range of `lock`. This node must hold the NL lock on the file's range resource.
     pub(super) fn request_range(
         &self,
-        file: NodeId,
-        lock: Lock,
-        manner: RangeManner,
+        file: FuseNodeId,
+        lock: AdvisoryLock,
+        flags: RangeFlags,
         yields: bool,
     ) -> Result<RangeRequest<'_>, Errno> {
         let range = ByteRange::new(lock.start, lock.end).ok_or(Errno::INVAL)?;
         let (name, exclusive) = (resource(RANGES, file), lock.kind == LockKind::Exclusive);
         let (sender, reply) = oneshot::channel();
-        let mut last = self.last_wish.lock();
+        let mut last = self.last_range_request.lock();
         *last += 1;
-        let wish = RangeId::with_flag(*last, yields);
-        self.replies.lock().ranges.insert(wish, sender);
-        let input = RangeInput::Lock { wish, name, owner: lock.owner, process: lock.pid, range, exclusive, manner };
+        let request_id = RangeId::with_flag(*last, yields);
+        self.replies.lock().ranges.insert(request_id, sender);
+        let input = RangeInput::Lock {
+            wish: request_id,
+            name,
+            owner: lock.owner,
+            process: lock.pid,
+            range,
+            exclusive,
+            manner: flags,
+        };
         if self.member.lock(Input::Range(input)).is_err() {
-            self.replies.lock().ranges.remove(&wish);
+            self.replies.lock().ranges.remove(&request_id);
             return Err(Errno::NOLCK);
         }
-        Ok(RangeRequest { locks: self, wish, reply, is_answered: false })
+        Ok(RangeRequest { locks: self, request_id, reply, is_answered: false })
     }
 
     /// Makes a request while no peer is restarting, and repeats it if a restart has cancelled it. `is_signalled` tells
@@ -203,7 +221,7 @@ impl FileLocks {
         request: impl Fn() -> F,
     ) -> Result<T, Errno> {
         loop {
-            let _pass = self.grace.pass().await;
+            let _pass = self.grace.permit().await;
             let periods = self.grace.periods();
             match request().await {
                 Err(Errno::INTR) if self.grace.has_intervened(periods) && !is_signalled() => {}

@@ -12,25 +12,25 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, TryRecvError};
 use std::time::{Duration, Instant};
 
-use cluster::fence::process::Process;
+use cluster::fence::process::ProcessHandle;
 use cluster::id::{Span, Tick};
 use node::linux::clock::now;
-use node::linux::under_way::Notes;
+use node::linux::in_flight::Notes;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, Signal};
 use support::proc::{self, Stat};
 
-use super::link::{CacheNote, DESCRIPTORS, FOLDER, Message};
-use super::machine::{Action, Backoff, Ending, Event, Guardian};
+use super::link::{CacheNote, DESCRIPTORS, Message, WORKING_DIR};
+use super::machine::{Action, Backoff, Ending, Guardian, GuardianEvent};
 use super::successor::{self, GO, READY, STOPPED};
 use super::unmount::UnmountWatch;
 use crate::coherence::TIMEOUT_MAX;
-use crate::kernel::{NodeId, Notifier, READER_NAME};
+use crate::kernel::{FuseNodeId, Notifier, READER_NAME};
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
 use crate::system::options::Options;
-use crate::system::registry::StandbySign;
-use crate::takeover::{Field, Ledger, Standby, listed};
+use crate::system::registry::StandbyMarker;
+use crate::takeover::{ConnectionStandby, HeaderField, Ledger, listed_inodes};
 
 /// How often the connection is checked once the daemon has ended. `DAEMON_POLL` is the interval at which a daemon that
 /// sends no message is checked.
@@ -48,37 +48,37 @@ enum Awaited {
     Successor(Child, Option<UnixStream>),
 }
 
-pub(crate) struct Driver<'a> {
+pub(crate) struct GuardianDriver<'a> {
     device: &'a Path,
     mount_point: &'a Path,
-    replaces: bool,
+    replaces_daemon: bool,
     is_single: bool,
-    folder: PathBuf,
+    working_dir: PathBuf,
     fs: FsId,
     kernel: Notifier,
     unmount: UnmountWatch,
-    note: CacheNote,
+    cache_note: CacheNote,
     ledger: Arc<Ledger>,
     pid: u32,
     /// `None`: the daemon had already exited when the guardian started.
-    daemon: Option<Process>,
+    daemon: Option<ProcessHandle>,
     /// The daemon's messages, until it has ended.
     messages: Option<Receiver<Message>>,
     /// The daemon's notes. While the guardian keeps them locked, peers on this host do not treat the daemon's exit as
     /// its fencing.
     notes: Option<Notes>,
     /// The inodes whose attributes the kernel has not invalidated.
-    pending: Vec<NodeId>,
-    standby: Option<Standby>,
-    sign: Option<StandbySign>,
+    pending: Vec<FuseNodeId>,
+    standby: Option<ConnectionStandby>,
+    standby_marker: Option<StandbyMarker>,
     awaited: Awaited,
-    events: VecDeque<Event>,
+    events: VecDeque<GuardianEvent>,
 }
 
-impl<'a> Driver<'a> {
+impl<'a> GuardianDriver<'a> {
     /// Takes the descriptors and variables that the daemon has passed to this process: see [`super::link`].
     pub(crate) fn inherit(device: &'a Path, mount_point: &'a Path, options: &Options) -> io::Result<Self> {
-        let kernel = Notifier::over(io::stdout().as_fd().try_clone_to_owned()?);
+        let kernel = Notifier::from_fd(io::stdout().as_fd().try_clone_to_owned()?);
         rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
         let (sender, messages) = mpsc::channel();
         std::thread::spawn(move || {
@@ -89,27 +89,27 @@ impl<'a> Driver<'a> {
         let numbers = std::env::var(DESCRIPTORS).unwrap_or_default();
         let mut paths = numbers.split(' ').map(|number| format!("/proc/self/fd/{number}"));
         let mut open = || File::options().read(true).write(true).open(paths.next().unwrap_or_default());
-        let (note, ledger) = (CacheNote(open()?), Arc::new(Ledger::open([open()?, open()?])?));
+        let (cache_note, ledger) = (CacheNote(open()?), Arc::new(Ledger::open([open()?, open()?])?));
         let (notes, fs) = (Notes::of(pid), connection::with_number(number));
         notes.guard()?;
         Ok(Self {
             device,
             mount_point,
-            replaces: !options.foreground && !options.single,
+            replaces_daemon: !options.foreground && !options.single,
             is_single: options.single,
-            folder: std::env::var_os(FOLDER).unwrap_or_else(|| "/".into()).into(),
+            working_dir: std::env::var_os(WORKING_DIR).unwrap_or_else(|| "/".into()).into(),
             fs,
             unmount: UnmountWatch::start(kernel.clone(), fs)?,
             kernel,
-            note,
+            cache_note,
             ledger,
             pid,
-            daemon: Process::open(pid)?,
+            daemon: ProcessHandle::open(pid)?,
             messages: Some(messages),
             notes: Some(notes),
             pending: Vec::new(),
             standby: None,
-            sign: None,
+            standby_marker: None,
             awaited: Awaited::Nothing,
             events: VecDeque::new(),
         })
@@ -117,20 +117,22 @@ impl<'a> Driver<'a> {
 
     /// Returns when the volume is unmounted, or a new daemon has a guardian of its own.
     pub(crate) fn run(mut self) {
-        let mut machine = Guardian::new(self.replaces, successor::inherited_backoff().unwrap_or_default(), now());
+        let mut machine =
+            Guardian::new(self.replaces_daemon, successor::inherited_backoff().unwrap_or_default(), now());
         while !machine.is_done() {
             let limit = machine.deadline().map_or(Duration::MAX, |at| Duration::from_micros(at.since(now()).0));
             let event = self.events.pop_front().unwrap_or_else(|| self.wait(limit));
-            if matches!(event, Event::PagesInvalidated | Event::Exited | Event::Ended(_)) {
+            if matches!(event, GuardianEvent::PagesInvalidated | GuardianEvent::Exited | GuardianEvent::Ended(_)) {
                 self.awaited = Awaited::Nothing;
             }
-            let is_over = self.kernel.is_over() || self.standby.as_ref().is_some_and(Standby::is_over);
-            for event in is_over.then_some(Event::Disconnected).into_iter().chain([event]) {
+            let is_over =
+                self.kernel.is_disconnected() || self.standby.as_ref().is_some_and(ConnectionStandby::is_disconnected);
+            for event in is_over.then_some(GuardianEvent::Disconnected).into_iter().chain([event]) {
                 for action in machine.handle(event, now()) {
                     let result = self.perform(action).unwrap_or_else(|error| {
                         tracing::error!(%error, mount_point = %self.mount_point.display(), "cannot keep the mount for a new daemon; remounting, so open files and bind mounts fail");
-                        (self.standby, self.sign) = (None, None);
-                        Some(Event::Failed)
+                        (self.standby, self.standby_marker) = (None, None);
+                        Some(GuardianEvent::Failed)
                     });
                     self.events.extend(result);
                 }
@@ -138,124 +140,130 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn wait(&mut self, limit: Duration) -> Event {
+    fn wait(&mut self, limit: Duration) -> GuardianEvent {
         if let Some(messages) = &self.messages {
             return match messages.recv_timeout(limit.min(DAEMON_POLL)) {
-                Ok(Message::Heartbeat(until, lease, dead)) => Event::Heartbeat(Tick(until), Span(lease), Span(dead)),
-                Ok(Message::Ends(ending)) => self.ended(ending),
-                Err(RecvTimeoutError::Disconnected) => self.ended(Ending::Died),
+                Ok(Message::Heartbeat(until, lease, dead_after)) => {
+                    GuardianEvent::Heartbeat(Tick(until), Span(lease), Span(dead_after))
+                }
+                Ok(Message::Ends(ending)) => self.on_daemon_ended(ending),
+                Err(RecvTimeoutError::Disconnected) => self.on_daemon_ended(Ending::Died),
                 // The daemon is a zombie, but one of its threads waits for the disk and keeps the pipe open.
-                _ if Stat::of(self.pid).is_ok_and(|stat| stat.state == 'Z') => self.ended(Ending::Died),
-                _ if matches!(&self.awaited, Awaited::Pages(pages) if has_ended(pages)) => Event::PagesInvalidated,
-                _ => Event::Timer,
+                _ if Stat::of(self.pid).is_ok_and(|stat| stat.state == 'Z') => self.on_daemon_ended(Ending::Died),
+                _ if matches!(&self.awaited, Awaited::Pages(pages) if has_ended(pages)) => {
+                    GuardianEvent::PagesInvalidated
+                }
+                _ => GuardianEvent::Timer,
             };
         }
         let limit = limit.min(POLL);
         match &mut self.awaited {
             Awaited::Pages(pages) => match pages.recv_timeout(limit) {
-                Ok(()) => return Event::PageProgress,
-                Err(RecvTimeoutError::Disconnected) => return Event::PagesInvalidated,
+                Ok(()) => return GuardianEvent::PageProgress,
+                Err(RecvTimeoutError::Disconnected) => return GuardianEvent::PagesInvalidated,
                 Err(RecvTimeoutError::Timeout) => {}
             },
             Awaited::OldDaemon if self.daemon.iter().all(|it| is_readable(it, limit)) => {
-                return Event::Exited;
+                return GuardianEvent::Exited;
             }
             Awaited::Successor(_, open @ Some(_)) if open.iter().all(|socket| is_readable(socket, limit)) => {
                 let mut message = [0];
                 match open.as_mut().map(|socket| socket.read_exact(&mut message).map(|()| message)) {
-                    Some(Ok([READY])) => return Event::Ready,
-                    Some(Ok([STOPPED])) => return Event::Cancelled,
+                    Some(Ok([READY])) => return GuardianEvent::Ready,
+                    Some(Ok([STOPPED])) => return GuardianEvent::Cancelled,
                     _ => *open = None,
                 }
             }
             Awaited::OldDaemon | Awaited::Successor(_, Some(_)) => {}
             Awaited::Successor(child, None) => match child.try_wait() {
                 Ok(None) => std::thread::sleep(limit),
-                _ => return Event::Exited,
+                _ => return GuardianEvent::Exited,
             },
             Awaited::Nothing => std::thread::sleep(limit),
         }
-        Event::Timer
+        GuardianEvent::Timer
     }
 
-    fn ended(&mut self, ending: Ending) -> Event {
+    fn on_daemon_ended(&mut self, ending: Ending) -> GuardianEvent {
         self.messages = None;
         // A daemon that has not completed its takeover is still the responsibility of the previous guardian.
-        if self.ledger.get(Field::Owner) != u64::from(self.pid) {
-            return Event::Ended(Ending::Unmounted);
+        if self.ledger.get(HeaderField::Owner) != u64::from(self.pid) {
+            return GuardianEvent::Ended(Ending::Unmounted);
         }
         if ending.is_abrupt() {
             let (device, mount_point) = (self.device.display(), self.mount_point.display());
             let dead = "open files fail. Unmount the volume and mount it again";
-            let next = if self.replaces { "starting a new one" } else { dead };
+            let next = if self.replaces_daemon { "starting a new one" } else { dead };
             tracing::error!(%device, %mount_point, "daemon died, and any uncommitted changes are lost; {next}");
         }
-        Event::Ended(ending)
+        GuardianEvent::Ended(ending)
     }
 
     /// Executes an action, and returns its immediate result. Fails if the connection cannot be held.
-    fn perform(&mut self, action: Action) -> io::Result<Option<Event>> {
+    fn perform(&mut self, action: Action) -> io::Result<Option<GuardianEvent>> {
         let (fs, pid, mount_point) = (self.fs, self.pid, self.mount_point.display());
         match action {
             Action::InvalidateAttributes | Action::RetryAttributes => {
                 if action == Action::InvalidateAttributes && !mutant!(GuardianKeepsAttributes) {
-                    self.pending = self.cached().0;
+                    self.pending = self.cached_inodes().0;
                 }
                 self.pending.retain(|node| self.unmount.during(|| self.kernel.invalidate_attributes(*node)).is_err());
                 if !self.pending.is_empty() && self.standby.is_some() {
                     let forgotten = self.ledger.forgotten();
                     self.pending.retain(|node| !forgotten.contains(node));
                 }
-                return Ok(Some(Event::AttributesPending(self.pending.len())));
+                return Ok(Some(GuardianEvent::AttributesPending(self.pending.len())));
             }
             Action::InvalidatePages => {
                 if self.messages.is_some() {
                     tracing::warn!(%fs, pid, "daemon is not responding and its lease is over; invalidating the page cache");
                 }
-                let pages = self.cached().1;
-                self.awaited = Awaited::Pages(self.kernel.forget(pages));
+                let pages = self.cached_inodes().1;
+                self.awaited = Awaited::Pages(self.kernel.start_invalidating(pages));
             }
             Action::DiscardPages => {
                 let expiry = Duration::from_micros(now().0) + TIMEOUT_MAX;
-                self.standby.iter().for_each(|it| it.shared.unblock_listings(expiry));
-                if !self.standby.as_ref().is_some_and(Standby::invalidate_pages) {
+                self.standby.iter().for_each(|it| it.shared.unblock_readdirplus(expiry));
+                if !self.standby.as_ref().is_some_and(ConnectionStandby::invalidate_pages) {
                     return Err(io::Error::other("the kernel does not drop its cached pages"));
                 }
                 self.note_loss();
-                return Ok(Some(Event::PagesInvalidated));
+                return Ok(Some(GuardianEvent::PagesInvalidated));
             }
             Action::Kill => {
                 tracing::error!(%fs, pid, "daemon is still not responding; killing it and starting a new one");
-                if let Some(Err(error)) = self.daemon.as_ref().map(Process::kill) {
+                if let Some(Err(error)) = self.daemon.as_ref().map(ProcessHandle::kill) {
                     tracing::error!(pid, %error, "cannot kill the daemon; no new one starts until it has exited");
                 }
-                return Ok(Some(self.ended(Ending::Hung)));
+                return Ok(Some(self.on_daemon_ended(Ending::Hung)));
             }
             Action::Abort => {
                 if self.messages.is_some() {
                     tracing::error!(%fs, pid, "daemon is not responding and dirty mmap pages cannot be written back; aborting the mount. Unmount the volume and mount it again");
                 }
                 // The number of a connection that has ended may belong to another mount by now.
-                if let Some(Err(error)) = (!self.kernel.is_over()).then(|| connection::abort(fs)) {
+                if let Some(Err(error)) = (!self.kernel.is_disconnected()).then(|| connection::abort(fs)) {
                     tracing::debug!(%error, "no FUSE connection to abort");
                 }
             }
-            Action::Hold(ending) => return self.hold(ending).map(|()| Some(Event::Held)),
+            Action::Hold(ending) => return self.hold(ending).map(|()| Some(GuardianEvent::Held)),
             // An error is harmless: if the note stays set, peers only wait longer than needed.
-            Action::Confirm => _ = self.note.set(false),
+            Action::Confirm => _ = self.cache_note.set(false),
             Action::LeaveUnconfirmed => {
                 tracing::warn!(%mount_point, inodes = self.pending.len(), "cannot confirm that the kernel has dropped its caches; peers on this host wait for the cache timeouts. With -o single, programs may see stale data until the volume is unmounted");
             }
             Action::ReleasePeers => self.notes = None,
             Action::AwaitExit => self.awaited = Awaited::OldDaemon,
-            Action::Start(backoff) => match self.start(backoff) {
+            Action::Start(backoff) => match self.start_successor(backoff) {
                 Ok((child, socket)) => self.awaited = Awaited::Successor(child, Some(socket)),
                 Err(error) => {
                     tracing::error!(%error, "cannot start a new daemon, will retry");
-                    return Ok(Some(Event::Exited));
+                    return Ok(Some(GuardianEvent::Exited));
                 }
             },
-            Action::HandOver => return self.hand_over().map(|is_owner| Some(Event::HandedOver(is_owner))),
+            Action::TransferConnection => {
+                return self.transfer_connection().map(|is_owner| Some(GuardianEvent::Transferred(is_owner)));
+            }
             Action::StopSuccessor => {
                 if let Awaited::Successor(child, Some(_)) = &self.awaited {
                     tracing::info!(%mount_point, "the volume has been unmounted, or the new daemon stopped; not starting a new daemon");
@@ -266,34 +274,35 @@ impl<'a> Driver<'a> {
                 if let Awaited::Successor(child, _) = &self.awaited {
                     rustix::process::kill_process(Pid::from_child(child), Signal::CONT).ok();
                 }
-                let (waited_s, requests) = (waited.as_ms() / 1000, self.standby.as_ref().map_or(0, Standby::waiting));
+                let (waited_s, requests) =
+                    (waited.as_ms() / 1000, self.standby.as_ref().map_or(0, ConnectionStandby::waiting));
                 tracing::warn!(%mount_point, waited_s, requests, "the mount has no daemon yet, and programs that use it wait. To make them fail instead, run: umount -f");
             }
             Action::FailRequests(waited) => {
                 tracing::error!(%mount_point, waited_s = waited.as_ms() / 1000, "no new daemon can serve the mount, so programs get EIO until one does. Earlier messages give the cause; check the disk and the network");
                 self.standby.iter().for_each(|it| it.shared.fail_all());
             }
-            Action::Remount(backoff) => successor::remount(&self.folder, backoff, self.ledger.durable()),
+            Action::Remount(backoff) => successor::remount(&self.working_dir, backoff, self.ledger.durable()),
         }
         Ok(None)
     }
 
     /// The inodes that may have cached attributes, and those among them that may have pages in use.
-    fn cached(&mut self) -> (Vec<NodeId>, Vec<NodeId>) {
+    fn cached_inodes(&mut self) -> (Vec<FuseNodeId>, Vec<FuseNodeId>) {
         if self.ledger.map_new_chunks().is_err() || !self.ledger.is_complete() {
             tracing::error!(
                 "cannot list all cached inodes for lack of memory; programs on this mount may see stale data"
             );
-            self.events.push_back(Event::InDoubt);
+            self.events.push_back(GuardianEvent::InDoubt);
         }
-        let (all, open) = listed(&self.ledger);
+        let (all, open) = listed_inodes(&self.ledger);
         // A `single` mount keeps the pages of closed files without a check, and records no open files.
         if self.is_single { (all.clone(), all) } else { (all, open) }
     }
 
     /// Takes over the reading of the connection from the old daemon.
     fn hold(&mut self, ending: Ending) -> io::Result<()> {
-        self.sign = StandbySign::put_up(self.fs);
+        self.standby_marker = StandbyMarker::create(self.fs);
         let (ledger, is_restart, began) = (Arc::clone(&self.ledger), ending == Ending::Restart, Instant::now());
         if !ledger.is_complete() {
             return Err(io::Error::other("the daemon was short of memory"));
@@ -301,13 +310,14 @@ impl<'a> Driver<'a> {
         while may_use_connection(self.pid, ending) {
             if began.elapsed() > READERS_EXIT_MAX {
                 // Such a thread may still send a reply.
-                self.events.push_back(Event::InDoubt);
+                self.events.push_back(GuardianEvent::InDoubt);
                 break;
             }
             std::thread::sleep(POLL / 20);
         }
-        let has_failed = ending != Ending::Died || ledger.get(Field::Crashed) == u64::from(self.pid);
-        let standby = self.standby.insert(Standby::start(self.kernel.descriptor()?, ledger, is_restart, !is_restart)?);
+        let has_failed = ending != Ending::Died || ledger.get(HeaderField::Crashed) == u64::from(self.pid);
+        let standby =
+            self.standby.insert(ConnectionStandby::start(self.kernel.descriptor()?, ledger, is_restart, !is_restart)?);
         if !is_restart {
             standby.shared.fail_fatal_requests(has_failed);
             self.note_loss();
@@ -317,22 +327,24 @@ impl<'a> Driver<'a> {
 
     fn note_loss(&self) {
         if self.standby.as_ref().is_some_and(|it| it.shared.has_lost_changes()) {
-            self.sign.iter().for_each(StandbySign::note_loss);
+            self.standby_marker.iter().for_each(StandbyMarker::note_loss);
         }
     }
 
-    fn start(&self, backoff: Backoff) -> io::Result<(Child, UnixStream)> {
+    fn start_successor(&self, backoff: Backoff) -> io::Result<(Child, UnixStream)> {
         // Only the first attempt runs the executable that `lunfs restart` has named. Later ones fall back to the
         // guardian's own.
-        let note = self.ledger.note().filter(|_| backoff.failed == 0);
-        let note: Option<serde_json::Value> = note.and_then(|note| serde_json::from_slice(&note).ok());
-        let program = note.as_ref().and_then(|note| note.get("program")?.as_str()).map(Path::new);
-        successor::start(program, &self.folder, backoff, &self.kernel.descriptor()?, &self.ledger)
+        let restart_note = self.ledger.note().filter(|_| backoff.failed == 0);
+        let restart_note: Option<serde_json::Value> =
+            restart_note.and_then(|restart_note| serde_json::from_slice(&restart_note).ok());
+        let program =
+            restart_note.as_ref().and_then(|restart_note| restart_note.get("program")?.as_str()).map(Path::new);
+        successor::start(program, &self.working_dir, backoff, &self.kernel.descriptor()?, &self.ledger)
     }
 
     /// Passes the connection to the successor, and returns whether that has become the ledger's owner. If not, the
     /// guardian reads the connection again.
-    fn hand_over(&mut self) -> io::Result<bool> {
+    fn transfer_connection(&mut self) -> io::Result<bool> {
         let Awaited::Successor(child, socket) = &mut self.awaited else { return Ok(false) };
         let (ledger, is_restart) = (Arc::clone(&self.ledger), self.ledger.note().is_some());
         self.standby = None;
@@ -340,9 +352,9 @@ impl<'a> Driver<'a> {
             // The read returns when the successor closes the socket, after it has committed or failed.
             socket.write_all(&[GO]).and_then(|()| socket.read(&mut [0])).ok();
         }
-        let is_owner = ledger.get(Field::Owner) == u64::from(child.id());
+        let is_owner = ledger.get(HeaderField::Owner) == u64::from(child.id());
         if !is_owner {
-            self.standby = Some(Standby::start(self.kernel.descriptor()?, ledger, is_restart, false)?);
+            self.standby = Some(ConnectionStandby::start(self.kernel.descriptor()?, ledger, is_restart, false)?);
         }
         Ok(is_owner)
     }

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{self, PipeWriter, Write};
 use std::os::unix::fs::FileExt;
 
-use node::linux::under_way;
+use node::linux::in_flight;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use super::machine::Ending;
 /// The flag that makes this program run as a guardian. It is added to the daemon's arguments.
 pub const GUARD: &str = "--guard";
 /// The environment variable with the directory against which relative paths in those arguments are resolved.
-pub(crate) const FOLDER: &str = "LUNFS_MOUNT_FOLDER";
+pub(crate) const WORKING_DIR: &str = "LUNFS_MOUNT_FOLDER";
 /// The environment variable with the numbers of the inherited descriptors: the [`CacheNote`], and the two of the
 /// ledger.
 pub(crate) const DESCRIPTORS: &str = "LUNFS_GUARD_DESCRIPTORS";
@@ -29,7 +29,7 @@ pub(crate) struct CacheNote(pub(crate) File);
 impl CacheNote {
     /// Creates the note. It must exist before the node joins, because peers search for it then.
     pub(crate) fn create() -> io::Result<Self> {
-        let note = Self(memfd_create(under_way::name(std::process::id()), MemfdFlags::CLOEXEC)?.into());
+        let note = Self(memfd_create(in_flight::name(std::process::id()), MemfdFlags::CLOEXEC)?.into());
         note.set(false).map(|()| note)
     }
 

@@ -13,7 +13,7 @@
 use cluster::id::{Span, Tick};
 
 use self::Action::*;
-use self::Event::*;
+use self::GuardianEvent::*;
 use self::Phase::*;
 
 /// How long peers on this host are held back for an inode that the kernel does not know yet, because it may still have
@@ -25,7 +25,7 @@ const STUCK_AFTER: Span = Span::ms(500);
 const DEFERRAL_MAX: Span = Span::ms(60_000);
 const REMIND_EVERY: Span = Span::ms(30_000);
 /// A daemon that ends sooner than this delays the next one, which may end for the same reason.
-const SHORT_LIFE: Span = Span::ms(60_000);
+const EARLY_EXIT_WINDOW: Span = Span::ms(60_000);
 
 /// How a daemon has ended. The names are part of the messages in `link`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -51,7 +51,7 @@ impl Ending {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backoff {
     /// The number of consecutive daemons that ended within `EARLY_EXIT_WINDOW`.
-    pub short_lives: u32,
+    pub early_exits: u32,
     /// The number of failed attempts to replace the last daemon.
     pub failed: u32,
 }
@@ -60,9 +60,9 @@ impl Backoff {
     /// The delay of the next attempt. Programs wait meanwhile, so it stays short after a daemon that has served.
     pub fn delay(self) -> Span {
         let doubled = |times: u32, max_ms: u64| Span::ms((250 << times.min(10)).min(max_ms));
-        match (self.failed, self.short_lives) {
+        match (self.failed, self.early_exits) {
             (0, 0 | 1) => Span(0),
-            (0, short_lives) => doubled(short_lives - 2, 1000),
+            (0, early_exits) => doubled(early_exits - 2, 1000),
             (failed, _) => doubled(failed - 1, 4000),
         }
     }
@@ -73,7 +73,7 @@ impl Backoff {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Event {
+pub enum GuardianEvent {
     /// [`Guardian::deadline`] may have passed.
     Timer,
     /// The end of the daemon's lease, its length, and `dead_after`.
@@ -99,7 +99,7 @@ pub enum Event {
     /// A signal has told the successor to end.
     Cancelled,
     /// Whether the successor owns the ledger. If not, the connection is held again.
-    HandedOver(bool),
+    Transferred(bool),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,7 +130,7 @@ pub enum Action {
     /// Starts a successor. Result: `Ready`, `Cancelled` or `Exited`.
     Start(Backoff),
     /// Passes the connection to the successor. Result: `Transferred` or `Failed`.
-    HandOver,
+    TransferConnection,
     StopSuccessor,
     /// Logs for how long programs have waited.
     Remind(Span),
@@ -145,8 +145,8 @@ enum Phase {
     #[default]
     Watching,
     /// The daemon sends no heartbeat and has no lease, and the kernel still has pages.
-    Silent,
-    SilentWithoutPages,
+    Unresponsive,
+    UnresponsiveWithoutPages,
     /// The guardian has killed the unresponsive daemon, or aborted its connection.
     Abandoned,
     /// Taking over the reading of the connection.
@@ -162,7 +162,7 @@ enum Phase {
     Exiting,
     BackOff,
     Starting,
-    HandingOver,
+    Transferring,
     Done,
 }
 
@@ -170,7 +170,7 @@ enum Phase {
 pub struct Guardian {
     /// Whether the guardian kills and replaces its daemon. False with `-o single`, and with `-o foreground`, where the
     /// daemon may be under a debugger.
-    replaces: bool,
+    replaces_daemon: bool,
     started: Tick,
     backoff: Backoff,
     lease_end: Tick,
@@ -180,13 +180,13 @@ pub struct Guardian {
     timeout: Option<Tick>,
     ending: Option<Ending>,
     /// When the guardian began to hold the connection.
-    held: Option<Tick>,
+    held_since: Option<Tick>,
     /// When the next reminder is logged or requests begin to fail; `None` once they fail.
     reminder: Option<Tick>,
     /// When the latest invalidation of attributes began.
-    invalidated: Tick,
+    invalidation_began: Tick,
     /// When the inodes that the kernel did not know are retried.
-    retry: Option<Tick>,
+    retry_at: Option<Tick>,
     is_disconnected: bool,
     is_in_doubt: bool,
     actions: Vec<Action>,
@@ -194,8 +194,8 @@ pub struct Guardian {
 
 impl Guardian {
     /// `backoff` is the value with which the daemon was started.
-    pub fn new(replaces: bool, backoff: Backoff, now: Tick) -> Self {
-        Self { replaces, started: now, backoff, ..Self::default() }
+    pub fn new(replaces_daemon: bool, backoff: Backoff, now: Tick) -> Self {
+        Self { replaces_daemon, started: now, backoff, ..Self::default() }
     }
 
     pub fn is_done(&self) -> bool {
@@ -204,34 +204,34 @@ impl Guardian {
 
     /// When [`GuardianEvent::Timer`] is due.
     pub fn deadline(&self) -> Option<Tick> {
-        [self.timeout, self.retry, self.reminder].into_iter().flatten().min()
+        [self.timeout, self.retry_at, self.reminder].into_iter().flatten().min()
     }
 
     /// Returns the actions for an event. The driver executes them in order, before it delivers the next `Timer`.
-    pub fn handle(&mut self, event: Event, now: Tick) -> Vec<Action> {
+    pub fn handle(&mut self, event: GuardianEvent, now: Tick) -> Vec<Action> {
         match (event, self.phase) {
             (_, Done) => {}
             (Timer, _) => self.on_timer(now),
             (Heartbeat(lease_end, lease, dead_after), _) if self.ending.is_none() => {
                 // A daemon that has resumed invalidates the caches itself.
-                (self.lease_end, self.lease, self.dead_after, self.retry) = (lease_end, lease, dead_after, None);
+                (self.lease_end, self.lease, self.dead_after, self.retry_at) = (lease_end, lease, dead_after, None);
                 self.enter(Watching, Some(now.after(lease.part(1, 2))), []);
             }
             (Ended(ending), _) if self.ending.is_none() => self.on_ended(ending, now),
-            (Disconnected, _) => (self.is_disconnected, self.retry) = (true, None),
+            (Disconnected, _) => (self.is_disconnected, self.retry_at) = (true, None),
             (InDoubt, _) => self.is_in_doubt = true,
             (Held, Holding) => {
-                (self.held, self.reminder) = (Some(now), Some(now.after(REMIND_EVERY)));
-                if self.ending == Some(Ending::Restart) { self.release() } else { self.invalidate(now) }
+                (self.held_since, self.reminder) = (Some(now), Some(now.after(REMIND_EVERY)));
+                if self.ending == Some(Ending::Restart) { self.release_peers() } else { self.invalidate(now) }
             }
             (Failed, _) => {
-                (self.held, self.reminder) = (None, None);
+                (self.held_since, self.reminder) = (None, None);
                 self.invalidate(now);
             }
             (AttributesPending(count), phase) => {
-                let pause = now.since(self.invalidated).part(1, 8).max(LAST_REPLY.part(1, 20));
-                self.retry = (count > 0 && !self.is_disconnected).then(|| now.after(pause));
-                if phase == Attributes && (self.retry.is_none() || now.since(self.invalidated) > LAST_REPLY) {
+                let pause = now.since(self.invalidation_began).part(1, 8).max(LAST_REPLY.part(1, 20));
+                self.retry_at = (count > 0 && !self.is_disconnected).then(|| now.after(pause));
+                if phase == Attributes && (self.retry_at.is_none() || now.since(self.invalidation_began) > LAST_REPLY) {
                     self.invalidate_pages(now);
                 }
             }
@@ -241,15 +241,15 @@ impl Guardian {
                 self.backoff = if phase == Starting { self.backoff.after_failure() } else { self.backoff };
                 self.enter(BackOff, Some(now.after(self.backoff.delay())), []);
             }
-            (Ready, Starting) => self.enter(HandingOver, None, [HandOver]),
+            (Ready, Starting) => self.enter(Transferring, None, [TransferConnection]),
             (Cancelled, Starting) => self.enter(Done, None, [StopSuccessor]),
-            (HandedOver(true), HandingOver) => self.enter(Done, None, []),
+            (Transferred(true), Transferring) => self.enter(Done, None, []),
             // The new hold defers requests again, so a reminder is due at once if they had been failing.
-            (HandedOver(false), HandingOver) => (self.phase, self.reminder) = (Starting, self.reminder.or(Some(now))),
+            (Transferred(false), Transferring) => (self.phase, self.reminder) = (Starting, self.reminder.or(Some(now))),
             _ => {}
         }
         match self.phase {
-            _ if !self.is_disconnected || self.held.is_none() => {}
+            _ if !self.is_disconnected || self.held_since.is_none() => {}
             Starting => self.enter(Done, None, [StopSuccessor]),
             Exiting | BackOff => self.enter(Done, None, []),
             _ => {}
@@ -263,12 +263,12 @@ impl Guardian {
     }
 
     fn on_ended(&mut self, ending: Ending, now: Tick) {
-        let is_early = ending != Ending::Restart && now.since(self.started) < SHORT_LIFE;
-        let short_lives = if is_early { self.backoff.short_lives.saturating_add(1) } else { 0 };
-        (self.ending, self.backoff, self.retry) = (Some(ending), Backoff { short_lives, failed: 0 }, None);
+        let is_early = ending != Ending::Restart && now.since(self.started) < EARLY_EXIT_WINDOW;
+        let early_exits = if is_early { self.backoff.early_exits.saturating_add(1) } else { 0 };
+        (self.ending, self.backoff, self.retry_at) = (Some(ending), Backoff { early_exits, failed: 0 }, None);
         if ending == Ending::Unmounted {
             self.enter(Done, None, [Confirm, ReleasePeers]);
-        } else if self.replaces && !self.is_disconnected {
+        } else if self.replaces_daemon && !self.is_disconnected {
             self.enter(Holding, None, [Hold(ending)]);
         } else {
             self.invalidate(now);
@@ -276,14 +276,14 @@ impl Guardian {
     }
 
     fn on_timer(&mut self, now: Tick) {
-        if let Some(since) = self.held.filter(|_| self.reminder.is_some_and(|reminder| reminder <= now)) {
+        if let Some(since) = self.held_since.filter(|_| self.reminder.is_some_and(|reminder| reminder <= now)) {
             let (waited, limit) = (now.since(since), DEFERRAL_MAX.max(self.dead_after.part(2, 1)));
             self.reminder = (waited < limit).then(|| now.after(REMIND_EVERY).min(since.after(limit)));
             self.actions.push(if waited < limit { Remind(waited) } else { FailRequests(waited) });
         }
         if self.timeout.is_some_and(|timeout| timeout <= now) {
             self.on_timeout(now);
-        } else if self.retry.is_some_and(|retry| retry <= now) {
+        } else if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
             self.actions.push(RetryAttributes);
         }
     }
@@ -293,24 +293,24 @@ impl Guardian {
             Watching if now < self.lease_end => self.timeout = Some(self.lease_end),
             Watching => self.invalidate(now),
             Attributes => self.invalidate_pages(now),
-            Silent | SilentWithoutPages if self.replaces => self.enter(Abandoned, None, [Kill]),
+            Unresponsive | UnresponsiveWithoutPages if self.replaces_daemon => self.enter(Abandoned, None, [Kill]),
             // Dirty pages wait for a writeback that the daemon does not serve.
-            Silent => self.enter(Abandoned, None, [Abort]),
+            Unresponsive => self.enter(Abandoned, None, [Abort]),
             Closing => self.abort(),
-            BackOff if self.held.is_some() => self.enter(Starting, None, [Start(self.backoff)]),
+            BackOff if self.held_since.is_some() => self.enter(Starting, None, [Start(self.backoff)]),
             BackOff => self.enter(Done, None, [Remount(self.backoff)]),
             _ => self.timeout = None,
         }
     }
 
     fn invalidate(&mut self, now: Tick) {
-        (self.invalidated, self.retry) = (now, Some(now.after(LAST_REPLY)));
+        (self.invalidation_began, self.retry_at) = (now, Some(now.after(LAST_REPLY)));
         self.enter(Attributes, Some(now.after(LAST_REPLY)), [InvalidateAttributes]);
     }
 
     fn invalidate_pages(&mut self, now: Tick) {
-        match (self.ending, self.held) {
-            (None, _) => self.enter(Silent, Some(now.after(self.allowance())), [InvalidatePages]),
+        match (self.ending, self.held_since) {
+            (None, _) => self.enter(Unresponsive, Some(now.after(self.invalidation_timeout())), [InvalidatePages]),
             (_, Some(_)) => self.enter(Discarding, None, [DiscardPages]),
             (_, None) => self.enter(Closing, Some(now.after(STUCK_AFTER)), [InvalidatePages]),
         }
@@ -318,42 +318,42 @@ impl Guardian {
 
     /// How long after the end of the lease an invalidation may wait for the daemon. Peers need more than a quarter of
     /// a lease to agree on an eviction.
-    fn allowance(&self) -> Span {
+    fn invalidation_timeout(&self) -> Span {
         Span(self.dead_after.0.saturating_sub(self.lease.part(3, 2).0)).max(self.lease.part(1, 4))
     }
 
     fn on_pages_invalidated(&mut self) {
         match self.phase {
             // A daemon that resumes before its eviction keeps its open files.
-            Silent => {
+            Unresponsive => {
                 let until_eviction = self.dead_after.0.saturating_sub(self.lease.0).max(self.lease.0);
-                let rest = Span(until_eviction.saturating_sub(self.allowance().0));
-                return self.enter(SilentWithoutPages, self.timeout.map(|timeout| timeout.after(rest)), []);
+                let rest = Span(until_eviction.saturating_sub(self.invalidation_timeout().0));
+                return self.enter(UnresponsiveWithoutPages, self.timeout.map(|timeout| timeout.after(rest)), []);
             }
             Closing => self.abort(),
-            Discarding => self.judge(),
+            Discarding => self.update_doubt(),
             Aborted => {}
             _ => return,
         }
-        self.release();
+        self.release_peers();
     }
 
     fn abort(&mut self) {
-        self.judge();
+        self.update_doubt();
         self.enter(Aborted, None, [Abort]);
     }
 
     /// Records whether the kernel may still cache something. A daemon that ends its connection in an orderly way has
     /// invalidated the caches, or waited for their timeouts.
-    fn judge(&mut self) {
+    fn update_doubt(&mut self) {
         self.is_in_doubt |=
-            if self.is_disconnected { self.ending.is_none_or(Ending::is_abrupt) } else { self.retry.is_some() };
+            if self.is_disconnected { self.ending.is_none_or(Ending::is_abrupt) } else { self.retry_at.is_some() };
     }
 
-    fn release(&mut self) {
+    fn release_peers(&mut self) {
         let verdict = if self.is_in_doubt { LeaveUnconfirmed } else { Confirm };
         self.enter(Done, None, [verdict, ReleasePeers]);
-        if self.replaces {
+        if self.replaces_daemon {
             self.enter(Exiting, None, [AwaitExit]);
         }
     }

@@ -1,10 +1,10 @@
 use Action::*;
-use Event::*;
+use GuardianEvent::*;
 use proptest::prelude::*;
 
-use super::{Action, Backoff, Ending, Event, Guardian, Span, Tick};
+use super::{Action, Backoff, Ending, Guardian, GuardianEvent, Span, Tick};
 
-const FIRST: Backoff = Backoff { short_lives: 1, failed: 0 };
+const FIRST: Backoff = Backoff { early_exits: 1, failed: 0 };
 
 struct Run {
     machine: Guardian,
@@ -13,8 +13,8 @@ struct Run {
 
 impl Run {
     /// A guardian at time 0, with a lease until 2 s and the default times.
-    fn new(replaces: bool) -> Self {
-        let mut run = Self { machine: Guardian::new(replaces, Backoff::default(), Tick(0)), now: Tick(0) };
+    fn new(replaces_daemon: bool) -> Self {
+        let mut run = Self { machine: Guardian::new(replaces_daemon, Backoff::default(), Tick(0)), now: Tick(0) };
         run.heartbeat();
         run
     }
@@ -36,7 +36,7 @@ impl Run {
     }
 
     #[track_caller]
-    fn expect<const N: usize>(&mut self, event: Event, actions: [Action; N]) {
+    fn expect<const N: usize>(&mut self, event: GuardianEvent, actions: [Action; N]) {
         assert_eq!(self.machine.handle(event, self.now), actions, "after {event:?}");
     }
 
@@ -57,7 +57,7 @@ impl Run {
         assert_eq!((self.wait(), self.now.0 / 1000), (actions.to_vec(), ms));
     }
 
-    fn until_silent(&mut self) {
+    fn until_unresponsive(&mut self) {
         self.expect_at(2000, [InvalidateAttributes]);
         self.expect(AttributesPending(0), [InvalidatePages]);
     }
@@ -66,12 +66,12 @@ impl Run {
 #[test]
 fn a_hung_daemon_is_killed_late_without_pages_and_before_its_eviction_with_them() {
     let mut run = Run::new(true);
-    run.until_silent();
+    run.until_unresponsive();
     run.expect(PagesInvalidated, []);
     run.expect_at(6500, [Kill]);
 
     let mut run = Run::new(true);
-    run.until_silent();
+    run.until_unresponsive();
     run.expect_at(5250, [Kill]);
     run.expect(Ended(Ending::Hung), [Hold(Ending::Hung)]);
 }
@@ -79,7 +79,7 @@ fn a_hung_daemon_is_killed_late_without_pages_and_before_its_eviction_with_them(
 #[test]
 fn a_daemon_that_resumes_is_spared() {
     let mut run = Run::new(true);
-    run.until_silent();
+    run.until_unresponsive();
     run.now = Tick(5_000_000);
     run.heartbeat();
     run.expect(PagesInvalidated, []);
@@ -89,12 +89,12 @@ fn a_daemon_that_resumes_is_spared() {
 #[test]
 fn a_hung_foreground_daemon_is_never_killed_and_loses_its_mount_only_with_pages() {
     let mut run = Run::new(false);
-    run.until_silent();
+    run.until_unresponsive();
     run.expect(PagesInvalidated, []);
     assert_eq!(run.wait(), []);
 
     let mut run = Run::new(false);
-    run.until_silent();
+    run.until_unresponsive();
     run.expect_at(5250, [Abort]);
     assert_eq!(run.wait(), []);
 }
@@ -157,35 +157,35 @@ fn a_connection_that_cannot_be_held_is_aborted_and_remounted() {
 #[test]
 fn a_restart_invalidates_nothing_and_has_no_delay() {
     let mut run = Run::new(true);
-    run.machine.backoff.short_lives = 9;
+    run.machine.backoff.early_exits = 9;
     run.expect(Ended(Ending::Restart), [Hold(Ending::Restart)]);
     run.expect(Held, [Confirm, ReleasePeers, AwaitExit]);
     run.expect(Exited, []);
     run.expect_at(0, [Start(Backoff::default())]);
-    run.expect(Ready, [HandOver]);
-    run.expect(HandedOver(true), []);
+    run.expect(Ready, [TransferConnection]);
+    run.expect(Transferred(true), []);
     assert!(run.machine.is_done());
 }
 
 #[test]
-fn failed_attempts_back_off_up_to_4_s_and_short_lives_up_to_1_s() {
+fn failed_attempts_back_off_up_to_4_s_and_early_exits_up_to_1_s() {
     let mut run = Run::starting();
     for (failed, ms) in (1..).zip([250, 750, 1750, 3750, 7750, 11_750]) {
         run.expect(Exited, []);
         run.expect_at(ms, [Start(Backoff { failed, ..FIRST })]);
     }
-    let delays = [1, 2, 3, 4, u32::MAX].map(|short_lives| Backoff { short_lives, failed: 0 }.delay().as_ms());
+    let delays = [1, 2, 3, 4, u32::MAX].map(|early_exits| Backoff { early_exits, failed: 0 }.delay().as_ms());
     assert_eq!(delays, [0, 250, 500, 1000, 1000]);
 }
 
 #[test]
-fn requests_fail_after_a_minute_and_again_after_a_failed_hand_over() {
+fn requests_fail_after_a_minute_and_again_after_a_failed_transfer() {
     let mut run = Run::starting();
     run.expect_at(30_000, [Remind(Span::ms(30_000))]);
     run.expect_at(60_000, [FailRequests(Span::ms(60_000))]);
     assert_eq!(run.wait(), []);
-    run.expect(Ready, [HandOver]);
-    run.expect(HandedOver(false), []);
+    run.expect(Ready, [TransferConnection]);
+    run.expect(Transferred(false), []);
     run.expect_at(60_000, [FailRequests(Span::ms(60_000))]);
 }
 
@@ -200,15 +200,15 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_order_of_events_confirms_without_proof_or_starts_a_daemon_too_early(
-        replaces: bool,
+    fn no_order_of_events_confirms_without_invalidation_or_starts_a_daemon_too_early(
+        replaces_daemon: bool,
         steps in prop::collection::vec((0..16usize, 0..400_000u64), 0..120),
     ) {
         let events = [
             Timer, Timer, Timer, Timer, Ended(Ending::Died), Held, Held, AttributesPending(0), AttributesPending(1),
-            PageProgress, PagesInvalidated, PagesInvalidated, Exited, Ready, HandedOver(false), Failed,
+            PageProgress, PagesInvalidated, PagesInvalidated, Exited, Ready, Transferred(false), Failed,
         ];
-        let mut run = Run::new(replaces);
+        let mut run = Run::new(replaces_daemon);
         let (mut is_invalid, mut is_running, mut is_released, mut is_aborted) = (false, true, false, false);
         for (index, pause) in steps {
             run.now = run.now.after(Span(pause));
@@ -225,10 +225,10 @@ proptest! {
                     // A confirmation after the abort is based on the state before it.
                     Abort => is_aborted = is_invalid,
                     Start(_) | Remount(_) => {
-                        prop_assert!(replaces && is_released && !is_running);
+                        prop_assert!(replaces_daemon && is_released && !is_running);
                         is_running = true;
                     }
-                    Kill | Hold(_) => prop_assert!(replaces),
+                    Kill | Hold(_) => prop_assert!(replaces_daemon),
                     _ => {}
                 }
             }

@@ -28,51 +28,54 @@ pub(crate) const GO: u8 = b'g';
 /// Sent instead of [`READY`] if a signal has told the daemon to end.
 pub(crate) const STOPPED: u8 = b's';
 /// The environment variable that tells a daemon that it replaces another one. It holds the [`Backoff`].
-pub(crate) const AGAIN: &str = "LUNFS_MOUNT_AGAIN";
+pub(crate) const BACKOFF_VARIABLE: &str = "LUNFS_MOUNT_AGAIN";
 /// The environment variable that passes the dead mount's last durable heartbeat and commit to a daemon without a
 /// ledger.
-const DURABLE: &str = "LUNFS_MOUNT_DURABLE";
+const DURABLE_VARIABLE: &str = "LUNFS_MOUNT_DURABLE";
 
 pub(crate) fn inherited_durable() -> Option<Durable> {
-    Durable::from_words(serde_json::from_str(&std::env::var(DURABLE).ok()?).ok()?)
+    Durable::from_words(serde_json::from_str(&std::env::var(DURABLE_VARIABLE).ok()?).ok()?)
 }
 
 /// Present if this process, or the daemon that it guards, replaces another daemon.
 pub(crate) fn inherited_backoff() -> Option<Backoff> {
-    let counts = std::env::var(AGAIN).ok()?;
-    let (short_lives, failed) = counts.split_once(' ').unwrap_or_default();
-    Some(Backoff { short_lives: short_lives.parse().unwrap_or(0), failed: failed.parse().unwrap_or(0) })
+    let counts = std::env::var(BACKOFF_VARIABLE).ok()?;
+    let (early_exits, failed) = counts.split_once(' ').unwrap_or_default();
+    Some(Backoff { early_exits: early_exits.parse().unwrap_or(0), failed: failed.parse().unwrap_or(0) })
 }
 
 /// The command that runs `program` with this mount's arguments in `working_dir`. Without `program` it runs this
 /// executable, even if its file has been replaced.
-fn command(program: Option<&Path>, folder: &Path, backoff: Backoff) -> Command {
+fn command(program: Option<&Path>, working_dir: &Path, backoff: Backoff) -> Command {
     let (mut daemon, mut arguments) =
         (Command::new(program.unwrap_or(Path::new("/proc/self/exe"))), std::env::args_os());
     daemon.arg0(arguments.next().unwrap_or_else(|| "lunfs".into())).args(arguments.filter(|word| word != GUARD));
-    daemon.env(AGAIN, format!("{} {}", backoff.short_lives, backoff.failed)).stdin(Stdio::null()).stdout(Stdio::null());
-    daemon.current_dir(if folder.is_dir() { folder } else { Path::new("/") });
+    daemon
+        .env(BACKOFF_VARIABLE, format!("{} {}", backoff.early_exits, backoff.failed))
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
+    daemon.current_dir(if working_dir.is_dir() { working_dir } else { Path::new("/") });
     daemon
 }
 
 /// Starts a daemon that takes over the connection `fuse`.
 pub(super) fn start(
     program: Option<&Path>,
-    folder: &Path,
+    working_dir: &Path,
     backoff: Backoff,
     fuse: &OwnedFd,
     ledger: &Ledger,
 ) -> io::Result<(Child, UnixStream)> {
-    let ((mut socket, theirs), [ledger, spill]) = (UnixStream::pair()?, ledger.for_child()?);
+    let ((mut socket, daemon_end), [ledger, spill]) = (UnixStream::pair()?, ledger.for_child()?);
     rustix::io::fcntl_setfd(fuse, FdFlags::empty())?;
     writeln!(socket, "{} {} {}", fuse.as_raw_fd(), ledger.as_raw_fd(), spill.as_raw_fd())?;
-    Ok((command(program, folder, backoff).stdin(OwnedFd::from(theirs)).spawn()?, socket))
+    Ok((command(program, working_dir, backoff).stdin(OwnedFd::from(daemon_end)).spawn()?, socket))
 }
 
 /// Starts a daemon that makes a new mount. Until then the dead mount stays, and hides the directory below it.
-pub(crate) fn remount(folder: &Path, backoff: Backoff, durable: Option<Durable>) {
+pub(crate) fn remount(working_dir: &Path, backoff: Backoff, durable: Option<Durable>) {
     let durable = serde_json::json!(durable.map(Durable::to_words)).to_string();
-    if let Err(error) = command(None, folder, backoff).env(DURABLE, durable).spawn() {
+    if let Err(error) = command(None, working_dir, backoff).env(DURABLE_VARIABLE, durable).spawn() {
         tracing::error!(%error, "automatic remount failed: cannot start a new daemon; unmount the volume and mount it again");
     }
 }

@@ -23,11 +23,11 @@ impl UnmountWatch {
         let steps = Arc::new(AtomicU64::new(0));
         let watch = Self(Arc::clone(&steps));
         let run = move || {
-            while !kernel.is_over() {
+            while !kernel.is_disconnected() {
                 let before = steps.load(Ordering::Relaxed);
                 std::thread::sleep(BLOCKED_AFTER);
                 let is_blocked = before % 2 == 1 && steps.load(Ordering::Relaxed) == before;
-                if is_blocked && !mountinfo::is_in_any_namespace(fs) && !kernel.is_over() {
+                if is_blocked && !mountinfo::is_in_any_namespace(fs) && !kernel.is_disconnected() {
                     tracing::warn!(%fs, "the unmount waits for a request that no daemon serves; aborting the connection");
                     connection::make_visible(fs).and_then(|()| connection::abort(fs)).ok();
                 }

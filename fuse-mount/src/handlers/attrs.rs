@@ -3,37 +3,37 @@
 use fs_core::attr::{Attr, SetAttr};
 use fs_core::error::FsError;
 
-use super::{Handlers, refused, statfs};
-use crate::kernel::{Attributes, Errno, NodeId, Process};
+use super::{Handlers, statfs, to_errno};
+use crate::kernel::{Attributes, Errno, FuseNodeId, Process};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// GETATTR.
-    pub async fn getattr(&self, node: NodeId) -> Result<Attributes, Errno> {
-        let attributes = self.coherence.attributes(node, self.inode(node)?);
-        match self.clock.as_deref().filter(|_| node == NodeId::ROOT) {
-            Some(clock) => Box::pin(statfs::unless_df_waits(clock, attributes)).await,
+    pub async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
+        let attributes = self.coherence.getattr(node, self.inode(node)?);
+        match self.clock.as_deref().filter(|_| node == FuseNodeId::ROOT) {
+            Some(clock) => Box::pin(statfs::with_df_timeout(clock, attributes)).await,
             None => attributes.await,
         }
     }
 
     /// SETATTR.
-    pub async fn setattr(&self, node: NodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
+    pub async fn setattr(&self, node: FuseNodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
         let mut replacement = self.coherence.replace_attributes(node);
         if change.size_bytes.is_some() {
-            replacement.truncates().await;
+            replacement.mark_truncation().await;
         }
         let attr = self.change_attributes(node, change, process).await?;
         if let Some(size) = change.size_bytes {
-            self.coherence.truncated(node, size).await;
+            self.coherence.after_truncation(node, size).await;
         }
-        Ok(replacement.attributes(attr))
+        Ok(replacement.into_attributes(attr))
     }
 
-    async fn change_attributes(&self, node: NodeId, change: &SetAttr, mut process: Process) -> Result<Attr, Errno> {
+    async fn change_attributes(&self, node: FuseNodeId, change: &SetAttr, mut process: Process) -> Result<Attr, Errno> {
         let (ino, mut change) = (self.inode(node)?, *change);
         if self.coherence.is_kernel_truncation(node, &change, process).await? {
-            let attr = self.fs.getattr(ino).await.map_err(refused)?;
+            let attr = self.fs.getattr(ino).await.map_err(to_errno)?;
             // Skip the truncation. The kernel keeps the size that it knows, and sends GETATTR when a process needs the
             // current one.
             return Ok(Attr { size_bytes: change.size_bytes.unwrap_or(attr.size_bytes), ..attr });
@@ -50,7 +50,7 @@ impl Handlers {
                     }
                 },
                 changed => {
-                    let attr = changed.map_err(refused)?;
+                    let attr = changed.map_err(to_errno)?;
                     if change.size_bytes.is_none() {
                         self.coherence.await_tail(node).await?;
                     }
@@ -61,7 +61,7 @@ impl Handlers {
     }
 
     /// READLINK.
-    pub async fn readlink(&self, node: NodeId) -> Result<Vec<u8>, Errno> {
-        self.fs.readlink(self.inode(node)?).await.map_err(refused)
+    pub async fn readlink(&self, node: FuseNodeId) -> Result<Vec<u8>, Errno> {
+        self.fs.readlink(self.inode(node)?).await.map_err(to_errno)
     }
 }

@@ -3,21 +3,21 @@
 use fs_core::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
 use fs_core::fs::ReadData;
 
-use super::{Handlers, refused};
+use super::{Handlers, to_errno};
 use crate::coherence::ALL;
-use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
+use crate::kernel::{Errno, FuseNodeId, Opened, Process, Reader};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// OPEN.
-    pub async fn open(&self, node: NodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+    pub async fn open(&self, node: FuseNodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         self.coherence.open(self.inode(node)?, flags, caller).await
     }
 
     /// READ.
     pub async fn read(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u32,
         reader: Reader,
@@ -28,46 +28,46 @@ impl Handlers {
     /// WRITE. Returns the number of bytes written.
     pub async fn write(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
         flags: WriteFlags,
         process: Process,
     ) -> Result<u32, Errno> {
         let ino = self.inode(node)?;
-        if flags.from_cache && self.file_locks.as_ref().is_some_and(|locks| locks.has(node)) {
+        if flags.from_cache && self.file_locks.as_ref().is_some_and(|locks| locks.has_lock(node)) {
             self.fs.mark_shared_memory(ino);
         }
         self.coherence.write(ino, (offset_bytes, data), flags, process).await
     }
 
     /// LSEEK for data or a hole.
-    pub async fn seek(&self, node: NodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
+    pub async fn seek(&self, node: FuseNodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
         let offset = u64::try_from(offset_bytes).map_err(|_| Errno::NXIO)?;
         // Write back dirty mappings first, so that their data does not appear as a hole.
         let _excluded = self.coherence.exclude_pages(node, ALL).await;
-        let found = self.fs.seek(self.inode(node)?, offset, target).await.map_err(refused)?;
+        let found = self.fs.seek(self.inode(node)?, offset, target).await.map_err(to_errno)?;
         i64::try_from(found).map_err(|_| Errno::NXIO)
     }
 
     /// FSYNC and FSYNCDIR.
-    pub async fn fsync(&self, node: NodeId) -> Result<(), Errno> {
+    pub async fn fsync(&self, node: FuseNodeId) -> Result<(), Errno> {
         self.coherence.await_tail(node).await?;
-        self.fs.fsync(self.inode(node)?).await.map_err(refused)
+        self.fs.fsync(self.inode(node)?).await.map_err(to_errno)
     }
 
     /// FSYNC for fdatasync(2).
-    pub async fn fdatasync(&self, node: NodeId) -> Result<(), Errno> {
+    pub async fn fdatasync(&self, node: FuseNodeId) -> Result<(), Errno> {
         if self.coherence.has_writeback(node) {
             return self.fsync(node).await;
         }
         self.coherence.await_tail(node).await?;
-        self.fs.fdatasync(self.inode(node)?).await.map_err(refused)
+        self.fs.fdatasync(self.inode(node)?).await.map_err(to_errno)
     }
 
     /// SYNCFS.
     pub async fn syncfs(&self) -> Result<(), Errno> {
-        self.coherence.collect_all_stores().await;
-        self.fs.sync().await.map_err(refused)
+        self.coherence.write_back_all_mappings().await;
+        self.fs.sync().await.map_err(to_errno)
     }
 }

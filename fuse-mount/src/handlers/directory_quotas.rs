@@ -6,8 +6,8 @@ use fs_core::error::FsError;
 use fs_core::quota::SetQuota;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-use super::{Handlers, refused};
-use crate::kernel::{Asker, Errno};
+use super::{Handlers, to_errno};
+use crate::kernel::{Errno, IoctlCaller};
 use crate::quota::directory::{DirectoryQuota, GET, Message, NEXT, SET, UNCHANGED};
 
 impl Handlers {
@@ -15,14 +15,14 @@ impl Handlers {
         &self,
         ino: InodeNo,
         data: &[u8],
-        asker: Asker,
+        requester: IoctlCaller,
     ) -> Result<Vec<u8>, Errno> {
         let Message { operation, id, limit_bytes, warn_bytes, .. } =
             Message::read_from_bytes(data).map_err(|_| Errno::INVAL)?;
         let block_bytes = u64::from(self.fs.block_size_bytes());
         let found = match operation {
             GET => self.fs.directory_quota(ino).await.map(|found| found.map(|quota| (quota, Vec::new()))),
-            _ if !asker.capabilities.system => return Err(Errno::PERM),
+            _ if !requester.capabilities.system => return Err(Errno::PERM),
             NEXT => self.fs.next_directory_quota(id).await,
             SET => {
                 let [limit_blocks, warn_blocks] =
@@ -44,7 +44,7 @@ impl Handlers {
             Err(
                 error @ (FsError::Invalid(_) | FsError::OutOfRange(_) | FsError::NotMountable(_) | FsError::Unanswered),
             ) => (Message { errno: error.errno(), ..empty }, error.to_string().into_bytes()),
-            Err(error) => return Err(refused(error)),
+            Err(error) => return Err(to_errno(error)),
         };
         reply.text.iter_mut().zip(text).for_each(|(to, from)| *to = from);
         Ok(reply.as_bytes().to_vec())

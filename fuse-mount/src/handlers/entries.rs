@@ -3,10 +3,10 @@
 use fs_core::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 use fs_core::error::FsError;
 use fs_core::fs::OpFuture;
-use fs_core::ops::rename::Place;
+use fs_core::ops::rename::EntryLocation;
 
-use super::{Handlers, refused};
-use crate::kernel::{Entry, Errno, Found, NO_NAME, NodeId, Opened};
+use super::{Handlers, to_errno};
+use crate::kernel::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened};
 
 /// The type bits of a regular file, and all type bits.
 const S_IFREG: u32 = 0o100_000;
@@ -15,54 +15,56 @@ const S_IFMT: u32 = 0o170_000;
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// LOOKUP. The name `.` asks for `parent` itself, when the kernel has only a file handle for it.
-    pub async fn lookup(&self, parent: NodeId, name: &[u8]) -> Result<Found, Errno> {
+    pub async fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         // Refused without taking a glock: no directory has a name as long as `NO_NAME`.
         if name.len() >= NO_NAME.len() {
-            return Err(refused(FsError::NameTooLong));
+            return Err(to_errno(FsError::NameTooLong));
         }
         let start @ (ticket, _) = self.coherence.begin_lookup().await?;
         match self.fs.lookup(self.inode(parent)?, name).await {
             // This addresses the root by its inode number, which no file handle from the kernel does.
-            Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != NodeId::ROOT => {
+            Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != FuseNodeId::ROOT => {
                 self.fs.forget(attr.ino, 1);
                 Err(Errno::STALE)
             }
-            Ok(attr) => self.coherence.found((parent, name), attr, start).await,
-            Err(FsError::NotFound) => Ok(self.coherence.not_found((parent, name), ticket)),
-            Err(error) => Err(refused(error)),
+            Ok(attr) => self.coherence.lookup_reply((parent, name), attr, start).await,
+            Err(FsError::NotFound) => Ok(self.coherence.negative_reply((parent, name), ticket)),
+            Err(error) => Err(to_errno(error)),
         }
     }
 
     /// FORGET. The kernel returns `count` references.
-    pub fn forget(&self, node: NodeId, count: u64) {
+    pub fn forget(&self, node: FuseNodeId, count: u64) {
         self.coherence.forget(node, count);
     }
 
     /// Runs an operation that creates an inode as `name`.
-    async fn make(&self, name: (NodeId, &[u8]), make: OpFuture<'_, Attr>) -> Result<Entry, FsError> {
-        let (ticket, change) = (self.coherence.ticket(), self.coherence.change([name]));
-        let attr = make.await?;
+    async fn create_entry(&self, name: (FuseNodeId, &[u8]), operation: OpFuture<'_, Attr>) -> Result<Entry, FsError> {
+        let (ticket, change) = (self.coherence.ticket(), self.coherence.begin_change([name]));
+        let attr = operation.await?;
         change.succeeded();
-        Ok(self.coherence.created(name, attr, ticket).await)
+        Ok(self.coherence.create_reply(name, attr, ticket).await)
     }
 
     /// MKNOD.
     pub async fn mknod(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         rdev: (u32, u32),
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        self.make((parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller)).await.map_err(refused)
+        self.create_entry((parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller))
+            .await
+            .map_err(to_errno)
     }
 
     /// CREATE. Creates a regular file and opens it. Unless `exclusive`, it opens the file that a peer has created
     /// meanwhile.
     pub async fn create(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         exclusive: bool,
@@ -73,82 +75,97 @@ impl Handlers {
         let mode = S_IFREG | (mode & !S_IFMT);
         let is_temporary = exclusive || self.coherence.is_recreated(parent, name);
         loop {
-            match self.make((parent, name), self.fs.mknod(dir, name, mode, (0, 0), caller)).await {
+            match self.create_entry((parent, name), self.fs.mknod(dir, name, mode, (0, 0), caller)).await {
                 Ok(entry) => return Ok((entry, self.coherence.open_new(entry.node, flags, is_temporary).await)),
                 Err(FsError::Exists) if !exclusive => {}
-                Err(error) => return Err(refused(error)),
+                Err(error) => return Err(to_errno(error)),
             }
             match self.fs.lookup(dir, name).await {
-                Ok(attr) => return self.open_as_made(attr, flags, caller).await,
+                Ok(attr) => return self.open_existing(attr, flags, caller).await,
                 // The entry has been removed again, so retry the create.
                 Err(FsError::NotFound) => {}
-                Err(error) => return Err(refused(error)),
+                Err(error) => return Err(to_errno(error)),
             }
         }
     }
 
     /// Serves a CREATE of a file that a peer has created since the kernel's lookup. The kernel treats the file as new
     /// and checks neither type nor permissions, so only a regular file that the caller may certainly use is opened.
-    async fn open_as_made(&self, found: Attr, flags: OpenFlags, caller: Caller) -> Result<(Entry, Opened), Errno> {
-        let may_surely = caller.uid == 0 || (found.uid == caller.uid && found.permissions & 0o600 == 0o600);
+    async fn open_existing(&self, found: Attr, flags: OpenFlags, caller: Caller) -> Result<(Entry, Opened), Errno> {
+        let is_permitted = caller.uid == 0 || (found.uid == caller.uid && found.permissions & 0o600 == 0o600);
         let opened = match found.kind {
-            FileKind::Regular if may_surely => self.coherence.open_existing(&found, flags, caller).await,
+            FileKind::Regular if is_permitted => self.coherence.open_existing(&found, flags, caller).await,
             // After ESTALE the kernel repeats the lookup, and makes its own checks.
             _ => Err(Errno::STALE),
         };
         let opened = opened.inspect_err(|_| self.fs.forget(found.ino, 1))?;
         // The open may have truncated the file.
-        let replacement = self.coherence.replace_attributes(NodeId(found.ino.get()));
+        let replacement = self.coherence.replace_attributes(FuseNodeId(found.ino.get()));
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
-        Ok((replacement.entry(attr), opened))
+        Ok((replacement.into_entry(attr), opened))
     }
 
     /// TMPFILE. Creates an unlinked regular file, and opens it.
     pub async fn tmpfile(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         mode: u32,
         flags: OpenFlags,
         caller: Caller,
     ) -> Result<(Entry, Opened), Errno> {
         let ticket = self.coherence.ticket();
-        let attr = self.fs.tmpfile(self.inode(parent)?, mode, caller).await.map_err(refused)?;
-        let entry = self.coherence.created((parent, b""), attr, ticket).await;
+        let attr = self.fs.tmpfile(self.inode(parent)?, mode, caller).await.map_err(to_errno)?;
+        let entry = self.coherence.create_reply((parent, b""), attr, ticket).await;
         Ok((entry, self.coherence.open_new(entry.node, flags, true).await))
     }
 
     /// MKDIR.
-    pub async fn mkdir(&self, parent: NodeId, name: &[u8], mode: u32, caller: Caller) -> Result<Entry, Errno> {
-        let make = self.fs.mkdir(self.inode(parent)?, name, mode & 0o7777, caller);
-        self.make((parent, name), make).await.map_err(refused)
+    pub async fn mkdir(&self, parent: FuseNodeId, name: &[u8], mode: u32, caller: Caller) -> Result<Entry, Errno> {
+        let operation = self.fs.mkdir(self.inode(parent)?, name, mode & 0o7777, caller);
+        self.create_entry((parent, name), operation).await.map_err(to_errno)
     }
 
     /// SYMLINK.
-    pub async fn symlink(&self, parent: NodeId, name: &[u8], target: &[u8], caller: Caller) -> Result<Entry, Errno> {
-        self.make((parent, name), self.fs.symlink(self.inode(parent)?, name, target, caller)).await.map_err(refused)
+    pub async fn symlink(
+        &self,
+        parent: FuseNodeId,
+        name: &[u8],
+        target: &[u8],
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        self.create_entry((parent, name), self.fs.symlink(self.inode(parent)?, name, target, caller))
+            .await
+            .map_err(to_errno)
     }
 
     /// LINK.
-    pub async fn link(&self, node: NodeId, parent: NodeId, name: &[u8], caller: Caller) -> Result<Entry, Errno> {
-        let (replacement, change) = (self.coherence.replace_attributes(node), self.coherence.change([(parent, name)]));
-        let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(refused)?;
+    pub async fn link(
+        &self,
+        node: FuseNodeId,
+        parent: FuseNodeId,
+        name: &[u8],
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        let (replacement, change) =
+            (self.coherence.replace_attributes(node), self.coherence.begin_change([(parent, name)]));
+        let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(to_errno)?;
         self.coherence.await_tail(node).await.inspect_err(|_| self.fs.forget(linked.ino, 1))?;
         change.succeeded();
-        Ok(replacement.entry(linked))
+        Ok(replacement.into_entry(linked))
     }
 
     /// UNLINK.
-    pub async fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
-        let change = self.coherence.change([(parent, name)]);
-        self.fs.unlink(self.inode(parent)?, name).await.map_err(refused)?;
+    pub async fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        let change = self.coherence.begin_change([(parent, name)]);
+        self.fs.unlink(self.inode(parent)?, name).await.map_err(to_errno)?;
         change.unlinked();
         Ok(())
     }
 
     /// RMDIR.
-    pub async fn rmdir(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
-        let change = self.coherence.change([(parent, name)]);
-        self.fs.rmdir(self.inode(parent)?, name).await.map_err(refused)?;
+    pub async fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        let change = self.coherence.begin_change([(parent, name)]);
+        self.fs.rmdir(self.inode(parent)?, name).await.map_err(to_errno)?;
         change.removed_directory();
         Ok(())
     }
@@ -156,31 +173,31 @@ impl Handlers {
     /// RENAME and RENAME2. `source` and `target` are each a directory and a name.
     pub async fn rename(
         &self,
-        source: (NodeId, &[u8]),
-        target: (NodeId, &[u8]),
+        source: (FuseNodeId, &[u8]),
+        target: (FuseNodeId, &[u8]),
         mode: RenameMode,
         caller: Caller,
     ) -> Result<(), Errno> {
-        self.rename_as(source, target, (mode, false), caller).await
+        self.rename_entry(source, target, (mode, false), caller).await
     }
 
     /// As `rename`. With `whiteout`, a whiteout replaces the source entry.
-    pub(super) async fn rename_as(
+    pub(super) async fn rename_entry(
         &self,
-        source: (NodeId, &[u8]),
-        target: (NodeId, &[u8]),
+        source: (FuseNodeId, &[u8]),
+        target: (FuseNodeId, &[u8]),
         (mode, whiteout): (RenameMode, bool),
         caller: Caller,
     ) -> Result<(), Errno> {
         let (from, to) = (self.inode(source.0)?, self.inode(target.0)?);
-        let change = self.coherence.change([source, target]);
+        let change = self.coherence.begin_change([source, target]);
         let renamed = if whiteout {
-            let (from, to) = (Place { dir: from, name: source.1 }, Place { dir: to, name: target.1 });
+            let (from, to) = (EntryLocation { dir: from, name: source.1 }, EntryLocation { dir: to, name: target.1 });
             self.fs.rename_with_whiteout(from, to, mode, caller).await
         } else {
             self.fs.rename(from, source.1, to, target.1, mode, caller).await
         };
-        renamed.map_err(refused)?;
+        renamed.map_err(to_errno)?;
         change.renamed(mode == RenameMode::Exchange);
         Ok(())
     }

@@ -8,14 +8,14 @@ use std::sync::{Arc, OnceLock};
 use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
-use node::runtime::Sharing;
+use node::runtime::ClusterNode;
 use node::runtime::platform::Clock;
 
 use crate::coherence::kernel::Kernel;
-use crate::coherence::{Coherence, Mode};
+use crate::coherence::{CacheMode, Coherence};
 use crate::file_locks::FileLocks;
-use crate::kernel::{Errno, NodeId};
-use crate::kernel_host::KernelHost;
+use crate::frontend::FuseFrontend;
+use crate::kernel::{Errno, FuseNodeId};
 use crate::system::mountinfo::FsId;
 
 mod attrs;
@@ -47,22 +47,22 @@ pub struct Handlers {
     file_locks: Option<Arc<FileLocks>>,
     allows_idmap: bool,
     /// BMAP is refused, so that the kernel does not learn where files are on the device.
-    hides_blocks: AtomicBool,
+    refuses_bmap: AtomicBool,
 }
 
 impl Handlers {
     /// Handlers for `fs`.
     #[must_use]
     pub fn new(fs: Arc<Fs>) -> Self {
-        let mode = if fs.is_shared() { Mode::Strict } else { Mode::Private };
+        let mode = if fs.is_shared() { CacheMode::Strict } else { CacheMode::Private };
         Self::of_mount(fs, mode, None, true)
     }
 
     /// Handlers for a mount. `sharing` is present if the node is a cluster member.
     pub(crate) fn of_mount(
         fs: Arc<Fs>,
-        mode: Mode,
-        sharing: Option<(&Sharing, &KernelHost)>,
+        mode: CacheMode,
+        sharing: Option<(&ClusterNode, &FuseFrontend)>,
         allows_idmap: bool,
     ) -> Self {
         let with_peers = sharing.filter(|_| mode.is_shared());
@@ -74,7 +74,7 @@ impl Handlers {
             is_degraded: with_peers.map_or_else(|| Box::new(|| false) as _, |(sharing, _)| sharing.is_degraded()),
             file_locks: with_peers.and_then(|(_, host)| host.locks()),
             allows_idmap,
-            hides_blocks: AtomicBool::new(mode.is_shared()),
+            refuses_bmap: AtomicBool::new(mode.is_shared()),
         }
     }
 
@@ -93,7 +93,7 @@ impl Handlers {
     }
 
     /// Records the device number that the kernel has given the mount.
-    pub(crate) fn mounted_as(&self, fs: FsId) {
+    pub(crate) fn set_fs_id(&self, fs: FsId) {
         self.mount.set(fs).ok();
     }
 
@@ -103,20 +103,20 @@ impl Handlers {
     }
 
     /// Refuses BMAP, and so swapon(2), which would write to the superblock's device directly.
-    pub(crate) fn hide_blocks(&self) {
-        self.hides_blocks.store(true, Ordering::Relaxed);
+    pub(crate) fn refuse_bmap(&self) {
+        self.refuses_bmap.store(true, Ordering::Relaxed);
     }
 
     fn file_locks(&self) -> Result<&FileLocks, Errno> {
         self.file_locks.as_deref().ok_or(Errno::NOSYS)
     }
 
-    fn inode(&self, node: NodeId) -> Result<InodeNo, Errno> {
-        if node == NodeId::ROOT { Ok(self.fs.root()) } else { InodeNo::new(node.0).ok_or(Errno::STALE) }
+    fn inode(&self, node: FuseNodeId) -> Result<InodeNo, Errno> {
+        if node == FuseNodeId::ROOT { Ok(self.fs.root()) } else { InodeNo::new(node.0).ok_or(Errno::STALE) }
     }
 }
 
 /// Converts an error to its errno. The cause of a withdrawal has already been logged where it occurred.
-fn refused(error: FsError) -> Errno {
+fn to_errno(error: FsError) -> Errno {
     error.into()
 }

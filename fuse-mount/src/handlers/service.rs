@@ -7,17 +7,17 @@ use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTar
 use fs_core::fs::ReadData;
 use fs_core::quota;
 
-use super::{Handlers, refused};
-use crate::coherence::{Linux, Mode};
+use super::{Handlers, to_errno};
+use crate::coherence::{CacheMode, Linux};
 use crate::kernel::{
-    Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, NodeId, Notifier, Opened, Process,
-    Reader, Service, StatfsAnswer,
+    AdvisoryLock, Attributes, Entry, Errno, FuseNodeId, Interruption, Ioctl, IoctlCaller, IoctlReply, LookupResult,
+    Notifier, Opened, Process, Reader, Service, StatfsReply,
 };
 
 impl Service for Handlers {
     type Data = ReadData;
 
-    fn tell_by(&self, notifier: Notifier) {
+    fn set_notifier(&self, notifier: Notifier) {
         self.connect(Arc::new(Linux::new(notifier, Arc::clone(&self.mount))));
     }
 
@@ -30,40 +30,40 @@ impl Service for Handlers {
     }
 
     fn enforces_quotas(&self) -> bool {
-        self.fs.quota_mode() == quota::Mode::On
+        self.fs.quota_mode() == quota::QuotaMode::On
     }
 
     fn caches_shared(&self) -> bool {
-        self.coherence.mode == Mode::Cached
+        self.coherence.mode == CacheMode::Cached
     }
 
-    async fn opendir(&self, node: NodeId) -> Option<u64> {
+    async fn opendir(&self, node: FuseNodeId) -> Option<u64> {
         self.coherence.open_directory(node).await
     }
 
-    fn forget(&self, node: NodeId, count: u64) {
+    fn forget(&self, node: FuseNodeId, count: u64) {
         Self::forget(self, node, count);
     }
 
-    async fn lookup(&self, parent: NodeId, name: &[u8]) -> Result<Found, Errno> {
+    async fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         Self::lookup(self, parent, name).await
     }
 
-    async fn getattr(&self, node: NodeId) -> Result<Attributes, Errno> {
+    async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
         Self::getattr(self, node).await
     }
 
-    async fn setattr(&self, node: NodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
+    async fn setattr(&self, node: FuseNodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
         Self::setattr(self, node, change, process).await
     }
 
-    async fn readlink(&self, node: NodeId) -> Result<Vec<u8>, Errno> {
+    async fn readlink(&self, node: FuseNodeId) -> Result<Vec<u8>, Errno> {
         Self::readlink(self, node).await
     }
 
     async fn mknod(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         rdev: (u32, u32),
@@ -74,7 +74,7 @@ impl Service for Handlers {
 
     async fn create(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         exclusive: bool,
@@ -84,30 +84,30 @@ impl Service for Handlers {
         Self::create(self, parent, name, mode, exclusive, flags, caller).await
     }
 
-    async fn mkdir(&self, parent: NodeId, name: &[u8], mode: u32, caller: Caller) -> Result<Entry, Errno> {
+    async fn mkdir(&self, parent: FuseNodeId, name: &[u8], mode: u32, caller: Caller) -> Result<Entry, Errno> {
         Self::mkdir(self, parent, name, mode, caller).await
     }
 
-    async fn symlink(&self, parent: NodeId, name: &[u8], target: &[u8], caller: Caller) -> Result<Entry, Errno> {
+    async fn symlink(&self, parent: FuseNodeId, name: &[u8], target: &[u8], caller: Caller) -> Result<Entry, Errno> {
         Self::symlink(self, parent, name, target, caller).await
     }
 
-    async fn link(&self, node: NodeId, parent: NodeId, name: &[u8], caller: Caller) -> Result<Entry, Errno> {
+    async fn link(&self, node: FuseNodeId, parent: FuseNodeId, name: &[u8], caller: Caller) -> Result<Entry, Errno> {
         Self::link(self, node, parent, name, caller).await
     }
 
-    async fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
+    async fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
         Self::unlink(self, parent, name).await
     }
 
-    async fn rmdir(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
+    async fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
         Self::rmdir(self, parent, name).await
     }
 
     async fn rename(
         &self,
-        source: (NodeId, &[u8]),
-        target: (NodeId, &[u8]),
+        source: (FuseNodeId, &[u8]),
+        target: (FuseNodeId, &[u8]),
         mode: RenameMode,
         caller: Caller,
     ) -> Result<(), Errno> {
@@ -116,17 +116,17 @@ impl Service for Handlers {
 
     async fn rename_with_whiteout(
         &self,
-        source: (NodeId, &[u8]),
-        target: (NodeId, &[u8]),
+        source: (FuseNodeId, &[u8]),
+        target: (FuseNodeId, &[u8]),
         mode: RenameMode,
         caller: Caller,
     ) -> Result<(), Errno> {
-        self.rename_as(source, target, (mode, true), caller).await
+        self.rename_entry(source, target, (mode, true), caller).await
     }
 
     async fn tmpfile(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         mode: u32,
         flags: OpenFlags,
         caller: Caller,
@@ -134,17 +134,23 @@ impl Service for Handlers {
         Self::tmpfile(self, parent, mode, flags, caller).await
     }
 
-    async fn open(&self, node: NodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+    async fn open(&self, node: FuseNodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         Self::open(self, node, flags, caller).await
     }
 
-    async fn read(&self, node: NodeId, offset_bytes: u64, len_bytes: u32, reader: Reader) -> Result<ReadData, Errno> {
+    async fn read(
+        &self,
+        node: FuseNodeId,
+        offset_bytes: u64,
+        len_bytes: u32,
+        reader: Reader,
+    ) -> Result<ReadData, Errno> {
         Self::read(self, node, offset_bytes, len_bytes, reader).await
     }
 
     async fn write(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
         flags: WriteFlags,
@@ -153,15 +159,15 @@ impl Service for Handlers {
         Self::write(self, node, offset_bytes, data, flags, process).await
     }
 
-    async fn seek(&self, node: NodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
+    async fn seek(&self, node: FuseNodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
         Self::seek(self, node, offset_bytes, target).await
     }
 
-    async fn fsync(&self, node: NodeId) -> Result<(), Errno> {
+    async fn fsync(&self, node: FuseNodeId) -> Result<(), Errno> {
         Self::fsync(self, node).await
     }
 
-    async fn fdatasync(&self, node: NodeId) -> Result<(), Errno> {
+    async fn fdatasync(&self, node: FuseNodeId) -> Result<(), Errno> {
         Self::fdatasync(self, node).await
     }
 
@@ -171,7 +177,7 @@ impl Service for Handlers {
 
     async fn readdir(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> Result<(), Errno> {
@@ -180,7 +186,7 @@ impl Service for Handlers {
 
     async fn readdirplus(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         after: u64,
         count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
@@ -188,24 +194,24 @@ impl Service for Handlers {
         Self::readdirplus(self, node, after, count_max, add).await
     }
 
-    async fn bmap(&self, node: NodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
-        if self.hides_blocks.load(Ordering::Relaxed) {
+    async fn bmap(&self, node: FuseNodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
+        if self.refuses_bmap.load(Ordering::Relaxed) {
             return Err(Errno::NOSYS);
         }
-        self.fs.place(self.inode(node)?, offset_bytes).await.map_err(refused)
+        self.fs.device_offset(self.inode(node)?, offset_bytes).await.map_err(to_errno)
     }
 
-    async fn statfs(&self) -> Result<StatfsAnswer, Errno> {
+    async fn statfs(&self) -> Result<StatfsReply, Errno> {
         Self::statfs(self).await
     }
 
-    async fn statfs_of(&self, node: NodeId) -> Result<StatfsAnswer, Errno> {
-        self.space_for(self.inode(node)?).await
+    async fn statfs_of(&self, node: FuseNodeId) -> Result<StatfsReply, Errno> {
+        self.statfs_for_inode(self.inode(node)?).await
     }
 
     async fn setxattr(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         name: &[u8],
         value: &[u8],
         how: &SetXattr,
@@ -214,21 +220,21 @@ impl Service for Handlers {
         Self::setxattr(self, node, name, value, how, process).await
     }
 
-    async fn getxattr(&self, node: NodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
+    async fn getxattr(&self, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         Self::getxattr(self, node, name).await
     }
 
-    async fn listxattr(&self, node: NodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
+    async fn listxattr(&self, node: FuseNodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
         Self::listxattr(self, node, caller).await
     }
 
-    async fn removexattr(&self, node: NodeId, name: &[u8], process: Process) -> Result<(), Errno> {
+    async fn removexattr(&self, node: FuseNodeId, name: &[u8], process: Process) -> Result<(), Errno> {
         Self::removexattr(self, node, name, process).await
     }
 
     async fn fallocate(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u64,
         how: Allocation,
@@ -240,8 +246,8 @@ impl Service for Handlers {
 
     async fn copy_file_range(
         &self,
-        source: (NodeId, u64),
-        target: (NodeId, u64),
+        source: (FuseNodeId, u64),
+        target: (FuseNodeId, u64),
         len_bytes: u64,
         caller: Caller,
         interruption: Interruption,
@@ -251,45 +257,56 @@ impl Service for Handlers {
 
     async fn ioctl(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         request: Ioctl,
-        asker: Asker,
+        requester: IoctlCaller,
         interruption: Interruption,
-    ) -> Result<IoctlAnswer, Errno> {
-        Self::ioctl(self, node, request, asker, interruption).await
+    ) -> Result<IoctlReply, Errno> {
+        Self::ioctl(self, node, request, requester, interruption).await
     }
 
     fn may_wait(&self) -> bool {
-        self.coherence.mode != Mode::Private
+        self.coherence.mode != CacheMode::Private
     }
 
     fn has_locks(&self) -> bool {
         self.file_locks.is_some()
     }
 
-    async fn getlk(&self, node: NodeId, lock: Lock) -> Result<Option<Lock>, Errno> {
+    async fn getlk(&self, node: FuseNodeId, lock: AdvisoryLock) -> Result<Option<AdvisoryLock>, Errno> {
         let locks = self.file_locks()?;
         locks.witness.test((node, lock), locks.get(node, lock)).await
     }
 
-    async fn setlk(&self, node: NodeId, handle: u64, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
-        let refresh = || async move { self.coherence.locked(node, self.inode(node)?).await };
+    async fn setlk(
+        &self,
+        node: FuseNodeId,
+        handle: u64,
+        lock: AdvisoryLock,
+        wait: Option<Interruption>,
+    ) -> Result<(), Errno> {
+        let refresh = || async move { self.coherence.on_file_lock_granted(node, self.inode(node)?).await };
         let locks = self.file_locks()?;
         locks.set_for_process(node, handle, lock, wait, refresh).await?;
-        locks.witness.granted(node, lock);
+        locks.witness.record_use(node, lock);
         Ok(())
     }
 
-    async fn closed(&self, node: NodeId, owner: u64) {
+    async fn closed(&self, node: FuseNodeId, owner: u64) {
         if let Some(locks) = &self.file_locks {
-            locks.closed(node, owner).await;
+            locks.on_close(node, owner).await;
         }
     }
 
-    async fn released(&self, node: NodeId, handle: u64, _flock: Option<u64>) {
+    async fn released(&self, node: FuseNodeId, handle: u64, _flock: Option<u64>) {
         self.coherence.close(node, handle);
         if let Some(locks) = &self.file_locks {
-            locks.released(node, handle).await;
+            locks.on_release(node, handle).await;
         }
+    }
+
+    // For callers that use the released name.
+    fn tell_by(&self, notifier: Notifier) {
+        self.set_notifier(notifier);
     }
 }

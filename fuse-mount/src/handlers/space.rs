@@ -1,10 +1,10 @@
 //! Handlers for FALLOCATE and COPY_FILE_RANGE.
 
 use fs_core::attr::{Allocation, Caller};
-use fs_core::ops::copy::Spot;
+use fs_core::ops::copy::FilePosition;
 
-use super::{Handlers, refused};
-use crate::kernel::{Errno, Interruption, NodeId};
+use super::{Handlers, to_errno};
+use crate::kernel::{Errno, FuseNodeId, Interruption};
 
 /// Limits one copy on a shared mount. The kernel accepts no new size while a copy extends a file, so stat(2) of that
 /// file waits for the end of the call.
@@ -15,48 +15,51 @@ impl Handlers {
     /// FALLOCATE.
     pub async fn fallocate(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u64,
         how: Allocation,
         caller: Caller,
         interruption: Interruption,
     ) -> Result<(), Errno> {
-        let go_on = move || !interruption.is_final();
+        let should_continue = move || !interruption.is_final();
         let end = offset_bytes.saturating_add(len_bytes);
-        let _overwrite = self.coherence.overwrite(node, end, Some(offset_bytes..end)).await;
-        let done = self.fs.fallocate(self.inode(node)?, offset_bytes, len_bytes, how, caller, &go_on).await;
+        let _overwrite = self.coherence.begin_overwrite(node, end, Some(offset_bytes..end)).await;
+        let done = self.fs.fallocate(self.inode(node)?, offset_bytes, len_bytes, how, caller, &should_continue).await;
         if done.is_err() {
             // The operation may have been partly done, but the kernel assumes that nothing has changed.
             self.coherence.invalidate_attributes(node);
         }
-        done.map_err(refused)
+        done.map_err(to_errno)
     }
 
     /// COPY_FILE_RANGE. `source` and `target` are each an inode and an offset. Returns the number of bytes copied.
     pub async fn copy_file_range(
         &self,
-        source: (NodeId, u64),
-        target: (NodeId, u64),
+        source: (FuseNodeId, u64),
+        target: (FuseNodeId, u64),
         len_bytes: u64,
         caller: Caller,
         interruption: Interruption,
     ) -> Result<u64, Errno> {
         let len_bytes = if self.coherence.mode.is_shared() { len_bytes.min(SHARED_COPY_MAX_BYTES) } else { len_bytes };
-        self.check_pages(target, len_bytes).await?;
+        self.check_page_alignment(target, len_bytes).await?;
         let end = target.1.saturating_add(len_bytes);
-        let _overwrite = self.coherence.overwrite(target.0, end, Some(target.1..end)).await;
-        let spot = |(node, offset)| self.inode(node).map(|ino| Spot { ino, offset });
-        let go_on = move || !interruption.is_final();
-        self.fs.copy_range(spot(source)?, spot(target)?, len_bytes, caller, &go_on).await.map_err(refused)
+        let _overwrite = self.coherence.begin_overwrite(target.0, end, Some(target.1..end)).await;
+        let position = |(node, offset)| self.inode(node).map(|ino| FilePosition { ino, offset });
+        let should_continue = move || !interruption.is_final();
+        self.fs
+            .copy_range(position(source)?, position(target)?, len_bytes, caller, &should_continue)
+            .await
+            .map_err(to_errno)
     }
 
     /// Refuses a copy that begins inside a page of the target, or ends inside one before EOF. The kernel drops each
     /// page that a copy has touched without writing it back, which would lose stores to the rest of that page. After
     /// the refusal, the kernel copies by reading and writing.
-    async fn check_pages(&self, (node, offset): (NodeId, u64), len_bytes: u64) -> Result<(), Errno> {
+    async fn check_page_alignment(&self, (node, offset): (FuseNodeId, u64), len_bytes: u64) -> Result<(), Errno> {
         let (page_bytes, end) = (rustix::param::page_size() as u64, offset.saturating_add(len_bytes));
-        let size_bytes = self.fs.getattr(self.inode(node)?).await.map_err(refused)?.size_bytes;
+        let size_bytes = self.fs.getattr(self.inode(node)?).await.map_err(to_errno)?.size_bytes;
         let is_whole = offset.is_multiple_of(page_bytes) && (end.is_multiple_of(page_bytes) || end >= size_bytes);
         if is_whole { Ok(()) } else { Err(Errno::OPNOTSUPP) }
     }

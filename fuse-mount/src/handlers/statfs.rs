@@ -11,20 +11,20 @@ use node::runtime::platform::Clock;
 use support::proc;
 use tokio::sync::watch;
 
-use super::{Handlers, refused};
+use super::{Handlers, to_errno};
 use crate::bounded;
-use crate::kernel::{Errno, StatfsAnswer, requester};
+use crate::kernel::{Errno, StatfsReply, requester};
 
 const DF_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Runs a GETATTR of the root directory, whose glock a failed node may hold. df(1) calls stat(2) before statfs(2), and
 /// gets ETIMEDOUT after `DF_WAIT_MAX`. Every other program waits, as each of its paths needs the reply.
-pub(super) async fn unless_df_waits<T>(
+pub(super) async fn with_df_timeout<T>(
     clock: &dyn Clock,
     request: impl Future<Output = Result<T, Errno>>,
 ) -> Result<T, Errno> {
-    let (give_up, given_up) = watch::channel(false);
-    let mut request = pin!(interruptible(Box::new(given_up), request));
+    let (cancel, cancelled) = watch::channel(false);
+    let mut request = pin!(interruptible(Box::new(cancelled), request));
     let is_late_df = async {
         clock.sleep(DF_WAIT_MAX).await;
         proc::bytes(requester::thread(), "comm").is_ok_and(|name| name == b"df\n")
@@ -32,10 +32,10 @@ pub(super) async fn unless_df_waits<T>(
     let is_timed_out = tokio::select! {
         biased;
         reply = &mut request => return reply,
-        () = interrupt::came() => false,
+        () = interrupt::wait_for_interrupt() => false,
         true = is_late_df => true,
     };
-    give_up.send_replace(true);
+    cancel.send_replace(true);
     request.await.map_err(|errno| if is_timed_out { Errno(libc::ETIMEDOUT) } else { errno })
 }
 
@@ -44,19 +44,19 @@ impl Handlers {
     ///
     /// # Errors
     /// The errno of the failed operation.
-    pub async fn statfs(&self) -> Result<StatfsAnswer, Errno> {
-        self.space_for(self.fs.root()).await
+    pub async fn statfs(&self) -> Result<StatfsReply, Errno> {
+        self.statfs_for_inode(self.fs.root()).await
     }
 
     /// As [`Self::statfs`], with the limit and usage of the directory quota that covers `ino`.
-    pub(super) async fn space_for(&self, ino: InodeNo) -> Result<StatfsAnswer, Errno> {
+    pub(super) async fn statfs_for_inode(&self, ino: InodeNo) -> Result<StatfsReply, Errno> {
         let query = |fs: Arc<Fs>| async move { Ok((fs.statfs().await?, fs.directory_account(ino).await?)) };
-        let found = bounded::run(&self.fs, query).await.map_err(refused)?;
+        let found = bounded::run(&self.fs, query).await.map_err(to_errno)?;
         let (statfs, quota) = found.unwrap_or_else(|| (self.fs.known_statfs(), None));
         let (blocks_total, blocks_free) = quota.map_or((statfs.blocks_total, statfs.blocks_free), |quota| {
             (quota.limit_blocks, quota.limit_blocks.saturating_sub(quota.used_blocks))
         });
-        Ok(StatfsAnswer {
+        Ok(StatfsReply {
             block_size_bytes: statfs.block_size_bytes,
             blocks_total,
             blocks_free,

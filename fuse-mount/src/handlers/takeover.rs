@@ -16,13 +16,13 @@ use node::linux::clock::now;
 use parking_lot::Mutex;
 
 use super::Handlers;
-use crate::kernel::{Errno, NodeId};
-use crate::takeover::{Inherited, Ledger, Successor, Unsynced};
+use crate::kernel::{Errno, FuseNodeId};
+use crate::takeover::{InheritedInode, Ledger, TrackedService, UnsyncedState};
 
 /// Whether the daemon fails all operations, and another one will replace it.
 pub(crate) type IsSuperseded = Box<dyn Fn() -> bool + Send + Sync>;
 
-struct Continuation {
+struct HandlerSuccessor {
     handlers: Arc<Handlers>,
     is_superseded: IsSuperseded,
     orphans_until: Tick,
@@ -39,14 +39,19 @@ impl Handlers {
         is_superseded: IsSuperseded,
         orphans_until: Tick,
         pinned: HashSet<InodeNo>,
-    ) -> Arc<dyn Successor> {
+    ) -> Arc<dyn TrackedService> {
         self.coherence.record_in(ledger);
-        Arc::new(Continuation { handlers: Arc::clone(self), is_superseded, orphans_until, pinned: Mutex::new(pinned) })
+        Arc::new(HandlerSuccessor {
+            handlers: Arc::clone(self),
+            is_superseded,
+            orphans_until,
+            pinned: Mutex::new(pinned),
+        })
     }
 }
 
-impl Successor for Continuation {
-    fn adopt(&self, inode: Inherited) -> BoxFuture<'_, Result<(), Errno>> {
+impl TrackedService for HandlerSuccessor {
+    fn adopt(&self, inode: InheritedInode) -> BoxFuture<'_, Result<(), Errno>> {
         Box::pin(async move {
             let ino = self.handlers.inode(inode.node)?;
             let was_open = !inode.handles.is_empty() || inode.is_open && self.handlers.coherence.omits_opens;
@@ -64,18 +69,18 @@ impl Successor for Continuation {
         })
     }
 
-    fn release(&self, node: NodeId) {
+    fn release(&self, node: FuseNodeId) {
         self.handlers.forget(node, 1);
     }
 
-    fn write_refused(&self, node: NodeId, range: Range<u64>) {
-        self.handlers.coherence.write_refused(node, &range);
+    fn write_refused(&self, node: FuseNodeId, range: Range<u64>) {
+        self.handlers.coherence.on_write_refused(node, &range);
     }
 
-    fn unsynced(&self, node: NodeId) -> Unsynced {
+    fn unsynced(&self, node: FuseNodeId) -> UnsyncedState {
         let fs = &self.handlers.fs;
         let found = fs.unsynced(self.handlers.inode(node).unwrap_or_else(|_| fs.root()));
-        Unsynced {
+        UnsyncedState {
             transaction: found.transaction,
             content: found.content,
             has_data: found.has_data,
@@ -85,7 +90,7 @@ impl Successor for Continuation {
         }
     }
 
-    fn path(&self, node: NodeId) -> Vec<u8> {
+    fn path(&self, node: FuseNodeId) -> Vec<u8> {
         self.handlers
             .inode(node)
             .ok()
@@ -93,16 +98,16 @@ impl Successor for Continuation {
             .unwrap_or_default()
     }
 
-    fn holds_glock(&self, node: NodeId) -> bool {
+    fn holds_glock(&self, node: FuseNodeId) -> bool {
         self.handlers.inode(node).is_ok_and(|ino| self.handlers.fs.holds_glock(ino))
     }
 
-    fn progress(&self) -> BoxFuture<'_, ()> {
+    fn wait_for_progress(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.handlers.fs.until_written())
     }
 
-    fn handed_over(&self) {
-        self.handlers.coherence.handed_over();
+    fn on_connection_left(&self) {
+        self.handlers.coherence.on_handover();
     }
 
     fn is_superseded(&self) -> bool {

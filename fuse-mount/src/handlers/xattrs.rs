@@ -7,15 +7,15 @@ use fs_core::error::FsError;
 use service::catalog::ATTRIBUTE;
 use support::proc;
 
-use super::{Handlers, refused};
-use crate::kernel::{Errno, NodeId, Process};
+use super::{Handlers, to_errno};
+use crate::kernel::{Errno, FuseNodeId, Process};
 
 /// The common prefix of the names of the access ACL and the default ACL.
-const LISTS: &[u8] = b"system.posix_acl_";
+const ACL_PREFIX: &[u8] = b"system.posix_acl_";
 /// On the root directory, the attribute that processes call [`ATTRIBUTE`] is stored under this name. File tools therefore
 /// never reach the service definitions, and restoring a backup that contains some succeeds and starts nothing.
 const INERT: &[u8] = b"trusted.lunfs.services.inert";
-const LABEL: &[u8] = b"security.selinux";
+const SELINUX_LABEL: &[u8] = b"security.selinux";
 
 static LACKS_SELINUX: LazyLock<bool> =
     LazyLock::new(|| proc::system("filesystems").is_ok_and(|types| !types.contains("selinuxfs")));
@@ -23,7 +23,7 @@ static LACKS_SELINUX: LazyLock<bool> =
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// The name under which an attribute of `node` is stored.
-    fn stored_name<'a>(&self, node: NodeId, name: &'a [u8]) -> Result<&'a [u8], Errno> {
+    fn stored_name<'a>(&self, node: FuseNodeId, name: &'a [u8]) -> Result<&'a [u8], Errno> {
         match name {
             ATTRIBUTE if self.inode(node)? == self.fs.root() => Ok(INERT),
             INERT if self.inode(node)? == self.fs.root() => Err(Errno::OPNOTSUPP),
@@ -32,22 +32,22 @@ impl Handlers {
     }
 
     /// GETXATTR. Returns the whole value, whatever the size of the caller's buffer.
-    pub async fn getxattr(&self, node: NodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
+    pub async fn getxattr(&self, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
-        if name.starts_with(LISTS) {
-            self.coherence.reads_acl(node);
+        if name.starts_with(ACL_PREFIX) {
+            self.coherence.note_acl_read(node);
         }
-        match self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(refused) {
+        match self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(to_errno) {
             // ls(1) then stops asking for the label of each file.
-            Err(Errno(libc::ENODATA)) if name == LABEL && *LACKS_SELINUX => Err(Errno::OPNOTSUPP),
+            Err(Errno(libc::ENODATA)) if name == SELINUX_LABEL && *LACKS_SELINUX => Err(Errno::OPNOTSUPP),
             found => found,
         }
     }
 
     /// LISTXATTR. Returns all names, each terminated by a NUL.
-    pub async fn listxattr(&self, node: NodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
+    pub async fn listxattr(&self, node: FuseNodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
-        let names = self.fs.listxattr(ino, caller).await.map_err(refused)?;
+        let names = self.fs.listxattr(ino, caller).await.map_err(to_errno)?;
         if ino != self.fs.root() {
             return Ok(names);
         }
@@ -58,7 +58,7 @@ impl Handlers {
     /// SETXATTR.
     pub async fn setxattr(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         name: &[u8],
         value: &[u8],
         how: &SetXattr,
@@ -72,21 +72,21 @@ impl Handlers {
                     self.coherence.check_owner(node, process, owner).await?;
                     how.counts_as = Some(owner);
                 }
-                set => return set.map_err(refused),
+                set => return set.map_err(to_errno),
             }
         }
     }
 
     /// REMOVEXATTR.
-    pub async fn removexattr(&self, node: NodeId, name: &[u8], process: Process) -> Result<(), Errno> {
+    pub async fn removexattr(&self, node: FuseNodeId, name: &[u8], process: Process) -> Result<(), Errno> {
         if self.coherence.serves_probe() {
             // The daemon's probe makes this call only to take the inode lock.
             return Err(Errno::OPNOTSUPP);
         }
-        if name.starts_with(LISTS) {
+        if name.starts_with(ACL_PREFIX) {
             // Removing an ACL needs the same ownership check as setting an empty one.
             return self.setxattr(node, name, &[], &SetXattr::default(), process).await;
         }
-        self.fs.removexattr(self.inode(node)?, self.stored_name(node, name)?).await.map_err(refused)
+        self.fs.removexattr(self.inode(node)?, self.stored_name(node, name)?).await.map_err(to_errno)
     }
 }

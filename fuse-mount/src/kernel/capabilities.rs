@@ -26,16 +26,16 @@ pub(super) fn of(pid: u32, uid: u32) -> Capabilities {
 
 /// Whether process `pid` has `CAP_CHOWN`, `CAP_FOWNER` or `CAP_FSETID` over an inode of `owner`. That requires its user
 /// namespace to map both the UID and the GID (`user_namespaces(7)`).
-pub(super) fn counts_as(pid: u32, owner: Ownership) -> bool {
-    let is_known = |map: &str, id| has_number(&proc::text(pid, map).unwrap_or_default(), id);
+pub(super) fn is_capable_over(pid: u32, owner: Ownership) -> bool {
+    let is_mapped = |map: &str, id| maps_id(&proc::text(pid, map).unwrap_or_default(), id);
     let effective = Status::of(pid).and_then(|status| status.mask("CapEff")).unwrap_or(0);
     let has_any = [CHOWN, FOWNER, FSETID].iter().any(|number| effective >> number & 1 != 0);
-    pid != 0 && has_any && is_known("uid_map", owner.uid) && is_known("gid_map", owner.gid)
+    pid != 0 && has_any && is_mapped("uid_map", owner.uid) && is_mapped("gid_map", owner.gid)
 }
 
 /// Whether a `uid_map` or `gid_map` maps the outside ID `id`. Each line has the first ID inside the namespace, the
 /// first ID outside, and a count.
-fn has_number(map: &str, id: u32) -> bool {
+fn maps_id(map: &str, id: u32) -> bool {
     map.lines().any(|line| {
         let mut numbers = line.split_ascii_whitespace().skip(1).map(|number| number.parse::<u64>().unwrap_or(0));
         let (first, count) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
@@ -64,17 +64,17 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_capability_counts_as_the_owner_of_what_his_namespace_knows() {
+    fn capability_applies_only_to_owners_that_the_user_namespace_maps() {
         let map = "         0       1000          1\n         1     100000      65536\n";
-        assert!(has_number(map, 1000) && has_number(map, 100_000) && has_number(map, 165_535));
-        assert!(!has_number(map, 0) && !has_number(map, 1001) && !has_number(map, 165_536) && !has_number("x\n", 0));
+        assert!(maps_id(map, 1000) && maps_id(map, 100_000) && maps_id(map, 165_535));
+        assert!(!maps_id(map, 0) && !maps_id(map, 1001) && !maps_id(map, 165_536) && !maps_id("x\n", 0));
         let root = rustix::process::geteuid().is_root();
-        assert_eq!(counts_as(std::process::id(), Ownership { uid: 1, gid: 2 }), root);
-        assert!(!counts_as(u32::MAX, Ownership { uid: 1, gid: 2 }));
+        assert_eq!(is_capable_over(std::process::id(), Ownership { uid: 1, gid: 2 }), root);
+        assert!(!is_capable_over(u32::MAX, Ownership { uid: 1, gid: 2 }));
     }
 
     #[test]
-    fn of_a_process_that_cannot_be_seen_only_root_has_any() {
+    fn invisible_process_has_capabilities_only_if_root() {
         assert_eq!(of(0, 0), Capabilities::ALL);
         assert_eq!(of(u32::MAX, 1000), Capabilities::default());
     }

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
 /// The interval between warnings that an unmount is waiting for operations.
-const REMINDER: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 thread_local! {
     /// If set, an operation that is woken during its own poll is stored in `REPOLL` instead of being scheduled.
@@ -24,35 +24,35 @@ thread_local! {
 /// Polls an operation first on the thread that received the request, so that a cached one needs no other thread. One
 /// that has to wait continues on the device thread that completes its I/O, or else on the runtime.
 #[derive(Debug, Clone)]
-pub(super) struct Driver {
-    executor: Executor,
-    underway: Arc<Underway>,
+pub(super) struct OperationDriver {
+    executor: TaskSpawner,
+    in_flight: Arc<OperationCount>,
 }
 
 #[derive(Debug, Clone)]
-enum Executor {
+enum TaskSpawner {
     Runtime(Handle),
     Simulation(Arc<dyn Clock>),
 }
 
 /// The number of operations in flight.
 #[derive(Debug, Default)]
-struct Underway {
+struct OperationCount {
     count: Mutex<usize>,
     none_left: Condvar,
 }
 
 /// Counts one operation as in flight until it is dropped, also by a panic.
-struct Turn(Arc<Underway>);
+struct OperationGuard(Arc<OperationCount>);
 
-impl Turn {
-    fn take(underway: &Arc<Underway>) -> Self {
-        *underway.count.lock() += 1;
-        Self(Arc::clone(underway))
+impl OperationGuard {
+    fn new(in_flight: &Arc<OperationCount>) -> Self {
+        *in_flight.count.lock() += 1;
+        Self(Arc::clone(in_flight))
     }
 }
 
-impl Drop for Turn {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
         let mut count = self.0.count.lock();
         *count = count.saturating_sub(1);
@@ -62,25 +62,25 @@ impl Drop for Turn {
     }
 }
 
-impl Driver {
+impl OperationDriver {
     pub(super) fn new(runtime: Handle) -> Self {
-        Self { executor: Executor::Runtime(runtime), underway: Arc::default() }
+        Self { executor: TaskSpawner::Runtime(runtime), in_flight: Arc::default() }
     }
 
     pub(super) fn simulated(clock: Arc<dyn Clock>) -> Self {
-        Self { executor: Executor::Simulation(clock), underway: Arc::default() }
+        Self { executor: TaskSpawner::Simulation(clock), in_flight: Arc::default() }
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        *self.underway.count.lock() == 0
+        *self.in_flight.count.lock() == 0
     }
 
     /// Waits until all operations have ended, and warns if that takes long. Call it when no more can start, so that
     /// none is running when the volume is unmounted.
     pub(super) fn wait_until_idle(&self) {
-        let mut count = self.underway.count.lock();
+        let mut count = self.in_flight.count.lock();
         while *count > 0 {
-            if self.underway.none_left.wait_for(&mut count, REMINDER).timed_out() && *count > 0 {
+            if self.in_flight.none_left.wait_for(&mut count, WARN_INTERVAL).timed_out() && *count > 0 {
                 tracing::warn!(operations = *count, "unmounted; waiting for operations in flight");
             }
         }
@@ -93,11 +93,11 @@ impl Driver {
 
     /// Like `drive`, without a box. The compiler generates a whole task for each type of `operation`.
     pub(super) fn start(&self, operation: impl Future<Output = ()> + Send + 'static) {
-        let turn = Turn::take(&self.underway);
-        let operation = operation.map(move |()| drop(turn));
+        let guard = OperationGuard::new(&self.in_flight);
+        let operation = operation.map(move |()| drop(guard));
         let first = match &self.executor {
-            Executor::Runtime(runtime) => runtime,
-            Executor::Simulation(clock) => {
+            TaskSpawner::Runtime(runtime) => runtime,
+            TaskSpawner::Simulation(clock) => {
                 let mut operation = operation.boxed();
                 return (&mut operation).now_or_never().unwrap_or_else(|| clock.spawn_boxed(operation));
             }
@@ -143,19 +143,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ready_runs_on_the_calling_thread() {
+    fn ready_operation_runs_on_the_calling_thread() {
         let runtime = runtime();
         let (sender, receiver) = std::sync::mpsc::channel();
-        Driver::new(runtime.handle().clone()).drive(async move { sender.send(std::thread::current().id()).unwrap() });
+        OperationDriver::new(runtime.handle().clone())
+            .drive(async move { sender.send(std::thread::current().id()).unwrap() });
         assert_eq!(receiver.try_recv().unwrap(), std::thread::current().id());
     }
 
     #[test]
-    fn what_waits_returns_at_once_and_finishes_elsewhere() {
+    fn waiting_operation_finishes_on_another_thread() {
         let runtime = runtime();
         let (open_gate, gate) = tokio::sync::oneshot::channel::<()>();
         let (sender, receiver) = std::sync::mpsc::channel();
-        Driver::new(runtime.handle().clone()).drive(async move {
+        OperationDriver::new(runtime.handle().clone()).drive(async move {
             gate.await.unwrap();
             sender.send(std::thread::current().id()).unwrap();
         });
@@ -167,7 +168,7 @@ mod tests {
     fn an_operation_that_wakes_itself_is_polled_once_more_in_place() {
         let (runtime, (sender, receiver)) = (runtime(), std::sync::mpsc::channel());
         let mut polls = 0;
-        Driver::new(runtime.handle().clone()).drive(std::future::poll_fn(move |context| {
+        OperationDriver::new(runtime.handle().clone()).drive(std::future::poll_fn(move |context| {
             sender.send(std::thread::current().id()).unwrap();
             context.waker().wake_by_ref();
             polls += 1;
@@ -183,7 +184,7 @@ mod tests {
         image.as_file().set_len(1 << 20).unwrap();
         let device = block::open(image.path(), block::OpenOptions { read_only: false, io_uring: false }).unwrap();
         let (sender, receiver) = std::sync::mpsc::channel();
-        Driver::new(runtime.handle().clone()).drive(async move {
+        OperationDriver::new(runtime.handle().clone()).drive(async move {
             // A request that completes during the poll that has submitted it does not change the thread.
             while std::thread::current().name() != Some("lunfs-writes") {
                 device.flush().await.unwrap();
@@ -191,13 +192,13 @@ mod tests {
             assert!(Handle::try_current().is_ok());
             sender.send(device).unwrap();
         });
-        receiver.recv_timeout(REMINDER).unwrap();
+        receiver.recv_timeout(WARN_INTERVAL).unwrap();
     }
 
     #[test]
-    fn idle_means_that_what_was_handed_over_has_ended() {
+    fn driver_is_idle_only_after_all_operations_have_ended() {
         let runtime = runtime();
-        let driver = Driver::new(runtime.handle().clone());
+        let driver = OperationDriver::new(runtime.handle().clone());
         driver.wait_until_idle();
         let (open_gate, gate) = tokio::sync::oneshot::channel::<()>();
         let ended = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -207,15 +208,15 @@ mod tests {
             end.store(true, std::sync::atomic::Ordering::Relaxed);
         });
         driver.drive(async { panic!("for the test") });
-        assert_eq!(*driver.underway.count.lock(), 1);
+        assert_eq!(*driver.in_flight.count.lock(), 1);
         open_gate.send(()).unwrap();
         driver.wait_until_idle();
         assert!(ended.load(std::sync::atomic::Ordering::Relaxed));
     }
 
     #[test]
-    fn a_panic_does_not_reach_the_thread_of_the_kernel() {
+    fn operation_panic_does_not_unwind_the_reading_thread() {
         let runtime = runtime();
-        Driver::new(runtime.handle().clone()).drive(async { panic!("for the test") });
+        OperationDriver::new(runtime.handle().clone()).drive(async { panic!("for the test") });
     }
 }

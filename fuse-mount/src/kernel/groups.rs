@@ -4,11 +4,11 @@ use fs_core::attr::Setgid;
 use support::proc::Status;
 
 /// The only extended attribute whose effect depends on the caller's groups.
-const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
+const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 
 /// Decides about the setgid bit when process `pid` sets the attribute `name` and the request carries no decision.
 pub(super) fn setgid(name: &[u8], pid: u32) -> Setgid {
-    if name == ACCESS_LIST { Setgid::KeepIfMember(of_process(pid)) } else { Setgid::Keep }
+    if name == ACCESS_ACL { Setgid::KeepIfMember(of_process(pid)) } else { Setgid::Keep }
 }
 
 /// The supplementary groups of process `pid`; none if it cannot be found, for example in another PID namespace.

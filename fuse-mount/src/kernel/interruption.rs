@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use fs_core::types::fast::HashMap;
 use parking_lot::Mutex;
 
-use super::NodeId;
+use super::FuseNodeId;
 use super::latency::Latency;
-use super::patience::is_dying;
+use super::signals::is_dying;
 
 /// The requests in flight of a session, with their interruptions, counts and latencies. All its threads share this.
 #[derive(Debug, Default)]
-pub struct UnderWay {
+pub struct InFlightRequests {
     requests: Mutex<HashMap<u64, State>>,
     counts: Mutex<HashMap<&'static str, u64>>,
     latencies: Mutex<HashMap<&'static str, Latency>>,
@@ -23,32 +23,32 @@ pub struct UnderWay {
 
 /// A summary of a request, for status reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Wish {
+pub struct RequestSummary {
     /// The name of the FUSE opcode.
     pub call: &'static str,
     /// The inode, or the parent directory if the request names an entry.
-    pub node: NodeId,
+    pub node: FuseNodeId,
     /// The requesting thread; 0 for the kernel itself, or for a thread in another PID namespace.
     pub pid: u32,
 }
 
 #[derive(Debug)]
 struct State {
-    wish: Wish,
+    summary: RequestSummary,
     since: Instant,
     interrupted: bool,
     /// The session has ended, so no process gets the reply.
     abandoned: bool,
     /// An operation may wait for several things at once.
-    waiting: Vec<Waker>,
+    wakers: Vec<Waker>,
 }
 
-impl UnderWay {
+impl InFlightRequests {
     /// Registers a request that has arrived.
-    pub(super) fn begin(&self, unique: u64, wish: Wish) {
-        let state = State { wish, since: Instant::now(), interrupted: false, abandoned: false, waiting: Vec::new() };
+    pub(super) fn begin(&self, unique: u64, summary: RequestSummary) {
+        let state = State { summary, since: Instant::now(), interrupted: false, abandoned: false, wakers: Vec::new() };
         self.requests.lock().insert(unique, state);
-        *self.counts.lock().entry(wish.call).or_default() += 1;
+        *self.counts.lock().entry(summary.call).or_default() += 1;
     }
 
     /// How many requests have arrived, by opcode name.
@@ -58,9 +58,9 @@ impl UnderWay {
 
     /// The requests that have been in flight for at least `least`, longest first.
     #[must_use]
-    pub fn waiting(&self, least: Duration) -> Vec<(Wish, Duration)> {
+    pub fn waiting(&self, least: Duration) -> Vec<(RequestSummary, Duration)> {
         let requests = self.requests.lock();
-        let mut waiting: Vec<_> = requests.values().map(|state| (state.wish, state.since.elapsed())).collect();
+        let mut waiting: Vec<_> = requests.values().map(|state| (state.summary, state.since.elapsed())).collect();
         drop(requests);
         waiting.retain(|(_, waited)| *waited >= least);
         waiting.sort_by_key(|(_, waited)| std::cmp::Reverse(*waited));
@@ -71,7 +71,7 @@ impl UnderWay {
     pub(super) fn end(&self, unique: u64) {
         let Some(state) = self.requests.lock().remove(&unique) else { return };
         let latency = state.since.elapsed();
-        self.latencies.lock().entry(state.wish.call).or_default().record(latency);
+        self.latencies.lock().entry(state.summary.call).or_default().record(latency);
     }
 
     /// The latencies of the completed requests, by opcode name.
@@ -81,27 +81,28 @@ impl UnderWay {
 
     /// Marks a request as interrupted, and wakes its operation. Returns false if the request is not in flight.
     pub(super) fn interrupt(&self, unique: u64) -> bool {
-        let waiting = match self.requests.lock().get_mut(&unique) {
+        let wakers = match self.requests.lock().get_mut(&unique) {
             Some(state) => {
                 state.interrupted = true;
-                std::mem::take(&mut state.waiting)
+                std::mem::take(&mut state.wakers)
             }
             None => return false,
         };
-        waiting.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
         true
     }
 
     /// Interrupts all requests for good, because the session has ended. The writeback of mappings is exempt, since its
     /// data should still reach the disk.
     pub(super) fn abandon(&self) {
-        let mut waiting = Vec::new();
-        for state in self.requests.lock().values_mut().filter(|state| state.wish.pid != 0 || state.wish.call != "WRITE")
+        let mut wakers = Vec::new();
+        for state in
+            self.requests.lock().values_mut().filter(|state| state.summary.pid != 0 || state.summary.call != "WRITE")
         {
             (state.interrupted, state.abandoned) = (true, true);
-            waiting.append(&mut state.waiting);
+            wakers.append(&mut state.wakers);
         }
-        waiting.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -109,14 +110,14 @@ impl UnderWay {
 /// is never dropped early, because it must finish a change that it has begun.
 #[derive(Debug, Clone)]
 pub struct Interruption {
-    requests: Arc<UnderWay>,
+    requests: Arc<InFlightRequests>,
     unique: u64,
     /// The requesting thread; 0 if it is not visible from the daemon's PID namespace.
     pub(super) pid: u32,
 }
 
 impl Interruption {
-    pub(super) fn of(requests: &Arc<UnderWay>, unique: u64, pid: u32) -> Self {
+    pub(super) fn of(requests: &Arc<InFlightRequests>, unique: u64, pid: u32) -> Self {
         Self { requests: Arc::clone(requests), unique, pid }
     }
 
@@ -131,15 +132,15 @@ impl Interruption {
     #[must_use]
     pub fn is_final(&self) -> bool {
         let requests = self.requests.requests.lock();
-        let (has_come, is_abandoned) =
+        let (is_interrupted, is_abandoned) =
             requests.get(&self.unique).map_or((false, false), |state| (state.interrupted, state.abandoned));
         drop(requests);
-        is_abandoned || (has_come && is_dying(self.pid))
+        is_abandoned || (is_interrupted && is_dying(self.pid))
     }
 
     /// Whether the request has been interrupted, by any signal or by the end of the session.
     #[must_use]
-    pub fn has_come(&self) -> bool {
+    pub fn is_interrupted(&self) -> bool {
         self.requests.requests.lock().get(&self.unique).is_some_and(|state| state.interrupted)
     }
 
@@ -148,8 +149,8 @@ impl Interruption {
         std::future::poll_fn(|context| match self.requests.requests.lock().get_mut(&self.unique) {
             Some(state) if state.interrupted => Poll::Ready(()),
             Some(state) => {
-                if !state.waiting.iter().any(|waiting| waiting.will_wake(context.waker())) {
-                    state.waiting.push(context.waker().clone());
+                if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+                    state.wakers.push(context.waker().clone());
                 }
                 Poll::Pending
             }
@@ -164,11 +165,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_is_woken_and_sees_it() {
-        let requests = Arc::new(UnderWay::default());
-        let wish = Wish { call: "WRITE", node: NodeId::ROOT, pid: 3 };
-        requests.begin(4, wish);
-        assert_eq!(requests.waiting(Duration::ZERO).first().unwrap().0, wish);
+    fn interrupt_wakes_all_waiters_of_its_request() {
+        let requests = Arc::new(InFlightRequests::default());
+        let summary = RequestSummary { call: "WRITE", node: FuseNodeId::ROOT, pid: 3 };
+        requests.begin(4, summary);
+        assert_eq!(requests.waiting(Duration::ZERO).first().unwrap().0, summary);
         assert_eq!(requests.waiting(Duration::from_secs(3600)), []);
         let interruption = Interruption::of(&requests, 4, std::process::id());
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
@@ -177,22 +178,22 @@ mod tests {
             runtime.spawn(async move { interruption.wait().await })
         };
         let (one, other) = (wait(), wait());
-        assert!(!interruption.has_come());
+        assert!(!interruption.is_interrupted());
         assert!(!requests.interrupt(6), "another request");
         assert!(requests.interrupt(4));
         runtime.block_on(async { (one.await.unwrap(), other.await.unwrap()) });
-        assert!(interruption.has_come() && !interruption.is_final());
+        assert!(interruption.is_interrupted() && !interruption.is_final());
         let unseen = Interruption { pid: 0, ..interruption };
         assert!(unseen.is_final());
         requests.end(4);
         assert!(!requests.interrupt(4), "it has been answered");
     }
     #[test]
-    fn when_the_mount_is_gone_only_the_kernels_own_requests_go_on() {
-        let requests = Arc::new(UnderWay::default());
+    fn session_end_abandons_all_requests_except_writeback() {
+        let requests = Arc::new(InFlightRequests::default());
         let (process, kernel) = ((1, std::process::id()), (2, 0));
         for (unique, pid) in [process, kernel] {
-            requests.begin(unique, Wish { call: "WRITE", node: NodeId::ROOT, pid });
+            requests.begin(unique, RequestSummary { call: "WRITE", node: FuseNodeId::ROOT, pid });
         }
         let is_final = |(unique, pid)| Interruption::of(&requests, unique, pid).is_final();
         assert!(!is_final(process));

@@ -77,7 +77,7 @@ pub struct Trim {
 
 /// The result of an ioctl.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum IoctlAnswer {
+pub enum IoctlReply {
     /// Success without output.
     Done,
     /// The result of [`Ioctl::Flags`].
@@ -94,7 +94,7 @@ pub enum IoctlAnswer {
 
 /// The caller of an ioctl.
 #[derive(Debug, Clone, Copy)]
-pub struct Asker {
+pub struct IoctlCaller {
     /// The process and its credentials.
     pub process: Process,
     /// Its capabilities. They are read only for a privileged ioctl.
@@ -146,7 +146,7 @@ impl Ioctl {
     }
 }
 
-impl IoctlAnswer {
+impl IoctlReply {
     /// Encodes the result for the caller's buffer of `len_max` bytes.
     pub(super) fn bytes(&self, len_max: usize) -> Vec<u8> {
         let mut bytes = match self {
@@ -239,19 +239,19 @@ mod tests {
     }
 
     #[test]
-    fn flags_survive_the_way_there_and_back() {
-        let said = IoctlAnswer::Flags(I.union(J)).bytes(8);
-        assert_eq!(said, 0x4010_u32.to_ne_bytes());
-        let Ok(Ioctl::SetFlags { wanted, within }) = Ioctl::parse(SETFLAGS, &said) else { panic!() };
+    fn inode_flags_round_trip_through_both_ioctls() {
+        let encoded = IoctlReply::Flags(I.union(J)).bytes(8);
+        assert_eq!(encoded, 0x4010_u32.to_ne_bytes());
+        let Ok(Ioctl::SetFlags { wanted, within }) = Ioctl::parse(SETFLAGS, &encoded) else { panic!() };
         assert!(wanted == I.union(J) && within.contains(InodeFlags::TOP_DIR));
-        let said = IoctlAnswer::ExtendedFlags(I.union(J)).bytes(100);
-        assert_eq!((said.len(), number(&said, 0)), (FSXATTR_BYTES, Ok(8)));
-        let Ok(Ioctl::SetFlags { wanted, within }) = Ioctl::parse(FSSETXATTR, &said) else { panic!() };
+        let encoded = IoctlReply::ExtendedFlags(I.union(J)).bytes(100);
+        assert_eq!((encoded.len(), number(&encoded, 0)), (FSXATTR_BYTES, Ok(8)));
+        let Ok(Ioctl::SetFlags { wanted, within }) = Ioctl::parse(FSSETXATTR, &encoded) else { panic!() };
         assert!(wanted == I && !within.contains(J), "what cannot be said is left alone");
     }
 
     #[test]
-    fn what_there_is_not_is_refused_and_nothing_is_read_past_the_end() {
+    fn unsupported_or_truncated_ioctl_is_rejected() {
         assert_eq!(Ioctl::parse(0x1234, &[]), Err(Errno::NOTTY));
         assert_eq!(Ioctl::parse(SETFLAGS, &4_u32.to_ne_bytes()), Err(Errno::OPNOTSUPP), "compressed");
         let mut project = vec![0; FSXATTR_BYTES];
@@ -263,6 +263,6 @@ mod tests {
             }
         }
         assert_eq!(Ioctl::parse(SETFSLABEL, b"name\0rest"), Ok(Ioctl::SetLabel(b"name".to_vec())));
-        assert_eq!(IoctlAnswer::Label("name".into()).bytes(2), b"na");
+        assert_eq!(IoctlReply::Label("name".into()).bytes(2), b"na");
     }
 }

@@ -37,20 +37,20 @@ pub(super) fn is_exclusive(flags: u32) -> bool {
 }
 
 /// `open_flags` are the flags of the open file description.
-pub(super) fn write_flags(of_file: u32, from_cache: bool, drop_privileges: bool) -> WriteFlags {
+pub(super) fn write_flags(open_flags: u32, from_cache: bool, drop_privileges: bool) -> WriteFlags {
     WriteFlags {
-        append: of_file & O_APPEND != 0,
+        append: open_flags & O_APPEND != 0,
         from_cache,
-        sync: of_file & O_DSYNC != 0,
+        sync: open_flags & O_DSYNC != 0,
         // The value of `O_DIRECT` depends on the architecture.
-        direct: of_file & libc::O_DIRECT.cast_unsigned() != 0 && !from_cache,
+        direct: open_flags & libc::O_DIRECT.cast_unsigned() != 0 && !from_cache,
         drop_privileges,
     }
 }
 
 /// Whether a file is open with `O_DSYNC` but not `O_SYNC`.
-pub(super) const fn is_data_sync(of_file: u32) -> bool {
-    of_file & libc::O_SYNC.cast_unsigned() == O_DSYNC
+pub(super) const fn is_data_sync(open_flags: u32) -> bool {
+    open_flags & libc::O_SYNC.cast_unsigned() == O_DSYNC
 }
 
 /// Unknown flags are refused. A transport that supports [`RENAME_WHITEOUT`] removes that flag first.
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn device_numbers_survive_the_way_there_and_back() {
+    fn device_numbers_round_trip_through_32_bits() {
         for parts in [(0, 0), (8, 1), (1, 3), (259, 70_000), (0xfff, 0xf_ffff)] {
             assert_eq!(device_parts(device_number(parts)), parts);
         }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_of_fallocate_that_mean_nothing_are_refused() {
+    fn invalid_fallocate_modes_are_refused() {
         const COLLAPSE: u32 = 8;
         assert_eq!(allocation(0), Ok(Allocation::Allocate { keep_size: false }));
         assert_eq!(allocation(FALLOC_KEEP_SIZE | FALLOC_ZERO_RANGE), Ok(Allocation::Zero { keep_size: true }));

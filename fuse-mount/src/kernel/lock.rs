@@ -2,7 +2,7 @@
 
 /// An advisory lock on a file, or on a byte range of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lock {
+pub struct AdvisoryLock {
     /// The kernel's lock owner ID. Locks of the same owner do not conflict.
     pub owner: u64,
     /// First byte.

@@ -19,29 +19,32 @@ pub(crate) mod ioctl;
 mod linux;
 mod lock;
 pub(crate) mod native;
-pub(crate) mod patience;
 pub(crate) mod requester;
 mod service;
 mod session;
+pub(crate) mod signals;
 
 pub use control::LEDGER_VERSION;
 pub use mounts::features::{FUSE_MINOR_OLDEST, supports_shared_mappings};
 
-pub use interruption::{Interruption, UnderWay, Wish};
-pub use ioctl::{Asker, Ioctl, IoctlAnswer, Trim};
-pub use lock::{Lock, LockKind};
+pub use interruption::{InFlightRequests, Interruption, RequestSummary};
+pub use ioctl::{Ioctl, IoctlCaller, IoctlReply, Trim};
+pub use lock::{AdvisoryLock, LockKind};
 pub(crate) use native::READER_NAME;
 pub use native::{Notifier, Pages};
-pub(crate) use patience::is_killed;
 pub use service::Service;
 pub use session::{Ended, Session};
+pub(crate) use signals::is_killed;
+
+#[doc(hidden)]
+pub use crate::compat::kernel::*;
 
 /// The FUSE node ID of an inode: [`NodeId::ROOT`] for the root of the mount, otherwise the inode number. It has nothing
 /// to do with cluster nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeId(pub u64);
+pub struct FuseNodeId(pub u64);
 
-impl NodeId {
+impl FuseNodeId {
     /// The root of the mount, fixed by the protocol.
     pub const ROOT: Self = Self(1);
 }
@@ -118,14 +121,14 @@ impl Process {
     /// capability that overrides ownership.
     #[must_use]
     pub fn counts_as(&self, owner: Ownership) -> bool {
-        (self.caller.uid == owner.uid && self.is_member(owner.gid)) || capabilities::counts_as(self.pid, owner)
+        (self.caller.uid == owner.uid && self.is_member(owner.gid)) || capabilities::is_capable_over(self.pid, owner)
     }
 }
 
 /// The features of a connection that cache coherence depends on.
 #[derive(Debug, Clone, Copy, Default)]
 #[doc(hidden)]
-pub struct Protocol {
+pub struct FuseProtocol {
     /// The kernel's minor version of FUSE 7.
     pub minor: u32,
     /// A direct open can be mapped with `MAP_SHARED`.
@@ -144,7 +147,7 @@ pub(crate) const NO_NAME: [u8; 256] = [b'-'; 256];
 #[derive(Debug, Clone, Copy)]
 pub struct Entry {
     /// The inode's FUSE node ID.
-    pub node: NodeId,
+    pub node: FuseNodeId,
     /// The attributes that stat(2) returns.
     pub attr: Attr,
     /// The timeout of the dentry.
@@ -156,13 +159,13 @@ pub struct Entry {
 impl Entry {
     /// An entry of READDIRPLUS without attributes: the kernel ignores those of node 0.
     pub(crate) const fn omitted(attr: Attr) -> Self {
-        Self { node: NodeId(0), attr, valid: Duration::ZERO, attr_valid: Duration::ZERO }
+        Self { node: FuseNodeId(0), attr, valid: Duration::ZERO, attr_valid: Duration::ZERO }
     }
 }
 
 /// The result of a LOOKUP.
 #[derive(Debug, Clone, Copy)]
-pub enum Found {
+pub enum LookupResult {
     /// The name exists.
     Entry(Entry),
     /// The name does not exist.
@@ -203,7 +206,7 @@ pub struct Opened {
 
 /// The reply to STATFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StatfsAnswer {
+pub struct StatfsReply {
     /// Block size, in bytes.
     pub block_size_bytes: u32,
     /// The capacity, in blocks.

@@ -13,7 +13,7 @@ pub(super) const UNKNOWN_ID: u32 = u32::MAX;
 
 /// The access mode of an open.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum AccessMode {
     Read,
     #[default]
     Write,
@@ -25,7 +25,7 @@ pub(crate) enum Access {
 /// The details of a request that cache coherence needs and that `Service` does not pass.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Intent {
-    pub(crate) access: Access,
+    pub(crate) access: AccessMode,
     /// `O_DIRECT`.
     pub(crate) is_direct: bool,
     /// `O_NOATIME`.
@@ -44,10 +44,10 @@ impl Intent {
     pub(crate) const fn of_open(flags: u32) -> Self {
         let flags = flags.cast_signed();
         let access = match flags & libc::O_ACCMODE {
-            libc::O_RDONLY => Access::Read,
-            libc::O_RDWR if flags & libc::O_APPEND == 0 => Access::ReadWrite,
-            libc::O_RDWR => Access::ReadAppend,
-            _ => Access::Write,
+            libc::O_RDONLY => AccessMode::Read,
+            libc::O_RDWR if flags & libc::O_APPEND == 0 => AccessMode::ReadWrite,
+            libc::O_RDWR => AccessMode::ReadAppend,
+            _ => AccessMode::Write,
         };
         let (is_direct, keeps_atime) = (flags & libc::O_DIRECT != 0, flags & libc::O_NOATIME != 0);
         Self {

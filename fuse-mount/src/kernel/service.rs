@@ -6,10 +6,10 @@ use std::ops::Deref;
 use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
 
 use super::interruption::Interruption;
-use super::ioctl::{Asker, Ioctl, IoctlAnswer};
-use super::lock::Lock;
+use super::ioctl::{Ioctl, IoctlCaller, IoctlReply};
+use super::lock::AdvisoryLock;
 use super::native::Notifier;
-use super::{Attributes, Entry, Errno, Found, NodeId, Opened, Process, Reader, StatfsAnswer};
+use super::{Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, StatfsReply};
 
 /// A filesystem as FUSE sees it. Each request method returns the content of its reply.
 ///
@@ -22,7 +22,9 @@ pub trait Service: Send + Sync + 'static {
 
     /// Provides the [`Notifier`]. Called once, before the first request. A method that serves a request must not send a
     /// notification that waits for requests in flight.
-    fn tell_by(&self, _notifier: Notifier) {}
+    fn set_notifier(&self, notifier: Notifier) {
+        self.tell_by(notifier);
+    }
 
     /// Called when the session has ended. The transport then waits for the operations in flight, so they must stop
     /// waiting for a user's action, such as a thaw.
@@ -47,29 +49,29 @@ pub trait Service: Send + Sync + 'static {
 
     /// OPENDIR. If this returns a handle, the kernel caches the readdir results, and [`Service::released`] gets the
     /// handle later.
-    fn opendir(&self, _node: NodeId) -> impl Future<Output = Option<u64>> + Send {
+    fn opendir(&self, _node: FuseNodeId) -> impl Future<Output = Option<u64>> + Send {
         async { None }
     }
 
     /// LOOKUP.
-    fn lookup(&self, parent: NodeId, name: &[u8]) -> impl Future<Output = Result<Found, Errno>> + Send;
+    fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> impl Future<Output = Result<LookupResult, Errno>> + Send;
     /// FORGET: the kernel drops `count` references.
-    fn forget(&self, node: NodeId, count: u64);
+    fn forget(&self, node: FuseNodeId, count: u64);
     /// GETATTR.
-    fn getattr(&self, node: NodeId) -> impl Future<Output = Result<Attributes, Errno>> + Send;
+    fn getattr(&self, node: FuseNodeId) -> impl Future<Output = Result<Attributes, Errno>> + Send;
     /// SETATTR.
     fn setattr(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         change: &SetAttr,
         process: Process,
     ) -> impl Future<Output = Result<Attributes, Errno>> + Send;
     /// READLINK.
-    fn readlink(&self, node: NodeId) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send;
+    fn readlink(&self, node: FuseNodeId) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send;
     /// MKNOD.
     fn mknod(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         rdev: (u32, u32),
@@ -78,7 +80,7 @@ pub trait Service: Send + Sync + 'static {
     /// CREATE.
     fn create(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         exclusive: bool,
@@ -88,7 +90,7 @@ pub trait Service: Send + Sync + 'static {
     /// MKDIR.
     fn mkdir(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         caller: Caller,
@@ -96,7 +98,7 @@ pub trait Service: Send + Sync + 'static {
     /// SYMLINK.
     fn symlink(
         &self,
-        parent: NodeId,
+        parent: FuseNodeId,
         name: &[u8],
         target: &[u8],
         caller: Caller,
@@ -104,28 +106,28 @@ pub trait Service: Send + Sync + 'static {
     /// LINK.
     fn link(
         &self,
-        node: NodeId,
-        parent: NodeId,
+        node: FuseNodeId,
+        parent: FuseNodeId,
         name: &[u8],
         caller: Caller,
     ) -> impl Future<Output = Result<Entry, Errno>> + Send;
     /// UNLINK.
-    fn unlink(&self, parent: NodeId, name: &[u8]) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> impl Future<Output = Result<(), Errno>> + Send;
     /// RMDIR.
-    fn rmdir(&self, parent: NodeId, name: &[u8]) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> impl Future<Output = Result<(), Errno>> + Send;
     /// RENAME and RENAME2: `source` and `target` are directory and name.
     fn rename(
         &self,
-        source: (NodeId, &[u8]),
-        target: (NodeId, &[u8]),
+        source: (FuseNodeId, &[u8]),
+        target: (FuseNodeId, &[u8]),
         mode: RenameMode,
         caller: Caller,
     ) -> impl Future<Output = Result<(), Errno>> + Send;
     /// RENAME2 with `RENAME_WHITEOUT`.
     fn rename_with_whiteout(
         &self,
-        _source: (NodeId, &[u8]),
-        _target: (NodeId, &[u8]),
+        _source: (FuseNodeId, &[u8]),
+        _target: (FuseNodeId, &[u8]),
         _mode: RenameMode,
         _caller: Caller,
     ) -> impl Future<Output = Result<(), Errno>> + Send {
@@ -134,7 +136,7 @@ pub trait Service: Send + Sync + 'static {
     /// TMPFILE: creates an unlinked file, and opens it. After [`Errno::NOSYS`] the kernel does not ask again.
     fn tmpfile(
         &self,
-        _parent: NodeId,
+        _parent: FuseNodeId,
         _mode: u32,
         _flags: OpenFlags,
         _caller: Caller,
@@ -144,14 +146,14 @@ pub trait Service: Send + Sync + 'static {
     /// OPEN.
     fn open(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         flags: OpenFlags,
         caller: Caller,
     ) -> impl Future<Output = Result<Opened, Errno>> + Send;
     /// READ.
     fn read(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u32,
         reader: Reader,
@@ -159,7 +161,7 @@ pub trait Service: Send + Sync + 'static {
     /// WRITE: returns the number of bytes written.
     fn write(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
         flags: WriteFlags,
@@ -168,14 +170,14 @@ pub trait Service: Send + Sync + 'static {
     /// LSEEK for data or a hole.
     fn seek(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset_bytes: i64,
         target: SeekTarget,
     ) -> impl Future<Output = Result<i64, Errno>> + Send;
     /// FSYNC and FSYNCDIR.
-    fn fsync(&self, node: NodeId) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn fsync(&self, node: FuseNodeId) -> impl Future<Output = Result<(), Errno>> + Send;
     /// The same for fdatasync(2): timestamps need not become durable.
-    fn fdatasync(&self, node: NodeId) -> impl Future<Output = Result<(), Errno>> + Send {
+    fn fdatasync(&self, node: FuseNodeId) -> impl Future<Output = Result<(), Errno>> + Send {
         self.fsync(node)
     }
     /// SYNCFS: makes all completed writes durable.
@@ -183,35 +185,35 @@ pub trait Service: Send + Sync + 'static {
     /// READDIR: passes the entries after the cookie `after` to `add`, until it returns false.
     fn readdir(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> impl Future<Output = Result<(), Errno>> + Send;
     /// READDIRPLUS: the same with attributes. `add` takes no more than `count_max` entries.
     fn readdirplus(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         after: u64,
         count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> impl Future<Output = Result<(), Errno>> + Send;
     /// BMAP: the device offset of the byte at `offset_bytes`, in bytes; `None` if it is not mapped.
-    fn bmap(&self, _node: NodeId, _offset_bytes: u64) -> impl Future<Output = Result<Option<u64>, Errno>> + Send {
+    fn bmap(&self, _node: FuseNodeId, _offset_bytes: u64) -> impl Future<Output = Result<Option<u64>, Errno>> + Send {
         std::future::ready(Err(Errno::NOSYS))
     }
     /// STATFS.
-    fn statfs(&self) -> impl Future<Output = Result<StatfsAnswer, Errno>> + Send;
+    fn statfs(&self) -> impl Future<Output = Result<StatfsReply, Errno>> + Send;
 
     /// STATFS, for a service whose reply depends on the inode.
     #[doc(hidden)]
-    fn statfs_of(&self, _node: NodeId) -> impl Future<Output = Result<StatfsAnswer, Errno>> + Send {
+    fn statfs_of(&self, _node: FuseNodeId) -> impl Future<Output = Result<StatfsReply, Errno>> + Send {
         self.statfs()
     }
 
     /// SETXATTR. [`Errno::NOSYS`]: the kernel does not ask again.
     fn setxattr(
         &self,
-        _node: NodeId,
+        _node: FuseNodeId,
         _name: &[u8],
         _value: &[u8],
         _how: &SetXattr,
@@ -220,17 +222,17 @@ pub trait Service: Send + Sync + 'static {
         async { Err(Errno::NOSYS) }
     }
     /// GETXATTR: returns the whole value, whatever the size of the caller's buffer.
-    fn getxattr(&self, _node: NodeId, _name: &[u8]) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
+    fn getxattr(&self, _node: FuseNodeId, _name: &[u8]) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
     /// LISTXATTR: returns the names, each terminated by NUL.
-    fn listxattr(&self, _node: NodeId, _caller: Caller) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
+    fn listxattr(&self, _node: FuseNodeId, _caller: Caller) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
     /// REMOVEXATTR.
     fn removexattr(
         &self,
-        _node: NodeId,
+        _node: FuseNodeId,
         _name: &[u8],
         _process: Process,
     ) -> impl Future<Output = Result<(), Errno>> + Send {
@@ -241,7 +243,7 @@ pub trait Service: Send + Sync + 'static {
     /// [`Errno::NOSYS`] the kernel does not ask again.
     fn fallocate(
         &self,
-        _node: NodeId,
+        _node: FuseNodeId,
         _offset_bytes: u64,
         _len_bytes: u64,
         _how: Allocation,
@@ -255,8 +257,8 @@ pub trait Service: Send + Sync + 'static {
     /// ends the copy early. After [`Errno::NOSYS`] the kernel copies the data itself, and does not ask again.
     fn copy_file_range(
         &self,
-        _source: (NodeId, u64),
-        _target: (NodeId, u64),
+        _source: (FuseNodeId, u64),
+        _target: (FuseNodeId, u64),
         _len_bytes: u64,
         _caller: Caller,
         _interruption: Interruption,
@@ -267,11 +269,11 @@ pub trait Service: Send + Sync + 'static {
     /// IOCTL.
     fn ioctl(
         &self,
-        _node: NodeId,
+        _node: FuseNodeId,
         _request: Ioctl,
-        _asker: Asker,
+        _caller: IoctlCaller,
         _interruption: Interruption,
-    ) -> impl Future<Output = Result<IoctlAnswer, Errno>> + Send {
+    ) -> impl Future<Output = Result<IoctlReply, Errno>> + Send {
         async { Err(Errno::NOTTY) }
     }
 
@@ -284,26 +286,34 @@ pub trait Service: Send + Sync + 'static {
         false
     }
     /// GETLK: returns a lock that conflicts with this one, if any.
-    fn getlk(&self, _node: NodeId, _lock: Lock) -> impl Future<Output = Result<Option<Lock>, Errno>> + Send {
+    fn getlk(
+        &self,
+        _node: FuseNodeId,
+        _lock: AdvisoryLock,
+    ) -> impl Future<Output = Result<Option<AdvisoryLock>, Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
     /// SETLK, or SETLKW if `wait` is present. An interruption ends the wait with [`Errno::INTR`].
     fn setlk(
         &self,
-        _node: NodeId,
+        _node: FuseNodeId,
         _handle: u64,
-        _lock: Lock,
+        _lock: AdvisoryLock,
         _wait: Option<Interruption>,
     ) -> impl Future<Output = Result<(), Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
     /// FLUSH, if the service manages file locks: a descriptor was closed, which releases the owner's fcntl(2) locks on
     /// the file.
-    fn closed(&self, _node: NodeId, _owner: u64) -> impl Future<Output = ()> + Send {
+    fn closed(&self, _node: FuseNodeId, _owner: u64) -> impl Future<Output = ()> + Send {
         async {}
     }
     /// RELEASE: the last descriptor of an open file description was closed. `flock` is the owner of its flock(2) lock.
-    fn released(&self, _node: NodeId, _handle: u64, _flock: Option<u64>) -> impl Future<Output = ()> + Send {
+    fn released(&self, _node: FuseNodeId, _handle: u64, _flock: Option<u64>) -> impl Future<Output = ()> + Send {
         async {}
     }
+
+    // The released name of `set_notifier`, which calls this by default, so that an older implementation still works.
+    #[doc(hidden)]
+    fn tell_by(&self, _notifier: Notifier) {}
 }

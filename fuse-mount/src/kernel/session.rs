@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::drive::Driver;
+use super::drive::OperationDriver;
 use super::fuser::FuserSession;
-use super::interruption::UnderWay;
+use super::interruption::InFlightRequests;
 use super::native::intercept::Interceptor;
-use super::native::{NativeSession, Notifier, Waiting};
+use super::native::{NativeSession, Notifier, PendingDestroy};
 use super::service::Service;
 use super::{Transport, TransportOptions};
 
 /// A connection that has completed the INIT handshake. The mount is usable as soon as [`Session::run`] runs.
 pub struct Session<S: Service> {
     inner: Inner<S>,
-    driver: Driver,
+    driver: OperationDriver,
     service: Arc<S>,
 }
 
@@ -30,7 +30,7 @@ enum Inner<S: Service> {
 #[derive(Debug)]
 #[must_use = "umount(2) returns when it is dropped, so that everything has to be on disk before"]
 pub struct Ended {
-    _waiting: Option<Waiting>,
+    _destroy: Option<PendingDestroy>,
 }
 
 impl<S: Service> Session<S> {
@@ -50,7 +50,7 @@ impl<S: Service> Session<S> {
         options: TransportOptions,
         interceptor: Option<Arc<dyn Interceptor>>,
     ) -> io::Result<Self> {
-        let driver = Driver::new(runtime);
+        let driver = OperationDriver::new(runtime);
         let inner = match options.transport {
             Transport::Native => {
                 Inner::Native(NativeSession::open(fuse, Arc::clone(&service), driver.clone(), options, interceptor)?)
@@ -59,7 +59,7 @@ impl<S: Service> Session<S> {
         };
         let session = Self { inner, driver, service };
         if let Some(notifier) = session.notifier() {
-            session.service.tell_by(notifier);
+            session.service.set_notifier(notifier);
         }
         Ok(session)
     }
@@ -75,9 +75,9 @@ impl<S: Service> Session<S> {
 
     /// The requests in flight. With fuser, which does not expose them, this is always empty.
     #[must_use]
-    pub fn under_way(&self) -> Arc<UnderWay> {
+    pub fn in_flight(&self) -> Arc<InFlightRequests> {
         match &self.inner {
-            Inner::Native(session) => session.under_way(),
+            Inner::Native(session) => session.in_flight(),
             Inner::Fuser(_) => Arc::default(),
         }
     }
@@ -87,14 +87,14 @@ impl<S: Service> Session<S> {
     /// # Errors
     /// Those of reading from `/dev/fuse`, except the ones that signal an unmount.
     pub fn run(self) -> io::Result<Ended> {
-        let under_way = self.under_way();
+        let in_flight = self.in_flight();
         let served = match self.inner {
             Inner::Native(session) => session.run().map(Some),
             Inner::Fuser(session) => session.run().map(|()| None),
         };
-        under_way.abandon();
+        in_flight.abandon();
         self.service.ending();
         self.driver.wait_until_idle();
-        served.map(|waiting| Ended { _waiting: waiting })
+        served.map(|destroy| Ended { _destroy: destroy })
     }
 }

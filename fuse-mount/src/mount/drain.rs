@@ -38,8 +38,8 @@ pub(super) fn resume(point: &Path) {
 }
 
 fn is_alive(point: &Path) -> bool {
-    let ask = |daemon: Daemon| daemon.with_time_limit(REPLY_TIMEOUT).call_extended(ExtendedCommand::Failure);
-    Daemon::at(point).is_some_and(|daemon| !matches!(ask(daemon), Err(ControlError::Unreachable { .. })))
+    let ping = |daemon: Daemon| daemon.with_time_limit(REPLY_TIMEOUT).call_extended(ExtendedCommand::Failure);
+    Daemon::at(point).is_some_and(|daemon| !matches!(ping(daemon), Err(ControlError::Unreachable { .. })))
 }
 
 /// Sends the request in a thread. The channel closes when the daemon has replied or cannot be reached.

@@ -31,7 +31,7 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
     let was_read_only =
         rustix::fs::statvfs(&mount.point).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY));
     let (flags, read_only) = (request.options.flags, request.options.fs.read_only);
-    let change = |read_only| {
+    let set_daemon_read_only = |read_only| {
         daemon.call(Command::ReadOnly { read_only }).map_err(|error| match error {
             ControlError::Refused { errno, .. } if errno == Errno::ROFS.raw_os_error() => {
                 MountError::ReadOnlyFromTheStart { target: request.target.clone() }
@@ -39,35 +39,35 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
             error => refused(request, error),
         })
     };
-    let kernel = |flags: MountFlags| {
+    let set_kernel_flags = |flags: MountFlags| {
         syscall::remount(&mount.point, flags)
             .map_err(|source| MountError::Remount { target: request.target.clone(), source })
     };
     // The kernel must refuse changes before the daemon does, so that no request in flight fails.
     if read_only {
-        kernel(flags)?;
-        if let Err(error) = change(true) {
+        set_kernel_flags(flags)?;
+        if let Err(error) = set_daemon_read_only(true) {
             if !was_read_only {
-                kernel(flags - MountFlags::RDONLY)?;
+                set_kernel_flags(flags - MountFlags::RDONLY)?;
             }
             return Err(error);
         }
     } else {
-        change(false)?;
-        kernel(flags)?;
+        set_daemon_read_only(false)?;
+        set_kernel_flags(flags)?;
         // The daemon also watches the mount table, and may have seen the read-only flag between the two calls.
-        change(false)?;
+        set_daemon_read_only(false)?;
     }
     Ok(())
 }
 
 /// Fails if the request changes a setting that is fixed at mount time. It may repeat one, as mount(8) does with the
 /// options from fstab.
-fn refuse_changes(request: &MountRequest, settled: &Settings) -> Result<(), MountError> {
-    if settled.is_empty() {
+fn refuse_changes(request: &MountRequest, current: &Settings) -> Result<(), MountError> {
+    if current.is_empty() {
         return Ok(());
     }
-    match settings::first_change(&request.options, settled) {
+    match settings::first_change(&request.options, current) {
         Some((asked, there)) => Err(MountError::Settled { target: request.target.clone(), asked, there }),
         None => Ok(()),
     }

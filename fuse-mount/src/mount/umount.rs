@@ -9,7 +9,7 @@ use rustix::mount::UnmountFlags;
 use super::drain;
 use crate::error::MountError;
 use crate::system::mountinfo::{self, FsId};
-use crate::system::registry::{Registered, StandbySign, State};
+use crate::system::registry::{Registered, StandbyMarker, State};
 use crate::system::{connection, syscall, target};
 
 /// How to unmount.
@@ -36,11 +36,11 @@ pub enum Unmounted {
 ///
 /// # Errors
 /// No lunfs volume is mounted there, the mount is busy, or the daemon could not write everything.
-pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountError> {
+pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountError> {
     if !rustix::process::geteuid().is_root() {
         return Err(MountError::NotRoot);
     }
-    let mount = target::find_mount(what)?;
+    let mount = target::find_mount(path)?;
     if syscall::is_covered(&mount) {
         return Err(MountError::Covered { path: mount.point });
     }
@@ -54,7 +54,7 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         return Err(MountError::Frozen { path: mount.point, by: None });
     }
     // Read before the unmount, after which the daemon and its record may be gone.
-    let (daemon, has_lost) = (Registered::of(mount.fs), StandbySign::shows_loss(mount.fs));
+    let (daemon, has_lost) = (Registered::of(mount.fs), StandbyMarker::shows_loss(mount.fs));
     let is_urgent = options.lazy || options.force;
     let is_drained = daemon.as_ref().is_some_and(|daemon| drain::drain(&daemon.record, &mount.point, is_urgent));
     let mut flags = UnmountFlags::empty();
@@ -79,7 +79,7 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         return Ok(Unmounted::Elsewhere);
     }
     if let Some(daemon) = daemon {
-        finish(daemon)?;
+        await_daemon_exit(daemon)?;
     }
     if has_lost {
         let problem = "the daemon had died or was evicted before it committed them".to_owned();
@@ -94,7 +94,7 @@ fn is_mounted(fs: FsId) -> bool {
     connection::is_alive(fs).unwrap_or_else(|| mountinfo::is_in_any_namespace(fs))
 }
 
-fn finish(daemon: Registered) -> Result<(), MountError> {
+fn await_daemon_exit(daemon: Registered) -> Result<(), MountError> {
     let last = daemon.wait().map_err(MountError::system("waiting for the daemon"))?;
     match last.state {
         State::Clean => Ok(()),

@@ -16,7 +16,7 @@ use std::time::Duration;
 use fs_core::types::fast::HashMap;
 use parking_lot::Mutex;
 
-use processes::{Family, Processes};
+use processes::{ProcessInfo, ProcessTable};
 
 /// Init adopts orphans and starts all services, so it belongs to none of its children's programs.
 const INIT: u32 = 1;
@@ -38,12 +38,12 @@ impl ProgramId {
     /// The placeholder for all kernel threads. No real PID is that high.
     pub(crate) const KERNEL: Self = Self::Process((1 << 22) + 1);
     /// The placeholder for the processes that `/proc` does not show.
-    pub(crate) const UNSEEN: Self = Self::Process((1 << 22) + 2);
+    pub(crate) const INVISIBLE: Self = Self::Process((1 << 22) + 2);
     /// The placeholder for every program of the node.
     pub(crate) const ALL: Self = Self::Process((1 << 22) + 3);
 
-    pub(crate) const fn is_stand_in(self) -> bool {
-        matches!(self, Self::KERNEL | Self::UNSEEN | Self::ALL)
+    pub(crate) const fn is_placeholder(self) -> bool {
+        matches!(self, Self::KERNEL | Self::INVISIBLE | Self::ALL)
     }
 }
 
@@ -57,30 +57,31 @@ pub(crate) struct Author {
 }
 
 impl Author {
-    pub(crate) fn is_stand_in(&self) -> bool {
-        self.program.iter().any(|id| id.is_stand_in())
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.program.iter().any(|id| id.is_placeholder())
     }
 }
 
 /// A process and its ancestors, up to but excluding init or this daemon.
-pub(crate) struct Lineage {
-    pub(crate) processes: Vec<Family>,
+pub(crate) struct Ancestry {
+    pub(crate) processes: Vec<ProcessInfo>,
     /// The process is this daemon or descends from it.
     is_service: bool,
 }
 
-impl Lineage {
-    pub(crate) fn of(thread: u32, family: impl Fn(u32) -> Option<Family>) -> Self {
+impl Ancestry {
+    pub(crate) fn of(thread: u32, process_info: impl Fn(u32) -> Option<ProcessInfo>) -> Self {
         // The control groups of init and of this daemon never become empty, so they identify no program.
-        let shared_groups = [INIT, std::process::id()].map(|pid| family(pid).and_then(|it| it.group));
+        let shared_groups = [INIT, std::process::id()].map(|pid| process_info(pid).and_then(|it| it.group));
         let mut processes = Vec::new();
-        let mut next = family(thread).and_then(|it| if it.process == thread { Some(it) } else { family(it.process) });
+        let mut next =
+            process_info(thread).and_then(|it| if it.process == thread { Some(it) } else { process_info(it.process) });
         while let Some(mut process) = next.filter(|_| processes.len() < ANCESTORS_MAX) {
             if process.process == std::process::id() {
                 return Self { processes, is_service: true };
             }
             process.group = process.group.filter(|_| !shared_groups.contains(&process.group));
-            next = if process.parent > INIT { family(process.parent).filter(|it| !it.is_kernel) } else { None };
+            next = if process.parent > INIT { process_info(process.parent).filter(|it| !it.is_kernel) } else { None };
             processes.push(process);
         }
         Self { processes, is_service: false }
@@ -89,7 +90,7 @@ impl Lineage {
     /// The IDs of the process's own program.
     pub(crate) fn program(&self) -> Vec<ProgramId> {
         let mut ids = match self.processes.first() {
-            None => vec![ProgramId::UNSEEN],
+            None => vec![ProgramId::INVISIBLE],
             Some(first) if first.group.is_some() => ids_of(first).to_vec(),
             Some(_) => self.processes.iter().take_while(|it| it.group.is_none()).flat_map(ids_of).collect(),
         };
@@ -100,12 +101,12 @@ impl Lineage {
 
     /// Whether the process or one of its ancestors has an ID that satisfies `predicate`. Always false for the daemon's
     /// own descendants.
-    pub(crate) fn has(&self, is_meant: impl Fn(&ProgramId) -> bool) -> bool {
-        !self.is_service && self.processes.iter().flat_map(ids_of).any(|id| is_meant(&id))
+    pub(crate) fn has(&self, predicate: impl Fn(&ProgramId) -> bool) -> bool {
+        !self.is_service && self.processes.iter().flat_map(ids_of).any(|id| predicate(&id))
     }
 }
 
-fn ids_of(process: &Family) -> [ProgramId; 2] {
+fn ids_of(process: &ProcessInfo) -> [ProgramId; 2] {
     let own = ProgramId::Process(process.process);
     match process.group {
         _ if process.is_kernel => [ProgramId::KERNEL; 2],
@@ -117,9 +118,9 @@ fn ids_of(process: &Family) -> [ProgramId; 2] {
 
 /// A cache of facts about threads, each kept for at most [`THREADS_VALID`].
 #[derive(Debug, Default)]
-pub(crate) struct Recent<T>(Mutex<(Duration, HashMap<u32, T>)>);
+pub(crate) struct ThreadCache<T>(Mutex<(Duration, HashMap<u32, T>)>);
 
-impl<T: Clone> Recent<T> {
+impl<T: Clone> ThreadCache<T> {
     pub(crate) fn get(&self, thread: u32, now: Duration) -> Option<T> {
         let (since, known) = &mut *self.0.lock();
         if now > *since + THREADS_VALID {
@@ -144,19 +145,19 @@ impl<T: Clone> Recent<T> {
 /// Identifies the authors of requests.
 #[derive(Debug, Default)]
 pub(crate) struct Authors {
-    authors: Recent<Author>,
-    families: Recent<Option<Family>>,
+    authors: ThreadCache<Author>,
+    processes: ThreadCache<Option<ProcessInfo>>,
 }
 
 impl Authors {
-    pub(crate) fn of(&self, processes: &dyn Processes, thread: u32, now: Duration) -> Author {
+    pub(crate) fn of(&self, processes: &dyn ProcessTable, thread: u32, now: Duration) -> Author {
         self.authors.get_or(thread, now, || {
             if thread != 0 && processes.is_own(thread) {
                 return Author::default();
             }
-            let lineage = Lineage::of(thread, |pid| self.families.get_or(pid, now, || processes.family(pid)));
-            let pid = lineage.processes.first().map_or(0, |it| it.process);
-            Author { pid, program: lineage.program().into(), is_service: lineage.is_service }
+            let ancestry = Ancestry::of(thread, |pid| self.processes.get_or(pid, now, || processes.process_info(pid)));
+            let pid = ancestry.processes.first().map_or(0, |it| it.process);
+            Author { pid, program: ancestry.program().into(), is_service: ancestry.is_service }
         })
     }
 }

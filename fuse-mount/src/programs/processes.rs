@@ -13,7 +13,7 @@ const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 const KTHREADD: u32 = 2;
 
 /// The device number of a filesystem.
-pub type Device = (u32, u32);
+pub type DeviceNumber = (u32, u32);
 
 /// A shared or private mapping of a file.
 #[derive(Debug, Clone, Copy)]
@@ -29,7 +29,7 @@ pub struct Mapped {
 /// namespace.
 #[derive(Debug, Clone, Default)]
 #[doc(hidden)]
-pub struct Family {
+pub struct ProcessInfo {
     pub process: u32,
     pub parent: u32,
     pub session: u32,
@@ -42,14 +42,14 @@ pub struct Family {
 
 /// The processes of a host: `Proc`, or a simulation's model.
 #[doc(hidden)]
-pub trait Processes: std::fmt::Debug + Send + Sync {
+pub trait ProcessTable: std::fmt::Debug + Send + Sync {
     fn all(&self) -> Vec<u32>;
-    fn family(&self, thread: u32) -> Option<Family>;
+    fn process_info(&self, thread: u32) -> Option<ProcessInfo>;
     /// The inodes of `device` that a process has as open files, working directory, root or executable. Each comes with
     /// whether it is open `O_RDWR`.
-    fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)>;
+    fn open_files(&self, pid: u32, device: DeviceNumber) -> Vec<(u64, bool)>;
     /// The process's mappings of files on `device`. May block while the process waits for a page.
-    fn mappings(&self, pid: u32, device: Device) -> Vec<Mapped>;
+    fn mappings(&self, pid: u32, device: DeviceNumber) -> Vec<Mapped>;
     /// Whether a thread belongs to this daemon, or is a proxy worker that executes one of its calls.
     fn is_own(&self, thread: u32) -> bool;
     /// Starts `work` on a thread that may block.
@@ -59,17 +59,17 @@ pub trait Processes: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct Proc(pub(crate) tokio::runtime::Handle);
 
-impl Processes for Proc {
+impl ProcessTable for Proc {
     fn all(&self) -> Vec<u32> {
         proc::pids().unwrap_or_default()
     }
 
-    fn family(&self, thread: u32) -> Option<Family> {
+    fn process_info(&self, thread: u32) -> Option<ProcessInfo> {
         // Read the group first, so that a process that exits meanwhile does not appear to have none.
         let group = control_group(thread);
         let status = Status::of(thread)?;
         let parent = status.number("PPid")?;
-        Some(Family {
+        Some(ProcessInfo {
             process: status.number("Tgid")?,
             parent,
             session: status.number("NSsid").unwrap_or(0),
@@ -82,7 +82,7 @@ impl Processes for Proc {
         })
     }
 
-    fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)> {
+    fn open_files(&self, pid: u32, device: DeviceNumber) -> Vec<(u64, bool)> {
         let files = proc::open_files(pid).unwrap_or_default();
         let links = ["cwd", "root", "exe"].into_iter().map(|link| proc::path(pid, link)).chain(files);
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
@@ -95,7 +95,7 @@ impl Processes for Proc {
         links.filter_map(describe).collect()
     }
 
-    fn mappings(&self, pid: u32, device: Device) -> Vec<Mapped> {
+    fn mappings(&self, pid: u32, device: DeviceNumber) -> Vec<Mapped> {
         let all = proc::Mapping::all(pid, device).into_iter();
         all.map(|it| Mapped { inode: it.ino, is_shared: it.is_shared, can_store: it.can_store }).collect()
     }
@@ -127,8 +127,8 @@ mod tests {
     #[test]
     fn a_thread_belongs_to_its_running_process() {
         let proc = Proc(node::admin::runtime().unwrap().handle().clone());
-        let family = proc.family(rustix::thread::gettid().as_raw_pid().cast_unsigned()).unwrap();
-        assert_eq!((family.process, family.parent), (std::process::id(), std::os::unix::process::parent_id()));
-        assert!(!family.has_exited && !family.is_kernel);
+        let info = proc.process_info(rustix::thread::gettid().as_raw_pid().cast_unsigned()).unwrap();
+        assert_eq!((info.process, info.parent), (std::process::id(), std::os::unix::process::parent_id()));
+        assert!(!info.has_exited && !info.is_kernel);
     }
 }

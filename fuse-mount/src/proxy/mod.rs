@@ -20,13 +20,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use block::ofd::{self, Lock, Range};
+use block::ofd::{self, LockType, Range};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
 use support::proc;
 
-use socket::{MESSAGE_MAX_BYTES, Socket};
+use socket::{MESSAGE_MAX_BYTES, MessageSocket};
 
 /// The first command-line argument of a proxy. An optional second one is the number of the connection to watch.
 pub const ARGUMENT: &str = "--proxy";
@@ -42,11 +42,11 @@ const CONTINUE_AFTER: Duration = Duration::from_millis(500);
 
 static PROXY: Mutex<Option<Arc<Proxy>>> = Mutex::new(None);
 /// The thread IDs of the workers that are executing a call of this process.
-static WORKING: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+static BUSY_WORKERS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// Selects the module that decodes a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum CallKind {
     /// The worker also gets a descriptor of the connection.
     Notification,
     Probe,
@@ -64,26 +64,26 @@ struct Proxy {
 
 #[derive(Debug, Default)]
 struct State {
-    process: Option<Process>,
+    process: Option<ProxyProcess>,
     failed_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Process {
+struct ProxyProcess {
     child: Child,
-    control: Socket,
+    control: MessageSocket,
 }
 
 #[derive(Debug)]
 struct Worker {
-    socket: Socket,
+    socket: MessageSocket,
     process: Pid,
     thread: u32,
 }
 
 /// The byte of /dev/fuse that is locked for as long as a daemon or guardian holds the connection `number`. By it the
 /// proxy detects that both have exited.
-fn sign(number: u32) -> Range {
+fn holder_byte(number: u32) -> Range {
     Range { start: number.into(), len: 1 }
 }
 
@@ -92,8 +92,9 @@ fn sign(number: u32) -> Range {
 pub(crate) fn enable(served: BorrowedFd<'_>, clone: OwnedFd, number: u32, is_lazy: bool) {
     // The proxy sees the lock only through the same device node.
     let node = |fd: BorrowedFd<'_>| rustix::fs::fstat(fd).map(|stat| (stat.st_dev, stat.st_ino));
-    let is_signed = node(served) == node(clone.as_fd()) && ofd::try_lock(served, Lock::Shared, sign(number)).is_ok();
-    let watched = is_signed.then_some(number);
+    let is_locked =
+        node(served) == node(clone.as_fd()) && ofd::try_lock(served, LockType::Shared, holder_byte(number)).is_ok();
+    let watched = is_locked.then_some(number);
     let proxy = Arc::new(Proxy { fuse: clone, watched, idle: Mutex::default(), state: Mutex::default() });
     if !is_lazy {
         proxy.state.lock().process = proxy.spawn().ok();
@@ -103,18 +104,18 @@ pub(crate) fn enable(served: BorrowedFd<'_>, clone: OwnedFd, number: u32, is_laz
 
 /// Whether a request of `thread` comes from this daemon: from a worker on its behalf, or from one of its threads.
 pub(crate) fn is_own(thread: u32) -> bool {
-    WORKING.lock().contains(&thread) || proc::path("self", &format!("task/{thread}")).exists()
+    BUSY_WORKERS.lock().contains(&thread) || proc::path("self", &format!("task/{thread}")).exists()
 }
 
 /// Has a worker execute `request`, and returns its result. `None`: no proxy is enabled, or none works. Blocks, but a
 /// fatal signal ends the wait.
-pub(crate) fn call(kind: Kind, request: &[&[u8]]) -> Option<io::Result<Vec<u8>>> {
+pub(crate) fn call(kind: CallKind, request: &[&[u8]]) -> Option<io::Result<Vec<u8>>> {
     call_observed(kind, request, |_, _| {})
 }
 
 /// Like `call`. `observe` gets the worker's thread ID, with true before each attempt and with false after it.
 pub(crate) fn call_observed(
-    kind: Kind,
+    kind: CallKind,
     request: &[&[u8]],
     mut observe: impl FnMut(u32, bool),
 ) -> Option<io::Result<Vec<u8>>> {
@@ -127,10 +128,10 @@ pub(crate) fn call_observed(
     for _ in 0..ATTEMPTS_MAX {
         let worker = proxy.worker()?;
         observe(worker.thread, true);
-        WORKING.lock().push(worker.thread);
-        let sent = worker.socket.send(&message, (kind == Kind::Notification).then(|| proxy.fuse.as_fd()));
+        BUSY_WORKERS.lock().push(worker.thread);
+        let sent = worker.socket.send(&message, (kind == CallKind::Notification).then(|| proxy.fuse.as_fd()));
         let reply = sent.and_then(|()| receive(&worker.socket, worker.process));
-        WORKING.lock().retain(|thread| *thread != worker.thread);
+        BUSY_WORKERS.lock().retain(|thread| *thread != worker.thread);
         observe(worker.thread, false);
         let mut idle = proxy.idle.lock();
         match reply.ok().as_deref().and_then(worker::decode_reply) {
@@ -146,7 +147,7 @@ pub(crate) fn call_observed(
     None
 }
 
-fn receive(socket: &Socket, process: Pid) -> io::Result<Vec<u8>> {
+fn receive(socket: &MessageSocket, process: Pid) -> io::Result<Vec<u8>> {
     loop {
         match socket.receive() {
             // The open socket shows that the PID is still that of the proxy.
@@ -175,21 +176,21 @@ impl Proxy {
                 Err(error) => tracing::warn!(%error, "proxy process has failed; starting a new one"),
             }
         }
-        state.process.take().into_iter().for_each(Process::retire);
+        state.process.take().into_iter().for_each(ProxyProcess::retire);
         if state.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
             return None;
         }
         let worker = self.spawn().and_then(|process| state.process.insert(process).new_worker());
         if let Err(error) = &worker {
             tracing::error!(%error, "cannot start the proxy process, will retry; until then file sizes are not verified, and replacing the daemon may be slow");
-            state.process.take().into_iter().for_each(Process::retire);
+            state.process.take().into_iter().for_each(ProxyProcess::retire);
             state.failed_at = Some(Instant::now());
         }
         worker.ok()
     }
 
-    fn spawn(&self) -> io::Result<Process> {
-        let (control, theirs) = Socket::pair()?;
+    fn spawn(&self) -> io::Result<ProxyProcess> {
+        let (control, proxy_end) = MessageSocket::pair()?;
         // Inherited; see `worker::pin_namespace`.
         let _namespace = rustix::fs::open(worker::NAMESPACE, OFlags::RDONLY, Mode::empty());
         let child = Command::new("/proc/self/exe")
@@ -197,21 +198,21 @@ impl Proxy {
             .arg(ARGUMENT)
             .args(self.watched.map(|number| number.to_string()))
             .current_dir("/")
-            .stdin(OwnedFd::from(theirs))
+            .stdin(OwnedFd::from(proxy_end))
             .stdout(self.fuse.try_clone()?)
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()?;
-        Ok(Process { child, control })
+        Ok(ProxyProcess { child, control })
     }
 }
 
-impl Process {
+impl ProxyProcess {
     fn new_worker(&self) -> io::Result<Worker> {
-        let ((socket, theirs), process) = (Socket::pair()?, Pid::from_child(&self.child));
+        let ((socket, proxy_end), process) = (MessageSocket::pair()?, Pid::from_child(&self.child));
         socket.set_timeout(CONTINUE_AFTER)?;
-        self.control.send(&[0], Some(theirs.as_fd()))?;
-        drop(theirs);
+        self.control.send(&[0], Some(proxy_end.as_fd()))?;
+        drop(proxy_end);
         let thread = receive(&socket, process)?.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
         Ok(Worker { socket, process, thread: u32::from_ne_bytes(thread) })
     }

@@ -19,9 +19,9 @@ struct Rights {
 
 /// One end of a `SOCK_SEQPACKET` socket pair.
 #[derive(Debug)]
-pub(super) struct Socket(UnixStream);
+pub(super) struct MessageSocket(UnixStream);
 
-impl Socket {
+impl MessageSocket {
     pub(super) fn pair() -> io::Result<(Self, Self)> {
         let mut fds = [0; 2];
         // SAFETY: the call writes two descriptors to `fds`.
@@ -96,20 +96,20 @@ fn retry(mut call: impl FnMut() -> isize) -> io::Result<usize> {
     }
 }
 
-impl AsFd for Socket {
+impl AsFd for MessageSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-impl From<OwnedFd> for Socket {
+impl From<OwnedFd> for MessageSocket {
     fn from(fd: OwnedFd) -> Self {
         Self(fd.into())
     }
 }
 
-impl From<Socket> for OwnedFd {
-    fn from(socket: Socket) -> Self {
+impl From<MessageSocket> for OwnedFd {
+    fn from(socket: MessageSocket) -> Self {
         socket.0.into()
     }
 }

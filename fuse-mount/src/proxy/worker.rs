@@ -9,11 +9,11 @@ use std::sync::mpsc::channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use block::ofd::{self, Lock};
+use block::ofd::{self, LockType};
 use support::proc;
 
-use super::socket::Socket;
-use super::{Kind, sign};
+use super::socket::MessageSocket;
+use super::{CallKind, holder_byte};
 
 pub(super) const NAMESPACE: &str = "/proc/thread-self/ns/mnt";
 const STACK_BYTES: usize = 256 << 10;
@@ -21,7 +21,7 @@ const STACK_BYTES: usize = 256 << 10;
 const POLL: Duration = Duration::from_millis(20);
 
 /// Executes a call. The descriptor is that of the connection, for a notification.
-pub(crate) type Execute = fn(Kind, &[u8], Option<OwnedFd>) -> io::Result<Vec<u8>>;
+pub(crate) type Execute = fn(CallKind, &[u8], Option<OwnedFd>) -> io::Result<Vec<u8>>;
 
 /// Starts a worker for each socket that arrives on standard input. Returns when the daemon has gone and all workers
 /// have finished.
@@ -30,7 +30,7 @@ pub(crate) type Execute = fn(Kind, &[u8], Option<OwnedFd>) -> io::Result<Vec<u8>
 /// therefore never end the connection, nor the request that the notification waits for. So this function calls `abort`
 /// as soon as no daemon or guardian holds the connection `watched`. Standard output is a descriptor of it.
 pub(crate) fn serve(execute: Execute, watched: Option<u32>, abort: impl FnOnce()) -> io::Result<()> {
-    let control = Socket::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let control = MessageSocket::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut workers: Vec<JoinHandle<()>> = Vec::new();
     while let Ok((_, socket)) = control.receive() {
         workers.retain(|worker| !worker.is_finished());
@@ -39,7 +39,7 @@ pub(crate) fn serve(execute: Execute, watched: Option<u32>, abort: impl FnOnce()
     }
     let Some(number) = watched else { return Ok(()) };
     while workers.iter().any(|worker| !worker.is_finished()) {
-        if ofd::try_lock(io::stdout(), Lock::Exclusive, sign(number)).is_ok() {
+        if ofd::try_lock(io::stdout(), LockType::Exclusive, holder_byte(number)).is_ok() {
             abort();
             break;
         }
@@ -70,7 +70,7 @@ fn start(socket: &OwnedFd, execute: Execute) -> io::Result<JoinHandle<()>> {
 }
 
 /// Returns this thread's copy of `kept`, and closes its other descriptors.
-fn isolate(kept: RawFd) -> io::Result<Socket> {
+fn isolate(kept: RawFd) -> io::Result<MessageSocket> {
     // SAFETY: this thread uses only `kept` and the descriptors that it gets afterwards, and passes none to another.
     if unsafe { libc::unshare(libc::CLONE_FILES | libc::CLONE_FS) } != 0 {
         return Err(io::Error::last_os_error());
@@ -81,15 +81,16 @@ fn isolate(kept: RawFd) -> io::Result<Socket> {
         unsafe { libc::close(fd) };
     }
     // SAFETY: the caller's descriptor was open when the table was copied, and nothing owns the copy.
-    Ok(Socket::from(unsafe { OwnedFd::from_raw_fd(kept) }))
+    Ok(MessageSocket::from(unsafe { OwnedFd::from_raw_fd(kept) }))
 }
 
-fn work(socket: &Socket, execute: Execute) -> io::Result<()> {
+fn work(socket: &MessageSocket, execute: Execute) -> io::Result<()> {
     socket.send(&rustix::thread::gettid().as_raw_pid().to_ne_bytes(), None)?;
     loop {
         let (message, fuse) = socket.receive()?;
         let (&tag, request) = message.split_first().ok_or(io::ErrorKind::InvalidData)?;
-        let kind = [Kind::Notification, Kind::Probe, Kind::Mount].into_iter().find(|kind| *kind as u8 == tag);
+        let kind =
+            [CallKind::Notification, CallKind::Probe, CallKind::Mount].into_iter().find(|kind| *kind as u8 == tag);
         socket.send(&encode_reply(execute(kind.ok_or(io::ErrorKind::InvalidData)?, request, fuse)), None)?;
     }
 }

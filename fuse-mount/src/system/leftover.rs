@@ -19,7 +19,7 @@ use crate::system::registry::{Registered, State};
 pub fn clear_target(point: &Path) -> Result<(), MountError> {
     // Dead mounts can be stacked. mountinfo is read again each time, because a lazy unmount may remove several.
     while let Some(dead) = read()?.iter().rev().find(|mount| mount.point == point && is_dead(mount)) {
-        clear(dead)?;
+        detach(dead)?;
     }
     Ok(())
 }
@@ -78,8 +78,8 @@ pub(crate) fn wait_for_killed(point: &Path) -> Result<(), MountError> {
 /// # Errors
 /// One of them cannot be unmounted.
 pub fn clear_device(device: &Path) -> Result<(), MountError> {
-    for mount in read()?.iter().rev().filter(|mount| mount.is_ours() && is_same(&mount.source, device)) {
-        clear(mount)?;
+    for mount in read()?.iter().rev().filter(|mount| mount.is_ours() && is_same_device(&mount.source, device)) {
+        detach(mount)?;
     }
     Ok(())
 }
@@ -111,7 +111,7 @@ fn is_without_daemon(point: &Path) -> bool {
     rustix::fs::statfs(point).is_err_and(|errno| target::is_dead(&errno.into()))
 }
 
-fn clear(dead: &Mount) -> Result<(), MountError> {
+fn detach(dead: &Mount) -> Result<(), MountError> {
     tracing::warn!(mount_point = %dead.point.display(), "detaching a stale mount whose daemon has died");
     // The connection of a dead daemon has ended, unless another process still has it open.
     if let Err(error) = connection::abort(dead.fs) {
@@ -125,7 +125,7 @@ fn clear(dead: &Mount) -> Result<(), MountError> {
 }
 
 /// Whether two paths refer to the same device or image file.
-fn is_same(one: &Path, other: &Path) -> bool {
+fn is_same_device(one: &Path, other: &Path) -> bool {
     if one == other {
         return true;
     }

@@ -77,7 +77,7 @@ impl Default for Options {
 }
 
 /// Options that mount(8), systemd and fstab handle, and defaults.
-const FOR_OTHERS: &[&str] = &[
+const IGNORED_GENERIC: &[&str] = &[
     "defaults",
     "auto",
     "noauto",
@@ -98,7 +98,7 @@ const FOR_OTHERS: &[&str] = &[
 ];
 
 /// Options of mount.gfs2 that are accepted and ignored, so that an existing fstab line keeps working.
-const MEANINGLESS: &[&str] = &[
+const IGNORED_GFS2: &[&str] = &[
     "barrier",
     "nobarrier",
     "debug",
@@ -115,7 +115,7 @@ const MEANINGLESS: &[&str] = &[
 ];
 
 /// The same for options with a value.
-const MEANINGLESS_WITH_VALUE: &[&str] = &[
+const IGNORED_WITH_VALUE: &[&str] = &[
     "lockproto",
     "locktable",
     "hostdata",
@@ -132,7 +132,7 @@ const MEANINGLESS_WITH_VALUE: &[&str] = &[
 ];
 
 /// Options that are recognised but not supported, each with the reason.
-const NOT_YET: &[(&str, &str)] =
+const UNSUPPORTED: &[(&str, &str)] =
     &[("meta", "the metadata filesystem cannot be mounted"), ("iface", "addr=IP selects the address instead")];
 
 /// Contexts of security modules, which the kernel reads itself.
@@ -198,8 +198,8 @@ impl Options {
 
     fn apply(&mut self, option: &str) -> Result<(), MountError> {
         let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
-        let usual = value.and_then(|value| respelled(name, value));
-        let value = usual.as_deref().or(value);
+        let canonical = value.and_then(|value| canonical_value(name, value));
+        let value = canonical.as_deref().or(value);
         self.mentioned.extend(settings::of_option(name));
         if matches!(
             name,
@@ -223,9 +223,9 @@ impl Options {
             ("noatime", None) => self.set_atime(AtimePolicy::Noatime, MountFlags::NOATIME),
             ("strictatime", None) => self.set_atime(AtimePolicy::Strictatime, MountFlags::STRICTATIME),
             // Each of these cancels one atime policy, and restores the default.
-            ("atime", None) => self.no_longer(MountFlags::NOATIME),
-            ("norelatime", None) => self.no_longer(MountFlags::RELATIME),
-            ("nostrictatime", None) => self.no_longer(MountFlags::STRICTATIME),
+            ("atime", None) => self.cancel_atime(MountFlags::NOATIME),
+            ("norelatime", None) => self.cancel_atime(MountFlags::RELATIME),
+            ("nostrictatime", None) => self.cancel_atime(MountFlags::STRICTATIME),
             ("user" | "users", None) => self.flags |= MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC,
             ("owner" | "group", None) => self.flags |= MountFlags::NOSUID | MountFlags::NODEV,
             ("foreground", None) => self.foreground = true,
@@ -235,8 +235,8 @@ impl Options {
             ("nosuiddir", None) => self.fs.new_owner = NewOwner::Maker,
             ("acl", None) => self.fs.acl = true,
             ("noacl", None) => self.fs.acl = false,
-            ("quota", None) => self.fs.quota = quota::Mode::On,
-            ("noquota", None) => self.fs.quota = quota::Mode::Off,
+            ("quota", None) => self.fs.quota = quota::QuotaMode::On,
+            ("noquota", None) => self.fs.quota = quota::QuotaMode::Off,
             ("quota", Some(value)) => self.fs.quota = quota_mode(option, value)?,
             ("quota_quantum", Some(value)) => self.fs.quota_quantum = seconds(option, value)?,
             // `lock_nolock` is GFS2's name for single-node mode.
@@ -320,16 +320,16 @@ impl Options {
             self.flags.set(flag, set);
             return Ok(());
         }
-        if FOR_OTHERS.contains(&option)
-            || MEANINGLESS.contains(&option)
-            || MEANINGLESS_WITH_VALUE.contains(&name)
+        if IGNORED_GENERIC.contains(&option)
+            || IGNORED_GFS2.contains(&option)
+            || IGNORED_WITH_VALUE.contains(&name)
             || name.starts_with("x-")
             || name.starts_with("X-")
         {
             self.ignored.push(option.to_owned());
             return Ok(());
         }
-        match NOT_YET.iter().find(|(known, _)| *known == option || *known == name) {
+        match UNSUPPORTED.iter().find(|(known, _)| *known == option || *known == name) {
             Some((_, reason)) => Err(MountError::NotYet { option: option.to_owned(), reason }),
             None => Err(MountError::UnknownOption(option.to_owned())),
         }
@@ -341,7 +341,7 @@ impl Options {
         self.flags |= flag;
     }
 
-    fn no_longer(&mut self, flag: MountFlags) {
+    fn cancel_atime(&mut self, flag: MountFlags) {
         if !self.flags.intersects(ATIME_FLAGS - flag) {
             self.set_atime(AtimePolicy::Relatime, MountFlags::RELATIME);
         }
@@ -412,7 +412,7 @@ fn milliseconds(text: &str) -> Option<u32> {
 }
 
 /// The canonical spelling of a value that has several, so that a remount can compare it.
-fn respelled(name: &str, value: &str) -> Option<String> {
+fn canonical_value(name: &str, value: &str) -> Option<String> {
     match name {
         "lease" | "dead_after" if value.parse::<f64>().is_err() => {
             Some((f64::from(milliseconds(value)?) / 1000.0).to_string())
@@ -465,12 +465,12 @@ fn data_order(option: &str, value: &str) -> Result<DataOrder, MountError> {
     }
 }
 
-fn quota_mode(option: &str, value: &str) -> Result<quota::Mode, MountError> {
+fn quota_mode(option: &str, value: &str) -> Result<quota::QuotaMode, MountError> {
     match value {
-        "off" => Ok(quota::Mode::Off),
-        "account" => Ok(quota::Mode::Account),
-        "on" => Ok(quota::Mode::On),
-        "quiet" => Ok(quota::Mode::Quiet),
+        "off" => Ok(quota::QuotaMode::Off),
+        "account" => Ok(quota::QuotaMode::Account),
+        "on" => Ok(quota::QuotaMode::On),
+        "quiet" => Ok(quota::QuotaMode::Quiet),
         _ => Err(MountError::BadValue { option: option.to_owned(), expected: "expected off, account, on or quiet" }),
     }
 }

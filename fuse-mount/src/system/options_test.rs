@@ -5,7 +5,7 @@ fn parse(list: &str) -> Result<Options, MountError> {
 }
 
 #[test]
-fn a_usual_line_of_fstab_is_understood() {
+fn typical_fstab_line_is_parsed() {
     let options =
         parse("defaults,_netdev,nofail,x-systemd.requires=iscsid.service,comment=a b,noatime,single").unwrap();
     assert!(options.single);
@@ -15,7 +15,7 @@ fn a_usual_line_of_fstab_is_understood() {
 }
 
 #[test]
-fn an_old_line_of_gfs2_goes_on_working() {
+fn gfs2_fstab_line_is_accepted() {
     let old = "lockproto=lock_dlm,locktable=a:b,hostdata=jid=0:id=1,localflocks,debug,acl,num_glockd=3,statfs_quantum=30,quota=off,single";
     assert!(parse(old).unwrap().single);
     assert!(parse("lockproto=lock_nolock").unwrap().single && !parse("lockproto=lock_dlm").unwrap().single);
@@ -36,10 +36,10 @@ fn the_last_of_contradicting_options_counts() {
 #[test]
 fn quotas_are_off_unless_asked_for() {
     let mode = |list| parse(list).unwrap().fs.quota;
-    assert_eq!(mode("single"), quota::Mode::Off);
-    assert_eq!([mode("quota"), mode("quota=on")], [quota::Mode::On; 2]);
-    assert_eq!([mode("quota,noquota"), mode("quota=on,quota=off")], [quota::Mode::Off; 2]);
-    assert_eq!([mode("quota=account"), mode("quota=quiet")], [quota::Mode::Account, quota::Mode::Quiet]);
+    assert_eq!(mode("single"), quota::QuotaMode::Off);
+    assert_eq!([mode("quota"), mode("quota=on")], [quota::QuotaMode::On; 2]);
+    assert_eq!([mode("quota,noquota"), mode("quota=on,quota=off")], [quota::QuotaMode::Off; 2]);
+    assert_eq!([mode("quota=account"), mode("quota=quiet")], [quota::QuotaMode::Account, quota::QuotaMode::Quiet]);
     assert_eq!(parse("quota_quantum=5").unwrap().fs.quota_quantum, Duration::from_secs(5));
     for wrong in ["quota=", "quota=yes", "quota_quantum=0", "quota_quantum=x"] {
         assert!(matches!(parse(wrong), Err(MountError::BadValue { .. })), "{wrong}");
@@ -70,14 +70,14 @@ fn the_transport_is_native_unless_another_one_is_asked_for() {
 }
 
 #[test]
-fn freed_blocks_are_discarded_where_that_is_asked_for() {
+fn discard_is_off_by_default() {
     assert!(!parse("single").unwrap().fs.discard);
     assert!(parse("discard").unwrap().fs.discard);
     assert!(!parse("discard,nodiscard").unwrap().fs.discard);
 }
 
 #[test]
-fn what_is_synchronous_is_told_to_kernel_and_filesystem() {
+fn sync_and_dirsync_set_kernel_flags_and_filesystem_options() {
     let read = |list| {
         let options = parse(list).unwrap();
         (options.flags, options.fs.synchronous)
@@ -96,7 +96,7 @@ fn the_kernels_own_options_reach_the_kernel() {
 }
 
 #[test]
-fn setuid_directories_hand_down_their_owner_where_that_is_asked_for() {
+fn suiddir_makes_new_files_inherit_the_owner() {
     let owner = |list| parse(list).unwrap().fs.new_owner;
     assert_eq!([owner("single"), owner("suiddir,nosuiddir")], [NewOwner::Maker; 2]);
     assert_eq!(owner("suiddir"), NewOwner::SetuidDirectory);
@@ -111,7 +111,7 @@ fn data_is_ordered_unless_asked_otherwise() {
 }
 
 #[test]
-fn who_does_not_replay_journals_writes_nothing() {
+fn norecovery_implies_read_only() {
     for option in ["norecovery", "spectator", "rw,norecovery", "spectator,rw"] {
         let options = parse(option).unwrap();
         assert_eq!(options.fs.replay, Replay::Never, "{option}");
@@ -121,14 +121,14 @@ fn who_does_not_replay_journals_writes_nothing() {
 }
 
 #[test]
-fn no_error_takes_a_machine_down() {
+fn errors_panic_is_refused() {
     assert!(parse("errors=withdraw").is_ok());
     assert!(matches!(parse("errors=panic"), Err(MountError::Panic)));
     assert!(matches!(parse("errors=remount-ro"), Err(MountError::UnknownOption(_))));
 }
 
 #[test]
-fn what_cannot_be_honoured_is_refused_by_name() {
+fn unsupported_options_are_refused_by_name() {
     for option in ["meta", "iface=eth0"] {
         match parse(option) {
             Err(MountError::NotYet { option: named, .. }) => assert_eq!(named, option),
@@ -138,7 +138,7 @@ fn what_cannot_be_honoured_is_refused_by_name() {
 }
 
 #[test]
-fn a_node_says_how_others_know_it() {
+fn node_addr_and_port_set_the_identity() {
     let identity = parse("node=a,addr=192.0.2.1,addr=2001:db8::1,port=7000").unwrap().identity;
     assert_eq!((identity.name.as_deref(), identity.addresses.len(), identity.port), (Some("a"), 2, 7000));
     assert!(matches!(parse("addr=nowhere"), Err(MountError::BadValue { .. })));
@@ -162,7 +162,7 @@ fn dead_after_shortens_the_default_lease_and_refuses_a_longer_explicit_one() {
 }
 
 #[test]
-fn a_node_says_what_it_wants_of_leases_and_fencing() {
+fn lease_and_fence_are_parsed_and_validated() {
     let identity = parse(r#"lease=2.5,fence="agent:fence_virt,port=a""#).unwrap().identity;
     assert_eq!(identity.lease.unwrap().as_ms(), 2500);
     assert!(matches!(identity.fencing.method, Method::Agent(agent) if agent.program == "fence_virt"));

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::mountinfo::{self, FsId};
 use super::syscall;
-use crate::proxy::{self, Kind};
+use crate::proxy::{self, CallKind};
 
 /// A call to a function of [`syscall`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) enum Call {
+pub(crate) enum MountCall {
     Unmount,
     /// Unmounts although the mount is in use.
     Detach,
@@ -23,11 +23,11 @@ pub(crate) enum Call {
     SetReadOnly(u32),
 }
 
-impl Call {
+impl MountCall {
     /// Executes the call on `fs` in the proxy, or in this process if there is no proxy. Blocks.
-    pub(crate) fn on(self, fs: FsId) -> io::Result<()> {
+    pub(crate) fn run_on(self, fs: FsId) -> io::Result<()> {
         let request = serde_json::to_vec(&(self, fs.major, fs.minor))?;
-        proxy::call(Kind::Mount, &[&request]).unwrap_or_else(|| execute(&request)).map(drop)
+        proxy::call(CallKind::Mount, &[&request]).unwrap_or_else(|| execute(&request)).map(drop)
     }
 }
 
@@ -36,11 +36,11 @@ pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
     let (call, major, minor) = serde_json::from_slice(request)?;
     let fs = FsId { major, minor };
     match call {
-        Call::Unmount => syscall::unmount_all(fs, UnmountFlags::empty())?,
-        Call::Detach => syscall::unmount_all(fs, UnmountFlags::DETACH | UnmountFlags::FORCE)?,
-        Call::Sync => syscall::sync(fs)?,
-        Call::ForgetUnused => syscall::forget_unused(fs)?,
-        Call::SetReadOnly(id) => {
+        MountCall::Unmount => syscall::unmount_all(fs, UnmountFlags::empty())?,
+        MountCall::Detach => syscall::unmount_all(fs, UnmountFlags::DETACH | UnmountFlags::FORCE)?,
+        MountCall::Sync => syscall::sync(fs)?,
+        MountCall::ForgetUnused => syscall::forget_unused(fs)?,
+        MountCall::SetReadOnly(id) => {
             let mount = mountinfo::read()?.into_iter().find(|mount| mount.id == id && mount.fs == fs);
             syscall::set_fs_read_only(&mount.ok_or(io::ErrorKind::NotFound)?)?;
         }

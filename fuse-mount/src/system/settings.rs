@@ -112,20 +112,20 @@ pub fn of(options: &Options) -> Settings {
 /// The first option in `requested` that would change a setting: the requested option, and the current one if there is
 /// any.
 #[must_use]
-pub fn first_change(asked: &Options, settled: &Settings) -> Option<(String, Option<String>)> {
-    let wanted = of(asked);
-    asked.mentioned.iter().find_map(|name| {
-        let (wanted, settled) = (wanted.get(*name), settled.get(*name));
-        (wanted != settled).then(|| (wanted.map_or_else(|| (*name).to_owned(), String::clone), settled.cloned()))
+pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
+    let wanted = of(requested);
+    requested.mentioned.iter().find_map(|name| {
+        let (wanted, current) = (wanted.get(*name), current.get(*name));
+        (wanted != current).then(|| (wanted.map_or_else(|| (*name).to_owned(), String::clone), current.cloned()))
     })
 }
 
-const fn quota_name(mode: quota::Mode) -> &'static str {
+const fn quota_name(mode: quota::QuotaMode) -> &'static str {
     match mode {
-        quota::Mode::Off => "off",
-        quota::Mode::Account => "account",
-        quota::Mode::On => "on",
-        quota::Mode::Quiet => "quiet",
+        quota::QuotaMode::Off => "off",
+        quota::QuotaMode::Account => "account",
+        quota::QuotaMode::On => "on",
+        quota::QuotaMode::Quiet => "quiet",
     }
 }
 
@@ -145,8 +145,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mentioned_and_differs_is_a_change() {
-        let settled = of(&parse("single,commit=30,noacl,dirsync,norecovery,context=\"a,b\""));
+    fn only_a_mentioned_setting_that_differs_is_a_change() {
+        let current = of(&parse("single,commit=30,noacl,dirsync,norecovery,context=\"a,b\""));
         for same in [
             "",
             "ro,noatime",
@@ -157,7 +157,7 @@ mod tests {
             "context=\"a,b\"",
             "single,lockproto=lock_nolock",
         ] {
-            assert_eq!(first_change(&parse(same), &settled), None, "{same}");
+            assert_eq!(first_change(&parse(same), &current), None, "{same}");
         }
         for (other, wanted, there) in [
             ("commit=31", "commit=31", Some("commit=30")),
@@ -171,7 +171,7 @@ mod tests {
             ("port=7", "port=7", None),
         ] {
             let change = (wanted.to_owned(), there.map(str::to_owned));
-            assert_eq!(first_change(&parse(other), &settled), Some(change), "{other}");
+            assert_eq!(first_change(&parse(other), &current), Some(change), "{other}");
         }
         let change = first_change(&parse("norecovery"), &of(&parse("single")));
         assert_eq!(change, Some(("norecovery".to_owned(), None)));

@@ -35,7 +35,7 @@ pub fn enter(kind: FsType, device: &Path, target: &Path, options: &[String]) {
 pub fn leave(device: &Path, target: &Path) {
     let lines = lines_of(target);
     // Another filesystem may have been mounted there meanwhile.
-    if !lines.is_empty() && lines.iter().all(|line| has(line, "SRC=", device)) {
+    if !lines.is_empty() && lines.iter().all(|line| has_field(line, "SRC=", device)) {
         run("umount", ["-i", "--fake"].map(OsStr::new).into_iter().chain([target.as_os_str()]));
     }
 }
@@ -52,12 +52,12 @@ fn run<'a>(program: &str, arguments: impl Iterator<Item = &'a OsStr>) {
 
 fn lines_of(target: &Path) -> Vec<String> {
     let table = std::fs::read_to_string(TABLE).unwrap_or_default();
-    table.lines().filter(|line| has(line, "TARGET=", target)).map(str::to_owned).collect()
+    table.lines().filter(|line| has_field(line, "TARGET=", target)).map(str::to_owned).collect()
 }
 
 /// Whether `field` of a line has the value `path`. Paths that the table escapes are not recognised; their lines stay
 /// until the next boot.
-fn has(line: &str, field: &str, path: &Path) -> bool {
+fn has_field(line: &str, field: &str, path: &Path) -> bool {
     line.split(' ').any(|found| found.strip_prefix(field).is_some_and(|found| Path::new(found) == path))
 }
 
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_line_is_recognised_by_its_fields() {
         let line = "ID=3 SRC=/dev/b TARGET=/mnt/b ROOT=/ OPTS=uhelper=lunfs";
-        assert!(has(line, "SRC=", Path::new("/dev/b")) && has(line, "TARGET=", Path::new("/mnt/b")));
-        assert!(!has(line, "SRC=", Path::new("/dev")) && !has(line, "TARGET=", Path::new("/dev/b")));
+        assert!(has_field(line, "SRC=", Path::new("/dev/b")) && has_field(line, "TARGET=", Path::new("/mnt/b")));
+        assert!(!has_field(line, "SRC=", Path::new("/dev")) && !has_field(line, "TARGET=", Path::new("/dev/b")));
     }
 }

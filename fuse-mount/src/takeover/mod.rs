@@ -14,14 +14,16 @@
 //! filesystem only as a [`TrackedService`].
 
 mod ledger;
+mod service;
 mod standby;
 #[doc(hidden)]
 pub(crate) mod stepped;
-mod successor;
 mod suspects;
 mod tracker;
 
-pub(crate) use ledger::{DentryStore, Field, Ledger, StoredDentry};
-pub(crate) use standby::Standby;
-pub(crate) use successor::{DIRECTORY_LOCK, Granted, Host, Inherited, Peers, Successor, Unsynced};
-pub(crate) use tracker::{Inventory, Tracker, listed};
+pub(crate) use ledger::{DentryStore, HeaderField, Ledger, StoredDentry};
+pub(crate) use service::{
+    DIRECTORY_LOCK, GrantedLock, InheritedInode, SurvivorLocks, TrackedService, TrackerHost, UnsyncedState,
+};
+pub(crate) use standby::ConnectionStandby;
+pub(crate) use tracker::{Inventory, Tracker, listed_inodes};

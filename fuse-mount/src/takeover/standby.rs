@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use support::proc;
 
-use super::ledger::{Field, Ledger, Slot, state};
+use super::ledger::{HeaderField, Ledger, RequestSlot, state};
 use super::suspects;
-use super::tracker::{has_unsynced, listed, mark_unwritten};
+use super::tracker::{has_unsynced, listed_inodes, mark_unwritten};
 use crate::kernel::native::abi::UNIQUE_INTERRUPT;
-use crate::kernel::native::{Buffer, Channel, Notifier, Opcode, Received, Stoppable};
-use crate::kernel::patience::{is_exiting, is_killed};
-use crate::kernel::{Errno, NodeId};
+use crate::kernel::native::{Buffer, FuseChannel, Notifier, Opcode, Received, StoppableThreads};
+use crate::kernel::signals::{is_exiting, is_killed};
+use crate::kernel::{Errno, FuseNodeId};
 
 /// Larger than any request.
 const BUFFER_BYTES: u32 = 1 << 20;
@@ -39,47 +39,47 @@ const RESTART_MAX: Duration = Duration::from_secs(5);
 
 /// A running standby, with the threads that read requests and watch for signals.
 #[derive(Debug)]
-pub(crate) struct Standby {
+pub(crate) struct ConnectionStandby {
     pub(crate) shared: Arc<Shared>,
-    threads: Stoppable,
+    threads: StoppableThreads,
 }
 
 /// The state and the decisions of a standby, without its threads.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct Shared {
-    channel: Arc<Channel>,
+    channel: Arc<FuseChannel>,
     pub(super) ledger: Arc<Ledger>,
     /// The requests that the kernel waits for.
-    waiting: Mutex<Vec<Slot>>,
+    waiting: Mutex<Vec<RequestSlot>>,
     /// The previous daemon is exiting for a restart, and writes all its changes.
     is_restart: bool,
     /// The inodes that may have file locks, so that the next daemon needs their FLUSH requests. Each has the lock
     /// owners for which a FLUSH is deferred and no lock request has followed.
-    locked: Mutex<HashMap<NodeId, HashSet<u64>>>,
+    locked: Mutex<HashMap<FuseNodeId, HashSet<u64>>>,
     /// The kernel may still have pages of the previous daemon.
     has_old_pages: AtomicBool,
     /// The files on which a write through the page cache has failed. The kernel then reads those pages again even if
     /// they are dirty. An invalidation that skipped the pages of that READ would miss the stores that the READ
     /// overwrites.
-    rereading: Mutex<HashSet<NodeId>>,
-    is_over: AtomicBool,
+    rereading: Mutex<HashSet<FuseNodeId>>,
+    is_disconnected: AtomicBool,
     /// Requests fail instead of waiting.
     is_failing: AtomicBool,
     /// The requests of mount(8) and umount(8), and the time at which they fail.
-    administrative: Mutex<Vec<Slot>>,
-    patient_until: Instant,
+    administrative: Mutex<Vec<RequestSlot>>,
+    administrative_deadline: Instant,
 }
 
-impl Standby {
+impl ConnectionStandby {
     /// Takes over a connection that no other process reads. `is_restart`: the daemon writes all its changes, and its
     /// file locks will be restored. `has_old_pages`: [`ConnectionStandby::invalidate_pages`] follows.
     ///
     /// # Errors
     /// Those of mapping the ledger and of starting threads.
     pub(crate) fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
-        let shared = Arc::new(Shared::new(Channel::new(fuse), ledger, is_restart, has_old_pages)?);
-        let (threads, reader, poller) = (Stoppable::default(), Arc::clone(&shared), Arc::clone(&shared));
+        let shared = Arc::new(Shared::new(FuseChannel::new(fuse), ledger, is_restart, has_old_pages)?);
+        let (threads, reader, poller) = (StoppableThreads::default(), Arc::clone(&shared), Arc::clone(&shared));
         threads.spawn("lunfs-standby".to_owned(), move |is_stopping| reader.read(is_stopping))?;
         let polling = threads.spawn("lunfs-signals".to_owned(), move |is_stopping| {
             while !is_stopping.load(Ordering::SeqCst) {
@@ -93,8 +93,8 @@ impl Standby {
     }
 
     /// Whether the volume has been unmounted, or its connection aborted.
-    pub(crate) fn is_over(&self) -> bool {
-        self.shared.is_over.load(Ordering::SeqCst)
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.shared.is_disconnected.load(Ordering::SeqCst)
     }
 
     /// The number of requests that wait for the next daemon.
@@ -104,7 +104,7 @@ impl Standby {
 
     /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
     pub(crate) fn invalidate_pages(&self) -> bool {
-        let (mut remaining, mut progressed) = (listed(&self.shared.ledger).1, Instant::now());
+        let (mut remaining, mut progressed) = (listed_inodes(&self.shared.ledger).1, Instant::now());
         while !remaining.is_empty() {
             let (done, finished) = mpsc::channel();
             let queue = Arc::new(Mutex::new(remaining.clone()));
@@ -142,11 +142,11 @@ impl Standby {
 }
 
 /// Pops a node ID, and releases the lock before the caller uses it.
-fn pop(queue: &Mutex<Vec<NodeId>>) -> Option<NodeId> {
+fn pop(queue: &Mutex<Vec<FuseNodeId>>) -> Option<FuseNodeId> {
     queue.lock().pop()
 }
 
-impl Drop for Standby {
+impl Drop for ConnectionStandby {
     /// Afterwards another process may read the connection.
     fn drop(&mut self) {
         self.threads.stop();
@@ -155,7 +155,7 @@ impl Drop for Standby {
 
 impl Shared {
     pub(super) fn new(
-        channel: Channel,
+        channel: FuseChannel,
         ledger: Arc<Ledger>,
         is_restart: bool,
         has_old_pages: bool,
@@ -169,18 +169,18 @@ impl Shared {
             is_restart,
             has_old_pages: AtomicBool::new(has_old_pages),
             rereading: Mutex::default(),
-            is_over: AtomicBool::new(false),
+            is_disconnected: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
             administrative: Mutex::default(),
-            patient_until: Instant::now() + if is_restart { RESTART_MAX } else { Duration::ZERO },
+            administrative_deadline: Instant::now() + if is_restart { RESTART_MAX } else { Duration::ZERO },
         };
-        for slot in shared.ledger.requests().into_iter().filter(|slot| !slot.has(state::ANSWERED | state::FAILED)) {
+        for slot in shared.ledger.requests().into_iter().filter(|slot| !slot.has(state::REPLIED | state::FAILED)) {
             match slot.opcode() {
                 Opcode::INTERRUPT => shared.hold(slot),
                 // Repeating a FORGET could drop a reference that the kernel still has.
-                opcode if opcode.is_unanswered() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
+                opcode if opcode.has_no_reply() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
                 // The daemon was killed between sending the reply and freeing the slot.
-                opcode if !opcode.is_unanswered() && !shared.is_pending(slot) => shared.ledger.finish(slot),
+                opcode if !opcode.has_no_reply() && !shared.is_pending(slot) => shared.ledger.finish(slot),
                 _ if slot.is_repeatable() => shared.hold(slot),
                 _ => shared.fail(slot, slot.error()),
             }
@@ -201,8 +201,9 @@ impl Shared {
     /// Fails each request that has repeatedly ended a daemon (`suspects.rs`). Call this once for each daemon that did
     /// not exit for a restart. `has_failed`: it has crashed, hung, withdrawn or been evicted.
     pub fn fail_fatal_requests(&self, has_failed: bool) {
-        let is_fatal = |slot: &mut Slot| !slot.has(state::DEFERRED) && suspects::convicts(*slot, has_failed);
-        let fatal: Vec<Slot> = self.waiting.lock().extract_if(.., is_fatal).collect();
+        let is_fatal =
+            |slot: &mut RequestSlot| !slot.has(state::DEFERRED) && suspects::record_unfinished(*slot, has_failed);
+        let fatal: Vec<RequestSlot> = self.waiting.lock().extract_if(.., is_fatal).collect();
         for slot in fatal {
             let (request, inode, pid) = (slot.opcode().name(), slot.node().0, slot.pid());
             self.fail(slot, Errno::IO);
@@ -216,12 +217,13 @@ impl Shared {
     /// The kernel applies an entry of such a reply, and starts the timeouts of all further ones, only when a LOOKUP of
     /// that name has ended. The repeated lookups wait for the directory's invalidated attributes instead. Until
     /// `expiry`, the kernel may use those entries.
-    pub fn unblock_listings(&self, expiry: Duration) {
-        let open = listed(&self.ledger).1;
-        let blocks = |slot: &mut Slot| slot.opcode() == Opcode::LOOKUP && open.binary_search(&slot.node()).is_ok();
-        let failed: Vec<Slot> = self.waiting.lock().extract_if(.., blocks).collect();
+    pub fn unblock_readdirplus(&self, expiry: Duration) {
+        let open = listed_inodes(&self.ledger).1;
+        let blocks =
+            |slot: &mut RequestSlot| slot.opcode() == Opcode::LOOKUP && open.binary_search(&slot.node()).is_ok();
+        let failed: Vec<RequestSlot> = self.waiting.lock().extract_if(.., blocks).collect();
         for slot in failed {
-            self.ledger.raise(Field::CacheExpiry, u64::try_from(expiry.as_micros()).unwrap_or(0));
+            self.ledger.raise(HeaderField::CacheExpiry, u64::try_from(expiry.as_micros()).unwrap_or(0));
             self.fail(slot, Errno::STALE);
         }
     }
@@ -229,17 +231,17 @@ impl Shared {
     /// Fails the deferred requests that may be blocking the invalidation of `files`, which has made no progress for
     /// `time`. Those that hold pages fail first, since the kernel repeats a failed readahead. Other requests fail
     /// later, because a truncation holds back writeback.
-    pub fn fail_blockers(&self, files: &[NodeId], time: Duration) {
-        let blocks = |slot: &mut Slot| {
-            let patience = if slot.locks_pages() { STUCK_AFTER } else { STUCK_AFTER * 2 };
-            time >= patience && files.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR
+    pub fn fail_blockers(&self, files: &[FuseNodeId], time: Duration) {
+        let blocks = |slot: &mut RequestSlot| {
+            let threshold = if slot.locks_pages() { STUCK_AFTER } else { STUCK_AFTER * 2 };
+            time >= threshold && files.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR
         };
-        let failed: Vec<Slot> = self.waiting.lock().extract_if(.., blocks).collect();
+        let failed: Vec<RequestSlot> = self.waiting.lock().extract_if(.., blocks).collect();
         failed.into_iter().for_each(|slot| self.fail(slot, Errno::IO));
     }
 
-    pub(super) fn receive(&self, slot: Slot, buffer: &Buffer) {
-        if self.ledger.defer(slot, || buffer.whole()).is_ok() { self.hold(slot) } else { self.fail(slot, Errno::IO) }
+    pub(super) fn receive(&self, slot: RequestSlot, buffer: &Buffer) {
+        if self.ledger.defer(slot, || buffer.to_vec()).is_ok() { self.hold(slot) } else { self.fail(slot, Errno::IO) }
     }
 
     fn read(&self, is_stopping: &AtomicBool) {
@@ -249,12 +251,12 @@ impl Shared {
             match self.channel.receive_into(&mut buffer, slot.memory()) {
                 Ok(Received::Request(_)) => self.receive(slot, &buffer),
                 Ok(Received::Nothing) => self.ledger.finish(slot),
-                Ok(Received::End) | Err(_) => return self.is_over.store(true, Ordering::SeqCst),
+                Ok(Received::End) | Err(_) => return self.is_disconnected.store(true, Ordering::SeqCst),
             }
         }
     }
 
-    fn hold(&self, slot: Slot) {
+    fn hold(&self, slot: RequestSlot) {
         // /proc/PID/exe may block while the process closes files in exec(2).
         let is_inspected = !matches!(slot.opcode(), Opcode::FLUSH | Opcode::WRITE) && !slot.locks_pages();
         if matches!(slot.opcode(), Opcode::SETLK | Opcode::SETLKW) {
@@ -268,16 +270,16 @@ impl Shared {
                 self.ledger.finish(slot);
             }
             Opcode::DESTROY => {
-                self.is_over.store(true, Ordering::SeqCst);
-                self.answer_early(slot);
+                self.is_disconnected.store(true, Ordering::SeqCst);
+                self.reply_early(slot);
             }
-            Opcode::RELEASE | Opcode::RELEASEDIR => self.answer_early(slot),
+            Opcode::RELEASE | Opcode::RELEASEDIR => self.reply_early(slot),
             // Otherwise every exec(2) or exit(2) with a descriptor of the mount would wait.
-            Opcode::FLUSH if !self.is_restart && self.may_release_locks(slot) => self.answer_early(slot),
-            Opcode::FLUSH if !self.is_restart => self.answer(slot, 0),
+            Opcode::FLUSH if !self.is_restart && self.may_release_locks(slot) => self.reply_early(slot),
+            Opcode::FLUSH if !self.is_restart => self.reply(slot, 0),
             // There is nothing left to write, and sync(2) would otherwise block on the whole host.
             Opcode::SYNCFS if !self.is_restart => {
-                self.answer(slot, if self.has_lost_changes() { Errno::IO.0 } else { 0 })
+                self.reply(slot, if self.has_lost_changes() { Errno::IO.0 } else { 0 })
             }
             // The page was cached under a glock that is lost.
             Opcode::WRITE if slot.is_writeback() => self.fail(slot, Errno::IO),
@@ -292,28 +294,28 @@ impl Shared {
         }
     }
 
-    fn may_hide_stores(&self, node: NodeId) -> bool {
+    fn may_hide_stores(&self, node: FuseNodeId) -> bool {
         self.has_old_pages.load(Ordering::SeqCst) && self.rereading.lock().contains(&node)
     }
 
     /// Whether the next daemon needs this FLUSH. It needs only the first of a series by the same lock owner.
-    fn may_release_locks(&self, flush: Slot) -> bool {
+    fn may_release_locks(&self, flush: RequestSlot) -> bool {
         self.locked.lock().get_mut(&flush.node()).is_some_and(|owners| owners.insert(flush.argument(FLUSH_OWNER)))
     }
 
-    fn send(&self, slot: Slot, errno: i32) {
+    fn send(&self, slot: RequestSlot, errno: i32) {
         // An error means that the previous daemon has replied already.
         self.channel.send(slot.unique(), -errno, &[]).ok();
     }
 
     /// Whether the kernel still waits for the request. The test is a successful reply to an INTERRUPT for it, which the
     /// kernel ignores if it knows the request, and otherwise rejects with ENOENT.
-    fn is_pending(&self, slot: Slot) -> bool {
+    fn is_pending(&self, slot: RequestSlot) -> bool {
         let sent = self.channel.send(slot.unique() | UNIQUE_INTERRUPT, 0, &[]);
         !sent.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    fn answer(&self, slot: Slot, errno: i32) {
+    fn reply(&self, slot: RequestSlot, errno: i32) {
         self.send(slot, errno);
         self.ledger.finish(slot);
     }
@@ -325,12 +327,12 @@ impl Shared {
     }
 
     /// Replies with success, and leaves the execution to the next daemon.
-    fn answer_early(&self, slot: Slot) {
+    fn reply_early(&self, slot: RequestSlot) {
         self.send(slot, 0);
-        slot.mark(state::ANSWERED, true);
+        slot.mark(state::REPLIED, true);
     }
 
-    fn fail(&self, slot: Slot, errno: Errno) {
+    fn fail(&self, slot: RequestSlot, errno: Errno) {
         if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
             self.rereading.lock().insert(slot.node());
         }
@@ -351,21 +353,22 @@ impl Shared {
     /// Replies to the requests of killed or exiting processes, because the kernel waits for a request that has been
     /// read even after SIGKILL. Also fails the requests that may not wait any longer.
     pub(super) fn release_killed(&self) {
-        let is_released = |slot: &mut Slot| match slot.opcode() {
+        let is_released = |slot: &mut RequestSlot| match slot.opcode() {
             Opcode::FLUSH => is_exiting(slot.pid()),
             // The thread of another PID namespace cannot be inspected.
             _ => slot.has(state::INTERRUPTED) && (slot.pid() == 0 || is_killed(slot.pid())),
         };
-        if Instant::now() >= self.patient_until {
+        if Instant::now() >= self.administrative_deadline {
             std::mem::take(&mut *self.administrative.lock())
                 .into_iter()
                 .for_each(|slot| self.fail(slot, Errno::NOTCONN));
         }
         let is_failing = self.is_failing.load(Ordering::SeqCst);
-        let released: Vec<Slot> = self.waiting.lock().extract_if(.., |slot| is_failing || is_released(slot)).collect();
+        let released: Vec<RequestSlot> =
+            self.waiting.lock().extract_if(.., |slot| is_failing || is_released(slot)).collect();
         for slot in released {
             if slot.opcode() == Opcode::FLUSH {
-                self.answer_early(slot);
+                self.reply_early(slot);
             } else {
                 self.fail(slot, if is_failing { Errno::IO } else { Errno::INTR });
             }
@@ -374,12 +377,12 @@ impl Shared {
 
     /// The byte ranges of a file that can be invalidated now. The pages of a deferred READ are left out: they are
     /// locked and empty, and an invalidation would wait for them.
-    pub fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
-        let range = |slot: &Slot| slot.io().offset..slot.io().offset.saturating_add(slot.io().size.into());
+    pub fn unlocked_pages(&self, node: FuseNodeId) -> Vec<Range<u64>> {
+        let range = |slot: &RequestSlot| slot.io().offset..slot.io().offset.saturating_add(slot.io().size.into());
         gaps(self.waiting.lock().iter().filter(|slot| slot.node() == node && slot.locks_pages()).map(range).collect())
     }
 
-    fn invalidate_unlocked_pages(&self, node: NodeId) {
+    fn invalidate_unlocked_pages(&self, node: FuseNodeId) {
         let kernel = Notifier::new(Arc::clone(&self.channel), Arc::default());
         for gap in self.unlocked_pages(node) {
             // An error means that the kernel has evicted the inode.

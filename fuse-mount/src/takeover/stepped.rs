@@ -7,19 +7,19 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
-use super::ledger::{Field, Ledger, Slot};
+use super::ledger::{HeaderField, Ledger, RequestSlot};
 pub use super::standby::Shared as Standby;
-use super::{Tracker, listed};
-pub use crate::kernel::native::Replies;
+use super::{Tracker, listed_inodes};
+pub use crate::kernel::native::ReplySink;
 use crate::kernel::native::intercept::Interceptor;
-use crate::kernel::native::{Buffer, Channel, Stepped};
-use crate::kernel::{NodeId, Protocol, Service};
+use crate::kernel::native::{Buffer, FuseChannel, SteppedTransport};
+use crate::kernel::{FuseNodeId, FuseProtocol, Service};
 
 /// The ledger of one connection.
 #[derive(Debug)]
-pub struct State(pub(crate) Arc<Ledger>);
+pub struct SimulatedLedger(pub(crate) Arc<Ledger>);
 
-impl State {
+impl SimulatedLedger {
     /// A ledger is never unmapped, so this reuses one if it can.
     pub fn new() -> io::Result<Self> {
         static ALL: Mutex<Vec<Arc<Ledger>>> = Mutex::new(Vec::new());
@@ -34,21 +34,21 @@ impl State {
     }
 
     /// All inodes, and those with an open file.
-    pub fn listed(&self) -> (Vec<NodeId>, Vec<NodeId>) {
-        listed(&self.0)
+    pub fn listed(&self) -> (Vec<FuseNodeId>, Vec<FuseNodeId>) {
+        listed_inodes(&self.0)
     }
 
-    pub fn forgotten(&self) -> HashSet<NodeId> {
+    pub fn forgotten(&self) -> HashSet<FuseNodeId> {
         self.0.forgotten()
     }
 
     pub fn is_refusing(&self) -> bool {
-        self.0.get(Field::Refusal) != 0
+        self.0.get(HeaderField::Refusal) != 0
     }
 }
 
 /// Copies a request into a slot and a buffer, as read(2) on `/dev/fuse` would.
-fn read(ledger: &Ledger, request: &[u8]) -> (Slot, Buffer) {
+fn read(ledger: &Ledger, request: &[u8]) -> (RequestSlot, Buffer) {
     let slot = ledger.slot();
     for (word, bytes) in slot.memory().iter().zip(request.chunks(8)) {
         let padded = std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0));
@@ -57,20 +57,23 @@ fn read(ledger: &Ledger, request: &[u8]) -> (Slot, Buffer) {
     (slot, Buffer::of(request))
 }
 
-pub struct Session<S> {
-    transport: Stepped<S>,
+pub struct SteppedSession<S> {
+    transport: SteppedTransport<S>,
     tracker: Arc<Tracker>,
 }
 
-impl<S: Service> Session<S> {
+impl<S: Service> SteppedSession<S> {
     pub(crate) fn new(
         service: Arc<S>,
         tracker: Arc<Tracker>,
-        protocol: Protocol,
-        kernel: Box<dyn Replies>,
+        protocol: FuseProtocol,
+        kernel: Box<dyn ReplySink>,
     ) -> io::Result<Self> {
-        let (kernel, clock) = ((Channel::to_model(kernel)?, protocol), Arc::clone(&tracker.host.clock));
-        Ok(Self { transport: Stepped::new((service, Arc::<Tracker>::clone(&tracker)), kernel, clock), tracker })
+        let (kernel, clock) = ((FuseChannel::to_model(kernel)?, protocol), Arc::clone(&tracker.host.clock));
+        Ok(Self {
+            transport: SteppedTransport::new((service, Arc::<Tracker>::clone(&tracker)), kernel, clock),
+            tracker,
+        })
     }
 
     /// Executes the deferred requests.
@@ -85,21 +88,21 @@ impl<S: Service> Session<S> {
             || self.transport.serve(slot.receipt(), (&mut buffer, request.len()))
     }
 
-    pub fn id_of(&self, node: NodeId) -> Option<NodeId> {
+    pub fn id_of(&self, node: FuseNodeId) -> Option<FuseNodeId> {
         self.tracker.id_of(node)
     }
 
     /// Leaves the connection to the guardian.
-    pub fn hand_over(&self) {
+    pub fn leave_connection(&self) {
         self.tracker.close();
     }
 
     /// Simulates SIGKILL. A killed process runs no destructors, so those that run in a simulation must neither reply
     /// nor change the ledger.
     pub fn kill(&self) {
-        let doubt = self.tracker.ledger.get(Field::IsDiskInDoubt);
+        let may_be_lost = self.tracker.ledger.get(HeaderField::DiskCacheMayBeLost);
         self.tracker.close();
-        self.tracker.ledger.set(Field::IsDiskInDoubt, doubt);
+        self.tracker.ledger.set(HeaderField::DiskCacheMayBeLost, may_be_lost);
     }
 
     /// Returns when the last request has ended.
@@ -109,8 +112,8 @@ impl<S: Service> Session<S> {
 }
 
 impl Standby {
-    pub fn simulated(state: &State, kernel: Box<dyn Replies>, has_old_pages: bool) -> io::Result<Self> {
-        Self::new(Channel::to_model(kernel)?, Arc::clone(&state.0), false, has_old_pages)
+    pub fn simulated(state: &SimulatedLedger, kernel: Box<dyn ReplySink>, has_old_pages: bool) -> io::Result<Self> {
+        Self::new(FuseChannel::to_model(kernel)?, Arc::clone(&state.0), false, has_old_pages)
     }
 
     pub fn step(&self, request: &[u8]) {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::ledger::Slot;
+use super::ledger::RequestSlot;
 use super::tracker::Tracker;
 use crate::kernel::native::Opcode;
 
@@ -23,29 +23,33 @@ const PASSED_OVER: u64 = 1 << 35;
 const TRIAL_MAX: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(1);
 
-pub(super) fn is_suspect(slot: Slot) -> bool {
+pub(super) fn is_suspect(slot: RequestSlot) -> bool {
     slot.has(SUSPECT)
 }
 
 /// Records that a request had no reply when its daemon ended. Returns whether it is considered the cause, and must not
 /// be executed again.
-pub(super) fn convicts(slot: Slot, has_failed: bool) -> bool {
+pub(super) fn record_unfinished(slot: RequestSlot, has_failed: bool) -> bool {
     let (was_started, was_last) = (slot.has(STARTED), slot.has(LAST));
     slot.mark(STARTED | LAST, false);
     // A wait for a file lock can outlast any number of daemons.
     if !has_failed || slot.opcode() == Opcode::SETLKW {
         return false;
     }
-    let is_convicted = was_last || was_started && slot.has(PASSED_OVER);
+    let is_cause = was_last || was_started && slot.has(PASSED_OVER);
     slot.mark(if was_started { PASSED_OVER } else { SUSPECT }, true);
-    is_convicted
+    is_cause
 }
 
 /// Calls `start` for each suspect when the previous one has its reply, or after `TRIAL_MAX`.
-pub(super) async fn try_each(tracker: &Tracker, mut suspects: Vec<(Slot, Vec<u8>)>, start: impl Fn(Slot, &[u8])) {
+pub(super) async fn try_each(
+    tracker: &Tracker,
+    mut suspects: Vec<(RequestSlot, Vec<u8>)>,
+    start: impl Fn(RequestSlot, &[u8]),
+) {
     // Requests that lock pages go first, because other requests may wait for the invalidation of those pages.
     suspects.sort_by_key(|(slot, _)| !slot.locks_pages());
-    let mut previous: Option<(Slot, u64)> = None;
+    let mut previous: Option<(RequestSlot, u64)> = None;
     for (slot, bytes) in suspects {
         let running = || previous.filter(|(slot, unique)| slot.unique() == *unique).map(|(slot, _)| slot);
         let limit = tracker.now() + TRIAL_MAX;

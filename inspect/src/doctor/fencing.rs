@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use cluster::area::Area;
-use cluster::area::person::Fences;
+use cluster::area::descriptor::Fences;
 use cluster::id::Span;
 use mounts::client::Daemon;
 use node::linux::fence::methods::{SILENCE_WARNING, agent_warning, watchdog_warning};
@@ -28,21 +28,24 @@ pub(super) async fn check(
     }
     let local = daemon.and_then(|daemon| daemon.fencing().ok()).unwrap_or_default().methods;
     let trusts_silence = area.policy().await?.policy.silence || local.iter().any(|found| found.method == "silence");
-    let judge = |node: &&Node| {
-        let (name, person) = (label(node), &node.person);
-        let remote: Vec<&&Node> =
-            live.iter().filter(|other| other.id != node.id && !other.person.host.same_boot(&person.host)).collect();
+    let assess = |node: &&Node| {
+        let (name, descriptor) = (label(node), &node.descriptor);
+        let remote: Vec<&&Node> = live
+            .iter()
+            .filter(|other| other.id != node.id && !other.descriptor.host.same_boot(&descriptor.host))
+            .collect();
         let is_shared = |fence| {
-            person.fences.has(fence) && (remote.is_empty() || remote.iter().any(|peer| peer.person.fences.has(fence)))
+            descriptor.fences.has(fence)
+                && (remote.is_empty() || remote.iter().any(|peer| peer.descriptor.fences.has(fence)))
         };
         let methods = [
             ("reservation", is_shared(Fences::RESERVATION)),
             ("agent", is_shared(Fences::AGENT)),
-            ("watchdog", person.watchdog > Span(0)),
+            ("watchdog", descriptor.watchdog > Span(0)),
             ("silence", trusts_silence),
         ];
         let methods: Vec<&str> = methods.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect();
-        let risk = watchdog_warning(person).or_else(|| agent_warning(person));
+        let risk = watchdog_warning(descriptor).or_else(|| agent_warning(descriptor));
         if let Some(risk) = risk.or_else(|| trusts_silence.then(|| SILENCE_WARNING.to_owned())) {
             let detail = format!("Node {name} is covered by: {}. {}", methods.join(", "), escape(risk.as_bytes()));
             let remedy = format!("Use reservations or a power agent instead: lunfs fence set {} METHOD...", text(path));
@@ -59,5 +62,5 @@ pub(super) async fn check(
             Finding::problem(CHECK, detail, remedy)
         }
     };
-    Ok(live.iter().map(judge).collect())
+    Ok(live.iter().map(assess).collect())
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use mounts::client::Place;
+use mounts::client::ResolvedSpec;
 use serde_json::Value;
 
 use super::Finding;
@@ -35,17 +35,17 @@ pub(super) fn check(device: &Path) -> Vec<Finding> {
     let listed: Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
     let check_line = |line: &Value| {
         let column = |name| line.get(name).and_then(Value::as_str);
-        let is_ours = match Place::find(Path::new(column("source")?)).ok()? {
-            Place::Mounted(daemon) => daemon.device() == device,
-            Place::Device(path) => path == device,
+        let is_ours = match ResolvedSpec::find(Path::new(column("source")?)).ok()? {
+            ResolvedSpec::Mounted(daemon) => daemon.device() == device,
+            ResolvedSpec::Device(path) => path == device,
         };
         let (target, options) = (column("target")?, column("options").unwrap_or_default());
-        is_ours.then(|| judge(&escape(target.as_bytes()), options))
+        is_ours.then(|| check_options(&escape(target.as_bytes()), options))
     };
     listed.get("filesystems").and_then(Value::as_array).into_iter().flatten().filter_map(check_line).flatten().collect()
 }
 
-fn judge(target: &str, options: &str) -> Vec<Finding> {
+fn check_options(target: &str, options: &str) -> Vec<Finding> {
     let has = |wanted| options.split(',').any(|option| option == wanted);
     if has("single") || has("lockproto=lock_nolock") {
         return vec![Finding::ok(CHECK, format!("{target} is mounted in single-node mode, and waits for no peer."))];
@@ -100,14 +100,14 @@ mod tests {
 
     #[test]
     fn the_timeout_is_read_as_systemd_reads_it() {
-        let verdict = |span| judge("/a", &format!("_netdev,{TIMEOUT_OPTION}{span}"))[0].verdict;
+        let verdict = |span| check_options("/a", &format!("_netdev,{TIMEOUT_OPTION}{span}"))[0].verdict;
         for span in ["870", "15min", "14m30s", "0.5h", "0", "infinity", "5,x-systemd.mount-timeout=1d"] {
             assert_eq!(verdict(span), Verdict::Ok, "{span}");
         }
         for span in ["869", "900ms", "9min", "", "long", "-900", "1.2.3h", "900ä", "1d,x-systemd.mount-timeout=5"] {
             assert_eq!(verdict(span), Verdict::Warning, "{span}");
         }
-        assert_eq!(judge("/a", "single")[0].verdict, Verdict::Ok);
+        assert_eq!(check_options("/a", "single")[0].verdict, Verdict::Ok);
     }
 
     #[test]

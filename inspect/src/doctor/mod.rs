@@ -78,7 +78,7 @@ impl Finding {
 
 /// A node's name and ID, for output.
 fn label(node: &Node) -> String {
-    format!("{} ({})", escape(node.person.name.as_bytes()), node.id)
+    format!("{} ({})", escape(node.descriptor.name.as_bytes()), node.id)
 }
 
 fn text(path: &Path) -> String {
@@ -131,7 +131,7 @@ async fn examine_cluster(
         let detail = "A rotation of the cluster key is incomplete, so the old key is still accepted.";
         findings.push(Finding::warning("network", detail, format!("Run: lunfs key rotate {}", text(path))));
     }
-    findings.extend(storage::check(path, nodes.iter().any(|node| node.is_live() && node.person.is_sole)));
+    findings.extend(storage::check(path, nodes.iter().any(|node| node.is_live() && node.descriptor.is_sole)));
     Ok(findings)
 }
 

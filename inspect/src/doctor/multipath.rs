@@ -14,11 +14,11 @@ pub(super) fn check(disk: &Path) -> Option<Finding> {
     let read = |name| std::fs::read_to_string(disk.join(name)).ok();
     read("dm/uuid").filter(|uuid| uuid.starts_with("mpath-"))?;
     let name = escape(read("dm/name")?.trim().as_bytes());
-    Some(judge(&name, &layers::table(disk).unwrap_or_default()))
+    Some(check_table(&name, &layers::table(disk).unwrap_or_default()))
 }
 
 /// `table` is `START LENGTH multipath COUNT FEATURE…`. multipathd sets the feature if `no_path_retry` is not `fail`.
-fn judge(name: &str, table: &str) -> Finding {
+fn check_table(name: &str, table: &str) -> Finding {
     let mut fields = table.split_whitespace().skip(2);
     let count = fields.next().filter(|target| *target == "multipath").and_then(|_| fields.next()?.parse().ok());
     match count.map(|count| fields.take(count).any(|feature| feature == "queue_if_no_path")) {
@@ -51,7 +51,7 @@ mod tests {
             ("0 2097152 multipath -1", Verdict::Skipped),
             ("", Verdict::Skipped),
         ] {
-            assert_eq!(judge("mpatha", table).verdict, verdict, "{table}");
+            assert_eq!(check_table("mpatha", table).verdict, verdict, "{table}");
         }
     }
 }

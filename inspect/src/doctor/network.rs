@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use cluster::area::Area;
-use cluster::area::beat::{Beat, State};
+use cluster::area::heartbeat::{Heartbeat, State};
 use cluster::area::survey::Survey;
 use cluster::id::NodeId;
 use futures_util::future::join_all;
@@ -46,12 +46,12 @@ pub(super) async fn check(area: &Area, survey: &Survey, nodes: &[Node]) -> anyho
 
 /// The published addresses that name a single host.
 fn addresses(node: &Node) -> impl Iterator<Item = SocketAddr> {
-    let all = node.person.addresses.iter().map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()));
+    let all = node.descriptor.addresses.iter().map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()));
     all.filter(|address| !address.ip().is_unspecified() && !address.ip().is_multicast())
 }
 
 fn firewall_remedy(node: &Node) -> String {
-    let [firewalld, ufw] = firewall_commands(node.person.addresses.iter().map(|address| address.port()));
+    let [firewalld, ufw] = firewall_commands(node.descriptor.addresses.iter().map(|address| address.port()));
     format!("On {}, check addr= and the routes, and open the firewall: '{firewalld}', or '{ufw}'", label(node))
 }
 
@@ -60,7 +60,7 @@ fn from_here(Probed { node, results }: &Probed<'_>) -> Option<Finding> {
     if !node.is_live() {
         return None;
     }
-    if node.person.is_sole {
+    if node.descriptor.is_sole {
         return Some(Finding::skipped("network", format!("Node {name} is in single-node mode.")));
     }
     // Only the UDP reply identifies the node. An address such as a container bridge can lead to another host.
@@ -102,13 +102,16 @@ async fn links(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Result<V
 
 /// The pairs of sender and receiver whose datagrams do not arrive.
 fn broken_links(survey: &Survey, live: &[&Node]) -> BTreeSet<(NodeId, NodeId)> {
-    let beat = |id: NodeId| -> Option<&Beat> {
-        let beat = survey.slots.get(usize::from(id.slot.0))?.beat.record.as_ref().ok()?;
-        (beat.nonce == id.nonce && beat.state == State::Member && survey.epoch()?.has(id)).then_some(beat)
+    let heartbeat = |id: NodeId| -> Option<&Heartbeat> {
+        let heartbeat = survey.slots.get(usize::from(id.slot.0))?.beat.record.as_ref().ok()?;
+        (heartbeat.nonce == id.nonce && heartbeat.state == State::Member && survey.epoch()?.has(id))
+            .then_some(heartbeat)
     };
     let pairs = live.iter().flat_map(|from| live.iter().map(|to| (from.id, to.id)));
     let is_broken = |&(from, to): &(NodeId, NodeId)| {
-        from != to && beat(from).is_some() && beat(to).is_some_and(|beat| !beat.hears.contains(from.slot))
+        from != to
+            && heartbeat(from).is_some()
+            && heartbeat(to).is_some_and(|heartbeat| !heartbeat.hears.contains(from.slot))
     };
     pairs.filter(is_broken).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use node::linux::layers::{PrivateLayer, Stack};
+use node::linux::layers::{DeviceStack, PrivateLayer};
 
 use super::Finding;
 use crate::text::escape;
@@ -13,14 +13,14 @@ const RBD_EXCLUSIVE_LOCK: u64 = 1 << 2;
 
 /// `is_single`: the volume is used in single-node mode.
 pub(super) fn check(path: &Path, is_single: bool) -> Vec<Finding> {
-    let Some(stack) = Stack::of(path) else {
+    let Some(stack) = DeviceStack::of(path) else {
         return vec![Finding::skipped(CHECK, "The volume is an image file, so the layers under it are not visible.")];
     };
     check_stack(Path::new("/"), &stack, is_single)
 }
 
 /// `root` contains `sys` and `proc`.
-fn check_stack(root: &Path, stack: &Stack, is_single: bool) -> Vec<Finding> {
+fn check_stack(root: &Path, stack: &DeviceStack, is_single: bool) -> Vec<Finding> {
     let disks = stack.devices();
     if disks.is_empty() {
         return vec![Finding::skipped(CHECK, "The device is not listed in /sys.")];
@@ -129,7 +129,7 @@ mod tests {
         stack("drbd1", "vda");
         write("sys/md0/md/level", "raid1\n");
         let verdicts = |top: &str, is_single| -> Vec<Verdict> {
-            let findings = check_stack(&root, &Stack::in_sysfs(&root.join("sys").join(top)), is_single);
+            let findings = check_stack(&root, &DeviceStack::in_sysfs(&root.join("sys").join(top)), is_single);
             findings.iter().map(|finding| finding.verdict).collect()
         };
         let found = ["dm-0", "drbd1", "vda", "sda", "missing"].map(|top| verdicts(top, false));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn drbd_and_rbd_settings_are_judged() {
+    fn drbd_and_rbd_settings_are_checked() {
         let status = "version: 8.4.11 (api:1/proto:86-101)\n 0: cs:Connected ro:Primary/Primary ds:UpToDate/UpToDate C r-----\n    \
                       ns:0 nr:0\n 1: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate A r-----\n\
                       10: cs:StandAlone ro:Primary/Unknown ds:UpToDate/DUnknown   r-----\n";

@@ -69,7 +69,7 @@ impl DiskStatus {
         match cluster_area::find(&device).await {
             Ok(area) => {
                 let (survey, mut nodes) = presence::observe(&area).await?;
-                nodes.sort_by(|a, b| a.person.name.cmp(&b.person.name));
+                nodes.sort_by(|a, b| a.descriptor.name.cmp(&b.descriptor.name));
                 self.roster = read_roster(&area, &survey, &nodes).await?.escaped(escape);
                 for slot in survey.slots.iter().filter(|slot| slot.has_lost_register()) {
                     let summary = format!("the register of slot {} is corrupt", slot.number.0);
@@ -164,8 +164,8 @@ impl DiskStatus {
 
     /// The node's name if it is unique, otherwise its ID.
     pub fn name(&self, node: &Node) -> String {
-        let name = &node.person.name;
-        let is_unique = self.nodes.iter().filter(|other| other.person.name == *name).count() == 1;
+        let name = &node.descriptor.name;
+        let is_unique = self.nodes.iter().filter(|other| other.descriptor.name == *name).count() == 1;
         if is_unique && !name.is_empty() { escape(name.as_bytes()) } else { node.id.to_string() }
     }
 
@@ -185,7 +185,7 @@ impl DiskStatus {
     pub fn writer(&self, head: &LogHeader) -> Option<&Node> {
         let is_writer = |node: &&Node| {
             head.writer == Writer { slot: node.id.slot.0.into(), generation: node.id.generation.0 }
-                || (head.writer == Writer::ALONE && node.person.is_sole && !head.is_clean())
+                || (head.writer == Writer::SINGLE_NODE && node.descriptor.is_sole && !head.is_clean())
         };
         self.nodes.iter().find(is_writer)
     }
@@ -201,7 +201,7 @@ impl DiskStatus {
 
 async fn read_roster(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Result<Roster> {
     let (mut roster, stored) = (Roster::default(), presence::roster(area, survey).await?);
-    let offline = stored.absent().filter(|absent| nodes.iter().all(|node| node.person.name != absent.name));
+    let offline = stored.absent().filter(|absent| nodes.iter().all(|node| node.descriptor.name != absent.name));
     roster.offline = offline.map(Into::into).collect();
     for node in nodes {
         roster.versions.extend(area.version_of(node.id).await?.map(|it| (node.id.to_string(), it.to_string())));

@@ -20,9 +20,9 @@ use fs_core::format::xattr;
 use super::dirents;
 use super::replayed::Replayed;
 use crate::volume::Volume;
-use crate::volume::directory::Areas;
+use crate::volume::directory::EntryBlocks;
 use crate::volume::processors;
-use crate::volume::tree::{Found, Tree};
+use crate::volume::tree::{Tree, TreeBlock};
 
 /// Most blocks of one system file: the largest journal with the smallest block size.
 const SYSTEM_FILE_BLOCKS_MAX: usize = 1 << 21;
@@ -228,8 +228,8 @@ impl<'a> Pass<'a> {
         let mut left = SYSTEM_FILE_BLOCKS_MAX;
         while let Some(found) = tree.next().await.transpose() {
             match (found, content) {
-                (Ok(Found::Indirect(addr)), _) => self.selection.add(addr, Use::Metadata),
-                (Ok(Found::Content { addr, .. }), Some(content)) if left > 0 => {
+                (Ok(TreeBlock::Indirect(addr)), _) => self.selection.add(addr, Use::Metadata),
+                (Ok(TreeBlock::Content { addr, .. }), Some(content)) if left > 0 => {
                     left -= 1;
                     self.selection.add(addr, content);
                 }
@@ -261,7 +261,7 @@ impl<'a> Pass<'a> {
         let mut children = Vec::new();
         let directory = self.dinode(ino).await.filter(|(dinode, _)| dinode.kind == FileKind::Directory);
         let Some((dinode, image)) = directory else { return children };
-        let Ok(mut areas) = Areas::new(&self.volume.blocks, &dinode, &image).await else { return children };
+        let Ok(mut areas) = EntryBlocks::new(&self.volume.blocks, &dinode, &image).await else { return children };
         while let Some(area) = areas.next().await.transpose() {
             let Ok(area) = area else { continue };
             self.selection.add(area.addr, Use::Metadata);

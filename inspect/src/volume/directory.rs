@@ -12,10 +12,10 @@ use fs_core::format::indirect;
 use fs_core::format::meta::{self, BlockKind};
 
 use super::DeviceBlocks;
-use super::tree::{Found, Tree};
+use super::tree::{Tree, TreeBlock};
 
 /// A block that holds directory entries: a leaf, or the dinode of a directory without a hash table.
-pub struct Area {
+pub struct EntryBlock {
     /// The address of the block.
     pub addr: BlockAddr,
     /// The leaf header. `None` if the block is the dinode.
@@ -25,7 +25,7 @@ pub struct Area {
     image: BlockImage,
 }
 
-impl Area {
+impl EntryBlock {
     /// Its entries.
     pub fn entries(&self) -> Dirents<'_> {
         dirent::entries(self.addr, self.bytes())
@@ -39,7 +39,7 @@ impl Area {
 }
 
 /// Walks the blocks of a directory that hold entries. Terminates on a corrupt volume too: no leaf is entered twice.
-pub struct Areas<'a> {
+pub struct EntryBlocks<'a> {
     blocks: &'a DeviceBlocks,
     dir: &'a Dinode,
     /// The dinode block, if it holds the entries itself and has not been returned yet.
@@ -47,13 +47,13 @@ pub struct Areas<'a> {
     /// The hash table.
     slots: Vec<Option<BlockAddr>>,
     /// The hash table slots that remain to be visited.
-    slot: Range<usize>,
+    remaining_slots: Range<usize>,
     /// The next leaf of the current chain, and the slots that point to that chain.
     next: Option<(BlockAddr, Range<usize>)>,
     entered: HashSet<BlockAddr>,
 }
 
-impl<'a> Areas<'a> {
+impl<'a> EntryBlocks<'a> {
     /// Starts a walk of `dir`, whose dinode block is `image`.
     pub async fn new(blocks: &'a DeviceBlocks, dir: &'a Dinode, image: &BlockImage) -> Result<Self, FsError> {
         let (stuffed, slots) = if dir.is_hashed() {
@@ -61,14 +61,14 @@ impl<'a> Areas<'a> {
         } else {
             (Some(BlockImage::clone(image)), Vec::new())
         };
-        let slot = 0..slots.len();
-        Ok(Self { blocks, dir, stuffed, slots, slot, next: None, entered: HashSet::new() })
+        let remaining_slots = 0..slots.len();
+        Ok(Self { blocks, dir, stuffed, slots, remaining_slots, next: None, entered: HashSet::new() })
     }
 
     /// The next block. After an error, the walk can continue with the following hash table slot.
-    pub async fn next(&mut self) -> Result<Option<Area>, FsError> {
+    pub async fn next(&mut self) -> Result<Option<EntryBlock>, FsError> {
         if let Some(image) = self.stuffed.take() {
-            return Ok(Some(Area { addr: self.dir.ino.addr(), leaf: None, slots: 0..0, image }));
+            return Ok(Some(EntryBlock { addr: self.dir.ino.addr(), leaf: None, slots: 0..0, image }));
         }
         let Some((addr, slots)) = self.next.take().map_or_else(|| self.next_in_table(), |next| Ok(Some(next)))? else {
             return Ok(None);
@@ -79,19 +79,24 @@ impl<'a> Areas<'a> {
         let image = self.blocks.meta(addr, BlockKind::LEAF).await?;
         let leaf = Leaf::parse(addr, &image)?;
         self.next = leaf.next.map(|next| (next, slots.clone()));
-        Ok(Some(Area { addr, leaf: Some(leaf), slots, image }))
+        Ok(Some(EntryBlock { addr, leaf: Some(leaf), slots, image }))
     }
 
     /// The leaf that the next slot points to, and the consecutive slots that point to the same leaf.
     fn next_in_table(&mut self) -> Result<Option<(BlockAddr, Range<usize>)>, FsError> {
-        let Some(start) = self.slot.next() else { return Ok(None) };
+        let Some(start) = self.remaining_slots.next() else { return Ok(None) };
         let leaf = self.slots.get(start).copied().flatten();
-        let same =
-            self.slots.get(self.slot.clone()).unwrap_or_default().iter().take_while(|next| **next == leaf).count();
-        self.slot.start += same;
+        let same = self
+            .slots
+            .get(self.remaining_slots.clone())
+            .unwrap_or_default()
+            .iter()
+            .take_while(|next| **next == leaf)
+            .count();
+        self.remaining_slots.start += same;
         let hole = || CorruptKind::HashTableHole { slot: u32::try_from(start).unwrap_or(u32::MAX) };
         let leaf = leaf.ok_or_else(|| hole().at(self.dir.ino.addr()))?;
-        Ok(Some((leaf, start..self.slot.start)))
+        Ok(Some((leaf, start..self.remaining_slots.start)))
     }
 }
 
@@ -111,7 +116,7 @@ async fn table(blocks: &DeviceBlocks, dir: &Dinode, image: &BlockImage) -> Resul
     while slots.len() < len
         && let Some(found) = tree.next().await?
     {
-        if let Found::Content { addr, .. } = found {
+        if let TreeBlock::Content { addr, .. } = found {
             slots.extend(pointers(&blocks.meta(addr, BlockKind::JOURNALED_DATA).await?, meta::HEADER_BYTES));
         }
     }

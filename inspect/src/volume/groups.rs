@@ -6,7 +6,7 @@ use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::dir;
 use fs_core::error::CorruptKind;
 use fs_core::format::dinode::Dinode;
-use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpPlace};
+use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpLocation};
 use fs_core::journal::extents::JournalMap;
 use zerocopy::FromBytes;
 
@@ -21,16 +21,16 @@ const EXTENTS_MAX: usize = 1 << 21;
 const JOURNALS_MAX: u64 = 1000;
 
 /// The locations of the resource groups, in the order of the rindex.
-pub struct Groups(pub Vec<RgrpPlace>);
+pub struct Groups(pub Vec<RgrpLocation>);
 
 impl Groups {
     /// The group that contains `block` as a header, bitmap or data block, with its position in the rindex.
-    pub fn find(&self, block: BlockAddr) -> Option<(usize, &RgrpPlace)> {
+    pub fn find(&self, block: BlockAddr) -> Option<(usize, &RgrpLocation)> {
         self.0.iter().enumerate().find(|(_, place)| (place.addr..place.end()).contains(&block))
     }
 
     /// Group `n`.
-    pub fn get(&self, n: u64) -> anyhow::Result<&RgrpPlace> {
+    pub fn get(&self, n: u64) -> anyhow::Result<&RgrpLocation> {
         let place = usize::try_from(n).ok().and_then(|n| self.0.get(n));
         place.with_context(|| format!("no resource group {n}: the volume has {}, numbered from 0", self.0.len()))
     }
@@ -62,10 +62,10 @@ impl Volume {
         if !rest.is_empty() || entries.is_empty() || dinode.size != bytes.len() as u64 {
             self.blocks.note(CorruptKind::RindexSize { size: dinode.size }.at(block));
         }
-        let mut places: Vec<RgrpPlace> = Vec::new();
+        let mut places: Vec<RgrpLocation> = Vec::new();
         for entry in entries {
             let Ok(raw) = RawRindexEntry::ref_from_bytes(entry) else { continue };
-            match RgrpPlace::parse(block, raw, self.superblock.block_size) {
+            match RgrpLocation::parse(block, raw, self.superblock.block_size) {
                 Ok(place) => {
                     let overlaps = places.last().is_some_and(|last| last.end() > place.addr);
                     if overlaps || place.end().0 > self.blocks.count() {
@@ -80,7 +80,7 @@ impl Volume {
     }
 
     /// The state of `block` in the bitmap; `None` when no bitmap describes it.
-    pub async fn state(&self, place: &RgrpPlace, block: BlockAddr) -> anyhow::Result<Option<BlockState>> {
+    pub async fn state(&self, place: &RgrpLocation, block: BlockAddr) -> anyhow::Result<Option<BlockState>> {
         let Some(index) = place.index_of(block) else { return Ok(None) };
         let position = place.bit_position(index, self.superblock.block_size);
         let addr = BlockAddr(place.addr.0 + u64::from(position.header_block));

@@ -20,11 +20,11 @@ use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::superblock::{self, Superblock};
 
 /// Most reads of a block whose checksum is wrong. On a mounted volume, a read may have overlapped a write.
-const READS: u32 = 4;
+const READS_MAX: u32 = 4;
 /// Most repeated reads in total, so that a badly corrupt volume does not cause long waits.
 const REREADS_MAX: u32 = 50;
 /// The pause before a repeated read.
-const BETWEEN_READS: Duration = Duration::from_millis(20);
+const REREAD_PAUSE: Duration = Duration::from_millis(20);
 /// Most problems that are recorded.
 const PROBLEMS_MAX: usize = 1000;
 
@@ -152,12 +152,12 @@ impl DeviceBlocks {
     pub async fn verified(&self, addr: BlockAddr) -> Result<(BlockImage, Result<(), FsError>), FsError> {
         let mut image = self.raw(addr).await?;
         let mut verdict = meta::verify(addr, &image);
-        for _ in 1..READS {
+        for _ in 1..READS_MAX {
             let spend = |left: u32| left.checked_sub(1);
             if verdict.is_ok() || self.rereads.fetch_update(Relaxed, Relaxed, spend).is_err() {
                 break;
             }
-            tokio::time::sleep(BETWEEN_READS).await;
+            tokio::time::sleep(REREAD_PAUSE).await;
             image = self.raw(addr).await?;
             verdict = meta::verify(addr, &image);
         }

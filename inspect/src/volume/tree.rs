@@ -33,7 +33,7 @@ struct Level {
 
 /// A block that a pointer refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum TreeBlock {
     /// An indirect block.
     Indirect(BlockAddr),
     /// A data block.
@@ -58,7 +58,7 @@ impl<'a, B: Blocks> Tree<'a, B> {
     }
 
     /// The next block of the tree. An indirect block comes before the blocks that it points to.
-    pub async fn next(&mut self) -> Result<Option<Found>, FsError> {
+    pub async fn next(&mut self) -> Result<Option<TreeBlock>, FsError> {
         let pointers = self.blocks.block_size().indirect_pointers() as u64;
         loop {
             let Some(level) = self.stack.last_mut() else { return Ok(None) };
@@ -72,7 +72,7 @@ impl<'a, B: Blocks> Tree<'a, B> {
             level.logical = level.logical.saturating_add(span);
             let Some(addr) = target else { continue };
             if span == 1 {
-                return Ok(Some(Found::Content { logical, addr }));
+                return Ok(Some(TreeBlock::Content { logical, addr }));
             }
             if !self.entered.insert(addr) {
                 return Err(CorruptKind::PointerCircle.at(parent));
@@ -80,14 +80,14 @@ impl<'a, B: Blocks> Tree<'a, B> {
             let image = self.blocks.meta(addr, BlockKind::INDIRECT).await?;
             let span = span.checked_div(pointers).unwrap_or(1).max(1);
             self.stack.push(Level { addr, image, first: FIRST_IN_INDIRECT, index: 0, logical, span });
-            return Ok(Some(Found::Indirect(addr)));
+            return Ok(Some(TreeBlock::Indirect(addr)));
         }
     }
 
     /// The next extent of data blocks. `pending` holds the incomplete extent between calls.
     pub async fn next_extent(&mut self, pending: &mut Option<Extent>) -> Result<Option<Extent>, FsError> {
-        while let Some(found) = self.next().await? {
-            let Found::Content { logical, addr } = found else { continue };
+        while let Some(block) = self.next().await? {
+            let TreeBlock::Content { logical, addr } = block else { continue };
             match pending {
                 Some(extent)
                     if extent.position.checked_add(extent.count) == Some(logical)
@@ -138,8 +138,8 @@ pub async fn content<B: Blocks>(
     let block_bytes = blocks.block_size().bytes();
     let mut bytes = Vec::new();
     let mut tree = Tree::new(blocks, dinode, BlockImage::clone(image));
-    while let Some(found) = tree.next().await? {
-        let Found::Content { logical, addr } = found else { continue };
+    while let Some(block) = tree.next().await? {
+        let TreeBlock::Content { logical, addr } = block else { continue };
         let Some(at) = usize::try_from(logical).ok().and_then(|logical| logical.checked_mul(block_bytes)) else {
             break;
         };

@@ -12,7 +12,7 @@ use block::device::{BlockDevice, DeviceError};
 use cluster::area::Area;
 use control::faults::{Cleared, Faults};
 
-use self::table::Table;
+use self::table::FaultTable;
 
 /// The longest path in a record.
 const PATH_BYTES_MAX: usize = 400;
@@ -24,7 +24,7 @@ const PATH_BYTES_MAX: usize = 400;
 pub async fn read(device: &dyn BlockDevice, area: Option<&Area>, live: &[String]) -> Result<Faults, DeviceError> {
     let mut faults = corruption::read(device).await?;
     if let Some(area) = area {
-        faults.reports = Table::read(area).await?.reports(live).map(|(_, report)| report).collect();
+        faults.reports = FaultTable::read(area).await?.reports(live).map(|(_, report)| report).collect();
     }
     Ok(faults)
 }
@@ -36,7 +36,7 @@ pub async fn read(device: &dyn BlockDevice, area: Option<&Area>, live: &[String]
 pub async fn clear(device: &dyn BlockDevice, area: Option<&Area>, live: &[String]) -> Result<Cleared, DeviceError> {
     let mut cleared = Faults::default();
     if let Some(area) = area {
-        Table::read(area).await?.clear(area, live, &mut cleared.reports).await?;
+        FaultTable::read(area).await?.clear(area, live, &mut cleared.reports).await?;
     }
     Ok(Cleared { cleared, remaining: read(device, area, live).await? })
 }

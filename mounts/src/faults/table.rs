@@ -35,17 +35,17 @@ impl Record {
 
 /// A snapshot of the fault table.
 #[derive(Debug, Clone, Default)]
-pub struct Table(Vec<Record>);
+pub struct FaultTable(Vec<Record>);
 
-impl Table {
+impl FaultTable {
     pub async fn read(area: &Area) -> Result<Self, DeviceError> {
         Ok(Self(area.fault_records().await?.iter().map(|content| Record::decode(content)).collect()))
     }
 
     pub async fn write(&mut self, area: &Area, index: u8, record: Record) -> Result<(), DeviceError> {
         area.set_fault_record(index, &record.clone().encode()).await?;
-        if let Some(place) = self.0.get_mut(usize::from(index)) {
-            *place = record;
+        if let Some(stored) = self.0.get_mut(usize::from(index)) {
+            *stored = record;
         }
         Ok(())
     }

@@ -22,47 +22,47 @@ use fs_core::quota;
 use super::offline::{Access, Offline, claim, open_raw};
 use super::{not_mounted, runtime};
 use crate::error::MountError;
-use crate::linux::{self, place};
+use crate::linux::{self, area_location};
 
 /// The error if another file has the name of the cluster area's file.
 const FOREIGN_FILE: &str = "the root directory contains a .lunfs-nodes that lunfs did not create; mount with -o single, rename that file, unmount, and run lunfs adopt again";
 const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
 /// The lock protocol while a volume is being converted back. Neither lunfs nor the kernel's GFS2 mounts it then.
-const UNDER_WAY: &str = "lock_changing";
+const TRANSITION_PROTOCOL: &str = "lock_changing";
 
 /// Makes the volume on `path` mountable by several nodes. Returns false if it already was.
 ///
 /// # Errors
 /// The volume is mounted, too small, or too full.
 pub fn adopt(path: &Path) -> Result<bool, MountError> {
-    let (superblock, found) = {
+    let (superblock, presence) = {
         let (_claim, device) = claim(path, Access::Change)?;
         runtime()?.block_on(async {
             let superblock = read_superblock(&*device).await.map_err(|error| not_mounted(path, error))?;
-            let found = find(path, &device, &superblock).await?;
+            let presence = detect_area(path, &device, &superblock).await?;
             if device.grows() {
                 // A node in single-node mode on another host would keep using its own copy of the block table.
                 linux::refuse_if_used(Arc::clone(&device)).await?;
                 device.allocate_fixed().await.map_err(|error| not_mounted(path, error.into()))?;
             }
-            Ok::<_, MountError>((superblock, found))
+            Ok::<_, MountError>((superblock, presence))
         })?
     };
     let is_ours = superblock.lock_proto == LOCK_PROTOCOL;
-    if is_ours && found == Found::Place {
+    if is_ours && presence == AreaPresence::Present {
         return Ok(false);
     }
     // Opening verifies that no node has the volume mounted, and recovers it after a crash.
-    let volume = Offline::open(path, Access::Change, quota::Mode::Account)?;
-    let place = if found == Found::Nothing {
+    let volume = Offline::open(path, Access::Change, quota::QuotaMode::Account)?;
+    let new_area = if presence == AreaPresence::Absent {
         let layout = Layout::of_volume(volume.size_bytes()).ok_or(MountError::Area(AreaError::TooSmall))?;
         let make = async |fs: &Fs| {
             // An interrupted attempt may have left the file behind.
             if !remove_file(fs).await? {
                 return Err(FsError::NotMountable(FOREIGN_FILE.to_owned()));
             }
-            fs.make_piece(FILE_NAME, layout.len).await
+            fs.create_contiguous(FILE_NAME, layout.len).await
         };
         let offset_bytes = volume.run(make).map_err(|error| not_mounted(path, error))?;
         let offset_bytes = offset_bytes.ok_or(MountError::Area(AreaError::NoRoom))?;
@@ -84,9 +84,9 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
             let set = label::set_protocol_on_device(&*device, LOCK_PROTOCOL, None).await;
             set.map_err(|error| not_mounted(path, error))?;
         }
-        if let Some(place) = place {
+        if let Some(new_area) = new_area {
             let seal = Seal { cluster: superblock.uuid, key: cluster::area::random_key() };
-            let area = Area::create_in(Arc::clone(&device), place, seal, Lease::DEFAULT, &[])
+            let area = Area::create_in(Arc::clone(&device), new_area, seal, Lease::DEFAULT, &[])
                 .await
                 .map_err(MountError::Area)?;
             if has_directory_quotas {
@@ -103,7 +103,7 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
 /// # Errors
 /// The volume is mounted on some machine.
 pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), MountError> {
-    let open = || Offline::open(path, Access::Change, quota::Mode::Account);
+    let open = || Offline::open(path, Access::Change, quota::QuotaMode::Account);
     open()?.close()?;
     let set = |device: &dyn BlockDevice, protocol, table| {
         let set = runtime()?.block_on(label::set_protocol_on_device(device, protocol, table));
@@ -112,12 +112,12 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
     {
         // A node that has just found the cluster area still fails to mount, because it reads the lock protocol after
         // joining.
-        let (_kept, device) = open_raw(path, Access::Change)?;
-        set(&*device, UNDER_WAY, None)?;
+        let (_guard, device) = open_raw(path, Access::Change)?;
+        set(&*device, TRANSITION_PROTOCOL, None)?;
         runtime()?.block_on(async {
             match linux::area_of(&device).await {
                 Ok(area) => area.remove().await.map_err(|error| MountError::Area(error.into())),
-                Err(error) if is_none(&error) => Ok(()),
+                Err(error) if means_no_area(&error) => Ok(()),
                 Err(error) => Err(MountError::Area(error)),
             }
         })?;
@@ -133,35 +133,39 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
 
 /// Whether a volume has a cluster area.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Found {
-    Place,
+enum AreaPresence {
+    Present,
     /// The area exists, but its pointer was missing and has been rewritten.
-    Lost,
-    Nothing,
+    PointerRestored,
+    Absent,
 }
 
 /// Whether `error` means that there is no cluster area. Any other error may hide an area with live nodes.
-const fn is_none(error: &AreaError) -> bool {
+const fn means_no_area(error: &AreaError) -> bool {
     matches!(error, AreaError::TooSmall | AreaError::Header(Flaw::Empty | Flaw::Foreign | Flaw::Cluster))
 }
 
-async fn find(path: &Path, device: &Arc<dyn BlockDevice>, superblock: &Superblock) -> Result<Found, MountError> {
+async fn detect_area(
+    path: &Path,
+    device: &Arc<dyn BlockDevice>,
+    superblock: &Superblock,
+) -> Result<AreaPresence, MountError> {
     match linux::area_of(device).await {
-        Ok(_) => return Ok(Found::Place),
-        Err(error) if is_none(&error) => {}
+        Ok(_) => return Ok(AreaPresence::Present),
+        Err(error) if means_no_area(&error) => {}
         Err(error) => return Err(MountError::Area(error)),
     }
-    let file = match place::file(Arc::clone(device)).await {
+    let file = match area_location::file(Arc::clone(device)).await {
         // If the volume is not adopted yet, it may only need a journal replay, and the file is created afterwards. On
         // an adopted volume the error stands, because nodes may be using the file.
         Err(FsError::Corrupt { .. }) if superblock.lock_proto != LOCK_PROTOCOL => None,
         found => found.map_err(|error| not_mounted(path, error))?,
     };
-    let Some(extent) = file else { return Ok(Found::Nothing) };
+    let Some(extent) = file else { return Ok(AreaPresence::Absent) };
     match Area::point_to(Arc::clone(device), extent, superblock.uuid).await {
-        Ok(_) => Ok(Found::Lost),
-        Err(AreaError::NoRoom) => Ok(Found::Nothing),
-        Err(error) if is_none(&error) => Ok(Found::Nothing),
+        Ok(_) => Ok(AreaPresence::PointerRestored),
+        Err(AreaError::NoRoom) => Ok(AreaPresence::Absent),
+        Err(error) if means_no_area(&error) => Ok(AreaPresence::Absent),
         Err(error) => Err(MountError::Area(error)),
     }
 }

@@ -3,16 +3,16 @@
 use cluster::area::keys::ORIGINAL;
 use cluster::engine::notice::Notice;
 
-use crate::runtime::Neighbourhood;
-use crate::status::Refusal;
+use crate::runtime::ClusterHandle;
+use crate::status::ErrorReply;
 
 #[doc(hidden)]
-impl Neighbourhood {
+impl ClusterHandle {
     /// Makes all members use a random key, or with `reset` the one that the volume was made with.
     ///
     /// # Errors
     /// A member is too old or does not reply; the disk failed. The cluster goes on, possibly with two keys.
-    pub async fn rotate_key(&self, reset: bool) -> Result<(), Refusal> {
+    pub async fn rotate_key(&self, reset: bool) -> Result<(), ErrorReply> {
         self.change_key(if reset { ORIGINAL } else { cluster::area::random_key() }).await?;
         let verb = if reset { "restored the original" } else { "rotated the" };
         let ((name, _), number) = (self.identity(), self.member.keys().rotations());

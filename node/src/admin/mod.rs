@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 
 use crate::error::MountError;
 use crate::linux::{Identity, refuse_if_used};
-use crate::runtime::{Host, Sharing};
+use crate::runtime::{ClusterNode, Frontend};
 
 /// The block address that errors give for a superblock without a valid block size. It assumes 4096-byte blocks.
 const SUPERBLOCK: BlockAddr = BlockAddr(OFFSET_BYTES / 4096);
@@ -27,22 +27,22 @@ const SUPERBLOCK: BlockAddr = BlockAddr(OFFSET_BYTES / 4096);
 pub async fn keep_out(
     device: &Arc<dyn BlockDevice>,
     identity: &Identity,
-    how: &mut MountOptions,
-    host: Option<Arc<dyn Host>>,
-) -> Result<Option<Sharing>, MountError> {
+    options: &mut MountOptions,
+    host: Option<Arc<dyn Frontend>>,
+) -> Result<Option<ClusterNode>, MountError> {
     let device = Arc::clone(device);
     // A mount that replays no journal writes nothing, so it needs no exclusion.
-    if how.replay == Replay::Never {
+    if options.replay == Replay::Never {
         return Ok(None);
     }
     if device.geometry().read_only {
         return refuse_if_used(device).await.map(|()| None);
     }
-    match Sharing::alone_as(device, identity, host).await {
+    match ClusterNode::join_single_as(device, identity, host).await {
         // Usually a copy of a mounted volume. Its journals stay untouched, because their owners may return.
-        Err(error @ MountError::NodesMayLive { .. }) if how.read_only => {
+        Err(error @ MountError::NodesMayLive { .. }) if options.read_only => {
             tracing::warn!("mounting read-only without journal replay: {}", one_line(&error));
-            how.replay = Replay::Never;
+            options.replay = Replay::Never;
             Ok(None)
         }
         result => result,

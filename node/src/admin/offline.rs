@@ -20,6 +20,9 @@ use crate::linux::Identity;
 use crate::linux::clock::Clock;
 use crate::runtime as share;
 
+#[doc(hidden)]
+pub use crate::compat::admin_offline::*;
+
 /// Whether a command changes the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
@@ -37,7 +40,7 @@ pub struct Offline {
     size_bytes: u64,
     /// Whether the filesystem has yet to be unmounted.
     is_open: bool,
-    others: Option<share::Sharing>,
+    membership: Option<share::ClusterNode>,
     _claim: Claim,
 }
 
@@ -46,23 +49,23 @@ impl Offline {
     ///
     /// # Errors
     /// The volume is or may be mounted on some machine, or cannot be mounted.
-    pub fn open(path: &Path, access: Access, quota: quota::Mode) -> Result<Self, MountError> {
+    pub fn open(path: &Path, access: Access, quota: quota::QuotaMode) -> Result<Self, MountError> {
         let (claim, device) = claim(path, access)?;
         let size_bytes = device.geometry().size_bytes;
         let runtime = runtime()?;
         let mut options = MountOptions { read_only: access == Access::Look, quota, ..Default::default() };
-        let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
-        let device = others.as_ref().map_or(device, share::Sharing::device);
-        let mounting = match &others {
-            Some(member) => Fs::mount_with(device, options, Arc::new(Clock), Arc::new(member.has_alone())),
+        let membership = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
+        let device = membership.as_ref().map_or(device, share::ClusterNode::device);
+        let mounting = match &membership {
+            Some(member) => Fs::mount_with(device, options, Arc::new(Clock), Arc::new(member.single_node_locks())),
             None => Fs::mount(device, options, Arc::new(Clock)),
         };
         match runtime.block_on(mounting) {
             Ok(fs) => {
-                Ok(Self { runtime, fs, device: path.to_owned(), size_bytes, is_open: true, others, _claim: claim })
+                Ok(Self { runtime, fs, device: path.to_owned(), size_bytes, is_open: true, membership, _claim: claim })
             }
             Err(error) => {
-                leave(&runtime, others, true);
+                leave(&runtime, membership, true);
                 Err(not_mounted(path, error))
             }
         }
@@ -87,55 +90,55 @@ impl Offline {
     /// # Errors
     /// The changes could not be written.
     pub fn close(mut self) -> Result<(), MountError> {
-        self.end().map_err(|error| MountError::NotClean { device: self.device.clone(), problem: one_line(&error) })
+        self.unmount().map_err(|error| MountError::NotClean { device: self.device.clone(), problem: one_line(&error) })
     }
 
-    fn end(&mut self) -> Result<(), FsError> {
+    fn unmount(&mut self) -> Result<(), FsError> {
         if !std::mem::take(&mut self.is_open) {
             return Ok(());
         }
-        let ended = self.runtime.block_on(self.fs.unmount());
-        leave(&self.runtime, self.others.take(), ended.is_ok());
-        ended
+        let unmounted = self.runtime.block_on(self.fs.unmount());
+        leave(&self.runtime, self.membership.take(), unmounted.is_ok());
+        unmounted
     }
 }
 
 impl Drop for Offline {
     fn drop(&mut self) {
         // A caller that has not called `close` is already reporting another error.
-        let _ = self.end();
+        let _ = self.unmount();
     }
 }
 
-fn leave(runtime: &Runtime, others: Option<share::Sharing>, clean: bool) {
-    if let Some(others) = others {
-        runtime.block_on(others.leave(clean));
+fn leave(runtime: &Runtime, membership: Option<share::ClusterNode>, clean: bool) {
+    if let Some(membership) = membership {
+        runtime.block_on(membership.leave(clean));
     }
 }
 
 /// Excludes other processes and nodes from a device until it is dropped.
-pub struct Kept {
+pub struct ExclusiveDevice {
     runtime: Runtime,
-    others: Option<share::Sharing>,
+    membership: Option<share::ClusterNode>,
     _claim: Claim,
 }
 
 #[doc(hidden)]
-impl Kept {
+impl ExclusiveDevice {
     /// As [`share::Neighbourhood::rotate_key`].
     ///
     /// # Errors
     /// The volume has no cluster area, or the device cannot be written.
     pub fn rotate_key(&self, reset: bool) -> Result<(), MountError> {
         let unusable = || MountError::failed("the device is read-only or has no cluster area".to_owned());
-        let nodes = self.others.as_ref().ok_or_else(unusable)?.neighbourhood();
+        let nodes = self.membership.as_ref().ok_or_else(unusable)?.cluster_handle();
         self.runtime.block_on(nodes.rotate_key(reset)).map_err(|refusal| MountError::failed(refusal.message))
     }
 }
 
-impl Drop for Kept {
+impl Drop for ExclusiveDevice {
     fn drop(&mut self) {
-        leave(&self.runtime, self.others.take(), true);
+        leave(&self.runtime, self.membership.take(), true);
     }
 }
 
@@ -143,19 +146,19 @@ impl Drop for Kept {
 ///
 /// # Errors
 /// The volume is mounted on some machine, or the device cannot be opened.
-pub fn open_raw(path: &Path, access: Access) -> Result<(Kept, Arc<dyn BlockDevice>), MountError> {
+pub fn open_raw(path: &Path, access: Access) -> Result<(ExclusiveDevice, Arc<dyn BlockDevice>), MountError> {
     let (claim, device) = claim(path, access)?;
     let runtime = runtime()?;
-    let mut how = MountOptions { read_only: access == Access::Look, ..Default::default() };
-    let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut how, None))?;
-    let device = others.as_ref().map_or(device, share::Sharing::device);
-    Ok((Kept { runtime, others, _claim: claim }, device))
+    let mut options = MountOptions { read_only: access == Access::Look, ..Default::default() };
+    let membership = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
+    let device = membership.as_ref().map_or(device, share::ClusterNode::device);
+    Ok((ExclusiveDevice { runtime, membership, _claim: claim }, device))
 }
 
 /// Membership of the cluster for a repair. No node can mount the volume until this is dropped.
 pub struct Exclusion {
     runtime: Runtime,
-    member: Option<share::Sharing>,
+    member: Option<share::ClusterNode>,
 }
 
 impl Exclusion {
@@ -171,7 +174,7 @@ impl Exclusion {
         dead: &[String],
     ) -> Result<(Self, Arc<dyn BlockDevice>), MountError> {
         let runtime = runtime()?;
-        let member = runtime.block_on(share::Sharing::for_repair(device, path, area, dead))?;
+        let member = runtime.block_on(share::ClusterNode::for_repair(device, path, area, dead))?;
         let device = member.device();
         Ok((Self { runtime, member: Some(member) }, device))
     }
@@ -199,7 +202,7 @@ pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn Block
                 Ok((Claim::take(path, Sharing::Shared)?, open(true)?))
             }
             // The error from opening describes a bad path better than that of the claim.
-            Err(better) => Err(better.into()),
+            Err(open_error) => Err(open_error.into()),
             Ok(_) => Err(error.into()),
         },
     }

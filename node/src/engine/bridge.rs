@@ -32,7 +32,7 @@ pub fn subjects(owners: &Owners) -> Subjects {
 }
 
 fn subject(owner: &Owner) -> Subject {
-    let kind = if mutant!(NamedOtherwise) { 0 } else { owner.kind().0 };
+    let kind = if mutant!(JournalLocksMisnamed) { 0 } else { owner.kind().0 };
     Subject { class: Class(kind), number: owner.number().0 }
 }
 
@@ -46,7 +46,7 @@ mod tests {
     /// If these differed, recovery would block a resource that no node requests, and leave a failed node's changes
     /// unprotected.
     #[test]
-    fn a_journal_names_its_locks_as_those_who_take_them() {
+    fn journal_owners_map_to_the_subjects_of_their_glocks() {
         let ino = InodeNo::new(4711).unwrap();
         for (owner, name) in [
             (Owner::new(OwnerKind::INODE, ino.addr()), Name::inode(ino)),
@@ -60,11 +60,11 @@ mod tests {
     }
 
     #[test]
-    fn modes_that_cover_each_other_do_so_on_both_sides() {
+    fn mode_conversion_preserves_the_order_of_modes() {
         let all = [service::Mode::Shared, service::Mode::Exclusive];
         for (a, b) in all.iter().flat_map(|a| all.iter().map(move |b| (*a, *b))) {
-            let (there, here) = (mode(a).unwrap(), mode(b).unwrap());
-            assert_eq!(a.covers(b), there.covers(here), "{a:?}, {b:?}");
+            let (dlm_a, dlm_b) = (mode(a).unwrap(), mode(b).unwrap());
+            assert_eq!(a.covers(b), dlm_a.covers(dlm_b), "{a:?}, {b:?}");
         }
     }
 }

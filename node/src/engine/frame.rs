@@ -13,7 +13,10 @@
 
 use dlm::{Class, NodeId, Subject};
 
-use crate::engine::io::Nonsense;
+use crate::engine::io::InvalidMessage;
+
+#[doc(hidden)]
+pub use crate::compat::engine_frame::*;
 
 const LOCKS: u8 = 1;
 const SCANNED: u8 = 2;
@@ -26,7 +29,7 @@ pub const SUBJECTS_MAX: usize = 7000;
 
 /// A recoverer's message to the other members about a victim's journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum RecoveryMessage {
     /// One fragment of the list of locks that the journal touches.
     Scanned {
         /// The failed node that wrote the journal.
@@ -56,26 +59,26 @@ pub enum Frame {
     /// A frame for the lock manager.
     Locks(Vec<u8>),
     /// The progress of a journal recovery.
-    Journal(Part),
+    Journal(RecoveryMessage),
 }
 
 /// Encodes the message that carries a frame of the lock manager.
 #[must_use]
-pub fn of_locks(mut frame: Vec<u8>) -> Vec<u8> {
+pub fn encode_locks(mut frame: Vec<u8>) -> Vec<u8> {
     frame.push(LOCKS);
     frame
 }
 
 /// Encodes a recovery message.
 #[must_use]
-pub fn of_journal(part: &Part) -> Vec<u8> {
+pub fn encode_recovery(part: &RecoveryMessage) -> Vec<u8> {
     let mut bytes = Vec::new();
     let put_victim = |bytes: &mut Vec<u8>, victim: &NodeId| {
         bytes.extend(victim.slot.to_le_bytes());
         bytes.extend(victim.generation.to_le_bytes());
     };
     match part {
-        Part::Scanned { victim, part, last, subjects } => {
+        RecoveryMessage::Scanned { victim, part, last, subjects } => {
             put_victim(&mut bytes, victim);
             bytes.extend(part.to_le_bytes());
             bytes.extend(last.to_le_bytes());
@@ -85,11 +88,11 @@ pub fn of_journal(part: &Part) -> Vec<u8> {
             }
             bytes.push(SCANNED);
         }
-        Part::All { victim } => {
+        RecoveryMessage::All { victim } => {
             put_victim(&mut bytes, victim);
             bytes.push(ALL);
         }
-        Part::Replayed { victim } => {
+        RecoveryMessage::Replayed { victim } => {
             put_victim(&mut bytes, victim);
             bytes.push(REPLAYED);
         }
@@ -98,8 +101,8 @@ pub fn of_journal(part: &Part) -> Vec<u8> {
 }
 
 /// Takes the next `N` bytes.
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Nonsense> {
-    let (head, tail) = rest.split_first_chunk::<N>().ok_or(Nonsense::Form)?;
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], InvalidMessage> {
+    let (head, tail) = rest.split_first_chunk::<N>().ok_or(InvalidMessage::Form)?;
     *rest = tail;
     Ok(*head)
 }
@@ -108,8 +111,8 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Nonsense> {
 ///
 /// # Errors
 /// `Form` if the message is malformed or of an unknown type.
-pub fn decode(mut bytes: Vec<u8>) -> Result<Frame, Nonsense> {
-    let kind = bytes.pop().ok_or(Nonsense::Form)?;
+pub fn decode(mut bytes: Vec<u8>) -> Result<Frame, InvalidMessage> {
+    let kind = bytes.pop().ok_or(InvalidMessage::Form)?;
     if kind == LOCKS {
         return Ok(Frame::Locks(bytes));
     }
@@ -120,20 +123,20 @@ pub fn decode(mut bytes: Vec<u8>) -> Result<Frame, Nonsense> {
         SCANNED => {
             let (part, last) = (u16::from_le_bytes(take(&mut rest)?), u16::from_le_bytes(take(&mut rest)?));
             if !rest.len().is_multiple_of(SUBJECT_BYTES) || part > last {
-                return Err(Nonsense::Form);
+                return Err(InvalidMessage::Form);
             }
             let mut subjects = Vec::with_capacity(rest.len() / SUBJECT_BYTES);
             while !rest.is_empty() {
                 let [class] = take(&mut rest)?;
                 subjects.push(Subject { class: Class(class), number: u64::from_le_bytes(take(&mut rest)?) });
             }
-            Part::Scanned { victim, part, last, subjects }
+            RecoveryMessage::Scanned { victim, part, last, subjects }
         }
-        ALL => Part::All { victim },
-        REPLAYED => Part::Replayed { victim },
-        _ => return Err(Nonsense::Form),
+        ALL => RecoveryMessage::All { victim },
+        REPLAYED => RecoveryMessage::Replayed { victim },
+        _ => return Err(InvalidMessage::Form),
     };
-    if rest.is_empty() { Ok(Frame::Journal(part)) } else { Err(Nonsense::Form) }
+    if rest.is_empty() { Ok(Frame::Journal(part)) } else { Err(InvalidMessage::Form) }
 }
 
 #[cfg(test)]
@@ -143,38 +146,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_back_from_their_bytes() {
+    fn messages_round_trip() {
         let victim = NodeId { slot: 300, generation: 70_000 };
         let subjects = vec![Subject { class: Class(2), number: 1 << 40 }, Subject { class: Class(3), number: 7 }];
         for part in [
-            Part::Scanned { victim, part: 1, last: 2, subjects },
-            Part::Scanned { victim, part: 0, last: 0, subjects: Vec::new() },
-            Part::All { victim },
-            Part::Replayed { victim },
+            RecoveryMessage::Scanned { victim, part: 1, last: 2, subjects },
+            RecoveryMessage::Scanned { victim, part: 0, last: 0, subjects: Vec::new() },
+            RecoveryMessage::All { victim },
+            RecoveryMessage::Replayed { victim },
         ] {
-            assert_eq!(decode(of_journal(&part)), Ok(Frame::Journal(part)));
+            assert_eq!(decode(encode_recovery(&part)), Ok(Frame::Journal(part)));
         }
-        assert_eq!(decode(of_locks(vec![1, 2, 3])), Ok(Frame::Locks(vec![1, 2, 3])));
-        assert_eq!(decode(Vec::new()), Err(Nonsense::Form));
+        assert_eq!(decode(encode_locks(vec![1, 2, 3])), Ok(Frame::Locks(vec![1, 2, 3])));
+        assert_eq!(decode(Vec::new()), Err(InvalidMessage::Form));
     }
 
     #[test]
-    fn the_longest_messages_fit_into_those_of_the_transport() {
+    fn longest_messages_fit_the_transport_limit() {
         let subjects = vec![Subject { class: Class(2), number: 1 }; SUBJECTS_MAX];
-        let part = Part::Scanned { victim: NodeId { slot: 1, generation: 1 }, part: 0, last: 0, subjects };
-        assert!(of_journal(&part).len() <= transport::link::MESSAGE_BYTES_MAX);
-        assert!(of_locks(vec![0; dlm::wire::FRAME_BYTES_MAX]).len() <= transport::link::MESSAGE_BYTES_MAX);
+        let part = RecoveryMessage::Scanned { victim: NodeId { slot: 1, generation: 1 }, part: 0, last: 0, subjects };
+        assert!(encode_recovery(&part).len() <= transport::link::MESSAGE_BYTES_MAX);
+        assert!(encode_locks(vec![0; dlm::wire::FRAME_BYTES_MAX]).len() <= transport::link::MESSAGE_BYTES_MAX);
     }
 
     proptest! {
         #[test]
-        fn no_bytes_panic_and_what_is_read_is_what_was_written(
+        fn arbitrary_bytes_are_rejected_or_round_trip(
             mut bytes in prop::collection::vec(any::<u8>(), 0..60),
             kind in 0..=REPLAYED + 1,
         ) {
             bytes.push(kind);
             if let Ok(Frame::Journal(part)) = decode(bytes.clone()) {
-                prop_assert_eq!(of_journal(&part), bytes);
+                prop_assert_eq!(encode_recovery(&part), bytes);
             }
         }
     }

@@ -5,6 +5,9 @@ use std::net::SocketAddrV6;
 use cluster::engine::io as membership;
 use dlm::{NodeId, Subjects};
 
+#[doc(hidden)]
+pub use crate::compat::engine_io::*;
+
 /// An event that the driver passes to the node. Lock requests go through [`Node::lock`](crate::engine::Node::lock)
 /// instead.
 #[derive(Debug, Clone)]
@@ -78,13 +81,13 @@ pub enum Output {
         /// The sender of the invalid message.
         peer: NodeId,
         /// The violation.
-        what: Nonsense,
+        what: InvalidMessage,
     },
 }
 
 /// A protocol violation in a peer's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Nonsense {
+pub enum InvalidMessage {
     /// The message is malformed or of an unknown type.
     Form,
     /// The fragments of a journal scan are out of sequence, or exceed the limits.
@@ -93,7 +96,7 @@ pub enum Nonsense {
     Locks(dlm::Fault),
 }
 
-impl std::fmt::Display for Nonsense {
+impl std::fmt::Display for InvalidMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Form => f.write_str("unknown or malformed message"),

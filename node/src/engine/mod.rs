@@ -19,8 +19,8 @@
 //!   void, and so are its locks unless the node [resumes](cluster::engine::resume).
 
 pub mod bridge;
+pub mod datagram;
 pub mod frame;
-pub mod hint;
 pub mod io;
 pub mod probe;
 mod recovery;
@@ -30,29 +30,32 @@ use std::net::SocketAddrV6;
 
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
-use cluster::engine::stall::{Probe, StallInput};
+use cluster::engine::stall::{StallInput, StallProbe};
 use cluster::engine::steady::SteadyRead;
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, Tick};
 use dlm::wire::Payload;
 use dlm::{EpochRecord, Lockspace, Misuse, NodeId, Reclaiming};
 
-use frame::{Frame, Part};
-use io::{Input, Nonsense, Output};
-use recovery::{News, Recoveries};
+use frame::{Frame, RecoveryMessage};
+use io::{Input, InvalidMessage, Output};
+use recovery::{PeerScans, Recoveries};
+
+#[doc(hidden)]
+pub use crate::compat::engine::*;
 
 /// The state of one incarnation, which exists while this node is a member.
 #[derive(Debug)]
-struct Life {
+struct IncarnationState {
     locks: Lockspace,
     epoch: Epoch,
     recoveries: Recoveries,
     /// The scan results that peers are sending for the journals that they recover.
-    news: News,
+    peer_scans: PeerScans,
     /// This node has used locks since it entered the epoch, so its peers may lack some of its lock state.
     has_used_locks: bool,
     /// This node is leaving, and has told the membership that its peers have all of its lock state.
-    has_handed_over: bool,
+    has_reported_transfer: bool,
     /// The membership has yet to be told how the reclaim of the inherited locks has ended.
     is_reclaiming: bool,
 }
@@ -61,7 +64,7 @@ struct Life {
 #[derive(Debug)]
 pub struct Node {
     membership: Engine,
-    life: Option<Life>,
+    incarnation: Option<IncarnationState>,
     /// The locks of an evicted incarnation, kept for the next one in case this node resumes.
     suspended: Option<Lockspace>,
     /// The content of the last [`Output::Peers`].
@@ -81,12 +84,12 @@ impl Node {
     pub fn new(config: membership::Config, now: Tick) -> Self {
         let mut node = Self {
             membership: Engine::new(config, now),
-            life: None,
+            incarnation: None,
             suspended: None,
             peers: Vec::new(),
             out: VecDeque::new(),
         };
-        node.follow_membership();
+        node.process_membership_outputs();
         node
     }
 
@@ -95,37 +98,39 @@ impl Node {
         match input {
             // Most inputs are frames, and the membership does not need to see them.
             Input::Frame { from, bytes } => {
-                self.frame(from, bytes);
-                self.follow_locks();
-                self.follow_reclaim(now);
-                return self.hand_over(now);
+                self.on_frame(from, bytes);
+                self.process_lock_outputs();
+                self.report_reclaim(now);
+                return self.report_lock_transfer(now);
             }
             Input::Membership(input) => self.membership.handle(input, now),
-            Input::Scanned { victim, subjects } => self.scanned(victim, subjects, now),
-            Input::Replayed { victim } => self.replayed(victim, now),
+            Input::Scanned { victim, subjects } => self.on_scanned(victim, subjects, now),
+            Input::Replayed { victim } => self.on_replayed(victim, now),
         }
-        self.follow(now);
+        self.process_outputs(now);
     }
 
-    fn follow(&mut self, now: Tick) {
-        self.follow_membership();
-        self.follow_locks();
-        self.follow_reclaim(now);
-        self.hand_over(now);
+    fn process_outputs(&mut self, now: Tick) {
+        self.process_membership_outputs();
+        self.process_lock_outputs();
+        self.report_reclaim(now);
+        self.report_lock_transfer(now);
     }
 
     /// Tells the membership, once, whether the inherited locks are held again.
-    fn follow_reclaim(&mut self, now: Tick) {
-        let Some(life) = self.life.as_mut().filter(|life| life.is_reclaiming) else { return };
-        let Some(state) = life.locks.reclaiming().filter(|state| *state != Reclaiming::Pending) else { return };
-        life.is_reclaiming = false;
+    fn report_reclaim(&mut self, now: Tick) {
+        let Some(incarnation) = self.incarnation.as_mut().filter(|incarnation| incarnation.is_reclaiming) else {
+            return;
+        };
+        let Some(state) = incarnation.locks.reclaiming().filter(|state| *state != Reclaiming::Pending) else { return };
+        incarnation.is_reclaiming = false;
         self.handle_stall(StallInput::Reclaimed(state == Reclaiming::Done), now);
     }
 
     /// As [`Node::handle`]; see [`Engine::handle_stall`].
     pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
         self.membership.handle_stall(input, now);
-        self.follow(now);
+        self.process_outputs(now);
     }
 
     /// See [`Engine::enable_steady_reads`].
@@ -139,7 +144,7 @@ impl Node {
     }
 
     /// See [`Engine::announce`].
-    pub(crate) const fn announce(&mut self, fences: cluster::area::person::Fences, is_set: bool) {
+    pub(crate) const fn announce(&mut self, fences: cluster::area::descriptor::Fences, is_set: bool) {
         self.membership.announce(fences, is_set);
     }
 
@@ -154,7 +159,7 @@ impl Node {
     }
 
     /// See [`Engine::poll_probe`].
-    pub fn poll_probe(&mut self) -> Option<(Nonce, Probe)> {
+    pub fn poll_probe(&mut self) -> Option<(Nonce, StallProbe)> {
         self.membership.poll_probe()
     }
 
@@ -173,12 +178,13 @@ impl Node {
 
     pub(crate) fn lock_with_payload(&mut self, input: dlm::Input, payload: Option<Payload>) -> Result<(), Misuse> {
         use dlm::Input::{Epoch, Fenced, Frame, Recovered, Scanned};
-        let is_own = matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
-        let result = self.locks_mut().filter(|_| !is_own).ok_or(Misuse::Outside)?.handle_with_payload(input, payload);
-        if let Some(life) = &mut self.life {
-            life.has_used_locks = true;
+        let is_internal = matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
+        let result =
+            self.locks_mut().filter(|_| !is_internal).ok_or(Misuse::Outside)?.handle_with_payload(input, payload);
+        if let Some(incarnation) = &mut self.incarnation {
+            incarnation.has_used_locks = true;
         }
-        self.follow_locks();
+        self.process_lock_outputs();
         result
     }
 
@@ -213,11 +219,11 @@ impl Node {
     /// Read access to the lockspace; `None` if this node is neither a member nor about to resume.
     #[must_use]
     pub fn locks(&self) -> Option<&Lockspace> {
-        self.life.as_ref().map(|life| &life.locks).or(self.suspended.as_ref())
+        self.incarnation.as_ref().map(|incarnation| &incarnation.locks).or(self.suspended.as_ref())
     }
 
     fn locks_mut(&mut self) -> Option<&mut Lockspace> {
-        self.life.as_mut().map(|life| &mut life.locks).or(self.suspended.as_mut())
+        self.incarnation.as_mut().map(|incarnation| &mut incarnation.locks).or(self.suspended.as_mut())
     }
 
     /// The lockspace of a new incarnation.
@@ -232,10 +238,10 @@ impl Node {
     }
 
     /// Drains the membership's outputs: queues them for the driver, and applies epochs and evictions to the lockspace.
-    fn follow_membership(&mut self) {
+    fn process_membership_outputs(&mut self) {
         while let Some(output) = self.membership.poll_output() {
             if let membership::Output::Recover { victim } = output {
-                if self.life.as_mut().is_some_and(|life| life.recoveries.begin(victim)) {
+                if self.incarnation.as_mut().is_some_and(|incarnation| incarnation.recoveries.begin(victim)) {
                     self.out.push_back(Output::Scan { victim });
                 }
                 continue;
@@ -243,21 +249,25 @@ impl Node {
             self.out.push_back(Output::Membership(output.clone()));
             match output {
                 membership::Output::Joined { node, epoch } => {
-                    self.life = Some(Life {
+                    self.incarnation = Some(IncarnationState {
                         is_reclaiming: self.suspended.is_some(),
                         locks: self.new_locks(node),
                         epoch: Epoch::none(epoch.lease),
                         recoveries: Recoveries::default(),
-                        news: News::default(),
+                        peer_scans: PeerScans::default(),
                         has_used_locks: false,
-                        has_handed_over: false,
+                        has_reported_transfer: false,
                     });
-                    self.enter(&epoch);
+                    self.enter_epoch(&epoch);
                 }
-                membership::Output::EpochChanged { epoch } => self.enter(&epoch),
+                membership::Output::EpochChanged { epoch } => self.enter_epoch(&epoch),
                 membership::Output::Expelled { .. } | membership::Output::Left { .. } => {
-                    self.follow_locks();
-                    self.suspended = self.life.take().map(|life| life.locks).filter(|_| self.membership.may_resume());
+                    self.process_lock_outputs();
+                    self.suspended = self
+                        .incarnation
+                        .take()
+                        .map(|incarnation| incarnation.locks)
+                        .filter(|_| self.membership.may_resume());
                     self.suspended.iter_mut().for_each(Lockspace::suspend);
                 }
                 _ => {}
@@ -266,64 +276,69 @@ impl Node {
         if !self.membership.may_resume() && self.membership.predecessor().is_none() {
             self.suspended = None;
         }
-        self.name_peers();
+        self.update_peers();
     }
 
     /// Queues the lock manager's outputs for the driver.
-    fn follow_locks(&mut self) {
+    fn process_lock_outputs(&mut self) {
         while let Some(output) = self.locks_mut().and_then(Lockspace::poll_output) {
             self.out.push_back(match output {
-                dlm::Output::Send { to, frame } => Output::Send { to, bytes: frame::of_locks(frame) },
-                dlm::Output::Fault { peer, fault } => Output::Nonsense { peer, what: Nonsense::Locks(fault) },
+                dlm::Output::Send { to, frame: lock_frame } => {
+                    Output::Send { to, bytes: frame::encode_locks(lock_frame) }
+                }
+                dlm::Output::Fault { peer, fault } => Output::Nonsense { peer, what: InvalidMessage::Locks(fault) },
                 other => Output::Locks(other),
             });
         }
     }
 
     /// Passes a new epoch to the lock manager, along with the victims that it records as fenced.
-    fn enter(&mut self, epoch: &Epoch) {
-        let Some(life) = &mut self.life else { return };
-        let before = std::mem::replace(&mut life.epoch, epoch.clone());
-        (life.has_used_locks, life.has_handed_over) = (false, false);
-        life.locks.keep_backup_records(self.membership.may_stay_unfenced());
-        tell(&mut life.locks, dlm::Input::Epoch(record(&before, epoch)));
-        for victim in epoch.victims.iter().filter(|victim| victim.fenced.is_some() || mutant!(FencedWithoutProof)) {
-            tell(&mut life.locks, dlm::Input::Fenced { victim: lock_node(victim.node) });
+    fn enter_epoch(&mut self, epoch: &Epoch) {
+        let Some(incarnation) = &mut self.incarnation else { return };
+        let before = std::mem::replace(&mut incarnation.epoch, epoch.clone());
+        (incarnation.has_used_locks, incarnation.has_reported_transfer) = (false, false);
+        incarnation.locks.keep_backup_records(self.membership.may_stay_unfenced());
+        notify_lockspace(&mut incarnation.locks, dlm::Input::Epoch(epoch_record(&before, epoch)));
+        for victim in
+            epoch.victims.iter().filter(|victim| victim.fenced.is_some() || mutant!(FencedWithoutConfirmation))
+        {
+            notify_lockspace(&mut incarnation.locks, dlm::Input::Fenced { victim: lock_node(victim.node) });
         }
-        life.recoveries.retain(epoch);
-        life.news.retain(epoch);
+        incarnation.recoveries.retain(epoch);
+        incarnation.peer_scans.retain(epoch);
         // The driver must know the new peers before it gets a message for them.
-        self.name_peers();
-        let Some(life) = &self.life else { return };
+        self.update_peers();
+        let Some(incarnation) = &self.incarnation else { return };
         // New members have missed the earlier recovery messages.
         let new: Vec<NodeId> =
             epoch.members.iter().filter(|node| !before.has(**node)).copied().map(lock_node).collect();
-        let told: Vec<Part> = life.recoveries.told().collect();
-        self.send(&new, &told);
-        self.follow_locks();
+        let messages: Vec<RecoveryMessage> = incarnation.recoveries.messages().collect();
+        self.send(&new, &messages);
+        self.process_lock_outputs();
     }
 
     /// Tells the membership, once per epoch, that this leaving node has transferred its lock state to its peers and may
     /// go.
-    fn hand_over(&mut self, now: Tick) {
-        let Some(life) = &mut self.life else { return };
-        let is_me = |node: &cluster::id::NodeId| lock_node(*node) == life.locks.me();
-        let leaves = life.epoch.members.iter().any(|node| is_me(node) && life.epoch.leaving.contains(node.slot));
-        let is_done = life.locks.may_leave() && !life.has_used_locks || mutant!(HandedOverTooEarly);
-        if leaves && is_done && !life.has_handed_over {
-            life.has_handed_over = true;
-            let epoch = life.epoch.number;
+    fn report_lock_transfer(&mut self, now: Tick) {
+        let Some(incarnation) = &mut self.incarnation else { return };
+        let is_me = |node: &cluster::id::NodeId| lock_node(*node) == incarnation.locks.me();
+        let leaves =
+            incarnation.epoch.members.iter().any(|node| is_me(node) && incarnation.epoch.leaving.contains(node.slot));
+        let is_done = incarnation.locks.may_leave() && !incarnation.has_used_locks || mutant!(LeftBeforeLockTransfer);
+        if leaves && is_done && !incarnation.has_reported_transfer {
+            incarnation.has_reported_transfer = true;
+            let epoch = incarnation.epoch.number;
             self.membership.handle(membership::Input::HandedOver { epoch }, now);
-            self.follow_membership();
+            self.process_membership_outputs();
         }
     }
 
     /// Outputs the peers that need a stream, if they or their addresses have changed.
-    fn name_peers(&mut self) {
+    fn update_peers(&mut self) {
         let mut peers = Vec::new();
-        if let Some(life) = &self.life {
-            for node in life.epoch.members.iter().filter(|node| lock_node(**node) != life.locks.me()) {
-                let addresses = self.membership.person(node.nonce).map(|person| person.addresses.clone());
+        if let Some(incarnation) = &self.incarnation {
+            for node in incarnation.epoch.members.iter().filter(|node| lock_node(**node) != incarnation.locks.me()) {
+                let addresses = self.membership.descriptor(node.nonce).map(|descriptor| descriptor.addresses.clone());
                 peers.push((lock_node(*node), addresses.unwrap_or_default()));
             }
         }
@@ -333,32 +348,32 @@ impl Node {
         }
     }
 
-    fn frame(&mut self, from: NodeId, bytes: Vec<u8>) {
-        let Some(life) = &mut self.life else { return };
+    fn on_frame(&mut self, from: NodeId, bytes: Vec<u8>) {
+        let Some(incarnation) = &mut self.incarnation else { return };
         match frame::decode(bytes) {
-            Ok(Frame::Locks(bytes)) => tell(&mut life.locks, dlm::Input::Frame { from, bytes }),
-            Ok(Frame::Journal(part)) => match life.news.take(from, part) {
-                Ok(Some(input)) => tell(&mut life.locks, input),
+            Ok(Frame::Locks(bytes)) => notify_lockspace(&mut incarnation.locks, dlm::Input::Frame { from, bytes }),
+            Ok(Frame::Journal(part)) => match incarnation.peer_scans.receive(from, part) {
+                Ok(Some(input)) => notify_lockspace(&mut incarnation.locks, input),
                 Ok(None) => {}
-                Err(what) => self.out.push_back(Output::Nonsense { peer: from, what }),
+                Err(violation) => self.out.push_back(Output::Nonsense { peer: from, what: violation }),
             },
-            Err(what) => self.out.push_back(Output::Nonsense { peer: from, what }),
+            Err(violation) => self.out.push_back(Output::Nonsense { peer: from, what: violation }),
         }
     }
 
     /// This node has scanned a victim's journal. Tells all members, which can then grant the locks that the journal
     /// does not touch, and requests the replay.
-    fn scanned(&mut self, victim: cluster::id::NodeId, subjects: dlm::Subjects, now: Tick) {
+    fn on_scanned(&mut self, victim: cluster::id::NodeId, subjects: dlm::Subjects, now: Tick) {
         let subjects = if mutant!(ScanForgotten) { dlm::Subjects::Some(BTreeSet::new()) } else { subjects };
-        let Some(life) = &mut self.life else { return };
-        if !life.recoveries.scanned(victim, &subjects) {
+        let Some(incarnation) = &mut self.incarnation else { return };
+        if !incarnation.recoveries.scanned(victim, &subjects) {
             return;
         }
-        tell(&mut life.locks, dlm::Input::Scanned { victim: lock_node(victim), subjects });
-        let told: Vec<Part> = life.recoveries.told_of(victim).collect();
-        self.send_to_all(&told);
+        notify_lockspace(&mut incarnation.locks, dlm::Input::Scanned { victim: lock_node(victim), subjects });
+        let messages: Vec<RecoveryMessage> = incarnation.recoveries.messages_for(victim).collect();
+        self.send_to_all(&messages);
         if mutant!(ReplayedTooEarly) {
-            self.send_to_all(&[Part::Replayed { victim: lock_node(victim) }]);
+            self.send_to_all(&[RecoveryMessage::Replayed { victim: lock_node(victim) }]);
         }
         if mutant!(RecoveredTooEarly) {
             self.membership.handle(membership::Input::Recovered { victim }, now);
@@ -367,39 +382,39 @@ impl Node {
     }
 
     /// This node has replayed a victim's journal. Tells all members, which can then grant the remaining locks.
-    fn replayed(&mut self, victim: cluster::id::NodeId, now: Tick) {
-        let Some(life) = &mut self.life else { return };
-        if !life.recoveries.replayed(victim) {
+    fn on_replayed(&mut self, victim: cluster::id::NodeId, now: Tick) {
+        let Some(incarnation) = &mut self.incarnation else { return };
+        if !incarnation.recoveries.replayed(victim) {
             return;
         }
-        tell(&mut life.locks, dlm::Input::Recovered { victim: lock_node(victim) });
-        self.send_to_all(&[Part::Replayed { victim: lock_node(victim) }]);
+        notify_lockspace(&mut incarnation.locks, dlm::Input::Recovered { victim: lock_node(victim) });
+        self.send_to_all(&[RecoveryMessage::Replayed { victim: lock_node(victim) }]);
         self.membership.handle(membership::Input::Recovered { victim }, now);
     }
 
-    fn send_to_all(&mut self, parts: &[Part]) {
-        let Some(life) = &self.life else { return };
-        let all: Vec<NodeId> = life.epoch.members.iter().copied().map(lock_node).collect();
+    fn send_to_all(&mut self, parts: &[RecoveryMessage]) {
+        let Some(incarnation) = &self.incarnation else { return };
+        let all: Vec<NodeId> = incarnation.epoch.members.iter().copied().map(lock_node).collect();
         self.send(&all, parts);
     }
 
-    fn send(&mut self, nodes: &[NodeId], parts: &[Part]) {
-        let Some(me) = self.life.as_ref().map(|life| life.locks.me()) else { return };
+    fn send(&mut self, nodes: &[NodeId], parts: &[RecoveryMessage]) {
+        let Some(me) = self.incarnation.as_ref().map(|incarnation| incarnation.locks.me()) else { return };
         for to in nodes.iter().filter(|node| **node != me) {
-            let frames = parts.iter().map(|part| Output::Send { to: *to, bytes: frame::of_journal(part) });
+            let frames = parts.iter().map(|part| Output::Send { to: *to, bytes: frame::encode_recovery(part) });
             self.out.extend(frames);
         }
     }
 }
 
 /// Passes an input that the node itself has generated to the lock manager. Such an input is never a misuse.
-fn tell(locks: &mut Lockspace, input: dlm::Input) {
+fn notify_lockspace(locks: &mut Lockspace, input: dlm::Input) {
     let result = locks.handle(input);
     debug_assert!(result.is_ok(), "{result:?}");
 }
 
 /// Converts an epoch to the lock manager's form. `before` is the previous epoch that this node has entered.
-fn record(before: &Epoch, epoch: &Epoch) -> EpochRecord {
+fn epoch_record(before: &Epoch, epoch: &Epoch) -> EpochRecord {
     let victims: BTreeSet<_> = epoch.victims.iter().map(|victim| victim.node).collect();
     // An evicted node is a victim at least in the next epoch. After missed epochs, a clean leave cannot be told from an
     // eviction, so no node counts as having left.

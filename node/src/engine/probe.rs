@@ -3,10 +3,10 @@
 //! protection: an old reply extends no deadline, and an old request postpones an eviction at most to the disk stall
 //! limit.
 
-use cluster::engine::stall::Probe;
+use cluster::engine::stall::StallProbe;
 use cluster::id::{Nonce, Tick};
 
-use crate::engine::hint;
+use crate::engine::datagram;
 
 const REQUEST: u8 = 16;
 const REPLY: u8 = 17;
@@ -19,7 +19,7 @@ pub struct Datagram {
     /// The receiver.
     pub to: Nonce,
     /// The probe.
-    pub probe: Probe,
+    pub probe: StallProbe,
 }
 
 impl Datagram {
@@ -27,19 +27,19 @@ impl Datagram {
     #[must_use]
     pub fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
         let (kind, sent) = match self.probe {
-            Probe::Request { sent } => (REQUEST, sent),
-            Probe::Reply { sent } => (REPLY, sent),
+            StallProbe::Request { sent } => (REQUEST, sent),
+            StallProbe::Reply { sent } => (REPLY, sent),
         };
-        hint::seal(key, [self.from.0, self.to.0, sent.0], kind)
+        datagram::seal(key, [self.from.0, self.to.0, sent.0], kind)
     }
 
     /// `None` if the bytes are not an authentic probe.
     #[must_use]
     pub fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
-        let ([from, to, sent], kind) = hint::open(key, bytes)?;
+        let ([from, to, sent], kind) = datagram::open(key, bytes)?;
         let probe = match kind {
-            REQUEST => Probe::Request { sent: Tick(sent) },
-            REPLY => Probe::Reply { sent: Tick(sent) },
+            REQUEST => StallProbe::Request { sent: Tick(sent) },
+            REPLY => StallProbe::Reply { sent: Tick(sent) },
             _ => return None,
         };
         Some(Self { from: Nonce(from), to: Nonce(to), probe })
@@ -51,13 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_needs_the_key_and_is_not_a_hint() {
-        for probe in [Probe::Request { sent: Tick(0) }, Probe::Reply { sent: Tick(u64::MAX) }] {
+    fn probe_needs_the_key_and_is_not_a_membership_datagram() {
+        for probe in [StallProbe::Request { sent: Tick(0) }, StallProbe::Reply { sent: Tick(u64::MAX) }] {
             let datagram = Datagram { from: Nonce(1), to: Nonce(2), probe };
             let bytes = datagram.encode(&[7; 32]);
             assert_eq!(Datagram::decode(&[7; 32], &bytes), Some(datagram));
             assert_eq!(Datagram::decode(&[8; 32], &bytes), None);
-            assert_eq!(hint::Hint::decode(&[7; 32], &bytes), None);
+            assert_eq!(datagram::MembershipDatagram::decode(&[7; 32], &bytes), None);
         }
     }
 }

@@ -13,17 +13,17 @@ use cluster::epoch::Epoch;
 use cluster::id::{NodeId as Member, SlotNo};
 use dlm::{NodeId, Subject, Subjects};
 
-use crate::engine::frame::{Part, SUBJECTS_MAX};
-use crate::engine::io::Nonsense;
+use crate::engine::frame::{RecoveryMessage, SUBJECTS_MAX};
+use crate::engine::io::InvalidMessage;
 use crate::engine::lock_node;
 
 /// The most locks that a scan lists individually. Beyond that, [`fs_core`] reports that the journal touches all locks.
-const NAMED_MAX: usize = fs_core::journal::owner::OWNERS_MAX;
+const LISTED_SUBJECTS_MAX: usize = fs_core::journal::owner::OWNERS_MAX;
 /// The most scan results that can be incomplete at one time.
-const PARTIAL_MAX: usize = cluster::epoch::MEMBER_COUNT_MAX;
+const PARTIAL_SCANS_MAX: usize = cluster::epoch::MEMBER_COUNT_MAX;
 
 #[derive(Debug)]
-enum Step {
+enum RecoveryStep {
     Scanning,
     Replaying(Subjects),
     Done(Subjects),
@@ -31,28 +31,28 @@ enum Step {
 
 /// The journals that this node recovers.
 #[derive(Debug, Default)]
-pub(crate) struct Recoveries(BTreeMap<Member, Step>);
+pub(crate) struct Recoveries(BTreeMap<Member, RecoveryStep>);
 
 impl Recoveries {
     /// Begins the recovery of `victim`. Returns false if it has begun already.
     pub(crate) fn begin(&mut self, victim: Member) -> bool {
         let is_new = !self.0.contains_key(&victim);
-        self.0.entry(victim).or_insert(Step::Scanning);
+        self.0.entry(victim).or_insert(RecoveryStep::Scanning);
         is_new
     }
 
     /// Records the result of the scan. Returns false if no scan was pending.
     pub(crate) fn scanned(&mut self, victim: Member, subjects: &Subjects) -> bool {
-        let Some(step @ Step::Scanning) = self.0.get_mut(&victim) else { return false };
-        *step = Step::Replaying(subjects.clone());
+        let Some(step @ RecoveryStep::Scanning) = self.0.get_mut(&victim) else { return false };
+        *step = RecoveryStep::Replaying(subjects.clone());
         true
     }
 
     /// Records the end of the replay. Returns false if no replay was pending.
     pub(crate) fn replayed(&mut self, victim: Member) -> bool {
-        let Some(step @ Step::Replaying(_)) = self.0.get_mut(&victim) else { return false };
-        if let Step::Replaying(subjects) = std::mem::replace(step, Step::Scanning) {
-            *step = Step::Done(subjects);
+        let Some(step @ RecoveryStep::Replaying(_)) = self.0.get_mut(&victim) else { return false };
+        if let RecoveryStep::Replaying(subjects) = std::mem::replace(step, RecoveryStep::Scanning) {
+            *step = RecoveryStep::Done(subjects);
         }
         true
     }
@@ -63,41 +63,41 @@ impl Recoveries {
     }
 
     /// The messages that bring a member up to date on the recovery of `victim`.
-    pub(crate) fn told_of(&self, victim: Member) -> impl Iterator<Item = Part> {
+    pub(crate) fn messages_for(&self, victim: Member) -> impl Iterator<Item = RecoveryMessage> {
         let (subjects, done) = match self.0.get(&victim) {
-            Some(Step::Replaying(subjects)) => (Some(subjects), false),
-            Some(Step::Done(subjects)) => (Some(subjects), true),
-            Some(Step::Scanning) | None => (None, false),
+            Some(RecoveryStep::Replaying(subjects)) => (Some(subjects), false),
+            Some(RecoveryStep::Done(subjects)) => (Some(subjects), true),
+            Some(RecoveryStep::Scanning) | None => (None, false),
         };
         let victim = lock_node(victim);
-        let scan = subjects.map(|subjects| parts(victim, subjects)).unwrap_or_default();
-        scan.into_iter().chain(done.then_some(Part::Replayed { victim }))
+        let scan = subjects.map(|subjects| fragments(victim, subjects)).unwrap_or_default();
+        scan.into_iter().chain(done.then_some(RecoveryMessage::Replayed { victim }))
     }
 
     /// The messages that bring a member up to date on all of these recoveries.
-    pub(crate) fn told(&self) -> impl Iterator<Item = Part> {
-        self.0.keys().flat_map(|victim| self.told_of(*victim))
+    pub(crate) fn messages(&self) -> impl Iterator<Item = RecoveryMessage> {
+        self.0.keys().flat_map(|victim| self.messages_for(*victim))
     }
 }
 
 /// Splits a scan result into fragments that each fit into one message.
-fn parts(victim: NodeId, subjects: &Subjects) -> Vec<Part> {
-    let Subjects::Some(subjects) = subjects else { return vec![Part::All { victim }] };
+fn fragments(victim: NodeId, subjects: &Subjects) -> Vec<RecoveryMessage> {
+    let Subjects::Some(subjects) = subjects else { return vec![RecoveryMessage::All { victim }] };
     let all: Vec<Subject> = subjects.iter().copied().collect();
     let count = all.len().div_ceil(SUBJECTS_MAX).max(1);
-    let Ok(last) = u16::try_from(count - 1) else { return vec![Part::All { victim }] };
+    let Ok(last) = u16::try_from(count - 1) else { return vec![RecoveryMessage::All { victim }] };
     let mut chunks = all.chunks(SUBJECTS_MAX);
     (0..=last)
         .map(|part| {
             let subjects = chunks.next().unwrap_or_default().to_vec();
-            Part::Scanned { victim, part, last, subjects }
+            RecoveryMessage::Scanned { victim, part, last, subjects }
         })
         .collect()
 }
 
 /// The fragments of one scan result that have arrived so far.
 #[derive(Debug)]
-struct Partial {
+struct PartialScan {
     from: NodeId,
     next: u16,
     subjects: BTreeSet<Subject>,
@@ -105,33 +105,39 @@ struct Partial {
 
 /// Reassembles the scan results that peers send for the journals that they recover.
 #[derive(Debug, Default)]
-pub(crate) struct News(BTreeMap<NodeId, Partial>);
+pub(crate) struct PeerScans(BTreeMap<NodeId, PartialScan>);
 
-impl News {
+impl PeerScans {
     /// Handles a recovery message. Returns the input for the lock manager, or `None` while fragments are missing.
     ///
     /// # Errors
     /// `Parts` if the fragments are out of sequence or exceed the limits.
-    pub(crate) fn take(&mut self, from: NodeId, part: Part) -> Result<Option<dlm::Input>, Nonsense> {
+    pub(crate) fn receive(
+        &mut self,
+        from: NodeId,
+        part: RecoveryMessage,
+    ) -> Result<Option<dlm::Input>, InvalidMessage> {
         let (victim, part, last, subjects) = match part {
-            Part::All { victim } => return Ok(Some(dlm::Input::Scanned { victim, subjects: Subjects::All })),
-            Part::Replayed { victim } => return Ok(Some(dlm::Input::Recovered { victim })),
-            Part::Scanned { victim, part, last, subjects } => (victim, part, last, subjects),
+            RecoveryMessage::All { victim } => {
+                return Ok(Some(dlm::Input::Scanned { victim, subjects: Subjects::All }));
+            }
+            RecoveryMessage::Replayed { victim } => return Ok(Some(dlm::Input::Recovered { victim })),
+            RecoveryMessage::Scanned { victim, part, last, subjects } => (victim, part, last, subjects),
         };
         if part == 0 {
             // A new recoverer may have started over.
             self.0.remove(&victim);
-            if self.0.len() >= PARTIAL_MAX {
-                return Err(Nonsense::Parts);
+            if self.0.len() >= PARTIAL_SCANS_MAX {
+                return Err(InvalidMessage::Parts);
             }
-            self.0.insert(victim, Partial { from, next: 0, subjects: BTreeSet::new() });
+            self.0.insert(victim, PartialScan { from, next: 0, subjects: BTreeSet::new() });
         }
         let partial = self.0.get_mut(&victim).filter(|partial| partial.from == from && partial.next == part);
-        let partial = partial.ok_or(Nonsense::Parts)?;
+        let partial = partial.ok_or(InvalidMessage::Parts)?;
         partial.subjects.extend(subjects);
-        if partial.subjects.len() > NAMED_MAX {
+        if partial.subjects.len() > LISTED_SUBJECTS_MAX {
             self.0.remove(&victim);
-            return Err(Nonsense::Parts);
+            return Err(InvalidMessage::Parts);
         }
         if part < last {
             partial.next += 1;
@@ -160,44 +166,45 @@ mod tests {
     use super::*;
 
     const FROM: NodeId = NodeId { slot: 1, generation: 1 };
-    const DEAD: Member = Member { slot: SlotNo(2), generation: Generation(3), nonce: Nonce(9) };
+    const VICTIM: Member = Member { slot: SlotNo(2), generation: Generation(3), nonce: Nonce(9) };
 
-    fn names(count: u64) -> Subjects {
+    fn subjects(count: u64) -> Subjects {
         Subjects::Some((0..count).map(|number| Subject { class: Class(2), number }).collect())
     }
 
     #[test]
-    fn what_a_journal_names_arrives_whole_however_long_it_is() {
+    fn scan_result_of_any_length_is_reassembled() {
         for count in [0, 1, 7000, 7001, 65_000] {
             let mut recoveries = Recoveries::default();
-            assert!(recoveries.begin(DEAD) && !recoveries.begin(DEAD));
-            assert_eq!(recoveries.told().count(), 0);
-            assert!(recoveries.scanned(DEAD, &names(count)) && !recoveries.scanned(DEAD, &names(count)));
-            let mut news = News::default();
-            let heard: Vec<dlm::Input> = recoveries.told().filter_map(|part| news.take(FROM, part).unwrap()).collect();
-            assert_eq!(heard, [dlm::Input::Scanned { victim: lock_node(DEAD), subjects: names(count) }]);
-            assert!(recoveries.replayed(DEAD) && !recoveries.replayed(DEAD));
-            let last = recoveries.told().last().unwrap();
-            assert_eq!(news.take(FROM, last), Ok(Some(dlm::Input::Recovered { victim: lock_node(DEAD) })));
+            assert!(recoveries.begin(VICTIM) && !recoveries.begin(VICTIM));
+            assert_eq!(recoveries.messages().count(), 0);
+            assert!(recoveries.scanned(VICTIM, &subjects(count)) && !recoveries.scanned(VICTIM, &subjects(count)));
+            let mut scans = PeerScans::default();
+            let inputs: Vec<dlm::Input> =
+                recoveries.messages().filter_map(|part| scans.receive(FROM, part).unwrap()).collect();
+            assert_eq!(inputs, [dlm::Input::Scanned { victim: lock_node(VICTIM), subjects: subjects(count) }]);
+            assert!(recoveries.replayed(VICTIM) && !recoveries.replayed(VICTIM));
+            let last = recoveries.messages().last().unwrap();
+            assert_eq!(scans.receive(FROM, last), Ok(Some(dlm::Input::Recovered { victim: lock_node(VICTIM) })));
         }
     }
 
     #[test]
-    fn parts_that_do_not_follow_each_other_are_never_taken_for_the_whole() {
+    fn fragments_out_of_sequence_are_rejected() {
         let mut recoveries = Recoveries::default();
-        recoveries.begin(DEAD);
-        recoveries.scanned(DEAD, &names(15_000));
-        let parts: Vec<Part> = recoveries.told().collect();
-        assert_eq!(parts.len(), 3);
+        recoveries.begin(VICTIM);
+        recoveries.scanned(VICTIM, &subjects(15_000));
+        let fragments: Vec<RecoveryMessage> = recoveries.messages().collect();
+        assert_eq!(fragments.len(), 3);
         let other = NodeId { slot: 5, generation: 1 };
-        let mut news = News::default();
-        assert_eq!(news.take(FROM, parts[1].clone()), Err(Nonsense::Parts));
-        assert_eq!(news.take(FROM, parts[0].clone()), Ok(None));
-        assert_eq!(news.take(FROM, parts[2].clone()), Err(Nonsense::Parts));
-        assert_eq!(news.take(other, parts[1].clone()), Err(Nonsense::Parts));
+        let mut scans = PeerScans::default();
+        assert_eq!(scans.receive(FROM, fragments[1].clone()), Err(InvalidMessage::Parts));
+        assert_eq!(scans.receive(FROM, fragments[0].clone()), Ok(None));
+        assert_eq!(scans.receive(FROM, fragments[2].clone()), Err(InvalidMessage::Parts));
+        assert_eq!(scans.receive(other, fragments[1].clone()), Err(InvalidMessage::Parts));
         // The next recoverer starts over.
-        for (part, is_last) in parts.iter().zip([false, false, true]) {
-            assert_eq!(news.take(other, part.clone()).unwrap().is_some(), is_last);
+        for (part, is_last) in fragments.iter().zip([false, false, true]) {
+            assert_eq!(scans.receive(other, part.clone()).unwrap().is_some(), is_last);
         }
     }
 }

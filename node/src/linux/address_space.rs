@@ -13,8 +13,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use block::ofd::{self, Lock, Range};
-use cluster::area::person::Host;
+use block::ofd::{self, LockType, Range};
+use cluster::area::descriptor::HostProcess;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap};
 
 use super::folders;
@@ -27,14 +27,14 @@ fn paths() -> impl Iterator<Item = PathBuf> {
 }
 
 /// The byte of `daemon`. It must be the same in every release.
-fn byte_of(daemon: &Host) -> Range {
+fn byte_of(daemon: &HostProcess) -> Range {
     let identity = [daemon.namespaces, daemon.pid.into(), daemon.start_time].map(u64::to_le_bytes);
     let hash = blake3::hash(identity.as_flattened());
     Range { start: hash.as_bytes().iter().take(7).fold(0, |start, byte| start << 8 | i64::from(*byte)), len: 1 }
 }
 
 /// Locks the byte of this process, and allows it asynchronous writes if that succeeds.
-pub(super) fn register(own: &Host) {
+pub(super) fn register(own: &HostProcess) {
     if is_registered(own) || paths().any(|path| lock(&path, own).is_ok()) {
         block::aio::allow_writes();
     } else {
@@ -42,7 +42,7 @@ pub(super) fn register(own: &Host) {
     }
 }
 
-fn lock(path: &Path, own: &Host) -> io::Result<()> {
+fn lock(path: &Path, own: &HostProcess) -> io::Result<()> {
     path.parent().map(std::fs::create_dir_all).transpose()?;
     let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let len = rustix::param::page_size();
@@ -51,16 +51,16 @@ fn lock(path: &Path, own: &Host) -> io::Result<()> {
         let mapping = mmap(std::ptr::null_mut(), len, ProtFlags::empty(), MapFlags::PRIVATE, &file, 0)?;
         madvise(mapping, len, Advice::LinuxDontFork)?;
     }
-    ofd::try_lock(&file, Lock::Exclusive, byte_of(own))
+    ofd::try_lock(&file, LockType::Exclusive, byte_of(own))
 }
 
 /// Whether the byte of `daemon` is locked. A live daemon without the lock is of an older release or has another `/run`.
 /// It treats the mere exit of this process as a fencing confirmation.
-pub(super) fn is_registered(daemon: &Host) -> bool {
+pub(super) fn is_registered(daemon: &HostProcess) -> bool {
     is_locked(daemon).unwrap_or(false)
 }
 
-fn is_locked(daemon: &Host) -> io::Result<bool> {
+fn is_locked(daemon: &HostProcess) -> io::Result<bool> {
     paths().try_fold(false, |found, path| match File::open(path) {
         Ok(file) => Ok(found | ofd::is_part_locked(&file, byte_of(daemon))?),
         // A daemon of another user does not see this one's byte either, and so makes no asynchronous writes.
@@ -70,7 +70,7 @@ fn is_locked(daemon: &Host) -> io::Result<bool> {
 }
 
 /// Returns when no write of `daemon` is in flight. The daemon must have exited.
-pub(super) async fn wait_for_end(daemon: &Host) {
+pub(super) async fn wait_for_end(daemon: &HostProcess) {
     let mut warned = Instant::now();
     while let found @ (Ok(true) | Err(_)) = is_locked(daemon) {
         if warned.elapsed() >= WARN_EVERY {
@@ -97,8 +97,8 @@ mod tests {
     /// Set in the child, to the PID that it registers.
     const CHILD: &str = "LUNFS_TEST_ADDRESS_SPACE";
 
-    fn daemon(pid: u32) -> Host {
-        Host { start_time: 0, ..host_of(pid).unwrap() }
+    fn daemon(pid: u32) -> HostProcess {
+        HostProcess { start_time: 0, ..host_of(pid).unwrap() }
     }
 
     extern "C" fn read_to_end(_: *mut libc::c_void) -> libc::c_int {
@@ -123,7 +123,7 @@ mod tests {
         let (holder, daemon) = (child.stdin.take(), daemon(std::process::id()));
         assert!(child.wait().unwrap().success());
         assert!(wait_for_end(&daemon).now_or_never().is_none());
-        assert!(!is_registered(&Host { start_time: 1, ..daemon }));
+        assert!(!is_registered(&HostProcess { start_time: 1, ..daemon }));
         drop(holder);
         tokio::time::timeout(Duration::from_secs(60), wait_for_end(&daemon)).await.unwrap();
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use cluster::area::person::ADDRESS_COUNT_MAX;
+use cluster::area::descriptor::ADDRESS_COUNT_MAX;
 use cluster::engine::stall::StallInput;
 use if_addrs::Interface;
 
@@ -68,9 +68,9 @@ fn choose(all: Vec<IpAddr>, proven: &BTreeSet<IpAddr>, turn: usize) -> Vec<IpAdd
         return all;
     }
     let kept: Vec<IpAddr> = proven.iter().copied().take(ADDRESS_COUNT_MAX / 2).collect();
-    let (others, room) = (all.iter().filter(|ip| !kept.contains(ip)), ADDRESS_COUNT_MAX - kept.len());
-    let first = turn.wrapping_mul(room) % (all.len() - kept.len());
-    kept.iter().chain(others.cycle().skip(first).take(room)).copied().collect()
+    let (others, free) = (all.iter().filter(|ip| !kept.contains(ip)), ADDRESS_COUNT_MAX - kept.len());
+    let first = turn.wrapping_mul(free) % (all.len() - kept.len());
+    kept.iter().chain(others.cycle().skip(first).take(free)).copied().collect()
 }
 
 /// Looks up the source address for `peer` in the routing table. Sends nothing.
@@ -83,15 +83,15 @@ fn source_towards(peer: &SocketAddr) -> Option<IpAddr> {
 /// Passes changes of the link state, and if `publishes` also of the addresses, to `member` until it has left.
 /// `publishes` is false if the operator has named the addresses.
 pub(super) async fn follow(member: Member, publishes: bool) {
-    let (mut interfaces, mut searches, mut heard) = (Interfaces::default(), 0, 0);
-    for poll in (0..POLLS_PER_TURN).cycle().take_while(|_| !member.is_over()) {
+    let (mut interfaces, mut searches, mut peer_count) = (Interfaces::default(), 0, 0);
+    for poll in (0..POLLS_PER_TURN).cycle().take_while(|_| !member.has_left()) {
         let (peers, misses_peer) = member.sources_of_peers();
-        let is_new = std::mem::replace(&mut heard, peers.len()) != peers.len();
+        let is_new = std::mem::replace(&mut peer_count, peers.len()) != peers.len();
         if poll == 0 || is_new || misses_peer {
             searches += usize::from(misses_peer);
             let Ok(found) = tokio::task::spawn_blocking(move || interfaces.refreshed(&peers)).await else { return };
             interfaces = found;
-            member.tell_stall(StallInput::HasLink(interfaces.has_link()));
+            member.handle_stall(StallInput::HasLink(interfaces.has_link()));
             if publishes {
                 member.publish(&interfaces.choice(searches / POLLS_PER_TURN));
             }

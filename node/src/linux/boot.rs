@@ -16,7 +16,7 @@ const RECENT: Duration = Duration::from_secs(300);
 pub(crate) const MOUNT_WAIT: Duration = Duration::from_secs(870);
 
 /// How long such a mount lets its peers boot before it runs a fence agent.
-pub(crate) const OTHERS_COME_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const PEER_BOOT_GRACE: Duration = Duration::from_secs(60);
 
 /// Whether this machine has just started.
 #[must_use]

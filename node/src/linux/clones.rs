@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use cluster::area::person::{ADDRESS_COUNT_MAX, Host, Person};
+use cluster::area::descriptor::{ADDRESS_COUNT_MAX, HostProcess, NodeDescriptor};
 use cluster::area::survey::Survey;
 use cluster::fence::machine::MachineId;
 use cluster::fence::same_host::host_of;
@@ -17,19 +17,21 @@ use crate::runtime::member::{Member, Settings};
 const NEW_ID: &str = "rm /etc/machine-id && systemd-machine-id-setup";
 
 /// This process, as its node is to publish it.
-pub(super) async fn own_host(settings: &Settings) -> Result<Host, MountError> {
+pub(super) async fn own_host(settings: &Settings) -> Result<HostProcess, MountError> {
     let host = host_of(std::process::id()).map_err(MountError::system("joining the cluster"))?;
     let id = MachineId::read();
     if id.plain == id.mixed {
         return Ok(host);
     }
     let survey = settings.area.survey().await.map_err(|error| MountError::Area(error.into()))?;
-    let is_own = |person: &Person| person.name == settings.name && has_addresses(person, &settings.addresses);
-    Ok(Host { machine: choose(id, host.boot, &unrecovered(&survey), is_own), ..host })
+    let is_own = |descriptor: &NodeDescriptor| {
+        descriptor.name == settings.name && has_addresses(descriptor, &settings.addresses)
+    };
+    Ok(HostProcess { machine: choose(id, host.boot, &unrecovered(&survey), is_own), ..host })
 }
 
 /// The members and victims of the latest epoch.
-fn unrecovered(survey: &Survey) -> Vec<&Person> {
+fn unrecovered(survey: &Survey) -> Vec<&NodeDescriptor> {
     let Some(epoch) = survey.epoch() else { return Vec::new() };
     let slots =
         survey.slots.iter().filter(|slot| epoch.member(slot.number).is_some() || epoch.victim(slot.number).is_some());
@@ -38,15 +40,20 @@ fn unrecovered(survey: &Survey) -> Vec<&Person> {
 
 /// Whether `descriptor` publishes exactly the addresses `own`. That identifies this machine, because two running
 /// machines cannot have the same addresses. Loopback addresses alone prove nothing.
-fn has_addresses(person: &Person, own: &[IpAddr]) -> bool {
+fn has_addresses(descriptor: &NodeDescriptor, own: &[IpAddr]) -> bool {
     let own: BTreeSet<IpAddr> = own.iter().take(ADDRESS_COUNT_MAX).map(IpAddr::to_canonical).collect();
-    let published: BTreeSet<IpAddr> = person.addresses.iter().map(|at| at.ip().to_canonical()).collect();
+    let published: BTreeSet<IpAddr> = descriptor.addresses.iter().map(|at| at.ip().to_canonical()).collect();
     own == published && own.iter().any(|address| !address.is_loopback())
 }
 
 /// Chooses the identity to publish. Nodes of earlier releases publish the plain one. This node does so too if all such
 /// nodes certainly ran on this machine, so that it can confirm their fencing: they have its boot ID, or `is_own` holds.
-fn choose(id: MachineId, boot: [u8; 16], nodes: &[&Person], is_own: impl Fn(&Person) -> bool) -> [u8; 16] {
+fn choose(
+    id: MachineId,
+    boot: [u8; 16],
+    nodes: &[&NodeDescriptor],
+    is_own: impl Fn(&NodeDescriptor) -> bool,
+) -> [u8; 16] {
     let mut plain = nodes.iter().filter(|node| node.host.machine == id.plain).peekable();
     let continues = plain.peek().is_some()
         && plain.all(|node| node.host.boot == boot || is_own(node))
@@ -56,13 +63,13 @@ fn choose(id: MachineId, boot: [u8; 16], nodes: &[&Person], is_own: impl Fn(&Per
 
 /// Refuses to join beside a running twin: another machine with the same identity. It must precede every write, because
 /// peers would mistake even a join request for the next boot of the twin's machine.
-pub(super) async fn refuse_twins(watch: &TwinWatch, is_sole: bool) -> Result<(), MountError> {
+pub(super) async fn refuse_twins(watch: &TwinWatch, is_single_node: bool) -> Result<(), MountError> {
     let reason = "to see whether the disk heartbeats of this machine's previous boot have stopped";
     let _reporting = progress::report(|| Some(reason.to_owned()));
     let twins = watch.running().await.map_err(|error| MountError::Area(error.into()))?;
     match twins.join(", ") {
         _ if twins.is_empty() => Ok(()),
-        nodes if is_sole => Err(MountError::InUseElsewhere { nodes }),
+        nodes if is_single_node => Err(MountError::InUseElsewhere { nodes }),
         nodes => Err(refusal(&nodes)),
     }
 }
@@ -80,7 +87,7 @@ fn refusal(twins: &str) -> MountError {
 /// # Errors
 /// A member is a twin. If `is_successor`, that causes only a warning.
 pub(super) fn check_duplicates(member: &Member, is_successor: bool) -> Result<(), MountError> {
-    let (nodes, nonce) = member.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+    let (nodes, nonce) = member.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
     let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.person) else { return Ok(()) };
     for peer in nodes.iter().filter(|peer| peer.is_heard && peer.person.host.boot != own.host.boot) {
         let (name, id) = (&peer.person.name, peer.node);
@@ -112,12 +119,12 @@ mod tests {
     #[test]
     fn the_plain_identity_is_kept_only_for_this_machines_own_nodes() {
         let id = MachineId::new([1; 16], [2; 16]);
-        let node = |name: &str, machine, boot| Person {
+        let node = |name: &str, machine, boot| NodeDescriptor {
             name: name.to_owned(),
-            host: Host { machine, boot: [boot; 16], ..Host::default() },
-            ..Person::default()
+            host: HostProcess { machine, boot: [boot; 16], ..HostProcess::default() },
+            ..NodeDescriptor::default()
         };
-        let chosen = |nodes: &[&Person]| choose(id, [9; 16], nodes, |person| person.name == "own");
+        let chosen = |nodes: &[&NodeDescriptor]| choose(id, [9; 16], nodes, |descriptor| descriptor.name == "own");
         let (crashed, twin) = (node("own", id.plain, 8), node("twin", id.plain, 7));
         assert_eq!(chosen(&[]), id.mixed);
         assert_eq!(chosen(&[&crashed, &node("other", [5; 16], 5)]), id.plain);
@@ -132,7 +139,7 @@ mod tests {
         let matches = |published: &[Ipv4Addr], own: &[Ipv4Addr]| {
             let addresses = published.iter().map(|ip| SocketAddrV6::new(ip.to_ipv6_mapped(), 7450, 0, 0)).collect();
             let own: Vec<IpAddr> = own.iter().copied().map(IpAddr::V4).collect();
-            has_addresses(&Person { addresses, ..Person::default() }, &own)
+            has_addresses(&NodeDescriptor { addresses, ..NodeDescriptor::default() }, &own)
         };
         let [one, two, bridge] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
         assert!(matches(&[one, bridge], &[bridge, one]));

@@ -5,14 +5,17 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::linux_disk_gone::*;
+
 /// The interval at which sysfs is checked.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_secs(1);
 
 /// The sysfs entry of a block device, which exists until the device is removed.
 #[derive(Debug, Clone)]
-pub struct Listed(PathBuf);
+pub struct SysfsEntry(PathBuf);
 
-impl Listed {
+impl SysfsEntry {
     /// `None` if `device` is not a block device, or sysfs does not list it.
     pub fn of(device: &Path) -> Option<Self> {
         let metadata = std::fs::metadata(device).ok().filter(|metadata| metadata.file_type().is_block_device())?;
@@ -29,7 +32,7 @@ impl Listed {
     /// Waits until the device has been removed.
     pub async fn gone(self) {
         while !self.is_gone() {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL).await;
         }
     }
 }

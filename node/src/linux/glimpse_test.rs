@@ -13,7 +13,7 @@ use fs_core::fs::{Fs, MountOptions};
 use tokio::task::JoinHandle;
 
 use super::Identity;
-use crate::runtime::Sharing;
+use crate::runtime::ClusterNode;
 
 const VOLUME_BYTES: u64 = 256 << 20;
 
@@ -28,9 +28,9 @@ async fn volume() -> Arc<dyn BlockDevice> {
 }
 
 /// A clock that does not advance, so that every change counts as recent.
-struct Now;
+struct FixedClock;
 
-impl Env for Now {
+impl Env for FixedClock {
     fn now(&self) -> Timestamp {
         Timestamp { sec: 1_700_000_000, nsec: 0 }
     }
@@ -41,20 +41,20 @@ impl Env for Now {
 }
 
 struct Node {
-    sharing: Sharing,
+    sharing: ClusterNode,
     fs: Arc<Fs>,
-    gives_back: JoinHandle<()>,
+    demotion_task: JoinHandle<()>,
 }
 
 impl Node {
     async fn new(device: &Arc<dyn BlockDevice>, name: &str) -> Self {
         let identity = Identity { name: Some(name.to_owned()), ..Identity::default() };
-        let sharing = Sharing::join(Arc::clone(device), &identity).await.unwrap();
-        let mounted = Fs::mount_with(sharing.device(), MountOptions::default(), Arc::new(Now), sharing.locks());
+        let sharing = ClusterNode::join(Arc::clone(device), &identity).await.unwrap();
+        let mounted = Fs::mount_with(sharing.device(), MountOptions::default(), Arc::new(FixedClock), sharing.locks());
         let fs = mounted.await.unwrap();
-        let gives_back = tokio::spawn(Arc::clone(&fs).share());
+        let demotion_task = tokio::spawn(Arc::clone(&fs).share());
         tokio::spawn(Arc::clone(&fs).background());
-        Self { sharing, fs, gives_back }
+        Self { sharing, fs, demotion_task }
     }
 
     async fn end(self) {
@@ -64,7 +64,7 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_only_looks_leaves_the_lock_where_it_is() {
+async fn stat_of_a_changing_file_does_not_demote_the_writer() {
     let (device, me) = (volume().await, Caller::default());
     let writer = Node::new(&device, "writer").await;
     let watcher = Node::new(&device, "watcher").await;
@@ -117,18 +117,18 @@ async fn who_only_looks_leaves_the_lock_where_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_is_told_for_whom() {
+async fn lock_wait_names_the_holder() {
     let (device, me) = (volume().await, Caller::default());
     let holder = Node::new(&device, "holder").await;
     let waiter = Node::new(&device, "waiter").await;
     let root = holder.fs.root();
     holder.fs.mkdir(root, b"dir", 0o755, me).await.unwrap();
-    holder.gives_back.abort();
+    holder.demotion_task.abort();
     let waiting = tokio::spawn({
         let fs = Arc::clone(&waiter.fs);
         async move { fs.lookup(root, b"dir").await }
     });
-    let waits = async || waiter.sharing.neighbourhood().locks(Vec::new()).await.waits;
+    let waits = async || waiter.sharing.cluster_handle().locks(Vec::new()).await.waits;
     // The background work may be waiting for another lock.
     let wait = loop {
         match waits().await.into_iter().find(|wait| wait.number == root.get()) {

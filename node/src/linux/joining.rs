@@ -11,16 +11,16 @@ use cluster::times::Lease;
 use tokio::sync::watch;
 
 use super::addresses::{self, Interfaces};
-use super::disk_gone::Listed;
-use super::fence::Fencing;
+use super::area_location::area_of;
+use super::disk_gone::SysfsEntry;
+use super::fence::FencingOptions;
 use super::fence::reserve::ConflictRetry;
-use super::layers::Stack;
-use super::place::area_of;
-use super::under_way::NotedDevice;
-use super::{bystander, clones, member, progress, waiting};
+use super::in_flight::NotedDevice;
+use super::layers::DeviceStack;
+use super::{clones, member, non_member, progress, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::runtime::member::Settings;
-use crate::runtime::{Host, JoinError, Sharing, Terms};
+use crate::runtime::{ClusterNode, Frontend, JoinError, Terms};
 
 /// The name, addresses and options with which this node joins. Unset values get defaults.
 #[derive(Debug, Clone, Default)]
@@ -34,7 +34,7 @@ pub struct Identity {
     /// A new lease length for all nodes.
     pub lease: Option<Lease>,
     /// The fencing options.
-    pub fencing: Fencing,
+    pub fencing: FencingOptions,
     /// Becomes true to cancel the join.
     pub ended: Option<watch::Receiver<bool>>,
 }
@@ -46,7 +46,7 @@ impl Identity {
         Self::default().with_device(device)
     }
 
-    async fn until_ended(&self) {
+    async fn until_cancelled(&self) {
         if let Some(mut ended) = self.ended.clone()
             && ended.wait_for(|ended| *ended).await.is_ok()
         {
@@ -63,7 +63,7 @@ impl Identity {
     }
 }
 
-impl Sharing {
+impl ClusterNode {
     /// Joins the nodes that have the volume on `device` mounted. Call it within a tokio runtime.
     ///
     /// # Errors
@@ -73,10 +73,14 @@ impl Sharing {
     }
 
     /// As [`Sharing::join`]. Only a mount uses the host's fencing file.
-    pub async fn join_as(device: Device, identity: &Identity, host: Option<Arc<dyn Host>>) -> Result<Self, MountError> {
+    pub async fn join_as(
+        device: DeviceHandle,
+        identity: &Identity,
+        host: Option<Arc<dyn Frontend>>,
+    ) -> Result<Self, MountError> {
         let (device, lane) = lanes(device)?;
-        let area = area_of(&lane).await.map_err(|error| unknown(error).unwrap_or_else(MountError::Area))?;
-        Self::take_part(device, area, identity, false, Terms { host, ..Terms::default() }).await
+        let area = area_of(&lane).await.map_err(|error| as_unknown_area(error).unwrap_or_else(MountError::Area))?;
+        Self::join_cluster(device, area, identity, false, Terms { host, ..Terms::default() }).await
     }
 
     /// Joins in single-node mode, which excludes all other nodes. It returns once the journals of failed nodes are
@@ -84,22 +88,22 @@ impl Sharing {
     ///
     /// # Errors
     /// Other nodes have the volume mounted, or may have.
-    pub async fn alone(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Option<Self>, MountError> {
-        Self::alone_as(device, identity, None).await
+    pub async fn join_single(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Option<Self>, MountError> {
+        Self::join_single_as(device, identity, None).await
     }
 
     /// As [`Sharing::join_single`]. Only a mount uses the host's fencing file.
-    pub(crate) async fn alone_as(
-        device: Device,
+    pub(crate) async fn join_single_as(
+        device: DeviceHandle,
         identity: &Identity,
-        host: Option<Arc<dyn Host>>,
+        host: Option<Arc<dyn Frontend>>,
     ) -> Result<Option<Self>, MountError> {
         let (device, lane) = lanes(device)?;
         let area = match area_of(&lane).await {
             Ok(area) => area,
-            Err(error) => return unknown(error).map_or_else(|_| Ok(None), Err),
+            Err(error) => return as_unknown_area(error).map_or_else(|_| Ok(None), Err),
         };
-        Self::take_part(device, area, identity, true, Terms { host, ..Terms::default() }).await.map(Some)
+        Self::join_cluster(device, area, identity, true, Terms { host, ..Terms::default() }).await.map(Some)
     }
 
     /// Recovers the journals of all failed nodes of an unmounted volume. `dead` names the nodes that the operator
@@ -111,7 +115,7 @@ impl Sharing {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(MountError::Area)?;
         let terms = Terms { dead: dead.to_vec(), ..Terms::default() };
-        Self::take_part(device, area, identity, true, terms).await?.leave(true).await;
+        Self::join_cluster(device, area, identity, true, terms).await?.leave(true).await;
         Ok(())
     }
 
@@ -127,15 +131,15 @@ impl Sharing {
         let (device, lane) = lanes(device)?;
         let area = Area::find(lane, area, &[]).await.map_err(MountError::Area)?;
         let identity = Identity { name: Some(format!("{REPAIR_NODE_PREFIX}{}", host_name())), ..Identity::at(path) };
-        Self::take_part(device, area, &identity, true, Terms { host: None, skips_replay: true, dead: dead.to_vec() })
+        Self::join_cluster(device, area, &identity, true, Terms { host: None, skips_replay: true, dead: dead.to_vec() })
             .await
     }
 
-    async fn take_part(
-        device: Device,
+    async fn join_cluster(
+        device: DeviceHandle,
         area: Area,
         identity: &Identity,
-        is_sole: bool,
+        is_single_node: bool,
         terms: Terms,
     ) -> Result<Self, MountError> {
         let retry = ConflictRetry::default();
@@ -143,39 +147,39 @@ impl Sharing {
         let keys = area.keys().await.map_err(MountError::Area)?;
         let fencing = identity.fencing.clone();
         let setup = if terms.host.is_some() { Some(fencing.prepare(&area).await?) } else { None };
-        if let Some(device) = fencing.device.clone().filter(|_| terms.host.is_some() && !is_sole) {
+        if let Some(device) = fencing.device.clone().filter(|_| terms.host.is_some() && !is_single_node) {
             tokio::task::spawn_blocking(move || warn_of_private_layers(&device)).await.ok();
         }
         let addresses = match &identity.addresses {
             // A node in single-node mode has no peers.
-            _ if is_sole => Vec::new(),
+            _ if is_single_node => Vec::new(),
             none if none.is_empty() => Interfaces::read().choice(0),
             given => given.clone(),
         };
         let name = identity.name.clone().unwrap_or_else(host_name);
-        let settings = Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
-        let (platform, ladder) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
+        let settings = Settings { area: area.clone(), name, port: identity.port, addresses, is_sole: is_single_node };
+        let (platform, fencer) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
             .map_err(MountError::system("joining the cluster"))?;
         // A daemon that replaces another one joins beside a twin, because programs depend on the mount.
         let is_successor = terms.host.as_ref().is_some_and(|host| host.is_successor());
         if !is_successor {
             tokio::select! {
-                checked = clones::refuse_twins(ladder.reserver().twins(), is_sole) => checked?,
-                () = identity.until_ended() => return Err(MountError::Interrupted),
+                checked = clones::refuse_twins(fencer.reserver().twins(), is_single_node) => checked?,
+                () = identity.until_cancelled() => return Err(MountError::Interrupted),
             }
         }
-        retry.use_reserver(ladder.reserver());
+        retry.use_reserver(fencer.reserver());
         let sharing = Self::start(device, settings, platform, terms);
         member::watch_handler(&sharing.member);
         sharing.member.use_keys(keys);
         tokio::spawn(sharing.member.clone().follow_keys());
-        ladder.maintain(&sharing.member);
-        if !is_sole {
+        fencer.maintain(&sharing.member);
+        if !is_single_node {
             tokio::spawn(addresses::follow(sharing.member.clone(), identity.addresses.is_empty()));
         }
         let _reporting = waiting::report(&sharing.member, &sharing.core);
-        let older = || sharing.member.look(|node| node.membership().older_members());
-        match sharing.admitted(identity.until_ended()).await {
+        let older = || sharing.member.inspect(|node| node.membership().older_members());
+        match sharing.admitted(identity.until_cancelled()).await {
             Ok(()) => {}
             Err(JoinError::Refused(error)) => return Err(error),
             Err(JoinError::NoReply) if !keys.is_original() && !older().is_empty() => {
@@ -185,7 +189,7 @@ impl Sharing {
                     older().join(", ")
                 )));
             }
-            Err(JoinError::NoReply) => return Err(bystander::unreachable(&area, sharing.member.port()).await),
+            Err(JoinError::NoReply) => return Err(non_member::no_reply_error(&area, sharing.member.port()).await),
         }
         match area.keys().await {
             Ok(keys) => sharing.member.use_keys(keys),
@@ -204,17 +208,17 @@ impl Sharing {
         if let Some(lease) = identity.lease {
             sharing.set_times(lease, lease.into());
         }
-        if let Some(disk) = identity.fencing.device.as_deref().and_then(Listed::of) {
+        if let Some(disk) = identity.fencing.device.as_deref().and_then(SysfsEntry::of) {
             sharing.stop_when_removed(disk.gone());
         }
         Ok(sharing)
     }
 }
 
-type Device = Arc<dyn BlockDevice>;
+type DeviceHandle = Arc<dyn BlockDevice>;
 
 /// Returns one handle for the filesystem and one for the cluster area, so that heartbeats do not queue behind data.
-fn lanes(device: Device) -> Result<(Device, Device), MountError> {
+fn lanes(device: DeviceHandle) -> Result<(DeviceHandle, DeviceHandle), MountError> {
     let lane = device.priority_lane().map_err(MountError::system("starting the I/O threads for heartbeats"))?;
     let device = noted(device)?;
     let lane = lane.map_or_else(|| Ok(Arc::clone(&device)), noted)?;
@@ -228,7 +232,7 @@ fn noted(device: Arc<dyn BlockDevice>) -> Result<Arc<dyn BlockDevice>, MountErro
 
 /// Classifies a failure to open the cluster area. `Ok` is the mount error for an area that may exist, with live nodes
 /// that this node cannot see. `Err` means that the volume has no area.
-pub(super) fn unknown(error: AreaError) -> Result<MountError, AreaError> {
+pub(super) fn as_unknown_area(error: AreaError) -> Result<MountError, AreaError> {
     match error {
         AreaError::Header(Flaw::Version(_)) | AreaError::Device(_) => Ok(MountError::UnknownArea(error)),
         error => Err(error),
@@ -237,7 +241,7 @@ pub(super) fn unknown(error: AreaError) -> Result<MountError, AreaError> {
 
 /// Warns of each layer below `device` that hosts cannot share. Blocks.
 fn warn_of_private_layers(device: &Path) {
-    for layer in Stack::of(device).iter().flat_map(Stack::private_layers) {
+    for layer in DeviceStack::of(device).iter().flat_map(DeviceStack::private_layers) {
         progress::warn(&format!("{layer} {}", layer.remedy()));
     }
 }
@@ -252,8 +256,8 @@ mod tests {
 
     use block::mem::MemDevice;
     use cluster::area::Seal;
-    use cluster::area::beat::{Beat, State};
-    use cluster::area::person::Person;
+    use cluster::area::descriptor::NodeDescriptor;
+    use cluster::area::heartbeat::{Heartbeat, State};
     use cluster::id::{Generation, Nonce, SlotNo, SlotSet, Span};
     use cluster::times::Lease;
 
@@ -261,9 +265,9 @@ mod tests {
     use super::*;
 
     /// Writes a heartbeat in slot 3, as a node on another machine would.
-    async fn beat(area: &Area, sequence: u64, state: State) {
-        let (seal, place) = (&area.header().seal, area.header().layout.slot(SlotNo(3)));
-        let beat = Beat {
+    async fn heartbeat(area: &Area, sequence: u64, state: State) {
+        let (seal, offset) = (&area.header().seal, area.header().layout.slot(SlotNo(3)));
+        let heartbeat = Heartbeat {
             nonce: Nonce(7),
             generation: Generation(1),
             sequence,
@@ -272,41 +276,41 @@ mod tests {
             hears: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person: Person { name: "other".to_owned(), ..Person::nobody() },
+            person: NodeDescriptor { name: "other".to_owned(), ..NodeDescriptor::empty() },
         };
-        area.write(place, &beat.encode(seal, place)).await.unwrap();
+        area.write(offset, &heartbeat.encode(seal, offset)).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_volume_that_others_use_is_not_had_alone() {
+    async fn exclusive_use_is_refused_while_a_peer_writes_heartbeats() {
         let device: Arc<dyn BlockDevice> = Arc::new(MemDevice::new(128 << 20));
         let seal = Seal { cluster: [1; 16], key: [2; 32] };
         let area = Area::create(Arc::clone(&device), seal, Lease::MIN, &[]).await.unwrap();
         refuse_if_used(Arc::clone(&device)).await.unwrap();
-        let lives = async {
+        let keep_alive = async {
             for sequence in 0.. {
-                beat(&area, sequence, State::Member).await;
+                heartbeat(&area, sequence, State::Member).await;
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         };
-        beat(&area, 0, State::Member).await;
+        heartbeat(&area, 0, State::Member).await;
         let refused = tokio::select! {
             result = refuse_if_used(Arc::clone(&device)) => result,
-            () = lives => Ok(()),
+            () = keep_alive => Ok(()),
         };
         assert!(matches!(refused, Err(MountError::InUseElsewhere { nodes }) if nodes == "other"));
         // The heartbeats have stopped, as after a crash.
         refuse_if_used(Arc::clone(&device)).await.unwrap();
-        beat(&area, 99, State::Clean).await;
+        heartbeat(&area, 99, State::Clean).await;
         refuse_if_used(device).await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn who_has_a_volume_alone_is_seen_by_all_who_come() {
+    async fn single_node_and_shared_mounts_exclude_each_other() {
         let device: Arc<dyn BlockDevice> = Arc::new(MemDevice::new(128 << 20));
         let identity = |name: &str| Identity { name: Some(name.to_owned()), ..Identity::default() };
-        let alone = async |name| Sharing::alone(Arc::clone(&device), &identity(name)).await;
-        let join = async |name| Sharing::join(Arc::clone(&device), &identity(name)).await;
+        let alone = async |name| ClusterNode::join_single(Arc::clone(&device), &identity(name)).await;
+        let join = async |name| ClusterNode::join(Arc::clone(&device), &identity(name)).await;
         assert!(alone("without an area").await.unwrap().is_none());
         let seal = Seal { cluster: [1; 16], key: [2; 32] };
         Area::create(Arc::clone(&device), seal, Lease::MIN, &[]).await.unwrap();

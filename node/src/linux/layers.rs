@@ -63,11 +63,11 @@ impl fmt::Display for PrivateLayer {
 
 /// The block devices from a volume's device down to its disks.
 #[derive(Debug)]
-pub struct Stack {
+pub struct DeviceStack {
     devices: BTreeSet<PathBuf>,
 }
 
-impl Stack {
+impl DeviceStack {
     /// `None`: `device` is no block device.
     #[must_use]
     pub fn of(device: &Path) -> Option<Self> {
@@ -104,7 +104,7 @@ impl Stack {
     /// Runs dmsetup for mapped devices. Blocks.
     #[must_use]
     pub fn private_layers(&self) -> Vec<PrivateLayer> {
-        self.devices.iter().filter_map(|device| judge(device, table)).collect()
+        self.devices.iter().filter_map(|device| classify(device, table)).collect()
     }
 }
 
@@ -119,7 +119,7 @@ pub fn table(device: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn judge(device: &Path, table: impl Fn(&Path) -> Option<String>) -> Option<PrivateLayer> {
+fn classify(device: &Path, table: impl Fn(&Path) -> Option<String>) -> Option<PrivateLayer> {
     let name = kernel_name(device);
     if device.join("dm").exists() {
         let uuid = attribute(device, "dm/uuid");
@@ -191,8 +191,8 @@ mod tests {
             }
         }
         let table = |device: &Path| std::fs::read_to_string(device.join("dm/table")).ok();
-        let stack = Stack::in_sysfs(&sysfs.path().join(devices[0].0));
-        stack.devices.iter().filter_map(|device| judge(device, table)).map(|layer| layer.kind).collect()
+        let stack = DeviceStack::in_sysfs(&sysfs.path().join(devices[0].0));
+        stack.devices.iter().filter_map(|device| classify(device, table)).map(|layer| layer.kind).collect()
     }
 
     #[test]

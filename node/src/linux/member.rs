@@ -4,11 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::area::person::Host;
+use cluster::area::descriptor::HostProcess;
 use cluster::fence::same_host::{SameHostFence, host_of};
 use support::proc;
 
-use super::fence::{Fencing, Ladder, Setup};
+use super::fence::{FenceSetup, FencingOptions, HostFencer};
 use super::socket::Sockets;
 use super::{address_space, clock, random};
 use crate::runtime::member::{Client, Member, Settings};
@@ -22,16 +22,19 @@ const HANDLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The platform of the process `host`. `setup` is present for a mount. [`HostFencer::maintain`] must follow the start
 /// of the member.
 pub(super) fn platform(
-    host: Host,
+    host: HostProcess,
     settings: &Settings,
-    fencing: Fencing,
-    setup: Option<Setup>,
-) -> io::Result<(Platform, Arc<Ladder>)> {
+    fencing: FencingOptions,
+    setup: Option<FenceSetup>,
+) -> io::Result<(Platform, Arc<HostFencer>)> {
     let network = Arc::new(Sockets::bind(settings.port, settings.is_sole)?);
     address_space::register(&host);
     let same_host = SameHostFence { own: host, executable: proc::link("self", "exe")?, timeout: EXIT_TIMEOUT };
-    let ladder = Arc::new(Ladder::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host));
-    Ok((Platform { clock: clock::current(), network, fencer: Arc::<Ladder>::clone(&ladder), seed: random() }, ladder))
+    let fencer = Arc::new(HostFencer::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host));
+    Ok((
+        Platform { clock: clock::current(), network, fencer: Arc::<HostFencer>::clone(&fencer), seed: random() },
+        fencer,
+    ))
 }
 
 /// Reports a blocked event handler for as long as `member` exists. A task could not do that: every task that calls
@@ -57,18 +60,18 @@ impl Member {
     /// # Errors
     /// No socket is available, or this process cannot be identified.
     pub fn join(settings: Settings, client: Arc<dyn Client>) -> io::Result<Self> {
-        Self::join_fenced(settings, Fencing::default(), client)
+        Self::join_fenced(settings, FencingOptions::default(), client)
     }
 
     /// As [`Member::join`], with given fencing options.
     ///
     /// # Errors
     /// As [`Member::join`].
-    pub fn join_fenced(settings: Settings, fencing: Fencing, client: Arc<dyn Client>) -> io::Result<Self> {
-        let (platform, ladder) = platform(host_of(std::process::id())?, &settings, fencing, None)?;
+    pub fn join_fenced(settings: Settings, fencing: FencingOptions, client: Arc<dyn Client>) -> io::Result<Self> {
+        let (platform, fencer) = platform(host_of(std::process::id())?, &settings, fencing, None)?;
         let member = Self::start(settings, platform, client);
         watch_handler(&member);
-        ladder.maintain(&member);
+        fencer.maintain(&member);
         tokio::spawn(member.clone().follow_keys());
         Ok(member)
     }

@@ -3,9 +3,9 @@
 
 mod address_space;
 mod addresses;
+pub(crate) mod area_location;
 #[doc(hidden)]
 pub mod boot;
-mod bystander;
 pub mod clock;
 mod clones;
 #[doc(hidden)]
@@ -14,26 +14,29 @@ pub mod disk_gone;
 pub mod fence;
 #[cfg(test)]
 mod glimpse_test;
+pub mod in_flight;
 mod joining;
 #[doc(hidden)]
 pub mod layers;
 mod member;
-pub(crate) mod place;
+mod non_member;
 pub mod ports;
 pub mod progress;
 pub mod reachability;
 mod socket;
 pub mod supervisors;
 mod twins;
-pub mod under_way;
 pub mod waiting;
 
 use std::path::{Path, PathBuf};
 
-pub use bystander::{others_come, refuse_if_used};
+pub(crate) use area_location::area_of;
+pub use area_location::find_area;
 pub use joining::Identity;
-pub(crate) use place::area_of;
-pub use place::find_area;
+pub use non_member::{refuse_if_used, watch_for_other_nodes};
+
+#[doc(hidden)]
+pub use crate::compat::linux::*;
 
 /// The directories that can hold the runtime files of daemons: `/run/lunfs`, then that of a user without access to it.
 #[must_use]

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// A mount that completes within this time prints nothing.
-const SILENT_FOR: Duration = Duration::from_secs(3);
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// A reason is printed once two consecutive polls have returned it.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 static TERMINAL: OnceLock<Instant> = OnceLock::new();
-type Observer = Box<dyn Fn(&str) + Send + Sync>;
+type ReasonObserver = Box<dyn Fn(&str) + Send + Sync>;
 
-static OBSERVER: OnceLock<Observer> = OnceLock::new();
+static OBSERVER: OnceLock<ReasonObserver> = OnceLock::new();
 static LAST_REASON: Mutex<String> = Mutex::new(String::new());
 
 /// Sends messages to standard error as well as to the log. The mount is considered to begin now.
@@ -61,7 +61,7 @@ pub fn report(reason: impl Fn() -> Option<String> + Send + 'static) -> Reporting
     let poll = move || {
         let mut previous = None;
         while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let current = (began.elapsed() + POLL_INTERVAL >= SILENT_FOR).then(&reason).flatten();
+            let current = (began.elapsed() + POLL_INTERVAL >= QUIET_PERIOD).then(&reason).flatten();
             if let Some(text) = current.as_ref().filter(|_| current == previous)
                 && std::mem::replace(&mut *LAST_REASON.lock(), text.clone()) != *text
             {

@@ -13,8 +13,8 @@ use cluster::id::Nonce;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::engine::hint::{HINT_BYTES, Hint};
-use crate::runtime::member::hints::clock_key;
+use crate::engine::datagram::{DATAGRAM_BYTES, MembershipDatagram};
+use crate::runtime::member::datagrams::clock_key;
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
 const UDP_TIMEOUT: Duration = Duration::from_millis(400);
@@ -56,15 +56,18 @@ pub(super) async fn ping(key: &[u8; 32], to: Nonce, address: SocketAddr) -> io::
     let mut result = Err(no_reply());
     for _ in 0..UDP_ATTEMPTS {
         // A new sender for each attempt, so that a late reply cannot distort the clock offset.
-        let request = Hint { from: Nonce(super::random()), to, number: 1, message: Message::Ping };
+        let request = MembershipDatagram { from: Nonce(super::random()), to, number: 1, message: Message::Ping };
         let (sent_ms, deadline) = (unix_ms(), Instant::now() + UDP_TIMEOUT);
         for key in [*key, clock_key(key)] {
             socket.send_to(&request.encode(&key), address).await?;
         }
-        let mut datagram = [0; HINT_BYTES + 1];
+        let mut datagram = [0; DATAGRAM_BYTES + 1];
         while let Ok(received) = timeout_at(deadline, socket.recv(&mut datagram)).await {
             let bytes = datagram.get(..received?).unwrap_or_default();
-            let reply = |key| Hint::decode(&key, bytes).filter(|hint| (hint.from, hint.to) == (to, request.from));
+            let reply = |key| {
+                MembershipDatagram::decode(&key, bytes)
+                    .filter(|decoded| (decoded.from, decoded.to) == (to, request.from))
+            };
             if let Some(clock) = reply(clock_key(key)) {
                 let offset = i128::from(clock.number) - i128::from(sent_ms.midpoint(unix_ms()));
                 return Ok(Reply { clock_offset_ms: Some(i64::try_from(offset).unwrap_or(i64::MAX)) });
@@ -84,7 +87,7 @@ fn unix_ms() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::member::hints::answer;
+    use crate::runtime::member::datagrams::clock_reply;
 
     const KEY: [u8; 32] = [7; 32];
     const NODE: Nonce = Nonce(5);
@@ -93,7 +96,7 @@ mod tests {
     async fn probe_mock(reply: impl Fn(&[u8]) -> Option<Vec<u8>>) -> io::Result<Reply> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let serve = async {
-            let mut datagram = [0; HINT_BYTES];
+            let mut datagram = [0; DATAGRAM_BYTES];
             loop {
                 let (_, from) = socket.recv_from(&mut datagram).await.unwrap();
                 if let Some(bytes) = reply(&datagram) {
@@ -110,14 +113,14 @@ mod tests {
     #[tokio::test]
     async fn a_probe_reads_the_clock_and_accepts_earlier_releases() {
         let pong = |key, number, bytes: &[u8]| {
-            let ping = Hint::decode(&key, bytes)?;
-            Some(Hint { from: NODE, to: ping.from, number, message: Message::Pong }.encode(&key))
+            let ping = MembershipDatagram::decode(&key, bytes)?;
+            Some(MembershipDatagram { from: NODE, to: ping.from, number, message: Message::Pong }.encode(&key))
         };
         let (current, behind, earlier, other) = tokio::join!(
-            probe_mock(|bytes| answer(&KEY, bytes, unix_ms(), || NODE)),
+            probe_mock(|bytes| clock_reply(&KEY, bytes, unix_ms(), || NODE)),
             probe_mock(|bytes| pong(clock_key(&KEY), unix_ms() - 60_000, bytes)),
             probe_mock(|bytes| pong(KEY, 1, bytes)),
-            probe_mock(|bytes| answer(&KEY, bytes, unix_ms(), || Nonce(6))),
+            probe_mock(|bytes| clock_reply(&KEY, bytes, unix_ms(), || Nonce(6))),
         );
         assert!(current.unwrap().clock_offset_ms.unwrap().abs() < 1000);
         assert!((behind.unwrap().clock_offset_ms.unwrap() + 60_000).abs() < 1000);
@@ -127,9 +130,9 @@ mod tests {
 
     #[test]
     fn only_clock_requests_are_answered() {
-        let request = Hint { from: Nonce(1), to: NODE, number: 1, message: Message::Ping };
-        let reply = answer(&KEY, &request.encode(&clock_key(&KEY)), unix_ms(), || NODE).unwrap();
-        assert_eq!(answer(&KEY, &reply, unix_ms(), || Nonce(1)), None);
-        assert_eq!(answer(&KEY, &request.encode(&KEY), unix_ms(), || NODE), None);
+        let request = MembershipDatagram { from: Nonce(1), to: NODE, number: 1, message: Message::Ping };
+        let reply = clock_reply(&KEY, &request.encode(&clock_key(&KEY)), unix_ms(), || NODE).unwrap();
+        assert_eq!(clock_reply(&KEY, &reply, unix_ms(), || Nonce(1)), None);
+        assert_eq!(clock_reply(&KEY, &request.encode(&KEY), unix_ms(), || NODE), None);
     }
 }

@@ -33,15 +33,15 @@ impl Sockets {
     /// listens only on the loopback interface and leaves the default ports to other mounts.
     ///
     /// The port of a dead node can be reused at once: connections and datagrams name the node that they are meant for.
-    pub(super) fn bind(port: u16, is_sole: bool) -> io::Result<Self> {
+    pub(super) fn bind(port: u16, is_single_node: bool) -> io::Result<Self> {
         let mut last = io::Error::from(io::ErrorKind::AddrInUse);
         // IPv4 is the fallback on a machine without IPv6. A machine without any network lacks even a loopback address.
         let all = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
-        let inside = is_sole.then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        let wants_default = port == 0 && !is_sole;
+        let loopback = is_single_node.then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let wants_default = port == 0 && !is_single_node;
         let mut candidates = if wants_default { ports::candidates() } else { Vec::new() };
         candidates.extend(std::iter::repeat_n(port, if port == 0 { TRIES } else { 1 }));
-        for ip in inside.into_iter().chain(all) {
+        for ip in loopback.into_iter().chain(all) {
             for &candidate in &candidates {
                 match Self::bind_at(SocketAddr::new(ip, candidate)) {
                     Ok(sockets) => {
@@ -92,19 +92,19 @@ impl Network for Sockets {
     fn listen(&self, config: mesh::Config, handler: Arc<dyn StreamHandler>) -> io::Result<Arc<dyn Mesh>> {
         let _entered = self.runtime.enter();
         let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
-        let mesh = mesh::Mesh::on(config, listener, Arc::new(Forward(handler)))?;
+        let mesh = mesh::Mesh::on(config, listener, Arc::new(HandlerAdapter(handler)))?;
         Ok(Arc::new(TcpMesh { mesh, runtime: self.runtime.clone() }))
     }
 }
 
-struct Forward(Arc<dyn StreamHandler>);
+struct HandlerAdapter(Arc<dyn StreamHandler>);
 
-impl mesh::Handler for Forward {
-    fn message(&self, _: &mesh::Mesh, from: NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
+impl mesh::Handler for HandlerAdapter {
+    fn message(&self, _: &mesh::Mesh, from: NodeId, message: &Bytes) -> Result<(), mesh::ProtocolViolation> {
         self.0.message(from, message)
     }
 
-    fn event(&self, _: &mesh::Mesh, event: mesh::Event) {
+    fn event(&self, _: &mesh::Mesh, event: mesh::PeerEvent) {
         self.0.event(event);
     }
 }
@@ -134,7 +134,7 @@ impl Mesh for TcpMesh {
     }
 
     fn room(&self, to: NodeId, bytes: usize) -> BoxFuture<'_, Result<(), SendError>> {
-        Box::pin(self.mesh.room(to, bytes))
+        Box::pin(self.mesh.wait_for_space(to, bytes))
     }
 
     fn peers(&self) -> Vec<(NodeId, bool)> {

@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use cluster::area::person::Host;
+use cluster::area::descriptor::HostProcess;
 use cluster::fence::same_host::host_of;
 
 use super::folders;
@@ -17,7 +17,7 @@ use super::folders;
 const POLL: Duration = Duration::from_millis(5);
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-fn paths(daemon: &Host) -> impl Iterator<Item = PathBuf> + use<> {
+fn paths(daemon: &HostProcess) -> impl Iterator<Item = PathBuf> + use<> {
     let name = format!("services-{:x}-{}-{}.lock", daemon.namespaces, daemon.pid, daemon.start_time);
     folders().into_iter().map(move |folder| folder.join(&name))
 }
@@ -43,7 +43,7 @@ pub fn may_exist(pid: u32) -> bool {
 }
 
 /// Returns when no supervisor of `daemon` is left. The daemon must have exited.
-pub(crate) async fn wait_for_exit(daemon: &Host) {
+pub(crate) async fn wait_for_exit(daemon: &HostProcess) {
     for path in paths(daemon) {
         let Ok(file) = File::open(&path) else { continue };
         let mut warned = Instant::now();

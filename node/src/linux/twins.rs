@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use block::device::DeviceError;
 use cluster::area::Area;
-use cluster::area::beat::{Beat, State};
-use cluster::area::person::Host;
+use cluster::area::descriptor::HostProcess;
+use cluster::area::heartbeat::{Heartbeat, State};
 use cluster::area::survey::{Slot, Survey};
 use cluster::epoch::Epoch;
 use cluster::id::Nonce;
@@ -19,16 +19,16 @@ use tokio::time::Instant;
 /// Watches the heartbeats of the nodes that have this machine's identity and another boot ID.
 pub(super) struct TwinWatch {
     area: Area,
-    host: Host,
+    host: HostProcess,
     /// The last heartbeats of suspects that wrote none for a lease. They need no second watch while these are
     /// unchanged.
-    silent: Mutex<Vec<Option<(Nonce, u64)>>>,
+    stopped: Mutex<Vec<Option<(Nonce, u64)>>>,
 }
 
 impl TwinWatch {
     /// `host` is this process.
-    pub(super) fn new(area: Area, host: Host) -> Self {
-        Self { area, host, silent: Mutex::default() }
+    pub(super) fn new(area: Area, host: HostProcess) -> Self {
+        Self { area, host, stopped: Mutex::default() }
     }
 
     /// The names of the nodes that run on twins. Writes nothing. Takes up to one lease if a node of another boot has
@@ -38,23 +38,25 @@ impl TwinWatch {
         let began = Instant::now();
         let suspects = survey.slots.iter().filter(|slot| self.is_suspect(slot, survey.epoch()));
         let suspects: Vec<_> = suspects.map(|slot| slot.beat.record.as_ref().ok().map(position)).collect();
-        if suspects.is_empty() || suspects == *self.silent.lock() {
+        if suspects.is_empty() || suspects == *self.stopped.lock() {
             return Ok(Vec::new());
         }
-        let known: BTreeSet<(Nonce, u64)> = beats(&survey).map(position).collect();
+        let known: BTreeSet<(Nonce, u64)> = heartbeats(&survey).map(position).collect();
         let agreed = survey.epoch().map_or(self.area.header().lease, |epoch| epoch.lease);
-        let of_other_boots = beats(&survey).filter(|beat| self.host.rebooted(&beat.person.host));
-        let times = of_other_boots.map(|beat| beat.lease).fold(agreed, Lease::max).times();
+        let of_other_boots = heartbeats(&survey).filter(|heartbeat| self.host.rebooted(&heartbeat.person.host));
+        let times = of_other_boots.map(|heartbeat| heartbeat.lease).fold(agreed, Lease::max).times();
         loop {
-            tokio::time::sleep(Duration::from_micros(times.beat().part(1, 2).0)).await;
+            tokio::time::sleep(Duration::from_micros(times.heartbeat().part(1, 2).0)).await;
             let is_last = began.elapsed() >= Duration::from_micros(times.lease_over().0);
-            let mut moved = self.area.beats().await?;
-            moved.retain(|beat| self.host.rebooted(&beat.person.host) && !known.contains(&position(beat)));
-            if !moved.is_empty() {
-                return Ok(moved.into_iter().map(|beat| beat.person.name).collect());
+            let mut advanced = self.area.active_heartbeats().await?;
+            advanced.retain(|heartbeat| {
+                self.host.rebooted(&heartbeat.person.host) && !known.contains(&position(heartbeat))
+            });
+            if !advanced.is_empty() {
+                return Ok(advanced.into_iter().map(|heartbeat| heartbeat.person.name).collect());
             }
             if is_last {
-                *self.silent.lock() = suspects;
+                *self.stopped.lock() = suspects;
                 return Ok(Vec::new());
             }
         }
@@ -65,23 +67,23 @@ impl TwinWatch {
         let may_write = epoch.is_none_or(|epoch| {
             epoch.member(slot.number).is_some() || epoch.victim(slot.number).is_some_and(|it| it.fenced.is_none())
         });
-        let Ok(beat) = &slot.beat.record else {
+        let Ok(heartbeat) = &slot.beat.record else {
             // The node may be writing its heartbeat just now.
             let mut registers = slot.registers.iter().filter_map(|copy| copy.record.as_ref().ok());
             return may_write && registers.any(|record| self.host.rebooted(&record.person.host));
         };
-        let is_bootstrapping = epoch.is_some_and(|epoch| beat.generation > epoch.generation(slot.number));
-        matches!(beat.state, State::Founding | State::Member | State::Frozen)
-            && self.host.rebooted(&beat.person.host)
+        let is_bootstrapping = epoch.is_some_and(|epoch| heartbeat.generation > epoch.generation(slot.number));
+        matches!(heartbeat.state, State::Founding | State::Member | State::Frozen)
+            && self.host.rebooted(&heartbeat.person.host)
             && (may_write || is_bootstrapping)
     }
 }
 
-fn beats(survey: &Survey) -> impl Iterator<Item = &Beat> {
+fn heartbeats(survey: &Survey) -> impl Iterator<Item = &Heartbeat> {
     survey.slots.iter().filter_map(|slot| slot.beat.record.as_ref().ok())
 }
 
 /// Identifies a heartbeat.
-const fn position(beat: &Beat) -> (Nonce, u64) {
-    (beat.nonce, beat.sequence)
+const fn position(heartbeat: &Heartbeat) -> (Nonce, u64) {
+    (heartbeat.nonce, heartbeat.sequence)
 }

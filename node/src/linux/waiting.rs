@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use cluster::engine::standing::{Part, Standing};
+use cluster::engine::standing::{MembershipRole, PeerStatus};
 use cluster::id::Span;
 use fs_core::glock::service::Name;
 
@@ -11,7 +11,7 @@ use crate::linux::clock::now;
 use crate::linux::progress::{self, Reporting};
 use crate::runtime::lifecycle::Phase;
 use crate::runtime::member::{self, Member};
-use crate::runtime::{Core, Sharing};
+use crate::runtime::{ClusterNode, Core};
 
 /// The reason of a mount that is waiting for no other node.
 const FOR_JOURNALS: &str = "for the disk: reading the journals and replaying any that are dirty";
@@ -19,7 +19,7 @@ const FOR_JOURNALS: &str = "for the disk: reading the journals and replaying any
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reports what mounting the filesystem waits for.
-pub fn report_mount(sharing: Option<&Sharing>) -> Reporting {
+pub fn report_mount(sharing: Option<&ClusterNode>) -> Reporting {
     match sharing {
         Some(sharing) => report(&sharing.member, &sharing.core),
         None => progress::report(|| Some(FOR_JOURNALS.to_owned())),
@@ -33,9 +33,9 @@ pub(super) fn report(member: &Member, core: &Arc<Core>) -> Reporting {
 
 fn reason(member: &Member, core: &Arc<Core>) -> String {
     let phase = core.phase();
-    let (peers, lease) = member.look(|node| {
+    let (peers, lease) = member.inspect(|node| {
         let membership = node.membership();
-        let mut peers = membership.standings(now());
+        let mut peers = membership.peer_statuses(now());
         peers.retain(|peer| peer.node.nonce != membership.nonce());
         (peers, membership.epoch().lease)
     });
@@ -52,7 +52,7 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
     }
     if !core.is_admitted() {
         let is_unplugged =
-            member.look(|node| node.membership().lacks_link()) && peers.iter().all(|peer| !peer.is_heard);
+            member.inspect(|node| node.membership().lacks_link()) && peers.iter().all(|peer| !peer.is_heard);
         return for_admission(&peers, stopped_after)
             + if is_unplugged { ". This host has no network link" } else { "" };
     }
@@ -67,10 +67,10 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
 }
 
 /// `stopped_after`: the age from which a heartbeat counts as stopped.
-fn for_admission(peers: &[Standing], stopped_after: Span) -> String {
-    let is_member = |peer: &Standing| matches!(peer.part, Part::Member | Part::Leaving);
-    let is_live = |peer: &Standing| is_member(peer) && peer.silent < stopped_after;
-    let with_addresses = |peer: &Standing| {
+fn for_admission(peers: &[PeerStatus], stopped_after: Span) -> String {
+    let is_member = |peer: &PeerStatus| matches!(peer.part, MembershipRole::Member | MembershipRole::Leaving);
+    let is_live = |peer: &PeerStatus| is_member(peer) && peer.silent < stopped_after;
+    let with_addresses = |peer: &PeerStatus| {
         let addresses: Vec<String> = peer.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
         format!("{} ({})", name(peer), addresses.join(", "))
     };
@@ -91,68 +91,69 @@ fn for_admission(peers: &[Standing], stopped_after: Span) -> String {
     }
 }
 
-fn for_failed(peers: &[Standing]) -> Option<String> {
-    if let Some(nodes) = names(peers, |peer| peer.part == Part::Evicted { is_blocked: true }) {
+fn for_failed(peers: &[PeerStatus]) -> Option<String> {
+    if let Some(nodes) = names(peers, |peer| peer.part == MembershipRole::Evicted { is_blocked: true }) {
         return Some(format!(
             "for {nodes}: failed and cannot be fenced. Mount the volume there again, or verify that the machine is \
              powered off and run on a mounted node: lunfs evict MOUNTPOINT NODE --confirm-dead"
         ));
     }
-    let fencing = names(peers, |peer| matches!(peer.part, Part::Evicted { .. }));
-    let replaying = names(peers, |peer| matches!(peer.part, Part::Recovering { .. }));
+    let fencing = names(peers, |peer| matches!(peer.part, MembershipRole::Evicted { .. }));
+    let replaying = names(peers, |peer| matches!(peer.part, MembershipRole::Recovering { .. }));
     fencing
         .map(|nodes| format!("for the fencing of {nodes}"))
         .or_else(|| replaying.map(|nodes| format!("for the journal replay of {nodes}")))
 }
 
 fn for_lock(core: &Arc<Core>, lock: Name) -> String {
-    let (answer, answered) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let locks = Arc::clone(&core.locks);
-    core.clock.spawn(async move { drop(answer.send(locks.names_of_holders(lock).await)) });
-    let holders = answered.recv_timeout(HOLDERS_TIMEOUT).unwrap_or_default();
+    core.clock.spawn(async move { drop(sender.send(locks.names_of_holders(lock).await)) });
+    let holders = receiver.recv_timeout(HOLDERS_TIMEOUT).unwrap_or_default();
     let holders = if holders.is_empty() { "another node".to_owned() } else { holders.join(", ") };
     let lock = if lock == Name::MOUNT { "the mount lock".to_owned() } else { format!("lock {lock}") };
     format!("for {lock}, held by {holders}. See 'lunfs status' on a mounted node")
 }
 
-fn name(peer: &Standing) -> String {
+fn name(peer: &PeerStatus) -> String {
     if peer.person.name.is_empty() { peer.node.to_string() } else { peer.person.name.clone() }
 }
 
-fn names(peers: &[Standing], is_meant: impl Fn(&Standing) -> bool) -> Option<String> {
+fn names(peers: &[PeerStatus], is_meant: impl Fn(&PeerStatus) -> bool) -> Option<String> {
     let names: Vec<String> = peers.iter().filter(|peer| is_meant(peer)).map(name).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster::area::person::Person;
+    use cluster::area::descriptor::NodeDescriptor;
     use cluster::id::{Generation, NodeId, Nonce, SlotNo};
 
     use super::*;
 
-    fn peer(name: &str, part: Part, silent_ms: u64, is_heard: bool) -> Standing {
-        Standing {
+    fn peer(name: &str, part: MembershipRole, heartbeat_age_ms: u64, is_reachable: bool) -> PeerStatus {
+        PeerStatus {
             node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(1) },
-            person: Person { name: name.to_owned(), ..Person::default() },
+            person: NodeDescriptor { name: name.to_owned(), ..NodeDescriptor::default() },
             part,
             is_frozen: false,
-            silent: Span::ms(silent_ms),
-            is_heard,
+            silent: Span::ms(heartbeat_age_ms),
+            is_heard: is_reachable,
         }
     }
 
     #[test]
     fn the_reason_names_the_peers_that_cause_the_wait() {
-        let reason = |peers: &[Standing]| for_admission(peers, Span::ms(1000));
-        let (live, stopped) = (peer("a", Part::Member, 0, true), peer("b", Part::Member, 2000, false));
+        let reason = |peers: &[PeerStatus]| for_admission(peers, Span::ms(1000));
+        let (live, stopped) =
+            (peer("a", MembershipRole::Member, 0, true), peer("b", MembershipRole::Member, 2000, false));
         assert_eq!(reason(std::slice::from_ref(&live)), "for a to admit this node");
         assert_eq!(reason(&[live.clone(), stopped.clone()]), "to see whether the disk heartbeats of b have stopped");
-        assert!(reason(&[stopped, peer("c", Part::Member, 0, false)]).starts_with("for a reply from c ("));
+        assert!(reason(&[stopped, peer("c", MembershipRole::Member, 0, false)]).starts_with("for a reply from c ("));
         let failed = |part| for_failed(&[live.clone(), peer("d", part, 9000, false)]);
-        assert_eq!(failed(Part::Member), None);
-        assert_eq!(failed(Part::Evicted { is_blocked: false }).unwrap(), "for the fencing of d");
-        assert_eq!(failed(Part::Recovering { by: SlotNo(0) }).unwrap(), "for the journal replay of d");
-        assert!(failed(Part::Evicted { is_blocked: true }).unwrap().contains("--confirm-dead"));
+        assert_eq!(failed(MembershipRole::Member), None);
+        assert_eq!(failed(MembershipRole::Evicted { is_blocked: false }).unwrap(), "for the fencing of d");
+        assert_eq!(failed(MembershipRole::Recovering { by: SlotNo(0) }).unwrap(), "for the journal replay of d");
+        assert!(failed(MembershipRole::Evicted { is_blocked: true }).unwrap().contains("--confirm-dead"));
     }
 }

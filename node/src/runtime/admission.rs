@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Sharing;
+use super::ClusterNode;
 use super::lifecycle::{Obstacle, Phase};
 use crate::error::MountError;
 
@@ -21,7 +21,7 @@ pub enum JoinError {
     Refused(MountError),
 }
 
-impl Sharing {
+impl ClusterNode {
     /// Returns when the volume can be mounted.
     ///
     /// # Errors
@@ -30,7 +30,7 @@ impl Sharing {
         let result = tokio::select! {
             biased;
             () = stop => Err(JoinError::Refused(MountError::Interrupted)),
-            phase = self.outcome() => self.judge(phase),
+            phase = self.wait_for_outcome() => self.admission_result(phase),
         };
         if result.is_err() {
             // Peers would have to fence a member that merely disappears.
@@ -39,11 +39,11 @@ impl Sharing {
         result
     }
 
-    fn judge(&self, phase: Option<Phase>) -> Result<(), JoinError> {
+    fn admission_result(&self, phase: Option<Phase>) -> Result<(), JoinError> {
         Err(JoinError::Refused(match phase.ok_or(JoinError::NoReply)? {
             Phase::Active => return Ok(()),
             Phase::Blocked(nodes) => MountError::NodesMayLive { nodes: nodes.join(", ") },
-            Phase::Refused(Obstacle::Occupied(nodes)) if self.core.is_sole => {
+            Phase::Refused(Obstacle::Occupied(nodes)) if self.core.is_single_node => {
                 MountError::InUseElsewhere { nodes: nodes.join(", ") }
             }
             Phase::Refused(Obstacle::Occupied(nodes)) => MountError::HadAlone { node: nodes.join(", ") },
@@ -52,13 +52,13 @@ impl Sharing {
         }))
     }
 
-    async fn outcome(&self) -> Option<Phase> {
+    async fn wait_for_outcome(&self) -> Option<Phase> {
         let (clock, began) = (&self.core.clock, self.core.clock.now());
-        let boot_wait = self.member.fencer().boot_wait().filter(|_| !self.core.is_sole);
-        let mut phase = self.reply().await;
+        let boot_wait = self.member.fencer().boot_wait().filter(|_| !self.core.is_single_node);
+        let mut phase = self.wait_for_join_phase().await;
         if matches!(phase, Some(Phase::Blocked(_))) {
             self.confirm_predecessors().await;
-            phase = self.reply().await;
+            phase = self.wait_for_join_phase().await;
         }
         // After a power cut, peers and switches may take minutes longer than this machine.
         let (None | Some(Phase::Blocked(_)), Some(limit)) = (&phase, boot_wait) else { return phase };
@@ -69,7 +69,7 @@ impl Sharing {
         clock.timeout(limit.saturating_sub(clock.elapsed(began)), self.core.until_phase(|it| !it.is_joining())).await;
         match self.core.phase() {
             Phase::Joining if !self.core.is_admitted() => None,
-            _ => self.reply().await,
+            _ => self.wait_for_join_phase().await,
         }
     }
 
@@ -77,12 +77,12 @@ impl Sharing {
     /// failed node each would be refused in turn, each because of the other.
     async fn confirm_predecessors(&self) {
         let confirmed = async {
-            while self.member.look(|node| node.membership().is_confirming_predecessor(self.member.now())) {
+            while self.member.inspect(|node| node.membership().is_confirming_predecessor(self.member.now())) {
                 self.core.clock.sleep(CONFIRM_POLL).await;
             }
         };
         // Members start fencing one lease apart, in the order of their rank.
-        let (lease, members) = self.member.look(|node| {
+        let (lease, members) = self.member.inspect(|node| {
             let epoch = node.membership().epoch();
             (Duration::from_millis(epoch.lease.as_ms().into()), u32::try_from(epoch.members.len()).unwrap_or(0))
         });
@@ -90,27 +90,27 @@ impl Sharing {
     }
 
     /// The first phase other than `Joining`, or `None` after a timeout.
-    async fn reply(&self) -> Option<Phase> {
-        let (mut within, mut was_stalled) = (JOIN_MAX, false);
+    async fn wait_for_join_phase(&self) -> Option<Phase> {
+        let (mut timeout, mut was_stalled) = (JOIN_MAX, false);
         loop {
-            match self.core.clock.timeout(within, self.core.until_phase(|phase| *phase != Phase::Joining)).await {
+            match self.core.clock.timeout(timeout, self.core.until_phase(|phase| *phase != Phase::Joining)).await {
                 Some(Phase::Joining) => continue,
                 Some(phase) => return Some(phase),
                 // The recovery of failed nodes has no time limit.
                 None if self.core.is_admitted() => continue,
                 None => {}
             }
-            if self.member.look(|node| node.membership().awaits_stalled_member(self.member.now())) {
+            if self.member.inspect(|node| node.membership().awaits_stalled_member(self.member.now())) {
                 // That wait is bounded; the join needs its own time afterwards.
-                (within, was_stalled) = (JOIN_MAX, true);
+                (timeout, was_stalled) = (JOIN_MAX, true);
                 continue;
             }
-            let lease = self.member.look(|node| node.membership().epoch().lease);
+            let lease = self.member.inspect(|node| node.membership().epoch().lease);
             let limit = Duration::from_millis(lease.as_ms().into()) * JOIN_LEASES_MAX;
-            if within >= limit && !std::mem::take(&mut was_stalled) {
+            if timeout >= limit && !std::mem::take(&mut was_stalled) {
                 return None;
             }
-            within = limit.max(JOIN_MAX);
+            timeout = limit.max(JOIN_MAX);
         }
     }
 }

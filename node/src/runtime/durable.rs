@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError, IoBuf};
 use cluster::area::Area;
-use cluster::area::lineage::{History, Mark};
+use cluster::area::lineage::{DiskLineage, Mark};
 use parking_lot::Mutex;
 
-use super::Host;
+use super::Frontend;
 
 /// How much of a log header the digest covers: the smallest block size. Reads use the largest sector size.
 const DIGESTED_BYTES: usize = 512;
@@ -64,25 +64,25 @@ impl Durable {
                 }
             }
         }
-        Ok(History::read(area).await?.holds(self.heartbeat))
+        Ok(DiskLineage::read(area).await?.holds(self.heartbeat))
     }
 }
 
 /// Passes each new [`Durable`] to the frontend, before a program can depend on the write that it describes.
-pub(super) struct Recorder {
-    host: Arc<dyn Host>,
+pub(super) struct DurableTracker {
+    frontend: Arc<dyn Frontend>,
     last: Mutex<Option<Durable>>,
 }
 
-impl Recorder {
-    pub(super) fn new(host: Arc<dyn Host>) -> Self {
-        Self { host, last: Mutex::default() }
+impl DurableTracker {
+    pub(super) fn new(frontend: Arc<dyn Frontend>) -> Self {
+        Self { frontend, last: Mutex::default() }
     }
 
     pub(super) fn note_heartbeat(&self, heartbeat: Mark) {
         let mut last = self.last.lock();
         let commit = last.filter(|last| last.heartbeat.node() == heartbeat.node()).and_then(|last| last.commit);
-        self.host.on_durable(*last.insert(Durable { heartbeat, commit }));
+        self.frontend.on_durable(*last.insert(Durable { heartbeat, commit }));
     }
 
     /// The node's journal has written `header` durably.
@@ -90,7 +90,7 @@ impl Recorder {
         if let Some(last) = self.last.lock().as_mut() {
             // Any node may take a closed journal, and overwrite its headers.
             last.commit = (!closes_journal).then(|| (offset_bytes, digest(header)));
-            self.host.on_durable(*last);
+            self.frontend.on_durable(*last);
         }
     }
 }
@@ -104,7 +104,7 @@ mod tests {
 
     use super::*;
     use crate::linux::Identity;
-    use crate::runtime::Sharing;
+    use crate::runtime::ClusterNode;
 
     const VOLUME_BYTES: u64 = 256 << 20;
 
@@ -122,7 +122,7 @@ mod tests {
     async fn a_lost_commit_is_detected_and_data_that_resembles_one_is_ignored() {
         let disk = volume().await;
         let area = crate::linux::find_area(&disk).await.unwrap();
-        let node = Sharing::join(Arc::clone(&disk), &Identity::default()).await.unwrap();
+        let node = ClusterNode::join(Arc::clone(&disk), &Identity::default()).await.unwrap();
         let fs = Fs::mount_with(node.device(), MountOptions::default(), node.core.clock.env(), node.locks());
         let fs = fs.await.unwrap();
         let last = || node.core.durable.last.lock().unwrap();

@@ -14,7 +14,7 @@ use super::platform::Clock;
 
 /// The longest sleep between two checks of the lease. It can end earlier than expected: it can be shortened, and timers
 /// stop while the machine is suspended.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Failures that are fewer renewals apart are logged as one outage.
 const QUIET_RENEWALS: u64 = 20;
@@ -36,9 +36,9 @@ pub struct Gate {
 struct State {
     open_until: Tick,
     /// The gate is closed for good, because this node's membership has ended.
-    is_over: bool,
+    is_closed_for_good: bool,
     /// The writes, flushes and discards in flight.
-    under_way: usize,
+    in_flight: usize,
     /// When one of them last failed. It may still reach the disk.
     failed_at: Option<Tick>,
     renewals: u64,
@@ -113,35 +113,39 @@ impl Gate {
 
     /// Whether the lease allows requests.
     pub(crate) fn is_open(&self) -> bool {
-        !self.rest().is_zero()
+        !self.remaining().is_zero()
     }
 
     /// Returns when the gate is closed.
     pub(super) async fn closed(&self) {
         loop {
             let ended = self.ended.notified();
-            let rest = self.rest();
-            if rest.is_zero() {
+            let remaining = self.remaining();
+            if remaining.is_zero() {
                 return;
             }
-            self.clock.timeout(rest.min(LOOK_AGAIN), ended).await;
+            self.clock.timeout(remaining.min(RECHECK_INTERVAL), ended).await;
         }
     }
 
     /// How much longer the lease allows requests.
-    pub fn rest(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         let state = self.state.lock();
-        if state.is_over { Duration::ZERO } else { Duration::from_micros(state.open_until.since(self.clock.now()).0) }
+        if state.is_closed_for_good {
+            Duration::ZERO
+        } else {
+            Duration::from_micros(state.open_until.since(self.clock.now()).0)
+        }
     }
 
     /// The end of the latest lease, which may be in the past.
-    pub(super) fn open_until_last(&self) -> Tick {
+    pub(super) fn lease_end(&self) -> Tick {
         self.state.lock().open_until
     }
 
     /// Closes the gate for good. Waiting requests fail.
-    pub(crate) fn end(&self) {
-        self.state.lock().is_over = true;
+    pub(crate) fn close_for_good(&self) {
+        self.state.lock().is_closed_for_good = true;
         self.changed.notify_waiters();
         self.ended.notify_waiters();
     }
@@ -150,7 +154,7 @@ impl Gate {
     ///
     /// # Errors
     /// The gate is closed for good.
-    pub async fn in_force(&self) -> Result<(), DeviceError> {
+    pub async fn wait_for_lease(&self) -> Result<(), DeviceError> {
         self.pass(Operation::Read, |_| true).await
     }
 
@@ -162,14 +166,14 @@ impl Gate {
             let changed = self.changed.notified();
             {
                 let mut state = self.state.lock();
-                if state.is_over {
+                if state.is_closed_for_good {
                     return Err(DeviceError::Closed { operation });
                 }
                 if self.clock.now() < state.open_until && enter(&mut state) {
                     return Ok(());
                 }
             }
-            waiter.get_or_insert_with(|| Waiter::new(&self.waiters));
+            waiter.get_or_insert_with(|| WaiterGuard::new(&self.waiters));
             changed.await;
         }
     }
@@ -179,7 +183,7 @@ impl Gate {
     pub(super) async fn drained(&self, drain: Duration) {
         loop {
             let changed = self.changed.notified();
-            if self.state.lock().under_way == 0 {
+            if self.state.lock().in_flight == 0 {
                 break;
             }
             changed.await;
@@ -190,34 +194,34 @@ impl Gate {
         }
     }
 
-    async fn change<T>(
+    async fn run_write<T>(
         &self,
         operation: Operation,
         request: impl Future<Output = Result<T, DeviceError>>,
     ) -> Result<T, DeviceError> {
         // Counted in the same step as passing, so that `drained` cannot miss the request.
         self.pass(operation, |state| {
-            state.under_way += 1;
+            state.in_flight += 1;
             true
         })
         .await?;
-        let mut under_way = UnderWay { gate: self, is_done: false };
+        let mut in_flight = InFlightGuard { gate: self, has_succeeded: false };
         let result = request.await;
-        under_way.is_done = result.is_ok();
+        in_flight.has_succeeded = result.is_ok();
         result
     }
 }
 
-struct Waiter<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiter<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Waiter<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -225,17 +229,17 @@ impl Drop for Waiter<'_> {
 
 /// Counts one write, flush or discard as in flight. If its future is dropped early, the request may reach the disk
 /// late, like one that has failed.
-struct UnderWay<'a> {
+struct InFlightGuard<'a> {
     gate: &'a Gate,
-    is_done: bool,
+    has_succeeded: bool,
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         {
             let mut state = self.gate.state.lock();
-            state.under_way -= 1;
-            if !self.is_done {
+            state.in_flight -= 1;
+            if !self.has_succeeded {
                 state.failed_at = Some(self.gate.clock.now());
             }
         }
@@ -244,44 +248,45 @@ impl Drop for UnderWay<'_> {
 }
 
 /// A device whose requests pass the lease gate.
-pub(super) struct Leased {
+pub(super) struct LeasedDevice {
     pub(super) device: Arc<dyn BlockDevice>,
     pub(super) gate: Arc<Gate>,
 }
 
-impl BlockDevice for Leased {
+impl BlockDevice for LeasedDevice {
     fn geometry(&self) -> Geometry {
         self.device.geometry()
     }
 
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
-            self.gate.in_force().await?;
+            self.gate.wait_for_lease().await?;
             let read = self.device.read(offset_bytes, buf).await;
             // If the lease expired during the read, a peer may have changed the data since.
-            self.gate.in_force().await?;
+            self.gate.wait_for_lease().await?;
             read
         })
     }
 
     fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
         Box::pin(
-            self.gate.change(Operation::Write, async move { self.device.write(offset_bytes, data, durability).await }),
+            self.gate
+                .run_write(Operation::Write, async move { self.device.write(offset_bytes, data, durability).await }),
         )
     }
 
     fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         let zero = async move { self.device.write_zeroes(offset_bytes, len_bytes).await };
-        Box::pin(self.gate.change(Operation::Write, zero))
+        Box::pin(self.gate.run_write(Operation::Write, zero))
     }
 
     fn flush(&self) -> IoFuture<'_, ()> {
-        Box::pin(self.gate.change(Operation::Flush, async move { self.device.flush().await }))
+        Box::pin(self.gate.run_write(Operation::Flush, async move { self.device.flush().await }))
     }
 
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         Box::pin(
-            self.gate.change(Operation::Discard, async move { self.device.discard(offset_bytes, len_bytes).await }),
+            self.gate.run_write(Operation::Discard, async move { self.device.discard(offset_bytes, len_bytes).await }),
         )
     }
 }
@@ -299,7 +304,7 @@ mod tests {
     async fn without_a_lease_nothing_reaches_the_disk() {
         let gate = Arc::new(Gate::new(clock::current()));
         let device = Arc::new(MemDevice::new(1 << 20));
-        let leased = Leased { device: Arc::<MemDevice>::clone(&device), gate: Arc::clone(&gate) };
+        let leased = LeasedDevice { device: Arc::<MemDevice>::clone(&device), gate: Arc::clone(&gate) };
         let data = IoBuf::copied_from(&[7; 4096]);
         let mut write = leased.write(0, data.clone(), Durability::Cached);
         let mut read = leased.read(0, IoBuf::zeroed(4096));
@@ -312,12 +317,12 @@ mod tests {
         gate.open_until(Tick(0));
         let mut waits = leased.write(0, data, Durability::Cached);
         assert!((&mut waits).now_or_never().is_none());
-        let mut given_up = Box::pin(gate.change(Operation::Write, std::future::pending::<Result<(), _>>()));
+        let mut abandoned = Box::pin(gate.run_write(Operation::Write, std::future::pending::<Result<(), _>>()));
         gate.open_until(now().after(Span::ms(60_000)));
-        assert!((&mut given_up).now_or_never().is_none());
-        drop(given_up);
+        assert!((&mut abandoned).now_or_never().is_none());
+        drop(abandoned);
         gate.open_until(Tick(0));
-        gate.end();
+        gate.close_for_good();
         assert!(matches!(waits.await, Err(DeviceError::Closed { .. })));
         gate.drained(Duration::ZERO).await;
     }

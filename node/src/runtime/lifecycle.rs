@@ -18,7 +18,7 @@
 //! * A node stops at most once, and its lease gate never opens afterwards.
 //! * The membership gets each [`Signal`] only when no write is in flight.
 
-use cluster::engine::io::ExpelReason;
+use cluster::engine::io::MembershipLossReason;
 use cluster::id::{NodeId, Tick};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -64,8 +64,8 @@ pub(crate) enum Obstacle {
 
 /// Why a node stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
-    Evicted(ExpelReason),
+pub(super) enum StopCause {
+    Evicted(MembershipLossReason),
     StreamLost(dlm::NodeId),
     /// The node is on the losing side of a partition, and leaves.
     CutOff,
@@ -83,7 +83,7 @@ pub(super) enum Cause {
     Abandoned,
 }
 
-impl Cause {
+impl StopCause {
     /// Whether a new node should replace this one.
     pub(super) const fn remounts(self) -> bool {
         !matches!(self, Self::Withdrawn { remounts: false } | Self::Abandoned)
@@ -91,7 +91,7 @@ impl Cause {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Event {
+pub(super) enum LifecycleEvent {
     /// An epoch has admitted an incarnation.
     Joined(NodeId),
     /// The epoch allows a member to mount the volume.
@@ -108,12 +108,12 @@ pub(super) enum Event {
     },
     Evicted {
         node: NodeId,
-        reason: ExpelReason,
+        reason: MembershipLossReason,
         may_resume: bool,
     },
     /// This node is the recoverer of its predecessor.
     RecoversPredecessor,
-    Failed(Cause),
+    Failed(StopCause),
     Leave {
         clean: bool,
     },
@@ -136,7 +136,7 @@ pub(super) enum Action {
     /// Closes the gate for good.
     CloseGate,
     /// Closes the gate for good, voids all locks and invalidates the frontend's caches.
-    Stop(Cause),
+    Stop(StopCause),
     /// Fails the requests for locks.
     EndLocks,
     AfterDrain(Signal),
@@ -146,7 +146,7 @@ pub(super) enum Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Signal {
     /// The node is suspended, so the watchdog can be disarmed.
-    Rest,
+    Suspended,
     /// The evicted incarnation may be succeeded by one that keeps its locks.
     Resume,
     /// The evicted incarnation may be recovered.
@@ -156,7 +156,7 @@ pub(super) enum Signal {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Lifecycle {
+pub(super) struct NodeLifecycle {
     phase: Phase,
     /// The incarnation that holds the glocks.
     node: Option<NodeId>,
@@ -166,7 +166,7 @@ pub(super) struct Lifecycle {
     lost_stream: Option<(dlm::NodeId, Tick)>,
 }
 
-impl Lifecycle {
+impl NodeLifecycle {
     pub(super) const fn phase(&self) -> &Phase {
         &self.phase
     }
@@ -180,36 +180,40 @@ impl Lifecycle {
     }
 
     /// Returns the actions to take, in order.
-    pub(super) fn handle(&mut self, event: Event) -> Vec<Action> {
+    pub(super) fn handle(&mut self, event: LifecycleEvent) -> Vec<Action> {
         match (event, &self.phase) {
             (_, Phase::Left { .. }) => Vec::new(),
-            (Event::Joined(node), _) => self.on_joined(node),
-            (Event::Ready, phase) if phase.is_joining() && self.node.is_some() => self.enter(Phase::Active, []),
-            (Event::Unfenced(nodes), phase) if phase.is_joining() => {
+            (LifecycleEvent::Joined(node), _) => self.on_joined(node),
+            (LifecycleEvent::Ready, phase) if phase.is_joining() && self.node.is_some() => {
+                self.enter(Phase::Active, [])
+            }
+            (LifecycleEvent::Unfenced(nodes), phase) if phase.is_joining() => {
                 self.enter(if nodes.is_empty() { Phase::Joining } else { Phase::Blocked(nodes) }, [])
             }
             // That member is normally `lunfs evict`, which is about to end the wait.
-            (Event::Refused(Obstacle::Occupied(_)), Phase::Blocked(_)) => Vec::new(),
-            (Event::Refused(obstacle), phase) if phase.is_joining() => self.enter(Phase::Refused(obstacle), []),
-            (Event::LeaseUntil(until), _) => self.on_lease(until),
-            (Event::LeaseExpired, phase) if phase.is_serving() => {
-                vec![Action::Suspend { is_evicted: false }, Action::AfterDrain(Signal::Rest)]
+            (LifecycleEvent::Refused(Obstacle::Occupied(_)), Phase::Blocked(_)) => Vec::new(),
+            (LifecycleEvent::Refused(obstacle), phase) if phase.is_joining() => {
+                self.enter(Phase::Refused(obstacle), [])
             }
-            (Event::StreamLost { peer, renewed_until }, phase) if *phase != Phase::Leaving => {
+            (LifecycleEvent::LeaseUntil(until), _) => self.on_lease(until),
+            (LifecycleEvent::LeaseExpired, phase) if phase.is_serving() => {
+                vec![Action::Suspend { is_evicted: false }, Action::AfterDrain(Signal::Suspended)]
+            }
+            (LifecycleEvent::StreamLost { peer, renewed_until }, phase) if *phase != Phase::Leaving => {
                 self.lost_stream.get_or_insert((peer, renewed_until));
                 Vec::new()
             }
-            (Event::Evicted { node, reason, may_resume }, _) => self.on_evicted(node, reason, may_resume),
-            (Event::RecoversPredecessor, &Phase::Resuming(until)) => {
+            (LifecycleEvent::Evicted { node, reason, may_resume }, _) => self.on_evicted(node, reason, may_resume),
+            (LifecycleEvent::RecoversPredecessor, &Phase::Resuming(until)) => {
                 let take_over = self.predecessor.map(Action::TakeOver);
                 self.enter(Phase::Active, [Action::OpenGate(until)].into_iter().chain(take_over))
             }
-            (Event::Failed(cause), _) => self.fail(cause),
-            (Event::Leave { clean }, _) => self.on_leave(clean),
-            (Event::Left, phase) if phase.is_serving() => {
-                self.enter(Phase::Left { has_failed: true }, [Action::Stop(Cause::Abandoned)])
+            (LifecycleEvent::Failed(cause), _) => self.fail(cause),
+            (LifecycleEvent::Leave { clean }, _) => self.on_leave(clean),
+            (LifecycleEvent::Left, phase) if phase.is_serving() => {
+                self.enter(Phase::Left { has_failed: true }, [Action::Stop(StopCause::Abandoned)])
             }
-            (Event::Left, phase) => {
+            (LifecycleEvent::Left, phase) => {
                 self.enter(Phase::Left { has_failed: phase.has_failed() }, [Action::CloseGate, Action::EndLocks])
             }
             _ => Vec::new(),
@@ -236,7 +240,7 @@ impl Lifecycle {
     /// its next heartbeat shows that it is still a member. Until then the loss can only delay lock requests.
     fn on_lease(&mut self, until: Tick) -> Vec<Action> {
         if let Some((peer, _)) = self.lost_stream.take_if(|(_, renewed_until)| until >= *renewed_until) {
-            return self.fail(Cause::StreamLost(peer));
+            return self.fail(StopCause::StreamLost(peer));
         }
         match self.phase {
             Phase::Resuming(_) => self.enter(Phase::Resuming(until), []),
@@ -245,7 +249,7 @@ impl Lifecycle {
         }
     }
 
-    fn on_evicted(&mut self, node: NodeId, reason: ExpelReason, may_resume: bool) -> Vec<Action> {
+    fn on_evicted(&mut self, node: NodeId, reason: MembershipLossReason, may_resume: bool) -> Vec<Action> {
         let resumes = may_resume && self.phase.is_serving();
         (self.predecessor, self.lost_stream) = (resumes.then_some(node), None);
         if resumes {
@@ -254,15 +258,15 @@ impl Lifecycle {
                 .enter(Phase::Resuming(Tick(0)), suspend.into_iter().chain([Action::AfterDrain(Signal::Resume)]));
         }
         // A bootstrapping node can be evicted before it was ever a member. It has lost nothing, and joins again.
-        let stop = self.node.and_then(|_| self.stop(Cause::Evicted(reason)));
+        let stop = self.node.and_then(|_| self.stop(StopCause::Evicted(reason)));
         stop.into_iter().chain([Action::AfterDrain(Signal::Drained)]).collect()
     }
 
-    fn stop(&mut self, cause: Cause) -> Option<Action> {
+    fn stop(&mut self, cause: StopCause) -> Option<Action> {
         (std::mem::replace(&mut self.phase, Phase::Stopped) != Phase::Stopped).then_some(Action::Stop(cause))
     }
 
-    fn fail(&mut self, cause: Cause) -> Vec<Action> {
+    fn fail(&mut self, cause: StopCause) -> Vec<Action> {
         self.stop(cause).map_or_else(Vec::new, |stop| vec![stop, Action::AfterDrain(Signal::Leave { clean: false })])
     }
 
@@ -287,14 +291,14 @@ mod tests {
         NodeId { slot: SlotNo(1), generation: Generation(generation), nonce: Nonce(generation.into()) }
     }
 
-    fn evicted(may_resume: bool) -> Event {
-        Event::Evicted { node: node(1), reason: ExpelReason::Evicted, may_resume }
+    fn evicted(may_resume: bool) -> LifecycleEvent {
+        LifecycleEvent::Evicted { node: node(1), reason: MembershipLossReason::Evicted, may_resume }
     }
 
-    fn active() -> Lifecycle {
-        let mut lifecycle = Lifecycle::default();
-        assert_eq!(lifecycle.handle(Event::Joined(node(1))), [Action::Attach(node(1))]);
-        lifecycle.handle(Event::Ready);
+    fn active() -> NodeLifecycle {
+        let mut lifecycle = NodeLifecycle::default();
+        assert_eq!(lifecycle.handle(LifecycleEvent::Joined(node(1))), [Action::Attach(node(1))]);
+        lifecycle.handle(LifecycleEvent::Ready);
         assert_eq!(lifecycle.phase, Phase::Active);
         lifecycle
     }
@@ -303,49 +307,69 @@ mod tests {
     fn a_resuming_node_opens_its_gate_only_as_the_recoverer_of_its_predecessor() {
         let mut lifecycle = active();
         assert_eq!(lifecycle.handle(evicted(true)).last(), Some(&Action::AfterDrain(Signal::Resume)));
-        assert_eq!(lifecycle.handle(Event::LeaseUntil(Tick(9))), []);
-        assert_eq!(lifecycle.handle(Event::Joined(node(2))), [Action::SetWriter(node(2))]);
+        assert_eq!(lifecycle.handle(LifecycleEvent::LeaseUntil(Tick(9))), []);
+        assert_eq!(lifecycle.handle(LifecycleEvent::Joined(node(2))), [Action::SetWriter(node(2))]);
         assert_eq!(
-            lifecycle.handle(Event::RecoversPredecessor),
+            lifecycle.handle(LifecycleEvent::RecoversPredecessor),
             [Action::OpenGate(Tick(9)), Action::TakeOver(node(1))]
         );
-        assert_eq!(lifecycle.handle(Event::RecoversPredecessor), []);
+        assert_eq!(lifecycle.handle(LifecycleEvent::RecoversPredecessor), []);
     }
 
     #[test]
     fn a_node_that_stops_while_resuming_does_not_leave_cleanly() {
         let mut lifecycle = active();
         lifecycle.handle(evicted(true));
-        lifecycle.handle(Event::Failed(Cause::DeviceRemoved));
-        assert_eq!(lifecycle.handle(Event::Joined(node(2))), [Action::AfterDrain(Signal::Leave { clean: false })]);
+        lifecycle.handle(LifecycleEvent::Failed(StopCause::DeviceRemoved));
+        assert_eq!(
+            lifecycle.handle(LifecycleEvent::Joined(node(2))),
+            [Action::AfterDrain(Signal::Leave { clean: false })]
+        );
     }
 
     #[test]
     fn an_eviction_before_the_first_admission_does_not_stop_the_node() {
-        let mut lifecycle = Lifecycle::default();
+        let mut lifecycle = NodeLifecycle::default();
         assert_eq!(lifecycle.handle(evicted(false)), [Action::AfterDrain(Signal::Drained)]);
-        assert_eq!(lifecycle.handle(Event::Joined(node(2))), [Action::Attach(node(2))]);
+        assert_eq!(lifecycle.handle(LifecycleEvent::Joined(node(2))), [Action::Attach(node(2))]);
     }
 
     #[test]
     fn a_lost_stream_stops_the_node_only_if_a_later_heartbeat_finds_it_a_member() {
         let mut lifecycle = active();
-        lifecycle.handle(Event::StreamLost { peer: PEER, renewed_until: Tick(10) });
-        assert_eq!(lifecycle.handle(Event::LeaseUntil(Tick(9))), [Action::OpenGate(Tick(9))]);
-        assert_eq!(lifecycle.handle(Event::LeaseUntil(Tick(10)))[0], Action::Stop(Cause::StreamLost(PEER)));
+        lifecycle.handle(LifecycleEvent::StreamLost { peer: PEER, renewed_until: Tick(10) });
+        assert_eq!(lifecycle.handle(LifecycleEvent::LeaseUntil(Tick(9))), [Action::OpenGate(Tick(9))]);
+        assert_eq!(
+            lifecycle.handle(LifecycleEvent::LeaseUntil(Tick(10)))[0],
+            Action::Stop(StopCause::StreamLost(PEER))
+        );
     }
 
     #[test]
-    fn a_membership_that_ends_unasked_fails_the_operations() {
-        assert_eq!(active().handle(Event::Left), [Action::Stop(Cause::Abandoned)]);
+    fn unexpected_end_of_membership_stops_the_node() {
+        assert_eq!(active().handle(LifecycleEvent::Left), [Action::Stop(StopCause::Abandoned)]);
     }
 
-    fn events() -> Vec<Event> {
-        let failures = [Cause::DeviceRemoved, Cause::Withdrawn { remounts: false }].map(Event::Failed);
-        let mut events = vec![Event::Joined(node(2)), Event::Ready, Event::LeaseUntil(Tick(5)), Event::LeaseExpired];
-        events.extend([evicted(true), evicted(false), Event::RecoversPredecessor, Event::Unfenced(Vec::new())]);
-        events.extend([Event::Leave { clean: true }, Event::Leave { clean: false }, Event::Left]);
-        events.extend(failures.into_iter().chain([Event::StreamLost { peer: PEER, renewed_until: Tick(1) }]));
+    fn events() -> Vec<LifecycleEvent> {
+        let failures = [StopCause::DeviceRemoved, StopCause::Withdrawn { remounts: false }].map(LifecycleEvent::Failed);
+        let mut events = vec![
+            LifecycleEvent::Joined(node(2)),
+            LifecycleEvent::Ready,
+            LifecycleEvent::LeaseUntil(Tick(5)),
+            LifecycleEvent::LeaseExpired,
+        ];
+        events.extend([
+            evicted(true),
+            evicted(false),
+            LifecycleEvent::RecoversPredecessor,
+            LifecycleEvent::Unfenced(Vec::new()),
+        ]);
+        events.extend([
+            LifecycleEvent::Leave { clean: true },
+            LifecycleEvent::Leave { clean: false },
+            LifecycleEvent::Left,
+        ]);
+        events.extend(failures.into_iter().chain([LifecycleEvent::StreamLost { peer: PEER, renewed_until: Tick(1) }]));
         events
     }
 
@@ -354,7 +378,7 @@ mod tests {
         fn a_node_stops_once_and_never_opens_its_gate_afterwards(
             events in prop::collection::vec(prop::sample::select(events()), 0..24)
         ) {
-            let mut lifecycle = Lifecycle::default();
+            let mut lifecycle = NodeLifecycle::default();
             let actions: Vec<Action> = events.into_iter().flat_map(|event| lifecycle.handle(event)).collect();
             let mut later = actions.iter().skip_while(|action| !matches!(action, Action::Stop(_))).skip(1);
             prop_assert!(!later.any(|action| matches!(action, Action::Stop(_) | Action::OpenGate(_))));

@@ -11,11 +11,12 @@ use std::time::Duration;
 use cluster::epoch::Epoch;
 use cluster::id::Tick;
 use dlm::wire::Payload;
-use dlm::{LockId, Manner, Misuse, Refusal};
+use dlm::{LockId, Misuse, Refusal, RequestFlags};
 use fs_core::error::FsError;
 use fs_core::format::log::Writer;
 use fs_core::glock::service::{
-    Answer, Demands, Done, Grant, Kind, LockService, Mode, Name, Neighbours, NothingOutside, Question, Recall, Told,
+    AcquireFuture, CacheInvalidation, DemoteQueue, Done, GlimpseFuture, GlimpseRequest, Grant, JournalWriters, Kind,
+    LockService, Mode, Name, NoInvalidation,
 };
 use fs_core::interrupt;
 use fs_core::types::fast::{HashMap, make_room, shrink};
@@ -23,18 +24,18 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::custody::Custody;
-use super::format::{self, Format};
+use super::area_version::{self, WeakClusterHandle};
+use super::frontend::Frontend;
 use super::gate::Gate;
-use super::host::Host;
+use super::glimpses::PendingGlimpses;
+use super::lvb_watch::LvbWatch;
 use super::platform::Clock;
-use super::questions::Questions;
 use crate::engine::bridge;
 use crate::runtime::member::{Member, WeakMember};
 
 /// The interval between warnings about a blocked lock request. Peers demote a glock well within it, unless something is
 /// wrong or slow.
-const SAY_AFTER: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a leaving node waits for the replies to its cancelled requests.
 const CANCEL_MAX: Duration = Duration::from_secs(1);
 
@@ -44,97 +45,102 @@ pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
 }
 
 /// The lock manager's locks behind the glocks of this node.
-pub(crate) struct Locks {
+pub(crate) struct ClusterLocks {
     member: OnceLock<WeakMember>,
-    pub(super) format: OnceLock<Format>,
+    pub(super) cluster_handle: OnceLock<WeakClusterHandle>,
     pub(super) is_cut_off: AtomicBool,
     mounts_frozen: bool,
-    pub(super) custody: Custody,
-    demands: OnceLock<Arc<Demands>>,
-    table: Mutex<Table>,
-    questions: Questions,
+    pub(super) lvb_watch: LvbWatch,
+    demote_queue: OnceLock<Arc<DemoteQueue>>,
+    table: Mutex<DlmLocks>,
+    glimpses: PendingGlimpses,
     gate: Arc<Gate>,
-    host: Arc<dyn Host>,
+    frontend: Arc<dyn Frontend>,
     clock: Arc<dyn Clock>,
 }
 
 #[derive(Default)]
-struct Table {
-    held: HashMap<Name, Held>,
+struct DlmLocks {
+    held: HashMap<Name, DlmLock>,
     names: HashMap<LockId, Name>,
-    neighbours: Option<Neighbours>,
+    writers: Option<JournalWriters>,
 }
 
-struct Held {
+struct DlmLock {
     lock: LockId,
-    asked: Option<Box<Asked>>,
+    pending: Option<Box<PendingLockRequest>>,
     /// The lock is exclusive, and was granted without a valid lock value block (LVB).
-    lacks_value: bool,
+    lacks_lvb: bool,
 }
 
 /// A request or conversion to which the lock manager has not replied yet.
-struct Asked {
+struct PendingLockRequest {
     mode: dlm::Mode,
     since: Tick,
-    answer: oneshot::Sender<Result<(), Refusal>>,
+    reply: oneshot::Sender<Result<(), Refusal>>,
 }
 
-impl Asked {
-    fn at(since: Tick, mode: dlm::Mode, answer: oneshot::Sender<Result<(), Refusal>>) -> Option<Box<Self>> {
-        Some(Box::new(Self { mode, since, answer }))
+impl PendingLockRequest {
+    fn boxed(since: Tick, mode: dlm::Mode, reply: oneshot::Sender<Result<(), Refusal>>) -> Option<Box<Self>> {
+        Some(Box::new(Self { mode, since, reply }))
     }
 }
 
-impl Locks {
+impl ClusterLocks {
     /// No lock may be requested before [`ClusterLocks::attach_member`].
-    pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>, clock: Arc<dyn Clock>, mounts_frozen: bool) -> Self {
-        let (member, demands) = (OnceLock::new(), OnceLock::new());
+    pub(super) fn new(
+        gate: Arc<Gate>,
+        frontend: Arc<dyn Frontend>,
+        clock: Arc<dyn Clock>,
+        mounts_frozen: bool,
+    ) -> Self {
+        let (member, demote_queue) = (OnceLock::new(), OnceLock::new());
         Self {
             member,
-            format: OnceLock::new(),
+            cluster_handle: OnceLock::new(),
             is_cut_off: AtomicBool::new(false),
-            custody: Custody::default(),
+            lvb_watch: LvbWatch::default(),
             mounts_frozen,
-            demands,
+            demote_queue,
             table: Mutex::default(),
-            questions: Questions::default(),
+            glimpses: PendingGlimpses::default(),
             gate,
-            host,
+            frontend,
             clock,
         }
     }
 
     /// Sets the member through which locks are requested.
-    pub(super) fn are_of(&self, member: &Member) {
+    pub(super) fn attach_member(&self, member: &Member) {
         self.member.set(member.downgrade()).ok();
     }
 
     /// Records the members and victims of a new epoch, whose journals are not free. `me` is one of the members.
-    pub(super) fn enter(&self, me: Writer, epoch: &Epoch) {
+    pub(super) fn enter_epoch(&self, me: Writer, epoch: &Epoch) {
         let nodes = epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node));
         let others: BTreeSet<Writer> = nodes.map(writer).filter(|node| *node != me).collect();
-        self.table.lock().neighbours = Some(Neighbours { me, others });
+        self.table.lock().writers = Some(JournalWriters { me, others });
     }
 
     /// Unlocks all locks, after the filesystem has ended.
-    pub(super) async fn give_all_back(&self) {
+    pub(super) async fn unlock_all(&self) {
         // The lock manager does not unlock a lock with a request in flight, such as one of an unfinished demotion.
         // Those requests are cancelled first, and their requesters get `Withdrawn`.
-        let intercept = |held: &mut Held| {
-            let (answer, reply) = oneshot::channel();
-            Some((held.lock, std::mem::replace(&mut held.asked.as_mut()?.answer, answer), reply))
+        let intercept = |held: &mut DlmLock| {
+            let (reply, receiver) = oneshot::channel();
+            Some((held.lock, std::mem::replace(&mut held.pending.as_mut()?.reply, reply), receiver))
         };
         let mut requests: Vec<_> = self.table.lock().held.values_mut().filter_map(intercept).collect();
         requests.sort_unstable_by_key(|(lock, ..)| *lock);
-        let cancel = |(lock, _requester, reply)| {
-            self.tell(dlm::Input::Cancel { lock });
-            reply
+        let cancel = |(lock, _requester, receiver)| {
+            self.submit(dlm::Input::Cancel { lock });
+            receiver
         };
         self.clock.timeout(CANCEL_MAX, join_all(requests.into_iter().map(cancel))).await;
         let mut names: Vec<Name> = self.table.lock().held.keys().copied().collect();
         names.sort_unstable();
         names.into_iter().for_each(|name| self.unlock(name, None, None));
-        self.member().iter().for_each(|member| self.custody.retain(member, |_| false));
+        self.member().iter().for_each(|member| self.lvb_watch.retain(member, |_| false));
     }
 
     /// Voids all locks. Each waiting request fails.
@@ -146,7 +152,7 @@ impl Locks {
         // Requesters wake in this order, which a simulation must be able to repeat.
         held.sort_unstable_by_key(|(name, _)| *name);
         drop(held);
-        self.questions.end();
+        self.glimpses.end();
     }
 
     /// How many locks the node holds or requests.
@@ -157,9 +163,9 @@ impl Locks {
     /// The pending requests, oldest first: the glock, whether the mode is exclusive, and the time waited.
     pub(crate) fn waits(&self) -> Vec<(Name, bool, Duration)> {
         let table = self.table.lock();
-        let asked = table.held.iter().filter_map(|(name, held)| Some((name.subject(), held.asked.as_ref()?)));
-        let mut waits: Vec<_> = asked
-            .map(|(name, asked)| (name, asked.mode == dlm::Mode::Exclusive, self.clock.elapsed(asked.since)))
+        let pending = table.held.iter().filter_map(|(name, held)| Some((name.subject(), held.pending.as_ref()?)));
+        let mut waits: Vec<_> = pending
+            .map(|(name, pending)| (name, pending.mode == dlm::Mode::Exclusive, self.clock.elapsed(pending.since)))
             .collect();
         waits.sort_by_key(|(_, _, waited)| std::cmp::Reverse(*waited));
         waits
@@ -168,7 +174,7 @@ impl Locks {
     /// The peers that hold a glock.
     pub(super) async fn holders(&self, name: Name) -> Vec<dlm::NodeId> {
         match self.member() {
-            Ok(member) => self.questions.holders(&member, name).await,
+            Ok(member) => self.glimpses.holders(&member, name).await,
             Err(_) => Vec::new(),
         }
     }
@@ -176,46 +182,46 @@ impl Locks {
     /// The names of the peers that hold a glock.
     pub(crate) async fn names_of_holders(&self, name: Name) -> Vec<String> {
         match self.member() {
-            Ok(member) => self.questions.names_of_holders(&member, name).await,
+            Ok(member) => self.glimpses.names_of_holders(&member, name).await,
             Err(_) => Vec::new(),
         }
     }
 
     /// Handles an event of the lock manager.
-    pub(super) fn hear(&self, news: dlm::Output) {
-        match news {
+    pub(super) fn on_event(&self, event: dlm::Output) {
+        match event {
             dlm::Output::Granted { lock, mode, value } => {
-                self.answer(lock, Ok(mode == dlm::Mode::Exclusive && !value.is_some_and(|it| it.valid)))
+                self.reply(lock, Ok(mode == dlm::Mode::Exclusive && !value.is_some_and(|it| it.valid)))
             }
-            dlm::Output::Refused { lock, reason, held: Some(_) } => self.answer(lock, Err(reason)),
+            dlm::Output::Refused { lock, reason, held: Some(_) } => self.reply(lock, Err(reason)),
             dlm::Output::Refused { lock, reason, held: None } => {
                 // The entry is removed first, because the requester may request the same glock again at once.
-                if let Some(asked) = self.forget(lock).and_then(|held| held.asked) {
-                    asked.answer.send(Err(reason)).ok();
+                if let Some(pending) = self.remove_lock(lock).and_then(|held| held.pending) {
+                    pending.reply.send(Err(reason)).ok();
                 }
             }
             dlm::Output::Blocking { lock, wanted } => {
                 let name = self.table.lock().names.get(&lock).copied();
-                if let (Some(name), Some(demands)) = (name, self.demands.get()) {
+                if let (Some(name), Some(demote_queue)) = (name, self.demote_queue.get()) {
                     let keep = if wanted.compatible(dlm::Mode::ProtectedRead) { Mode::Shared } else { Mode::Unlocked };
                     tracing::trace!(lock = %name, %keep, "demote request");
-                    demands.add(name, keep);
+                    demote_queue.add(name, keep);
                 }
             }
-            dlm::Output::Glimpsed { glimpse, value } => self.questions.answered(glimpse, value),
-            dlm::Output::Holders { glimpse, holders } => self.questions.named(glimpse, holders),
-            dlm::Output::Show { asker, glimpse, lock } => {
+            dlm::Output::Glimpsed { glimpse, value } => self.glimpses.on_glimpse_reply(glimpse, value),
+            dlm::Output::Holders { glimpse, holders } => self.glimpses.on_holders_reply(glimpse, holders),
+            dlm::Output::Show { asker: requester, glimpse, lock } => {
                 let name = self.table.lock().names.get(&lock).copied();
                 let Ok(member) = self.member() else { return };
-                let tell = move |value| {
-                    if let Err(error) = member.lock(dlm::Input::Show { asker, glimpse, value }) {
+                let submit = move |value| {
+                    if let Err(error) = member.lock(dlm::Input::Show { asker: requester, glimpse, value }) {
                         tracing::debug!(%error, "cannot reply to a glimpse");
                     }
                 };
-                match (name, self.demands.get()) {
-                    (Some(name), Some(demands)) => demands.ask(Question::new(name, tell)),
+                match (name, self.demote_queue.get()) {
+                    (Some(name), Some(demote_queue)) => demote_queue.add_glimpse(GlimpseRequest::new(name, submit)),
                     // This node has unlocked the lock in the meantime.
-                    _ => tell(None),
+                    _ => submit(None),
                 }
             }
             _ => {}
@@ -223,19 +229,19 @@ impl Locks {
     }
 
     /// Passes the lock manager's reply to the requester. A grant carries the new `lacks_lvb` of the lock.
-    fn answer(&self, lock: LockId, answer: Result<bool, Refusal>) {
+    fn reply(&self, lock: LockId, reply: Result<bool, Refusal>) {
         let mut table = self.table.lock();
         let name = table.names.get(&lock).copied();
-        tracing::trace!(lock = name.map(tracing::field::display), granted = answer.is_ok(), "lock reply");
+        tracing::trace!(lock = name.map(tracing::field::display), granted = reply.is_ok(), "lock reply");
         let Some(held) = name.and_then(|name| table.held.get_mut(&name)) else { return };
-        if let Some(asked) = held.asked.take() {
-            held.lacks_value = answer == Ok(true);
+        if let Some(pending) = held.pending.take() {
+            held.lacks_lvb = reply == Ok(true);
             // The requester may be gone, along with the whole filesystem.
-            asked.answer.send(answer.map(drop)).ok();
+            pending.reply.send(reply.map(drop)).ok();
         }
     }
 
-    fn forget(&self, lock: LockId) -> Option<Held> {
+    fn remove_lock(&self, lock: LockId) -> Option<DlmLock> {
         let mut table = self.table.lock();
         let name = table.names.remove(&lock)?;
         table.held.remove(&name)
@@ -246,63 +252,67 @@ impl Locks {
     }
 
     /// Requests a lock that the node does not hold.
-    async fn request(&self, name: Name, mode: dlm::Mode, manner: Manner) -> Result<Result<(), Refusal>, FsError> {
-        let (sender, answer) = oneshot::channel();
-        let asked = self.member()?.new_lock(|lock| {
+    async fn request(&self, name: Name, mode: dlm::Mode, flags: RequestFlags) -> Result<Result<(), Refusal>, FsError> {
+        let (sender, reply) = oneshot::channel();
+        let submitted = self.member()?.new_lock(|lock| {
             let mut table = self.table.lock();
             make_room(&mut table.names).insert(lock, name);
-            make_room(&mut table.held)
-                .insert(name, Held { lock, asked: Asked::at(self.clock.now(), mode, sender), lacks_value: false });
-            dlm::Input::Request { lock, name: bridge::resource(name), mode, manner }
+            make_room(&mut table.held).insert(
+                name,
+                DlmLock { lock, pending: PendingLockRequest::boxed(self.clock.now(), mode, sender), lacks_lvb: false },
+            );
+            dlm::Input::Request { lock, name: bridge::resource(name), mode, manner: flags }
         });
-        asked.map_err(outside)?;
-        self.patiently(name, mode, answer).await
+        submitted.map_err(log_as_withdrawn)?;
+        self.wait_for_reply(name, mode, reply).await
     }
 
     /// Converts a lock that the node holds to another mode.
-    async fn convert(&self, name: Name, mode: dlm::Mode, manner: Manner) -> Result<Result<(), Refusal>, FsError> {
-        let (sender, answer) = oneshot::channel();
+    async fn convert(&self, name: Name, mode: dlm::Mode, flags: RequestFlags) -> Result<Result<(), Refusal>, FsError> {
+        let (sender, reply) = oneshot::channel();
         let lock = {
             let mut table = self.table.lock();
             let held = table.held.get_mut(&name).ok_or(FsError::Withdrawn)?;
-            held.asked = Asked::at(self.clock.now(), mode, sender);
+            held.pending = PendingLockRequest::boxed(self.clock.now(), mode, sender);
             held.lock
         };
-        self.member()?.lock(dlm::Input::Convert { lock, mode, manner, value: None }).map_err(outside)?;
-        self.patiently(name, mode, answer).await
+        self.member()?
+            .lock(dlm::Input::Convert { lock, mode, manner: flags, value: None })
+            .map_err(log_as_withdrawn)?;
+        self.wait_for_reply(name, mode, reply).await
     }
 
     /// Waits for the reply to a request, and logs a warning if that takes long. If the operation is interrupted, it
     /// cancels the request. A reply still follows, and may be a grant that overtook the cancellation.
-    async fn patiently(
+    async fn wait_for_reply(
         &self,
         name: Name,
         mode: dlm::Mode,
-        mut answer: oneshot::Receiver<Result<(), Refusal>>,
+        mut reply: oneshot::Receiver<Result<(), Refusal>>,
     ) -> Result<Result<(), Refusal>, FsError> {
-        let (mut waited, mut is_taken_back) = (Duration::ZERO, false);
-        let mut interrupt = pin!(interrupt::came());
+        let (mut waited, mut is_cancelled) = (Duration::ZERO, false);
+        let mut interrupt = pin!(interrupt::wait_for_interrupt());
         loop {
-            let answered = tokio::select! {
+            let outcome = tokio::select! {
                 biased;
-                answered = self.clock.timeout(SAY_AFTER, &mut answer) => answered,
-                () = &mut interrupt, if !is_taken_back => {
-                    is_taken_back = true;
+                outcome = self.clock.timeout(WARN_INTERVAL, &mut reply) => outcome,
+                () = &mut interrupt, if !is_cancelled => {
+                    is_cancelled = true;
                     let lock = self.table.lock().held.get(&name).map(|held| held.lock);
-                    lock.into_iter().for_each(|lock| self.tell(dlm::Input::Cancel { lock }));
+                    lock.into_iter().for_each(|lock| self.submit(dlm::Input::Cancel { lock }));
                     continue;
                 }
             };
-            match answered {
+            match outcome {
                 Some(Ok(Err(Refusal::Cancelled))) => return Err(FsError::Interrupted),
-                Some(answer) => return answer.map_err(|_| FsError::Withdrawn),
+                Some(reply) => return reply.map_err(|_| FsError::Withdrawn),
                 None => {
-                    waited += SAY_AFTER;
+                    waited += WARN_INTERVAL;
                     let holders = self.names_of_holders(name).await;
                     // The node that knows the holders may itself be the one that hangs.
                     let unknown = || "unknown".to_owned();
-                    let whose = if holders.is_empty() { unknown() } else { holders.join(", ") };
-                    tracing::warn!(lock = %name, exclusive = mode == dlm::Mode::Exclusive, waited_s = waited.as_secs(), node = %whose, "lock request is blocked by another node; see 'lunfs status' and 'lunfs locks'");
+                    let holder_list = if holders.is_empty() { unknown() } else { holders.join(", ") };
+                    tracing::warn!(lock = %name, exclusive = mode == dlm::Mode::Exclusive, waited_s = waited.as_secs(), node = %holder_list, "lock request is blocked by another node; see 'lunfs status' and 'lunfs locks'");
                 }
             }
         }
@@ -312,7 +322,7 @@ impl Locks {
         let lock = {
             let mut table = self.table.lock();
             // `unlock_all` cancels the request first.
-            if table.held.get(&name).is_some_and(|held| held.asked.is_some()) {
+            if table.held.get(&name).is_some_and(|held| held.pending.is_some()) {
                 return;
             }
             let Some(held) = table.held.remove(&name) else { return };
@@ -321,55 +331,55 @@ impl Locks {
             shrink(&mut table.names);
             held.lock
         };
-        self.tell_with(dlm::Input::Unlock { lock, value }, payload);
+        self.submit_with_payload(dlm::Input::Unlock { lock, value }, payload);
     }
 
-    fn tell(&self, input: dlm::Input) {
-        self.tell_with(input, None);
+    fn submit(&self, input: dlm::Input) {
+        self.submit_with_payload(input, None);
     }
 
-    fn tell_with(&self, input: dlm::Input, payload: Option<Payload>) {
+    fn submit_with_payload(&self, input: dlm::Input, payload: Option<Payload>) {
         if let Ok(Err(error)) = self.member().map(|member| member.lock_with_payload(input, payload)) {
             tracing::debug!(%error, "cannot release a lock");
         }
     }
 }
 
-fn outside(error: Misuse) -> FsError {
+fn log_as_withdrawn(error: Misuse) -> FsError {
     tracing::debug!(%error, "cannot request a lock");
     FsError::Withdrawn
 }
 
-impl LockService for Locks {
-    fn neighbours(&self) -> Option<Neighbours> {
-        self.table.lock().neighbours.clone()
+impl LockService for ClusterLocks {
+    fn neighbours(&self) -> Option<JournalWriters> {
+        self.table.lock().writers.clone()
     }
 
-    fn ask_by(&self, demands: Arc<Demands>) {
-        self.demands.set(demands).ok();
+    fn ask_by(&self, demote_queue: Arc<DemoteQueue>) {
+        self.demote_queue.set(demote_queue).ok();
     }
 
-    fn acquire(&self, name: Name, mode: Mode, waits: bool) -> Answer<'_> {
+    fn acquire(&self, name: Name, mode: Mode, waits: bool) -> AcquireFuture<'_> {
         Box::pin(async move {
             tracing::trace!(lock = %name, %mode, waits, "lock request");
             let Some(mode) = bridge::mode(mode) else { return Ok(Grant::Still) };
             let is_deferred = name.as_deferred().is_some() && !mutant!(DeferredBesideReaders);
             let mode = if is_deferred { dlm::Mode::ConcurrentWrite } else { mode };
-            let manner = Manner { try_only: !waits, alternate: None };
+            let flags = RequestFlags { try_only: !waits, alternate: None };
             let is_held = self.table.lock().held.contains_key(&name);
             if is_held {
-                match self.convert(name, mode, manner).await? {
+                match self.convert(name, mode, flags).await? {
                     Ok(()) => return Ok(Grant::Still),
                     Err(_) => return Ok(Grant::Refused),
                 }
             }
-            let anew = if mutant!(AcquiredAsConverted) { Grant::Still } else { Grant::Anew };
-            Ok(if self.request(name, mode, manner).await?.is_ok() { anew } else { Grant::Refused })
+            let acquired = if mutant!(AcquiredAsConverted) { Grant::Still } else { Grant::Anew };
+            Ok(if self.request(name, mode, flags).await?.is_ok() { acquired } else { Grant::Refused })
         })
     }
 
-    fn glimpse(&self, name: Name) -> Told<'_> {
-        Box::pin(async move { self.questions.value(&self.member().ok()?, name).await })
+    fn glimpse(&self, name: Name) -> GlimpseFuture<'_> {
+        Box::pin(async move { self.glimpses.lvb(&self.member().ok()?, name).await })
     }
 
     fn holder_names(&self, name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
@@ -379,8 +389,8 @@ impl LockService for Locks {
     fn is_held_by_live_peer(&self, name: Name) -> Pin<Box<dyn Future<Output = bool> + Send + '_>> {
         Box::pin(async move {
             let (holders, Ok(member)) = (self.holders(name).await, self.member()) else { return false };
-            let standings = member.look(|node| node.membership().standings(member.now()));
-            standings.iter().any(|peer| peer.is_heard && holders.contains(&crate::engine::lock_node(peer.node)))
+            let statuses = member.inspect(|node| node.membership().peer_statuses(member.now()));
+            statuses.iter().any(|peer| peer.is_heard && holders.contains(&crate::engine::lock_node(peer.node)))
         })
     }
 
@@ -392,39 +402,39 @@ impl LockService for Locks {
         self.is_cut_off.load(Ordering::SeqCst)
     }
 
-    fn is_in_force(&self) -> bool {
+    fn is_lease_valid(&self) -> bool {
         self.gate.is_open()
     }
 
-    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        Box::pin(async move { self.gate.in_force().await.map_err(|_| FsError::Withdrawn) })
+    fn wait_for_lease(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        Box::pin(async move { self.gate.wait_for_lease().await.map_err(|_| FsError::Withdrawn) })
     }
 
-    fn lend(&self, name: Name, range_bytes: Range<u64>) {
-        self.host.cache_pages(name.number, range_bytes);
+    fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
+        self.frontend.cache_pages(name.number, range_bytes);
     }
 
-    fn is_lent(&self, name: Name) -> bool {
-        name.kind == Kind::Inode && self.host.has_cached_pages(name.number)
+    fn has_cached_pages(&self, name: Name) -> bool {
+        name.kind == Kind::Inode && self.frontend.has_cached_pages(name.number)
     }
 
-    fn recall(&self, name: Name, keep: Mode) -> Box<dyn Recall + '_> {
+    fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
         if name.kind == Kind::Iopen {
             // A peer wants to deallocate the inode. Pruning has no effect if it is in use here.
-            self.host.prune(name.number);
+            self.frontend.prune(name.number);
         }
         if name.kind != Kind::Inode {
-            return Box::new(NothingOutside);
+            return Box::new(NoInvalidation);
         }
-        self.host.demote(name.number, keep == Mode::Shared || mutant!(HostKeepsSharedCache))
+        self.frontend.demote(name.number, keep == Mode::Shared || mutant!(FrontendKeepsSharedCache))
     }
 
     fn freeze(&self) -> Done<'_> {
-        self.host.freeze()
+        self.frontend.freeze()
     }
 
     fn thaw(&self) {
-        self.host.thaw();
+        self.frontend.thaw();
     }
 
     fn has_deferred_mode(&self) -> bool {
@@ -433,7 +443,7 @@ impl LockService for Locks {
 
     fn carries_payloads(&self) -> bool {
         self.member()
-            .is_ok_and(|member| member.look(|node| node.locks().is_some_and(dlm::Lockspace::all_take_payloads)))
+            .is_ok_and(|member| member.inspect(|node| node.locks().is_some_and(dlm::Lockspace::all_take_payloads)))
     }
 
     fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
@@ -445,31 +455,60 @@ impl LockService for Locks {
         &self,
         is_required: bool,
     ) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        format::require_directory_quotas(self.format.get(), is_required)
+        area_version::require_directory_quotas(self.cluster_handle.get(), is_required)
     }
 
     fn release(&self, name: Name, keep: Mode) {
-        self.release_with(name, keep, None);
+        self.demote_with_payload(name, keep, None);
     }
 
-    fn release_with(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+    fn demote_with_payload(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
         let payload = payload.and_then(Payload::new);
         tracing::trace!(lock = %name, %keep, "lock demoted");
-        let lacks_value = self.table.lock().held.get_mut(&name).is_some_and(|it| std::mem::take(&mut it.lacks_value));
-        let watcher = self.member().ok().filter(|_| name.kind == Kind::Inode && self.host.has_file_lock(name.number));
-        let value = watcher.map(|member| self.custody.watch(&member, name.number)).filter(|_| lacks_value);
+        let lacks_lvb = self.table.lock().held.get_mut(&name).is_some_and(|it| std::mem::take(&mut it.lacks_lvb));
+        let watcher =
+            self.member().ok().filter(|_| name.kind == Kind::Inode && self.frontend.has_file_lock(name.number));
+        let value = watcher.map(|member| self.lvb_watch.watch(&member, name.number)).filter(|_| lacks_lvb);
         let Some(mode) = bridge::mode(keep) else { return self.unlock(name, value, payload) };
         let lock = self.table.lock().held.get(&name).map(|held| held.lock);
         if let Some(lock) = lock {
-            self.tell_with(dlm::Input::Convert { lock, mode, manner: Manner::default(), value }, payload);
+            self.submit_with_payload(
+                dlm::Input::Convert { lock, mode, manner: RequestFlags::default(), value },
+                payload,
+            );
         }
     }
 
-    fn room(&self) -> Done<'_> {
+    fn wait_for_send_backlog(&self) -> Done<'_> {
         Box::pin(async {
             if let Ok(member) = self.member() {
-                member.room().await;
+                member.wait_for_backlog().await;
             }
         })
+    }
+
+    // For callers that use the released names.
+    fn is_in_force(&self) -> bool {
+        self.is_lease_valid()
+    }
+
+    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        self.wait_for_lease()
+    }
+
+    fn lend(&self, name: Name, range_bytes: Range<u64>) {
+        self.cache_pages(name, range_bytes);
+    }
+
+    fn is_lent(&self, name: Name) -> bool {
+        self.has_cached_pages(name)
+    }
+
+    fn recall(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
+        self.begin_invalidation(name, keep)
+    }
+
+    fn room(&self) -> Done<'_> {
+        self.wait_for_send_backlog()
     }
 }

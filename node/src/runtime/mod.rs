@@ -14,25 +14,25 @@
 //! * Only the life cycle decides when the lease gate closes for good and when the node leaves.
 
 mod admission;
-mod alone;
-mod custody;
+mod area_version;
+mod dispatch;
 mod durable;
-mod events;
-mod format;
+mod frontend;
 mod gate;
-mod host;
+mod glimpses;
 mod isolation;
 pub(crate) mod lifecycle;
 mod locks;
+mod lvb_watch;
 pub mod member;
 mod nodes;
 pub mod platform;
-mod questions;
 mod recovery;
 mod reports;
 mod retry;
 mod rotation;
 mod services;
+mod single_node;
 mod unflushed;
 mod volume;
 
@@ -51,18 +51,21 @@ use tokio::sync::watch;
 
 use crate::engine::io::Input;
 pub use admission::JoinError;
-pub use alone::Alone;
 pub use durable::Durable;
+pub use frontend::Frontend;
+use frontend::NoFrontend;
 pub use gate::Gate;
-pub use host::Host;
-use host::NoHost;
-use lifecycle::{Cause, Event, Lifecycle, Phase};
-use locks::Locks;
+use lifecycle::{LifecycleEvent, NodeLifecycle, Phase, StopCause};
+use locks::ClusterLocks;
 use member::{Member, Settings};
-pub use nodes::Neighbourhood;
+pub use nodes::ClusterHandle;
 use platform::{Clock, Platform};
-use retry::Retrying;
+use retry::RetryingDevice;
+pub use single_node::SingleNodeLocks;
 pub use volume::unmount;
+
+#[doc(hidden)]
+pub use crate::compat::runtime::*;
 
 /// How long a leaving node waits for its peers to acknowledge. They evict it afterwards.
 const LEAVE_MAX: Duration = Duration::from_secs(30);
@@ -71,7 +74,7 @@ const LEAVE_MAX: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub struct Terms {
     /// The frontend: present for a mount, absent for a command.
-    pub host: Option<Arc<dyn Host>>,
+    pub host: Option<Arc<dyn Frontend>>,
     /// The journals of failed nodes are left to the caller.
     pub skips_replay: bool,
     /// The nodes that the operator confirms to be powered off, by name or by slot and generation.
@@ -85,21 +88,21 @@ pub(crate) struct Core {
     /// The disk behind the lease gate.
     device: Arc<dyn BlockDevice>,
     pub(crate) gate: Arc<Gate>,
-    pub(crate) locks: Arc<Locks>,
-    host: Arc<dyn Host>,
-    durable: Arc<durable::Recorder>,
+    pub(crate) locks: Arc<ClusterLocks>,
+    frontend: Arc<dyn Frontend>,
+    durable: Arc<durable::DurableTracker>,
     services: services::Hooks,
     reports: reports::Reports,
     /// Set once a shared filesystem is mounted.
     fs: OnceLock<Weak<Fs>>,
-    is_sole: bool,
+    is_single_node: bool,
     skips_replay: bool,
-    dead: Vec<String>,
-    lifecycle: watch::Sender<Lifecycle>,
+    confirmed_dead: Vec<String>,
+    lifecycle: watch::Sender<NodeLifecycle>,
     /// See [`ClusterNode::lost`].
     lost: watch::Sender<bool>,
     /// See [`ClusterNode::replaceable`].
-    expelled: watch::Sender<bool>,
+    replaceable: watch::Sender<bool>,
 }
 
 impl Core {
@@ -124,38 +127,43 @@ impl Core {
 }
 
 /// One running node of a volume's cluster, as a mount or a command uses it.
-pub struct Sharing {
+pub struct ClusterNode {
     pub(crate) member: Member,
     pub(crate) core: Arc<Core>,
 }
 
-impl Sharing {
+impl ClusterNode {
     /// Begins to join the cluster of the volume on `device`. [`ClusterNode::admitted`] returns the outcome.
     #[must_use]
     pub fn start(device: Arc<dyn BlockDevice>, settings: Settings, platform: Platform, terms: Terms) -> Self {
         let clock = Arc::clone(&platform.clock);
         let gate = Arc::new(Gate::new(Arc::clone(&clock)));
-        let host = terms.host.unwrap_or_else(|| Arc::new(NoHost));
-        let durable = Arc::new(durable::Recorder::new(Arc::clone(&host)));
+        let frontend = terms.host.unwrap_or_else(|| Arc::new(NoFrontend));
+        let durable = Arc::new(durable::DurableTracker::new(Arc::clone(&frontend)));
         // Programs wait for a successor, and no operator would repeat a mount at boot.
-        let mounts_frozen = host.durable().is_some() || platform.fencer.boot_wait().is_some();
+        let mounts_frozen = frontend.durable().is_some() || platform.fencer.boot_wait().is_some();
         let core = Arc::new_cyclic(|this| Core {
             this: Weak::clone(this),
-            device: Arc::new(Retrying::new(device, Arc::clone(&gate), Arc::clone(&clock), Arc::clone(&durable))),
-            locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host), Arc::clone(&clock), mounts_frozen)),
+            device: Arc::new(RetryingDevice::new(device, Arc::clone(&gate), Arc::clone(&clock), Arc::clone(&durable))),
+            locks: Arc::new(ClusterLocks::new(
+                Arc::clone(&gate),
+                Arc::clone(&frontend),
+                Arc::clone(&clock),
+                mounts_frozen,
+            )),
             clock,
             gate,
-            host,
+            frontend,
             durable,
             services: services::Hooks::default(),
             reports: reports::Reports::default(),
             fs: OnceLock::new(),
-            is_sole: settings.is_sole,
+            is_single_node: settings.is_sole,
             skips_replay: terms.skips_replay,
-            dead: terms.dead,
+            confirmed_dead: terms.dead,
             lifecycle: watch::Sender::default(),
             lost: watch::Sender::default(),
-            expelled: watch::Sender::default(),
+            replaceable: watch::Sender::default(),
         });
         Self { member: Member::start(settings, platform, Arc::<Core>::clone(&core)), core }
     }
@@ -169,25 +177,28 @@ impl Sharing {
     /// The lock service of a shared filesystem.
     #[must_use]
     pub fn locks(&self) -> Arc<dyn LockService> {
-        Arc::<Locks>::clone(&self.core.locks)
+        Arc::<ClusterLocks>::clone(&self.core.locks)
     }
 
     /// The lock service in single-node mode.
     #[must_use]
-    pub fn has_alone(&self) -> Alone {
+    pub fn single_node_locks(&self) -> SingleNodeLocks {
         let member = self.member.downgrade();
         let core = Arc::downgrade(&self.core);
-        Alone(Arc::clone(&self.core.gate), Some(Arc::new(format::Format { member, core })))
+        SingleNodeLocks(Arc::clone(&self.core.gate), Some(Arc::new(area_version::WeakClusterHandle { member, core })))
     }
 
     /// Returns a function that makes the daemon's heartbeat for its guardian. That calls `build` with the end of the
     /// lease, its length and `dead_after`. It locks the member, so it blocks if the node hangs.
-    pub fn well<T: 'static>(&self, word: fn(Tick, Lease, DeadAfter) -> T) -> impl Fn() -> T + Send + Sync + 'static {
+    pub fn guardian_heartbeat<T: 'static>(
+        &self,
+        build: fn(Tick, Lease, DeadAfter) -> T,
+    ) -> impl Fn() -> T + Send + Sync + 'static {
         let (member, gate) = (self.member.clone(), Arc::clone(&self.core.gate));
         move || {
             let (lease, dead_after) =
-                member.look(|node| (node.membership().epoch().lease, node.membership().dead_after()));
-            word(gate.open_until_last(), lease, dead_after)
+                member.inspect(|node| (node.membership().epoch().lease, node.membership().dead_after()));
+            build(gate.lease_end(), lease, dead_after)
         }
     }
 
@@ -195,7 +206,7 @@ impl Sharing {
     #[must_use]
     pub fn is_degraded(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
         let member = self.member.clone();
-        Box::new(move || member.look(|node| node.membership().is_degraded()))
+        Box::new(move || member.inspect(|node| node.membership().is_degraded()))
     }
 
     /// Returns a function that tells after which epoch no node has failed with the glock of an inode in exclusive mode.
@@ -205,14 +216,14 @@ impl Sharing {
         let (member, locks) = (self.member.downgrade(), Arc::downgrade(&self.core.locks));
         move |inode| {
             let (member, locks) = (member.upgrade(), locks.upgrade());
-            Box::pin(async move { locks?.custody.intact_since(&member?, inode).await })
+            Box::pin(async move { locks?.lvb_watch.intact_since(&member?, inode).await })
         }
     }
 
     /// Changes the volume's lease and `dead_after`.
     pub fn set_times(&self, lease: Lease, dead_after: DeadAfter) {
-        self.member.tell_stall(StallInput::SetDeadAfter(dead_after));
-        self.member.tell(Input::Membership(membership::Input::SetLease(lease)));
+        self.member.handle_stall(StallInput::SetDeadAfter(dead_after));
+        self.member.handle_input(Input::Membership(membership::Input::SetLease(lease)));
     }
 
     /// When this node must begin to stop its services; `Tick(0)` once it is not a member. It can also move backwards.
@@ -234,14 +245,14 @@ impl Sharing {
 
     /// Follows [`ClusterNode::lost`] once the frontend has invalidated its caches, or has had a second to do so.
     #[must_use]
-    pub fn expelled(&self) -> watch::Receiver<bool> {
-        self.core.expelled.subscribe()
+    pub fn replaceable(&self) -> watch::Receiver<bool> {
+        self.core.replaceable.subscribe()
     }
 
     /// The handle for status and administration.
     #[must_use]
-    pub fn neighbourhood(&self) -> Neighbourhood {
-        Neighbourhood { member: self.member.clone(), core: Arc::clone(&self.core) }
+    pub fn cluster_handle(&self) -> ClusterHandle {
+        ClusterHandle { member: self.member.clone(), core: Arc::clone(&self.core) }
     }
 
     /// Stops the node when `removed` is ready, because requests to a removed device never complete.
@@ -251,7 +262,7 @@ impl Sharing {
             tokio::select! {
                 biased;
                 () = core.until_left() => {}
-                () = removed => core.handle(&member, Event::Failed(Cause::DeviceRemoved)),
+                () = removed => core.handle(&member, LifecycleEvent::Failed(StopCause::DeviceRemoved)),
             }
         });
     }
@@ -259,7 +270,7 @@ impl Sharing {
     /// Tells the peers that the node is about to leave, so that it loses a tie in a partition.
     #[doc(hidden)]
     pub fn begin_unmount(&self) {
-        self.member.tell_stall(StallInput::Unmounting);
+        self.member.handle_stall(StallInput::Unmounting);
     }
 
     /// Leaves the cluster, after the filesystem has ended. Unless its journal is `clean`, a peer recovers it.
@@ -268,7 +279,7 @@ impl Sharing {
     }
 
     async fn depart(&self, clean: bool) {
-        self.core.handle(&self.member, Event::Leave { clean });
+        self.core.handle(&self.member, LifecycleEvent::Leave { clean });
         // The process must not exit, or reuse the device, while a write is in flight.
         self.core.gate.drained(self.member.drain_time()).await;
         if self.core.clock.timeout(LEAVE_MAX, self.core.until_left()).await.is_none() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cluster::area::Area;
 use cluster::engine::io as membership;
-use cluster::engine::standing::{Part, Standing};
+use cluster::engine::standing::{MembershipRole, PeerStatus};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::join_all;
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::Core;
 use crate::engine::io::Input;
 use crate::runtime::member::Member;
-use crate::status::{Fencing, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
+use crate::status::{ErrorReply, Fencing, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest};
 
 /// How long to wait for the number of journals, before the nodes are listed without theirs.
 const JOURNALS_MAX: Duration = Duration::from_secs(1);
@@ -25,16 +25,16 @@ const LISTED_MAX: usize = 200;
 /// How long `confirm_dead` waits for the recovery, before it reports that the recovery continues.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 /// The interval between its checks.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const RECOVERY_POLL: Duration = Duration::from_millis(100);
 
 /// A handle for the status and the administration of the cluster.
 #[derive(Clone)]
-pub struct Neighbourhood {
+pub struct ClusterHandle {
     pub(crate) member: Member,
     pub(crate) core: Arc<Core>,
 }
 
-impl Neighbourhood {
+impl ClusterHandle {
     /// Whether this node was evicted or has withdrawn, and will not resume.
     pub fn has_ended(&self) -> bool {
         self.core.phase().has_failed()
@@ -55,9 +55,9 @@ impl Neighbourhood {
     /// This node's name and ID; both are empty while it is not part of the membership.
     #[doc(hidden)]
     pub fn identity(&self) -> (String, String) {
-        self.member.look(|node| {
-            let mut standings = node.membership().standings(self.member.now()).into_iter();
-            let own = standings.find(|standing| standing.node.nonce == node.membership().nonce());
+        self.member.inspect(|node| {
+            let mut statuses = node.membership().peer_statuses(self.member.now()).into_iter();
+            let own = statuses.find(|status| status.node.nonce == node.membership().nonce());
             own.map(|own| (own.person.name, own.node.to_string())).unwrap_or_default()
         })
     }
@@ -71,13 +71,13 @@ impl Neighbourhood {
     /// The IDs of the members.
     #[doc(hidden)]
     pub fn member_ids(&self) -> Vec<String> {
-        self.member.look(|node| node.membership().epoch().members.iter().map(ToString::to_string).collect())
+        self.member.inspect(|node| node.membership().epoch().members.iter().map(ToString::to_string).collect())
     }
 
     /// Whether a node has failed and is not recovered yet.
     #[doc(hidden)]
     pub fn awaits_recovery(&self) -> bool {
-        self.member.look(|node| !node.membership().epoch().victims.is_empty())
+        self.member.inspect(|node| !node.membership().epoch().victims.is_empty())
     }
 
     /// The age of the oldest glock request.
@@ -89,7 +89,7 @@ impl Neighbourhood {
     /// The names of the peers that answer datagrams, and whose connection is down or keeps breaking.
     #[doc(hidden)]
     pub fn unstable_peers(&self) -> Vec<String> {
-        let peers = self.member.look(|node| node.membership().standings(self.member.now())).into_iter();
+        let peers = self.member.inspect(|node| node.membership().peer_statuses(self.member.now())).into_iter();
         peers.filter(|peer| peer.is_heard && self.member.is_unstable(peer.node)).map(|peer| peer.person.name).collect()
     }
 
@@ -97,42 +97,42 @@ impl Neighbourhood {
     pub async fn report(&self, fs: &Arc<Fs>) -> Nodes {
         let journals = self.journals(fs).await;
         let freezer = self.freezer(fs).await;
-        let (standings, own, epoch, has_lease) = self.member.look(|node| {
+        let (statuses, own, epoch, has_lease) = self.member.inspect(|node| {
             let membership = node.membership();
             (
-                membership.standings(self.member.now()),
+                membership.peer_statuses(self.member.now()),
                 membership.nonce(),
                 membership.epoch().clone(),
                 membership.has_lease(),
             )
         });
-        let status = |standing: &Standing| NodeStatus {
-            name: standing.person.name.clone(),
-            id: standing.node.to_string(),
-            addresses: standing.person.addresses.iter().map(crate::runtime::member::address).collect(),
-            state: match standing.part {
-                Part::Member | Part::Leaving if standing.is_frozen => NodeState::Frozen,
-                Part::Member => NodeState::Member,
-                Part::Leaving => NodeState::Leaving,
-                Part::Evicted { is_blocked: false } => NodeState::Evicted,
-                Part::Evicted { is_blocked: true } => NodeState::Doubtful,
-                Part::Recovering { .. } => NodeState::Recovering,
+        let describe = |status: &PeerStatus| NodeStatus {
+            name: status.person.name.clone(),
+            id: status.node.to_string(),
+            addresses: status.person.addresses.iter().map(crate::runtime::member::address).collect(),
+            state: match status.part {
+                MembershipRole::Member | MembershipRole::Leaving if status.is_frozen => NodeState::Frozen,
+                MembershipRole::Member => NodeState::Member,
+                MembershipRole::Leaving => NodeState::Leaving,
+                MembershipRole::Evicted { is_blocked: false } => NodeState::Evicted,
+                MembershipRole::Evicted { is_blocked: true } => NodeState::Doubtful,
+                MembershipRole::Recovering { .. } => NodeState::Recovering,
             },
-            journal: journals.get(&crate::engine::lock_node(standing.node)).copied(),
-            silent_ms: standing.silent.as_ms(),
-            is_heard: standing.is_heard,
-            is_asked: standing.node.nonce == own,
+            journal: journals.get(&crate::engine::lock_node(status.node)).copied(),
+            silent_ms: status.silent.as_ms(),
+            is_heard: status.is_heard,
+            is_asked: status.node.nonce == own,
         };
-        let asked = standings.iter().find(|standing| standing.node.nonce == own);
-        let own_name = asked.map(|standing| standing.person.name.clone()).unwrap_or_default();
+        let own_status = statuses.iter().find(|status| status.node.nonce == own);
+        let own_name = own_status.map(|status| status.person.name.clone()).unwrap_or_default();
         let fencing = self.member.fencing().into_iter();
         Nodes {
-            nodes: standings.iter().map(status).collect(),
+            nodes: statuses.iter().map(describe).collect(),
             epoch: epoch.number,
             lease_ms: epoch.lease.as_ms(),
             has_lease,
             frozen_by: freezer.or_else(|| fs.has_frozen().then_some(own_name)),
-            is_sole: standings.iter().any(|standing| standing.person.is_sole),
+            is_sole: statuses.iter().any(|status| status.person.is_sole),
             fencing: fencing
                 .map(|finding| Fencing { method: finding.rung.to_owned(), problem: finding.answer.err() })
                 .collect(),
@@ -156,7 +156,7 @@ impl Neighbourhood {
         let Some(Ok(Ok(journals))) = self.core.clock.timeout(JOURNALS_MAX, journals).await else {
             return HashMap::new();
         };
-        let me = self.member.look(|node| node.membership().member());
+        let me = self.member.inspect(|node| node.membership().member());
         let writers = async |jid| match jid == journals.own {
             true => me.map(|me| (crate::engine::lock_node(me), jid)).into_iter().collect::<Vec<_>>(),
             false => self.core.locks.holders(Name::journal(jid)).await.into_iter().map(|node| (node, jid)).collect(),
@@ -166,9 +166,9 @@ impl Neighbourhood {
 
     /// The glock requests that are waiting, and the file locks that this node knows of. `requests` are the FUSE
     /// requests that are waiting.
-    pub async fn locks(&self, mut requests: Vec<Waiting>) -> Locks {
-        let (mut waits, mut files) = (self.core.locks.waits(), self.core.host.file_locks());
-        let left_out = shorten(&mut requests) + shorten(&mut waits) + shorten(&mut files);
+    pub async fn locks(&self, mut requests: Vec<WaitingRequest>) -> Locks {
+        let (mut waits, mut files) = (self.core.locks.waits(), self.core.frontend.file_locks());
+        let left_out = truncate_list(&mut requests) + truncate_list(&mut waits) + truncate_list(&mut files);
         let wait = async |(name, exclusive, waited): (Name, bool, Duration)| Wait {
             kind: kind(name.kind).to_owned(),
             number: name.number,
@@ -190,22 +190,26 @@ impl Neighbourhood {
     ///
     /// # Errors
     /// `name` matches no node or several, the node has a recent disk heartbeat, or the recovery takes too long.
-    pub async fn bury(&self, name: &str) -> Result<(), Refusal> {
-        let refusal = |errno: Errno, message: String| Refusal { errno: errno.raw_os_error(), message };
-        let (standings, lease) =
-            self.member.look(|node| (node.membership().standings(self.member.now()), node.membership().epoch().lease));
-        let called: Vec<&Standing> =
-            standings.iter().filter(|standing| is_called(name, standing.node, &standing.person.name)).collect();
-        let dead = match called.as_slice() {
+    pub async fn confirm_dead(&self, name: &str) -> Result<(), ErrorReply> {
+        let error_reply = |errno: Errno, message: String| ErrorReply { errno: errno.raw_os_error(), message };
+        let (statuses, lease) = self
+            .member
+            .inspect(|node| (node.membership().peer_statuses(self.member.now()), node.membership().epoch().lease));
+        let matching: Vec<&PeerStatus> =
+            statuses.iter().filter(|status| matches_name(name, status.node, &status.person.name)).collect();
+        let dead = match matching.as_slice() {
             [dead] => *dead,
             [] => {
-                let names: Vec<&str> = standings.iter().map(|standing| standing.person.name.as_str()).collect();
-                return Err(refusal(Errno::NOENT, format!("{name}: no such node; the nodes are {}", names.join(", "))));
+                let names: Vec<&str> = statuses.iter().map(|status| status.person.name.as_str()).collect();
+                return Err(error_reply(
+                    Errno::NOENT,
+                    format!("{name}: no such node; the nodes are {}", names.join(", ")),
+                ));
             }
             several => {
-                let ids: Vec<String> = several.iter().map(|standing| standing.node.to_string()).collect();
+                let ids: Vec<String> = several.iter().map(|status| status.node.to_string()).collect();
                 let ids = ids.join(", ");
-                return Err(refusal(
+                return Err(error_reply(
                     Errno::NOTUNIQ,
                     format!("{name}: several nodes have this name; give one of their IDs: {ids}"),
                 ));
@@ -217,34 +221,36 @@ impl Neighbourhood {
             let message = format!(
                 "cannot evict {name}: it is alive or has only just failed (last disk heartbeat {silent} ms ago); unmount the volume on that node, or try again in {rest} s"
             );
-            return Err(refusal(Errno::BUSY, message));
+            return Err(error_reply(Errno::BUSY, message));
         }
         let node = dead.node;
-        self.member
-            .tell(Input::Membership(membership::Input::ConfirmDead { slot: node.slot, generation: node.generation }));
+        self.member.handle_input(Input::Membership(membership::Input::ConfirmDead {
+            slot: node.slot,
+            generation: node.generation,
+        }));
         let is_gone = async {
             let is_known = || {
-                self.member.look(|member| {
+                self.member.inspect(|member| {
                     let epoch = member.membership().epoch();
                     epoch.has(node) || epoch.victims.iter().any(|victim| victim.node == node)
                 })
             };
             while is_known() {
-                self.core.clock.sleep(LOOK_AGAIN).await;
+                self.core.clock.sleep(RECOVERY_POLL).await;
             }
         };
-        let late = || {
-            refusal(
+        let timed_out = || {
+            error_reply(
                 Errno::TIMEDOUT,
                 format!("timed out waiting for the recovery of {name}; recovery continues, see 'lunfs status'"),
             )
         };
-        self.core.clock.timeout(RECOVERY_MAX, is_gone).await.ok_or_else(late)
+        self.core.clock.timeout(RECOVERY_MAX, is_gone).await.ok_or_else(timed_out)
     }
 }
 
 /// Truncates a list to [`LISTED_MAX`] entries, and returns the number omitted.
-fn shorten<T>(list: &mut Vec<T>) -> u64 {
+fn truncate_list<T>(list: &mut Vec<T>) -> u64 {
     let left_out = list.len().saturating_sub(LISTED_MAX);
     list.truncate(LISTED_MAX);
     left_out as u64
@@ -263,6 +269,6 @@ const fn kind(kind: Kind) -> &'static str {
 
 /// Whether `name` refers to `node`: by its name `own_name`, or by slot and generation, which tell nodes of the same
 /// name apart.
-pub(super) fn is_called(name: &str, node: cluster::id::NodeId, own_name: &str) -> bool {
+pub(super) fn matches_name(name: &str, node: cluster::id::NodeId, own_name: &str) -> bool {
     name == own_name || name == node.to_string()
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::area::person::Host;
-use cluster::engine::io::Rung;
+use cluster::area::descriptor::HostProcess;
+use cluster::engine::io::FenceMethodKind;
 use cluster::epoch::Epoch;
 use cluster::fence::Target;
 use cluster::id::{Nonce, Tick};
@@ -18,10 +18,13 @@ use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use transport::identity::NodeId;
 use transport::link::SendError;
-use transport::mesh::{Config, Event, Nonsense, PeerError};
+use transport::mesh::{Config, PeerError, PeerEvent, ProtocolViolation};
 use transport::secure::PreSharedKey;
 
 use super::member::Member;
+
+#[doc(hidden)]
+pub use crate::compat::runtime_platform::*;
 
 /// The environment of one node.
 pub struct Platform {
@@ -112,9 +115,9 @@ pub trait StreamHandler: Send + Sync + 'static {
     ///
     /// # Errors
     /// The peer has violated the protocol.
-    fn message(&self, from: NodeId, message: &Bytes) -> Result<(), Nonsense>;
+    fn message(&self, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation>;
     /// Handles a change of a connection.
-    fn event(&self, event: Event);
+    fn event(&self, event: PeerEvent);
 }
 
 /// A step that the fencer must complete before the member's client handles the next event.
@@ -134,17 +137,17 @@ pub enum Duty {
 /// The methods by which this node fences peers, and by which peers can fence it.
 pub trait Fencer: Any + Send + Sync {
     /// Identifies this process to its peers.
-    fn host(&self) -> Host;
+    fn host(&self) -> HostProcess;
     /// Whether heartbeats that are missing for long count as a fencing confirmation (the method `silence`).
     fn trusts_silence(&self) -> bool;
     /// Registers a new incarnation with the disk, and tells `member` the available methods.
     fn register(self: Arc<Self>, member: Member, nonce: Nonce) -> BoxFuture<'static, ()>;
     /// Applies one method, and returns whether the victim is certain to write nothing more.
-    fn fence(self: Arc<Self>, member: Member, rung: Rung, target: Target) -> BoxFuture<'static, bool>;
+    fn fence(self: Arc<Self>, member: Member, method: FenceMethodKind, target: Target) -> BoxFuture<'static, bool>;
     /// Whether a process of this boot has exited. `None`: that cannot be determined.
-    fn has_exited(self: Arc<Self>, process: Host) -> BoxFuture<'static, Option<bool>>;
+    fn has_exited(self: Arc<Self>, process: HostProcess) -> BoxFuture<'static, Option<bool>>;
     /// Waits until a process of this boot has exited, and returns whether a write of it may still reach the disk.
-    fn wait_for_exit(self: Arc<Self>, process: Host) -> BoxFuture<'static, io::Result<bool>>;
+    fn wait_for_exit(self: Arc<Self>, process: HostProcess) -> BoxFuture<'static, io::Result<bool>>;
     /// Performs a duty.
     fn perform(self: Arc<Self>, member: Member, duty: Duty) -> BoxFuture<'static, ()>;
     /// Whether peers count on a watchdog that is not armed. The lease gate stays closed then.
@@ -169,19 +172,19 @@ pub trait Fencer: Any + Send + Sync {
     /// Lets a fencing test follow its victim.
     fn on_epoch(&self, _epoch: &Epoch) {}
     /// The state of each method, for `lunfs status`.
-    fn findings(&self) -> Vec<Finding>;
+    fn findings(&self) -> Vec<FenceMethodStatus>;
 }
 
 /// The availability of one fencing method, for display.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct FenceMethodStatus {
     /// The name of the fencing method.
     pub rung: &'static str,
     /// `Ok` if the method is available, otherwise the reason why it is not.
     pub answer: Result<(), String>,
 }
 
-impl std::fmt::Display for Finding {
+impl std::fmt::Display for FenceMethodStatus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.answer {
             Ok(()) => write!(f, "{}: available", self.rung),

@@ -18,11 +18,11 @@ use crate::runtime::member::Member;
 
 /// How often to retry after corruption is found, before it is reported. A peer may just be adding a journal.
 const ATTEMPTS_MAX: u32 = 20;
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Repeats `work` until it succeeds or fails for good. It retries corruption [`ATTEMPTS_MAX`] times, and device errors
 /// until the lease gate has closed for good.
-async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
+async fn with_retry<T, F: Future<Output = Result<T, FsError>> + Send>(
     member: &Member,
     victim: NodeId,
     work: impl Fn() -> F + Send,
@@ -32,9 +32,9 @@ async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
         match work().await {
             Err(FsError::Corrupt { .. }) if attempts < ATTEMPTS_MAX => {
                 attempts += 1;
-                member.clock().sleep(LOOK_AGAIN).await;
+                member.clock().sleep(RETRY_INTERVAL).await;
             }
-            Err(error @ FsError::Device(_)) if !is_over(&error) => {
+            Err(error @ FsError::Device(_)) if !is_gate_closed(&error) => {
                 if !std::mem::replace(&mut has_failed, true) {
                     tracing::error!(
                         node = %victim, error = %one_line(&error), "journal recovery is blocked as long as the disk fails, and will be retried; the failed node's locks stay held. Check the device"
@@ -69,8 +69,8 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
 
 /// Replays the journal of `victim` and returns its number, or `None` if there was nothing to replay.
 async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Option<u32>, FsError> {
-    let journals = patiently(member, victim, || Journals::find(Arc::clone(&device))).await?;
-    let Some(dead) = patiently(member, victim, || journals.inspect(writer(victim))).await? else {
+    let journals = with_retry(member, victim, || Journals::find(Arc::clone(&device))).await?;
+    let Some(dead) = with_retry(member, victim, || journals.inspect(writer(victim))).await? else {
         tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
         return Ok(None);
     };
@@ -79,45 +79,45 @@ async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -
     }
     // After a failure the whole replay is repeated, without a new scan: the header that marks the journal as clean may
     // be readable and yet not durable.
-    let replayed = patiently(member, victim, || journals.replay(&dead, member.clock().env().now())).await?;
+    let replayed = with_retry(member, victim, || journals.replay(&dead, member.clock().env().now())).await?;
     let (journal, blocks) = (dead.jid(), replayed.blocks);
     tracing::warn!(node = %victim, journal, blocks, "failed node recovered; its journal was replayed");
     Ok(Some(journal))
 }
 
 /// Scans the journal, and reports the result to the member.
-pub(super) async fn answer_scan(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
-    match patiently(&member, victim, || scan(Arc::clone(&device), victim)).await {
-        Ok(subjects) => member.tell(Input::Scanned { victim, subjects }),
-        Err(error) => not_recovered(victim, &error),
+pub(super) async fn run_scan(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
+    match with_retry(&member, victim, || scan(Arc::clone(&device), victim)).await {
+        Ok(subjects) => member.handle_input(Input::Scanned { victim, subjects }),
+        Err(error) => log_failure(victim, &error),
     }
 }
 
 /// Replays the journal, and reports that to the member.
-pub(super) async fn answer_replay(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
+pub(super) async fn run_replay(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
     match replay(&member, device, victim).await {
         Ok(journal) => {
             if let Some(journal) = journal {
                 member.note_journal(victim, journal);
             }
-            member.tell(Input::Replayed { victim });
+            member.handle_input(Input::Replayed { victim });
         }
-        Err(error) => not_recovered(victim, &error),
+        Err(error) => log_failure(victim, &error),
     }
 }
 
 /// The scan result for a journal that this node does not replay.
-pub(super) const fn nothing_scanned(victim: NodeId) -> Input {
+pub(super) const fn empty_scan(victim: NodeId) -> Input {
     Input::Scanned { victim, subjects: Subjects::Some(BTreeSet::new()) }
 }
 
 /// Whether the lease gate has closed for good. Another node then finishes the recovery.
-fn is_over(error: &FsError) -> bool {
+fn is_gate_closed(error: &FsError) -> bool {
     matches!(error, FsError::Device(cause) if matches!(**cause, DeviceError::Closed { .. }))
 }
 
-fn not_recovered(victim: NodeId, error: &FsError) {
-    if is_over(error) {
+fn log_failure(victim: NodeId, error: &FsError) {
+    if is_gate_closed(error) {
         return;
     }
     tracing::error!(

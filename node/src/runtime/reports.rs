@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::area::roster::Present;
+use cluster::area::roster::PresentNode;
 use cluster::engine::notice::Notice;
 use cluster::epoch::Epoch;
 use cluster::id::NodeId;
@@ -13,7 +13,7 @@ use service::event::Event;
 use service::locks::Locks;
 use service::manager::Manager;
 
-use super::Neighbourhood;
+use super::ClusterHandle;
 
 /// Beyond this many names, the counters of the service with the oldest last event are dropped.
 const COUNTED_SERVICES_MAX: usize = 64;
@@ -21,17 +21,17 @@ const COUNTED_SERVICES_MAX: usize = 64;
 const FLUSH_POLL: Duration = Duration::from_millis(10);
 
 /// The number of events of each kind.
-type Counts = BTreeMap<String, u64>;
+type EventCounts = BTreeMap<String, u64>;
 
 /// The state behind the reports on services.
 #[derive(Default)]
 pub(super) struct Reports {
     /// The service with the latest event is last.
-    counts: Mutex<Vec<(String, Counts)>>,
+    counts: Mutex<Vec<(String, EventCounts)>>,
 }
 
 #[doc(hidden)]
-impl Neighbourhood {
+impl ClusterHandle {
     /// Logs and counts an event of a service.
     pub(super) fn record(&self, event: &Event) {
         let text = event.to_string();
@@ -54,7 +54,8 @@ impl Neighbourhood {
     fn count(&self, service: &str, kind: &str) {
         let mut all = self.core.reports.counts.lock();
         let known = all.iter().position(|(name, _)| name == service);
-        let (name, mut counts) = known.map_or_else(|| (service.to_owned(), Counts::new()), |index| all.remove(index));
+        let (name, mut counts) =
+            known.map_or_else(|| (service.to_owned(), EventCounts::new()), |index| all.remove(index));
         *counts.entry(kind.to_owned()).or_default() += 1;
         if all.len() >= COUNTED_SERVICES_MAX {
             all.remove(0);
@@ -93,9 +94,9 @@ impl Neighbourhood {
 
     /// Waits until the event log is written, for at most one lease. A node that leaves does not wait for that.
     pub async fn flush_events(&self) {
-        let lease = self.member.look(|node| node.membership().epoch().lease);
+        let lease = self.member.inspect(|node| node.membership().epoch().lease);
         let written = async {
-            while self.core.gate.is_open() && self.member.look(|node| node.membership().has_unwritten_events()) {
+            while self.core.gate.is_open() && self.member.inspect(|node| node.membership().has_unwritten_events()) {
                 self.member.hurry_events();
                 self.core.clock.sleep(FLUSH_POLL).await;
             }
@@ -106,11 +107,11 @@ impl Neighbourhood {
     /// Writes the events of which no other node has a copy. If it cannot, it returns them for
     /// [`ClusterHandle::inherit_events`].
     pub async fn close_events(&self) -> Option<String> {
-        let is_pending = || self.member.look(|node| node.membership().has_unwritten_reports());
+        let is_pending = || self.member.inspect(|node| node.membership().has_unwritten_reports());
         if is_pending() {
             self.flush_events().await;
         }
-        is_pending().then(|| self.member.look(|node| node.membership().unwritten_events()))
+        is_pending().then(|| self.member.inspect(|node| node.membership().unwritten_events()))
     }
 
     /// Logs the events that an earlier daemon could not write.
@@ -119,8 +120,8 @@ impl Neighbourhood {
     }
 
     /// The latest epoch, its members and victims, and this node if it is a member.
-    pub fn present(&self) -> (Epoch, Vec<Present>, Option<NodeId>) {
-        self.member.look(|node| {
+    pub fn present(&self) -> (Epoch, Vec<PresentNode>, Option<NodeId>) {
+        self.member.inspect(|node| {
             let membership = node.membership();
             (membership.epoch().clone(), membership.present(), membership.member())
         })

@@ -23,10 +23,10 @@ use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
-use super::durable::Recorder;
-use super::gate::{Gate, Leased};
+use super::durable::DurableTracker;
+use super::gate::{Gate, LeasedDevice};
 use super::platform::Clock;
-use super::unflushed::{Piece, Unflushed};
+use super::unflushed::{UnflushedWrites, WritePiece};
 
 /// A request fails for good after this many failures that no failed heartbeat explains. The earlier ones may be outages
 /// that fell between two heartbeats.
@@ -41,14 +41,14 @@ const UNFLUSHED_MAX_BYTES: u64 = 32 << 20;
 const RESTORE_PART_BYTES: usize = 1 << 20;
 const RESTORE_DEPTH: usize = 8;
 
-pub(super) struct Retrying(Arc<Path>);
+pub(super) struct RetryingDevice(Arc<RetryState>);
 
-struct Path {
-    device: Leased,
+struct RetryState {
+    device: LeasedDevice,
     gate: Arc<Gate>,
     clock: Arc<dyn Clock>,
-    durable: Arc<Recorder>,
-    unflushed: Mutex<Unflushed>,
+    durable: Arc<DurableTracker>,
+    unflushed: Mutex<UnflushedWrites>,
     /// The failed attempts, except reads of bad sectors.
     failures: AtomicU64,
     /// The value of [`RetryState::faults`] when the last successful restore began.
@@ -60,12 +60,12 @@ struct Path {
     /// last successful one.
     flushing: tokio::sync::Mutex<u64>,
     flushes_begun: AtomicU64,
-    is_flushing_ahead: AtomicBool,
+    is_flushing_in_background: AtomicBool,
 }
 
 /// The kind of a write. Only a cached one is kept for a restore.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum WriteKind {
     Cached,
     Durable,
     Expendable,
@@ -86,15 +86,15 @@ fn range(offset_bytes: u64, len_bytes: u64) -> Range<u64> {
     offset_bytes..offset_bytes.saturating_add(len_bytes)
 }
 
-impl Retrying {
+impl RetryingDevice {
     pub(super) fn new(
         device: Arc<dyn BlockDevice>,
         gate: Arc<Gate>,
         clock: Arc<dyn Clock>,
-        durable: Arc<Recorder>,
+        durable: Arc<DurableTracker>,
     ) -> Self {
-        Self(Arc::new(Path {
-            device: Leased { device, gate: Arc::clone(&gate) },
+        Self(Arc::new(RetryState {
+            device: LeasedDevice { device, gate: Arc::clone(&gate) },
             gate,
             clock,
             durable,
@@ -104,12 +104,12 @@ impl Retrying {
             changes: RwLock::default(),
             flushing: tokio::sync::Mutex::default(),
             flushes_begun: AtomicU64::new(0),
-            is_flushing_ahead: AtomicBool::new(false),
+            is_flushing_in_background: AtomicBool::new(false),
         }))
     }
 }
 
-impl Path {
+impl RetryState {
     /// Counts the events after which the device's cache is not trusted.
     fn faults(&self) -> u64 {
         self.failures.load(SeqCst) + self.gate.heartbeat_failures()
@@ -125,7 +125,7 @@ impl Path {
         let (mut unexplained, mut first_failure) = (0, None);
         loop {
             let heartbeat_failures = self.gate.heartbeat_failures();
-            let attempted = match self.trusted().await {
+            let attempted = match self.restore_if_needed().await {
                 Ok(faults) => attempt(faults).await,
                 Err(error) => Err(error),
             };
@@ -158,16 +158,16 @@ impl Path {
     }
 
     /// Waits for a lease, and restores the unflushed writes if needed. Returns the faults that this has covered.
-    async fn trusted(self: &Arc<Self>) -> Result<u64, DeviceError> {
+    async fn restore_if_needed(self: &Arc<Self>) -> Result<u64, DeviceError> {
         loop {
-            self.gate.in_force().await?;
+            self.gate.wait_for_lease().await?;
             let faults = self.faults();
             if self.restored.load(SeqCst) == faults {
                 return Ok(faults);
             }
             // In a task, because the caller may be dropped or stop polling.
-            let (path, (reply, replied)) = (Arc::clone(self), oneshot::channel());
-            self.clock.spawn(async move { drop(reply.send(path.restore().await)) });
+            let (state, (reply, replied)) = (Arc::clone(self), oneshot::channel());
+            self.clock.spawn(async move { drop(reply.send(state.restore().await)) });
             replied.await.unwrap_or(Err(DeviceError::Closed { operation: Operation::Flush }))?;
         }
     }
@@ -182,7 +182,7 @@ impl Path {
             let unflushed = self.unflushed.lock();
             (unflushed.pieces(), unflushed.mark())
         };
-        let parts: Vec<Piece> = pieces.into_iter().flat_map(|piece| piece.parts(RESTORE_PART_BYTES)).collect();
+        let parts: Vec<WritePiece> = pieces.into_iter().flat_map(|piece| piece.parts(RESTORE_PART_BYTES)).collect();
         if !parts.is_empty() {
             for_all(&parts, |part| Box::pin(self.compare(part))).await?;
             // A page cache keeps the pages whose writeback has failed, and treats them as clean.
@@ -202,7 +202,7 @@ impl Path {
 
     /// Checks that the device still holds `part`. Errors are reported as those of a flush, so that the caller does not
     /// mistake them for a bad sector in its own range.
-    async fn compare(&self, part: &Piece) -> Result<(), DeviceError> {
+    async fn compare(&self, part: &WritePiece) -> Result<(), DeviceError> {
         if part.is_torn {
             return Ok(());
         }
@@ -219,7 +219,7 @@ impl Path {
         Err(DeviceError::Io { operation: Operation::Flush, offset_bytes, len_bytes, source })
     }
 
-    fn rewrite<'a>(&'a self, part: &'a Piece) -> IoFuture<'a, ()> {
+    fn rewrite<'a>(&'a self, part: &'a WritePiece) -> IoFuture<'a, ()> {
         let Range { start, end } = part.range;
         let Some(data) = part.data() else { return self.device.write_zeroes(start, end - start) };
         Box::pin(async move { self.device.write(start, IoBuf::copied_from(data), Durability::Cached).await.map(drop) })
@@ -231,10 +231,15 @@ impl Path {
     }
 
     /// `data` is `None` for zeroes.
-    async fn write(self: &Arc<Self>, range: Range<u64>, data: Option<&IoBuf>, kind: Kind) -> Result<(), DeviceError> {
+    async fn write(
+        self: &Arc<Self>,
+        range: Range<u64>,
+        data: Option<&IoBuf>,
+        kind: WriteKind,
+    ) -> Result<(), DeviceError> {
         self.limit_unflushed().await?;
         let range = &range;
-        let durability = if kind == Kind::Durable { Durability::Durable } else { Durability::Cached };
+        let durability = if kind == WriteKind::Durable { Durability::Durable } else { Durability::Cached };
         self.retry(|faults| async move {
             let _changing = self.changes.read().await;
             let written = match data {
@@ -243,10 +248,10 @@ impl Path {
             };
             written.inspect_err(|_| self.note_failure(range))?;
             match kind {
-                Kind::Cached => self.unflushed.lock().insert(range.clone(), data.cloned()),
-                Kind::Durable | Kind::Expendable => self.unflushed.lock().remove(range),
+                WriteKind::Cached => self.unflushed.lock().insert(range.clone(), data.cloned()),
+                WriteKind::Durable | WriteKind::Expendable => self.unflushed.lock().remove(range),
             }
-            Ok((kind != Kind::Durable || self.faults() == faults).then_some(()))
+            Ok((kind != WriteKind::Durable || self.faults() == faults).then_some(()))
         })
         .await
     }
@@ -259,12 +264,12 @@ impl Path {
                 self.flush().await?;
             }
         }
-        if bytes() >= UNFLUSHED_HIGH_BYTES && !self.is_flushing_ahead.swap(true, SeqCst) {
-            let path = Arc::clone(self);
+        if bytes() >= UNFLUSHED_HIGH_BYTES && !self.is_flushing_in_background.swap(true, SeqCst) {
+            let state = Arc::clone(self);
             self.clock.spawn(async move {
                 // After an error the writes stay recorded, and the next request has to restore them.
-                path.flush().await.ok();
-                path.is_flushing_ahead.store(false, SeqCst);
+                state.flush().await.ok();
+                state.is_flushing_in_background.store(false, SeqCst);
             });
         }
         Ok(())
@@ -290,7 +295,12 @@ impl Path {
         .await
     }
 
-    async fn write_buffer(self: &Arc<Self>, offset_bytes: u64, data: IoBuf, kind: Kind) -> Result<IoBuf, DeviceError> {
+    async fn write_buffer(
+        self: &Arc<Self>,
+        offset_bytes: u64,
+        data: IoBuf,
+        kind: WriteKind,
+    ) -> Result<IoBuf, DeviceError> {
         self.write(range(offset_bytes, data.len() as u64), Some(&data), kind).await?;
         Ok(data)
     }
@@ -298,8 +308,8 @@ impl Path {
 
 /// Runs a request for each part, several at once. After an error it begins no more, but awaits those in flight.
 async fn for_all<'a>(
-    parts: &'a [Piece],
-    request: impl Fn(&'a Piece) -> IoFuture<'a, ()> + Send,
+    parts: &'a [WritePiece],
+    request: impl Fn(&'a WritePiece) -> IoFuture<'a, ()> + Send,
 ) -> Result<(), DeviceError> {
     let (mut parts, mut in_flight, mut result) = (parts.iter(), futures_util::stream::FuturesUnordered::new(), Ok(()));
     loop {
@@ -314,7 +324,7 @@ async fn for_all<'a>(
     }
 }
 
-impl BlockDevice for Retrying {
+impl BlockDevice for RetryingDevice {
     fn geometry(&self) -> Geometry {
         self.0.device.geometry()
     }
@@ -335,24 +345,24 @@ impl BlockDevice for Retrying {
     }
 
     fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
-        let kind = if durability == Durability::Durable { Kind::Durable } else { Kind::Cached };
+        let kind = if durability == Durability::Durable { WriteKind::Durable } else { WriteKind::Cached };
         Box::pin(self.0.write_buffer(offset_bytes, data, kind))
     }
 
     fn write_expendable(&self, offset_bytes: u64, data: IoBuf) -> IoFuture<'_, IoBuf> {
-        Box::pin(self.0.write_buffer(offset_bytes, data, Kind::Expendable))
+        Box::pin(self.0.write_buffer(offset_bytes, data, WriteKind::Expendable))
     }
 
     fn write_commit(&self, offset_bytes: u64, header: IoBuf, closes_journal: bool) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
-            let header = self.0.write_buffer(offset_bytes, header, Kind::Durable).await?;
+            let header = self.0.write_buffer(offset_bytes, header, WriteKind::Durable).await?;
             self.0.durable.note_commit(offset_bytes, &header, closes_journal);
             Ok(header)
         })
     }
 
     fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
-        Box::pin(self.0.write(range(offset_bytes, len_bytes), None, Kind::Cached))
+        Box::pin(self.0.write(range(offset_bytes, len_bytes), None, WriteKind::Cached))
     }
 
     fn flush(&self) -> IoFuture<'_, ()> {
@@ -383,11 +393,11 @@ mod tests {
     const DRAIN: Duration = Duration::from_millis(40);
 
     /// A device of a node whose heartbeats succeed.
-    fn devices() -> (Arc<MemDevice>, FaultyDevice, Retrying) {
+    fn devices() -> (Arc<MemDevice>, FaultyDevice, RetryingDevice) {
         let (disk, gate) = (Arc::new(MemDevice::new(128 << 20)), Arc::new(Gate::new(clock::current())));
         let faulty = FaultyDevice::new(Arc::<MemDevice>::clone(&disk));
-        let durable = Arc::new(Recorder::new(Arc::new(super::super::NoHost)));
-        let device = Retrying::new(Arc::new(faulty.clone()), Arc::clone(&gate), clock::current(), durable);
+        let durable = Arc::new(DurableTracker::new(Arc::new(super::super::NoFrontend)));
+        let device = RetryingDevice::new(Arc::new(faulty.clone()), Arc::clone(&gate), clock::current(), durable);
         gate.set_limits(DRAIN, Duration::from_secs(600));
         tokio::spawn(async move {
             loop {
@@ -414,7 +424,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_that_keep_failing_beside_heartbeats_fail() {
+    async fn persistent_errors_fail_the_request_while_heartbeats_succeed() {
         let (_, faulty, device) = devices();
         faulty.fail_from(Operation::Write, 0);
         write(&device, 1, 1).await.unwrap_err();

@@ -10,39 +10,39 @@ use dlm::{Class, ResourceName};
 use fs_core::error::one_line;
 use rustix::io::Errno;
 
-use super::Neighbourhood;
-use crate::status::Refusal;
+use super::ClusterHandle;
+use crate::status::ErrorReply;
 
 pub(super) const LOCK: ResourceName = ResourceName { class: Class(48), number: 0, generation: 0 };
 /// How long the lock, or the members' reports of one step, may take.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 const PROMPT_INTERVAL: Duration = Duration::from_millis(50);
 
-fn refusal(errno: Errno, cause: &str) -> Refusal {
-    Refusal { errno: errno.raw_os_error(), message: format!("cannot change the cluster key: {cause}") }
+fn error_reply(errno: Errno, cause: &str) -> ErrorReply {
+    ErrorReply { errno: errno.raw_os_error(), message: format!("cannot change the cluster key: {cause}") }
 }
 
-impl Neighbourhood {
+impl ClusterHandle {
     /// Returns when every member accepts only the key of `salt`.
-    pub(crate) async fn change_key(&self, salt: [u8; 32]) -> Result<(), Refusal> {
+    pub(crate) async fn change_key(&self, salt: [u8; 32]) -> Result<(), ErrorReply> {
         if !self.has_lease() {
-            return Err(refusal(Errno::AGAIN, "this node has no lease; see 'lunfs status'"));
+            return Err(error_reply(Errno::AGAIN, "this node has no lease; see 'lunfs status'"));
         }
         let lock = self.core.clock.timeout(WAIT_MAX, self.core.services.locks_of(&self.member).hold(LOCK)).await;
         let busy = "another change is running, or a failed node blocks it; see 'lunfs status'";
-        let _lock = lock.flatten().ok_or_else(|| refusal(Errno::BUSY, busy))?;
+        let _lock = lock.flatten().ok_or_else(|| error_reply(Errno::BUSY, busy))?;
         let stored = self.member.cluster_area().keys().await;
-        self.member.use_keys(stored.map_err(|error| refusal(Errno::IO, &one_line(&error)))?);
+        self.member.use_keys(stored.map_err(|error| error_reply(Errno::IO, &one_line(&error)))?);
         let exhausted = "its counter is exhausted; 'lunfs uuid' replaces the key of an unmounted volume";
-        for keys in self.member.keys().steps_to(salt).ok_or_else(|| refusal(Errno::OVERFLOW, exhausted))? {
+        for keys in self.member.keys().steps_to(salt).ok_or_else(|| error_reply(Errno::OVERFLOW, exhausted))? {
             self.until_members_follow().await?;
-            self.area().set_keys(keys).await.map_err(|error| refusal(Errno::IO, &one_line(&error)))?;
+            self.area().set_keys(keys).await.map_err(|error| error_reply(Errno::IO, &one_line(&error)))?;
             self.member.use_keys(keys);
         }
         self.until_members_follow().await
     }
 
-    async fn until_members_follow(&self) -> Result<(), Refusal> {
+    async fn until_members_follow(&self) -> Result<(), ErrorReply> {
         let (clock, began) = (&self.core.clock, self.member.now());
         loop {
             let lagging = self.member.prompt_lagging_members();
@@ -52,15 +52,15 @@ impl Neighbourhood {
             let older = self.known_older_members();
             if !older.is_empty() {
                 let cause = format!("lunfs 0.1.0 on {} does not support that; upgrade it first", older.join(", "));
-                return Err(refusal(Errno::OPNOTSUPP, &cause));
+                return Err(error_reply(Errno::OPNOTSUPP, &cause));
             }
-            if clock.elapsed(began) > WAIT_MAX || self.has_ended() || self.member.is_over() {
+            if clock.elapsed(began) > WAIT_MAX || self.has_ended() || self.member.has_left() {
                 let cause = format!(
                     "no confirmation from {}, so the old key may still be accepted; see 'lunfs status', then repeat \
                      the command",
                     lagging.join(", ")
                 );
-                return Err(refusal(Errno::TIMEDOUT, &cause));
+                return Err(error_reply(Errno::TIMEDOUT, &cause));
             }
             clock.sleep(PROMPT_INTERVAL).await;
         }
@@ -69,7 +69,7 @@ impl Neighbourhood {
     /// The names of the members that run 0.1.0. It omits a member whose version has not been read yet.
     pub(super) fn known_older_members(&self) -> Vec<String> {
         let (mut older, present) =
-            self.member.look(|node| (node.membership().older_members(), node.membership().present()));
+            self.member.inspect(|node| (node.membership().older_members(), node.membership().present()));
         older.retain(|name| present.iter().any(|peer| peer.name == *name && peer.version.is_some()));
         older
     }

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use cluster::engine::stall::StallInput;
-use cluster::engine::standing::{Part, Standing};
+use cluster::engine::standing::{MembershipRole, PeerStatus};
 use dlm::{LockId, Misuse};
 use fs_core::attr::{Caller, SetXattr};
 use fs_core::error::{FsError, one_line};
@@ -18,7 +18,7 @@ use service::locks::Locks;
 use service::manager::{Manager, Settings};
 use service::node::{LockManager, Node, View};
 
-use super::{Neighbourhood, Sharing};
+use super::{ClusterHandle, ClusterNode};
 use crate::engine::io::Output;
 use crate::runtime::member::Member;
 
@@ -49,13 +49,13 @@ impl Hooks {
     }
 }
 
-impl Sharing {
+impl ClusterNode {
     /// Prepares the service commands. With `settings`, it also starts this node's manager on the current runtime.
     pub fn services(&self, fs: &Arc<Fs>, settings: Option<Settings>) -> (Admin, Option<Manager>) {
         let hooks = &self.core.services;
         let locks = hooks.locks_of(&self.member);
         let node: Arc<dyn Node> =
-            Arc::new(Volume { member: self.member.clone(), nodes: self.neighbourhood(), fs: Arc::clone(fs) });
+            Arc::new(ServiceNode { member: self.member.clone(), nodes: self.cluster_handle(), fs: Arc::clone(fs) });
         let manager = settings.map(|settings| {
             let (node, interlock) = (Arc::clone(&node), hooks.interlock.clone());
             Manager::start(node, Arc::clone(locks), interlock, self.service_deadline(), settings)
@@ -77,61 +77,58 @@ impl LockManager for Member {
 }
 
 #[derive(Clone)]
-struct Volume {
+struct ServiceNode {
     member: Member,
-    nodes: Neighbourhood,
+    nodes: ClusterHandle,
     fs: Arc<Fs>,
 }
 
 /// An unmount must not wait for a lock that a failed node holds.
-impl Interrupt for Volume {
+impl Interrupt for ServiceNode {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(self.fs.until_unmounting())
     }
 }
 
-impl Node for Volume {
+impl Node for ServiceNode {
     fn view(&self) -> Option<View> {
-        let (standings, own, epoch, has_lease) = self.member.look(|node| {
+        let (statuses, own, epoch, has_lease) = self.member.inspect(|node| {
             let membership = node.membership();
             (
-                membership.standings(self.member.now()),
+                membership.peer_statuses(self.member.now()),
                 membership.member(),
                 membership.epoch().clone(),
                 membership.has_lease(),
             )
         });
-        let is_member = |standing: &&Standing| matches!(standing.part, Part::Member | Part::Leaving);
-        let describe = |standing: &Standing| service::node::Member {
-            id: crate::engine::lock_node(standing.node),
-            name: standing.person.name.clone(),
-            addresses: standing
+        let is_member = |status: &&PeerStatus| matches!(status.part, MembershipRole::Member | MembershipRole::Leaving);
+        let describe = |status: &PeerStatus| service::node::Member {
+            id: crate::engine::lock_node(status.node),
+            name: status.person.name.clone(),
+            addresses: status
                 .person
                 .addresses
                 .iter()
                 .map(|address| crate::runtime::member::address(address).ip())
                 .collect(),
         };
-        let is_healthy = |standing: &Standing| {
-            is_member(&standing)
-                && standing.is_heard
-                && !standing.is_frozen
-                && standing.silent < epoch.lease.times().lease
+        let is_healthy = |status: &PeerStatus| {
+            is_member(&status) && status.is_heard && !status.is_frozen && status.silent < epoch.lease.times().lease
         };
-        let is_stalled = !has_lease || self.fs.is_frozen() || !standings.iter().all(is_healthy);
+        let is_stalled = !has_lease || self.fs.is_frozen() || !statuses.iter().all(is_healthy);
         let (own, peers): (Vec<_>, Vec<_>) =
-            standings.iter().filter(is_member).partition(|standing| Some(standing.node) == own);
+            statuses.iter().filter(is_member).partition(|status| Some(status.node) == own);
         let (own, peers) = (describe(own.first()?), peers.into_iter().map(describe).collect());
         Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled })
     }
 
     fn members_of_0_2(&self) -> Vec<String> {
-        let present = self.member.look(|node| node.membership().present()).into_iter();
+        let present = self.member.inspect(|node| node.membership().present()).into_iter();
         present.filter(|it| it.version.is_some_and(|it| it.to_string().starts_with("0.2."))).map(|it| it.name).collect()
     }
 
     fn older_members(&self) -> Vec<String> {
-        self.member.look(|node| node.membership().older_members())
+        self.member.inspect(|node| node.membership().older_members())
     }
 
     fn record(&self, event: &service::event::Event) {
@@ -139,7 +136,7 @@ impl Node for Volume {
     }
 
     fn set_runs_services(&self, runs_services: bool) {
-        self.member.tell_stall(StallInput::RunsServices(runs_services));
+        self.member.handle_stall(StallInput::RunsServices(runs_services));
     }
 
     fn volume_id(&self) -> Option<String> {

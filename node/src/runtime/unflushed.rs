@@ -11,9 +11,9 @@ use block::device::IoBuf;
 const ZEROES_DISCOUNT: u64 = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Unflushed {
+pub(super) struct UnflushedWrites {
     /// By start, in bytes.
-    pieces: BTreeMap<u64, Piece>,
+    pieces: BTreeMap<u64, WritePiece>,
     /// The cost of all writes so far, in bytes. It also orders them.
     written: u64,
     flushed: u64,
@@ -21,7 +21,7 @@ pub(super) struct Unflushed {
 
 /// A part of one write that no later write has overwritten.
 #[derive(Debug, Clone)]
-pub(super) struct Piece {
+pub(super) struct WritePiece {
     pub(super) range: Range<u64>,
     /// The start and the data of the whole write; `None` for zeroes.
     source: Option<(u64, IoBuf)>,
@@ -30,7 +30,7 @@ pub(super) struct Piece {
     mark: u64,
 }
 
-impl Piece {
+impl WritePiece {
     /// `None` for zeroes.
     pub(super) fn data(&self) -> Option<&[u8]> {
         let (start, data) = self.source.as_ref()?;
@@ -46,7 +46,7 @@ impl Piece {
     }
 }
 
-impl Unflushed {
+impl UnflushedWrites {
     /// A write has completed. `data` is `None` for zeroes.
     pub(super) fn insert(&mut self, range: Range<u64>, data: Option<IoBuf>) {
         self.remove(&range);
@@ -55,7 +55,7 @@ impl Unflushed {
         }
         self.written += (range.end - range.start).div_ceil(if data.is_some() { 1 } else { ZEROES_DISCOUNT });
         let source = data.map(|data| (range.start, data));
-        self.pieces.insert(range.start, Piece { range, source, is_torn: false, mark: self.written });
+        self.pieces.insert(range.start, WritePiece { range, source, is_torn: false, mark: self.written });
     }
 
     /// The earlier content of `range` must not be restored.
@@ -79,7 +79,7 @@ impl Unflushed {
         for at in [range.start, range.end] {
             if let Some((_, piece)) = self.pieces.range_mut(..at).next_back().filter(|(_, piece)| piece.range.end > at)
             {
-                let rest = Piece { range: at..piece.range.end, ..piece.clone() };
+                let rest = WritePiece { range: at..piece.range.end, ..piece.clone() };
                 piece.range.end = at;
                 self.pieces.insert(at, rest);
             }
@@ -102,7 +102,7 @@ impl Unflushed {
         self.written - self.flushed
     }
 
-    pub(super) fn pieces(&self) -> Vec<Piece> {
+    pub(super) fn pieces(&self) -> Vec<WritePiece> {
         self.pieces.values().cloned().collect()
     }
 }
@@ -119,7 +119,7 @@ mod tests {
             steps in prop::collection::vec((0..6_u8, 0..48_u8, 0..16_u8), 0..40)
         ) {
             // For each byte: its value, whether it is torn, and whether it is older than the mark.
-            let (mut unflushed, mut model, mut mark) = (Unflushed::default(), [None; 64], 0);
+            let (mut unflushed, mut model, mut mark) = (UnflushedWrites::default(), [None; 64], 0);
             for (kind, start, len) in steps {
                 let range = u64::from(start)..u64::from(start + len);
                 let bytes = &mut model[usize::from(start)..usize::from(start + len)];

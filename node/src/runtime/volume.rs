@@ -6,10 +6,10 @@ use std::sync::Arc;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 
-use super::Sharing;
-use super::lifecycle::{Cause, Event};
+use super::ClusterNode;
+use super::lifecycle::{LifecycleEvent, StopCause};
 
-impl Sharing {
+impl ClusterNode {
     /// Mounts the volume and starts to serve demote requests. The caller starts [`Fs::background`]. If the filesystem
     /// withdraws later, `remounts_after` gets the cause while the disk is still accessible, and the node then stops.
     /// It also gets corruption that makes the mount fail; its result is then ignored.
@@ -24,14 +24,14 @@ impl Sharing {
         stop: impl Future<Output = ()>,
         remounts_after: impl FnOnce(FsError) -> F + Send + 'static,
     ) -> Result<Option<Arc<Fs>>, FsError> {
-        let locks = if self.core.is_sole { Arc::new(self.has_alone()) } else { self.locks() };
+        let locks = if self.core.is_single_node { Arc::new(self.single_node_locks()) } else { self.locks() };
         let mut mounting = Fs::mount_with(self.device(), options, self.core.clock.env(), locks);
         let mounted = tokio::select! {
             biased;
             mounted = &mut mounting => mounted.map(Some),
             () = stop => {
                 // With the gate closed the mount fails soon. A dropped write could overtake the recovery.
-                self.core.handle(&self.member, Event::Failed(Cause::Abandoned));
+                self.core.handle(&self.member, LifecycleEvent::Failed(StopCause::Abandoned));
                 drop(mounting.await);
                 Ok(None)
             }
@@ -64,7 +64,7 @@ impl Sharing {
                 () = fs.until_withdrawn() => {}
             }
             let remounts = remounts_after(fs.withdrawn().unwrap_or(FsError::Withdrawn)).await;
-            core.handle(&member, Event::Failed(Cause::Withdrawn { remounts }));
+            core.handle(&member, LifecycleEvent::Failed(StopCause::Withdrawn { remounts }));
         });
     }
 }
@@ -74,10 +74,10 @@ impl Sharing {
 ///
 /// # Errors
 /// The cause of a withdrawal, or as [`Fs::unmount`].
-pub async fn unmount(fs: &Fs, node: Option<&Sharing>) -> Result<(), FsError> {
+pub async fn unmount(fs: &Fs, node: Option<&ClusterNode>) -> Result<(), FsError> {
     if let Some(node) = node {
         // After a forced unmount, processes may still use the frontend's caches.
-        node.core.host.drain().await;
+        node.core.frontend.drain().await;
     }
     let unmounted = fs.unmount().await;
     fs.withdrawn().map_or(unmounted, Err)

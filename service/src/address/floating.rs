@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::netlink::{Found, Netlink};
+use super::netlink::{LocalAddress, Netlink};
 use super::site::{Site, locate};
 use super::{announce, contains, host_prefix};
 use crate::definition::Address;
@@ -89,8 +89,9 @@ impl Floating {
     }
 
     /// Whether the host cannot use its own IPv6 addresses in the subnet yet, and would send from the floating one.
-    fn is_subnet_tentative(&self, local: &[Found]) -> bool {
-        let is_own = |found: &&Found| found.interface == self.site.index && !found.is_floating() && !found.is_duplicate;
+    fn is_subnet_tentative(&self, local: &[LocalAddress]) -> bool {
+        let is_own =
+            |found: &&LocalAddress| found.interface == self.site.index && !found.is_floating() && !found.is_duplicate;
         let subnet = || local.iter().filter(is_own).filter(|found| contains(found.address, self.address.ip));
         subnet().next().is_some() && subnet().all(|found| found.is_tentative)
     }
@@ -98,7 +99,7 @@ impl Floating {
 
 /// The first IPv4 address of an interface is the source for routes that suggest no other. A floating address becomes
 /// the first when the host's own is deleted and added again.
-fn precedes_own_addresses(floating: &Found, local: &[Found]) -> bool {
+fn precedes_own_addresses(floating: &LocalAddress, local: &[LocalAddress]) -> bool {
     let siblings = || local.iter().filter(|found| found.interface == floating.interface && !found.is_link_local);
     let first_own = siblings().position(|found| !found.is_floating() && found.address != floating.address);
     let position = siblings().position(|found| found.address == floating.address);

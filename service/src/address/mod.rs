@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use self::floating::Floating;
-use self::netlink::{Found, Netlink};
+use self::netlink::{LocalAddress, Netlink};
 use crate::definition::Address;
 
 /// The interval at which the addresses are compared with the host's network.
@@ -91,7 +91,7 @@ pub fn is_floating(ip: IpAddr) -> bool {
 pub(crate) fn remove_orphans(addresses: &[Address]) {
     let remove = |address: &Address| -> io::Result<()> {
         let netlink = Netlink::open()?;
-        let Some(found) = netlink.find(address.ip)?.filter(Found::is_floating) else { return Ok(()) };
+        let Some(found) = netlink.find(address.ip)?.filter(LocalAddress::is_floating) else { return Ok(()) };
         connections::reset(&[address.ip]);
         netlink.delete(found.address, found.interface)
     };

@@ -35,7 +35,7 @@ const IFLA_CARRIER_CHANGES: u16 = 35;
 
 /// An address that the host has.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Found {
+pub(super) struct LocalAddress {
     pub(super) address: Address,
     pub(super) interface: u32,
     /// The remaining lifetime; `u32::MAX` if it is permanent.
@@ -47,7 +47,7 @@ pub(super) struct Found {
     pub(super) is_duplicate: bool,
 }
 
-impl Found {
+impl LocalAddress {
     pub(super) const fn is_floating(&self) -> bool {
         self.lifetime_s <= LIFETIME_MAX_S
     }
@@ -132,12 +132,12 @@ impl Netlink {
         }
     }
 
-    pub(super) fn find(&self, ip: IpAddr) -> io::Result<Option<Found>> {
+    pub(super) fn find(&self, ip: IpAddr) -> io::Result<Option<LocalAddress>> {
         Ok(self.addresses_like(ip)?.into_iter().find(|found| found.address.ip == ip))
     }
 
     /// The host's addresses in the family of `ip`, in the kernel's order.
-    pub(super) fn addresses_like(&self, ip: IpAddr) -> io::Result<Vec<Found>> {
+    pub(super) fn addresses_like(&self, ip: IpAddr) -> io::Result<Vec<LocalAddress>> {
         let mut request = AddressMessage::default();
         request.header.family = family(ip);
         let mut found = Vec::new();
@@ -265,7 +265,7 @@ impl Netlink {
     }
 }
 
-fn describe_address(message: AddressMessage) -> Option<Found> {
+fn describe_address(message: AddressMessage) -> Option<LocalAddress> {
     let (mut own, mut lifetime_s, header) = (None, u32::MAX, message.header);
     for attribute in message.attributes {
         match attribute {
@@ -276,7 +276,7 @@ fn describe_address(message: AddressMessage) -> Option<Found> {
             _ => {}
         }
     }
-    Some(Found {
+    Some(LocalAddress {
         address: Address { ip: own?, prefix: header.prefix_len },
         interface: header.index,
         lifetime_s,

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::netlink::{Found, Interface, Netlink};
+use super::netlink::{Interface, LocalAddress, Netlink};
 use super::{contains, host_prefix};
 use crate::definition::Address;
 
@@ -55,7 +55,7 @@ impl Site {
 pub(super) fn locate(
     netlink: &Netlink,
     address: Address,
-    local: &[Found],
+    local: &[LocalAddress],
     previous: Option<&Site>,
 ) -> io::Result<Located> {
     let ip = address.ip;

@@ -95,7 +95,7 @@ impl Admin {
         };
         if !catalog.services.is_empty() {
             let view = self.view().map_err(LoadError::Unreadable)?;
-            let survey = self.survey(&view).await;
+            let survey = self.collect_statuses(&view).await;
             overview.services = catalog.services.iter().map(|it| self.item(&catalog, it, &view, &survey)).collect();
         }
         Ok(overview)
@@ -195,7 +195,7 @@ impl Admin {
             Err(LoadError::Invalid(error)) if matches!(edit, Edit::Apply { prune: true, .. }) => {
                 // The nodes still act on their last valid catalog, and must see a revision that they do not know.
                 let mut last = self.manager.as_ref().and_then(Manager::catalog).unwrap_or_default();
-                let known = self.survey(&view).await.candidates().map(|node| node.status.revision).max();
+                let known = self.collect_statuses(&view).await.candidates().map(|node| node.status.revision).max();
                 last.revision = known.unwrap_or(0).max(last.revision).wrapping_add(1);
                 (last, Some(error.to_string()))
             }

@@ -91,13 +91,13 @@ impl From<Vec<Report>> for Overview {
 
 /// The replies of the members.
 #[derive(Default)]
-pub(super) struct Survey<'a> {
+pub(super) struct MemberStatuses<'a> {
     /// The nodes that run services.
     nodes: Vec<(&'a Member, Status)>,
     unresponsive: Vec<&'a Member>,
 }
 
-impl Survey<'_> {
+impl MemberStatuses<'_> {
     pub(super) fn candidates(&self) -> impl Iterator<Item = Candidate<'_>> {
         self.nodes.iter().map(|(member, status)| Candidate { id: member.id, name: &member.name, status })
     }
@@ -111,38 +111,50 @@ impl Survey<'_> {
 }
 
 impl Admin {
-    pub(super) async fn survey<'a>(&self, view: &'a View) -> Survey<'a> {
+    pub(super) async fn collect_statuses<'a>(&self, view: &'a View) -> MemberStatuses<'a> {
         let locks = &self.store.locks;
         let ask = async |peer: &'a Member| (peer, timeout(REPLY_TIMEOUT, locks.glimpse(peer.id, Beacon::Status)).await);
         let own = locks.published().map(|status| (&view.own, status));
-        let mut survey = Survey::default();
+        let mut collect_statuses = MemberStatuses::default();
         for (peer, reply) in join_all(view.peers.iter().map(ask)).await {
             match reply {
-                Ok(status) => survey.nodes.extend(status.map(|status| (peer, status))),
-                Err(_) => survey.unresponsive.push(peer),
+                Ok(status) => collect_statuses.nodes.extend(status.map(|status| (peer, status))),
+                Err(_) => collect_statuses.unresponsive.push(peer),
             }
         }
-        survey.nodes.extend(own);
-        survey
+        collect_statuses.nodes.extend(own);
+        collect_statuses
     }
 
-    pub(super) fn item(&self, catalog: &Catalog, service: &Service, view: &View, survey: &Survey<'_>) -> Item {
+    pub(super) fn item(
+        &self,
+        catalog: &Catalog,
+        service: &Service,
+        view: &View,
+        collect_statuses: &MemberStatuses<'_>,
+    ) -> Item {
         let position = |(number, group): (usize, Vec<_>)| Some((number, group.iter().position(|it| *it == service)?));
-        let links_down = survey.candidates().filter(|node| node.status.entry(service.key()).is_link_down);
+        let links_down = collect_statuses.candidates().filter(|node| node.status.entry(service.key()).is_link_down);
         Item {
-            report: self.report(catalog, service, view, survey),
+            report: self.report(catalog, service, view, collect_statuses),
             options: catalog.options(service).clone(),
             start_order: catalog.groups().into_iter().enumerate().find_map(position).unwrap_or_default(),
             is_in_handover: catalog.handover.contains(&service.definition.name),
-            is_unverified: survey.candidates().any(|node| node.status.entry(service.key()).is_unverified),
+            is_unverified: collect_statuses.candidates().any(|node| node.status.entry(service.key()).is_unverified),
             links_down: links_down.map(|node| node.name.to_owned()).collect(),
         }
     }
 
-    fn report(&self, catalog: &Catalog, service: &Service, view: &View, survey: &Survey<'_>) -> Report {
+    fn report(
+        &self,
+        catalog: &Catalog,
+        service: &Service,
+        view: &View,
+        collect_statuses: &MemberStatuses<'_>,
+    ) -> Report {
         let key = service.key();
         let entry = |node: Candidate<'_>| node.status.entry(key);
-        let find = |matches: fn(Phase) -> bool| survey.candidates().find(|node| matches(entry(*node).phase));
+        let find = |matches: fn(Phase) -> bool| collect_statuses.candidates().find(|node| matches(entry(*node).phase));
         let active = find(Phase::is_owner)
             .or_else(|| find(|phase| phase == Phase::Stopping))
             .or_else(|| find(|phase| phase == Phase::Waiting));
@@ -152,18 +164,18 @@ impl Admin {
             detail: self.manager.as_ref().filter(|_| node.id == view.own.id).and_then(|own| own.last_failure(key)),
         };
         let failures: Vec<_> =
-            survey.candidates().filter(|node| entry(*node).phase == Phase::Failed).map(failure).collect();
+            collect_statuses.candidates().filter(|node| entry(*node).phase == Phase::Failed).map(failure).collect();
         let idle = if failures.is_empty() { Phase::Standby } else { Phase::Failed };
-        let unresponsive = survey.unresponsive.iter().map(|member| member.name.clone());
+        let unresponsive = collect_statuses.unresponsive.iter().map(|member| member.name.clone());
         Report {
             service: service.clone(),
             phase: active.map_or(idle, |node| entry(node).phase),
             node: active.map(|node| node.name.to_owned()),
-            target: survey.target(catalog, service),
+            target: collect_statuses.target(catalog, service),
             failures,
             last_failure: active.filter(|node| entry(*node).cause.is_some()).map(failure),
             unresponsive: unresponsive.filter(|name| service.definition.allows(name)).collect(),
-            is_current: survey.candidates().all(|node| node.status.revision == catalog.revision),
+            is_current: collect_statuses.candidates().all(|node| node.status.revision == catalog.revision),
         }
     }
 }

@@ -80,7 +80,12 @@ impl Admin {
         if let Edit::Change(Change::Move { name, node }) = edit {
             // A node that has just mounted needs a moment to read the definitions.
             let is_available = async {
-                while !self.survey(view).await.candidates().any(|it| it.name == node && it.status.is_available) {
+                while !self
+                    .collect_statuses(view)
+                    .await
+                    .candidates()
+                    .any(|it| it.name == node && it.status.is_available)
+                {
                     tokio::time::sleep(REPLY_TIMEOUT / 10).await;
                 }
             };
@@ -88,7 +93,7 @@ impl Admin {
                 return Err(format!("node {node} is not available; mount the volume there with -o services").into());
             }
             let group = next.groups().into_iter().find(|group| group.iter().any(|it| it.definition.name == *name));
-            let survey = self.survey(view).await;
+            let survey = self.collect_statuses(view).await;
             let is_cut_off = |service: &&Service| {
                 let mut targets = survey.candidates().filter(|it| it.name == node);
                 service.enabled && targets.any(|it| it.status.entry(service.key()).is_link_down)
@@ -147,7 +152,7 @@ impl Admin {
         if !is_listed && !previous.standby.contains(node) {
             review.objections.extend(unknown_node(node, view));
         }
-        let survey = self.survey(view).await;
+        let survey = self.collect_statuses(view).await;
         for service in &next.services {
             if survey.target(previous, service).is_some() && survey.target(next, service).is_none() {
                 review.warnings.push(format!("service {} stops: no other node can run it", service.definition.name));

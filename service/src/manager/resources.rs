@@ -10,7 +10,7 @@ use crate::address::link::Links;
 use crate::catalog::Service;
 use crate::definition::Program;
 use crate::group::Candidate;
-use crate::locks::Claim;
+use crate::locks::ExclusiveLock;
 use crate::options::Spec;
 
 const LINK_POLL: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ pub(super) struct Instance {
 #[derive(Default)]
 pub(super) struct Resources {
     /// Shared with the runner, so the lock outlives the supervisor whatever happens to the manager.
-    pub(super) claim: Option<Arc<Claim>>,
+    pub(super) lock: Option<Arc<ExclusiveLock>>,
     /// The number of the first catalog read after the grant, and the time of the grant.
     grant: Option<(u64, Instant)>,
     pub(super) instance: Option<Instance>,
@@ -43,12 +43,12 @@ pub(super) struct Resources {
 
 impl Resources {
     pub(super) fn release(&mut self) {
-        (self.claim, self.grant) = (None, None);
+        (self.lock, self.grant) = (None, None);
     }
 
     /// Requests a read of the catalog once the lock is granted: the service may have been changed or removed meanwhile.
     pub(super) fn notice_grant(&mut self, reload: &mut Reload) {
-        if self.grant.is_none() && self.claim.as_ref().is_some_and(|claim| claim.is_granted()) {
+        if self.grant.is_none() && self.lock.as_ref().is_some_and(|lock| lock.is_granted()) {
             self.grant = Some((reload.request(), Instant::now()));
         }
     }

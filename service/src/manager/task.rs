@@ -18,12 +18,12 @@ use crate::catalog::{Catalog, Key, Service};
 use crate::clock::now;
 use crate::definition::Program;
 use crate::event::{Event, Kind};
-use crate::locks::{Beacon, Claim, Locks};
+use crate::locks::{Beacon, ExclusiveLock, Locks};
 use crate::node::View;
 use crate::placement::Action;
 use crate::protocol::End;
 use crate::runner;
-use crate::scheduler::{Input, Scheduler, Slot};
+use crate::scheduler::{Input, ScheduledService, Scheduler};
 use crate::status::Status;
 use crate::store::{LoadError, REPLY_TIMEOUT, Store};
 
@@ -61,7 +61,7 @@ pub(super) struct Task {
     peers: Peers,
     scheduler: Scheduler,
     resources: BTreeMap<Key, Resources>,
-    beacons: Vec<Claim>,
+    beacons: Vec<ExclusiveLock>,
     replication: Replication,
     /// The existing peers have replied and the links are checked, so this node knows where services belong.
     has_surveyed: bool,
@@ -100,7 +100,7 @@ impl Task {
             // A node that is resuming after an eviction is not a member for a moment.
             if let Some(view) = self.context.node.view() {
                 self.refresh(&view);
-                self.place(&view);
+                self.update_placement(&view);
             }
             tokio::select! {
                 message = messages.recv() => match message {
@@ -141,9 +141,9 @@ impl Task {
                 self.set_link_problem(key, problem);
             }
             Message::Health(key, is_healthy, check) => {
-                if let Some(slot) = self.scheduler.slots.get_mut(&key) {
-                    slot.placement.is_unverified &= is_healthy && check != slot.spec.definition.check;
-                    slot.placement.set_healthy(is_healthy);
+                if let Some(scheduled) = self.scheduler.services.get_mut(&key) {
+                    scheduled.placement.is_unverified &= is_healthy && check != scheduled.spec.definition.check;
+                    scheduled.placement.set_healthy(is_healthy);
                 }
             }
             Message::Ended(key, end) => self.on_end(key, end),
@@ -154,9 +154,9 @@ impl Task {
     }
 
     fn set_link_problem(&mut self, key: Key, problem: Option<String>) {
-        let Some(slot) = self.scheduler.slots.get_mut(&key) else { return };
-        if std::mem::replace(&mut slot.placement.is_link_down, problem.is_some()) != problem.is_some() {
-            let service = &slot.spec.definition.name;
+        let Some(scheduled) = self.scheduler.services.get_mut(&key) else { return };
+        if std::mem::replace(&mut scheduled.placement.is_link_down, problem.is_some()) != problem.is_some() {
+            let service = &scheduled.spec.definition.name;
             match problem {
                 Some(problem) => tracing::warn!(service, problem, "this node cannot serve a floating address"),
                 None => tracing::info!(service, "this node can serve the floating addresses again"),
@@ -167,11 +167,11 @@ impl Task {
     fn on_end(&mut self, key: Key, end: End) {
         self.resources.entry(key).or_default().instance = None;
         self.scheduler.on_end(key, &end, &self.name, now());
-        if let (End::Failed(cause, detail), Some(slot)) = (end, self.scheduler.slots.get(&key)) {
-            let service = &slot.spec.definition.name;
+        if let (End::Failed(cause, detail), Some(scheduled)) = (end, self.scheduler.services.get(&key)) {
+            let service = &scheduled.spec.definition.name;
             tracing::warn!(service, %cause, %detail, "service failed");
             self.context.failures.lock().insert(key, detail);
-            if slot.placement.has_given_up() {
+            if scheduled.placement.has_given_up() {
                 tracing::error!(
                     service,
                     "service gave up on this node; fix the cause, then run 'lunfs service enable'"
@@ -210,18 +210,18 @@ impl Task {
             self.reload.request();
         }
         if self.incarnation.replace(view.own.id) != Some(view.own.id) {
-            self.beacons = Beacon::ALL.map(|beacon| locks.claim_beacon(view.own.id, beacon)).into();
+            self.beacons = Beacon::ALL.map(|beacon| locks.request_beacon(view.own.id, beacon)).into();
         }
         self.resources.values_mut().for_each(|resources| resources.notice_grant(&mut self.reload));
         // Read only once the beacons are granted: a change between the first read and their grant would go unnoticed.
-        if self.beacons.iter().all(Claim::is_granted) && self.reload.begin() {
+        if self.beacons.iter().all(ExclusiveLock::is_granted) && self.reload.begin() {
             let store = self.store.clone();
             self.spawn(async move { Message::Loaded(store.load().await) });
         }
     }
 
     /// Carries out the scheduler's decisions, and publishes the result.
-    fn place(&mut self, view: &View) {
+    fn update_placement(&mut self, view: &View) {
         let catalog = self.context.catalog.lock().clone();
         if let Some(catalog) = catalog {
             self.follow(&catalog);
@@ -231,7 +231,7 @@ impl Task {
                 view.peers.iter().for_each(|peer| drop(self.store.locks.glimpse(peer.id, Beacon::PeerChanged)));
             }
         }
-        let runs_services = self.scheduler.slots.values().any(|slot| !slot.placement.is_idle());
+        let runs_services = self.scheduler.services.values().any(|scheduled| !scheduled.placement.is_idle());
         if std::mem::replace(&mut self.runs_services, runs_services) != runs_services {
             self.context.node.set_runs_services(runs_services);
         }
@@ -243,19 +243,21 @@ impl Task {
     /// Passes the catalog on to the scheduler and the supervisors, and starts the checks of this host that are due.
     fn follow(&mut self, catalog: &Catalog) {
         self.scheduler.follow(catalog);
-        self.resources.retain(|key, resources| self.scheduler.slots.contains_key(key) || !resources.is_quiet());
-        self.context.failures.lock().retain(|key, _| self.scheduler.slots.contains_key(key));
+        self.resources.retain(|key, resources| self.scheduler.services.contains_key(key) || !resources.is_quiet());
+        self.context.failures.lock().retain(|key, _| self.scheduler.services.contains_key(key));
         self.clean_host();
         let mut knows_links = true;
         for key in catalog.services.iter().map(Service::key) {
-            let (resources, slot) = (self.resources.entry(key).or_default(), self.scheduler.slots.get_mut(&key));
-            if let Some((instance, slot)) = resources.instance.as_ref().zip(slot)
-                && !slot.is_outdated()
-                && *instance.spec.borrow() != slot.spec
+            let (resources, scheduled) =
+                (self.resources.entry(key).or_default(), self.scheduler.services.get_mut(&key));
+            if let Some((instance, scheduled)) = resources.instance.as_ref().zip(scheduled)
+                && !scheduled.is_outdated()
+                && *instance.spec.borrow() != scheduled.spec
             {
-                let (old, check) = (instance.spec.send_replace(slot.spec.clone()), &slot.spec.definition.check);
+                let (old, check) =
+                    (instance.spec.send_replace(scheduled.spec.clone()), &scheduled.spec.definition.check);
                 if old.definition.check != *check {
-                    slot.placement.is_unverified = check.is_some();
+                    scheduled.placement.is_unverified = check.is_some();
                 }
             }
             self.sweep(key, catalog);
@@ -269,7 +271,8 @@ impl Task {
 
     /// Stops the unit of a service if it is active on this host without a supervisor.
     fn sweep(&mut self, key: Key, catalog: &Catalog) {
-        let Some((resources, Slot { spec, .. })) = self.resources.get_mut(&key).zip(self.scheduler.slots.get(&key))
+        let Some((resources, ScheduledService { spec, .. })) =
+            self.resources.get_mut(&key).zip(self.scheduler.services.get(&key))
         else {
             return;
         };
@@ -286,17 +289,17 @@ impl Task {
 
     /// Starts a check of the links of a service if one is due, and returns whether their state is known.
     fn check_links(&mut self, key: Key, catalog: &Catalog) -> bool {
-        let Some((resources, slot)) = self.resources.get_mut(&key).zip(self.scheduler.slots.get(&key)) else {
+        let Some((resources, scheduled)) = self.resources.get_mut(&key).zip(self.scheduler.services.get(&key)) else {
             return true;
         };
-        let addresses = slot.spec.definition.addresses.clone();
-        if addresses.is_empty() || !slot.spec.definition.allows(&self.name) {
+        let addresses = scheduled.spec.definition.addresses.clone();
+        if addresses.is_empty() || !scheduled.spec.definition.allows(&self.name) {
             self.set_link_problem(key, None);
             return true;
         }
         if let Some(mut links) = resources.begin_link_check() {
             links.on_link.clone_from(&catalog.on_link);
-            let (messages, is_owner) = (self.messages.clone(), slot.placement.entry().phase.is_owner());
+            let (messages, is_owner) = (self.messages.clone(), scheduled.placement.entry().phase.is_owner());
             spawn_blocking(move || {
                 let problem = links.problem(&addresses, is_owner);
                 messages.send(Message::LinksChecked(key, links, problem)).ok();
@@ -308,15 +311,16 @@ impl Task {
     /// Removes the processes and drop-ins that former services have left on this host, once no instance and no sweep of
     /// them is in progress.
     fn clean_host(&mut self) {
-        let slots = || self.scheduler.slots.values();
-        let programs: Vec<Program> = slots().map(|slot| slot.spec.definition.program.clone()).collect();
-        let is_busy =
-            self.is_cleaning || slots().any(Slot::is_outdated) || self.resources.values().any(Resources::is_sweeping);
+        let services = || self.scheduler.services.values();
+        let programs: Vec<Program> = services().map(|scheduled| scheduled.spec.definition.program.clone()).collect();
+        let is_busy = self.is_cleaning
+            || services().any(ScheduledService::is_outdated)
+            || self.resources.values().any(Resources::is_sweeping);
         if is_busy || self.cleaned.as_ref() == Some(&programs) {
             return;
         }
         self.is_cleaning = true;
-        let specs: Vec<_> = slots().map(|slot| slot.spec.clone()).collect();
+        let specs: Vec<_> = services().map(|scheduled| scheduled.spec.clone()).collect();
         let (context, messages) = (Arc::clone(&self.context), self.messages.clone());
         spawn_blocking(move || {
             runner::clean_host(&context, &specs);
@@ -369,31 +373,35 @@ impl Task {
         let mut status = self.scheduler.status(&input);
         // See `Resources::may_start`.
         status.entries.retain(|key, entry| {
-            let known = self.resources.get(key).zip(self.scheduler.slots.get(key));
-            entry.phase.is_owner() || known.is_some_and(|(it, slot)| it.is_swept(&slot.spec.definition.program))
+            let known = self.resources.get(key).zip(self.scheduler.services.get(key));
+            entry.phase.is_owner()
+                || known.is_some_and(|(it, scheduled)| it.is_swept(&scheduled.spec.definition.program))
         });
         self.peers = all_peers;
         status
     }
 
     fn perform(&mut self, key: Key, action: Action) {
-        let (Some(resources), Some(slot)) = (self.resources.get_mut(&key), self.scheduler.slots.get(&key)) else {
+        let (Some(resources), Some(scheduled)) = (self.resources.get_mut(&key), self.scheduler.services.get(&key))
+        else {
             return;
         };
         match action {
-            Action::Request => resources.claim = Some(Arc::new(self.store.locks.claim_service(key))),
+            Action::Request => resources.lock = Some(Arc::new(self.store.locks.request_service_lock(key))),
             Action::Release => resources.release(),
             Action::Stop => resources.instance.iter_mut().for_each(|instance| instance.stop = None),
             Action::Start => {
-                let ((stop, stopped), (spec, edits)) = (oneshot::channel(), watch::channel(slot.spec.clone()));
+                let ((stop, stopped), (spec, edits)) = (oneshot::channel(), watch::channel(scheduled.spec.clone()));
                 resources.instance = Some(Instance { spec, stop: Some(stop) });
-                let (messages, claim) = (self.messages.clone(), resources.claim.clone());
+                let (messages, lock) = (self.messages.clone(), resources.lock.clone());
                 let set_healthy = move |is_healthy, check| _ = messages.send(Message::Health(key, is_healthy, check));
                 let run = runner::run(Arc::clone(&self.context), edits, self.name.clone(), stopped, set_healthy);
-                let run = Arc::clone(&self.replication.connections).track(slot.spec.definition.addresses.clone(), run);
+                let run =
+                    Arc::clone(&self.replication.connections).track(scheduled.spec.definition.addresses.clone(), run);
                 let cause =
                     "it was killed, because its supervision had lapsed or the node could have been evicted".to_owned();
-                let (killed, node) = (slot.event(Kind::Stopped, &self.name, cause), Arc::clone(&self.context.node));
+                let (killed, node) =
+                    (scheduled.event(Kind::Stopped, &self.name, cause), Arc::clone(&self.context.node));
                 // The daemon saves its last events once the interlock is idle.
                 let permit = self.context.interlock.permit();
                 self.spawn(async move {
@@ -404,7 +412,7 @@ impl Task {
                         tracing::warn!("{killed}");
                         node.record(&killed);
                     }
-                    drop((permit, claim, node));
+                    drop((permit, lock, node));
                     Message::Ended(key, end)
                 });
             }

@@ -19,8 +19,8 @@ use self::drop_in::DropIn;
 use self::state::{DEPENDENCIES, MEMBER_OF, MEMBERS, State};
 pub use self::systemctl::search_path;
 pub(crate) use self::systemctl::sleep;
-use self::systemctl::{Reply, Systemctl, Wait};
-use self::watch::Refusal;
+use self::systemctl::{Systemctl, SystemctlResult, Wait};
+use self::watch::StartFailure;
 pub(crate) use self::watch::Watch;
 use crate::cgroup::{self, EXIT_TIMEOUT};
 use crate::clock::monotonic_micros;
@@ -75,7 +75,7 @@ impl Unit {
     }
 
     /// Whether a member is active or about to be.
-    pub(crate) fn is_active<E>(&mut self, wait: Wait<'_, E>) -> Reply<bool, E> {
+    pub(crate) fn is_active<E>(&mut self, wait: Wait<'_, E>) -> SystemctlResult<bool, E> {
         Ok(self.survey(wait)?.map(|members| !members.iter().all(State::is_stopped)))
     }
 
@@ -93,7 +93,7 @@ impl Unit {
     }
 
     /// Gives each member the drop-in that ties it to the owner.
-    pub(crate) fn confine<E>(&mut self, wait: Wait<'_, E>) -> Reply<(), E> {
+    pub(crate) fn confine<E>(&mut self, wait: Wait<'_, E>) -> SystemctlResult<(), E> {
         let members = match self.survey(wait)? {
             Ok(members) => members,
             Err(error) => return Ok(Err(error)),
@@ -115,7 +115,7 @@ impl Unit {
     }
 
     /// Starts the unit and waits for the members that start with it. Only `wait` limits the time.
-    pub(crate) fn start<E>(&mut self, wait: Wait<'_, E>) -> Reply<Watch, E> {
+    pub(crate) fn start<E>(&mut self, wait: Wait<'_, E>) -> SystemctlResult<Watch, E> {
         let members = match self.survey(wait)? {
             Ok(members) if members.len() < MEMBERS_MAX => members,
             Ok(_) => return Ok(Err(format!("{MEMBERS_MAX} or more units stop with {}; name one of them", self.name))),
@@ -142,8 +142,8 @@ impl Unit {
         loop {
             match self.survey(wait)?.ok().and_then(|members| Watch::begin(&members)) {
                 Some(Ok(watch)) => return Ok(Ok(watch)),
-                Some(Err(Refusal::Failed(error))) => return Ok(Err(format!("{error}; see 'systemctl status'"))),
-                Some(Err(Refusal::NoProcess)) => return self.refuse_wrapper(began, wait).map(Err),
+                Some(Err(StartFailure::Failed(error))) => return Ok(Err(format!("{error}; see 'systemctl status'"))),
+                Some(Err(StartFailure::NoProcess)) => return self.refuse_wrapper(began, wait).map(Err),
                 None => wait(STATE_POLL)?,
             }
         }
@@ -262,7 +262,7 @@ impl Unit {
     }
 
     /// Updates the list of members and returns their states. A former member stays one until it has stopped.
-    fn survey<E>(&mut self, wait: Wait<'_, E>) -> Reply<Vec<State>, E> {
+    fn survey<E>(&mut self, wait: Wait<'_, E>) -> SystemctlResult<Vec<State>, E> {
         Ok(self.search(self.members.clone(), |unit| unit.units(MEMBERS), wait)?.map(|mut members| {
             let mut named: BTreeSet<String> = members.iter().flat_map(|member| member.units(MEMBERS)).collect();
             named.extend(members.first().map(|first| first.id().to_owned()));
@@ -278,7 +278,7 @@ impl Unit {
         mut next: Vec<String>,
         mut related: impl FnMut(&State) -> Vec<String>,
         wait: Wait<'_, E>,
-    ) -> Reply<Vec<State>, E> {
+    ) -> SystemctlResult<Vec<State>, E> {
         let (mut found, mut seen) = (Vec::<State>::new(), BTreeSet::from_iter(next.iter().cloned()));
         while !next.is_empty() {
             let states = match self.systemctl.show(&std::mem::take(&mut next), wait)? {

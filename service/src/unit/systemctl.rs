@@ -30,7 +30,7 @@ pub fn search_path() -> String {
 /// Waits for a while, or returns an error that interrupts the operation.
 pub(crate) type Wait<'a, E> = &'a mut dyn FnMut(Duration) -> Result<(), E>;
 /// The outer error is that of a [`Wait`]; the inner one is a message for the operator.
-pub(crate) type Reply<T, E> = Result<Result<T, String>, E>;
+pub(crate) type SystemctlResult<T, E> = Result<Result<T, String>, E>;
 
 /// A [`Wait`] that never interrupts.
 pub(crate) fn sleep(time: Duration) -> Result<(), std::convert::Infallible> {
@@ -50,28 +50,34 @@ impl Systemctl {
     }
 
     /// The state of each unit, in the order of `units`.
-    pub(super) fn show<E>(&self, units: &[String], wait: Wait<'_, E>) -> Reply<Vec<State>, E> {
+    pub(super) fn show<E>(&self, units: &[String], wait: Wait<'_, E>) -> SystemctlResult<Vec<State>, E> {
         Ok(self.call(&["show", PROPERTIES], units, wait)?.and_then(|text| {
             let states = State::parse_all(&text);
             if states.len() == units.len() { Ok(states) } else { Err("systemctl show omitted a unit".to_owned()) }
         }))
     }
 
-    pub(super) fn reload<E>(&self, wait: Wait<'_, E>) -> Reply<String, E> {
+    pub(super) fn reload<E>(&self, wait: Wait<'_, E>) -> SystemctlResult<String, E> {
         self.run(&["daemon-reload"], &[], RELOAD_TIMEOUT, wait)
     }
 
     /// Only `wait` limits the time.
-    pub(super) fn start<E>(&self, units: &[String], wait: Wait<'_, E>) -> Reply<String, E> {
+    pub(super) fn start<E>(&self, units: &[String], wait: Wait<'_, E>) -> SystemctlResult<String, E> {
         self.run(&["start"], units, Duration::MAX, wait)
     }
 
     /// Runs a command that systemd replies to at once, and returns its output.
-    pub(super) fn call<E>(&self, command: &[&str], units: &[String], wait: Wait<'_, E>) -> Reply<String, E> {
+    pub(super) fn call<E>(&self, command: &[&str], units: &[String], wait: Wait<'_, E>) -> SystemctlResult<String, E> {
         self.run(command, units, QUERY_TIMEOUT, wait)
     }
 
-    fn run<E>(&self, command: &[&str], units: &[String], timeout: Duration, wait: Wait<'_, E>) -> Reply<String, E> {
+    fn run<E>(
+        &self,
+        command: &[&str],
+        units: &[String],
+        timeout: Duration,
+        wait: Wait<'_, E>,
+    ) -> SystemctlResult<String, E> {
         let mut systemctl = Command::new(&self.0);
         systemctl.args(command).arg("--").args(units);
         let mut child = match systemctl.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn() {

@@ -21,7 +21,7 @@ pub(super) fn wanted(members: &[State]) -> Vec<&State> {
 }
 
 /// Why a start did not succeed.
-pub(super) enum Refusal {
+pub(super) enum StartFailure {
     Failed(String),
     NoProcess,
 }
@@ -37,12 +37,12 @@ pub(crate) struct Watch(BTreeMap<String, Watched>);
 
 impl Watch {
     /// `None`: a member is still starting.
-    pub(super) fn begin(members: &[State]) -> Option<Result<Self, Refusal>> {
+    pub(super) fn begin(members: &[State]) -> Option<Result<Self, StartFailure>> {
         let wanted = wanted(members);
         if let Some(failed) =
             wanted.iter().find(|state| state.is_down() && !matches!(state.get("Result"), "" | "success"))
         {
-            return Some(Err(Refusal::Failed(failed.describe())));
+            return Some(Err(StartFailure::Failed(failed.describe())));
         }
         if wanted.iter().any(|state| state.has_job()) {
             return None;
@@ -52,7 +52,7 @@ impl Watch {
             let has_ended =
                 |state: &&&State| state.is_down() && (state.was_skipped() || state.get("Type") != "oneshot");
             let ended = wanted.iter().find(has_ended);
-            return Some(Err(ended.map_or(Refusal::NoProcess, |state| Refusal::Failed(state.describe()))));
+            return Some(Err(ended.map_or(StartFailure::NoProcess, |state| StartFailure::Failed(state.describe()))));
         }
         let watch = |state: &State| {
             let needs_process = state.has_process() && state.get("Type") != "oneshot";

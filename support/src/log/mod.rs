@@ -21,15 +21,15 @@ use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
-use queue::Queue;
-use sinks::{Journal, StandardError};
+use queue::LogQueue;
+use sinks::{Journald, StandardError};
 
 /// The variable that chooses what is logged.
 const FILTER_VARIABLE: &str = "LUNFS_LOG";
 /// Longer messages are truncated. A datagram of this size fits the default socket buffer.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
+static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
 
 /// Starts logging. Earlier messages are lost, and a second call does nothing.
 pub fn start(foreground: bool) {
@@ -38,8 +38,8 @@ pub fn start(foreground: bool) {
         let layer = tracing_subscriber::fmt::layer().with_writer(|| Lines(queue));
         let layer = layer.with_ansi(terminal).with_target(false);
         tracing_subscriber::registry().with(filter("info")).with(layer).try_init().ok();
-    } else if let Ok(journal) = Journal::open() {
-        tracing_subscriber::registry().with(filter("info")).with(Entries(queue_for(journal))).try_init().ok();
+    } else if let Ok(journal) = Journald::open() {
+        tracing_subscriber::registry().with(filter("info")).with(JournaldLayer(queue_for(journal))).try_init().ok();
     } else {
         let layer = tracing_subscriber::fmt::layer()
             .with_writer(KernelLog)
@@ -73,11 +73,11 @@ extern "C" fn flush_at_exit() {
     flush();
 }
 
-fn queue_for(sink: impl queue::Sink + 'static) -> &'static Arc<Queue> {
+fn queue_for(sink: impl queue::Sink + 'static) -> &'static Arc<LogQueue> {
     QUEUE.get_or_init(|| {
         // SAFETY: the function takes no argument, does not unwind and does not call exit.
         unsafe { libc::atexit(flush_at_exit) };
-        Queue::new(Box::new(sink))
+        LogQueue::new(Box::new(sink))
     })
 }
 
@@ -86,7 +86,7 @@ fn filter(default: &str) -> EnvFilter {
 }
 
 /// Queues the lines of the formatter, which writes each in one call.
-struct Lines(&'static Arc<Queue>);
+struct Lines(&'static Arc<LogQueue>);
 
 impl Write for Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
@@ -102,9 +102,9 @@ impl Write for Lines {
 
 /// Queues a journald entry for each event. The fields are part of the message, because journalctl shows only that by
 /// default.
-struct Entries(&'static Arc<Queue>);
+struct JournaldLayer(&'static Arc<LogQueue>);
 
-impl<S: Subscriber> Layer<S> for Entries {
+impl<S: Subscriber> Layer<S> for JournaldLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let (metadata, mut text) = (event.metadata(), String::new());
         DefaultFields::new().format_fields(Writer::new(&mut text), event).ok();
@@ -116,7 +116,7 @@ impl<S: Subscriber> Layer<S> for Entries {
             Level::TRACE => "7",
         };
         let line = metadata.line().unwrap_or_default().to_string();
-        self.0.submit(Journal::entry(&[
+        self.0.submit(Journald::entry(&[
             ("PRIORITY", priority),
             ("TARGET", metadata.target()),
             ("CODE_FILE", metadata.file().unwrap_or_default()),

@@ -28,7 +28,7 @@ pub(super) trait Sink: Send + Sync {
     fn dropped(&self, count: u64) -> Vec<u8>;
 }
 
-pub(super) struct Queue {
+pub(super) struct LogQueue {
     sink: Box<dyn Sink>,
     state: Mutex<State>,
     drained: Condvar,
@@ -95,7 +95,7 @@ impl State {
     }
 }
 
-impl Queue {
+impl LogQueue {
     pub(super) fn new(sink: Box<dyn Sink>) -> Arc<Self> {
         Arc::new(Self { sink, state: Mutex::default(), drained: Condvar::new() })
     }
@@ -187,9 +187,9 @@ mod tests {
         }
     }
 
-    fn queue() -> (Arc<Reader>, Arc<Queue>) {
+    fn queue() -> (Arc<Reader>, Arc<LogQueue>) {
         let reader = Arc::new(Reader::default());
-        (Arc::clone(&reader), Queue::new(Box::new(reader)))
+        (Arc::clone(&reader), LogQueue::new(Box::new(reader)))
     }
 
     #[test]

@@ -19,12 +19,12 @@ pub(super) fn dropped_text(count: u64) -> String {
 }
 
 /// The native socket of journald. It is addressed for each entry, so journald may restart.
-pub(super) struct Journal {
+pub(super) struct Journald {
     blocking: UnixDatagram,
     non_blocking: UnixDatagram,
 }
 
-impl Journal {
+impl Journald {
     /// Fails if journald is not listening. A stalled journald counts as listening.
     pub(super) fn open() -> io::Result<Self> {
         let journal = Self { blocking: UnixDatagram::unbound()?, non_blocking: UnixDatagram::unbound()? };
@@ -54,7 +54,7 @@ impl Journal {
     }
 }
 
-impl Sink for Journal {
+impl Sink for Journald {
     fn try_send(&self, bytes: &[u8]) -> io::Result<usize> {
         self.non_blocking.send_to(bytes, JOURNAL_SOCKET)
     }
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_newline_in_a_message_cannot_start_a_field() {
-        let entry = Journal::entry(&[("PRIORITY", "5"), ("MESSAGE", "a\nB=c")]);
+        let entry = Journald::entry(&[("PRIORITY", "5"), ("MESSAGE", "a\nB=c")]);
         assert_eq!(entry, b"SYSLOG_IDENTIFIER=lunfs\nPRIORITY=5\nMESSAGE\n\x05\0\0\0\0\0\0\0a\nB=c\n");
     }
 }

@@ -46,7 +46,7 @@ fn seeds() -> Vec<Vec<u8>> {
     ];
     let outcomes = [
         Outcome::Result(json!(control::Grown { added_bytes: 1, size_bytes: 2 })),
-        Outcome::Error(control::Refusal { errno: 1, message: "text".into() }),
+        Outcome::Error(control::ErrorReply { errno: 1, message: "text".into() }),
     ];
     let lines = extended.into_iter().map(|command| to_vec(&ExtendedRequest { version: VERSION, command }));
     let lines = lines.chain(basic.map(|command| to_vec(&Request { version: VERSION, command })));

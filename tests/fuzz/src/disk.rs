@@ -69,7 +69,7 @@ fn run(input: &[u8]) {
         100 => drop(block_on(inspect::image::save(disk, std::io::sink(), false))),
         101..120 => drop(block_on(fs_core::check::check(disk, Default::default(), &FindingFormatter))),
         120..130 => block_on(read_cluster_area(disk)),
-        _ => drop(judge(block_on(use_volume(disk, mode % 8 == 1)))),
+        _ => drop(expect_no_device_error(block_on(use_volume(disk, mode % 8 == 1)))),
     }
 }
 
@@ -91,7 +91,7 @@ async fn read_cluster_area(device: Arc<dyn BlockDevice>) {
 
 /// Panics on a device error. The disk fails only a request beyond its end, which no corruption may cause.
 #[track_caller]
-fn judge<T>(result: Result<T, FsError>) -> Option<T> {
+fn expect_no_device_error<T>(result: Result<T, FsError>) -> Option<T> {
     if let Err(error @ FsError::Device(_)) = &result {
         panic!("{error:?}");
     }
@@ -100,7 +100,7 @@ fn judge<T>(result: Result<T, FsError>) -> Option<T> {
 
 async fn use_volume(device: Arc<dyn BlockDevice>, read_only: bool) -> Result<(), FsError> {
     let fs = volume::mount(device, read_only).await?;
-    judge(fs.statfs().await);
+    expect_no_device_error(fs.statfs().await);
     let (mut dirs, mut entries) = (vec![fs.root()], Vec::new());
     while let Some(dir) = dirs.pop().filter(|_| entries.len() < ENTRIES_MAX) {
         let mut names = Vec::new();
@@ -108,9 +108,9 @@ async fn use_volume(device: Arc<dyn BlockDevice>, read_only: bool) -> Result<(),
             names.push(entry.name.clone());
             names.len() < ENTRIES_MAX
         };
-        judge(fs.readdir(dir, 0, &mut emit).await);
+        expect_no_device_error(fs.readdir(dir, 0, &mut emit).await);
         for name in names.into_iter().filter(|name| name != b"." && name != b"..") {
-            let Some(attr) = judge(fs.lookup(dir, &name).await) else { continue };
+            let Some(attr) = expect_no_device_error(fs.lookup(dir, &name).await) else { continue };
             if entries.iter().all(|(_, _, ino)| *ino != attr.ino) {
                 use_inode(&fs, attr).await;
             }
@@ -119,8 +119,8 @@ async fn use_volume(device: Arc<dyn BlockDevice>, read_only: bool) -> Result<(),
         }
     }
     for (dir, name, ino) in entries.into_iter().rev() {
-        if judge(fs.unlink(dir, &name).await).is_none() {
-            judge(fs.rmdir(dir, &name).await);
+        if expect_no_device_error(fs.unlink(dir, &name).await).is_none() {
+            expect_no_device_error(fs.rmdir(dir, &name).await);
         }
         fs.forget(ino, 1);
     }
@@ -128,23 +128,25 @@ async fn use_volume(device: Arc<dyn BlockDevice>, read_only: bool) -> Result<(),
 }
 
 async fn use_inode(fs: &Fs, Attr { ino, kind, size_bytes, .. }: Attr) {
-    let names = judge(fs.listxattr(ino, ROOT).await).unwrap_or_default();
+    let names = expect_no_device_error(fs.listxattr(ino, ROOT).await).unwrap_or_default();
     for name in names.split(|byte| *byte == 0) {
-        judge(fs.getxattr(ino, name).await);
+        expect_no_device_error(fs.getxattr(ino, name).await);
     }
-    judge(fs.setxattr(ino, b"user.1", b"value", &SetXattr::default(), ROOT).await);
+    expect_no_device_error(fs.setxattr(ino, b"user.1", b"value", &SetXattr::default(), ROOT).await);
     match kind {
         FileKind::Directory => {
-            judge(fs.mknod(ino, b"new", FILE_MODE, (0, 0), ROOT).await);
-            judge(fs.rename(ino, b"new", ino, b"symlink", RenameMode::Exchange, ROOT).await);
+            expect_no_device_error(fs.mknod(ino, b"new", FILE_MODE, (0, 0), ROOT).await);
+            expect_no_device_error(fs.rename(ino, b"new", ino, b"symlink", RenameMode::Exchange, ROOT).await);
         }
         FileKind::Regular => {
-            judge(fs.read(ino, size_bytes.saturating_sub(5000), 8192).await);
-            judge(fs.seek(ino, 0, SeekTarget::Data).await);
-            judge(fs.write(ino, size_bytes, vec![3; 5000], WriteFlags::default(), ROOT).await);
-            judge(fs.fallocate(ino, 50, size_bytes, Allocation::Punch, ROOT, &|| true).await);
-            judge(fs.setattr(ino, &SetAttr { size_bytes: Some(10), ..SetAttr::default() }, ROOT).await);
+            expect_no_device_error(fs.read(ino, size_bytes.saturating_sub(5000), 8192).await);
+            expect_no_device_error(fs.seek(ino, 0, SeekTarget::Data).await);
+            expect_no_device_error(fs.write(ino, size_bytes, vec![3; 5000], WriteFlags::default(), ROOT).await);
+            expect_no_device_error(fs.fallocate(ino, 50, size_bytes, Allocation::Punch, ROOT, &|| true).await);
+            expect_no_device_error(
+                fs.setattr(ino, &SetAttr { size_bytes: Some(10), ..SetAttr::default() }, ROOT).await,
+            );
         }
-        _ => drop(judge(fs.readlink(ino).await)),
+        _ => drop(expect_no_device_error(fs.readlink(ino).await)),
     }
 }

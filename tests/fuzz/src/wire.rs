@@ -1,13 +1,13 @@
 //! Frames of an authenticated peer, for the layer that the first byte selects: link, lock manager or journal recovery.
 
-#[path = "../../../dlm/tests/simulation/nonsense.rs"]
+#[path = "../../../dlm/tests/simulation/random_messages.rs"]
 mod generator;
 
 use std::time::Duration;
 
 use dlm::wire::{AnyMessage, Frames, Message};
 use dlm::{Class, Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, ResourceName, Subject};
-use node::engine::frame::{self, Frame, Part};
+use node::engine::frame::{self, Frame, RecoveryMessage};
 use test_kit::Rng;
 use transport::link::{self, Link};
 
@@ -40,10 +40,10 @@ fn seeds() -> Vec<Vec<u8>> {
         stream.push(SEPARATOR);
     }
     let subjects = vec![Subject { class: Class(2), number: 7 }];
-    let scanned = frame::of_journal(&Part::Scanned { victim: NODES[1], part: 0, last: 1, subjects });
+    let scanned = frame::encode_recovery(&RecoveryMessage::Scanned { victim: NODES[1], part: 0, last: 1, subjects });
     let mut seeds = vec![stream, [vec![RECOVERY], scanned].concat()];
 
-    let generator = generator::Nonsense { names: &[1, 2, 3, 4].map(name), nodes: &NODES, lock_first: 0 };
+    let generator = generator::MessageGenerator { names: &[1, 2, 3, 4].map(name), nodes: &NODES, lock_first: 0 };
     let mut rng = Rng::new(1);
     for kind in (0..generator::KINDS + generator::EXTENSION_KINDS).cycle().take(1000) {
         let message = match kind.checked_sub(generator::KINDS) {
@@ -63,7 +63,7 @@ fn run(input: &[u8]) {
         LOCKS => feed_lockspace(frames),
         _ => {
             if let Ok(Frame::Journal(part)) = frame::decode(rest.to_vec()) {
-                assert_eq!(frame::of_journal(&part), rest);
+                assert_eq!(frame::encode_recovery(&part), rest);
             }
         }
     }
@@ -95,7 +95,7 @@ fn feed_link<'a>(frames: impl Iterator<Item = &'a [u8]>) {
 fn feed_lockspace<'a>(frames: impl Iterator<Item = &'a [u8]>) {
     let (mut space, from, mode) = (Lockspace::new(NODES[0]), NODES[1], Mode::Exclusive);
     let recovery = [Message::Marker { epoch: Epoch(1) }, Message::Reported, Message::Complete].map(AnyMessage::Base);
-    let request = |id| Input::Request { lock: LockId(id), name: name(id), mode, manner: dlm::Manner::default() };
+    let request = |id| Input::Request { lock: LockId(id), name: name(id), mode, manner: dlm::RequestFlags::default() };
     for input in [
         Input::Epoch(EpochRecord { epoch: Epoch(1), members: NODES.to_vec(), ..EpochRecord::default() }),
         Input::Frame { from, bytes: encode(&recovery).unwrap() },

@@ -10,22 +10,22 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::WriteFlags;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
-use fs_core::glock::service::{Done, Recall};
+use fs_core::glock::service::{CacheInvalidation, Done};
 use node::runtime::member::Member;
-use node::runtime::{Gate, Host};
+use node::runtime::{Frontend, Gate};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::daemon::judge;
+use super::daemon::check_error;
+use super::lvb::LvbLocks;
 use super::process::Process;
-use super::values::Values;
 
 /// The unit of reads and writes.
 pub(super) const SECTOR_BYTES: u32 = 512;
 
 pub(super) struct Cache {
     shared: Arc<Shared>,
-    values: OnceLock<Values>,
+    lvb_locks: OnceLock<LvbLocks>,
 }
 
 struct Shared {
@@ -65,11 +65,11 @@ struct State {
 impl Cache {
     pub(super) fn new(process: Arc<Process>) -> Self {
         let shared = Shared { process, lease: OnceLock::new(), fs: OnceLock::new(), inodes: Mutex::default() };
-        Self { shared: Arc::new(shared), values: OnceLock::new() }
+        Self { shared: Arc::new(shared), lvb_locks: OnceLock::new() }
     }
 
-    pub(super) fn values(&self) -> &Values {
-        self.values.get().unwrap()
+    pub(super) fn lvb_locks(&self) -> &LvbLocks {
+        self.lvb_locks.get().unwrap()
     }
 
     pub(super) fn connect(&self, fs: &Arc<Fs>) {
@@ -93,7 +93,7 @@ impl Cache {
         let (inode, clock) = (self.shared.inode(ino.get()), &self.shared.process.clock);
         let version = inode.state.lock().attribute_version;
         if let Some(uid) = self.cached_uid(ino) {
-            self.shared.process.world.count("host cache hits");
+            self.shared.process.sim.count("host cache hits");
             return Ok((uid, false));
         }
         let attr = fs.getattr(ino).await?;
@@ -135,7 +135,7 @@ impl Cache {
         let _reading = inode.reading.lock().await;
         loop {
             // The guardian keeps processes from using pages without a lease.
-            self.shared.lease.get().unwrap().in_force().await.map_err(|_| FsError::Withdrawn)?;
+            self.shared.lease.get().unwrap().wait_for_lease().await.map_err(|_| FsError::Withdrawn)?;
             let invalidated = inode.invalidated.notified();
             if inode.state.lock().invalidations > 0 {
                 invalidated.await;
@@ -144,7 +144,7 @@ impl Cache {
             let version = {
                 let mut state = inode.state.lock();
                 if let Some(data) = touch(&mut state) {
-                    self.shared.process.world.count("host cache hits");
+                    self.shared.process.sim.count("host cache hits");
                     return Ok(data);
                 }
                 state.reads_for_store = store.is_some();
@@ -185,7 +185,7 @@ impl Shared {
     }
 
     fn lease_rest(&self) -> Span {
-        Span(self.lease.get().map_or(0, |lease| lease.rest().as_micros() as u64))
+        Span(self.lease.get().map_or(0, |lease| lease.remaining().as_micros() as u64))
     }
 
     async fn write_back(&self, number: u64) -> Result<(), FsError> {
@@ -211,16 +211,16 @@ struct Invalidation {
     keeps_shared: bool,
 }
 
-impl Recall for Invalidation {
+impl CacheInvalidation for Invalidation {
     fn taken_back(&mut self) -> Done<'_> {
         Box::pin(async move {
             if self.is_complete() {
                 return;
             }
-            self.shared.process.world.sleep_between(0, 500).await;
+            self.shared.process.sim.sleep_between(0, 500).await;
             loop {
                 if let Err(error) = self.shared.write_back(self.number).await {
-                    judge(&self.shared.process, &error);
+                    check_error(&self.shared.process, &error);
                 }
                 let mut state = self.inode.state.lock();
                 if state.pages.values().all(|(_, is_dirty)| !is_dirty) {
@@ -246,18 +246,18 @@ impl Drop for Invalidation {
     }
 }
 
-impl Host for Cache {
+impl Frontend for Cache {
     fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
         self.shared.lease.set(Arc::clone(lease)).ok();
-        self.values.get_or_init(|| Values::new(Arc::clone(&self.shared.process.world), member));
+        self.lvb_locks.get_or_init(|| LvbLocks::new(Arc::clone(&self.shared.process.sim), member));
     }
 
     fn on_lock_event(&self, event: &dlm::Output) -> bool {
-        self.values().on_event(event)
+        self.lvb_locks().on_event(event)
     }
 
     fn release_file_locks(&self) {
-        self.values.get().inspect(|values| values.release());
+        self.lvb_locks.get().inspect(|lvb_locks| lvb_locks.release());
     }
 
     fn cache_pages(&self, inode: u64, _: Range<u64>) {
@@ -270,8 +270,8 @@ impl Host for Cache {
         self.shared.inode(inode).state.lock().has_pages
     }
 
-    fn demote(&self, inode: u64, keeps_shared: bool) -> Box<dyn Recall + '_> {
-        self.shared.process.world.count("inode demotions");
+    fn demote(&self, inode: u64, keeps_shared: bool) -> Box<dyn CacheInvalidation + '_> {
+        self.shared.process.sim.count("inode demotions");
         Box::new(self.invalidation(inode, keeps_shared))
     }
 
@@ -279,7 +279,7 @@ impl Host for Cache {
         self.shared.inodes.lock().values().for_each(|inode| inode.state.lock().uid = None);
     }
 
-    fn invalidate_open_files(&self) -> Vec<Box<dyn Recall>> {
+    fn invalidate_open_files(&self) -> Vec<Box<dyn CacheInvalidation>> {
         self.with_pages().into_iter().map(|number| Box::new(self.invalidation(number, false)) as _).collect()
     }
 

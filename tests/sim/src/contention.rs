@@ -13,8 +13,8 @@ use super::cache::Cache;
 use super::daemon;
 use super::executor::{Micros, SECOND};
 use super::process::Process;
+use super::simulation::Simulation;
 use super::volume::{DIRECTORIES, FILES};
-use super::world::World;
 
 const RUNS_FOR: Micros = 2 * SECOND;
 const TURNS: usize = 130;
@@ -72,8 +72,8 @@ struct Node {
 }
 
 impl Node {
-    async fn mount(world: &Arc<World>, machine: usize) -> Self {
-        let process = Process::start(world, machine);
+    async fn mount(sim: &Arc<Simulation>, machine: usize) -> Self {
+        let process = Process::start(sim, machine);
         let cache = Arc::new(Cache::new(Arc::clone(&process)));
         let sharing = daemon::join(&process, Arc::<Cache>::clone(&cache)).await.unwrap();
         let mounted = sharing.mount(MountOptions::default(), std::future::pending(), async |_| false).await;
@@ -100,7 +100,7 @@ impl Node {
     }
 
     /// `pause` is the time between two requests of one system call. Returns false if it was the peer's turn.
-    async fn step(&self, workload: Workload, peer: &Self, step: u64, (world, pause): (&World, Micros)) -> bool {
+    async fn step(&self, workload: Workload, peer: &Self, step: u64, (sim, pause): (&Simulation, Micros)) -> bool {
         let (machine, block) = (self.process.machine as u64, vec![step as u8; BLOCK_BYTES as usize]);
         match workload {
             Workload::Handoff => {
@@ -112,7 +112,7 @@ impl Node {
                 if u64::from(turn) % 2 != machine {
                     return false;
                 }
-                world.sleep(pause).await;
+                sim.sleep(pause).await;
                 self.write(self.file, Some(0), vec![turn.wrapping_add(1)]).await;
             }
             Workload::DisjointWrites => {
@@ -156,7 +156,7 @@ impl Node {
                 let name = format!("{machine}-{step}").into_bytes();
                 // The kernel looks a name up before it creates it.
                 assert!(self.fs.lookup(self.directories[0], &name).await.is_err());
-                world.sleep(pause).await;
+                sim.sleep(pause).await;
                 let new = self.create(&name).await;
                 self.write(new, Some(0), vec![1; 100]).await;
             }
@@ -167,7 +167,7 @@ impl Node {
                     self.create(&name).await;
                 }
                 assert!(self.fs.lookup(from, &name).await.is_ok() && self.fs.lookup(to, &name).await.is_err());
-                world.sleep(pause).await;
+                sim.sleep(pause).await;
                 self.fs.rename(from, &name, to, &name, RenameMode::Replace, Caller::default()).await.unwrap();
             }
         }
@@ -175,8 +175,8 @@ impl Node {
     }
 }
 
-async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros) -> Outcome {
-    let nodes = [Node::mount(world, 0).await, Node::mount(world, 1).await];
+async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micros) -> Outcome {
+    let nodes = [Node::mount(sim, 0).await, Node::mount(sim, 1).await];
     if !matches!(workload, Workload::Appends | Workload::AppendsInTurns) {
         let part = if workload == Workload::DirectWrites { STRIPE_BYTES } else { BLOCKS * BLOCK_BYTES };
         nodes[0].write(nodes[0].file, Some(0), vec![0; 2 * part as usize]).await;
@@ -189,19 +189,19 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
         }
     }
     let flushes = || nodes.iter().map(|node| node.process.flushes.load(Ordering::Relaxed)).sum::<u64>();
-    let (flushes_before, end) = (flushes(), world.now() + RUNS_FOR);
+    let (flushes_before, end) = (flushes(), sim.now() + RUNS_FOR);
     let (operations, longest) = ([AtomicU64::new(0), AtomicU64::new(0)], AtomicU64::new(0));
-    let (chain, chains) = (|| world.disk.serial_requests.load(Ordering::Relaxed), Mutex::new(Vec::new()));
+    let (chain, chains) = (|| sim.disk.serial_requests.load(Ordering::Relaxed), Mutex::new(Vec::new()));
     let run = async |machines: &[usize]| {
-        for machine in machines.iter().cycle().take_while(|_| world.now() < end) {
+        for machine in machines.iter().cycle().take_while(|_| sim.now() < end) {
             let is_watcher = workload == Workload::Watch && *machine == 1;
-            world.sleep(if is_watcher { 1 } else { operation_time }).await;
-            let (started, step) = (world.now(), operations[*machine].load(Ordering::Relaxed));
+            sim.sleep(if is_watcher { 1 } else { operation_time }).await;
+            let (started, step) = (sim.now(), operations[*machine].load(Ordering::Relaxed));
             let chain_before = chain();
-            let is_done = nodes[*machine].step(workload, &nodes[1 - machine], step, (world, operation_time)).await;
+            let is_done = nodes[*machine].step(workload, &nodes[1 - machine], step, (sim, operation_time)).await;
             operations[*machine].fetch_add(is_done.into(), Ordering::Relaxed);
             chains.lock().push(chain() - chain_before);
-            longest.fetch_max(world.now() - started, Ordering::Relaxed);
+            longest.fetch_max(sim.now() - started, Ordering::Relaxed);
         }
     };
     if matches!(workload, Workload::Handoff | Workload::AppendsInTurns | Workload::LinksInTurns) {
@@ -220,24 +220,24 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
 /// outside the filesystem. Both are in microseconds.
 #[must_use]
 pub fn contend(workload: Workload, disk_latency: Micros, operation_time: Micros) -> Outcome {
-    let (world, outcome) = (World::calm(disk_latency), Arc::new(Mutex::new(Outcome::default())));
-    let (inner, result) = (Arc::clone(&world), Arc::clone(&outcome));
-    world.spawn(async move {
+    let (sim, outcome) = (Simulation::calm(disk_latency), Arc::new(Mutex::new(Outcome::default())));
+    let (inner, result) = (Arc::clone(&sim), Arc::clone(&outcome));
+    sim.spawn(async move {
         *result.lock() = measure(&inner, workload, operation_time).await;
         inner.finish();
     });
-    world.executor.run(|| world.is_over()).unwrap();
-    assert_eq!(world.violation(), None);
-    world.dismantle();
+    sim.executor.run(|| sim.is_over()).unwrap();
+    assert_eq!(sim.violation(), None);
+    sim.dismantle();
     *outcome.lock()
 }
 
 /// A node appends to a file whose dinode is still in its log, and a peer reads it. Returns the violation.
 #[must_use]
 pub fn append_after_a_commit() -> Option<String> {
-    let world = World::calm(100);
-    let inner = Arc::clone(&world);
-    world.spawn(async move {
+    let sim = Simulation::calm(100);
+    let inner = Arc::clone(&sim);
+    sim.spawn(async move {
         let (writer, reader) = (Node::mount(&inner, 0).await, Node::mount(&inner, 1).await);
         let file = writer.create(b"log").await;
         writer.write(file, None, vec![1; 5000]).await;
@@ -248,7 +248,7 @@ pub fn append_after_a_commit() -> Option<String> {
         }
         inner.finish();
     });
-    let violation = world.executor.run(|| world.is_over()).err().or_else(|| world.violation());
-    world.dismantle();
+    let violation = sim.executor.run(|| sim.is_over()).err().or_else(|| sim.violation());
+    sim.dismantle();
     violation
 }

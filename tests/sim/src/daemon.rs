@@ -12,7 +12,7 @@ use fs_core::fs::{Fs, MountOptions};
 use futures_util::future::BoxFuture;
 use node::runtime::member::Settings;
 use node::runtime::platform::Platform;
-use node::runtime::{Host, Sharing, Terms, unmount};
+use node::runtime::{ClusterNode, Frontend, Terms, unmount};
 
 use super::cache::Cache;
 use super::disk::Path;
@@ -20,33 +20,31 @@ use super::executor::{MS, SECOND};
 use super::fencer::Methods;
 use super::network::{Interface, address_of};
 use super::process::Process;
+use super::simulation::Simulation;
 use super::workload::Mount;
-use super::world::World;
 
 /// Runs one daemon from start to exit. An error is the reason for its exit.
 pub(super) type Daemon = Arc<dyn Fn(Arc<Process>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Starts a daemon whenever the machine is up and has none.
-pub(super) async fn supervise(world: Arc<World>, machine: usize, daemon: Daemon) {
+pub(super) async fn supervise(sim: Arc<Simulation>, machine: usize, daemon: Daemon) {
     loop {
-        world.sleep_between(0, if world.chance(70) { 300 * MS } else { 4 * SECOND }).await;
-        world.until(50 * MS, || world.machines.lock()[machine].booted_at <= world.now()).await;
-        if world.is_ending.load(Ordering::Relaxed) {
+        sim.sleep_between(0, if sim.chance(70) { 300 * MS } else { 4 * SECOND }).await;
+        sim.until(50 * MS, || sim.machines.lock()[machine].booted_at <= sim.now()).await;
+        if sim.is_ending.load(Ordering::Relaxed) {
             return;
         }
-        let process = Process::start(&world, machine);
+        let process = Process::start(&sim, machine);
         spawn(Arc::clone(&process), daemon(process));
-        world
-            .until(50 * MS, || world.process(machine).is_none() && world.machines.lock()[machine].mount.is_none())
-            .await;
+        sim.until(50 * MS, || sim.process(machine).is_none() && sim.machines.lock()[machine].mount.is_none()).await;
     }
 }
 
-pub(super) fn spawn(process: Arc<Process>, life: BoxFuture<'static, Result<(), String>>) {
+pub(super) fn spawn(process: Arc<Process>, task: BoxFuture<'static, Result<(), String>>) {
     Arc::clone(&process.clock).spawn(async move {
-        if let Err(error) = life.await {
+        if let Err(error) = task.await {
             tracing::info!("the daemon exits: {error}");
-            process.world.expect_fault(format_args!("process {} failed: {error}", process.pid));
+            process.sim.expect_fault(format_args!("process {} failed: {error}", process.pid));
         }
         process.kill();
     });
@@ -54,11 +52,11 @@ pub(super) fn spawn(process: Arc<Process>, life: BoxFuture<'static, Result<(), S
 
 /// Fails the run unless a fault explains `error`, and returns its text. Faults explain only device errors and the loss
 /// of the membership.
-pub(super) fn judge(process: &Process, error: &FsError) -> String {
+pub(super) fn check_error(process: &Process, error: &FsError) -> String {
     let text = one_line(error);
     match error {
-        FsError::Withdrawn | FsError::Device(_) => process.world.expect_fault(&text),
-        _ => process.world.fail(format!("process {} got an error that no fault explains: {text}", process.pid)),
+        FsError::Withdrawn | FsError::Device(_) => process.sim.expect_fault(&text),
+        _ => process.sim.fail(format!("process {} got an error that no fault explains: {text}", process.pid)),
     }
     text
 }
@@ -75,43 +73,43 @@ pub(super) async fn run(process: Arc<Process>) -> Result<(), String> {
     leave(&process, node, fs).await
 }
 
-pub(super) async fn mount(process: &Arc<Process>, node: &Sharing) -> Result<Arc<Fs>, String> {
-    let world = &process.world;
+pub(super) async fn mount(process: &Arc<Process>, node: &ClusterNode) -> Result<Arc<Fs>, String> {
+    let sim = &process.sim;
     process.begin("mounting");
     let options = MountOptions {
-        commit_interval: Duration::from_micros(world.plan.commit_interval),
-        cache_bytes: world.plan.cache_bytes,
-        discard: world.plan.discards,
+        commit_interval: Duration::from_micros(sim.plan.commit_interval),
+        cache_bytes: sim.plan.cache_bytes,
+        discard: sim.plan.discards,
         ..MountOptions::default()
     };
     let owner = Arc::clone(process);
     let remounts_after = async move |cause: FsError| {
-        judge(&owner, &cause);
+        check_error(&owner, &cause);
         true
     };
     let mounted = node.mount(options, std::future::pending(), remounts_after).await;
-    let fs = mounted.map_err(|error| judge(process, &error))?.ok_or("the mount was interrupted")?;
-    world.count("mounts");
+    let fs = mounted.map_err(|error| check_error(process, &error))?.ok_or("the mount was interrupted")?;
+    sim.count("mounts");
     process.clock.spawn_boxed(Arc::clone(&fs).background());
     Ok(fs)
 }
 
 /// Ready when the daemon has to end.
-pub(super) async fn until_stopped(process: &Process, node: &Sharing) {
-    let (world, mut expelled) = (&process.world, node.expelled());
+pub(super) async fn until_stopped(process: &Process, node: &ClusterNode) {
+    let (sim, mut evicted) = (&process.sim, node.replaceable());
     tokio::select! {
         biased;
-        _ = expelled.wait_for(|expelled| *expelled) => world.count("evictions and withdrawals"),
+        _ = evicted.wait_for(|evicted| *evicted) => sim.count("evictions and withdrawals"),
         () = process.unmount.notified() => {}
     }
     process.begin("waiting for its requests");
 }
 
-pub(super) async fn leave(process: &Process, node: Sharing, fs: Arc<Fs>) -> Result<(), String> {
+pub(super) async fn leave(process: &Process, node: ClusterNode, fs: Arc<Fs>) -> Result<(), String> {
     process.begin("unmounting");
-    let unmounted = unmount(&fs, Some(&node)).await.map_err(|error| judge(process, &error));
+    let unmounted = unmount(&fs, Some(&node)).await.map_err(|error| check_error(process, &error));
     if unmounted.is_ok() {
-        process.world.history.note_clean_unmount(process.pid);
+        process.sim.history.note_clean_unmount(process.pid);
     }
     drop(fs);
     process.begin("leaving");
@@ -119,7 +117,7 @@ pub(super) async fn leave(process: &Process, node: Sharing, fs: Arc<Fs>) -> Resu
     unmounted
 }
 
-pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Host>) -> Result<Sharing, String> {
+pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Frontend>) -> Result<ClusterNode, String> {
     let path =
         |counts_flushes| -> Arc<dyn BlockDevice> { Arc::new(Path { process: Arc::clone(process), counts_flushes }) };
     let settings = Settings {
@@ -138,10 +136,10 @@ pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Host>) -> Result<
         clock: Arc::clone(&process.clock),
         network: Arc::new(Interface(Arc::clone(process))),
         fencer: Arc::new(Methods(Arc::clone(process))),
-        seed: process.world.between(0, u64::MAX - 1),
+        seed: process.sim.between(0, u64::MAX - 1),
     };
-    let node = Sharing::start(path(true), settings, platform, Terms { host: Some(host), ..Terms::default() });
+    let node = ClusterNode::start(path(true), settings, platform, Terms { host: Some(host), ..Terms::default() });
     node.admitted(std::future::pending()).await.map_err(|error| format!("{error:?}"))?;
-    node.set_times(Lease::MIN, DeadAfter::from_ms(process.world.plan.dead_after_ms).unwrap());
+    node.set_times(Lease::MIN, DeadAfter::from_ms(process.sim.plan.dead_after_ms).unwrap());
     Ok(node)
 }

@@ -93,27 +93,27 @@ impl Path {
             self.process.flushes.fetch_add(1, Ordering::Relaxed);
         }
         if matches!(request, Request::Write(..)) {
-            let disk = &self.process.world.disk;
+            let disk = &self.process.sim.disk;
             disk.next_content.lock().take().inspect(|snapshot| disk.roll_back(snapshot));
-            disk.written_at.store(self.process.world.now(), Ordering::Relaxed);
+            disk.written_at.store(self.process.sim.now(), Ordering::Relaxed);
         }
         let weight = 1 + u64::from(matches!(request, Request::Write(_, Durability::Durable)));
         let chain =
-            self.process.world.disk.serial_requests.load(Ordering::Relaxed) + weight * u64::from(self.counts_flushes);
+            self.process.sim.disk.serial_requests.load(Ordering::Relaxed) + weight * u64::from(self.counts_flushes);
         let (process, (reply, replied)) = (Arc::clone(&self.process), oneshot::channel());
         let flight =
-            Flight { content: process.world.disk.content(), key: process.key.load(Ordering::Relaxed), process };
+            InFlightRequest { content: process.sim.disk.content(), key: process.key.load(Ordering::Relaxed), process };
         self.process.requests_in_flight.fetch_add(1, Ordering::Relaxed);
-        self.process.world.spawn(async move {
+        self.process.sim.spawn(async move {
             let process = Arc::clone(&flight.process);
             let result = flight.serve(offset_bytes, request).await;
             process.requests_in_flight.fetch_sub(1, Ordering::Relaxed);
-            process.world.disk.serial_requests.fetch_max(chain, Ordering::Relaxed);
+            process.sim.disk.serial_requests.fetch_max(chain, Ordering::Relaxed);
             reply.send(result).ok();
         });
         let failed = || {
             // In a third of the failures the node must withdraw at once, as after EREMOTEIO. It retries after EIO.
-            let until = self.process.world.machines.lock()[self.process.machine].disk_fails_until;
+            let until = self.process.sim.machines.lock()[self.process.machine].disk_fails_until;
             let is_final = operation != Operation::Read && until.is_multiple_of(3);
             let source = std::io::Error::from_raw_os_error(if is_final { 121 } else { 5 });
             DeviceError::Io { operation, offset_bytes, len_bytes, source }
@@ -124,26 +124,26 @@ impl Path {
 
 /// A request in flight.
 #[derive(Clone)]
-struct Flight {
+struct InFlightRequest {
     process: Arc<Process>,
     /// The content at submission. A power cut of the disk replaces it, so this request has no effect afterwards.
     content: Arc<VolatileDisk>,
     key: u64,
 }
 
-impl Flight {
+impl InFlightRequest {
     async fn serve(self, offset_bytes: u64, request: Request) -> Option<IoBuf> {
-        let (process, world) = (&self.process, &self.process.world);
+        let (process, sim) = (&self.process, &self.process.sim);
         let path = || {
-            let machine = &world.machines.lock()[process.machine];
-            (machine.disk_stalls_until > world.now(), machine.disk_fails_until > world.now())
+            let machine = &sim.machines.lock()[process.machine];
+            (machine.disk_stalls_until > sim.now(), machine.disk_fails_until > sim.now())
         };
         // A flush covers only the writes that were complete when it was submitted.
         if !matches!(request, Request::Flush) {
             self.latency().await;
         }
         if path().0 {
-            world.until(10 * MS, || !path().0 || !process.has_power()).await;
+            sim.until(10 * MS, || !path().0 || !process.has_power()).await;
         }
         if path().1 || !process.has_power() {
             self.latency().await;
@@ -162,22 +162,22 @@ impl Flight {
     }
 
     async fn latency(&self) {
-        let world = &self.process.world;
-        let most = world.plan.disk_latency_max * if world.chance(2) { 8 } else { 1 };
-        world.sleep_between(10, most).await;
+        let sim = &self.process.sim;
+        let most = sim.plan.disk_latency_max * if sim.chance(2) { 8 } else { 1 };
+        sim.sleep_between(10, most).await;
     }
 
     fn is_preempted(&self) -> bool {
-        self.process.world.disk.preempted_keys.lock().contains(&self.key)
+        self.process.sim.disk.preempted_keys.lock().contains(&self.key)
     }
 
     /// A part of a failed write can reach the disk later.
     fn fail(&self, offset_bytes: u64, request: Request) {
-        let (Request::Write(data, _), world) = (request, &self.process.world) else { return };
-        *self.process.write_failed_at.lock() = Some(world.now());
+        let (Request::Write(data, _), sim) = (request, &self.process.sim) else { return };
+        *self.process.write_failed_at.lock() = Some(sim.now());
         let (flight, delay) =
-            (self.clone(), world.sleep_between(0, if world.chance(50) { MS } else { LATE_MAX - 100 * MS }));
-        world.spawn(async move {
+            (self.clone(), sim.sleep_between(0, if sim.chance(50) { MS } else { LATE_MAX - 100 * MS }));
+        sim.spawn(async move {
             delay.await;
             flight.write(offset_bytes, &data, Durability::Cached, 50).await;
         });
@@ -185,21 +185,21 @@ impl Flight {
 
     /// Writes each block with a chance of `percent`. Returns false if the disk has refused one.
     async fn write(&self, offset_bytes: u64, data: &[u8], durability: Durability, percent: u64) -> bool {
-        let world = &self.process.world;
+        let sim = &self.process.sim;
         let mut blocks: Vec<_> = (offset_bytes..).step_by(ATOMIC_BYTES).zip(data.chunks(ATOMIC_BYTES)).collect();
-        if world.chance(50) {
+        if sim.chance(50) {
             blocks.reverse();
         }
-        let interrupted_at = world.between(1, blocks.len() as u64) as usize;
+        let interrupted_at = sim.between(1, blocks.len() as u64) as usize;
         for (index, (offset_bytes, block)) in blocks.into_iter().enumerate() {
             if index == interrupted_at {
-                world.sleep_between(1, world.plan.disk_latency_max).await;
+                sim.sleep_between(1, sim.plan.disk_latency_max).await;
             }
             if self.is_preempted() {
                 return false;
             }
-            if world.chance(percent) {
-                world.executor.trace(offset_bytes << 32 | u64::from(crc32c::crc32c(block)));
+            if sim.chance(percent) {
+                sim.executor.trace(offset_bytes << 32 | u64::from(crc32c::crc32c(block)));
                 self.content.write(offset_bytes, IoBuf::copied_from(block), durability).now_or_never();
             }
         }
@@ -209,7 +209,7 @@ impl Flight {
 
 impl BlockDevice for Path {
     fn geometry(&self) -> Geometry {
-        self.process.world.disk.content().geometry()
+        self.process.sim.disk.content().geometry()
     }
 
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {

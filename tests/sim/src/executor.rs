@@ -18,7 +18,7 @@ pub(super) const SECOND: Micros = 1000 * MS;
 
 pub(super) type Pid = u32;
 /// The owner of the tasks that simulate hardware and faults.
-pub(super) const WORLD: Pid = 0;
+pub(super) const SIMULATOR: Pid = 0;
 
 /// More polls than this at one instant are a livelock.
 const POLLS_PER_INSTANT_MAX: u32 = 200_000;
@@ -26,7 +26,7 @@ const POLLS_PER_INSTANT_MAX: u32 = 200_000;
 const PREEMPTED_ONE_IN: u64 = 40;
 const PREEMPTION_MAX: Micros = 2 * MS;
 
-thread_local!(static STEP: Cell<(Micros, Pid)> = const { Cell::new((0, WORLD)) });
+thread_local!(static STEP: Cell<(Micros, Pid)> = const { Cell::new((0, SIMULATOR)) });
 
 /// The simulated time in microseconds, and the process that this thread is running. For log lines.
 #[must_use]
@@ -157,7 +157,7 @@ impl Executor {
             let Some((owner, waker)) = state.tasks.get(&id).map(|task| (task.owner, &task.waker)) else { continue };
             if let Some(tasks) = state.paused.get_mut(&owner) {
                 tasks.push(id);
-            } else if owner != WORLD && state.rng.one_in(PREEMPTED_ONE_IN) {
+            } else if owner != SIMULATOR && state.rng.one_in(PREEMPTED_ONE_IN) {
                 state.last_id += 1;
                 state.timers.insert((state.now + state.rng.below(PREEMPTION_MAX), state.last_id), waker.clone());
             } else {

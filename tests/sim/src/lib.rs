@@ -17,14 +17,14 @@ mod fencer;
 pub mod fuse;
 mod history;
 mod linearize;
+mod lvb;
 mod network;
 mod process;
 pub mod regressions;
+mod simulation;
 mod streams;
-mod values;
 mod volume;
 mod workload;
-mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -32,9 +32,9 @@ use std::sync::atomic::Ordering;
 
 pub use contention::{Outcome, Workload, append_after_a_commit, contend};
 pub use executor::current_step;
+use simulation::Simulation;
+pub use simulation::{Counts, Scenario};
 pub use volume::prepare;
-use world::World;
-pub use world::{Counts, Scenario};
 
 /// The outcome of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,35 +50,35 @@ pub struct Run {
 /// Runs one seed. It logs through `tracing`, as the nodes do.
 #[must_use]
 pub fn run(seed: u64) -> Run {
-    let world = World::new(seed);
-    if world.plan.scenario == Scenario::Partitions {
-        world.history.forbid_losses();
+    let sim = Simulation::new(seed);
+    if sim.plan.scenario == Scenario::Partitions {
+        sim.history.forbid_losses();
     }
-    simulate(&world, Arc::new(|process| Box::pin(daemon::run(process))))
+    simulate(&sim, Arc::new(|process| Box::pin(daemon::run(process))))
 }
 
-fn simulate(world: &Arc<World>, daemon: daemon::Daemon) -> Run {
-    world.spawn(faults::direct(Arc::clone(world), daemon));
+fn simulate(sim: &Arc<Simulation>, daemon: daemon::Daemon) -> Run {
+    sim.spawn(faults::drive_run(Arc::clone(sim), daemon));
     let simulate = || {
-        world.executor.run(|| world.is_over())?;
-        world.violation().map_or(Ok(()), Err)?;
-        if world.is_rolled_back.load(Ordering::Relaxed) {
+        sim.executor.run(|| sim.is_over())?;
+        sim.violation().map_or(Ok(()), Err)?;
+        if sim.is_rolled_back.load(Ordering::Relaxed) {
             return Ok(());
         }
-        world.history.check()?;
-        volume::check(world.disk.durable_content())
+        sim.history.check()?;
+        volume::check(sim.disk.durable_content())
     };
     let result = catch_unwind(AssertUnwindSafe(simulate)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
         Err(format!("panic: {}", text.unwrap_or("no message")))
     });
-    let run = Run { violation: result.err(), digest: world.executor.digest(), counts: world.counts.lock().clone() };
-    world.dismantle();
+    let run = Run { violation: result.err(), digest: sim.executor.digest(), counts: sim.counts.lock().clone() };
+    sim.dismantle();
     run
 }
 
 /// The kind of run that `seed` gives.
 #[must_use]
 pub fn scenario(seed: u64) -> Scenario {
-    world::Plan::new(&mut test_kit::Rng::new(seed)).scenario
+    simulation::Plan::new(&mut test_kit::Rng::new(seed)).scenario
 }

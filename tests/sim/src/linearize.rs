@@ -230,8 +230,8 @@ impl Search<'_> {
             steps.retain(|(_, next)| next.value == state.value || next.dirty.is_some());
         }
         // A program that gets another result has not lost its change.
-        let goes_on = |next: &State| self.remaining(first).any(|it| it.end.is_some() && next.has_lost(&it));
-        steps.retain(|(_, next)| next.losses == state.losses || !goes_on(next));
+        let gets_another_result = |next: &State| self.remaining(first).any(|it| it.end.is_some() && next.has_lost(&it));
+        steps.retain(|(_, next)| next.losses == state.losses || !gets_another_result(next));
         let is_free = |(index, next): &(usize, State)| next == state && !self.operations[*index].action.is_change();
         if let Some(free) = steps.iter().position(is_free).filter(|_| state.dirty.is_none()) {
             // Placing a read that changes nothing excludes no order.

@@ -46,14 +46,14 @@ impl Network for Interface {
     }
 
     fn send(&self, datagram: &[u8], addresses: &[SocketAddrV6]) {
-        let (world, from) = (&self.0.world, self.0.machine);
+        let (sim, from) = (&self.0.sim, self.0.machine);
         for to in addresses.iter().map(|address| machine_at((*address.ip()).into())) {
-            if !self.0.is_running() || !world.reaches(from, to) || (!world.plan.is_calm() && world.chance(1)) {
+            if !self.0.is_running() || !sim.reaches(from, to) || (!sim.plan.is_calm() && sim.chance(1)) {
                 continue;
             }
-            let (delay, datagram, target) = (world.sleep_between(30, 2 * MS), datagram.to_vec(), world.process(to));
+            let (delay, datagram, target) = (sim.sleep_between(30, 2 * MS), datagram.to_vec(), sim.process(to));
             let Some(target) = target else { continue };
-            world.spawn(async move {
+            sim.spawn(async move {
                 delay.await;
                 let mut queue = target.port.datagrams.lock();
                 if queue.len() < QUEUE_MAX {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cluster::area::person::Host;
+use cluster::area::descriptor::HostProcess;
 use cluster::id::Tick;
 use fs_core::attr::Timestamp;
 use fs_core::env::Env;
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use super::cache::Cache;
 use super::executor::{Executor, MS, Micros, Pid, SECOND};
 use super::network::Port;
-use super::world::{Fencing, World};
+use super::simulation::{Fencing, Simulation};
 
 /// The wall-clock time at the start of a run, in seconds since 1970.
 const START_UNIX: u64 = 1_700_000_000;
@@ -33,10 +33,10 @@ pub(super) enum Caches {
 }
 
 pub(super) struct Process {
-    pub(super) world: Arc<World>,
+    pub(super) sim: Arc<Simulation>,
     pub(super) pid: Pid,
     pub(super) machine: usize,
-    pub(super) host: Host,
+    pub(super) host: HostProcess,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) port: Port,
     pub(super) cache: Mutex<Weak<Cache>>,
@@ -53,7 +53,7 @@ pub(super) struct Process {
     /// Its last epoch has all machines as members, and no victim.
     pub(super) sees_all: AtomicBool,
     /// The current phase of the daemon, for reports of hangs.
-    pub(super) doing: Mutex<&'static str>,
+    pub(super) phase: Mutex<&'static str>,
     pub(super) caches: Mutex<Caches>,
     pub(super) on_kill: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     is_killed: AtomicBool,
@@ -61,31 +61,31 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn start(world: &Arc<World>, machine: usize) -> Arc<Self> {
-        let process = Self::new(world, machine);
-        world.machines.lock()[machine].process = Some(Arc::clone(&process));
+    pub(super) fn start(sim: &Arc<Simulation>, machine: usize) -> Arc<Self> {
+        let process = Self::new(sim, machine);
+        sim.machines.lock()[machine].process = Some(Arc::clone(&process));
         process
     }
 
     /// A process that is not the machine's daemon.
-    pub(super) fn new(world: &Arc<World>, machine: usize) -> Arc<Self> {
-        let pid = world.history.new_process();
-        let host_number = if world.plan.fencing == Fencing::SameHost { 0 } else { machine };
-        let boot = world.machines.lock()[host_number].boot;
-        let host = Host {
+    pub(super) fn new(sim: &Arc<Simulation>, machine: usize) -> Arc<Self> {
+        let pid = sim.history.new_process();
+        let host_number = if sim.plan.fencing == Fencing::SameHost { 0 } else { machine };
+        let boot = sim.machines.lock()[host_number].boot;
+        let host = HostProcess {
             machine: [host_number as u8 + 1; 16],
             boot: ((u128::from(boot + 1) << 8) | host_number as u128).to_be_bytes(),
             namespaces: 1,
             start_time: pid.into(),
             pid,
         };
-        let (offset, drift_ppm) = (world.between(SECOND, 1000 * SECOND), world.between(0, DRIFT_PPM_MAX));
+        let (offset, drift_ppm) = (sim.between(SECOND, 1000 * SECOND), sim.between(0, DRIFT_PPM_MAX));
         Arc::new(Self {
-            world: Arc::clone(world),
+            sim: Arc::clone(sim),
             pid,
             machine,
             host,
-            clock: Arc::new(DriftingClock { executor: Arc::clone(&world.executor), pid, offset, drift_ppm }),
+            clock: Arc::new(DriftingClock { executor: Arc::clone(&sim.executor), pid, offset, drift_ppm }),
             port: Port::default(),
             cache: Mutex::default(),
             key: AtomicU64::new(0),
@@ -96,7 +96,7 @@ impl Process {
             read_all: Notify::new(),
             has_read_all: AtomicBool::new(false),
             sees_all: AtomicBool::new(false),
-            doing: Mutex::new("starting"),
+            phase: Mutex::new("starting"),
             caches: Mutex::new(Caches::Empty),
             on_kill: Mutex::default(),
             is_killed: AtomicBool::new(false),
@@ -118,10 +118,10 @@ impl Process {
             return;
         }
         self.on_kill.lock().take().into_iter().for_each(|on_kill| on_kill());
-        self.world.executor.kill(self.pid);
+        self.sim.executor.kill(self.pid);
         let process = Arc::clone(self);
-        self.world.spawn(async move {
-            process.world.until(MS, || process.requests_in_flight.load(Ordering::Relaxed) == 0).await;
+        self.sim.spawn(async move {
+            process.sim.until(MS, || process.requests_in_flight.load(Ordering::Relaxed) == 0).await;
             process.exit();
         });
     }
@@ -134,14 +134,14 @@ impl Process {
 
     fn exit(&self) {
         let is_this = |process: &mut Arc<Self>| process.pid == self.pid;
-        let mut machines = self.world.machines.lock();
+        let mut machines = self.sim.machines.lock();
         let exited = (machines[self.machine].process.take_if(is_this), machines[self.machine].mount.take_if(is_this));
         drop((machines, exited));
     }
 
-    pub(super) fn begin(&self, doing: &'static str) {
-        tracing::info!("machine {} is {doing}", self.machine);
-        *self.doing.lock() = doing;
+    pub(super) fn begin(&self, phase: &'static str) {
+        tracing::info!("machine {} is {phase}", self.machine);
+        *self.phase.lock() = phase;
     }
 }
 

@@ -8,7 +8,7 @@ use std::task::Poll;
 use fs_core::attr::{Caller, WriteFlags};
 use fs_core::fs::Fs;
 use futures_util::future::select_all;
-use node::runtime::Sharing;
+use node::runtime::ClusterNode;
 use test_kit::Rng;
 use tokio::sync::oneshot;
 use tracing_subscriber::Layer;
@@ -19,45 +19,45 @@ use crate::daemon;
 use crate::executor::{MS, SECOND};
 use crate::faults::{Fault, inject};
 use crate::process::Process;
-use crate::world::{Fencing, Plan, Scenario, World};
+use crate::simulation::{Fencing, Plan, Scenario, Simulation};
 
-fn two_machines() -> Arc<World> {
+fn two_machines() -> Arc<Simulation> {
     let (mut rng, scenario, fencing) = (Rng::new(1), Scenario::Mixed, Fencing::None);
-    World::of(Plan { scenario, fencing, machines: 2, dead_after_ms: 1000, ..Plan::new(&mut rng) }, rng)
+    Simulation::of(Plan { scenario, fencing, machines: 2, dead_after_ms: 1000, ..Plan::new(&mut rng) }, rng)
 }
 
-async fn join(process: &Arc<Process>) -> Result<Sharing, String> {
+async fn join(process: &Arc<Process>) -> Result<ClusterNode, String> {
     daemon::join(process, Arc::new(Cache::new(Arc::clone(process)))).await
 }
 
 /// Starts an idle daemon. `None`: it was refused, and has exited.
-async fn mount(world: &Arc<World>, machine: usize) -> Option<Arc<Fs>> {
-    world.until(MS, || world.process(machine).is_none()).await;
-    let (process, (sender, mounted)) = (Process::start(world, machine), oneshot::channel());
+async fn mount(sim: &Arc<Simulation>, machine: usize) -> Option<Arc<Fs>> {
+    sim.until(MS, || sim.process(machine).is_none()).await;
+    let (process, (sender, mounted)) = (Process::start(sim, machine), oneshot::channel());
     let owner = Arc::clone(&process);
-    let life = async move {
+    let task = async move {
         let node = join(&process).await?;
         sender.send(daemon::mount(&process, &node).await?).ok();
         std::future::pending().await
     };
-    daemon::spawn(owner, Box::pin(life));
+    daemon::spawn(owner, Box::pin(task));
     mounted.await.ok()
 }
 
 /// Both daemons fail, and their machines then try to mount one after the other.
 #[must_use]
 pub fn mounts_in_turn() -> Option<String> {
-    let world = two_machines();
-    Arc::clone(&world).play(async move {
+    let sim = two_machines();
+    Arc::clone(&sim).play(async move {
         for machine in [0, 1] {
-            mount(&world, machine).await.unwrap();
+            mount(&sim, machine).await.unwrap();
         }
         // Soon after a boot, a mount would wait for its peers.
-        world.sleep(10 * SECOND).await;
-        world.processes().iter().for_each(Process::kill);
-        assert!(mount(&world, 0).await.is_none(), "a node has mounted beside an unfenced one");
+        sim.sleep(10 * SECOND).await;
+        sim.processes().iter().for_each(Process::kill);
+        assert!(mount(&sim, 0).await.is_none(), "a node has mounted beside an unfenced one");
         for machine in [1, 0, 1] {
-            if mount(&world, machine).await.is_some() {
+            if mount(&sim, machine).await.is_some() {
                 return Ok(());
             }
         }
@@ -66,7 +66,7 @@ pub fn mounts_in_turn() -> Option<String> {
 }
 
 /// Fails a run in which a mount logs a replay.
-struct NoReplay(Arc<World>);
+struct NoReplay(Arc<Simulation>);
 
 impl<S: tracing::Subscriber> Layer<S> for NoReplay {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
@@ -79,10 +79,10 @@ impl<S: tracing::Subscriber> Layer<S> for NoReplay {
 /// A mount is delayed after `polls` polls. Meanwhile its peer is evicted, resumes as a new incarnation and commits.
 #[must_use]
 pub fn resume_during_a_mount(mut polls: u64) -> Option<String> {
-    let world = two_machines();
-    let _logs = tracing::subscriber::set_default(tracing_subscriber::registry().with(NoReplay(Arc::clone(&world))));
-    Arc::clone(&world).play(async move {
-        let (peer, process) = (mount(&world, 0).await.unwrap(), Process::start(&world, 1));
+    let sim = two_machines();
+    let _logs = tracing::subscriber::set_default(tracing_subscriber::registry().with(NoReplay(Arc::clone(&sim))));
+    Arc::clone(&sim).play(async move {
+        let (peer, process) = (mount(&sim, 0).await.unwrap(), Process::start(&sim, 1));
         let node = join(&process).await?;
         let mut mounting = pin!(daemon::mount(&process, &node));
         let ends_early = std::future::poll_fn(|context| {
@@ -93,14 +93,14 @@ pub fn resume_during_a_mount(mut polls: u64) -> Option<String> {
         if let Some(mounted) = ends_early.await {
             return mounted.map(drop);
         }
-        inject(&world, Fault::Pause, 0, 4 * SECOND);
-        world.sleep(8 * SECOND).await;
+        inject(&sim, Fault::Pause, 0, 4 * SECOND);
+        sim.sleep(8 * SECOND).await;
         // It may need a glock that the delayed mount holds.
-        world.spawn(async move {
+        sim.spawn(async move {
             peer.mknod(peer.root(), b"new", 0o100_644, (0, 0), Caller::default()).await.unwrap();
             peer.sync().await.unwrap();
         });
-        world.sleep(100 * MS).await;
+        sim.sleep(100 * MS).await;
         mounting.await.map(drop)
     })
 }
@@ -108,9 +108,9 @@ pub fn resume_during_a_mount(mut polls: u64) -> Option<String> {
 /// A node that has read some files is evicted and not fenced. Its peer must not change any of them.
 #[must_use]
 pub fn write_beside_an_unfenced_reader() -> Option<String> {
-    let world = two_machines();
-    Arc::clone(&world).play(async move {
-        let (writer, reader) = (mount(&world, 0).await.unwrap(), mount(&world, 1).await.unwrap());
+    let sim = two_machines();
+    Arc::clone(&sim).play(async move {
+        let (writer, reader) = (mount(&sim, 0).await.unwrap(), mount(&sim, 1).await.unwrap());
         let mut writes = Vec::new();
         for name in b'a'..=b'z' {
             let file = writer.mknod(writer.root(), &[name], 0o100_644, (0, 0), Caller::default()).await.unwrap().ino;
@@ -118,11 +118,11 @@ pub fn write_beside_an_unfenced_reader() -> Option<String> {
             reader.read(file, 0, 1).await.unwrap();
             writes.push(Box::pin(writer.write(file, 0, vec![1], WriteFlags::default(), Caller::default())));
         }
-        inject(&world, Fault::Pause, 1, 20 * SECOND);
+        inject(&sim, Fault::Pause, 1, 20 * SECOND);
         tokio::select! {
             biased;
             _ = select_all(writes) => Err("a file was changed while an unfenced node had it cached".to_owned()),
-            () = world.sleep(10 * SECOND) => Ok(()),
+            () = sim.sleep(10 * SECOND) => Ok(()),
         }
     })
 }

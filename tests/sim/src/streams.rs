@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use transport::identity::NodeId;
 use transport::link::{Input, Link, Output, SendError};
-use transport::mesh::{Config, Event, PeerError};
+use transport::mesh::{Config, PeerError, PeerEvent};
 
 use super::executor::{MS, Micros};
 use super::network::machine_at;
@@ -88,12 +88,12 @@ impl Streams {
                 match output {
                     Output::Message { from, bytes } => {
                         if let Err(violation) = handler.message(from, &bytes) {
-                            self.process.world.fail(format!("node {from} violated the protocol: {}", violation.why));
+                            self.process.sim.fail(format!("node {from} violated the protocol: {}", violation.why));
                         }
                     }
-                    Output::Up { peer, version, resumed } => handler.event(Event::Up { peer, version, resumed }),
-                    Output::Down { peer, reason } => handler.event(Event::Down { peer, reason }),
-                    Output::Ended { peer, unacknowledged } => handler.event(Event::Ended { peer, unacknowledged }),
+                    Output::Up { peer, version, resumed } => handler.event(PeerEvent::Up { peer, version, resumed }),
+                    Output::Down { peer, reason } => handler.event(PeerEvent::Down { peer, reason }),
+                    Output::Ended { peer, unacknowledged } => handler.event(PeerEvent::Ended { peer, unacknowledged }),
                     Output::Close { .. } => {}
                 }
             }
@@ -118,7 +118,7 @@ impl Streams {
         }
         for peer in state.peers.values_mut() {
             peer.link.handle(Input::DeadlinePassed, self.now());
-            if peer.connection.is_none() && peer.dial_at <= self.process.world.now() {
+            if peer.connection.is_none() && peer.dial_at <= self.process.sim.now() {
                 self.dial(peer);
             }
         }
@@ -143,8 +143,8 @@ impl Streams {
     }
 
     fn arrival(&self) -> Micros {
-        let world = &self.process.world;
-        world.now() + world.between(20, if world.chance(3) { 10 * MS } else { 300 })
+        let sim = &self.process.sim;
+        sim.now() + sim.between(20, if sim.chance(3) { 10 * MS } else { 300 })
     }
 
     fn peer<'a>(&self, state: &'a mut State, node: NodeId) -> &'a mut Peer {
@@ -158,19 +158,18 @@ impl Streams {
 
     /// The node with the lower slot dials first.
     fn next_dial(&self, node: NodeId) -> Micros {
-        let world = &self.process.world;
-        world.now()
-            + if self.node().slot < node.slot { world.between(0, 1) * MS } else { world.between(100 * MS, 400 * MS) }
+        let sim = &self.process.sim;
+        sim.now() + if self.node().slot < node.slot { sim.between(0, 1) * MS } else { sim.between(100 * MS, 400 * MS) }
     }
 
     fn dial(self: &Arc<Self>, peer: &mut Peer) {
-        let (world, own) = (&self.process.world, self.process.machine);
-        let machine = peer.machine.filter(|&to| world.reaches(own, to) && world.reaches(to, own));
-        let listener = machine.and_then(|machine| world.process(machine)?.port.listener.lock().upgrade());
+        let (sim, own) = (&self.process.sim, self.process.machine);
+        let machine = peer.machine.filter(|&to| sim.reaches(own, to) && sim.reaches(to, own));
+        let listener = machine.and_then(|machine| sim.process(machine)?.port.listener.lock().upgrade());
         let is_wanted =
             |listener: &Arc<Self>| listener.node().slot == peer.link.peer().slot && !Arc::ptr_eq(listener, self);
         let Some(listener) = listener.filter(is_wanted) else { return };
-        let id = world.rng().next_u64();
+        let id = sim.rng().next_u64();
         let connection = self.wire(&listener, id);
         connection.sender.send((self.arrival(), Packet::Open(listener.wire(self, id)))).ok();
         self.connect(peer, listener.node(), connection);
@@ -193,17 +192,17 @@ impl Streams {
         let (sender, mut packets) = mpsc::unbounded_channel::<(Micros, Packet)>();
         let (source, to, target) = (Arc::clone(&self.process), target.process.machine, Arc::downgrade(target));
         let origin = Origin { node: self.node(), connection: id };
-        self.process.world.spawn(async move {
-            let world = &source.world;
+        self.process.sim.spawn(async move {
+            let sim = &source.sim;
             while let Some((arrival, packet)) = packets.recv().await {
-                world.sleep(arrival.saturating_sub(world.now())).await;
-                world.until(50 * MS, || world.reaches(source.machine, to)).await;
+                sim.sleep(arrival.saturating_sub(sim.now())).await;
+                sim.until(50 * MS, || sim.reaches(source.machine, to)).await;
                 if !source.is_running() {
                     break;
                 }
                 deliver(&target, origin, packet);
             }
-            if source.has_power() && world.reaches(source.machine, to) {
+            if source.has_power() && sim.reaches(source.machine, to) {
                 deliver(&target, origin, Packet::Close);
             }
         });
@@ -253,7 +252,7 @@ impl Mesh for Streams {
         let has_room = move || {
             let state = self.state.lock();
             let peer = state.peers.get(&to.slot).filter(|peer| peer.link.peer() == to);
-            peer.map(|peer| peer.link.has_room(bytes)).ok_or(SendError::Gone)
+            peer.map(|peer| peer.link.has_space(bytes)).ok_or(SendError::Gone)
         };
         Box::pin(async move {
             while !has_room()? {

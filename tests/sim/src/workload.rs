@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::cache::{Cache, SECTOR_BYTES};
-use super::daemon::judge;
+use super::daemon::check_error;
 use super::executor::MS;
 use super::history::{Call, Object};
 use super::linearize::{Action, NAMES};
+use super::lvb::RESOURCES;
 use super::process::Process;
-use super::values::RESOURCES;
+use super::simulation::{Scenario, Simulation};
 use super::volume::{DIRECTORIES, FILES, IMAGE, IMAGE_OFFSETS, MAPPED, MAPPED_BYTES};
-use super::world::{Scenario, World};
 
 const CLIENTS: usize = 3;
 /// Stuffed data, two sectors of one block, and one below an indirect block.
@@ -126,10 +126,10 @@ impl Mount {
         cache.connect(&fs);
         let mount = match Self::open(Arc::clone(&process), fs, cache).await {
             Ok(mount) => Arc::new(mount),
-            Err(error) => return drop(judge(&process, &error)),
+            Err(error) => return drop(check_error(&process, &error)),
         };
         let (running, mut all_ended) = mpsc::channel::<()>(1);
-        let pollers = if process.world.plan.scenario == Scenario::Partitions { FILES.len() } else { 0 };
+        let pollers = if process.sim.plan.scenario == Scenario::Partitions { FILES.len() } else { 0 };
         for client in 0..CLIENTS + pollers {
             let (mount, running) = (Arc::clone(&mount), running.clone());
             process.clock.spawn(async move {
@@ -138,7 +138,7 @@ impl Mount {
                     None => mount.run_client(client == 0).await,
                 };
                 if let Err(error) = ended {
-                    judge(&mount.process, &error);
+                    check_error(&mount.process, &error);
                     mount.process.sees_all.store(false, Ordering::Relaxed);
                 }
                 drop((mount, running));
@@ -158,41 +158,41 @@ impl Mount {
             inodes.push(fs.lookup(top, name).await?.ino);
         }
         let (mapped, files) = (inodes.pop().unwrap(), inodes.split_off(DIRECTORIES.len()));
-        if process.world.plan.is_calm() {
-            cache.values().anchor().await;
+        if process.sim.plan.is_calm() {
+            cache.lvb_locks().anchor().await;
         }
         let is_stopping = AtomicBool::new(false);
         Ok(Self { process, fs, cache, directories: inodes, files, mapped, open: Mutex::default(), is_stopping })
     }
 
-    fn world(&self) -> &World {
-        &self.process.world
+    fn sim(&self) -> &Simulation {
+        &self.process.sim
     }
 
     fn pick(&self, count: usize) -> usize {
-        self.world().rng().index(count)
+        self.sim().rng().index(count)
     }
 
     async fn run_client(&self, reads_all: bool) -> Result<(), FsError> {
-        let (world, process) = (self.world(), &self.process);
+        let (sim, process) = (self.sim(), &self.process);
         while !self.is_stopping.load(Ordering::Relaxed) {
-            let idle = Duration::from_micros(world.between(MS, 800 * MS));
-            let is_burst = process.clock.timeout(idle, world.burst.notified()).await.is_some();
+            let idle = Duration::from_micros(sim.between(MS, 800 * MS));
+            let is_burst = process.clock.timeout(idle, sim.burst.notified()).await.is_some();
             // All nodes agree on these times.
-            if is_burst && (world.now() / (100 * MS)).is_multiple_of(4) {
+            if is_burst && (sim.now() / (100 * MS)).is_multiple_of(4) {
                 self.use_image().await?;
             }
-            for _ in 0..if is_burst { world.between(3, 14) } else { 1 } {
-                self.perform(world.choose(&KINDS)).await?;
-                world.sleep_between(0, 300).await;
+            for _ in 0..if is_burst { sim.between(3, 14) } else { 1 } {
+                self.perform(sim.choose(&KINDS)).await?;
+                sim.sleep_between(0, 300).await;
             }
             if reads_all && process.clock.timeout(Duration::ZERO, process.read_all.notified()).await.is_some() {
                 if !process.has_read_all.load(Ordering::Relaxed) {
                     self.read_all().await?;
                     process.has_read_all.store(true, Ordering::Relaxed);
                 }
-                let epoch = self.cache.values().member().look(|node| node.membership().epoch().clone());
-                let sees_all = epoch.members.len() == world.plan.machines && epoch.victims.is_empty();
+                let epoch = self.cache.lvb_locks().member().inspect(|node| node.membership().epoch().clone());
+                let sees_all = epoch.members.len() == sim.plan.machines && epoch.victims.is_empty();
                 process.sees_all.store(sees_all, Ordering::Relaxed);
             }
         }
@@ -202,11 +202,11 @@ impl Mount {
     /// Keeps the attributes of a file cached, and changes them at times.
     async fn poll(&self, file: usize) -> Result<(), FsError> {
         while !self.is_stopping.load(Ordering::Relaxed) {
-            if self.world().chance(5) {
-                self.chown(file, self.world().history.new_stamp()).await?;
+            if self.sim().chance(5) {
+                self.chown(file, self.sim().history.new_stamp()).await?;
             }
             self.stat(file).await?;
-            self.world().sleep_between(100 * MS, 400 * MS).await;
+            self.sim().sleep_between(100 * MS, 400 * MS).await;
         }
         Ok(())
     }
@@ -236,12 +236,12 @@ impl Mount {
     async fn perform(&self, kind: Kind) -> Result<(), FsError> {
         let (file, index, page) = (self.pick(FILES.len()), self.pick(OFFSETS.len()), self.pick(PAGES));
         let (directory, entry) = (self.pick(DIRECTORIES.len()), self.pick(NAMES));
-        let (fs, ino, stamp) = (&*self.fs, self.files[file], self.world().history.new_stamp());
+        let (fs, ino, stamp) = (&*self.fs, self.files[file], self.sim().history.new_stamp());
         let (sector, offset) = (Object::Sector { file, index }, OFFSETS[index]);
         let sectors = (0..OFFSETS.len()).map(|index| Object::Sector { file, index });
         let (page, page_offset) = (Object::MappedPage(page), page as u64 * 4096);
-        if self.world().plan.is_calm() && self.world().chance(10) {
-            self.cache.values().exchange(self.pick(RESOURCES), stamp).await;
+        if self.sim().plan.is_calm() && self.sim().chance(10) {
+            self.cache.lvb_locks().exchange(self.pick(RESOURCES), stamp).await;
         }
         match kind {
             Kind::Write => self.cache.bypass(ino, self.write(sector, ino, offset, stamp)).await,
@@ -301,12 +301,12 @@ impl Mount {
     }
 
     fn invoke(&self, changes: &[(Object, Action)]) -> Call {
-        self.world().history.invoke(self.process.pid, changes)
+        self.sim().history.invoke(self.process.pid, changes)
     }
 
     fn complete(&self, call: Call, actions: &[(Object, Action)]) {
-        self.world().count("operations");
-        self.world().history.complete(call, actions);
+        self.sim().count("operations");
+        self.sim().history.complete(call, actions);
     }
 
     async fn change<T>(
@@ -325,7 +325,7 @@ impl Mount {
 
     /// Reads an object on each peer whose host still serves it, even if the clients there are blocked or paused.
     fn read_caches_of_peers(&self, object: Object) {
-        for peer in self.world().processes().iter().filter(|peer| peer.is_running() && peer.pid != self.process.pid) {
+        for peer in self.sim().processes().iter().filter(|peer| peer.is_running() && peer.pid != self.process.pid) {
             let Some(cache) = peer.cache.lock().upgrade() else { continue };
             let page = |ino, offset| cache.cached_page(ino, offset).map(|data| stamp_of(&data));
             let cached = match object {
@@ -336,7 +336,7 @@ impl Mount {
                 _ => None,
             };
             if let Some(stamp) = cached {
-                self.complete(self.world().history.invoke(peer.pid, &[]), &[(object, Action::Read(stamp))]);
+                self.complete(self.sim().history.invoke(peer.pid, &[]), &[(object, Action::Read(stamp))]);
             }
         }
     }
@@ -362,7 +362,7 @@ impl Mount {
         let data = request.await?;
         let stamp = stamp_of(&data);
         if data != pattern(stamp, data.len()) {
-            self.world().fail(format!("{object:?} contains bytes that no program has written there"));
+            self.sim().fail(format!("{object:?} contains bytes that no program has written there"));
         }
         self.complete(call, &[(object, Action::Read(stamp))]);
         Ok(())
@@ -416,7 +416,7 @@ impl Mount {
         };
         self.complete(call, &created);
         self.write(Object::Content(stamp), file.ino, CONTENT_OFFSET, stamp).await?;
-        if self.world().chance(30) {
+        if self.sim().chance(30) {
             self.sync([Object::Content(stamp)], self.fs.fsync(file.ino)).await?;
         }
         self.keep_open((file.ino, stamp));

@@ -22,7 +22,7 @@ fn handoff_takes_at_most_3_flushes() {
 
 /// The exceptions are the first turns, and appends that allocate a block.
 #[test]
-fn an_overwrite_changes_hands_in_2_serial_requests_and_an_append_in_4() {
+fn glock_transfer_takes_2_serial_requests_for_an_overwrite_and_4_for_an_append() {
     for (workload, expected) in [(Workload::Handoff, 2), (Workload::AppendsInTurns, 4)] {
         let outcome = contend(workload, 500, 100);
         assert!(outcome.serial_requests == expected && outcome.operations[1] > 100, "{workload:?}: {outcome:?}");
@@ -64,15 +64,15 @@ fn a_busy_file_is_watched_without_demotions() {
 
 /// Both pay one demotion with I/O per turn. A deferral of each would double the time.
 #[test]
-fn polling_for_a_turn_is_about_as_fast_as_being_told() {
+fn polling_for_a_turn_is_about_as_fast_as_a_handoff() {
     let turns = |workload| contend(workload, 1000, 100).operations.iter().sum::<u64>();
-    let (polling, told) = (turns(Workload::Polling), turns(Workload::Handoff));
-    println!("{polling} turns by polling, {told} by being told");
-    assert!(polling * 4 > told * 3, "{polling} and {told} turns");
+    let (polling, handoffs) = (turns(Workload::Polling), turns(Workload::Handoff));
+    println!("{polling} turns by polling, {handoffs} by being told");
+    assert!(polling * 4 > handoffs * 3, "{polling} and {handoffs} turns");
 }
 
 #[test]
-fn a_directory_changes_hands_in_8_serial_requests() {
+fn directory_glock_transfer_takes_8_serial_requests() {
     let outcome = contend(Workload::LinksInTurns, 500, 100);
     assert!(outcome.serial_requests == 8 && outcome.operations[1] > 50, "{outcome:?}");
 }

@@ -8,13 +8,13 @@ use crate::mount_mutants;
 const SEEDS_MAX: u64 = 2000;
 const DETECTOR: Detector = Detector { candidates, run };
 /// Random runs rarely reach their scenarios.
-const SCRIPTED: [&str; 3] = ["JournalGlockNotChecked", "FencedWithoutProof", "KeepOwnMark"];
+const SCRIPTED: [&str; 3] = ["JournalGlockNotChecked", "FencedWithoutConfirmation", "KeepOwnMark"];
 const LOGGED_APPEND: &str = "append after a commit";
 const UNFENCED_READER: &str = "write beside an unfenced reader";
 
 fn seeds(mutant: &str) -> Vec<String> {
     let is_suitable = |seed: &u64| match mutant {
-        "LeaverNotNamed" | "HandedOverTooEarly" => scenario(*seed) == Scenario::Calm,
+        "LeaverNotNamed" | "LeftBeforeLockTransfer" => scenario(*seed) == Scenario::Calm,
         "ResumeKeepsWriter" | "GateIgnoresExpiry" => scenario(*seed) == Scenario::Pauses,
         "AttributesSurviveStop" => scenario(*seed) == Scenario::Partitions,
         _ => true,
@@ -25,7 +25,7 @@ fn seeds(mutant: &str) -> Vec<String> {
 fn candidates(mutant: &str) -> Vec<String> {
     match mutant {
         "InPlaceBesideLog" => vec![LOGGED_APPEND.to_owned()],
-        "FencedWithoutProof" => vec![UNFENCED_READER.to_owned()],
+        "FencedWithoutConfirmation" => vec![UNFENCED_READER.to_owned()],
         "JournalGlockNotChecked" => (1..=200).map(|polls| format!("resume after poll {polls}")).collect(),
         _ => [mount_mutants::scripts(), seeds(mutant)].concat(),
     }

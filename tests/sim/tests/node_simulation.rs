@@ -27,7 +27,7 @@ fn no_seed_breaks_a_guarantee() {
 #[test]
 fn machines_with_failed_nodes_do_not_refuse_each_other_in_turn() {
     assert_eq!(regressions::mounts_in_turn(), None);
-    mutant::enable("NeighboursNotVouchedFor");
+    mutant::enable("SameHostExitsNotReported");
     assert_eq!(regressions::mounts_in_turn().unwrap(), "each machine is refused because of the other");
 }
 

@@ -4,13 +4,13 @@
 
 use std::path::PathBuf;
 
-use lunfs_tests::load::{Load, skeleton};
+use lunfs_tests::load::{Load, create_skeleton};
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [dir, seed, operations] = &args[..] else { panic!("usage: load DIR SEED OPERATIONS") };
     let dir = PathBuf::from(dir);
-    let histories = skeleton(&dir, 4);
+    let histories = create_skeleton(&dir, 4);
     let load = Load::start(histories, seed.parse().expect("a number"), &dir, u64::MAX);
     load.wait_for(operations.parse().expect("a number"));
     // The caller kills the daemon when it reads this line, so errors are expected from here on.

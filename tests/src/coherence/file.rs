@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, Timespec, Timestamps, XattrFlags};
 
-use super::end::SizeUser;
-use super::order::Operation;
+use super::eof::SizeUser;
+use super::linearize::Operation;
 use crate::mapping::Mapping;
 use crate::need;
 use crate::rng::Rng;
@@ -87,7 +87,7 @@ const APPENDED_BYTES: usize = 700;
 const MAPPED: (usize, usize) = (10_000, 4104);
 
 /// Creates the file of a register, with the value 0.
-pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
+pub(super) fn create(part: Part, path: &Path) -> io::Result<()> {
     let file = File::create_new(path)?;
     match part {
         Part::Record(record) => file.write_all_at(&bytes(0, RECORDS[record].1), RECORDS[record].0),
@@ -105,13 +105,13 @@ pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
 
 /// One worker's open file.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenRegister {
     file: File,
     mapping: Option<Mapping>,
     path: PathBuf,
 }
 
-impl Open {
+impl OpenRegister {
     pub(super) fn new(part: Part, path: &Path, reads_only: bool) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         options.read(true).write(!reads_only).append(part == Part::Appended && !reads_only);
@@ -152,7 +152,7 @@ impl Open {
             (false, None) if part == Part::Size && rng.chance(30) => {
                 SizeUser::SeekEnd.end_of(&self.file, 0, scratch).map(FileOp::Seen)
             }
-            (false, None) => self.see(part).map(FileOp::Seen),
+            (false, None) => self.get(part).map(FileOp::Seen),
         }
     }
 
@@ -203,7 +203,7 @@ impl Open {
         Ok(FileOp::Set(id))
     }
 
-    fn see(&self, part: Part) -> io::Result<u64> {
+    fn get(&self, part: Part) -> io::Result<u64> {
         Ok(match part {
             Part::Record(record) => {
                 let (at, len) = RECORDS[record];

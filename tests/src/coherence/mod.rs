@@ -6,17 +6,17 @@ use std::path::Path;
 use std::time::Instant;
 
 pub mod counter;
-mod end;
+mod eof;
 mod file;
+mod linearize;
 mod names;
-mod order;
-mod player;
+mod workload;
 
-pub use end::SizeUser;
+pub use eof::SizeUser;
 pub use file::FileOp;
+pub use linearize::{Event, Operation, check};
 pub use names::NamesOp;
-pub use order::{Event, Operation, check};
-pub use player::{Play, play};
+pub use workload::{Workload, run_workload};
 
 /// Nanoseconds since the start of a run: one clock for all nodes, which share a machine.
 #[derive(Debug, Clone, Copy)]

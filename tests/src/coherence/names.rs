@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::order::Operation;
+use super::linearize::Operation;
 use crate::rng::Rng;
 
 /// The number of shared names.
@@ -23,7 +23,7 @@ type State = [u64; NAMES];
 #[derive(Debug, Clone)]
 pub enum NamesOp {
     /// Creates a link with this value; false if the name existed.
-    Make(usize, u64, bool),
+    Create(usize, u64, bool),
     /// Removes the name; false if it did not exist.
     Remove(usize, bool),
     /// Moves the link to the private name, and finds this value; 0 if the name did not exist.
@@ -36,7 +36,7 @@ pub enum NamesOp {
     /// and nothing has changed.
     Swap(usize, u64, u64),
     /// Reads the value of the name.
-    Look(usize, u64),
+    Lookup(usize, u64),
     /// Whether readdir returned the name.
     Listed(usize, bool),
 }
@@ -46,15 +46,15 @@ impl Operation for NamesOp {
 
     fn after(&self, state: &State) -> Option<State> {
         let mut after = *state;
-        let was_so = match *self {
-            Self::Make(name, id, went) | Self::PutNew(name, id, went) => {
+        let is_consistent = match *self {
+            Self::Create(name, id, succeeded) | Self::PutNew(name, id, succeeded) => {
                 let can = state[name] == 0;
                 if can {
                     after[name] = id;
                 }
-                can == went
+                can == succeeded
             }
-            Self::Remove(name, went) => (std::mem::take(&mut after[name]) != 0) == went,
+            Self::Remove(name, succeeded) => (std::mem::take(&mut after[name]) != 0) == succeeded,
             Self::Take(name, id) => std::mem::take(&mut after[name]) == id,
             Self::Put(name, id) => {
                 after[name] = id;
@@ -66,69 +66,69 @@ impl Operation for NamesOp {
                 }
                 state[name] == found
             }
-            Self::Look(name, id) => state[name] == id,
-            Self::Listed(name, is_there) => (state[name] != 0) == is_there,
+            Self::Lookup(name, id) => state[name] == id,
+            Self::Listed(name, exists) => (state[name] != 0) == exists,
         };
-        was_so.then_some(after)
+        is_consistent.then_some(after)
     }
 }
 
 /// One worker's state in one directory.
 #[derive(Debug)]
-pub(super) struct Hand {
+pub(super) struct NameWorker {
     dir: PathBuf,
     /// Its private name; `held` is the value of the link there.
     name: PathBuf,
-    has: Option<u64>,
+    held: Option<u64>,
 }
 
-impl Hand {
+impl NameWorker {
     pub(super) fn new(dir: PathBuf, worker: usize) -> Self {
-        Self { name: dir.join(format!("hand{worker}")), dir, has: None }
+        Self { name: dir.join(format!("hand{worker}")), dir, held: None }
     }
 
     /// Runs a random operation. `id` is a unique value.
     pub(super) fn act(&mut self, rng: &mut Rng, id: u64) -> io::Result<Vec<NamesOp>> {
         let name = rng.below(NAMES as u64) as usize;
         let path = self.dir.join(format!("name{name}"));
-        let done = match (rng.below(10), self.has) {
-            (0..=3, Some(has)) => self.give(rng, name, &path, has)?,
+        let done = match (rng.below(10), self.held) {
+            (0..=3, Some(held)) => self.put_held(rng, name, &path, held)?,
             (0 | 1, None) => {
                 let made = rustix::fs::symlinkat(id.to_string(), CWD, &path);
-                NamesOp::Make(name, id, went(made, Errno::EXIST)?)
+                NamesOp::Create(name, id, succeeded(made, Errno::EXIST)?)
             }
             (2 | 3, None) => {
-                let taken = went(rustix::fs::rename(&path, &self.name), Errno::NOENT)?;
-                self.has = if taken { Some(target(&self.name)?) } else { None };
-                NamesOp::Take(name, self.has.unwrap_or(0))
+                let taken = succeeded(rustix::fs::rename(&path, &self.name), Errno::NOENT)?;
+                self.held = if taken { Some(target(&self.name)?) } else { None };
+                NamesOp::Take(name, self.held.unwrap_or(0))
             }
-            (4, _) => NamesOp::Remove(name, went(rustix::fs::unlink(&path), Errno::NOENT)?),
+            (4, _) => NamesOp::Remove(name, succeeded(rustix::fs::unlink(&path), Errno::NOENT)?),
             (5 | 6, _) => return self.list(),
-            _ => NamesOp::Look(name, target(&path)?),
+            _ => NamesOp::Lookup(name, target(&path)?),
         };
         Ok(vec![done])
     }
 
-    fn give(&mut self, rng: &mut Rng, name: usize, path: &Path, has: u64) -> io::Result<NamesOp> {
+    fn put_held(&mut self, rng: &mut Rng, name: usize, path: &Path, held: u64) -> io::Result<NamesOp> {
         let rename = |flags| renameat_with(CWD, &self.name, CWD, path, flags);
         Ok(match rng.below(3) {
             0 => {
                 rename(RenameFlags::empty())?;
-                self.has = None;
-                NamesOp::Put(name, has)
+                self.held = None;
+                NamesOp::Put(name, held)
             }
             1 => {
-                let put = went(rename(RenameFlags::NOREPLACE), Errno::EXIST)?;
-                self.has = self.has.filter(|_| !put);
-                NamesOp::PutNew(name, has, put)
+                let put = succeeded(rename(RenameFlags::NOREPLACE), Errno::EXIST)?;
+                self.held = self.held.filter(|_| !put);
+                NamesOp::PutNew(name, held, put)
             }
             _ => {
-                let swapped = went(rename(RenameFlags::EXCHANGE), Errno::NOENT)?;
+                let swapped = succeeded(rename(RenameFlags::EXCHANGE), Errno::NOENT)?;
                 let found = if swapped { target(&self.name)? } else { 0 };
                 if swapped {
-                    self.has = Some(found);
+                    self.held = Some(found);
                 }
-                NamesOp::Swap(name, has, found)
+                NamesOp::Swap(name, held, found)
             }
         })
     }
@@ -143,7 +143,7 @@ impl Hand {
                 assert!(!std::mem::replace(&mut listed[name], true), "name{name} is listed twice");
             }
         }
-        Ok(listed.into_iter().enumerate().map(|(name, is_there)| NamesOp::Listed(name, is_there)).collect())
+        Ok(listed.into_iter().enumerate().map(|(name, exists)| NamesOp::Listed(name, exists)).collect())
     }
 }
 
@@ -157,7 +157,7 @@ fn target(path: &Path) -> io::Result<u64> {
 }
 
 /// Whether the call succeeded. Any error other than `refused` is returned.
-fn went(result: rustix::io::Result<()>, refused: Errno) -> io::Result<bool> {
+fn succeeded(result: rustix::io::Result<()>, refused: Errno) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),
         Err(error) if error == refused => Ok(false),

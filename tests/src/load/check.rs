@@ -29,13 +29,13 @@ pub enum FoundEntry {
 }
 
 /// The tree that was found, by path relative to the root.
-pub type Found = BTreeMap<String, FoundEntry>;
+pub type FoundTree = BTreeMap<String, FoundEntry>;
 
 /// Reads everything below `root`.
 #[track_caller]
 #[must_use]
-pub fn read_found(root: &Path) -> Found {
-    let mut found = Found::new();
+pub fn read_found(root: &Path) -> FoundTree {
+    let mut found = FoundTree::new();
     let mut todo = vec![String::new()];
     while let Some(dir) = todo.pop() {
         let path = root.join(&dir);
@@ -74,7 +74,7 @@ pub(super) type State = (Names, BTreeMap<FileId, Vec<u8>>);
 ///
 /// # Errors
 /// The differences from the closest state that the history allows.
-pub(super) fn check(history: &History, found: &Found, rules: Rules) -> Result<State, Vec<String>> {
+pub(super) fn check(history: &History, found: &FoundTree, rules: Rules) -> Result<State, Vec<String>> {
     let mine: BTreeMap<&str, &FoundEntry> =
         found.iter().filter(|(path, _)| history.owns(path)).map(|(path, entry)| (path.as_str(), entry)).collect();
     let mut names = history.synced.clone();
@@ -214,13 +214,13 @@ fn explain(state: &FileState, content: &[u8], rules: Rules) -> Result<(), String
         let base = state.base.len();
         return Err(format!("{found} bytes long; {base} were promised, and since then: {:?}", state.changes));
     }
-    let promised = &state.base;
+    let durable = &state.base;
     for (index, byte) in content.iter().enumerate() {
-        if promised.get(index) == Some(byte) {
+        if durable.get(index) == Some(byte) {
             continue;
         }
         let at = index as u64;
-        let zero_is_fine = at >= zero_from || (rules.unsynced_may_be_zero && index >= promised.len());
+        let zero_is_fine = at >= zero_from || (rules.unsynced_may_be_zero && index >= durable.len());
         if *byte == 0 && zero_is_fine {
             continue;
         }
@@ -231,7 +231,7 @@ fn explain(state: &FileState, content: &[u8], rules: Rules) -> Result<(), String
         if !state.changes.iter().any(written) {
             return Err(format!(
                 "byte {at} is {byte:#04x}; promised was {:02x?}, and nothing later wrote that ({:?})",
-                promised.get(index),
+                durable.get(index),
                 state.changes
             ));
         }

@@ -18,7 +18,7 @@ fn file(ino: u64, content: Vec<u8>) -> FoundEntry {
     FoundEntry::File { ino, nlink: 1, mode: 0o644, content }
 }
 
-fn found(entries: &[(&str, FoundEntry)]) -> Found {
+fn found(entries: &[(&str, FoundEntry)]) -> FoundTree {
     entries.iter().map(|(path, entry)| ((*path).to_owned(), entry.clone())).collect()
 }
 
@@ -76,7 +76,7 @@ fn a_file_that_was_never_synced_may_be_missing_and_may_not_hold_foreign_bytes() 
 }
 
 #[test]
-fn an_fsync_promises_the_operations_before_it() {
+fn an_fsync_makes_earlier_operations_durable() {
     let mut history = History::new(0);
     create(&mut history, "t0/a", 5);
     create(&mut history, "t0/b", 6);
@@ -88,7 +88,7 @@ fn an_fsync_promises_the_operations_before_it() {
 }
 
 #[test]
-fn an_fsync_does_not_promise_what_came_after_the_last_touch_of_its_inode() {
+fn an_fsync_does_not_cover_operations_after_the_last_change_of_its_inode() {
     let mut history = History::new(0);
     create(&mut history, "t0/a", 5);
     create(&mut history, "t0/b", 6);
@@ -124,7 +124,7 @@ fn a_rename_is_atomic_and_in_order() {
 }
 
 #[test]
-fn an_operation_under_way_may_or_may_not_have_happened() {
+fn an_operation_in_flight_may_or_may_not_have_happened() {
     let mut history = History::new(0);
     create(&mut history, "t0/a", 5);
     history.inode_acknowledged(Key::File(5));
@@ -158,7 +158,7 @@ fn links_share_an_inode_and_count() {
 }
 
 #[test]
-fn a_hole_reads_as_zeroes_and_a_cut_stays_cut() {
+fn a_hole_reads_as_zeroes_and_an_unknown_size_is_refused() {
     let mut history = synced_then_appended();
     history.inode_acknowledged(Key::File(5));
     history.begin_change(5, Change::Truncate { to: 100 });
@@ -174,7 +174,7 @@ fn a_hole_reads_as_zeroes_and_a_cut_stays_cut() {
 }
 
 #[test]
-fn a_directory_moves_with_all_that_is_in_it() {
+fn a_renamed_directory_keeps_its_entries() {
     let mut history = History::new(0);
     history.begin(Event::Mkdir { path: "t0/d".into(), dir: 7 });
     history.done();
@@ -191,7 +191,7 @@ fn a_directory_moves_with_all_that_is_in_it() {
 }
 
 #[test]
-fn a_link_is_promised_by_its_new_directory_and_not_by_the_old_one() {
+fn a_link_is_durable_after_fsync_of_its_new_directory_but_not_of_the_old_one() {
     let mut history = History::new(0);
     create(&mut history, "shared/t0-a", 5);
     history.begin(Event::Mkdir { path: "t0/d".into(), dir: 7 });

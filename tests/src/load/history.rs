@@ -61,7 +61,7 @@ impl FileState {
 
 /// An operation that was issued and has not returned.
 #[derive(Debug, Clone)]
-struct UnderWay {
+struct InFlight {
     /// The objects that it changes.
     keys: Vec<Key>,
     /// Its change of a file's content.
@@ -83,7 +83,7 @@ pub struct History {
     pub files: BTreeMap<FileId, FileState>,
     /// For each object, the sequence number of its last change.
     touched: BTreeMap<Key, u64>,
-    under_way: Option<UnderWay>,
+    in_flight: Option<InFlight>,
     /// A line for each operation since the last crash, to diagnose a failure.
     log: Vec<String>,
     next_number: u64,
@@ -101,7 +101,7 @@ impl History {
             now: Names::default(),
             files: BTreeMap::new(),
             touched: BTreeMap::new(),
-            under_way: None,
+            in_flight: None,
             log: Vec::new(),
             next_number: 1,
             next_id: (thread + 1) << 32,
@@ -184,7 +184,7 @@ impl History {
         }
         self.log.push(format!("{}: {event:?}", self.next_number));
         self.pending.push((self.next_number, event));
-        self.under_way = Some(UnderWay { keys, change: None });
+        self.in_flight = Some(InFlight { keys, change: None });
     }
 
     /// Records a change of content before it is issued.
@@ -200,12 +200,12 @@ impl History {
         let keys = if resizes { vec![Key::File(file)] } else { vec![] };
         self.log.push(format!("{}: file {file}: {change:?}, was {size} bytes long", self.next_number));
         self.pending.push((self.next_number, Event::Size));
-        self.under_way = Some(UnderWay { keys, change: Some((file, change)) });
+        self.in_flight = Some(InFlight { keys, change: Some((file, change)) });
     }
 
     /// Records that the operation in flight has succeeded.
     pub fn done(&mut self) {
-        let UnderWay { keys, change } = self.under_way.take().expect("something was begun");
+        let InFlight { keys, change } = self.in_flight.take().expect("something was begun");
         if let Some((file, change)) = change {
             self.files.get_mut(&file).unwrap().apply(change);
         }
@@ -241,15 +241,15 @@ impl History {
 
     /// Treats every operation that has returned as durable, for a thread whose node has not crashed.
     pub fn all_acknowledged(&mut self) {
-        let answered = self.pending.len() - usize::from(self.under_way.is_some());
-        for (_, event) in self.pending.drain(..answered) {
+        let returned = self.pending.len() - usize::from(self.in_flight.is_some());
+        for (_, event) in self.pending.drain(..returned) {
             self.synced.apply(&event);
         }
-        let under_way = self.under_way.as_ref().and_then(|under_way| under_way.change);
+        let in_flight = self.in_flight.as_ref().and_then(|in_flight| in_flight.change);
         for (file, state) in &mut self.files {
             state.base.clone_from(&state.current);
             state.changes =
-                under_way.iter().filter(|(changed, _)| changed == file).map(|(_, change)| *change).collect();
+                in_flight.iter().filter(|(changed, _)| changed == file).map(|(_, change)| *change).collect();
         }
     }
 
@@ -264,7 +264,7 @@ impl History {
         self.log.clear();
         self.pending.clear();
         self.touched.clear();
-        self.under_way = None;
+        self.in_flight = None;
         self.next_number += 1;
         self.files = contents
             .into_iter()

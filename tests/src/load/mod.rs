@@ -19,8 +19,8 @@ mod names;
 mod round;
 mod worker;
 
-pub use check::{Found, FoundEntry, Rules, read_found};
+pub use check::{FoundEntry, FoundTree, Rules, read_found};
 pub use history::{Change, FileId, FileState, History, Key};
 pub use names::{Event, Names, Node};
-pub use round::{Load, adopt, skeleton};
+pub use round::{Load, check_recovered, create_skeleton};
 pub use worker::{Shared, Worker};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use super::check::{Found, FoundEntry, Rules, check};
+use super::check::{FoundEntry, FoundTree, Rules, check};
 use super::history::History;
 use super::worker::{Shared, Worker};
 use crate::watchdog;
@@ -18,7 +18,7 @@ pub struct Load {
 
 /// Creates and syncs the directories that the threads work in. Call it once, on an empty volume.
 #[track_caller]
-pub fn skeleton(root: &Path, threads: u64) -> Vec<History> {
+pub fn create_skeleton(root: &Path, threads: u64) -> Vec<History> {
     let make =
         |name: &str| std::fs::create_dir(root.join(name)).unwrap_or_else(|error| panic!("mkdir {name}: {error}"));
     make("shared");
@@ -85,7 +85,7 @@ impl Load {
 /// # Panics
 /// When a guarantee is violated, with all differences.
 #[track_caller]
-pub fn adopt(histories: &mut [History], found: &Found, rules: Rules) {
+pub fn check_recovered(histories: &mut [History], found: &FoundTree, rules: Rules) {
     let mut wrong = Vec::new();
     for history in histories.iter_mut() {
         if found.get(&history.own()) != Some(&FoundEntry::Dir) {

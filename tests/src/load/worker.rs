@@ -100,7 +100,7 @@ impl<'a> Worker<'a> {
         self.root.join(path)
     }
 
-    fn saying(&mut self, what: &str, path: &str) {
+    fn note_call(&mut self, what: &str, path: &str) {
         self.at = format!("{what} {path}");
     }
 
@@ -114,7 +114,7 @@ impl<'a> Worker<'a> {
     }
 
     /// A random directory for a new entry; the shared one in 40% of the cases.
-    fn a_dir(&mut self) -> String {
+    fn random_dir(&mut self) -> String {
         let dirs = self.paths(|node| matches!(node, Node::Dir(_)));
         if self.rng.chance(40) {
             return "shared".to_owned();
@@ -125,7 +125,7 @@ impl<'a> Worker<'a> {
 
     /// An unused path.
     fn new_path(&mut self) -> String {
-        let dir = self.a_dir();
+        let dir = self.random_dir();
         let id = self.history.new_id() & 0xFFFF_FFFF;
         let padding = if self.rng.chance(10) { "x".repeat(self.rng.below(200) as usize) } else { String::new() };
         match dir.as_str() {
@@ -138,7 +138,7 @@ impl<'a> Worker<'a> {
         self.history.now.paths.iter().filter(|(_, node)| wanted(node)).map(|(path, _)| path.clone()).collect()
     }
 
-    fn a_file(&mut self) -> Option<(String, FileId)> {
+    fn random_file(&mut self) -> Option<(String, FileId)> {
         let files = self.paths(|node| matches!(node, Node::File(_)));
         let path = self.rng.pick(&files)?.clone();
         let Node::File(file) = self.history.now.paths[&path] else { return None };
@@ -150,7 +150,7 @@ impl<'a> Worker<'a> {
     }
 
     /// A realistic length: mostly small, often at a block boundary.
-    fn a_length(&mut self) -> u64 {
+    fn random_length(&mut self) -> u64 {
         match self.rng.below(10) {
             0..=3 => self.rng.within(1..3000),
             4..=5 => 4096 * self.rng.within(1..9),
@@ -165,7 +165,7 @@ impl<'a> Worker<'a> {
         if let Some(at) = self.open.iter().position(|(id, _)| *id == file) {
             return Ok(self.open.swap_remove(at).1);
         }
-        self.saying("open", path);
+        self.note_call("open", path);
         OpenOptions::new().read(true).write(true).open(self.full(path))
     }
 
@@ -198,7 +198,7 @@ impl<'a> Worker<'a> {
         let handle = self.create_at(&path)?;
         let Node::File(file) = self.history.now.paths[&path] else { unreachable!("just created") };
         if self.rng.chance(80) {
-            let len = self.a_length();
+            let len = self.random_length();
             self.write_data(&handle, file, 0, len)?;
         }
         self.keep(file, handle);
@@ -219,41 +219,41 @@ impl<'a> Worker<'a> {
     }
 
     fn append(&mut self) -> io::Result<()> {
-        let Some((path, file)) = self.a_file() else { return self.create() };
+        let Some((path, file)) = self.random_file() else { return self.create() };
         let size = self.size(file);
         if size > SIZE_MAX {
             return self.truncate_to(&path, file, 0);
         }
         let handle = self.open(&path, file)?;
         // Leave a gap at times, so that writes make holes too.
-        let gap = if self.rng.chance(10) { self.a_length() } else { 0 };
-        let len = self.a_length();
+        let gap = if self.rng.chance(10) { self.random_length() } else { 0 };
+        let len = self.random_length();
         self.write_data(&handle, file, size + gap, len)?;
         self.keep(file, handle);
         Ok(())
     }
 
     fn overwrite(&mut self) -> io::Result<()> {
-        let Some((path, file)) = self.a_file() else { return self.create() };
+        let Some((path, file)) = self.random_file() else { return self.create() };
         let size = self.size(file);
         if size == 0 {
             return self.append();
         }
         let handle = self.open(&path, file)?;
         let at = self.rng.below(size);
-        let len = self.a_length().min(size - at);
+        let len = self.random_length().min(size - at);
         self.write_data(&handle, file, at, len)?;
         self.keep(file, handle);
         Ok(())
     }
 
     fn truncate(&mut self) -> io::Result<()> {
-        let Some((path, file)) = self.a_file() else { return self.create() };
+        let Some((path, file)) = self.random_file() else { return self.create() };
         let size = self.size(file);
         let to = match self.rng.below(3) {
             0 => 0,
             1 => self.rng.below(size + 1),
-            _ => (size + self.a_length()).min(SIZE_MAX),
+            _ => (size + self.random_length()).min(SIZE_MAX),
         };
         self.truncate_to(&path, file, to)
     }
@@ -323,7 +323,7 @@ impl<'a> Worker<'a> {
     }
 
     fn link(&mut self) -> io::Result<()> {
-        let Some((from, _)) = self.a_file() else { return self.create() };
+        let Some((from, _)) = self.random_file() else { return self.create() };
         let to = self.new_path();
         let (old, new) = (self.full(&from), self.full(&to));
         self.change_names(Event::Link { from, to }, |_| std::fs::hard_link(old, new))
@@ -352,7 +352,7 @@ impl<'a> Worker<'a> {
     }
 
     fn chmod(&mut self) -> io::Result<()> {
-        let Some((path, file)) = self.a_file() else { return self.create() };
+        let Some((path, file)) = self.random_file() else { return self.create() };
         let mode = *self.rng.pick(&[0o600, 0o755, 0o444, 0o1644]).unwrap();
         let full = self.full(&path);
         self.change_names(Event::Chmod { file, mode }, |_| {
@@ -362,11 +362,11 @@ impl<'a> Worker<'a> {
 
     /// Saves a file as editors do: writes a new file, syncs it, renames it over the old one, and syncs the directory.
     fn replace(&mut self) -> io::Result<()> {
-        let Some((old, _)) = self.a_file() else { return self.create() };
+        let Some((old, _)) = self.random_file() else { return self.create() };
         let new = self.new_path();
         let handle = self.create_at(&new)?;
         let Node::File(file) = self.history.now.paths[&new] else { unreachable!("just created") };
-        let len = self.a_length();
+        let len = self.random_length();
         self.write_data(&handle, file, 0, len)?;
         self.sync_file(&handle, file)?;
         let (from, to) = (self.full(&new), self.full(&old));
@@ -377,15 +377,15 @@ impl<'a> Worker<'a> {
 
     /// Writes with `O_SYNC` to a file whose other content is durable already, so that all of it is durable afterwards.
     fn write_synchronously(&mut self) -> io::Result<()> {
-        let Some((path, file)) = self.a_file() else { return self.create() };
+        let Some((path, file)) = self.random_file() else { return self.create() };
         if !self.history.files[&file].changes.is_empty() {
             let handle = self.open(&path, file)?;
             self.sync_file(&handle, file)?;
         }
         let size = self.size(file);
         let at = if size > SIZE_MAX || self.rng.chance(50) { self.rng.below(size.max(1)) } else { size };
-        let len = self.a_length();
-        self.saying("open with O_SYNC", &path);
+        let len = self.random_length();
+        self.note_call("open with O_SYNC", &path);
         let sync = rustix::fs::OFlags::SYNC.bits() as i32;
         let handle = OpenOptions::new().write(true).custom_flags(sync).open(self.full(&path))?;
         self.write_data(&handle, file, at, len)?;
@@ -403,7 +403,7 @@ impl<'a> Worker<'a> {
     }
 
     fn fsync(&mut self) -> io::Result<()> {
-        let Some((path, file)) = self.a_file() else { return self.create() };
+        let Some((path, file)) = self.random_file() else { return self.create() };
         let handle = self.open(&path, file)?;
         self.sync_file(&handle, file)?;
         self.keep(file, handle);
@@ -411,9 +411,9 @@ impl<'a> Worker<'a> {
     }
 
     fn fdatasync(&mut self) -> io::Result<()> {
-        let Some((path, file)) = self.a_file() else { return self.create() };
+        let Some((path, file)) = self.random_file() else { return self.create() };
         let handle = self.open(&path, file)?;
-        self.saying("fdatasync", &path);
+        self.note_call("fdatasync", &path);
         handle.sync_data()?;
         // fdatasync guarantees content and size, but nothing about names.
         self.history.content_acknowledged(file);
@@ -423,12 +423,12 @@ impl<'a> Worker<'a> {
     }
 
     fn fsync_dir(&mut self) -> io::Result<()> {
-        let dir = self.a_dir();
+        let dir = self.random_dir();
         self.sync_dir(&dir)
     }
 
     fn sync_dir(&mut self, dir: &str) -> io::Result<()> {
-        self.saying("fsync of directory", dir);
+        self.note_call("fsync of directory", dir);
         File::open(self.full(dir))?.sync_all()?;
         let key = self.history.dir_key(dir);
         self.history.inode_acknowledged(key);

@@ -130,9 +130,9 @@ impl Thread {
         Ok(Vec::new())
     }
 
-    fn close(&mut self, is_meant: impl Fn(&Descriptor) -> bool) {
-        self.files.retain(|file, _| !is_meant(file));
-        self.mappings.retain(|file, _| !is_meant(file));
+    fn close(&mut self, selects: impl Fn(&Descriptor) -> bool) {
+        self.files.retain(|file, _| !selects(file));
+        self.mappings.retain(|file, _| !selects(file));
     }
 }
 

@@ -15,7 +15,7 @@ use crate::command::{Outcome, finish, run};
 use crate::need;
 use crate::nodes::{Io, Nodes};
 use crate::scratch::{Guard, Leftover, Scratch, forget, remember};
-use crate::volume::{LoopDevice, Volume, called};
+use crate::volume::{LoopDevice, Volume, binary_named};
 
 pub(super) const SLOW: Io = Io::Slow(Duration::from_millis(1));
 /// The volume can grow into the rest.
@@ -142,8 +142,8 @@ impl Cluster {
     /// Runs the checkers on the unmounted volume.
     pub(super) fn check(&self) {
         self.report.check_daemon_log();
-        self.volume.assert_sound();
-        self.require_success(&run(called("fsck.lunfs"), ["-fn".as_ref(), self.volume.image()]));
+        self.volume.assert_consistent();
+        self.require_success(&run(binary_named("fsck.lunfs"), ["-fn".as_ref(), self.volume.image()]));
         let only_directories = (!self.has_quotas()).then_some("--dir");
         let words = ["quota", self.volume.image().to_str().unwrap(), "check"].into_iter().chain(only_directories);
         self.require_success(&run(need::lunfs(), words));

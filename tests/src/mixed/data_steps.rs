@@ -314,7 +314,7 @@ impl Worker {
     }
 
     /// Checks the data files after a crash of this worker's node, and updates the model to their state.
-    pub(super) fn adopt_files(&mut self) -> Step {
+    pub(super) fn check_files_after_crash(&mut self) -> Step {
         for (file, spec) in FILES.iter().enumerate() {
             self.subject = Some(file);
             // The kernel reports a failed writeback of a mapping once, and the daemon a lost change.
@@ -334,7 +334,7 @@ impl Worker {
             if let Err(reason) = verdict {
                 self.fail(&format!("after the crash, {reason}"));
             }
-            self.file(file).adopt(self.node, found);
+            self.file(file).reset_after_crash(self.node, found);
         }
         Ok(())
     }

@@ -61,7 +61,7 @@ impl Event {
 
 /// Asserts that a step of the main thread was not skipped: no crash is in progress when that thread uses a worker, and
 /// no other worker conflicts with it.
-pub(super) fn done(step: Step) {
+pub(super) fn assert_done(step: Step) {
     assert!(step.is_ok());
 }
 
@@ -132,8 +132,8 @@ impl<'a> Operator<'a> {
     pub(super) fn verify(&mut self) {
         self.pause_all();
         for crew in self.crews.iter_mut().flatten() {
-            done(crew.pause().verify_files());
-            done(crew.pause().verify_names());
+            assert_done(crew.pause().verify_files());
+            assert_done(crew.pause().verify_names());
         }
     }
 
@@ -254,8 +254,8 @@ impl<'a> Operator<'a> {
         self.cluster.try_lunfs("the operator", node, "sync DIR");
         self.cluster.lunfs(node, "sync DIR");
         self.open(node, options);
-        done(self.crew(node).pause().adopt_files());
-        done(self.crew(0).pause().remove_unsynced_names(node));
+        assert_done(self.crew(node).pause().check_files_after_crash());
+        assert_done(self.crew(0).pause().remove_unsynced_names(node));
         self.verify();
     }
 }

@@ -230,7 +230,7 @@ impl DataFile {
     }
 
     /// Continues from the content that a crash of `node` has left.
-    pub(super) fn adopt(&mut self, node: usize, bytes: Vec<u8>) {
+    pub(super) fn reset_after_crash(&mut self, node: usize, bytes: Vec<u8>) {
         self.bytes = bytes;
         self.unsynced.retain(|change| change.claim.node != node);
         self.resizes += 1;

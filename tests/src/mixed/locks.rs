@@ -5,7 +5,7 @@ use super::worker::{Skipped, Step, Worker};
 use super::{FILES, LOCK_FILE};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct HeldLock {
     node: usize,
     worker: usize,
     /// The node has `locks=local`.
@@ -14,7 +14,7 @@ pub(super) struct Held {
     lock: Lock,
 }
 
-impl Held {
+impl HeldLock {
     fn conflicts(&self, other: &Self) -> bool {
         let (one, another) = (self.lock, other.lock);
         let overlaps = match (one.kind, another.kind) {
@@ -41,7 +41,8 @@ impl Worker {
         // `O_NOCTTY` keeps the descriptor apart from those of other operations.
         let flags = libc::O_NOCTTY | if is_writable { libc::O_RDWR } else { libc::O_RDONLY };
         let opened = Descriptor { path: path.into(), flags };
-        let held = Held { node: self.node, worker: self.index, is_local: self.options.has("locks=local"), path, lock };
+        let held =
+            HeldLock { node: self.node, worker: self.index, is_local: self.options.has("locks=local"), path, lock };
         let step = self.hold(&opened, &held);
         if step.is_ok() && self.rng.chance(50) {
             return self
@@ -57,7 +58,7 @@ impl Worker {
         self.send(&Call::Close(Descriptor { path: path.into(), flags }), &[]);
     }
 
-    fn hold(&mut self, opened: &Descriptor, held: &Held) -> Step {
+    fn hold(&mut self, opened: &Descriptor, held: &HeldLock) -> Step {
         let waits = self.rng.chance(70);
         let call = Call::Lock { file: opened.clone(), lock: held.lock, waits };
         self.try_call(&call, &[], if waits { &[] } else { &[libc::EAGAIN] })?.map_err(|_| Skipped::Unsuited)?;

@@ -40,7 +40,7 @@ use call::{Call, EntryKind};
 use cluster::Cluster;
 use content::Content;
 pub use events::Event;
-use events::{Operator, done};
+use events::{Operator, assert_done};
 use file::DataFile;
 use names::Names;
 use options::Options;
@@ -84,7 +84,7 @@ struct Model {
     has_io_uring: bool,
     files: Vec<Mutex<DataFile>>,
     names: Mutex<Names>,
-    locks: Mutex<Vec<locks::Held>>,
+    locks: Mutex<Vec<locks::HeldLock>>,
     profile: Mutex<Arc<Profile>>,
     /// The options of the nodes that accept commands. Locked while one runs.
     mounts: [Mutex<Option<Options>>; NODES_MAX],
@@ -220,7 +220,7 @@ pub fn run(seed: u64, plan: Plan, agent: &Path) {
     let model = Arc::new(Model::new(&cluster, agent, &mut rng));
     let mut operator = Operator::new(&cluster, &model, rng.fork());
     operator.open(0, first);
-    done(create_files(operator.crew(0).pause()));
+    assert_done(create_files(operator.crew(0).pause()));
     cluster.lunfs(0, "sync DIR");
     for node in 1..cluster.hosts.len() {
         operator.mount(node, Options::draw(&mut rng));

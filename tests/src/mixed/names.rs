@@ -122,7 +122,7 @@ impl Worker {
     }
 
     /// Claims for reading each of `slots` that no worker is changing, while `read` runs.
-    fn look<T>(&self, slots: &[usize], look: impl FnOnce(&[(usize, Option<Arc<Inode>>)]) -> T) -> T {
+    fn with_read_claims<T>(&self, slots: &[usize], read: impl FnOnce(&[(usize, Option<Arc<Inode>>)]) -> T) -> T {
         let mut names = self.model.names.lock();
         let mut claimed = Vec::new();
         for slot in slots {
@@ -132,7 +132,7 @@ impl Worker {
             }
         }
         drop(names);
-        let result = look(&claimed);
+        let result = read(&claimed);
         for (slot, _) in claimed {
             self.model.names.lock().slots[slot].readers -= 1;
         }
@@ -223,13 +223,13 @@ impl Worker {
 
     pub(super) fn inspect(&mut self) -> Step {
         let slots = [(); 3].map(|()| self.rng.index(NAMES));
-        self.look(&slots, |claimed| self.check_entries(claimed))
+        self.with_read_claims(&slots, |claimed| self.check_entries(claimed))
     }
 
     /// Checks that an open file keeps its content, even if it is renamed or unlinked.
     pub(super) fn hold_open(&mut self) -> Step {
         let slots = [(); 6].map(|()| self.rng.index(NAMES));
-        let (file, inode) = self.look(&slots, |claimed| {
+        let (file, inode) = self.with_read_claims(&slots, |claimed| {
             let found = claimed.iter().find(|(_, inode)| is_kind(inode.as_ref(), EntryKind::File));
             let (slot, inode) = found.ok_or(Skipped::Unsuited)?;
             let file = Descriptor { path: path(*slot), flags: libc::O_RDONLY };
@@ -243,7 +243,7 @@ impl Worker {
     }
 
     fn check_listing(&self, directory: usize, slots: &[usize], stats: bool) -> Step {
-        self.look(slots, |claimed| {
+        self.with_read_claims(slots, |claimed| {
             let call = Call::List { path: DIRECTORIES[directory].into(), stats };
             let listing = String::from_utf8(self.call(&call, &[])?).unwrap();
             let found: Vec<&str> = listing.split_terminator('/').collect();
@@ -276,7 +276,7 @@ impl Worker {
         for directory in 0..DIRECTORIES.len() {
             let slots: Vec<usize> = (directory..NAMES).step_by(2).collect();
             self.check_listing(directory, &slots, false)?;
-            self.look(&slots, |claimed| self.check_entries(claimed))?;
+            self.with_read_claims(&slots, |claimed| self.check_entries(claimed))?;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use fuser::{Errno, ReplyData, ReplyEmpty, ReplyWrite};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use super::story::Story;
+use super::timeline::Timeline;
 
 /// How the disk treats the requests of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,16 +153,16 @@ struct State {
 /// One node's view of the shared disk: a file to open, with or without `O_DIRECT`, or to put under a loop device
 /// (`LoopDevice::attach(disk.path(), &["--direct-io=on"])`).
 pub struct Disk {
-    who: String,
+    label: String,
     path: PathBuf,
     image: Arc<Image>,
     state: Mutex<State>,
     changed: Condvar,
-    story: Arc<Story>,
+    timeline: Arc<Timeline>,
 }
 
 impl Disk {
-    pub(super) fn new(who: String, path: PathBuf, image: Arc<Image>, story: Arc<Story>) -> Arc<Self> {
+    pub(super) fn new(label: String, path: PathBuf, image: Arc<Image>, timeline: Arc<Timeline>) -> Arc<Self> {
         let state = State {
             reads: Io::Works,
             writes: Io::Works,
@@ -173,7 +173,7 @@ impl Disk {
             accepts_discards: false,
             ended: false,
         };
-        let disk = Arc::new(Self { who, path, image, state: Mutex::new(state), changed: Condvar::new(), story });
+        let disk = Arc::new(Self { label, path, image, state: Mutex::new(state), changed: Condvar::new(), timeline });
         let slow = disk.clone();
         std::thread::spawn(move || slow.perform_when_due());
         disk
@@ -232,11 +232,11 @@ impl Disk {
         let mut state = self.state.lock();
         state.reads = reads.unwrap_or(state.reads);
         state.writes = writes.unwrap_or(state.writes);
-        self.story.tell(&self.who, &format!("disk: reads {:?}, writes {:?}", state.reads, state.writes));
-        let is_meant = |one: &mut Waiting| if one.request.is_read() { reads.is_some() } else { writes.is_some() };
-        let again: Vec<Waiting> = state.waiting.extract_if(.., is_meant).collect();
+        self.timeline.record(&self.label, &format!("disk: reads {:?}, writes {:?}", state.reads, state.writes));
+        let is_affected = |one: &mut Waiting| if one.request.is_read() { reads.is_some() } else { writes.is_some() };
+        let again: Vec<Waiting> = state.waiting.extract_if(.., is_affected).collect();
         for one in again {
-            self.treat(&mut state, one.pid, one.request);
+            self.dispatch(&mut state, one.pid, one.request);
         }
     }
 
@@ -254,22 +254,22 @@ impl Disk {
 
     /// Applies the writes that were held when their process was killed, regardless of the current mode. Without this
     /// call they never reach the disk. Returns their number.
-    pub fn land_late_writes(&self) -> usize {
+    pub fn apply_late_writes(&self) -> usize {
         let mut state = self.state.lock();
         let late = std::mem::take(&mut state.late);
         for (offset_bytes, data) in &late {
             self.image.write(*offset_bytes, data).expect("the image can be written");
         }
-        self.story.tell(&self.who, &format!("disk: {} late writes arrive", late.len()));
+        self.timeline.record(&self.label, &format!("disk: {} late writes arrive", late.len()));
         late.len()
     }
 
     /// Accepts a request from thread `pid` of the node.
-    pub(super) fn take(&self, pid: u32, request: Request) {
-        self.treat(&mut self.state.lock(), pid, request);
+    pub(super) fn submit(&self, pid: u32, request: Request) {
+        self.dispatch(&mut self.state.lock(), pid, request);
     }
 
-    fn treat(&self, state: &mut State, pid: u32, request: Request) {
+    fn dispatch(&self, state: &mut State, pid: u32, request: Request) {
         let bad = if request.is_read() { &state.bad_sectors } else { &state.unwritable };
         let due = match if request.is_read() { state.reads } else { state.writes } {
             _ if state.ended || bad.iter().any(|offset| request.covers(*offset)) => return request.fail(),
@@ -297,11 +297,11 @@ impl Disk {
 
     /// Fails the held requests of a killed process group, which cannot exit before they complete. Its writes are kept
     /// for `Disk::apply_late_writes`.
-    pub(super) fn forsake(&self, group: u32) {
+    pub(super) fn abandon_requests(&self, group: u32) {
         let mut state = self.state.lock();
-        let is_forsaken = |one: &mut Waiting| one.due.is_none() && !is_of_others(one.pid, group);
-        let forsaken: Vec<Waiting> = state.waiting.extract_if(.., is_forsaken).collect();
-        for mut one in forsaken {
+        let is_abandoned = |one: &mut Waiting| one.due.is_none() && !is_in_other_group(one.pid, group);
+        let abandoned: Vec<Waiting> = state.waiting.extract_if(.., is_abandoned).collect();
+        for mut one in abandoned {
             if let Request::Write { offset_bytes, data, .. } = &mut one.request {
                 state.late.push((*offset_bytes, std::mem::take(data)));
             }
@@ -322,7 +322,7 @@ impl Disk {
 
 /// Whether the thread exists and belongs to another process group. Kernel threads have no group: they work for a loop
 /// device.
-fn is_of_others(pid: u32, group: u32) -> bool {
+fn is_in_other_group(pid: u32, group: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The name may contain any character. After it come the state, the parent and the group.
     let of = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(2)?.parse::<u32>().ok());

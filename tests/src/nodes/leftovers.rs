@@ -29,13 +29,13 @@ fn is_orphaned(text: &str) -> bool {
 }
 
 /// Kills the processes whose mark `selects` accepts. Their descendants have inherited the mark.
-pub(super) fn kill_processes(is_meant: impl Fn(&str) -> bool) {
+pub(super) fn kill_processes(selects: impl Fn(&str) -> bool) {
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         let environment = std::fs::read(entry.path().join("environ")).unwrap_or_default();
         let mut variables = environment.split(|byte| *byte == 0).filter_map(|line| std::str::from_utf8(line).ok());
         let mark = variables.find_map(|line| line.strip_prefix(VARIABLE)?.strip_prefix('='));
-        if mark.is_some_and(&is_meant) {
+        if mark.is_some_and(&selects) {
             kill(pid);
         }
     }

@@ -42,7 +42,7 @@ mod leftovers;
 mod network;
 mod process;
 mod server;
-mod story;
+mod timeline;
 
 pub use disk::{Disk, Io};
 pub use network::Cut;
@@ -51,13 +51,13 @@ pub use process::Process;
 use disk::Image;
 use network::{Network, address};
 use server::{Server, file_name};
-use story::Story;
+use timeline::Timeline;
 
 /// A set of nodes, numbered from 0: `nodes[3]`, `nodes.iter()`, `nodes.len()`.
 pub struct Nodes {
     nodes: Vec<Node>,
     network: Arc<Network>,
-    story: Arc<Story>,
+    timeline: Arc<Timeline>,
     /// Identifies their processes, which have it in their environment.
     mark: String,
     // These are dropped last, in this order.
@@ -71,7 +71,7 @@ pub struct Node {
     mark: String,
     network: Arc<Network>,
     disk: Arc<Disk>,
-    story: Arc<Story>,
+    timeline: Arc<Timeline>,
 }
 
 impl Nodes {
@@ -84,29 +84,34 @@ impl Nodes {
         crate::mount::expect_evictions();
         leftovers::clear();
         let scratch = Scratch::new("nodes");
-        let (story, image) = (Arc::new(Story::new()), Arc::new(Image::open(image)));
+        let (timeline, image) = (Arc::new(Timeline::new()), Arc::new(Image::open(image)));
         let disks = scratch.path("disks");
-        let disk = |index| Disk::new(who(index), disks.join(file_name(index)), image.clone(), story.clone());
+        let disk = |index| Disk::new(node_label(index), disks.join(file_name(index)), image.clone(), timeline.clone());
         let all: Vec<Arc<Disk>> = (0..count).map(disk).collect();
         let server = Server::mount(&disks, all.clone());
         let network = Arc::new(Network::new(count));
         let mark = leftovers::next_mark();
-        let node =
-            |(index, disk)| Node { index, mark: mark.clone(), network: network.clone(), disk, story: story.clone() };
+        let node = |(index, disk)| Node {
+            index,
+            mark: mark.clone(),
+            network: network.clone(),
+            disk,
+            timeline: timeline.clone(),
+        };
         let nodes = all.into_iter().enumerate().map(node).collect();
-        Self { nodes, network, story, mark, _server: server, scratch }
+        Self { nodes, network, timeline, mark, _server: server, scratch }
     }
 
     /// Drops the packets that `cut` selects from now on, without an error for the sender.
     pub fn cut(&self, cut: Cut) {
         self.network.cut(cut);
-        self.story.tell("network", &format!("cut: {cut:?}"));
+        self.timeline.record("network", &format!("cut: {cut:?}"));
     }
 
     /// Undoes [`Nodes::cut`] with the same value. Other cuts stay.
     pub fn heal(&self, cut: Cut) {
         self.network.heal(cut);
-        self.story.tell("network", &format!("healed: {cut:?}"));
+        self.timeline.record("network", &format!("healed: {cut:?}"));
     }
 
     /// Undoes all cuts, and sets all disks to `Io::Works`.
@@ -121,7 +126,7 @@ impl Nodes {
 
     /// Adds a line to the timeline that is printed if the test fails.
     pub fn note(&self, what: &str) {
-        self.story.tell("test", what);
+        self.timeline.record("test", what);
     }
 }
 
@@ -136,7 +141,7 @@ impl Deref for Nodes {
 impl Drop for Nodes {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.story.print(&self.scratch.path("story"));
+            self.timeline.print(&self.scratch.path("story"));
         }
         leftovers::kill_processes(|mark| mark == self.mark);
     }
@@ -161,7 +166,7 @@ impl Node {
     #[must_use]
     pub fn run(&self, command: Command) -> Process {
         let network = self.network.host(self.index);
-        Process::start(command, &self.mark, who(self.index), network, self.disk.clone(), self.story.clone())
+        Process::start(command, &self.mark, node_label(self.index), network, self.disk.clone(), self.timeline.clone())
     }
 
     /// Runs `work` in this node's network namespace. A socket created there stays in that namespace, wherever it is
@@ -172,6 +177,6 @@ impl Node {
 }
 
 /// A node's name in messages.
-fn who(index: usize) -> String {
+fn node_label(index: usize) -> String {
     format!("node {index}")
 }

@@ -49,7 +49,7 @@ pub(super) fn address(node: usize) -> Ipv4Addr {
 }
 
 /// The address of the router on each link.
-const MIDDLE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
 /// A network namespace. It exists as long as this value or a process in it does.
 pub(super) struct Namespace(File);
@@ -84,15 +84,15 @@ impl Namespace {
 /// Hosts that reach each other through a common router.
 pub(super) struct Network {
     hosts: Vec<Namespace>,
-    middle: Namespace,
+    router: Namespace,
     /// By the priority of their rules in the router.
     cuts: Mutex<BTreeMap<usize, Cut>>,
 }
 
 impl Network {
     pub(super) fn new(hosts: usize) -> Self {
-        let middle = Namespace::new();
-        middle.inside(|| {
+        let router = Namespace::new();
+        router.inside(|| {
             // Reverse path filtering would make a cut in one direction drop the packets of the other too.
             for (name, value) in [("ip_forward", "1"), ("conf/all/rp_filter", "0"), ("conf/default/rp_filter", "0")] {
                 std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value).unwrap();
@@ -107,24 +107,24 @@ impl Network {
             let path = format!("/proc/{}/fd/{}", std::process::id(), host.0.as_raw_fd());
             lines.extend([
                 format!("link add node{node} address {near} type veth peer name eth0 address {far} netns {path}"),
-                format!("address add {MIDDLE}/32 dev node{node}"),
+                format!("address add {ROUTER}/32 dev node{node}"),
                 format!("link set node{node} up"),
                 format!("route add {address}/32 dev node{node}"),
                 format!("neighbour add {address} lladdr {far} nud permanent dev node{node}"),
             ]);
         }
-        middle.ip(&lines);
+        router.ip(&lines);
         for (node, host) in hosts.iter().enumerate() {
             host.ip(&[
                 "link set lo up".into(),
                 format!("address add {}/32 dev eth0", address(node)),
                 "link set eth0 up".into(),
-                format!("route add {MIDDLE} dev eth0"),
-                format!("route add default via {MIDDLE} dev eth0 src {}", address(node)),
-                format!("neighbour add {MIDDLE} lladdr {} nud permanent dev eth0", near(node)),
+                format!("route add {ROUTER} dev eth0"),
+                format!("route add default via {ROUTER} dev eth0 src {}", address(node)),
+                format!("neighbour add {ROUTER} lladdr {} nud permanent dev eth0", near(node)),
             ]);
         }
-        Self { hosts, middle, cuts: Mutex::default() }
+        Self { hosts, router, cuts: Mutex::default() }
     }
 
     pub(super) fn host(&self, node: usize) -> &Namespace {
@@ -140,7 +140,7 @@ impl Network {
         let priority = (1..).find(|number| !cuts.contains_key(number)).unwrap();
         let lines: Vec<String> =
             cut.rules().iter().map(|rule| format!("rule add priority {priority} {rule}")).collect();
-        self.middle.ip(&lines);
+        self.router.ip(&lines);
         cuts.insert(priority, cut);
     }
 
@@ -150,7 +150,7 @@ impl Network {
         let Some(priority) = cuts.iter().find_map(|(priority, one)| (*one == cut).then_some(*priority)) else { return };
         let lines: Vec<String> =
             cut.rules().iter().map(|rule| format!("rule delete priority {priority} {rule}")).collect();
-        self.middle.ip(&lines);
+        self.router.ip(&lines);
         cuts.remove(&priority);
     }
 

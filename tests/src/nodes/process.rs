@@ -13,13 +13,13 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::disk::Disk;
 use super::leftovers;
 use super::network::Namespace;
-use super::story::Story;
+use super::timeline::Timeline;
 use crate::command::{tail, until};
 use crate::scratch::{Leftover, forget, remember};
 use crate::watchdog;
 
 /// The longest wait for a condition on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// A process on a node. Dropping it kills it. Signals go to its process group, so also to its children.
 pub struct Process {
@@ -29,37 +29,37 @@ pub struct Process {
     status: Option<i32>,
     lines: Arc<Mutex<Vec<String>>>,
     reader: JoinHandle<()>,
-    who: String,
+    label: String,
     disk: Arc<Disk>,
-    story: Arc<Story>,
+    timeline: Arc<Timeline>,
 }
 
 impl Process {
     pub(super) fn start(
         mut command: Command,
         mark: &str,
-        who: String,
+        label: String,
         network: &Namespace,
         disk: Arc<Disk>,
-        story: Arc<Story>,
+        timeline: Arc<Timeline>,
     ) -> Self {
         let program = command.get_program().to_string_lossy().into_owned();
-        let (said, says) = std::io::pipe().unwrap();
-        command.stdin(Stdio::null()).stdout(says.try_clone().unwrap()).stderr(says);
+        let (output_reader, output_writer) = std::io::pipe().unwrap();
+        command.stdin(Stdio::null()).stdout(output_writer.try_clone().unwrap()).stderr(output_writer);
         command.env(leftovers::VARIABLE, mark).process_group(0);
         let child = network.inside(|| command.spawn());
         // The command holds the write end of the pipe.
         drop(command);
-        let child = child.unwrap_or_else(|error| panic!("{who}: cannot run {program}: {error}"));
+        let child = child.unwrap_or_else(|error| panic!("{label}: cannot run {program}: {error}"));
         remember(Leftover::Daemon(child.id()));
-        let name = format!("{who}: {program} ({})", child.id());
-        story.tell(&who, &format!("process {} starts: {program}", child.id()));
+        let name = format!("{label}: {program} ({})", child.id());
+        timeline.record(&label, &format!("process {} starts: {program}", child.id()));
         let lines = Arc::new(Mutex::new(Vec::new()));
         let reader = {
-            let (who, lines, story) = (who.clone(), lines.clone(), story.clone());
-            std::thread::spawn(move || collect(said, &who, &lines, &story))
+            let (label, lines, timeline) = (label.clone(), lines.clone(), timeline.clone());
+            std::thread::spawn(move || collect(output_reader, &label, &lines, &timeline))
         };
-        Self { name, child, status: None, lines, reader, who, disk, story }
+        Self { name, child, status: None, lines, reader, label, disk, timeline }
     }
 
     /// Its PID.
@@ -96,9 +96,9 @@ impl Process {
             if condition(&self.lines.lock()) {
                 return;
             }
-            let why = if ended { "it has ended".into() } else { format!("not within {PATIENCE:?}") };
+            let why = if ended { "it has ended".into() } else { format!("not within {WAIT_MAX:?}") };
             assert!(
-                !ended && started.elapsed() < PATIENCE,
+                !ended && started.elapsed() < WAIT_MAX,
                 "{}: waited in vain until {what}: {why}\n{}",
                 self.name,
                 tail(&self.lines().join("\n"))
@@ -115,7 +115,7 @@ impl Process {
             let status = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
             self.status = Some(status);
             forget(&Leftover::Daemon(self.pid()));
-            self.story.tell(&self.who, &format!("process {} has ended: {status}", self.pid()));
+            self.timeline.record(&self.label, &format!("process {} has ended: {status}", self.pid()));
         }
         self.status
     }
@@ -124,7 +124,7 @@ impl Process {
     #[track_caller]
     pub fn wait(&mut self) -> i32 {
         let _step = watchdog::step(&format!("{}: waiting for its end", self.name));
-        until(&format!("{} has ended", self.name), PATIENCE, || self.status().is_some());
+        until(&format!("{} has ended", self.name), WAIT_MAX, || self.status().is_some());
         self.status.unwrap()
     }
 
@@ -132,7 +132,7 @@ impl Process {
     /// still reach the disk: see `Disk::apply_late_writes`.
     #[track_caller]
     pub fn kill(&mut self) {
-        assert!(self.end(), "{} is still there {PATIENCE:?} after SIGKILL", self.name);
+        assert!(self.end(), "{} is still there {WAIT_MAX:?} after SIGKILL", self.name);
     }
 
     fn end(&mut self) -> bool {
@@ -140,8 +140,8 @@ impl Process {
         self.signal(Signal::KILL, "killed");
         while self.status().is_none() {
             // Not even SIGKILL ends a process before its disk requests have completed.
-            self.disk.forsake(self.pid());
-            if started.elapsed() > PATIENCE {
+            self.disk.abandon_requests(self.pid());
+            if started.elapsed() > WAIT_MAX {
                 return false;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -155,7 +155,7 @@ impl Process {
     pub fn pause(&mut self) {
         self.signal(Signal::STOP, "paused");
         let what = format!("{} is stopped", self.name);
-        until(&what, PATIENCE, || self.status().is_some() || is_stopped(self.pid()));
+        until(&what, WAIT_MAX, || self.status().is_some() || is_stopped(self.pid()));
     }
 
     /// SIGCONT.
@@ -166,7 +166,7 @@ impl Process {
     fn signal(&mut self, signal: Signal, what: &str) {
         // The PID of a process that has ended may have been reused.
         if self.status().is_none() {
-            self.story.tell(&self.who, &format!("process {} is {what}", self.pid()));
+            self.timeline.record(&self.label, &format!("process {} is {what}", self.pid()));
             let group = Pid::from_child(&self.child);
             kill_process_group(group, signal).unwrap_or_else(|error| panic!("{}: {signal:?}: {error}", self.name));
         }
@@ -188,12 +188,12 @@ fn is_stopped(pid: u32) -> bool {
     })
 }
 
-fn collect(pipe: impl Read, who: &str, lines: &Mutex<Vec<String>>, story: &Story) {
+fn collect(pipe: impl Read, label: &str, lines: &Mutex<Vec<String>>, timeline: &Timeline) {
     let mut pipe = BufReader::new(pipe);
     let mut line = Vec::new();
     while pipe.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
         let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-        story.tell(who, &format!("| {text}"));
+        timeline.record(label, &format!("| {text}"));
         lines.lock().push(text);
         line.clear();
     }

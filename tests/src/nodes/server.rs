@@ -61,7 +61,7 @@ struct Files {
 }
 
 /// The timeout of dentries and attributes, which never change.
-const FOR_EVER: Duration = Duration::from_secs(1 << 30);
+const CACHE_TIMEOUT: Duration = Duration::from_secs(1 << 30);
 
 impl Files {
     /// The root is number 1, the disks follow.
@@ -108,14 +108,14 @@ impl Filesystem for Files {
     fn lookup(&self, _: &fuser::Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let index = (0..self.disks.len()).find(|index| name == file_name(*index).as_str());
         match index.and_then(|index| self.attributes(INodeNo(index as u64 + 2))) {
-            Some(attributes) => reply.entry(&FOR_EVER, &attributes, Generation(0)),
+            Some(attributes) => reply.entry(&CACHE_TIMEOUT, &attributes, Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
     }
 
     fn getattr(&self, _: &fuser::Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.attributes(inode) {
-            Some(attributes) => reply.attr(&FOR_EVER, &attributes),
+            Some(attributes) => reply.attr(&CACHE_TIMEOUT, &attributes),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -137,7 +137,7 @@ impl Filesystem for Files {
         reply: ReplyData,
     ) {
         match self.disk(inode) {
-            Some(disk) => disk.take(from.pid(), Request::Read { offset_bytes, len_bytes, reply }),
+            Some(disk) => disk.submit(from.pid(), Request::Read { offset_bytes, len_bytes, reply }),
             None => reply.error(Errno::EISDIR),
         }
     }
@@ -155,7 +155,7 @@ impl Filesystem for Files {
         reply: ReplyWrite,
     ) {
         match self.disk(inode) {
-            Some(disk) => disk.take(from.pid(), Request::Write { offset_bytes, data: data.to_vec(), reply }),
+            Some(disk) => disk.submit(from.pid(), Request::Write { offset_bytes, data: data.to_vec(), reply }),
             None => reply.error(Errno::EISDIR),
         }
     }
@@ -178,7 +178,7 @@ impl Filesystem for Files {
 
     fn fsync(&self, from: &fuser::Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         match self.disk(inode) {
-            Some(disk) => disk.take(from.pid(), Request::Flush { reply }),
+            Some(disk) => disk.submit(from.pid(), Request::Flush { reply }),
             None => reply.ok(),
         }
     }

@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use serde_json::Value;
 
 /// The timeout of a step, sized for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Makes and mounts a volume. Returns `None` when the suite runs on ext4, which has no daemon.
 fn mounted(scratch: &Scratch) -> Option<(Volume, Mount)> {
@@ -40,7 +40,7 @@ fn lunfs<A: AsRef<std::ffi::OsStr>>(arguments: impl IntoIterator<Item = A>) -> O
     run(need::lunfs(), arguments)
 }
 
-fn on(command: &str, spec: &Path) -> Outcome {
+fn run_on(command: &str, spec: &Path) -> Outcome {
     lunfs([command.as_ref(), spec.as_os_str()])
 }
 
@@ -50,7 +50,7 @@ fn remount(mount: &Mount, volume: &Volume, options: &str) -> Outcome {
 }
 
 /// The volume as `lunfs df --json` reports it.
-fn shown(spec: &Path) -> Value {
+fn df_json(spec: &Path) -> Value {
     let text = lunfs(["df".as_ref(), "--json".as_ref(), spec.as_os_str()]).ok().text();
     serde_json::from_str::<Value>(&text).unwrap()["volumes"][0].clone()
 }
@@ -65,9 +65,9 @@ impl Writer {
         Self(child)
     }
 
-    fn wait_until_it_waits(&self, mount: &Mount) {
+    fn wait_until_blocked(&self, mount: &Mount) {
         let waiting = connection(mount).join("waiting");
-        until("the writer waits in the filesystem", PATIENCE, || fs::read_to_string(&waiting).unwrap().trim() != "0");
+        until("the writer waits in the filesystem", WAIT_MAX, || fs::read_to_string(&waiting).unwrap().trim() != "0");
         assert!(process_state(self.0.id()).is_some_and(|state| state != 'Z'));
     }
 
@@ -104,13 +104,13 @@ fn a_frozen_volume_can_be_copied_and_changes_wait() {
     let Some((volume, mount)) = mounted(&scratch) else { return };
     let _watchdog = Watchdog::minutes("freeze", 10);
     fs::write(mount.path("before"), "before").unwrap();
-    on("freeze", mount.dir()).ok();
-    assert_eq!(shown(mount.dir())["state"], "frozen");
-    let again = on("freeze", mount.dir()).status_is(&[1]).text();
+    run_on("freeze", mount.dir()).ok();
+    assert_eq!(df_json(mount.dir())["state"], "frozen");
+    let again = run_on("freeze", mount.dir()).status_is(&[1]).text();
     assert!(again.contains("frozen: thaw it first"), "{again}");
 
     let mut writer = Writer::start(&mount.path("during"));
-    writer.wait_until_it_waits(&mount);
+    writer.wait_until_blocked(&mount);
     let copy = scratch.path("copy.img");
     fs::copy(volume.image(), &copy).unwrap();
     assert_fsck_clean(&copy);
@@ -120,30 +120,30 @@ fn a_frozen_volume_can_be_copied_and_changes_wait() {
     assert!(!copied.path("during").exists());
     copied.umount();
 
-    let refused = on("umount", mount.dir()).status_is(&[32]).text();
+    let refused = run_on("umount", mount.dir()).status_is(&[32]).text();
     assert!(refused.contains("lunfs thaw"), "{refused}");
     // This time the device names the volume, not the mount point.
-    on("thaw", volume.image()).ok();
+    run_on("thaw", volume.image()).ok();
     writer.finish();
     assert_eq!(fs::read_to_string(mount.path("during")).unwrap(), "line\n");
-    let not_frozen = on("thaw", mount.dir()).status_is(&[1]).text();
+    let not_frozen = run_on("thaw", mount.dir()).status_is(&[1]).text();
     assert!(not_frozen.contains("not frozen"), "{not_frozen}");
     mount.umount();
     volume.assert_clean();
 }
 
 #[test]
-fn a_signal_ends_a_frozen_mount_with_all_that_waited() {
+fn a_signal_unmounts_a_frozen_volume_with_blocked_writers() {
     let scratch = Scratch::new("freeze-signal");
     let Some((volume, mount)) = mounted(&scratch) else { return };
     let _watchdog = Watchdog::minutes("freeze-signal", 10);
-    on("freeze", mount.dir()).ok();
+    run_on("freeze", mount.dir()).ok();
     let writer = Writer::start(&mount.path("during"));
-    writer.wait_until_it_waits(&mount);
+    writer.wait_until_blocked(&mount);
     let pid = rustix::process::Pid::from_raw(i32::try_from(mount.pid().unwrap()).unwrap()).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    let (status, said) = mount.wait_for_end();
-    assert_eq!(status, Some(0), "{said}");
+    let (status, log) = mount.wait_for_end();
+    assert_eq!(status, Some(0), "{log}");
     drop(writer);
     volume.assert_clean();
 }
@@ -159,14 +159,14 @@ fn a_mount_becomes_read_only_and_writable_again() {
     fs::write(mount.path("still writable"), "").unwrap();
     drop(open);
 
-    until("files are closed", PATIENCE, || remount(&mount, &volume, "ro").status_is(&[0, 32]).text().is_empty());
+    until("files are closed", WAIT_MAX, || remount(&mount, &volume, "ro").status_is(&[0, 32]).text().is_empty());
     assert_eq!(errno(fs::write(mount.path("new"), "")), Errno::ROFS.raw_os_error());
-    assert_eq!(shown(mount.dir())["state"], "read-only");
+    assert_eq!(df_json(mount.dir())["state"], "read-only");
     // The disk is consistent and the journal is clean, although the volume is still mounted.
     assert_fsck_clean(volume.image());
     remount(&mount, &volume, "rw,nosuid").ok();
     fs::write(mount.path("new"), "new").unwrap();
-    assert_eq!(shown(mount.dir())["state"], "writable");
+    assert_eq!(df_json(mount.dir())["state"], "writable");
     mount.umount();
     volume.assert_clean();
 
@@ -178,24 +178,24 @@ fn a_mount_becomes_read_only_and_writable_again() {
 }
 
 /// Remounts with `mount -i`, which calls no helper, so the daemon receives no command.
-fn remount_behind_its_back(mount: &Mount, options: &str) {
+fn remount_without_helper(mount: &Mount, options: &str) {
     run("mount", ["-i".as_ref(), "-o".as_ref(), format!("remount,{options}").as_ref(), mount.dir().as_os_str()]).ok();
 }
 
 fn wait_for_state(mount: &Mount, state: &str) {
-    until(&format!("the volume is {state}"), PATIENCE, || shown(mount.dir())["state"] == state);
+    until(&format!("the volume is {state}"), WAIT_MAX, || df_json(mount.dir())["state"] == state);
 }
 
 #[test]
-fn a_volume_follows_remounts_that_the_daemon_is_not_told_of() {
+fn a_volume_follows_remounts_that_bypass_the_helper() {
     let scratch = Scratch::new("remount-untold");
     let Some((volume, mount)) = mounted(&scratch) else { return };
     let _watchdog = Watchdog::minutes("remount-untold", 10);
     fs::write(mount.path("before"), "before").unwrap();
-    remount_behind_its_back(&mount, "ro");
+    remount_without_helper(&mount, "ro");
     wait_for_state(&mount, "read-only");
     assert_fsck_clean(volume.image());
-    remount_behind_its_back(&mount, "rw");
+    remount_without_helper(&mount, "rw");
     wait_for_state(&mount, "writable");
     fs::write(mount.path("new"), "new").unwrap();
 
@@ -206,24 +206,24 @@ fn a_volume_follows_remounts_that_the_daemon_is_not_told_of() {
     run("mount", ["-o".as_ref(), "remount,bind,ro".as_ref(), other.as_os_str()]).ok();
     assert_eq!(errno(fs::write(other.join("new"), "")), Errno::ROFS.raw_os_error());
     fs::write(mount.path("new"), "newer").unwrap();
-    assert_eq!(shown(mount.dir())["state"], "writable");
+    assert_eq!(df_json(mount.dir())["state"], "writable");
     run("umount", ["-i".as_ref(), other.as_os_str()]).ok();
 
     // A remount of a frozen volume takes effect only after the thaw.
-    on("freeze", mount.dir()).ok();
-    remount_behind_its_back(&mount, "ro");
-    assert_eq!(shown(mount.dir())["state"], "frozen");
-    on("thaw", mount.dir()).ok();
+    run_on("freeze", mount.dir()).ok();
+    remount_without_helper(&mount, "ro");
+    assert_eq!(df_json(mount.dir())["state"], "frozen");
+    run_on("thaw", mount.dir()).ok();
     wait_for_state(&mount, "read-only");
     mount.umount();
     volume.assert_clean();
 
     // A volume that was mounted read-only cannot become writable, so the daemon restores the kernel's `ro` flag.
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,ro");
-    remount_behind_its_back(&mount, "rw");
+    remount_without_helper(&mount, "rw");
     let shows = || fs::read_to_string("/proc/self/mountinfo").unwrap();
     let dir = mount.dir().to_str().unwrap().to_owned();
-    until("the kernel shows it read-only again", PATIENCE, || {
+    until("the kernel shows it read-only again", WAIT_MAX, || {
         shows().lines().any(|line| line.contains(&dir) && line.contains(" ro,user_id"))
     });
     assert!(mount.log().contains("cannot remount read-write"), "{}", mount.log());
@@ -231,13 +231,13 @@ fn a_volume_follows_remounts_that_the_daemon_is_not_told_of() {
 }
 
 #[test]
-fn what_waits_for_a_thaw_does_not_outlive_the_mount() {
+fn a_lazy_unmount_of_a_frozen_volume_completes_blocked_writes() {
     let scratch = Scratch::new("freeze-detached");
     let Some((volume, mount)) = mounted(&scratch) else { return };
     let _watchdog = Watchdog::minutes("freeze-detached", 10);
-    on("freeze", mount.dir()).ok();
+    run_on("freeze", mount.dir()).ok();
     let mut writer = Writer::start(&mount.path("during"));
-    writer.wait_until_it_waits(&mount);
+    writer.wait_until_blocked(&mount);
     run("umount", ["-i".as_ref(), "-l".as_ref(), mount.dir().as_os_str()]).ok();
     writer.finish();
     let (status, log) = mount.wait_for_end();
@@ -250,15 +250,15 @@ fn what_waits_for_a_thaw_does_not_outlive_the_mount() {
 }
 
 #[test]
-fn df_shows_what_is_mounted() {
+fn df_shows_the_usage_of_mounted_volumes() {
     let scratch = Scratch::new("df");
     let Some((volume, mount)) = mounted(&scratch) else { return };
-    let before = shown(mount.dir());
+    let before = df_json(mount.dir());
     assert_eq!(before["label"], "shelf");
     assert_eq!(before["device"], volume.image().to_str().unwrap());
     assert_eq!(before["mounted_on"], mount.dir().to_str().unwrap());
     fs::write(mount.path("file"), vec![1; 1 << 20]).unwrap();
-    let after = shown(volume.image());
+    let after = df_json(volume.image());
     let bytes = |shown: &Value, key: &str| shown[key].as_u64().unwrap();
     assert!(bytes(&after, "used") >= bytes(&before, "used") + (1 << 20));
     assert_eq!(bytes(&after, "used") + bytes(&after, "free"), bytes(&after, "size"));
@@ -266,32 +266,32 @@ fn df_shows_what_is_mounted() {
     let all = lunfs(["df"]).ok().text();
     assert!(all.contains(mount.dir().to_str().unwrap()), "{all}");
     mount.umount();
-    let gone = on("df", volume.image()).status_is(&[1]).text();
+    let gone = run_on("df", volume.image()).status_is(&[1]).text();
     assert!(gone.contains("no lunfs volume is mounted there"), "{gone}");
-    let other = on("freeze", Path::new("/proc")).status_is(&[1]).text();
+    let other = run_on("freeze", Path::new("/proc")).status_is(&[1]).text();
     assert!(other.contains("no lunfs volume is mounted there"), "{other}");
 }
 
 #[test]
-fn who_is_not_root_can_look_and_change_nothing() {
+fn an_unprivileged_user_can_query_but_not_change_a_volume() {
     let scratch = Scratch::new("control-user");
     let Some((_volume, mount)) = mounted(&scratch) else { return };
-    for mut stream in as_nobody(|| vec![UnixStream::connect(socket(&mount)).unwrap()]) {
+    for mut stream in as_unprivileged(|| vec![UnixStream::connect(socket(&mount)).unwrap()]) {
         assert!(exchange(&mut stream, r#"{"version":1,"command":"volume"}"#)["result"]["pid"].is_u64());
         for command in [r#""freeze""#, r#""thaw""#, r#""read_only","read_only":true"#] {
             let answer = exchange(&mut stream, &format!(r#"{{"version":1,"command":{command}}}"#));
             assert_eq!(answer["error"]["errno"], Errno::PERM.raw_os_error(), "{command}: {answer}");
         }
     }
-    assert_eq!(shown(mount.dir())["state"], "writable");
+    assert_eq!(df_json(mount.dir())["state"], "writable");
     mount.umount();
 }
 
 /// Runs `work` on a thread without privileges.
-fn as_nobody<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let nobody = rustix::process::Uid::from_raw(65534);
+fn as_unprivileged<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let uid = rustix::process::Uid::from_raw(65534);
     let unprivileged = || {
-        rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
+        rustix::thread::set_thread_res_uid(uid, uid, uid).unwrap();
         work()
     };
     std::thread::scope(|scope| scope.spawn(unprivileged).join().unwrap())
@@ -310,7 +310,7 @@ fn exchange(stream: &mut UnixStream, line: &str) -> Value {
 }
 
 #[test]
-fn the_socket_survives_what_is_sent_to_it() {
+fn the_socket_survives_invalid_requests_and_idle_clients() {
     let scratch = Scratch::new("control-socket");
     let Some((volume, mount)) = mounted(&scratch) else { return };
     let _watchdog = Watchdog::minutes("control-socket", 10);
@@ -346,7 +346,7 @@ fn the_socket_survives_what_is_sent_to_it() {
     let mut gone = UnixStream::connect(&path).unwrap();
     gone.write_all(b"{\"version\":1,\"command\":\"volume\"}\n").unwrap();
     drop(gone);
-    assert_eq!(shown(mount.dir())["state"], "writable");
+    assert_eq!(df_json(mount.dir())["state"], "writable");
     mount.umount();
     assert!(!path.exists(), "the socket outlives the mount");
     volume.assert_clean();
@@ -354,13 +354,14 @@ fn the_socket_survives_what_is_sent_to_it() {
 
 /// Unprivileged users have a limited number of connections, so they cannot lock root out.
 #[test]
-fn users_cannot_keep_root_from_the_socket() {
+fn unprivileged_connections_do_not_lock_root_out() {
     let scratch = Scratch::new("control-crowd");
     let Some((_volume, mount)) = mounted(&scratch) else { return };
     let _watchdog = Watchdog::minutes("control-crowd", 10);
-    let crowd: Vec<UnixStream> = as_nobody(|| (0..100).map(|_| UnixStream::connect(socket(&mount)).unwrap()).collect());
-    on("freeze", mount.dir()).ok();
-    on("thaw", mount.dir()).ok();
+    let crowd: Vec<UnixStream> =
+        as_unprivileged(|| (0..100).map(|_| UnixStream::connect(socket(&mount)).unwrap()).collect());
+    run_on("freeze", mount.dir()).ok();
+    run_on("thaw", mount.dir()).ok();
     drop(crowd);
     mount.umount();
 }

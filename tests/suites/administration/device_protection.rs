@@ -10,10 +10,10 @@ use lunfs_tests::command::{bash, run, until};
 use lunfs_tests::mount::{Mount, mount_lunfs};
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
-use lunfs_tests::volume::{LoopDevice, Volume, called};
+use lunfs_tests::volume::{LoopDevice, Volume, binary_named};
 use lunfs_tests::watchdog::Watchdog;
 
-const SOON: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 fn begin(name: &'static str) -> (Watchdog, Scratch) {
     need::root_and_fuse();
@@ -45,7 +45,7 @@ fn a_device_is_busy_until_its_last_local_node_unmounts() {
 
     // Conversely, a device that another program holds is not mounted.
     let mut holder = None;
-    until("the device is free", SOON, || {
+    until("the device is free", WAIT_MAX, || {
         holder = open_exclusively(device.path()).ok();
         holder.is_some()
     });
@@ -58,8 +58,8 @@ fn a_device_is_busy_until_its_last_local_node_unmounts() {
 /// A fixed VHDX file whose volume has the file `hello`.
 fn vhdx(scratch: &Scratch) -> Volume {
     let path = scratch.path("disk.vhdx");
-    block::vhdx::create(&path, 128 << 20, block::vhdx::Kind::Fixed, 512).unwrap();
-    bash("\"$1\" -q -j 2 -J 8M \"$2\"", [&called("mkfs.lunfs"), &path]).ok();
+    block::vhdx::create(&path, 128 << 20, block::vhdx::VhdxKind::Fixed, 512).unwrap();
+    bash("\"$1\" -q -j 2 -J 8M \"$2\"", [&binary_named("mkfs.lunfs"), &path]).ok();
     let volume = Volume::existing(path);
     let mount = Mount::new(&volume, &scratch.path("a"), "single");
     fs::write(mount.path("hello"), "text").unwrap();
@@ -79,7 +79,7 @@ fn read_only_access_leaves_a_vhdx_file_unchanged() {
         mount.umount();
         assert_eq!(checksum(), before, "{options}");
     }
-    run(called("lunfs"), ["journals".as_ref(), volume.image()]).ok();
+    run(binary_named("lunfs"), ["journals".as_ref(), volume.image()]).ok();
     assert_eq!(checksum(), before, "lunfs journals");
 }
 
@@ -91,11 +91,11 @@ fn a_read_only_vhdx_mount_joins_the_cluster_when_a_writer_mounts() {
     mount_lunfs(volume.image(), &dir, "ro,node=reader").ok();
     let writer = Mount::foreground(&volume, &scratch.path("b"), "node=writer");
     fs::write(writer.path("new"), "more").unwrap();
-    until("the reader sees the new file", SOON, || fs::read(dir.join("new")).is_ok_and(|text| text == b"more"));
+    until("the reader sees the new file", WAIT_MAX, || fs::read(dir.join("new")).is_ok_and(|text| text == b"more"));
     let late = Mount::foreground(&volume, &scratch.path("c"), "ro,node=late");
     assert_eq!(fs::read(late.path("new")).unwrap(), b"more");
     late.umount();
-    run(called("umount.lunfs"), [&dir]).ok();
+    run(binary_named("umount.lunfs"), [&dir]).ok();
     writer.umount();
 }
 
@@ -103,7 +103,7 @@ fn a_read_only_vhdx_mount_joins_the_cluster_when_a_writer_mounts() {
 fn checkpoints_are_reported_and_vhd_sets_refused() {
     let (_watchdog, scratch) = begin("vhdx-checkpoint");
     let (volume, dir) = (vhdx(&scratch), scratch.path("a"));
-    let dry_run = |image: &Path| run(called("mount.lunfs"), ["-f".as_ref(), image, &dir]);
+    let dry_run = |image: &Path| run(binary_named("mount.lunfs"), ["-f".as_ref(), image, &dir]);
     fs::write(scratch.path("disk2_0A1B.avhdx"), "").unwrap();
     assert_eq!(dry_run(volume.image()).ok().stderr, "", "the checkpoint of another disk");
     fs::write(scratch.path("disk_0A1B.avhdx"), "").unwrap();

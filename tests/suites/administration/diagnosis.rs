@@ -18,7 +18,7 @@ use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Gives a process the identity `$1` to `$4` (machine ID, product UUID, boot ID, uptime) in a private mount namespace.
 const IMPERSONATE: &str = r#"set -e
@@ -87,7 +87,7 @@ impl Machines {
         daemon.wait_for("joined the cluster");
         let mounts = format!("/proc/{}/mountinfo", daemon.pid());
         let point = format!(" {} ", self.scratch.path("mnt").display());
-        until("the volume is mounted", PATIENCE, || std::fs::read_to_string(&mounts).unwrap().contains(&point));
+        until("the volume is mounted", WAIT_MAX, || std::fs::read_to_string(&mounts).unwrap().contains(&point));
         daemon
     }
 
@@ -159,7 +159,7 @@ fn a_node_takes_the_first_free_default_port_even_that_of_a_dead_node() {
     let overflow = mount("overflow");
     assert!(port_of(overflow.dir(), "overflow") > 7481);
     assert_eq!(std::fs::read(overflow.path("file")).unwrap(), b"new");
-    until("it has warned", PATIENCE, || overflow.log().contains("all default ports are in use"));
+    until("it has warned", WAIT_MAX, || overflow.log().contains("all default ports are in use"));
     [overflow, successor, survivor].into_iter().for_each(Mount::umount);
 }
 
@@ -223,7 +223,7 @@ fn of_two_twins_that_mount_at_the_same_time_one_is_refused() {
     let machines = Machines::new("clone-race", 2);
     let twins = [FIRST, Boot { host: 1, boot_id: 2, ..FIRST }].map(|boot| machines.start_mount(boot, "foreground"));
     let is_refusal = |line: &String| line.contains("cannot join the cluster") && line.contains("same machine ID");
-    until("one is refused", PATIENCE, || twins.iter().any(|twin| twin.lines().iter().any(is_refusal)));
+    until("one is refused", WAIT_MAX, || twins.iter().any(|twin| twin.lines().iter().any(is_refusal)));
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn doctor_finds_duplicates_broken_links_and_a_copied_disk() {
     machines.hosts.cut(Cut::Link(2, 1));
     machines.hosts.cut(Cut::OneWay(0, 1));
     let mut report = None;
-    until("the broken link is reported", PATIENCE, || {
+    until("the broken link is reported", WAIT_MAX, || {
         report.insert(machines.doctor(observer, image)).find("problem", "network", &["does not receive"]).is_some()
     });
     let report = report.unwrap();
@@ -281,7 +281,7 @@ fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
     }
     report.assert_has("warning", "fencing", &["silence", "unsafe"]);
     report.assert_has("ok", "kernel", &["FUSE 7."]);
-    let text = lunfs_tests::refusal::without_io_uring(|| doctor(&[mount.dir()])).ok().stdout;
+    let text = lunfs_tests::no_io_uring::without_io_uring(|| doctor(&[mount.dir()])).ok().stdout;
     assert!(text.contains("WARNING  kernel    io_uring is unavailable"), "{text}");
     mount.umount();
 

@@ -16,12 +16,12 @@ use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{Volume, called, make_by_gfs2};
+use lunfs_tests::volume::{Volume, binary_named, make_by_gfs2};
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
-fn lunfs(command: &str, device: &Path, words: &[&str]) -> Outcome {
-    run(called("lunfs"), [command.as_ref(), device.as_os_str()].into_iter().chain(words.iter().map(OsStr::new)))
+fn lunfs(command: &str, device: &Path, args: &[&str]) -> Outcome {
+    run(binary_named("lunfs"), [command.as_ref(), device.as_os_str()].into_iter().chain(args.iter().map(OsStr::new)))
 }
 
 fn json(outcome: &Outcome) -> Value {
@@ -40,7 +40,7 @@ fn write(image: &Path, offset: u64, bytes: &[u8]) {
 
 fn make(scratch: &Scratch, name: &str) -> Volume {
     let image = scratch.path(name);
-    run(called("mkfs.lunfs"), ["-q", "-j", "2", "-J", "8M", image.to_str().unwrap(), "160M"]).ok();
+    run(binary_named("mkfs.lunfs"), ["-q", "-j", "2", "-J", "8M", image.to_str().unwrap(), "160M"]).ok();
     Volume::existing(image)
 }
 
@@ -149,7 +149,7 @@ fn status_of_a_device_tells_live_nodes_from_nodes_that_did_not_unmount() {
     // In a mount namespace without this host's mounts and daemon records, the node is as invisible as a remote one.
     let remote =
         "exec unshare -m sh -c 'umount -i -l \"$3\"; mount -t tmpfs none /run; \"$1\" status --json \"$2\"' - \"$@\"";
-    let all = json(&bash(remote, [&called("lunfs"), volume.image(), mount.dir()]).ok());
+    let all = json(&bash(remote, [&binary_named("lunfs"), volume.image(), mount.dir()]).ok());
     let live = all["volumes"].as_object().unwrap().values().next().unwrap();
     assert_eq!((&live["health"], &live["mounted_here"]), (&"healthy".into(), &false.into()), "{live}");
     assert_eq!((&live["nodes"][0]["name"], &live["nodes"][0]["heartbeat"]), (&"first".into(), &"advancing".into()));

@@ -10,7 +10,7 @@ use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch, forget};
 use lunfs_tests::tree::hash_file;
-use lunfs_tests::volume::{LoopDevice, Volume, called, make_by_gfs2};
+use lunfs_tests::volume::{LoopDevice, Volume, binary_named, make_by_gfs2};
 use lunfs_tests::watchdog::Watchdog;
 
 fn needs() {
@@ -20,7 +20,7 @@ fn needs() {
 
 #[track_caller]
 fn lunfs<A: AsRef<OsStr>>(words: impl IntoIterator<Item = A>) -> Outcome {
-    run(called("lunfs"), words)
+    run(binary_named("lunfs"), words)
 }
 
 #[track_caller]
@@ -31,18 +31,18 @@ fn label(spec: &Path, words: &[&str]) -> Outcome {
 /// The label, from the JSON output of `lunfs label`.
 #[track_caller]
 fn label_of(spec: &Path) -> String {
-    let said = label(spec, &["--json"]).ok().stdout;
-    let value: serde_json::Value = serde_json::from_str(&said).unwrap();
-    assert_eq!(value["output_version"], 1, "{said}");
+    let json = label(spec, &["--json"]).ok().stdout;
+    let value: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(value["output_version"], 1, "{json}");
     value["label"].as_str().unwrap().to_owned()
 }
 
 /// Asserts exit status 1 and a single line on standard error that contains each of `words`.
 #[track_caller]
-fn refused(said: &Outcome, words: &[&str]) {
-    assert_eq!((said.status, said.stderr.lines().count()), (1, 1), "{}: {}", said.line, said.text());
+fn assert_refused(outcome: &Outcome, words: &[&str]) {
+    assert_eq!((outcome.status, outcome.stderr.lines().count()), (1, 1), "{}: {}", outcome.line, outcome.text());
     for word in words {
-        assert!(said.stderr.contains(word), "{}: {}", said.line, said.stderr);
+        assert!(outcome.stderr.contains(word), "{}: {}", outcome.line, outcome.stderr);
     }
 }
 
@@ -56,7 +56,7 @@ fn a_label_is_shown_and_changed_on_mounts_and_on_devices() {
     let dir = scratch.path("mnt");
     assert_eq!(label_of(&image), "first");
     assert_eq!(label(&image, &["second"]).ok().stdout.trim(), "label              second");
-    volume.assert_sound();
+    volume.assert_consistent();
     let blkid = || run("blkid", ["-p", "-s", "LABEL", "-o", "value", image.to_str().unwrap()]).stdout.trim().to_owned();
     assert_eq!(blkid(), "second");
 
@@ -68,25 +68,25 @@ fn a_label_is_shown_and_changed_on_mounts_and_on_devices() {
     assert_eq!([label_of(&dir), label_of(&image)], ["by volume.img"; 2]);
     let df = lunfs(["df".as_ref(), "--json".as_ref(), dir.as_os_str()]).ok().stdout;
     assert!(df.contains("\"by volume.img\""), "{df}");
-    refused(&label(&dir, &[&"x".repeat(64)]), &["64 bytes", "at most 63"]);
+    assert_refused(&label(&dir, &[&"x".repeat(64)]), &["64 bytes", "at most 63"]);
     // `lunfs label` and mkfs refuse the same labels with the same message. The ioctl refuses them with EINVAL.
     for odd in ["two\nlines", "a/b", "a\"b", "a\\b", "x".repeat(64).as_str()] {
         let ours = label(&dir, &[odd]).stderr;
         let (_, words) = ours.trim().split_once(": ").unwrap();
         assert!(words.starts_with("the label "), "{ours}");
-        refused(&run(called("mkfs.lunfs"), ["-n", "-L", odd, image.to_str().unwrap()]), &[words, "-L"]);
+        assert_refused(&run(binary_named("mkfs.lunfs"), ["-n", "-L", odd, image.to_str().unwrap()]), &[words, "-L"]);
         let by_ioctl = "import fcntl, os, sys
 try: fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x41009432, sys.argv[2].encode().ljust(256, b'\\0'))
 except OSError as error: print(error.errno)";
-        let said = run("python3", ["-c", by_ioctl, dir.to_str().unwrap(), odd]).ok().stdout;
-        assert_eq!(said.trim(), "22", "EINVAL for {odd:?}");
+        let errno = run("python3", ["-c", by_ioctl, dir.to_str().unwrap(), odd]).ok().stdout;
+        assert_eq!(errno.trim(), "22", "EINVAL for {odd:?}");
     }
-    refused(&label(scratch.dir(), &[]), &["not a mounted lunfs volume"]);
+    assert_refused(&label(scratch.dir(), &[]), &["not a mounted lunfs volume"]);
     mount.umount();
     assert_eq!(blkid(), "by volume.img");
 
     let mount = Mount::new(&volume, &dir, "single,ro");
-    refused(&label(&dir, &["other"]), &["read-only"]);
+    assert_refused(&label(&dir, &["other"]), &["read-only"]);
     mount.umount();
     label(&image, &[""]).ok();
     assert_eq!(label_of(&image), "");
@@ -99,16 +99,16 @@ except OSError as error: print(error.errno)";
     drop(device);
     let device = LoopDevice::attach(&image, &["--read-only"]);
     assert_eq!(label_of(device.path()), "block");
-    refused(&label(device.path(), &["other"]), &["read-only"]);
+    assert_refused(&label(device.path(), &["other"]), &["read-only"]);
     drop(device);
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 /// A dirty journal does not prevent a change of the label, and its replay does not undo the change.
 #[test]
-fn a_label_that_is_given_after_a_crash_stays() {
+fn a_label_set_after_a_crash_survives_replay() {
     needs();
-    let _watchdog = Watchdog::minutes("a_label_that_is_given_after_a_crash_stays", 5);
+    let _watchdog = Watchdog::minutes("a_label_set_after_a_crash_survives_replay", 5);
     let scratch = Scratch::new("label-crash");
     let (image, dir) = (scratch.path("volume.img"), scratch.path("mnt"));
     let volume = Volume::make(image.clone(), "64M", &["-j", "1", "-J", "8M", "-b", "1024", "-L", "first"]);
@@ -120,13 +120,13 @@ fn a_label_that_is_given_after_a_crash_stays() {
     assert_eq!(label_of(&dir), "second");
     assert_eq!(bash("cat \"$1/f\"", [&dir]).ok().stdout, "x\n");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn labels_of_others_are_left_alone() {
+fn labels_of_foreign_filesystems_are_not_changed() {
     needs();
-    let _watchdog = Watchdog::minutes("labels_of_others_are_left_alone", 5);
+    let _watchdog = Watchdog::minutes("labels_of_foreign_filesystems_are_not_changed", 5);
     let scratch = Scratch::new("label-others");
     let (gfs2, ext4, dir) = (scratch.path("gfs2.img"), scratch.path("ext4.img"), scratch.path("mnt"));
     make_by_gfs2(&gfs2, "64M", &["-j", "1", "-J", "8M", "-t", "cluster:name"]);
@@ -136,19 +136,19 @@ fn labels_of_others_are_left_alone() {
     bash(r#"printf 'fsck_lunfs\0' | dd of="$1" bs=1 seek=$((65536 + 96)) conv=notrunc status=none"#, [&repaired]).ok();
     let before = [&gfs2, &ext4, &repaired].map(|image| hash_file(image));
     assert_eq!(label_of(&gfs2), "cluster:name");
-    refused(&label(&gfs2, &["mine"]), &["tunegfs2"]);
-    refused(&label(&ext4, &["mine"]), &["ext4.img"]);
-    refused(&label(&repaired, &["mine"]), &["fsck.lunfs"]);
-    refused(&label(&scratch.path("none.img"), &["mine"]), &["none.img"]);
+    assert_refused(&label(&gfs2, &["mine"]), &["tunegfs2"]);
+    assert_refused(&label(&ext4, &["mine"]), &["ext4.img"]);
+    assert_refused(&label(&repaired, &["mine"]), &["fsck.lunfs"]);
+    assert_refused(&label(&scratch.path("none.img"), &["mine"]), &["none.img"]);
     assert_eq!([&gfs2, &ext4, &repaired].map(|image| hash_file(image)), before);
     let volume = Volume::existing(gfs2);
     let mount = Mount::new(&volume, &dir, "single");
-    refused(&label(&dir, &["mine"]), &["tunegfs2"]);
+    assert_refused(&label(&dir, &["mine"]), &["tunegfs2"]);
     // An ext4 mount covers the volume. It supports the label ioctl too, so the commands must not reach it.
     let top = Guard::new(Leftover::Mount(dir.clone()));
     run("mount", ["-o".as_ref(), "loop".as_ref(), ext4.as_os_str(), dir.as_os_str()]).ok();
-    refused(&label(volume.image(), &["mine"]), &["tunegfs2"]);
-    refused(&label(&dir, &["mine"]), &["not a mounted lunfs volume"]);
+    assert_refused(&label(volume.image(), &["mine"]), &["tunegfs2"]);
+    assert_refused(&label(&dir, &["mine"]), &["not a mounted lunfs volume"]);
     lunfs(["trim".as_ref(), volume.image().as_os_str()]).ok();
     run("umount", [&dir]).ok();
     // Dropping the guard would unmount the lunfs volume underneath.
@@ -159,9 +159,9 @@ fn labels_of_others_are_left_alone() {
 }
 
 #[test]
-fn who_may_not_is_told_so() {
+fn an_unprivileged_user_cannot_set_a_label_or_trim() {
     needs();
-    let _watchdog = Watchdog::minutes("who_may_not_is_told_so", 5);
+    let _watchdog = Watchdog::minutes("an_unprivileged_user_cannot_set_a_label_or_trim", 5);
     let scratch = Scratch::new("label-users");
     std::fs::set_permissions(scratch.dir(), PermissionsExt::from_mode(0o755)).unwrap();
     let (image, dir) = (scratch.path("volume.img"), scratch.path("mnt"));
@@ -174,49 +174,49 @@ fn who_may_not_is_told_so() {
         bash(&line, [scratch.dir()])
     };
     assert!(as_user("label volume.img").ok().stdout.contains("first"));
-    refused(&as_user("label volume.img mine"), &["ermission denied"]);
+    assert_refused(&as_user("label volume.img mine"), &["ermission denied"]);
     let mount = Mount::new(&volume, &dir, "single");
     bash("chmod 755 \"$1\"", [&dir]).ok();
     assert!(as_user("label mnt").ok().stdout.contains("first"));
-    refused(&as_user("label mnt mine"), &["only root"]);
-    refused(&as_user("trim mnt"), &["only root"]);
+    assert_refused(&as_user("label mnt mine"), &["only root"]);
+    assert_refused(&as_user("trim mnt"), &["only root"]);
     mount.umount();
     assert_eq!(label_of(&image), "first");
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn trim_gives_back_what_is_free() {
+fn trim_discards_free_space() {
     needs();
-    let _watchdog = Watchdog::minutes("trim_gives_back_what_is_free", 10);
+    let _watchdog = Watchdog::minutes("trim_discards_free_space", 10);
     let scratch = Scratch::new("trim-command");
     let (image, dir) = (scratch.path("volume.img"), scratch.path("mnt"));
     let volume = Volume::make(image.clone(), "128M", &["-j", "1", "-J", "8M"]);
-    let taken = || std::fs::metadata(&image).unwrap().blocks() * 512;
+    let allocated = || std::fs::metadata(&image).unwrap().blocks() * 512;
     let trimmed = |words: &[&str]| {
-        let said = lunfs(
+        let outcome = lunfs(
             ["trim".as_ref(), "--json".as_ref(), dir.as_os_str()].into_iter().chain(words.iter().map(OsStr::new)),
         );
-        let value: serde_json::Value = serde_json::from_str(&said.ok().stdout).unwrap();
+        let value: serde_json::Value = serde_json::from_str(&outcome.ok().stdout).unwrap();
         value["trimmed_bytes"].as_u64().unwrap()
     };
-    refused(&lunfs(["trim".as_ref(), image.as_os_str()]), &["is not mounted"]);
+    assert_refused(&lunfs(["trim".as_ref(), image.as_os_str()]), &["is not mounted"]);
     let mount = Mount::new(&volume, &dir, "single");
     let fill = "cd \"$1\"; head -c 20M /dev/urandom > kept; head -c 60M /dev/urandom > gone; sync kept gone; rm gone; sync kept";
     bash(fill, [&dir]).ok();
-    assert!(taken() > 80 << 20);
+    assert!(allocated() > 80 << 20);
     assert_eq!(trimmed(&["--minimum", "1T"]), 0);
-    refused(&lunfs(["trim".as_ref(), "--length=100".as_ref(), dir.as_os_str()]), &["shorter than one"]);
+    assert_refused(&lunfs(["trim".as_ref(), "--length=100".as_ref(), dir.as_os_str()]), &["shorter than one"]);
     assert!(trimmed(&["--offset", "0", "--length", "4M"]) < 4 << 20);
     let rest = trimmed(&[]);
     assert!(rest > 60 << 20, "{rest}");
-    assert!(taken() < 40 << 20, "{}", taken());
+    assert!(allocated() < 40 << 20, "{}", allocated());
     let again = lunfs(["trim".as_ref(), image.as_os_str()]).ok().stdout;
     assert!(again.contains("trimmed bytes      0 (0 bytes)"), "{again}");
     bash("cd \"$1\"; sync kept; test $(stat -c %s kept) = 20971520", [&dir]).ok();
     mount.umount();
     let mount = Mount::new(&volume, &dir, "single,ro");
-    refused(&lunfs(["trim".as_ref(), dir.as_os_str()]), &["read-only"]);
+    assert_refused(&lunfs(["trim".as_ref(), dir.as_os_str()]), &["read-only"]);
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }

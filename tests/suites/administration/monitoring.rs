@@ -25,7 +25,7 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::process::Signal;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_MAX: Duration = Duration::from_secs(90);
 const TOKEN: &str = "0123456789abcdef0123";
 
 fn lunfs(args: &[&dyn AsRef<OsStr>]) -> Outcome {
@@ -61,7 +61,7 @@ fn metric(port: u16, name: &str, label: &str) -> Option<f64> {
 /// Waits without loading the machine.
 #[track_caller]
 fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    until(what, PATIENCE, || {
+    until(what, WAIT_MAX, || {
         let is_met = condition();
         std::thread::sleep(Duration::from_millis(if is_met { 0 } else { 200 }));
         is_met
@@ -242,7 +242,7 @@ fn the_page_and_the_metrics_survive_a_crash_a_restart_and_a_killed_server() {
         signal(run("pgrep", ["-f", &pattern]).ok().stdout.trim().parse().unwrap(), Signal::KILL);
         assert_serves(bytes);
     }
-    run(lunfs_tests::volume::called("umount.lunfs"), [&dir]).ok();
+    run(lunfs_tests::volume::binary_named("umount.lunfs"), [&dir]).ok();
     eventually("the port is free", || TcpListener::bind(("127.0.0.1", port)).is_ok());
 }
 

@@ -24,9 +24,9 @@ fn small(scratch: &Scratch) -> Volume {
 }
 
 /// The timeout of a step, sized for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
-const BOTH: [&str; 2] = ["single", "single,transport=fuser"];
+const BOTH_TRANSPORTS: [&str; 2] = ["single", "single,transport=fuser"];
 
 /// Users 1000 and 2000 create files in a setuid directory of user 2000. Prints which later writes succeed, and the
 /// owner and mode of each file.
@@ -39,35 +39,35 @@ const SHARE: &str = r#"cd "$1"; chmod 755 .; rm -rf s; mkdir s; chown 2000:2000 
     cd s; cat open; stat -c '%n %u:%g %a' d f link own program"#;
 
 #[test]
-fn files_in_a_setuid_directory_are_its_owners() {
+fn suiddir_gives_new_files_to_the_owner_of_the_directory() {
     needs();
-    let _watchdog = Watchdog::minutes("files_in_a_setuid_directory_are_its_owners", 5);
-    let handed_down =
+    let _watchdog = Watchdog::minutes("suiddir_gives_new_files_to_the_owner_of_the_directory", 5);
+    let inherited =
         "late\nd 2000:1000 4755\nf 2000:1000 644\nlink 2000:1000 777\nown 2000:2000 755\nprogram 2000:1000 644\n";
-    let makers = "its maker writes to it again\nits directory has another owner\nlate\nd 1000:1000 755\nf 1000:1000 644\n\
+    let owned_by_creator = "its maker writes to it again\nits directory has another owner\nlate\nd 1000:1000 755\nf 1000:1000 644\n\
                   link 1000:1000 777\nown 2000:2000 755\nprogram 1000:1000 755\n";
-    for transport in BOTH {
+    for transport in BOTH_TRANSPORTS {
         let scratch = Scratch::new("suiddir");
         std::fs::set_permissions(scratch.dir(), PermissionsExt::from_mode(0o755)).unwrap();
         let volume = small(&scratch);
-        for (option, wanted) in [("suiddir", handed_down), ("nosuiddir", makers)] {
+        for (option, wanted) in [("suiddir", inherited), ("nosuiddir", owned_by_creator)] {
             let mount = Mount::new(&volume, &scratch.path("mnt"), &format!("{transport},{option}"));
             assert_eq!(bash(SHARE, [mount.dir()]).ok().stdout, wanted, "{transport},{option}");
             mount.umount();
-            volume.assert_sound();
+            volume.assert_consistent();
         }
     }
 }
 
 /// The changes that `sync` or `dirsync` makes synchronous survive SIGKILL of the daemon. With `async` none does.
 #[test]
-fn a_synchronous_mount_keeps_what_it_has_said() {
+fn a_synchronous_mount_keeps_acknowledged_changes_after_a_kill() {
     needs();
-    let _watchdog = Watchdog::minutes("a_synchronous_mount_keeps_what_it_has_said", 10);
+    let _watchdog = Watchdog::minutes("a_synchronous_mount_keeps_acknowledged_changes_after_a_kill", 10);
     let make = r#"cd "$1"; echo one > f; mkdir d; mv f d/g; : > gone; rm gone; ln d/g h"#;
     let change = r#"cd "$1"; echo two > d/g; chmod 600 h; python3 -c 'import os; os.setxattr("h", "user.a", b"b")'"#;
-    let look = r#"cd "$1"; find . -mindepth 1 -printf '%p %m\n' | sort; cat d/g 2>/dev/null; getfattr --only-values -n user.a h 2> /dev/null"#;
-    for transport in BOTH {
+    let inspect = r#"cd "$1"; find . -mindepth 1 -printf '%p %m\n' | sort; cat d/g 2>/dev/null; getfattr --only-values -n user.a h 2> /dev/null"#;
+    for transport in BOTH_TRANSPORTS {
         for (option, wanted) in [
             ("async", ""),
             ("dirsync", "./d 755\n./d/g 644\n./h 644\n"),
@@ -85,7 +85,7 @@ fn a_synchronous_mount_keeps_what_it_has_said() {
             bash(change, [&dir]).ok();
             mount.kill();
             let mount = Mount::new(&volume, &dir, "single");
-            let found = bash(&format!("set +e; {look}; exit 0"), [&dir]).ok().stdout;
+            let found = bash(&format!("set +e; {inspect}; exit 0"), [&dir]).ok().stdout;
             // `dirsync` guarantees only the directory entries.
             let found = match option {
                 "dirsync" => found.get(..wanted.len()).unwrap_or(&found).replace(" 600", " 644"),
@@ -93,16 +93,16 @@ fn a_synchronous_mount_keeps_what_it_has_said() {
             };
             assert_eq!(found, wanted, "{transport},{option}");
             mount.umount();
-            volume.assert_sound();
+            volume.assert_consistent();
         }
     }
 }
 
 /// Changes become durable without a sync, soon after the `commit=` interval.
 #[test]
-fn what_nobody_syncs_becomes_durable_by_itself() {
+fn unsynced_changes_become_durable_after_the_commit_interval() {
     needs();
-    let _watchdog = Watchdog::minutes("what_nobody_syncs_becomes_durable", 10);
+    let _watchdog = Watchdog::minutes("unsynced_changes_become_durable_after_the_commit_interval", 10);
     let scratch = Scratch::new("commit");
     let (volume, dir) = (small(&scratch), scratch.path("mnt"));
     let mount = Mount::foreground(&volume, &dir, "single,commit=1");
@@ -118,13 +118,13 @@ fn what_nobody_syncs_becomes_durable_by_itself() {
         is_there
     });
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn the_kernel_is_told_what_is_its_own() {
+fn generic_mount_flags_reach_the_kernel() {
     needs();
-    let _watchdog = Watchdog::minutes("the_kernel_is_told_what_is_its_own", 5);
+    let _watchdog = Watchdog::minutes("generic_mount_flags_reach_the_kernel", 5);
     let scratch = Scratch::new("flags");
     let (volume, dir) = (small(&scratch), scratch.path("mnt"));
     let options = "single,sync,dirsync,lazytime,nosymfollow,nosuid,nodev,noexec,nodiratime,suiddir,data=writeback,errors=withdraw";
@@ -139,19 +139,19 @@ fn the_kernel_is_told_what_is_its_own() {
     let shown = bash("grep -F \" $1 \" /proc/self/mounts", [&dir]).ok().stdout;
     assert!(!shown.contains("sync") && !shown.contains("lazytime"), "{shown}");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn mount_lists_what_others_want_to_know_of_a_mount() {
+fn mount_lists_the_userspace_options() {
     needs();
-    let _watchdog = Watchdog::minutes("mount_lists_what_others_want_to_know", 5);
+    let _watchdog = Watchdog::minutes("mount_lists_the_userspace_options", 5);
     let scratch = Scratch::new("utab");
     let (volume, dir) = (small(&scratch), scratch.path("mnt"));
     let mount = Mount::new(&volume, &dir, "single,_netdev,nofail,x-test.of=lunfs,X-gone,noatime");
     // The daemon adds the entry in the background, and the mount does not wait for that.
     let listed = || bash("mount | grep -F \" $1 \"", [&dir]).ok().stdout;
-    until("the table has the entry", PATIENCE, || listed().contains("uhelper=lunfs"));
+    until("the table has the entry", WAIT_MAX, || listed().contains("uhelper=lunfs"));
     let shown = listed();
     assert!(shown.contains(",_netdev,x-test.of=lunfs") && shown.contains("noatime"), "{shown}");
     assert!(!shown.contains("X-gone") && !shown.contains("nofail"), "{shown}");
@@ -159,9 +159,9 @@ fn mount_lists_what_others_want_to_know_of_a_mount() {
 }
 
 #[test]
-fn a_remount_refuses_what_it_cannot_change() {
+fn a_remount_refuses_to_change_fixed_options() {
     needs();
-    let _watchdog = Watchdog::minutes("a_remount_refuses_what_it_cannot_change", 5);
+    let _watchdog = Watchdog::minutes("a_remount_refuses_to_change_fixed_options", 5);
     let scratch = Scratch::new("settled");
     let (volume, dir) = (small(&scratch), scratch.path("mnt"));
     let mount = Mount::new(&volume, &dir, "single,commit=30,dirsync,quota=account");
@@ -181,12 +181,12 @@ fn a_remount_refuses_what_it_cannot_change() {
         "no_io_uring",
         "foreground",
     ] {
-        let said = mount_lunfs(volume.image(), &dir, &format!("remount,nosuid,{option}")).status_is(&[1]);
-        let says = |words| said.stderr.contains(words);
-        assert!(says("cannot be changed by a remount") && said.stderr.lines().count() == 1, "{}", said.stderr);
+        let reply = mount_lunfs(volume.image(), &dir, &format!("remount,nosuid,{option}")).status_is(&[1]);
+        let says = |words| reply.stderr.contains(words);
+        assert!(says("cannot be changed by a remount") && reply.stderr.lines().count() == 1, "{}", reply.stderr);
     }
-    let said = mount_lunfs(volume.image(), &dir, "remount,commit=5").stderr;
-    assert!(said.contains("'commit=5'") && said.contains("commit=30") && said.contains("unmount"), "{said}");
+    let reply = mount_lunfs(volume.image(), &dir, "remount,commit=5").stderr;
+    assert!(reply.contains("'commit=5'") && reply.contains("commit=30") && reply.contains("unmount"), "{reply}");
     let shown = || bash("grep -F \" $1 \" /proc/self/mounts", [&dir]).ok().stdout;
     assert!(!shown().contains("nosuid"), "refused, and done all the same: {}", shown());
     // A remount may repeat the current values, as mount(8) does with the options in fstab.
@@ -194,7 +194,7 @@ fn a_remount_refuses_what_it_cannot_change() {
         .ok();
     assert!(shown().contains("nosuid"), "{}", shown());
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 /// Reads a file and a directory whose atime is older than their last change, and prints whether each atime moved. Both
@@ -204,10 +204,10 @@ const READ: &str = r#"cd "$1"; rm -rf d f; mkdir d; head -c 4096 /dev/zero > f; 
     for name; do if [ "$(stat -c %X "$name")" = 1 ]; then echo -n 'kept '; else echo -n 'moved '; fi; done"#;
 
 #[test]
-fn times_of_last_access_follow_the_mount() {
+fn atime_follows_the_mount_options() {
     needs();
-    let _watchdog = Watchdog::minutes("times_of_last_access_follow_the_mount", 5);
-    for transport in BOTH {
+    let _watchdog = Watchdog::minutes("atime_follows_the_mount_options", 5);
+    for transport in BOTH_TRANSPORTS {
         let scratch = Scratch::new("atime");
         let (volume, dir) = (small(&scratch), scratch.path("mnt"));
         let read = || bash(READ, [&dir]).ok().stdout;
@@ -227,21 +227,21 @@ fn times_of_last_access_follow_the_mount() {
             [("noatime", "kept kept "), ("relatime", "moved moved "), ("nodiratime,relatime", "moved kept ")]
         {
             mount_lunfs(volume.image(), &dir, &format!("remount,{option}")).ok();
-            until("the daemon follows the remount", PATIENCE, || read() == wanted);
+            until("the daemon follows the remount", WAIT_MAX, || read() == wanted);
             let shown = bash("grep -F \" $1 \" /proc/self/mounts", [&dir]).ok().stdout;
             assert!(option.split(',').all(|flag| shown.contains(flag)), "{shown}");
         }
         run("mount", ["-i".as_ref(), "-o".as_ref(), "remount,noatime".as_ref(), dir.as_os_str()]).ok();
-        until("the daemon follows the remount", PATIENCE, || read() == "kept kept ");
+        until("the daemon follows the remount", WAIT_MAX, || read() == "kept kept ");
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
     }
 }
 
 #[test]
-fn with_writeback_what_fsync_has_promised_survives_the_daemon() {
+fn fsynced_data_survives_a_kill_with_data_writeback() {
     needs();
-    let _watchdog = Watchdog::minutes("with_writeback_what_fsync_has_promised_survives", 10);
+    let _watchdog = Watchdog::minutes("fsynced_data_survives_a_kill_with_data_writeback", 10);
     let scratch = Scratch::new("writeback");
     let (volume, dir) = (small(&scratch), scratch.path("mnt"));
     for round in 0..5 {
@@ -251,20 +251,20 @@ fn with_writeback_what_fsync_has_promised_survives_the_daemon() {
         let sum = bash(script, [dir.as_os_str(), round.to_string().as_ref()]).ok().stdout;
         mount.kill();
         let mount = Mount::new(&volume, &dir, "single");
-        let look = r#"cd "$1"; head -n 1 kept | head -c 11 | tr -d '\0'; head -c 3M big | sha256sum; cat other"#;
-        let found = bash(look, [&dir]).ok().stdout;
+        let inspect = r#"cd "$1"; head -n 1 kept | head -c 11 | tr -d '\0'; head -c 3M big | sha256sum; cat other"#;
+        let found = bash(inspect, [&dir]).ok().stdout;
         let sum = sum.split(' ').next().unwrap();
         assert_eq!(found, format!("promised {round}\n{sum}  -\nx\n"));
         bash("cd \"$1\"; rm -f kept big late other", [&dir]).ok();
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
     }
 }
 
 #[test]
-fn who_does_not_replay_sees_what_is_in_place_and_changes_nothing() {
+fn norecovery_shows_the_checkpointed_state_and_writes_nothing() {
     needs();
-    let _watchdog = Watchdog::minutes("who_does_not_replay_sees_what_is_in_place", 10);
+    let _watchdog = Watchdog::minutes("norecovery_shows_the_checkpointed_state_and_writes_nothing", 10);
     for (option, with_device) in
         [("norecovery", false), ("spectator,rw", false), ("norecovery,transport=fuser", false), ("norecovery", true)]
     {
@@ -283,10 +283,10 @@ fn who_does_not_replay_sees_what_is_in_place_and_changes_nothing() {
         let device = with_device.then(|| LoopDevice::attach(&image, &["--direct-io=on"]));
         let mounted = device.as_ref().map_or(volume.clone(), |device| Volume::existing(device.path().to_owned()));
         let mount = Mount::foreground(&mounted, &dir, &format!("single,{option}"));
-        let said = mount.log();
-        assert!(said.contains("not replayed: journal 0") && said.contains("may be older"), "{said}");
-        let look = r#"cd "$1"; cat settled; ls; ! touch new 2> /dev/null; ! rm -f settled 2> /dev/null; grep -F " $1 " /proc/self/mounts | grep -c '[ ,]ro,'"#;
-        assert_eq!(bash(look, [&dir]).ok().stdout, "settled\nsettled\n1\n");
+        let log = mount.log();
+        assert!(log.contains("not replayed: journal 0") && log.contains("may be older"), "{log}");
+        let inspect = r#"cd "$1"; cat settled; ls; ! touch new 2> /dev/null; ! rm -f settled 2> /dev/null; grep -F " $1 " /proc/self/mounts | grep -c '[ ,]ro,'"#;
+        assert_eq!(bash(inspect, [&dir]).ok().stdout, "settled\nsettled\n1\n");
         let refused = mount_lunfs(&image, &dir, "remount,rw");
         assert_ne!(refused.status, 0, "{}", refused.text());
         mount.umount();
@@ -296,14 +296,14 @@ fn who_does_not_replay_sees_what_is_in_place_and_changes_nothing() {
         let mount = Mount::new(&volume, &dir, "single");
         assert_eq!(bash("cd \"$1\"; cat settled logged", [&dir]).ok().stdout, "settled\nlogged\n");
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
     }
 }
 
 #[test]
-fn a_volume_on_a_protected_device_can_be_looked_at_without_its_journal() {
+fn a_dirty_volume_on_a_read_only_device_mounts_only_with_norecovery() {
     needs();
-    let _watchdog = Watchdog::minutes("a_volume_on_a_protected_device_can_be_looked_at", 5);
+    let _watchdog = Watchdog::minutes("a_dirty_volume_on_a_read_only_device_mounts_only_with_norecovery", 5);
     let scratch = Scratch::new("protected");
     let (volume, dir) = (small(&scratch), scratch.path("mnt"));
     let mount = Mount::foreground(&volume, &dir, "single,commit=3600");
@@ -323,7 +323,7 @@ fn files(dir: &Path) -> String {
 
 /// A mount runs other programs, and the search for them visits each directory in PATH, here also the mount point.
 #[test]
-fn a_folder_of_path_can_be_mounted_on() {
+fn a_directory_in_path_can_be_the_mount_point() {
     let _watchdog = Watchdog::minutes("a folder of PATH", 2);
     need::root_and_fuse();
     let scratch = Scratch::new("path-folder");

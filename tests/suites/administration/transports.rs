@@ -15,7 +15,7 @@ use lunfs_tests::watchdog::Watchdog;
 use lunfs_tests::{data, need, tree};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The values of `transport=`.
 const TRANSPORTS: [&str; 2] = ["native", "fuser"];
@@ -46,7 +46,7 @@ fn fstype_without_device() -> &'static str {
 }
 
 #[test]
-fn every_operation_over_both() {
+fn every_operation_works_over_both_transports() {
     let Some((_watchdog, scratch)) = needs("transports") else { return };
     let dir = scratch.path("mnt");
     for transport in TRANSPORTS {
@@ -54,7 +54,7 @@ fn every_operation_over_both() {
         let options = format!("single,transport={transport}");
         let mount = Mount::new(&volume, &dir, &options);
         every_operation(&dir);
-        times(&dir, true);
+        check_timestamps(&dir, true);
         large_requests(&dir);
         long_listings(&dir);
         let before = tree::read(&dir);
@@ -64,7 +64,7 @@ fn every_operation_over_both() {
         for reader in TRANSPORTS {
             let mount = Mount::new(&volume, &dir, &format!("single,transport={reader}"));
             tree::assert_same(&format!("written over {transport}, read over {reader}"), &before, &tree::read(&dir));
-            times(&dir, false);
+            check_timestamps(&dir, false);
             mount.umount();
         }
         volume.assert_clean();
@@ -73,7 +73,7 @@ fn every_operation_over_both() {
 
 /// Checks extreme timestamps, after setting them if `set`: fractional ones before 1970, and the earliest and latest.
 /// Those two have no fraction, because the kernel would drop it.
-fn times(dir: &Path, set: bool) {
+fn check_timestamps(dir: &Path, set: bool) {
     for (index, (sec, nsec)) in
         [(-2, 500_000_000), (i64::MIN, 0), (i64::MIN + 1, 1), (-1, 999_999_999), (i64::MAX, 0)].into_iter().enumerate()
     {
@@ -123,12 +123,12 @@ fn long_listings(dir: &Path) {
     numbers.sort_unstable();
     assert!(numbers.into_iter().eq(0..3000));
     // `ls -l` also needs the attributes, from READDIRPLUS or GETATTR.
-    let said = run("ls", ["-lU".as_ref(), many.as_os_str()]).ok();
-    assert_eq!(said.stdout.lines().count(), 3001);
+    let outcome = run("ls", ["-lU".as_ref(), many.as_os_str()]).ok();
+    assert_eq!(outcome.stdout.lines().count(), 3001);
 }
 
 #[test]
-fn a_device_is_mounted_as_one_where_the_transport_can() {
+fn only_the_native_transport_mounts_a_device_as_fuseblk() {
     let Some((_watchdog, scratch)) = needs("device") else { return };
     let image = volume(&scratch, "volume.img");
     let device = LoopDevice::attach(image.image(), &[]);
@@ -137,13 +137,13 @@ fn a_device_is_mounted_as_one_where_the_transport_can() {
         let options = format!("single,transport={transport}");
         let mount = Mount::new(&volume, &dir, &options);
         assert_eq!(fstype(&dir), wanted);
-        a_file(&dir, transport);
+        write_read_and_remove(&dir, transport);
         // A second mount is refused: the kernel would reuse the superblock of the first.
         let second = mount_lunfs(volume.image(), &scratch.path("mnt"), &options);
         assert!(second.status == 32 && second.stderr.contains("already mounted"), "{}", second.text());
         // No other program can open the device exclusively either.
-        let said = run("mkfs.ext4", ["-q".as_ref(), volume.image().as_os_str()]);
-        assert_ne!(said.status, 0, "mkfs on a mounted device");
+        let outcome = run("mkfs.ext4", ["-q".as_ref(), volume.image().as_os_str()]);
+        assert_ne!(outcome.status, 0, "mkfs on a mounted device");
         mount.umount();
         volume.assert_clean();
     }
@@ -154,7 +154,7 @@ fn a_device_is_mounted_as_one_where_the_transport_can() {
     image.assert_clean();
 }
 
-fn a_file(dir: &Path, name: &str) {
+fn write_read_and_remove(dir: &Path, name: &str) {
     let path = dir.join(name);
     fs::write(&path, data::bytes(1, 0, 2_000_000)).unwrap();
     assert_eq!(fs::read(&path).unwrap(), data::bytes(1, 0, 2_000_000));
@@ -176,14 +176,14 @@ fn umount_of_a_device_waits_without_a_helper() {
         // Not umount(8), which would run the umount helper.
         rustix::mount::unmount(&dir, rustix::mount::UnmountFlags::empty()).unwrap();
         volume.assert_clean();
-        until("the daemon has ended", SOON, || matches!(process_state(pid), None | Some('Z')));
+        until("the daemon has ended", WAIT_MAX, || matches!(process_state(pid), None | Some('Z')));
         drop(mount);
     }
 }
 
 /// FIBMAP, which `filefrag -B` uses, returns the device blocks that contain the file's data.
 #[test]
-fn a_program_finds_the_blocks_of_a_file_on_a_device() {
+fn fibmap_returns_the_device_blocks_of_a_file() {
     const SCRIPT: &str = r#"
 import fcntl, os, struct, sys
 file, disk = os.open(sys.argv[1], os.O_RDONLY), os.open(sys.argv[2], os.O_RDONLY | os.O_DIRECT)
@@ -207,8 +207,8 @@ print("hole", *struct.unpack("i", fcntl.ioctl(file, 1, struct.pack("i", (1 << 20
     let file = File::options().write(true).open(&path).unwrap();
     file.set_len(2 << 20).unwrap();
     file.sync_all().unwrap();
-    let said = run("python3", ["-c".as_ref(), SCRIPT.as_ref(), path.as_os_str(), volume.image().as_os_str()]).ok();
-    assert_eq!(said.stdout, "hole 0\n");
+    let outcome = run("python3", ["-c".as_ref(), SCRIPT.as_ref(), path.as_os_str(), volume.image().as_os_str()]).ok();
+    assert_eq!(outcome.stdout, "hole 0\n");
     drop(file);
     mount.umount();
     volume.assert_clean();
@@ -268,7 +268,7 @@ fn a_signal_ends_the_mount_of_a_device() {
         let open = in_use.then(|| File::open(dir.join("file")).unwrap());
         let process = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
         rustix::process::kill_process(process, rustix::process::Signal::TERM).unwrap();
-        until("the daemon has ended", SOON, || matches!(process_state(pid), None | Some('Z')));
+        until("the daemon has ended", WAIT_MAX, || matches!(process_state(pid), None | Some('Z')));
         assert!(mountinfo().iter().all(|line| line.dir != dir), "nothing is mounted any more");
         drop((open, mount));
         volume.assert_clean();

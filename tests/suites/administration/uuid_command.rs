@@ -61,7 +61,7 @@ fn a_snapshot_with_a_new_uuid_mounts_beside_its_original() {
     fs::write(original.path("file"), "after").unwrap();
     assert_eq!(fs::read_to_string(copy.path("file")).unwrap(), "before");
     [original, copy].into_iter().for_each(Mount::umount);
-    snapshot.assert_sound();
+    snapshot.assert_consistent();
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn an_adopted_volume_with_a_dirty_journal_keeps_its_synced_files() {
     let mount = Mount::foreground(&volume, &scratch.path("b"), "node=b");
     assert_eq!(fs::read_to_string(mount.path("file")).unwrap(), "synced\n");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]

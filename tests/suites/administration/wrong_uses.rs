@@ -145,12 +145,12 @@ fn check(dir: &Path, variables: &[(&str, &str)], (line, status, words): Case) ->
         script.push_str(&format!("{name}='{value}'\n"));
     }
     script.push_str(&format!("set +e +u\n{}\nexit $?", line.replace("$NO_FUSE", "no_fuse")));
-    let said: Outcome = bash(&script, [dir]);
+    let outcome: Outcome = bash(&script, [dir]);
     let mut wrong = Vec::new();
-    if said.status != status {
-        wrong.push(format!("ended with {} instead of {status}", said.status));
+    if outcome.status != status {
+        wrong.push(format!("ended with {} instead of {status}", outcome.status));
     }
-    let message = said.stderr.trim();
+    let message = outcome.stderr.trim();
     for word in words {
         if !message.to_lowercase().contains(&word.to_lowercase()) {
             wrong.push(format!("does not say \"{word}\""));
@@ -215,19 +215,19 @@ fn check_all(cases: &[Case]) {
 }
 
 #[test]
-fn of_mount_and_umount() {
+fn invalid_mount_and_umount_commands_are_refused() {
     let _watchdog = Watchdog::minutes("wrong uses of mount", 5);
     check_all(MOUNT);
 }
 
 #[test]
-fn of_mkfs() {
+fn invalid_mkfs_commands_are_refused() {
     let _watchdog = Watchdog::minutes("wrong uses of mkfs", 5);
     check_all(MKFS);
 }
 
 #[test]
-fn of_debug() {
+fn invalid_debug_commands_are_refused() {
     let _watchdog = Watchdog::minutes("wrong uses of debug", 5);
     check_all(DEBUG);
 }

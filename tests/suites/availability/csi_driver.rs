@@ -18,7 +18,7 @@ use lunfs_tests::volume::Volume;
 use lunfs_tests::{need, released};
 
 use self::grpc::*;
-use self::plugins::{Call, PATIENCE, Plugin, Site};
+use self::plugins::{Call, Plugin, Site, WAIT_MAX};
 
 const MIB: u64 = 1 << 20;
 const MULTI_NODE_READER_ONLY: u64 = 3;
@@ -293,7 +293,7 @@ fn calls_on_a_blocked_pool_time_out_with_the_cause_and_few_threads() {
     site.node = Plugin::start(site.scratch.dir(), "node", "500ms");
     run(need::lunfs(), ["freeze".as_ref(), site.mounts[0].dir()]).ok();
     let condition = || site.call(&stats("a", &target)).unwrap_or(EMPTY).message(2);
-    until("the volume is abnormal", PATIENCE, || condition().text(2).contains("FROZEN") && condition().number(1) == 1);
+    until("the volume is abnormal", WAIT_MAX, || condition().text(2).contains("FROZEN") && condition().number(1) == 1);
     // The change of the group waits for the thaw.
     let blocked = |number: u32| publish("a", &site.target(&number.to_string()), with_group("7"));
     assert!(site.fails(DEADLINE_EXCEEDED, &blocked(0)).contains("FROZEN"));
@@ -309,7 +309,7 @@ fn calls_on_a_blocked_pool_time_out_with_the_cause_and_few_threads() {
     site.ok(&publish("a", &target, writable()));
     site.ok(&unpublish("a", &target));
     run(need::lunfs(), ["thaw".as_ref(), site.mounts[0].dir()]).ok();
-    until("a retry succeeds", PATIENCE, || site.call(&blocked(0)).is_ok());
+    until("a retry succeeds", WAIT_MAX, || site.call(&blocked(0)).is_ok());
     site.ok(&unpublish("a", &site.target("0")));
     site.ok(&delete("a"));
     site.end();

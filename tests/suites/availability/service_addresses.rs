@@ -10,7 +10,7 @@ use std::time::Duration;
 use lunfs_tests::command::{bash, until};
 use lunfs_tests::mount::{Mount, detach};
 use lunfs_tests::need;
-use lunfs_tests::services::{FLOATING_V4, FLOATING_V6, PATIENCE, ServiceCluster};
+use lunfs_tests::services::{FLOATING_V4, FLOATING_V6, ServiceCluster, WAIT_MAX};
 use lunfs_tests::watchdog::Watchdog;
 
 const BOTH: [&str; 2] = [FLOATING_V4, FLOATING_V6];
@@ -35,7 +35,7 @@ const UPLINK: &str = "ip link add uplink type veth peer name router; ip link set
     ip address add 2001:db8:1::2/64 dev uplink nodad; ip route replace default via 2001:db8:1::1";
 
 /// For a test in which no node fails: a stall must not restart the service.
-const PATIENT: &str = "lease=2,dead_after=120";
+const NO_EVICTIONS: &str = "lease=2,dead_after=120";
 
 /// Nodes that log when they have copied the connections of a peer.
 fn mounted(name: &str, count: usize, times: &str) -> (Watchdog, ServiceCluster) {
@@ -53,7 +53,7 @@ fn mount(cluster: &mut ServiceCluster, node: usize, times: &str) {
     let mount = || Mount::foreground_of(&cluster.path("lunfs"), cluster.volume(), &cluster.dir(node), &options);
     let mount = cluster.hosts()[node].inside(mount);
     cluster.put(node, mount);
-    until("the control socket replies", PATIENCE, || cluster.command("list", node, &[]).status == 0);
+    until("the control socket replies", WAIT_MAX, || cluster.command("list", node, &[]).status == 0);
 }
 
 fn shell(cluster: &ServiceCluster, node: usize, script: &str) -> String {
@@ -84,7 +84,7 @@ fn connect(cluster: &ServiceCluster, ip: &str, owner: usize) -> TcpStream {
         stream.read_exact(&mut node).ok()?;
         (node == owner.to_string().as_bytes()).then_some(stream)
     };
-    until(&format!("node{owner} serves {ip}"), PATIENCE, || {
+    until(&format!("node{owner} serves {ip}"), WAIT_MAX, || {
         connection = cluster.client().inside(attempt);
         connection.is_some()
     });
@@ -93,17 +93,17 @@ fn connect(cluster: &ServiceCluster, ip: &str, owner: usize) -> TcpStream {
 
 /// Opens idle connections to `owner`, more than one page of the feed holds, and waits until `next_owner` has copied
 /// them.
-fn idle_clients(cluster: &mut ServiceCluster, owner: usize, heir: usize) -> Vec<TcpStream> {
+fn idle_clients(cluster: &mut ServiceCluster, owner: usize, next_owner: usize) -> Vec<TcpStream> {
     const EACH: usize = 20;
-    let mount = cluster.take(heir);
+    let mount = cluster.take(next_owner);
     let seen = mount.log().len();
     let clients: Vec<_> = BOTH.repeat(EACH).into_iter().map(|ip| connect(cluster, ip, owner)).collect();
     let is_complete = |line: &str| {
         let count = line.split_once("copied the connections").and_then(|(_, fields)| fields.split_once("count="));
         count.is_some_and(|(_, count)| count.trim().parse() == Ok(clients.len()))
     };
-    until("the next owner has copied the connections", PATIENCE, || mount.log()[seen..].lines().any(is_complete));
-    cluster.put(heir, mount);
+    until("the next owner has copied the connections", WAIT_MAX, || mount.log()[seen..].lines().any(is_complete));
+    cluster.put(next_owner, mount);
     clients
 }
 
@@ -117,7 +117,7 @@ fn await_resets(event: &str, clients: &[TcpStream]) {
 #[test]
 fn addresses_survive_restarts_of_their_interface_and_leave_the_host_alone() {
     const SOURCES: &str = "ip route get 192.0.2.1; ip route get 2001:db8::1; ip route get 203.0.113.1";
-    let (_watchdog, cluster) = mounted("address-restarts", 1, PATIENT);
+    let (_watchdog, cluster) = mounted("address-restarts", 1, NO_EVICTIONS);
     shell(&cluster, 0, UPLINK);
     // A macvlan can be deleted and created again from one side. Each new one has another index and MAC address.
     let create = format!("ip link add lan link wire up type macvlan; {CONFIGURE}");
@@ -162,7 +162,7 @@ fn addresses_survive_restarts_of_their_interface_and_leave_the_host_alone() {
 
 #[test]
 fn addresses_outside_the_hosts_subnets_get_a_route_each() {
-    let (_watchdog, cluster) = mounted("address-routed", 1, PATIENT);
+    let (_watchdog, cluster) = mounted("address-routed", 1, NO_EVICTIONS);
     shell(&cluster, 0, "ip route replace default via 192.0.2.1; ip route replace default via 2001:db8::1");
     shell_on_client(&cluster, "ip address add 203.0.113.1/24 dev lan; ip address add 2001:db8:2::1/64 dev lan nodad");
     let starts = cluster.path("starts");
@@ -181,7 +181,7 @@ fn addresses_outside_the_hosts_subnets_get_a_route_each() {
 
 #[test]
 fn the_loss_of_its_link_moves_a_service_and_resets_its_clients() {
-    let (_watchdog, mut cluster) = mounted("address-link-loss", 2, PATIENT);
+    let (_watchdog, mut cluster) = mounted("address-link-loss", 2, NO_EVICTIONS);
     shell(&cluster, 0, UPLINK);
     add_server(&cluster, "node0,node1");
     let clients = idle_clients(&mut cluster, 0, 1);
@@ -198,9 +198,9 @@ fn the_loss_of_its_link_moves_a_service_and_resets_its_clients() {
 
     // After a new mount, node0 has never seen the subnet, and still must not take the address for a routed one.
     cluster.take(0).umount();
-    mount(&mut cluster, 0, PATIENT);
+    mount(&mut cluster, 0, NO_EVICTIONS);
     let remounted = cluster.take(0);
-    until("node0 declines", PATIENCE, || remounted.log().contains("this host has no address in the subnet"));
+    until("node0 declines", WAIT_MAX, || remounted.log().contains("this host has no address in the subnet"));
     cluster.put(0, remounted);
     assert_eq!(starts(&cluster), ["node0", "node1", "node0", "node1"]);
     shell(&cluster, 0, "ip address add 2001:db8::10/64 dev lan nodad");

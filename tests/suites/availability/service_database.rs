@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use lunfs_tests::command::until;
 use lunfs_tests::need;
-use lunfs_tests::services::{FLOATING_V4, PATIENCE, signal};
+use lunfs_tests::services::{FLOATING_V4, WAIT_MAX, signal};
 use lunfs_tests::systemd::SystemdCluster;
 use lunfs_tests::watchdog::Watchdog;
 use parking_lot::Mutex;
@@ -72,7 +72,7 @@ impl Client {
     #[track_caller]
     fn await_commits(&self) {
         let before = self.committed.lock().len();
-        until("the client commits", PATIENCE, || self.committed.lock().len() >= before + 5);
+        until("the client commits", WAIT_MAX, || self.committed.lock().len() >= before + 5);
     }
 
     fn end(mut self) -> BTreeSet<u64> {
@@ -162,19 +162,19 @@ fn postgresql_and_its_application_keep_every_commit_and_never_run_twice() {
     assert_eq!(postmaster(&cluster, 2), before, "the edit needs no restart");
 
     cluster.run(2, &["sh", "-c", "kill -KILL $0", &before]).ok();
-    until("the server is restarted", PATIENCE, || ![before.as_str(), "0"].contains(&postmaster(&cluster, 2).as_str()));
+    until("the server is restarted", WAIT_MAX, || ![before.as_str(), "0"].contains(&postmaster(&cluster, 2).as_str()));
     expect(&cluster, "server killed", 2);
 
     // The other nodes are on standby, so the database has to come back on the node that has lost its cached changes.
     ["n1", "n2"].iter().for_each(|node| _ = cluster.run(0, &["lunfs", "standby", &dir, node]).ok());
     let before = postmaster(&cluster, 2);
     signal(cluster.daemon(2), Signal::KILL);
-    until("the server is restarted", PATIENCE, || ![before.as_str(), "0"].contains(&postmaster(&cluster, 2).as_str()));
+    until("the server is restarted", WAIT_MAX, || ![before.as_str(), "0"].contains(&postmaster(&cluster, 2).as_str()));
     expect(&cluster, "daemon killed", 2);
     ["n1", "n2"].iter().for_each(|node| _ = cluster.run(0, &["lunfs", "unstandby", &dir, node]).ok());
 
     cluster.power_off(2);
-    until("n3 is evicted", PATIENCE, || cluster.run(0, &["lunfs", "evict", &dir, "n3", "--confirm-dead"]).status == 0);
+    until("n3 is evicted", WAIT_MAX, || cluster.run(0, &["lunfs", "evict", &dir, "n3", "--confirm-dead"]).status == 0);
     expect(&cluster, "power failure", 0);
 
     let committed = client.end();

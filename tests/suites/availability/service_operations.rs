@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
-use lunfs_tests::services::{FLOATING_V4, PATIENCE, ServiceCluster};
+use lunfs_tests::services::{FLOATING_V4, ServiceCluster, WAIT_MAX};
 use lunfs_tests::watchdog::Watchdog;
 
 /// No node fails here, and a stall must not restart a service.
@@ -75,7 +75,7 @@ fn moved(from: usize, to: usize) -> String {
 }
 
 #[test]
-fn a_file_is_applied_as_a_whole_and_restarts_only_what_has_changed() {
+fn a_file_is_applied_as_a_whole_and_restarts_only_changed_services() {
     let site = Site::new("service-apply", 2);
     let file = |db: &str, web: &str| {
         site.table("web", &format!("after = 'db'\n{web}")) + &site.table("db", &format!("nodes = 'node0,node1'\n{db}"))
@@ -120,7 +120,7 @@ fn a_file_is_applied_as_a_whole_and_restarts_only_what_has_changed() {
 }
 
 #[test]
-fn a_renamed_service_and_an_address_that_changes_hands_wait_for_the_old_instance() {
+fn a_renamed_service_and_a_reassigned_address_wait_for_the_old_instance() {
     let site = Site::new("service-handover", 2);
     let address = "address = '192.0.2.80/24'";
     let on = |name: &str, node: usize, keys: &str| site.table(name, &format!("nodes = 'node{node}'\n{keys}"));
@@ -176,7 +176,7 @@ fn a_failed_service_is_a_problem_and_loses_its_dependents_while_it_is_slow_to_st
     let db = format!("[service.db]\ncommand = ['sh', '-c', '{script}']\n{check}\n");
     site.apply(&(db + &site.table("web", "after = 'db'")), &[]).ok();
     [&slow, &sick].into_iter().for_each(|file| std::fs::write(file, "").unwrap());
-    until("the dependent has stopped", PATIENCE, || site.log().contains("stop web"));
+    until("the dependent has stopped", WAIT_MAX, || site.log().contains("stop web"));
     let status = site.lunfs("status", "--check").status_is(&[1]).stdout;
     assert!(status.contains("Service db is not running because it is restarting on node0"), "{status}");
     [&sick, &slow].into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
@@ -187,7 +187,7 @@ fn a_failed_service_is_a_problem_and_loses_its_dependents_while_it_is_slow_to_st
         scope.spawn(|| site.apply("# None.", &["--prune"]).ok());
         let is_reported =
             || site.lunfs("status", "--check").stdout.contains("Service db was removed, but has not stopped");
-        until("status shows the removed service", PATIENCE, is_reported);
+        until("status shows the removed service", WAIT_MAX, is_reported);
         std::fs::remove_file(&slow).unwrap();
     });
     site.lunfs("status", "--check").ok();
@@ -211,7 +211,7 @@ fn file_tools_neither_delete_nor_copy_nor_create_definitions() {
     bash(script, [site.cluster.dir(0), site.cluster.path(""), stored.into()]).ok();
     site.cluster.take(0).umount();
     site.cluster.mount(0, OPTIONS);
-    until("the service runs again", PATIENCE, || site.cluster.report(0, "db")["state"] == "running");
+    until("the service runs again", WAIT_MAX, || site.cluster.report(0, "db")["state"] == "running");
     assert_eq!(site.export(), exported);
     site.cluster.end();
 }

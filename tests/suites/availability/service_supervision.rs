@@ -8,7 +8,7 @@ use std::time::Instant;
 use lunfs_tests::command::{run, until};
 use lunfs_tests::mount::process_state;
 use lunfs_tests::need;
-use lunfs_tests::services::{PATIENCE, ServiceCluster, signal};
+use lunfs_tests::services::{ServiceCluster, WAIT_MAX, signal};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::process::Signal;
 
@@ -31,7 +31,7 @@ fn add(cluster: &ServiceCluster, flags: &[&str], script: &str) {
 #[track_caller]
 fn lines(cluster: &ServiceCluster, name: &str, count: usize) -> Vec<String> {
     let read = || std::fs::read_to_string(cluster.path("work").join(name)).unwrap_or_default();
-    until(&format!("{name} has {count} lines"), PATIENCE, || read().matches('\n').count() >= count);
+    until(&format!("{name} has {count} lines"), WAIT_MAX, || read().matches('\n').count() >= count);
     read().lines().map(str::to_owned).collect()
 }
 
@@ -49,7 +49,7 @@ fn is_alive(pid: u32) -> bool {
 fn end_with_one_failure(mut cluster: ServiceCluster, daemon: u32) {
     let mount = cluster.take(0);
     let detail = format!("daemon process {daemon}: signal 9");
-    until("the failure is logged", PATIENCE, || mount.log().contains(&detail));
+    until("the failure is logged", WAIT_MAX, || mount.log().contains(&detail));
     assert_eq!(mount.log().matches("service failed").count(), 1, "{}", mount.log());
     mount.umount();
     cluster.end();
@@ -98,9 +98,9 @@ fn nginx_survives_a_binary_upgrade_and_is_restarted_when_its_master_is_killed() 
     lines(&cluster, "master.oldbin", 1);
     let new = pids(&cluster, "master", 1)[0];
     signal(old, Signal::QUIT);
-    until("the supervisor has reaped the old master", PATIENCE, || process_state(old).is_none());
+    until("the supervisor has reaped the old master", WAIT_MAX, || process_state(old).is_none());
     let children = || std::fs::read_to_string(format!("/proc/{new}/task/{new}/children")).unwrap();
-    until("the new master has a worker", PATIENCE, || !children().is_empty());
+    until("the new master has a worker", WAIT_MAX, || !children().is_empty());
     let worker = children().trim().parse().unwrap();
 
     signal(new, Signal::KILL);
@@ -117,11 +117,11 @@ fn each_daemon_of_a_script_is_watched_but_not_the_orphan_of_a_worker() {
     let (_watchdog, cluster) = mounted("supervision-daemons");
     add(&cluster, &[], SCRIPT);
     let script = pids(&cluster, "scripts", 1)[0];
-    until("the script is reaped", PATIENCE, || process_state(script).is_none());
+    until("the script is reaped", WAIT_MAX, || process_state(script).is_none());
     std::fs::write(cluster.path("work/go"), "").unwrap();
     let (orphan, daemon) = (pids(&cluster, "orphans", 1)[0], pids(&cluster, "daemons", 1)[0]);
     signal(orphan, Signal::KILL);
-    until("the orphan is reaped", PATIENCE, || process_state(orphan).is_none());
+    until("the orphan is reaped", WAIT_MAX, || process_state(orphan).is_none());
     signal(daemon, Signal::KILL);
     lines(&cluster, "starts", 2);
     end_with_one_failure(cluster, daemon);

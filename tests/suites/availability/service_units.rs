@@ -4,7 +4,7 @@
 use std::os::unix::fs::symlink;
 
 use lunfs_tests::command::until;
-use lunfs_tests::services::{PATIENCE, signal};
+use lunfs_tests::services::{WAIT_MAX, signal};
 use lunfs_tests::systemd::SystemdCluster;
 use lunfs_tests::watchdog::Watchdog;
 use rustix::process::Signal;
@@ -33,7 +33,7 @@ fn add(cluster: &SystemdCluster, unit: &str, flags: &[&str]) {
 fn replace_server(cluster: &SystemdCluster, node: usize, fault: impl FnOnce(u32)) {
     let old = cluster.processes(node, SERVER)[0];
     fault(old);
-    until("the server is replaced", PATIENCE, || {
+    until("the server is replaced", WAIT_MAX, || {
         let processes = cluster.processes(node, SERVER);
         !processes.is_empty() && !processes.contains(&old)
     });
@@ -138,7 +138,7 @@ fn only_the_owner_can_start_the_unit_until_the_service_is_removed() {
     let (_watchdog, cluster) = booted("unit-stray", 2, "", &units);
     cluster.run(1, &["systemctl", "start", "server"]).ok();
     add(&cluster, "wrapper", &[]);
-    until("the stray server is stopped", PATIENCE, || cluster.property(1, SERVER, "ActiveState") == "inactive");
+    until("the stray server is stopped", WAIT_MAX, || cluster.property(1, SERVER, "ActiveState") == "inactive");
     let attempt_starts = |node: usize| {
         for unit in ["wrapper", "server", "server.socket"] {
             cluster.run(node, &["systemctl", "restart", unit]);
@@ -152,7 +152,7 @@ fn only_the_owner_can_start_the_unit_until_the_service_is_removed() {
     attempt_starts(0);
 
     cluster.service(0, "rm", &["app"]).ok();
-    until("the operator can start the unit", PATIENCE, || {
+    until("the operator can start the unit", WAIT_MAX, || {
         cluster.run(0, &["systemctl", "start", "wrapper"]);
         !cluster.processes(0, SERVER).is_empty()
     });
@@ -179,7 +179,7 @@ fn members_are_killed_without_systemd_the_supervisor_or_the_daemon() {
     replace_server(&cluster, 0, |_| {
         let manager = cluster.manager(0);
         [manager, cluster.daemon(0)].into_iter().for_each(|process| signal(process, Signal::STOP));
-        until("the deadline kills the server", PATIENCE, || cluster.processes(0, SERVER).is_empty());
+        until("the deadline kills the server", WAIT_MAX, || cluster.processes(0, SERVER).is_empty());
         signal(manager, Signal::CONT);
     });
     let stopped = cluster.service(0, "disable", &["app"]).ok();

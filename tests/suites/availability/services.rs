@@ -10,8 +10,8 @@ use std::os::unix::fs::PermissionsExt;
 use lunfs_tests::command::{run, until};
 use lunfs_tests::mount::{Mount, process_state};
 use lunfs_tests::need;
-use lunfs_tests::services::{FLOATING_V4, PATIENCE, ServiceCluster, signal};
-use lunfs_tests::volume::{Volume, called};
+use lunfs_tests::services::{FLOATING_V4, ServiceCluster, WAIT_MAX, signal};
+use lunfs_tests::volume::{Volume, binary_named};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::process::{Pid, Signal, getpriority_process};
 
@@ -88,7 +88,7 @@ fn commands_place_a_service_only_on_nodes_that_allow_it() {
         cluster.mount(node, "services");
         cluster.await_owner("app", 2);
     }
-    until("node1 has seen the owner", PATIENCE, || cluster.report(1, "app")["node"] == "node2");
+    until("node1 has seen the owner", WAIT_MAX, || cluster.report(1, "app")["node"] == "node2");
     let listed = status(&cluster, 0);
     let row = ["app", "running", "node2", ADDRESS];
     assert!(listed.contains("HEALTHY") && listed.lines().any(|line| line.split_whitespace().eq(row)), "{listed}");
@@ -113,7 +113,7 @@ fn bad_definitions_and_other_users_change_nothing() {
     let word = format!("; touch {0} $(touch {0})", injected.display());
     let script = r#"printf %s "$1" >"$LUNFS_MOUNT/$LUNFS_SERVICE"; exec sleep 600"#;
     cluster.command("add", 0, &["app", "--address", ADDRESS, "--", "sh", "-c", script, "secret", &word]).ok();
-    until("the argument arrives", PATIENCE, || {
+    until("the argument arrives", WAIT_MAX, || {
         std::fs::read(cluster.dir(0).join("app")).is_ok_and(|read| read == word.as_bytes())
     });
     assert!(!injected.exists());
@@ -121,10 +121,10 @@ fn bad_definitions_and_other_users_change_nothing() {
     let before = cluster.command("list", 0, &["--json"]).ok().stdout;
     let own = format!("{}/24", cluster.hosts()[0].address());
     for client in ["192.0.2.1", "2001:db8::1"] {
-        until("the link to the client is up", PATIENCE, || is_refused(&cluster, client));
+        until("the link to the client is up", WAIT_MAX, || is_refused(&cluster, client));
     }
     // The kernel solicits neighbours from its link-local address, which is tentative for a second or two.
-    until("duplicate address detection has ended", PATIENCE, || {
+    until("duplicate address detection has ended", WAIT_MAX, || {
         cluster.hosts()[0].inside(|| run("ip", ["-6", "address", "show", "tentative"]).ok().stdout.is_empty())
     });
     for (arguments, reason) in [
@@ -172,13 +172,13 @@ fn a_failing_service_is_restarted_and_then_relocated() {
     let sick = cluster.path("sick");
     add_daemon(&cluster, &["--nodes", "node0,node1", "--check", &format!("! rm {}", sick.display())]);
     // The check fails three times in a row.
-    until("the check restarts the service", PATIENCE, || {
+    until("the check restarts the service", WAIT_MAX, || {
         File::create(&sick).unwrap();
         !starts(&cluster)[0].is_alive()
     });
     std::fs::remove_file(&sick).ok();
     for count in [2, 3] {
-        until("the service is restarted", PATIENCE, || starts(&cluster).len() == count);
+        until("the service is restarted", WAIT_MAX, || starts(&cluster).len() == count);
         signal(starts(&cluster)[count - 1].process, Signal::KILL);
     }
     cluster.await_owner("app", 1);
@@ -206,7 +206,7 @@ fn add_warns_of_an_unknown_node_and_accepts_an_address_that_a_peer_has_released(
         let count = warnings.lines().filter(|line| !line.contains("gratuitous ARP")).count();
         assert!(warnings.contains("no mounted node is called nod0") && count == 1, "{warnings}");
         // The refusal leaves a neighbour entry on node0, which is outdated in the next round.
-        until("node1 replies", PATIENCE, || is_refused(&cluster, FLOATING_V4));
+        until("node1 replies", WAIT_MAX, || is_refused(&cluster, FLOATING_V4));
         cluster.command("rm", 0, &["app"]).ok();
     }
     cluster.end();
@@ -228,7 +228,7 @@ fn a_failed_unmount_resumes_the_service() {
     let (_watchdog, cluster) = mounted("service-busy", &["services"]);
     add_daemon(&cluster, &[]);
     let open = File::open(cluster.dir(0)).unwrap();
-    run(called("umount.lunfs"), [cluster.dir(0)]).status_is(&[32]);
+    run(binary_named("umount.lunfs"), [cluster.dir(0)]).status_is(&[32]);
     assert!(!starts(&cluster)[0].is_alive());
     cluster.await_owner("app", 0);
     drop(open);
@@ -241,7 +241,7 @@ fn a_service_dies_with_its_supervisor_even_without_the_daemon() {
     let (_watchdog, mut cluster) = mounted("service-supervisor", &[options]);
     add_daemon(&cluster, &[]);
     signal(starts(&cluster)[0].supervisor, Signal::KILL);
-    until("the service is restarted", PATIENCE, || starts(&cluster).len() == 2);
+    until("the service is restarted", WAIT_MAX, || starts(&cluster).len() == 2);
     assert!(!starts(&cluster)[0].is_alive());
 
     // A single node is never fenced, so only the kernel is left to act.
@@ -251,8 +251,8 @@ fn a_service_dies_with_its_supervisor_even_without_the_daemon() {
         signal(start.supervisor, Signal::STOP);
         signal(cluster.daemon(0), fault);
         signal(start.supervisor, fault);
-        until("the service is dead", PATIENCE, || !start.is_alive());
-        until("the address has expired", PATIENCE, || !cluster.has_address(0, FLOATING_V4));
+        until("the service is dead", WAIT_MAX, || !start.is_alive());
+        until("the address has expired", WAIT_MAX, || !cluster.has_address(0, FLOATING_V4));
         cluster.take(0).kill();
         cluster.mount(0, options);
     }
@@ -267,7 +267,7 @@ fn missed_deadlines_do_not_count_toward_the_restart_limit() {
     cluster.command("add", 0, &["app", "--nodes", "node0,node1", "--", "sh", "-c", script, log.to_str().unwrap()]).ok();
     for count in 1..=3 {
         signal(starts(&cluster)[count - 1].supervisor, Signal::STOP);
-        until("the service is restarted", PATIENCE, || starts(&cluster).len() > count);
+        until("the service is restarted", WAIT_MAX, || starts(&cluster).len() > count);
     }
     let report = cluster.report(0, "app");
     assert!(report["node"] == "node0" && report.get("failures").is_none(), "{report}");
@@ -279,7 +279,7 @@ fn status_does_not_call_the_service_of_a_hung_owner_stopped() {
     let (_watchdog, cluster) = mounted("service-hung-owner", &["services,dead_after=120"; 2]);
     add_daemon(&cluster, &["--nodes", "node0,node1"]);
     signal(cluster.daemon(0), Signal::STOP);
-    until("node0 has missed heartbeats", PATIENCE, || status(&cluster, 1).contains("node node0 is not responding"));
+    until("node0 has missed heartbeats", WAIT_MAX, || status(&cluster, 1).contains("node node0 is not responding"));
     let listed = status(&cluster, 1);
     signal(cluster.daemon(0), Signal::CONT);
     assert!(listed.lines().any(|line| line.split_whitespace().eq(["app", "unknown", "-", ADDRESS])), "{listed}");
@@ -291,7 +291,7 @@ fn status_does_not_call_the_service_of_a_hung_owner_stopped() {
 fn status_of_a_dead_mount_is_failed_although_the_other_nodes_are_healthy() {
     let (_watchdog, mut cluster) = mounted("service-dead-mount", &["rw", "rw"]);
     cluster.take(1).kill();
-    until("node1 is recovered", PATIENCE, || status(&cluster, 0).contains("node node1 failed and is offline"));
+    until("node1 is recovered", WAIT_MAX, || status(&cluster, 0).contains("node node1 failed and is offline"));
     let headline = format!("{}: FAILED", cluster.dir(1).display());
     let named = run(need::lunfs(), ["status".as_ref(), cluster.dir(1).as_os_str()]).status_is(&[1]);
     assert!(named.stdout.starts_with(&headline), "{}", named.text());
@@ -307,7 +307,7 @@ fn another_volume_does_not_advertise_a_floating_address() {
     let volume = Volume::make(cluster.path("other.img"), "256M", &["-j", "2", "-J", "8"]);
     let mount = cluster.hosts()[0].inside(|| Mount::foreground(&volume, &cluster.path("other"), "rw"));
     let listed = || run(need::lunfs(), ["status".as_ref(), mount.dir().as_os_str()]).stdout;
-    until("the node is listed", PATIENCE, || listed().contains("192.0.2.10:"));
+    until("the node is listed", WAIT_MAX, || listed().contains("192.0.2.10:"));
     assert!(!listed().contains(FLOATING_V4), "{}", listed());
     mount.umount();
     cluster.end();
@@ -317,7 +317,7 @@ fn another_volume_does_not_advertise_a_floating_address() {
 fn help_and_status_name_dead_after() {
     let (_watchdog, cluster) = mounted("service-dead-after", &["dead_after=9"]);
     assert!(run(need::lunfs(), ["mount", "--help"]).ok().stdout.contains("dead_after=SECONDS"));
-    until("status shows it", PATIENCE, || {
+    until("status shows it", WAIT_MAX, || {
         status(&cluster, 0).lines().any(|line| line.split_whitespace().eq(["dead", "after", "ms", "9000"]))
     });
     cluster.end();

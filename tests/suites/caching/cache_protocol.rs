@@ -142,7 +142,7 @@ fn a_listing_is_invalidated_although_the_mtime_is_restored() {
 }
 
 #[test]
-fn a_request_that_bypasses_the_page_cache_recalls_its_pages() {
+fn a_request_that_bypasses_the_page_cache_invalidates_its_pages() {
     assert_needed("bypassed", "", &["KeepOverwrittenPages"]);
 }
 
@@ -191,7 +191,7 @@ fn stores_to_a_mapping_survive_a_resize_during_a_demotion() {
 }
 
 #[test]
-fn the_sticky_bit_protects_a_file_that_a_peer_has_just_put_in_place() {
+fn the_sticky_bit_protects_a_file_that_a_peer_has_just_replaced() {
     assert_needed("sticky", SLOW_OLD_KERNEL, &[]);
 }
 

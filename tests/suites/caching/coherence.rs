@@ -7,14 +7,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use lunfs_tests::coherence::{Play, play};
+use lunfs_tests::coherence::{Workload, run_workload};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::rng::seed;
 use lunfs_tests::watchdog::Watchdog;
 
-fn agree(count: usize, workers: usize) {
+fn assert_linearizable(count: usize, workers: usize) {
     let _watchdog = Watchdog::minutes("a history of several nodes", need::amount(10, 120));
     let Some(nodes) = Mounts::new("coherence", count) else { return };
     let _watch = nodes.watch();
@@ -24,8 +24,9 @@ fn agree(count: usize, workers: usize) {
     let rounds = std::env::var("LUNFS_COHERENCE_ROUNDS").ok().map(|text| text.parse().unwrap());
     for round in 0..rounds.unwrap_or_else(|| need::amount(1, 50)) {
         let amount = need::amounts(300, 600, 20_000 / (count * workers));
-        let how = Play { seed: seed ^ round, workers, operations: amount };
-        operations += play(&dirs, &format!("round{round}"), how).unwrap_or_else(|wrong| panic!("{wrong}"));
+        let workload = Workload { seed: seed ^ round, workers, operations: amount };
+        operations +=
+            run_workload(&dirs, &format!("round{round}"), workload).unwrap_or_else(|violation| panic!("{violation}"));
         println!("{operations} operations of {count} nodes have an order");
     }
     nodes.end();
@@ -33,22 +34,22 @@ fn agree(count: usize, workers: usize) {
 
 #[test]
 fn two_nodes_see_one_filesystem() {
-    agree(2, 2);
+    assert_linearizable(2, 2);
 }
 
 #[test]
 fn three_nodes_see_one_filesystem() {
-    agree(3, 1);
+    assert_linearizable(3, 1);
 }
 
 #[test]
 fn five_nodes_see_one_filesystem() {
-    agree(5, 1);
+    assert_linearizable(5, 1);
 }
 
 #[test]
 fn eight_nodes_see_one_filesystem() {
-    agree(8, 1);
+    assert_linearizable(8, 1);
 }
 
 /// A change that a node makes in `dir`, which has the one-byte file `name`, and a check that must pass on every node
@@ -84,21 +85,21 @@ const CHANGES: [Change; 5] = [
 /// After a readdir the kernel caches dentries and attributes for a short time. A peer's change within that time must
 /// still be visible.
 #[test]
-fn what_was_just_listed_is_not_believed_any_more() {
+fn a_peers_change_is_seen_right_after_a_readdir() {
     let _watchdog = Watchdog::minutes("changes after a listing", need::amount(10, 60));
     let Some(nodes) = Mounts::new("listed", 2) else { return };
     for round in 0..need::amount(3, 100) {
         for (number, (change, is_seen)) in CHANGES.iter().enumerate() {
             let name = format!("dir{round}-{number}");
             // The node that lists the directory has created it in some cases, and its peer in the others.
-            let (lists, makes) = (nodes.dir(round % 2).join(&name), nodes.dir((round + number) % 2).join(&name));
-            std::fs::create_dir(&makes).unwrap();
-            std::fs::write(makes.join("name"), "1").unwrap();
-            for entry in std::fs::read_dir(&lists).unwrap() {
+            let (lister, creator) = (nodes.dir(round % 2).join(&name), nodes.dir((round + number) % 2).join(&name));
+            std::fs::create_dir(&creator).unwrap();
+            std::fs::write(creator.join("name"), "1").unwrap();
+            for entry in std::fs::read_dir(&lister).unwrap() {
                 assert_eq!(entry.unwrap().metadata().unwrap().len(), 1);
             }
             change(&nodes.dir((round + 1) % 2).join(&name));
-            assert!(is_seen(&lists), "round {round}: change {number} is not seen");
+            assert!(is_seen(&lister), "round {round}: change {number} is not seen");
         }
     }
     nodes.end();
@@ -107,23 +108,23 @@ fn what_was_just_listed_is_not_believed_any_more() {
 /// A node lists files and renames them into a spool directory. The kernel moves each cached dentry along with its
 /// timeout, so a peer's change of the new name must invalidate it.
 #[test]
-fn what_was_listed_and_moved_is_not_believed_any_more() {
+fn a_peers_replacement_of_a_listed_and_renamed_file_is_seen() {
     let _watchdog = Watchdog::minutes("changes after a move", need::amount(10, 60));
     let Some(nodes) = Mounts::new("moved", 2) else { return };
-    let (moves, replaces) = (nodes.dir(0), nodes.dir(1));
-    std::fs::create_dir(moves.join("queue")).unwrap();
+    let (mover, replacer) = (nodes.dir(0), nodes.dir(1));
+    std::fs::create_dir(mover.join("queue")).unwrap();
     for round in 0..need::amount(5, 100) {
-        let staging = moves.join(format!("staging{round}"));
+        let staging = mover.join(format!("staging{round}"));
         std::fs::create_dir(&staging).unwrap();
         std::fs::write(staging.join("file"), "old").unwrap();
         assert_eq!(
             std::fs::read_dir(&staging).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len()).sum::<u64>(),
             3
         );
-        std::fs::rename(staging.join("file"), moves.join("queue/file")).unwrap();
-        std::fs::rename(replaces.join("queue/file"), replaces.join(format!("queue/{round}"))).unwrap();
-        std::fs::write(replaces.join("queue/file"), "new").unwrap();
-        assert_eq!(std::fs::read_to_string(moves.join("queue/file")).unwrap(), "new", "round {round}");
+        std::fs::rename(staging.join("file"), mover.join("queue/file")).unwrap();
+        std::fs::rename(replacer.join("queue/file"), replacer.join(format!("queue/{round}"))).unwrap();
+        std::fs::write(replacer.join("queue/file"), "new").unwrap();
+        assert_eq!(std::fs::read_to_string(mover.join("queue/file")).unwrap(), "new", "round {round}");
     }
     nodes.end();
 }

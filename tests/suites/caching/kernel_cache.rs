@@ -20,7 +20,7 @@ use lunfs_tests::requests::{Counter, Requests};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::process::{Pid, Signal, kill_process};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 /// How long a measurement is repeated. Some cache entries expire every 2 s, and any one interval may include that.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 /// Calls in one interval.
@@ -386,7 +386,7 @@ fn check_signals(options: &str, checks: &[&str], fail: impl FnOnce(Pid, Pid)) {
     Observer::populate(&mut nodes, options);
     let daemon = nodes.mounts[0].pid().unwrap().to_string();
     let guardian = || run("pgrep", ["-P", &daemon, "-f", "--", "--guard$"]).stdout;
-    until("the guardian runs", PATIENCE, || !guardian().is_empty());
+    until("the guardian runs", WAIT_MAX, || !guardian().is_empty());
     let [daemon, guardian] = [&daemon, &guardian()].map(|pid| Pid::from_raw(pid.trim().parse().unwrap()).unwrap());
 
     let mut observer = Observer::start(&nodes, checks);
@@ -436,7 +436,7 @@ fn check_eviction(options: &str) {
     nodes.hosts().cut(Cut::Node(0));
     observer.check_after_changes(&nodes);
     nodes.hosts().heal(Cut::Node(0));
-    until("node 0 is mounted again", PATIENCE, || nodes.dir(0).join("observed/created").exists());
+    until("node 0 is mounted again", WAIT_MAX, || nodes.dir(0).join("observed/created").exists());
     observer.finish();
     nodes.end();
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fuse_mount::kernel::{NodeId, Notifier, Session, Transport, TransportOptions};
+use fuse_mount::kernel::{FuseNodeId, Notifier, Session, Transport, TransportOptions};
 use fuse_mount::mount::options::Options;
 use fuse_mount::mount::syscall::{self, FsType, Source};
 use lunfs_tests::command::until;
@@ -21,15 +21,15 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-mod shelf;
+mod one_file_fs;
 
-use shelf::{FILE, NAME, Shelf};
+use one_file_fs::{FILE, NAME, OneFileFs};
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A mounted [`OneFileFs`].
-struct Mounted {
-    shelf: Arc<Shelf>,
+struct TestMount {
+    filesystem: Arc<OneFileFs>,
     notifier: Notifier,
     dir: PathBuf,
     session: Option<std::thread::JoinHandle<()>>,
@@ -39,7 +39,7 @@ struct Mounted {
     _watchdog: Watchdog,
 }
 
-impl Mounted {
+impl TestMount {
     fn new(transport: Transport) -> Self {
         need::root_and_fuse();
         let watchdog = Watchdog::minutes("notifications", 5);
@@ -51,13 +51,22 @@ impl Mounted {
         let fuse = syscall::open_fuse().unwrap();
         let source = Source { kind: FsType::Fuse, device: Path::new("shelf"), block_bytes: 0 };
         syscall::mount(&fuse, source, &dir, &Options::default()).unwrap();
-        let shelf = Arc::new(Shelf::default());
-        *shelf.content.lock() = Some(b"old content".to_vec());
+        let filesystem = Arc::new(OneFileFs::default());
+        *filesystem.content.lock() = Some(b"old content".to_vec());
         let options = TransportOptions { transport, ..TransportOptions::default() };
-        let session = Session::open(fuse, Arc::clone(&shelf), runtime.handle().clone(), options).unwrap();
+        let session = Session::open(fuse, Arc::clone(&filesystem), runtime.handle().clone(), options).unwrap();
         let notifier = session.notifier().unwrap();
         let session = Some(std::thread::spawn(move || drop(session.run().unwrap())));
-        Self { shelf, notifier, dir, session, _runtime: runtime, _guard: guard, _scratch: scratch, _watchdog: watchdog }
+        Self {
+            filesystem,
+            notifier,
+            dir,
+            session,
+            _runtime: runtime,
+            _guard: guard,
+            _scratch: scratch,
+            _watchdog: watchdog,
+        }
     }
 
     fn file(&self) -> PathBuf {
@@ -71,7 +80,7 @@ impl Mounted {
     }
 
     /// Asserts that `counter` counts exactly `times` requests while `action` runs.
-    fn asks(&self, counter: &AtomicU64, times: u64, action: impl FnOnce()) {
+    fn assert_requests(&self, counter: &AtomicU64, times: u64, action: impl FnOnce()) {
         let before = counter.load(Ordering::SeqCst);
         action();
         assert_eq!(counter.load(Ordering::SeqCst) - before, times);
@@ -84,14 +93,14 @@ impl Mounted {
     /// A process that waits for a lock of the file.
     fn waiting_process(&self) -> Child {
         const WAIT: &str = "import fcntl, sys; fcntl.flock(open(sys.argv[1]), fcntl.LOCK_EX)";
-        let before = self.shelf.locks.load(Ordering::SeqCst);
+        let before = self.filesystem.locks.load(Ordering::SeqCst);
         let child = Command::new("python3").arg("-c").arg(WAIT).arg(self.file()).spawn().unwrap();
-        until("the process waits", SOON, || self.shelf.locks.load(Ordering::SeqCst) > before);
+        until("the process waits", WAIT_MAX, || self.filesystem.locks.load(Ordering::SeqCst) > before);
         child
     }
 }
 
-impl Drop for Mounted {
+impl Drop for TestMount {
     fn drop(&mut self) {
         let unmounted = syscall::unmount(&self.dir, UnmountFlags::DETACH);
         if let (Ok(()), Some(session)) = (unmounted, self.session.take()) {
@@ -102,9 +111,9 @@ impl Drop for Mounted {
 }
 
 /// Runs `test` over both transports, which send the same notifications.
-fn over_both(test: impl Fn(&Mounted)) {
+fn over_both(test: impl Fn(&TestMount)) {
     for transport in [Transport::Native, Transport::Fuser] {
-        test(&Mounted::new(transport));
+        test(&TestMount::new(transport));
     }
 }
 
@@ -120,136 +129,138 @@ fn kernel_is_at_least(major: u32, minor: u32) -> bool {
 }
 
 #[test]
-fn attributes_are_forgotten() {
+fn invalidated_attributes_are_fetched_again() {
     over_both(|mounted| {
         mounted.stat();
-        mounted.asks(&mounted.shelf.getattrs, 0, || mounted.stat());
-        *mounted.shelf.content.lock() = Some(b"longer than before".to_vec());
+        mounted.assert_requests(&mounted.filesystem.getattrs, 0, || mounted.stat());
+        *mounted.filesystem.content.lock() = Some(b"longer than before".to_vec());
         mounted.notifier.invalidate_attributes(FILE).unwrap();
-        mounted.asks(&mounted.shelf.getattrs, 1, || assert_eq!(mounted.file().metadata().unwrap().size(), 18));
-        assert_eq!(errno(mounted.notifier.invalidate_attributes(NodeId(99))), Errno::NOENT);
+        mounted.assert_requests(&mounted.filesystem.getattrs, 1, || {
+            assert_eq!(mounted.file().metadata().unwrap().size(), 18)
+        });
+        assert_eq!(errno(mounted.notifier.invalidate_attributes(FuseNodeId(99))), Errno::NOENT);
     });
 }
 
 #[test]
-fn pages_are_forgotten() {
+fn invalidated_pages_are_read_again() {
     over_both(|mounted| {
         assert_eq!(mounted.text(), "old content");
-        *mounted.shelf.content.lock() = Some(b"new content".to_vec());
-        mounted.asks(&mounted.shelf.reads, 0, || assert_eq!(mounted.text(), "old content"));
+        *mounted.filesystem.content.lock() = Some(b"new content".to_vec());
+        mounted.assert_requests(&mounted.filesystem.reads, 0, || assert_eq!(mounted.text(), "old content"));
         mounted.notifier.invalidate_pages(FILE, 0, 0).unwrap();
-        mounted.asks(&mounted.shelf.reads, 1, || assert_eq!(mounted.text(), "new content"));
-        assert_eq!(errno(mounted.notifier.invalidate_pages(NodeId(99), 0, 0)), Errno::NOENT);
+        mounted.assert_requests(&mounted.filesystem.reads, 1, || assert_eq!(mounted.text(), "new content"));
+        assert_eq!(errno(mounted.notifier.invalidate_pages(FuseNodeId(99), 0, 0)), Errno::NOENT);
     });
 }
 
 #[test]
-fn names_are_looked_up_again() {
+fn invalidated_dentries_are_looked_up_again() {
     over_both(|mounted| {
-        let (lookups, notifier) = (&mounted.shelf.lookups, &mounted.notifier);
-        let again = |forget: &dyn Fn()| {
+        let (lookups, notifier) = (&mounted.filesystem.lookups, &mounted.notifier);
+        let again = |invalidate: &dyn Fn()| {
             mounted.stat();
-            mounted.asks(lookups, 0, || mounted.stat());
-            forget();
-            mounted.asks(lookups, 1, || mounted.stat());
+            mounted.assert_requests(lookups, 0, || mounted.stat());
+            invalidate();
+            mounted.assert_requests(lookups, 1, || mounted.stat());
         };
-        again(&|| notifier.invalidate_entry(NodeId::ROOT, NAME).unwrap());
+        again(&|| notifier.invalidate_entry(FuseNodeId::ROOT, NAME).unwrap());
         if kernel_is_at_least(6, 2) {
-            again(&|| notifier.expire_entry(NodeId::ROOT, NAME).unwrap());
+            again(&|| notifier.expire_entry(FuseNodeId::ROOT, NAME).unwrap());
         }
         if kernel_is_at_least(6, 16) {
             again(&|| notifier.expire_all_entries().unwrap());
         }
-        assert_eq!(errno(notifier.invalidate_entry(NodeId::ROOT, b"other")), Errno::NOENT);
-        assert_eq!(errno(notifier.invalidate_entry(NodeId(99), NAME)), Errno::NOENT);
+        assert_eq!(errno(notifier.invalidate_entry(FuseNodeId::ROOT, b"other")), Errno::NOENT);
+        assert_eq!(errno(notifier.invalidate_entry(FuseNodeId(99), NAME)), Errno::NOENT);
     });
 }
 
 #[test]
-fn a_removed_name_is_gone_at_once() {
+fn delete_removes_a_cached_dentry() {
     over_both(|mounted| {
         mounted.stat();
-        *mounted.shelf.content.lock() = None;
+        *mounted.filesystem.content.lock() = None;
         mounted.stat();
-        mounted.notifier.delete(NodeId::ROOT, FILE, NAME).unwrap();
+        mounted.notifier.delete(FuseNodeId::ROOT, FILE, NAME).unwrap();
         assert!(!mounted.file().exists());
-        assert_eq!(errno(mounted.notifier.delete(NodeId::ROOT, FILE, b"other")), Errno::NOENT);
+        assert_eq!(errno(mounted.notifier.delete(FuseNodeId::ROOT, FILE, b"other")), Errno::NOENT);
     });
 }
 
 #[test]
-fn data_is_put_into_the_page_cache() {
+fn store_fills_the_page_cache() {
     over_both(|mounted| {
         mounted.stat();
         mounted.notifier.store(FILE, 0, b"pushed over").unwrap();
-        mounted.asks(&mounted.shelf.reads, 0, || assert_eq!(mounted.text(), "pushed over"));
+        mounted.assert_requests(&mounted.filesystem.reads, 0, || assert_eq!(mounted.text(), "pushed over"));
         // The kernel still asks the daemon for the file's size, so the stored data beyond it stays invisible.
         mounted.notifier.store(FILE, 7, b"past the end").unwrap();
         assert_eq!(mounted.text(), "pushed past");
-        assert_eq!(errno(mounted.notifier.store(NodeId(99), 0, b"x")), Errno::NOENT);
+        assert_eq!(errno(mounted.notifier.store(FuseNodeId(99), 0, b"x")), Errno::NOENT);
     });
 }
 
 #[test]
-fn data_is_taken_out_of_the_page_cache() {
-    let mounted = Mounted::new(Transport::Native);
+fn retrieve_returns_cached_pages() {
+    let mounted = TestMount::new(Transport::Native);
     mounted.stat();
-    assert_eq!(mounted.notifier.retrieve(FILE, 0, 4096).unwrap().recv_timeout(SOON).unwrap().data, b"");
+    assert_eq!(mounted.notifier.retrieve(FILE, 0, 4096).unwrap().recv_timeout(WAIT_MAX).unwrap().data, b"");
     mounted.text();
-    let pages = mounted.notifier.retrieve(FILE, 0, 4096).unwrap().recv_timeout(SOON).unwrap();
+    let pages = mounted.notifier.retrieve(FILE, 0, 4096).unwrap().recv_timeout(WAIT_MAX).unwrap();
     assert_eq!((pages.offset_bytes, pages.data), (0, b"old content".to_vec()));
-    mounted.notifier.retrieve(NodeId(99), 0, 4096).unwrap_err();
+    mounted.notifier.retrieve(FuseNodeId(99), 0, 4096).unwrap_err();
 }
 
 #[test]
-fn unused_inodes_are_given_back() {
+fn prune_evicts_unused_inodes() {
     if !kernel_is_at_least(6, 18) {
         println!("not run: the kernel cannot do it");
         return;
     }
     over_both(|mounted| {
         mounted.stat();
-        assert_eq!(mounted.shelf.forgotten.load(Ordering::SeqCst), 0);
-        mounted.notifier.prune(&[FILE, NodeId(99)]).unwrap();
-        let references = mounted.shelf.lookups.load(Ordering::SeqCst);
-        until("it is forgotten", SOON, || mounted.shelf.forgotten.load(Ordering::SeqCst) == references);
+        assert_eq!(mounted.filesystem.forgotten.load(Ordering::SeqCst), 0);
+        mounted.notifier.prune(&[FILE, FuseNodeId(99)]).unwrap();
+        let references = mounted.filesystem.lookups.load(Ordering::SeqCst);
+        until("it is forgotten", WAIT_MAX, || mounted.filesystem.forgotten.load(Ordering::SeqCst) == references);
     });
 }
 
 #[test]
-fn a_process_that_waits_can_be_killed() {
+fn a_lock_waiter_can_be_killed() {
     need::tools(&["python3"]);
-    let mounted = Mounted::new(Transport::Native);
+    let mounted = TestMount::new(Transport::Native);
     for _ in 0..20 {
-        let interrupted = mounted.shelf.interrupted.load(Ordering::SeqCst);
+        let interrupted = mounted.filesystem.interrupted.load(Ordering::SeqCst);
         let mut child = mounted.waiting_process();
         child.kill().unwrap();
         child.wait().unwrap();
-        until("the handler knows", SOON, || mounted.shelf.interrupted.load(Ordering::SeqCst) > interrupted);
+        until("the handler knows", WAIT_MAX, || mounted.filesystem.interrupted.load(Ordering::SeqCst) > interrupted);
     }
 }
 
 #[test]
-fn a_process_that_waits_gets_what_it_waited_for() {
+fn a_lock_waiter_gets_the_lock_after_an_unlock() {
     need::tools(&["python3"]);
-    let mounted = Mounted::new(Transport::Native);
+    let mounted = TestMount::new(Transport::Native);
     let mut child = mounted.waiting_process();
-    mounted.shelf.unlock.notify_waiters();
+    mounted.filesystem.unlock.notify_waiters();
     assert!(child.wait().unwrap().success());
-    assert_eq!(mounted.shelf.interrupted.load(Ordering::SeqCst), 0);
+    assert_eq!(mounted.filesystem.interrupted.load(Ordering::SeqCst), 0);
 }
 
 #[test]
-fn requests_are_sent_again_on_demand() {
+fn resend_repeats_pending_requests() {
     need::tools(&["python3"]);
     if !kernel_is_at_least(6, 9) {
         println!("not run: the kernel cannot do it");
         return;
     }
-    let mounted = Mounted::new(Transport::Native);
+    let mounted = TestMount::new(Transport::Native);
     let mut child = mounted.waiting_process();
     mounted.notifier.resend().unwrap();
-    until("it has come twice", SOON, || mounted.shelf.locks.load(Ordering::SeqCst) == 2);
-    mounted.shelf.unlock.notify_waiters();
+    until("it has come twice", WAIT_MAX, || mounted.filesystem.locks.load(Ordering::SeqCst) == 2);
+    mounted.filesystem.unlock.notify_waiters();
     assert!(child.wait().unwrap().success());
 }

@@ -18,8 +18,8 @@ use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 /// A process that keeps a file open and runs commands on it: see `open_files/held.py`.
 struct Holder {
     process: Child,
-    says: Lines<BufReader<ChildStdout>>,
-    hears: ChildStdin,
+    replies: Lines<BufReader<ChildStdout>>,
+    commands: ChildStdin,
 }
 
 impl Holder {
@@ -28,29 +28,29 @@ impl Holder {
         let mut command = Command::new("python3");
         command.arg("-B").arg(script).arg(path).args([flags, &uid.to_string()]);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (says, hears) = (process.stdout.take().unwrap(), process.stdin.take().unwrap());
-        let mut holder = Self { process, says: BufReader::new(says).lines(), hears };
+        let (replies, commands) = (process.stdout.take().unwrap(), process.stdin.take().unwrap());
+        let mut holder = Self { process, replies: BufReader::new(replies).lines(), commands };
         assert_eq!(holder.next(), "open");
         holder
     }
 
     fn next(&mut self) -> String {
-        self.says.next().expect("it goes on").unwrap()
+        self.replies.next().expect("it goes on").unwrap()
     }
 
     fn ask(&mut self, line: &str) -> String {
-        writeln!(self.hears, "{line}").unwrap();
+        writeln!(self.commands, "{line}").unwrap();
         self.next()
     }
 
     fn end(mut self) {
-        drop(self.hears);
+        drop(self.commands);
         assert!(self.process.wait().unwrap().success());
     }
 }
 
 #[test]
-fn who_has_lost_a_file_to_somebody_else_cannot_change_whose_it_is_and_who_may_use_it() {
+fn a_former_owner_cannot_change_owner_mode_or_acl_after_a_peers_chown() {
     need::tools(&["python3"]);
     let _watchdog = Watchdog::minutes("a file that was given away", 5);
     let Some(nodes) = Mounts::new("open-owner", 2) else { return };
@@ -79,7 +79,7 @@ fn who_has_lost_a_file_to_somebody_else_cannot_change_whose_it_is_and_who_may_us
 }
 
 #[test]
-fn an_access_list_that_another_node_has_changed_counts_under_each_name() {
+fn an_acl_changed_by_a_peer_applies_to_each_hard_link() {
     need::tools(&["setfacl", "setpriv"]);
     let _watchdog = Watchdog::minutes("access lists of several nodes", 5);
     let Some(nodes) = Mounts::new("open-lists", 2) else { return };
@@ -106,7 +106,7 @@ fn an_access_list_that_another_node_has_changed_counts_under_each_name() {
 }
 
 #[test]
-fn asynchronous_reads_and_writes_know_what_others_have_appended() {
+fn aio_reads_and_failed_writes_respect_a_peers_appends() {
     need::tools(&["python3"]);
     let _watchdog = Watchdog::minutes("asynchronous calls", 5);
     let Some(nodes) = Mounts::sized("open-aio", 2, "256M") else { return };
@@ -143,7 +143,7 @@ fn asynchronous_reads_and_writes_know_what_others_have_appended() {
 }
 
 #[test]
-fn what_is_stored_in_a_mapping_leaves_alone_what_others_have_appended() {
+fn stores_to_a_mapping_keep_a_peers_appends() {
     need::linux_at_least((5, 14), "shared mappings");
     let _watchdog = Watchdog::minutes("a mapping of what grows", 5);
     let Some(nodes) = Mounts::new("open-mapped", 2) else { return };
@@ -175,7 +175,7 @@ fn what_is_stored_in_a_mapping_leaves_alone_what_others_have_appended() {
 }
 
 #[test]
-fn what_is_stored_in_a_mapping_is_no_hole() {
+fn stores_to_a_mapping_are_found_by_seek_data() {
     need::linux_at_least((5, 14), "shared mappings");
     let _watchdog = Watchdog::minutes("holes and mappings", 5);
     let Some(nodes) = Mounts::new("open-holes", 1) else { return };

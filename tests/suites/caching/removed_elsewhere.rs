@@ -14,7 +14,7 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 #[test]
-fn what_is_open_elsewhere_outlives_its_name() {
+fn a_file_open_on_a_peer_survives_its_unlink() {
     let _watchdog = Watchdog::minutes("unlinked files", 10);
     let Some(nodes) = Mounts::new("nodes-unlinked", 2) else { return };
     let [one, two] = [0, 1].map(|node| nodes.mounts[node].dir());
@@ -38,7 +38,7 @@ fn what_is_open_elsewhere_outlives_its_name() {
 
 /// A removed file is freed although peers have it cached. Only an open file keeps its space.
 #[test]
-fn what_is_removed_gives_its_space_back_though_others_remember_it() {
+fn a_removed_file_is_freed_although_peers_have_it_cached() {
     let _watchdog = Watchdog::minutes("space of removed files", 10);
     let Some(nodes) = Mounts::new("nodes-space", 3) else { return };
     let free = |node: usize| rustix::fs::statvfs(nodes.mounts[node].dir()).unwrap().f_bfree;
@@ -63,7 +63,7 @@ fn what_is_removed_gives_its_space_back_though_others_remember_it() {
 
 /// Space that one node has just freed is available to its peers at once.
 #[test]
-fn what_is_removed_is_there_for_the_next_one_who_asks() {
+fn space_freed_on_one_node_is_available_to_a_peer_at_once() {
     let _watchdog = Watchdog::minutes("space for the next one", 10);
     let Some(nodes) = Mounts::sized("nodes-full", 3, need::amounts("192M", "768M", "768M")) else { return };
     for round in 0..need::amounts(1, 3, 30) {
@@ -91,7 +91,7 @@ fn what_is_removed_is_there_for_the_next_one_who_asks() {
 /// Guards against two faults. A leaving node that frees files after it has demoted its glocks would keep one of them
 /// indefinitely. And if each node leaves a file for a peer to free, the file is never freed.
 #[test]
-fn all_can_leave_while_removed_files_are_freed() {
+fn all_nodes_can_unmount_while_removed_files_are_freed() {
     let _watchdog = Watchdog::minutes("leaving after a removal", 10);
     for _ in 0..need::amounts(1, 3, 30) {
         let Some(nodes) = Mounts::new("nodes-leave", 3) else { return };
@@ -116,7 +116,7 @@ fn all_can_leave_while_removed_files_are_freed() {
 /// A kernel keeps one dentry for each directory. It can move that dentry to the directory's new path only while no
 /// local rename is in progress.
 #[test]
-fn a_directory_that_others_have_moved_can_be_moved_on() {
+fn a_directory_renamed_by_a_peer_can_be_renamed_again() {
     let _watchdog = Watchdog::minutes("moving what others have moved", 5);
     let Some(nodes) = Mounts::new("nodes-move", 2) else { return };
     let [here, there] = [0, 1].map(|node| nodes.dir(node));
@@ -143,12 +143,12 @@ fn a_directory_that_others_have_moved_can_be_moved_on() {
 /// A node may look up a name just before a peer removes it. It must then detect that the inode's block has been reused
 /// for another file.
 #[test]
-fn who_changes_what_is_being_removed_changes_nothing_else() {
+fn a_change_that_races_with_an_unlink_affects_no_other_file() {
     let _watchdog = Watchdog::minutes("changing what is being removed", need::amount(10, 60));
     let Some(nodes) = Mounts::new("nodes-reuse", 2) else { return };
     let [here, there] = [0, 1].map(|node| nodes.dir(node));
     thread::scope(|scope| {
-        let removes = scope.spawn(|| {
+        let remover = scope.spawn(|| {
             for number in 0..need::amounts(500, 5000, 100_000) {
                 std::fs::write(here.join("name"), "gone in a moment").unwrap();
                 std::fs::remove_file(here.join("name")).unwrap();
@@ -162,7 +162,7 @@ fn who_changes_what_is_being_removed_changes_nothing_else() {
             }
         });
         let (name, link) = (there.join("name"), there.join("link"));
-        while !removes.is_finished() {
+        while !remover.is_finished() {
             let changes = [
                 std::fs::set_permissions(&name, Permissions::from_mode(0o4700)),
                 File::options().write(true).open(&name).and_then(|mut file| file.write_all(b"wrong")),
@@ -179,7 +179,7 @@ fn who_changes_what_is_being_removed_changes_nothing_else() {
 /// A truncation may have to wait for a resource group that a peer holds, and it waits without the file's glock. It must
 /// not remove data that the peer appends meanwhile.
 #[test]
-fn what_another_node_appends_after_a_truncation_stays() {
+fn a_peers_append_after_a_truncation_is_kept() {
     let _watchdog = Watchdog::minutes("appending after a truncation", need::amount(5, 20));
     let Some(nodes) = Mounts::new("nodes-truncate", 2) else { return };
     let [here, there] = [0, 1].map(|node| nodes.dir(node).join("file"));
@@ -202,7 +202,7 @@ fn what_another_node_appends_after_a_truncation_stays() {
 /// Guards against a wait-for cycle of three operations: an exchange of two directories locks them in one order, a
 /// rename between them locks them in the other, and an rmdir inside one of them closes the cycle.
 #[test]
-fn moves_of_and_between_the_same_directories_do_not_wait_for_each_other() {
+fn renames_of_and_between_the_same_directories_do_not_deadlock() {
     let _watchdog = Watchdog::minutes("moves in a circle", need::amount(5, 20));
     let Some(nodes) = Mounts::new("nodes-circle", 3) else { return };
     // `lower` gets the lowest inode number, and its future parent `two` the highest.

@@ -26,7 +26,7 @@ fn name(index: u64) -> String {
 }
 
 /// Runs `act` for each index below `count` on two threads, and prints the time per call.
-fn each(what: &str, count: u64, act: impl Fn(u64) + Sync) {
+fn timed_for_each(what: &str, count: u64, act: impl Fn(u64) + Sync) {
     let _step = step(what);
     let started = Instant::now();
     let next = AtomicU64::new(0);
@@ -62,7 +62,7 @@ fn list(dir: &Path) -> HashSet<String> {
 }
 
 /// Lists the directory while threads create and remove other files. Each permanent name must appear exactly once.
-fn list_while_others_come_and_go(dir: &Path, count: u64) {
+fn list_during_changes(dir: &Path, count: u64) {
     let _step = step("listing while others come and go");
     let done = AtomicBool::new(false);
     let changes = AtomicU64::new(0);
@@ -130,8 +130,8 @@ fn many_files_in_one_directory() {
     let dir = mnt.join("many");
     std::fs::create_dir(&dir).unwrap();
     let path = |index: u64| dir.join(name(index));
-    each("created", count, |index| drop(File::create_new(path(index)).unwrap()));
-    list_while_others_come_and_go(&dir, count);
+    timed_for_each("created", count, |index| drop(File::create_new(path(index)).unwrap()));
+    list_during_changes(&dir, count);
     end(mount);
 
     let mount = Mount::new(&volume, &mnt, "single");
@@ -141,10 +141,10 @@ fn many_files_in_one_directory() {
     end(mount);
 
     let mount = Mount::new(&volume, &mnt, "single");
-    each("statted", count, |index| assert!(path(index).symlink_metadata().unwrap().is_file()));
+    timed_for_each("statted", count, |index| assert!(path(index).symlink_metadata().unwrap().is_file()));
     let inodes: HashSet<u64> = (0..count.min(20_000)).map(|index| path(index).metadata().unwrap().ino()).collect();
     assert_eq!(inodes.len() as u64, count.min(20_000), "two names share an inode");
-    each("removed", count, |index| std::fs::remove_file(path(index)).unwrap());
+    timed_for_each("removed", count, |index| std::fs::remove_file(path(index)).unwrap());
     assert_eq!(list(&dir).len(), 0);
     std::fs::remove_dir(&dir).unwrap();
     end(mount);
@@ -155,7 +155,7 @@ fn many_files_in_one_directory() {
 
 /// The kernel must not serve a later readdir from the cached entries that an earlier, unfinished one has read.
 #[test]
-fn who_lists_sees_what_was_made_before() {
+fn readdir_sees_files_created_before_it_began() {
     let _watchdog = Watchdog::minutes("two listings", 10);
     need::root_and_fuse();
     let scratch = Scratch::new("listings");

@@ -97,11 +97,11 @@ fn a_sparse_file_has_data_at_three_tebibytes() {
 /// Creates files of all sizes on one thread until the volume is full. Returns the ID and length of each complete file.
 fn fill(dir: &Path, thread: u64) -> Vec<(u64, u64)> {
     let mut rng = Rng::new(thread);
-    let mut kept = Vec::new();
+    let mut complete = Vec::new();
     let mut refusals = 0;
     let own = dir.join(format!("w{thread}"));
     if std::fs::create_dir(&own).is_err() {
-        return kept;
+        return complete;
     }
     while refusals < 25 {
         let id = (thread << 32) | rng.below(1 << 31);
@@ -113,7 +113,7 @@ fn fill(dir: &Path, thread: u64) -> Vec<(u64, u64)> {
             file.sync_all()
         });
         match result {
-            Ok(()) => kept.push((id, len)),
+            Ok(()) => complete.push((id, len)),
             Err(error) => {
                 assert_eq!(error.raw_os_error(), Some(28), "{}: only ENOSPC may happen, not {error}", path.display());
                 refusals += 1;
@@ -124,7 +124,7 @@ fn fill(dir: &Path, thread: u64) -> Vec<(u64, u64)> {
             }
         }
     }
-    kept
+    complete
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
     let before = space(&dir);
 
     let writing = step("filling the volume");
-    let kept: Vec<(u64, u64)> = std::thread::scope(|scope| {
+    let complete: Vec<(u64, u64)> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..4)
             .map(|thread| {
                 scope.spawn({
@@ -154,12 +154,12 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
     });
     drop(writing);
     let full = space(&dir);
-    println!("{} files, {} KiB left of {} MiB", kept.len(), full.free >> 10, full.total >> 20);
+    println!("{} files, {} KiB left of {} MiB", complete.len(), full.free >> 10, full.total >> 20);
     let left_max = if kind() == Kind::Ext4 { full.total / 10 } else { 256 << 10 };
     assert!(full.free <= left_max, "{} bytes are left although nothing more fits", full.free);
     // Reading and removing still work on the full volume.
     let check = || {
-        for (id, len) in &kept {
+        for (id, len) in &complete {
             let path = dir.join(format!("w{}/{id}", id >> 32));
             let content = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             assert_eq!(
@@ -177,7 +177,7 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
     let mount = site.mount();
     check();
     let tree_full = tree::read(&dir);
-    assert!(tree_full.len() > kept.len());
+    assert!(tree_full.len() > complete.len());
     for thread in 0..4 {
         let _ = std::fs::remove_dir_all(dir.join(format!("w{thread}")));
     }

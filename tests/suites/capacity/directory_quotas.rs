@@ -11,10 +11,10 @@ use lunfs_tests::mount::{Mount, detach};
 use lunfs_tests::need;
 use lunfs_tests::quota::{get, quota, used};
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{Kind, Volume, called, kind};
+use lunfs_tests::volume::{Kind, Volume, binary_named, kind};
 use lunfs_tests::watchdog::Watchdog;
 
-const WAIT: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 struct Site {
     volume: Volume,
@@ -40,11 +40,11 @@ impl Site {
 
     /// Runs `lunfs COMMAND IMAGE`.
     fn lunfs(&self, command: &str) -> Outcome {
-        bash(&format!("\"$1\" {command} \"$2\""), [&called("lunfs"), self.volume.image()])
+        bash(&format!("\"$1\" {command} \"$2\""), [&binary_named("lunfs"), self.volume.image()])
     }
 
     fn assert_consistent(&self) {
-        self.volume.assert_sound();
+        self.volume.assert_consistent();
         quota(self.volume.image(), "check --dir").ok();
     }
 }
@@ -60,7 +60,7 @@ fn du(node: &Mount, dir: &str) -> u64 {
 
 #[track_caller]
 fn await_usage_of_du(nodes: &[Mount], dir: &str) {
-    until("the usage equals du on all nodes", WAIT, || {
+    until("the usage equals du on all nodes", WAIT_MAX, || {
         let found: Vec<_> =
             nodes.iter().map(|node| (get(node.dir(), &format!("--dir {dir}")), du(node, dir))).collect();
         found.iter().all(|(quota, du)| quota["counted"] == true && quota["used_blocks"] == *du)
@@ -112,7 +112,7 @@ fn usage_equals_du_after_concurrent_work_with_kills() {
     shell(nodes[0].dir(), "mkdir -p top/d{0..3}").ok();
     for round in 0..need::amounts(1, 3, 30) {
         let done = AtomicU64::new(0);
-        let await_work = |count| until("the nodes have worked", WAIT, || done.load(Ordering::SeqCst) >= count);
+        let await_work = |count| until("the nodes have worked", WAIT_MAX, || done.load(Ordering::SeqCst) >= count);
         std::thread::scope(|scope| {
             for dir in NAMES.map(|name| site.scratch.path(name)) {
                 let done = &done;
@@ -225,7 +225,7 @@ fn quotas_are_recounted_after_kernel_gfs2_has_written() {
 }
 
 #[test]
-fn commands_that_wait_for_a_frozen_volume_say_so_and_finish_after_the_thaw() {
+fn commands_report_their_wait_for_a_frozen_volume_and_finish_after_the_thaw() {
     let site = Site::new("directory-quota-frozen");
     let node = site.mount("a");
     let script = r#"cd "$2/.."; mkdir a/www; "$1" freeze a
@@ -237,7 +237,7 @@ fn commands_that_wait_for_a_frozen_volume_say_so_and_finish_after_the_thaw() {
         "$1" thaw a
         for pid in $pids; do wait $pid || exit; done
         explained"#;
-    bash(script, [&called("lunfs"), node.dir()]).ok();
+    bash(script, [&binary_named("lunfs"), node.dir()]).ok();
     assert_eq!(get(node.dir(), "--dir www")["limit_blocks"], 256);
     node.umount();
 }

@@ -10,21 +10,21 @@ use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::nodes::Nodes;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{LoopDevice, Volume, called};
+use lunfs_tests::volume::{LoopDevice, Volume, binary_named};
 use lunfs_tests::watchdog::Watchdog;
 
 const MIB: u64 = 1 << 20;
 
 #[track_caller]
 fn lunfs(command: &str, spec: &Path, words: &[&str]) -> Outcome {
-    run(called("lunfs"), [command.as_ref(), spec.as_os_str()].into_iter().chain(words.iter().map(OsStr::new)))
+    run(binary_named("lunfs"), [command.as_ref(), spec.as_os_str()].into_iter().chain(words.iter().map(OsStr::new)))
 }
 
 #[track_caller]
 fn number(command: &str, spec: &Path, words: &[&str], field: &str) -> u64 {
-    let said = lunfs(command, spec, &[words, &["--json"]].concat()).ok().stdout;
-    let value: serde_json::Value = serde_json::from_str(&said).unwrap();
-    value[field].as_u64().unwrap_or_else(|| panic!("{said}"))
+    let json = lunfs(command, spec, &[words, &["--json"]].concat()).ok().stdout;
+    let value: serde_json::Value = serde_json::from_str(&json).unwrap();
+    value[field].as_u64().unwrap_or_else(|| panic!("{json}"))
 }
 
 fn enlarge(image: &Path, size_bytes: u64) {
@@ -109,9 +109,9 @@ fn grow_is_refused_until_every_node_has_rescanned() {
 /// Each node has its own device for the disk, as two machines would, so only the disk shows that the other node has the
 /// volume mounted.
 #[test]
-fn what_another_machine_has_mounted_is_left_alone() {
+fn offline_commands_refuse_a_volume_that_another_machine_has_mounted() {
     need::root_and_fuse();
-    let _watchdog = Watchdog::minutes("what_another_machine_has_mounted_is_left_alone", 10);
+    let _watchdog = Watchdog::minutes("offline_commands_refuse_a_volume_that_another_machine_has_mounted", 10);
     let scratch = Scratch::new("elsewhere");
     let image = scratch.path("volume.img");
     let volume = Volume::make(image.clone(), "400M", &["-j", "2", "-J", "8M"]);
@@ -122,13 +122,13 @@ fn what_another_machine_has_mounted_is_left_alone() {
     for (command, words) in
         [("grow", &[][..]), ("journals", &["add"]), ("label", &["mine"]), ("quota", &["sync"]), ("quota", &["check"])]
     {
-        let said = lunfs(command, ours, words);
-        assert_eq!(said.status, 1, "{}: {}", said.line, said.text());
-        assert!(said.stderr.contains("the volume is mounted on other"), "{}: {}", said.line, said.stderr);
+        let outcome = lunfs(command, ours, words);
+        assert_eq!(outcome.status, 1, "{}: {}", outcome.line, outcome.text());
+        assert!(outcome.stderr.contains("the volume is mounted on other"), "{}: {}", outcome.line, outcome.stderr);
     }
-    let said = lunfs("mkfs", ours, &["-f"]);
-    assert_eq!(said.status, 1, "{}", said.text());
-    assert!(said.stderr.contains("the volume is mounted on other; unmount it there first"), "{}", said.stderr);
+    let outcome = lunfs("mkfs", ours, &["-f"]);
+    assert_eq!(outcome.status, 1, "{}", outcome.text());
+    assert!(outcome.stderr.contains("the volume is mounted on other; unmount it there first"), "{}", outcome.stderr);
     mount.umount();
     lunfs("label", ours, &["mine"]).ok();
     lunfs("quota", ours, &["sync"]).ok();

@@ -35,44 +35,44 @@ impl Limit {
 }
 
 /// One line of the output of `grow.py`: an operation, its result, and the changes that it made.
-struct Told {
+struct OperationReport {
     name: String,
     result: String,
     changes: String,
 }
 
-struct Place {
+struct UserDirectory {
     script: PathBuf,
     dir: PathBuf,
 }
 
-impl Place {
+impl UserDirectory {
     /// Runs `grow.py` as user and group 1000.
     #[track_caller]
-    fn grow(&self, command: &str, more: &str) -> Vec<Told> {
+    fn grow(&self, command: &str, more: &str) -> Vec<OperationReport> {
         // With this PATH, an ordinary user can run python3 too.
         let line = "export PATH=/usr/sbin:/usr/bin:/sbin:/bin; exec setpriv --reuid=1000 --regid=1000 --clear-groups -- python3 -B \"$1\" \"$2\" \"$3\" $4";
         let args = [self.script.as_os_str(), command.as_ref(), self.dir.as_os_str(), more.as_ref()];
-        let said = bash(line, args).ok().stdout;
-        let told = said.lines().map(|line| {
+        let output = bash(line, args).ok().stdout;
+        let reports = output.lines().map(|line| {
             let mut words = line.splitn(3, '\t').map(str::to_owned);
             let mut word = || words.next().unwrap();
-            Told { name: word(), result: word(), changes: word() }
+            OperationReport { name: word(), result: word(), changes: word() }
         });
-        told.collect()
+        reports.collect()
     }
 }
 
 /// Leaves exactly `left` blocks available to user and group 1000.
 #[track_caller]
-fn leave(limit: Limit, mount: &Mount, left: u64) {
-    let whose = match limit {
+fn leave_blocks(limit: Limit, mount: &Mount, left: u64) {
+    let owner_option = match limit {
         Limit::User => "--user 1000",
         Limit::Group => "--group 1000",
         Limit::Volume => return fill(mount, left),
     };
-    let bytes = (used(mount.dir(), whose) + left) * BLOCK_BYTES;
-    quota(mount.dir(), &format!("set {whose} --limit {bytes}")).ok();
+    let bytes = (used(mount.dir(), owner_option) + left) * BLOCK_BYTES;
+    quota(mount.dir(), &format!("set {owner_option} --limit {bytes}")).ok();
 }
 
 /// Allocates all free blocks of the volume except `left`.
@@ -96,10 +96,10 @@ fn fill(mount: &Mount, left: u64) {
 }
 
 /// The operations that may complete partially before they run out of space.
-const IN_PARTS: [&str; 4] = ["fallocate", "fallocate keep size", "zero range", "copy"];
+const MAY_BE_PARTIAL: [&str; 4] = ["fallocate", "fallocate keep size", "zero range", "copy"];
 
 #[track_caller]
-fn nothing_but_refusals(mode: Mode, limit: Limit, left: u64) {
+fn check_refusals(mode: Mode, limit: Limit, left: u64) {
     let _step = step(&format!("{limit:?}, {left} blocks left"));
     let scratch = Scratch::new("limits");
     std::fs::set_permissions(scratch.dir(), Permissions::from_mode(0o755)).unwrap();
@@ -108,40 +108,40 @@ fn nothing_but_refusals(mode: Mode, limit: Limit, left: u64) {
     let volume = Volume::make(scratch.path("volume.img"), "128M", &["-j", "2", "-J", "8M"]);
     let site = Site::new(mode, &volume, &scratch);
     let mount = site.mount_with("quota=on");
-    let place = Place { script, dir: mount.path("of a user") };
-    std::fs::create_dir(&place.dir).unwrap();
-    chown(&place.dir, Some(1000), Some(1000)).unwrap();
+    let user_dir = UserDirectory { script, dir: mount.path("of a user") };
+    std::fs::create_dir(&user_dir.dir).unwrap();
+    chown(&user_dir.dir, Some(1000), Some(1000)).unwrap();
     // Allocate the block of the quota file for ID 1000 now, because it is never freed.
     quota(mount.dir(), "set --user 1000 --limit 0").ok();
     quota(mount.dir(), "sync").ok();
     let free = space(mount.dir()).free;
     let owned = used(mount.dir(), "--user 1000");
-    place.grow("prepare", "");
-    leave(limit, &mount, left);
+    user_dir.grow("prepare", "");
+    leave_blocks(limit, &mount, left);
 
-    let told = place.grow("takes", &left.to_string());
+    let reports = user_dir.grow("takes", &left.to_string());
     let mut refused = 0;
-    for Told { name, result, changes } in &told {
+    for OperationReport { name, result, changes } in &reports {
         if result == "ok" {
             assert!(left > 0, "{limit:?}, {left} blocks left: {name} goes on where nothing is left: {changes}");
         } else {
             refused += 1;
             assert_eq!(result, limit.errno(), "{limit:?}, {left} blocks left: {name}");
-            let whole = left == 0 || !IN_PARTS.contains(&name.as_str());
+            let whole = left == 0 || !MAY_BE_PARTIAL.contains(&name.as_str());
             assert!(
                 !whole || changes.is_empty(),
                 "{limit:?}, {left} blocks left: {name} was refused and changed {changes}"
             );
         }
     }
-    assert!(refused > 0 && told.len() >= 19, "{refused} of {} refused", told.len());
-    for Told { name, result, changes } in place.grow("free", "") {
+    assert!(refused > 0 && reports.len() >= 19, "{refused} of {} refused", reports.len());
+    for OperationReport { name, result, changes } in user_dir.grow("free", "") {
         assert_eq!(result, "ok", "{limit:?}, {left} blocks left: {name} takes no space");
         assert!(name == "fsync" || name == "fallocate what is there" || !changes.is_empty(), "{name} has done nothing");
     }
 
     // The space is freed with a delay, when the kernel evicts the inodes.
-    bash("rm -rf \"$1\"/* ; rm -rf \"$2\"", [place.dir.as_path(), &mount.path("ballast")]).ok();
+    bash("rm -rf \"$1\"/* ; rm -rf \"$2\"", [user_dir.dir.as_path(), &mount.path("ballast")]).ok();
     quota(mount.dir(), "set --user 1000 --limit 0").ok();
     quota(mount.dir(), "set --group 1000 --limit 0").ok();
     until("what the user had is free again", Duration::from_secs(60), || used(mount.dir(), "--user 1000") == owned);
@@ -156,13 +156,13 @@ fn every_limit(mode: Mode, blocks_left: Range<u64>) {
     let _watchdog = Watchdog::minutes("limits", need::amount(15, 60));
     for left in blocks_left {
         for limit in [Limit::Volume, Limit::User, Limit::Group] {
-            nothing_but_refusals(mode, limit, left);
+            check_refusals(mode, limit, left);
         }
     }
 }
 
 #[test]
-fn who_is_out_of_space_is_told_so_and_nothing_else_happens() {
+fn operations_without_space_fail_cleanly_with_enospc_or_edquot() {
     every_limit(Mode::usual(), need::amounts(2..3, 0..4, 0..30));
 }
 

@@ -11,7 +11,7 @@ use lunfs_tests::mount::{Mount, detach};
 use lunfs_tests::need;
 use lunfs_tests::quota::{get, quota, used};
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{Kind, Volume, called, kind};
+use lunfs_tests::volume::{Kind, Volume, binary_named, kind};
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
@@ -36,8 +36,14 @@ fn as_user(dir: &Path, script: &str) -> Outcome {
 
 /// Asserts that the command failed and printed the message of EDQUOT.
 #[track_caller]
-fn assert_refused(said: &Outcome) {
-    assert!(said.status != 0 && said.text().contains(REFUSED), "{}: {}, {}", said.line, said.status, said.text());
+fn assert_refused(outcome: &Outcome) {
+    assert!(
+        outcome.status != 0 && outcome.text().contains(REFUSED),
+        "{}: {}, {}",
+        outcome.line,
+        outcome.status,
+        outcome.text()
+    );
 }
 
 #[track_caller]
@@ -58,10 +64,10 @@ fn finish(volume: &Volume, mount: Mount) {
 #[track_caller]
 fn assert_counted(volume: &Volume) {
     volume.assert_clean();
-    let said = quota(volume.image(), "check --json").ok();
-    let found: Value = serde_json::from_str(&said.stdout).unwrap();
-    assert_eq!(found["differing"], 0, "{}", said.stdout);
-    let checked = run(called("lunfs"), ["debug".as_ref(), volume.image().as_os_str(), "check".as_ref()]).ok();
+    let outcome = quota(volume.image(), "check --json").ok();
+    let found: Value = serde_json::from_str(&outcome.stdout).unwrap();
+    assert_eq!(found["differing"], 0, "{}", outcome.stdout);
+    let checked = run(binary_named("lunfs"), ["debug".as_ref(), volume.image().as_os_str(), "check".as_ref()]).ok();
     assert!(checked.stdout.contains("clean: 0 error(s)"), "{}", checked.stdout);
 }
 
@@ -135,9 +141,9 @@ except OSError:
 }
 
 #[test]
-fn the_log_says_once_who_comes_near_and_who_comes_to_a_limit() {
+fn reaching_a_warning_level_or_a_limit_is_logged_once() {
     needs();
-    let _watchdog = Watchdog::minutes("the_log_says_once", 10);
+    let _watchdog = Watchdog::minutes("reaching_a_warning_level_or_a_limit_is_logged_once", 10);
     for (mode, lines) in [("on", 1), ("quiet", 0)] {
         let scratch = Scratch::new("quota-log");
         let (volume, mount) = new_mount(&scratch, &format!("quota={mode}"));
@@ -160,9 +166,9 @@ fn the_log_says_once_who_comes_near_and_who_comes_to_a_limit() {
 }
 
 #[test]
-fn everybody_sees_his_own_and_root_sets() {
+fn users_see_only_their_own_quotas_and_only_root_sets_limits() {
     needs();
-    let _watchdog = Watchdog::minutes("everybody_sees_his_own", 10);
+    let _watchdog = Watchdog::minutes("users_see_only_their_own_quotas_and_only_root_sets_limits", 10);
     let scratch = Scratch::new("quota-users");
     let (volume, mount) = new_mount(&scratch, "quota=account");
     let dir = mount.dir();
@@ -180,8 +186,8 @@ fn everybody_sees_his_own_and_root_sets() {
     let ids: Vec<_> = report["quotas"].as_array().unwrap().iter().map(|quota| quota["id"].as_u64().unwrap()).collect();
     assert_eq!(ids, [1000, 1000, 2000]);
     for refused in ["get --user 0", "get --group 0", "get --user 1001", "set --user 1000 --limit 1G", "sync"] {
-        let said = as_user(dir, &format!("./lunfs quota . {refused}")).status_is(&[1]);
-        assert!(said.stderr.contains("only root"), "{}", said.stderr);
+        let outcome = as_user(dir, &format!("./lunfs quota . {refused}")).status_is(&[1]);
+        assert!(outcome.stderr.contains("only root"), "{}", outcome.stderr);
     }
     // Root gets the complete report.
     let report: Value = serde_json::from_str(&quota(dir, "report --json").ok().stdout).unwrap();
@@ -192,8 +198,8 @@ fn everybody_sees_his_own_and_root_sets() {
     assert!(users.contains("36 KiB") && !users.contains("group"), "{users}");
     // The image names the volume too, while it is mounted.
     assert_eq!(used(volume.image(), "--user 1000"), 9);
-    let said = quota(volume.image(), "check").status_is(&[1]);
-    assert!(said.stderr.contains("unmount it first"), "{}", said.stderr);
+    let outcome = quota(volume.image(), "check").status_is(&[1]);
+    assert!(outcome.stderr.contains("unmount it first"), "{}", outcome.stderr);
     std::fs::remove_file(lunfs).unwrap();
     finish(&volume, mount);
 }
@@ -215,9 +221,9 @@ fn a_killed_daemon_loses_nothing_and_counts_nothing_twice() {
 }
 
 #[test]
-fn what_a_mount_without_quotas_leaves_behind_is_found_and_repaired() {
+fn check_finds_and_repairs_usage_from_a_mount_without_quotas() {
     needs();
-    let _watchdog = Watchdog::minutes("what_a_mount_without_quotas_leaves_behind", 10);
+    let _watchdog = Watchdog::minutes("check_finds_and_repairs_usage_from_a_mount_without_quotas", 10);
     let scratch = Scratch::new("quota-check");
     let (volume, mount) = new_mount(&scratch, "noquota");
     as_user(mount.dir(), "head -c 30000 /dev/zero > a").ok();
@@ -225,8 +231,8 @@ fn what_a_mount_without_quotas_leaves_behind_is_found_and_repaired() {
     quota(mount.dir(), "set --user 1000 --limit 100M").ok();
     assert_eq!((used(mount.dir(), "--user 1000"), get(mount.dir(), "--user 1000")["mode"].as_str()), (0, Some("off")));
     mount.umount();
-    let said = quota(volume.image(), "check --json").status_is(&[1]);
-    let found: Value = serde_json::from_str(&said.stdout).unwrap();
+    let outcome = quota(volume.image(), "check --json").status_is(&[1]);
+    let found: Value = serde_json::from_str(&outcome.stdout).unwrap();
     assert_eq!(found["differing"], 2, "{found}");
     assert_eq!(found["differences"][0]["found_blocks"], 9, "{found}");
     quota(volume.image(), "check --repair").ok();
@@ -246,8 +252,8 @@ fn what_a_mount_without_quotas_leaves_behind_is_found_and_repaired() {
     as_user(mount.dir(), "echo b > b; sync b").ok();
     mount.kill();
     detach(&scratch.path("mnt"));
-    let said = quota(volume.image(), "check").status_is(&[1]);
-    assert!(said.stderr.contains("replayed"), "{}", said.stderr);
+    let outcome = quota(volume.image(), "check").status_is(&[1]);
+    assert!(outcome.stderr.contains("replayed"), "{}", outcome.stderr);
     assert_eq!(used(volume.image(), "--user 1000"), 10);
     // `get` has replayed the journal, but only a writing command such as `sync` moves the changes into the quota file.
     quota(volume.image(), "sync").ok();
@@ -255,9 +261,9 @@ fn what_a_mount_without_quotas_leaves_behind_is_found_and_repaired() {
 }
 
 #[test]
-fn the_numbers_are_those_that_gfs2_edit_shows() {
+fn gfs2_edit_shows_the_same_limits_and_usage() {
     needs();
-    let _watchdog = Watchdog::minutes("the_numbers_are_those_that_gfs2_edit_shows", 10);
+    let _watchdog = Watchdog::minutes("gfs2_edit_shows_the_same_limits_and_usage", 10);
     let scratch = Scratch::new("quota-gfs2-edit");
     let (volume, mount) = new_mount(&scratch, "quota=on");
     quota(mount.dir(), "set --user 5 --limit 400K --warn 200K").ok();
@@ -279,9 +285,9 @@ fn the_numbers_are_those_that_gfs2_edit_shows() {
 }
 
 #[test]
-fn wrong_uses_say_what_is_wrong() {
+fn invalid_quota_commands_name_the_error() {
     needs();
-    let _watchdog = Watchdog::minutes("wrong_uses_say_what_is_wrong", 10);
+    let _watchdog = Watchdog::minutes("invalid_quota_commands_name_the_error", 10);
     let scratch = Scratch::new("quota-wrong");
     let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);
     for (args, status, words) in [
@@ -295,14 +301,14 @@ fn wrong_uses_say_what_is_wrong() {
         ("get --group 4294967296", 1, "no group '4294967296'"),
         ("report --user --group", 2, "cannot be used"),
     ] {
-        let said =
-            bash(&format!("\"$1\" quota \"$2\" {args}"), [&called("lunfs"), volume.image()]).status_is(&[status]);
-        assert!(said.text().contains(words), "{args}: {}", said.text());
+        let outcome =
+            bash(&format!("\"$1\" quota \"$2\" {args}"), [&binary_named("lunfs"), volume.image()]).status_is(&[status]);
+        assert!(outcome.text().contains(words), "{args}: {}", outcome.text());
     }
     for (spec, words) in [("/proc", "not on a mounted lunfs volume"), ("/nowhere/at.all", "no such"), ("/dev/null", "")]
     {
-        let said = quota(Path::new(spec), "report").status_is(&[1]);
-        assert!(said.stderr.contains(words) && said.stderr.lines().count() == 1, "{spec}: {}", said.stderr);
+        let outcome = quota(Path::new(spec), "report").status_is(&[1]);
+        assert!(outcome.stderr.contains(words) && outcome.stderr.lines().count() == 1, "{spec}: {}", outcome.stderr);
     }
     volume.assert_clean();
 }
@@ -326,7 +332,7 @@ fn a_limit_counts_on_all_nodes_together() {
     let mut nodes: Vec<Mount> = (0..3).map(mount).collect();
     std::fs::set_permissions(nodes[0].dir(), PermissionsExt::from_mode(0o777)).unwrap();
     quota(nodes[0].dir(), "set --user 1000 --limit 8M").ok();
-    let all_say = |nodes: &[Mount]| {
+    let synced_usage = |nodes: &[Mount]| {
         nodes.iter().for_each(|node| _ = quota(node.dir(), "sync").ok());
         used(nodes[1].dir(), "--user 1000")
     };
@@ -337,7 +343,7 @@ fn a_limit_counts_on_all_nodes_together() {
             scope.spawn(move || assert_refused(&as_user(node.dir(), &format!("{fill}; false"))));
         }
     });
-    let full = all_say(&nodes);
+    let full = synced_usage(&nodes);
     assert!((LIMIT_BLOCKS - 100..LIMIT_BLOCKS * 9 / 8).contains(&full), "{full} of {LIMIT_BLOCKS} blocks");
 
     // The quota changes of a dead node are not lost.
@@ -345,18 +351,18 @@ fn a_limit_counts_on_all_nodes_together() {
     bash("sync \"$1/0\" \"$1/1\"", [nodes[2].dir()]).ok();
     nodes.remove(2).kill();
     until("it is recovered", Duration::from_secs(60), || {
-        let status = run(called("lunfs"), ["status".as_ref(), nodes[0].dir().as_os_str()]).ok().stdout;
+        let status = run(binary_named("lunfs"), ["status".as_ref(), nodes[0].dir().as_os_str()]).ok().stdout;
         status.contains("node2 failed and is offline")
     });
     detach(&scratch.path("node2"));
-    until("the space is there again", Duration::from_secs(60), || all_say(&nodes) < full - 40);
+    until("the space is there again", Duration::from_secs(60), || synced_usage(&nodes) < full - 40);
     nodes.push(mount(2));
     as_user(nodes[0].dir(), "rm -r 0 1 2").ok();
     // A negative dentry pins its removed parent directory until the kernel looks that directory up again.
     for (node, name) in nodes.iter().flat_map(|node| ["0", "1", "2"].map(|name| (node, name))) {
         assert!(!node.path(name).exists());
     }
-    until("all of it is there again", Duration::from_secs(60), || all_say(&nodes) == 0);
+    until("all of it is there again", Duration::from_secs(60), || synced_usage(&nodes) == 0);
     nodes.into_iter().for_each(Mount::umount);
     assert_counted(&volume);
 }

@@ -11,7 +11,7 @@ use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, fallocate, mknodat};
 
-const WAIT: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 fn cached_inodes(mount: &Mount) -> u64 {
     let status = run(need::lunfs(), ["status", "--json", mount.dir().to_str().unwrap()]).ok().stdout;
@@ -33,12 +33,12 @@ fn inodes_stay_within_the_budget_and_their_eviction_returns_memory() {
             mknodat(CWD, dir.join(number.to_string()), FileType::RegularFile, Mode::RUSR, 0).unwrap()
         });
     }
-    until("the inodes are within the budget", WAIT, || cached_inodes(&mount) <= BUDGET);
+    until("the inodes are within the budget", WAIT_MAX, || cached_inodes(&mount) <= BUDGET);
 
     let (used, full) = (mount.memory().unwrap(), mount.peak_memory().unwrap());
     mount.evict_unused();
     // The 16,384 most recently used glocks stay, with their blocks.
-    until("memory is returned", WAIT, || mount.memory().unwrap() < used - (8 << 20));
+    until("memory is returned", WAIT_MAX, || mount.memory().unwrap() < used - (8 << 20));
     assert!(mount.peak_memory().unwrap() < full + (16 << 20), "{full} bytes, then {:?}", mount.peak_memory());
     mount.umount();
 }
@@ -52,7 +52,7 @@ fn deleted_directories_are_freed_although_a_peer_has_dentries_in_them() {
     let script = r#"mkdir -p "$1"/site/{1..50}/sub; for dir in "$2"/site/{1..50}{,/sub}; do [ ! -e "$dir/x" ]; done"#;
     bash(script, [nodes.dir(0), nodes.dir(1)]).ok();
     std::fs::remove_dir_all(nodes.dir(0).join("site")).unwrap();
-    until("the directories are freed", WAIT, || free() == before);
+    until("the directories are freed", WAIT_MAX, || free() == before);
     nodes.end();
 }
 
@@ -62,7 +62,7 @@ fn stat_on_any_node_returns_during_a_long_truncation() {
     let Some(nodes) = Mounts::sized("scale-truncation", 2, "3G") else { return };
     for observer in [0, 1] {
         let file = std::fs::File::create(nodes.dir(0).join("large")).unwrap();
-        until("a stat sees a part of the blocks", WAIT, || {
+        until("a stat sees a part of the blocks", WAIT_MAX, || {
             fallocate(&file, FallocateFlags::empty(), 0, 1 << 30).unwrap();
             std::thread::scope(|scope| {
                 let truncation = scope.spawn(|| file.set_len(0).unwrap());

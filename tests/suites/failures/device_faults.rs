@@ -17,7 +17,7 @@ use lunfs_tests::watchdog::Watchdog;
 use lunfs_tests::{data, need};
 
 const BLOCK: usize = 4096;
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 fn is_eio<T>(result: std::io::Result<T>) -> bool {
     result.err().and_then(|error| error.raw_os_error()) == Some(libc::EIO)
@@ -103,7 +103,7 @@ fn a_path_outage_loses_nothing() {
             nodes.hosts().heal_all();
             let before = synced.each_ref().map(|count| count.load(SeqCst));
             let has_progress = || synced.iter().zip(before).all(|(now, before)| now.load(SeqCst) > before + 5);
-            until("both nodes write", PATIENCE, || has_failed() || has_progress());
+            until("both nodes write", WAIT_MAX, || has_failed() || has_progress());
         }
         is_done.store(true, SeqCst);
     });
@@ -129,7 +129,7 @@ fn a_write_that_keeps_failing_beside_heartbeats_withdraws_the_node() {
     assert!(is_eio(file.write_all_at(&[1; BLOCK], 0).and_then(|()| file.sync_all())));
     assert!(std::fs::read(nodes.dir(1).join("file")).unwrap() == content);
     drop(file);
-    until("a new daemon serves the mount", PATIENCE, || std::fs::read_dir(nodes.dir(0)).is_ok());
+    until("a new daemon serves the mount", WAIT_MAX, || std::fs::read_dir(nodes.dir(0)).is_ok());
     assert!(is_eio(std::fs::read(nodes.dir(0).join("file"))), "this process has lost a write");
     run(need::lunfs(), ["clear".as_ref(), nodes.dir(0).as_os_str()]).ok();
     assert!(std::fs::read(nodes.dir(0).join("file")).unwrap() == content);

@@ -4,7 +4,7 @@
 use lunfs_tests::command::bash;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{LoopDevice, Volume, called};
+use lunfs_tests::volume::{LoopDevice, Volume, binary_named};
 use lunfs_tests::watchdog::Watchdog;
 
 /// Shell functions for the scenarios. The periodic commit is off, so only the call under test can save the data.
@@ -34,7 +34,7 @@ fn scenario(name: &'static str, script: &str) {
     let scratch = Scratch::new(name);
     let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8M"]);
     let device = LoopDevice::attach(volume.image(), &["--direct-io=on"]);
-    let (script, lunfs) = (format!("{PRELUDE}{script}"), called("lunfs"));
+    let (script, lunfs) = (format!("{PRELUDE}{script}"), binary_named("lunfs"));
     let arguments = [script.as_ref(), scratch.dir(), volume.image(), device.path(), lunfs.parent().unwrap()];
     bash(r#"unshare -m -p -f --mount-proc --kill-child bash -euo pipefail -c "$1" bash "${@:2}""#, arguments).ok();
     drop(device);
@@ -157,7 +157,7 @@ fn lunfs_sync_fails_without_a_live_mount() {
 }
 
 #[test]
-fn an_idle_node_commits_where_syncfs_cannot_arrive() {
+fn an_idle_node_commits_if_the_kernel_sends_no_syncfs() {
     scenario(
         "idle-commit",
         r#"

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use lunfs_tests::command::{bash, run, until};
-use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
+use lunfs_tests::load::{Load, Rules, check_recovered, create_skeleton, read_found};
 use lunfs_tests::mount::{Mount, daemon_of, mount_lunfs};
 use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
 use lunfs_tests::scratch::{self, Scratch};
-use lunfs_tests::volume::{Kind, Volume, called, kind};
+use lunfs_tests::volume::{Kind, Volume, binary_named, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
 
 const THREADS: u64 = 4;
@@ -35,7 +35,7 @@ fn ends_clean_under_load(name: &str, end: impl Fn(&Mount)) {
     let volume = Volume::make(scratch.path("volume.img"), "512M", &["-j", "1", "-J", "16M"]);
     let dir = scratch.path("mnt");
     let mount = Mount::foreground(&volume, &dir, "single");
-    let mut histories = skeleton(&dir, THREADS);
+    let mut histories = create_skeleton(&dir, THREADS);
     mount.umount();
     for round in 0..need::amounts(2, 6, 60) {
         let _step = step(&format!("round {round} of seed {seed}"));
@@ -44,20 +44,20 @@ fn ends_clean_under_load(name: &str, end: impl Fn(&Mount)) {
         load.wait_for(rng.below(1000));
         load.expect_crash();
         end(&mount);
-        let (status, said) = mount.wait_for_end();
-        assert_eq!(status, Some(0), "the daemon ended with an error:\n{said}");
+        let (status, log) = mount.wait_for_end();
+        assert_eq!(status, Some(0), "the daemon ended with an error:\n{log}");
         histories = load.join();
         volume.assert_clean();
 
         let mount = Mount::foreground(&volume, &dir, "single");
-        adopt(&mut histories, &read_found(&dir), Rules { unsynced_may_be_zero: false });
+        check_recovered(&mut histories, &read_found(&dir), Rules { unsynced_may_be_zero: false });
         mount.umount();
         volume.assert_clean();
     }
 }
 
 #[test]
-fn a_signal_ends_a_busy_mount_clean() {
+fn a_signal_ends_a_busy_mount_cleanly() {
     ends_clean_under_load("signal", |mount| {
         let pid = rustix::process::Pid::from_raw(i32::try_from(mount.pid().unwrap()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -65,23 +65,23 @@ fn a_signal_ends_a_busy_mount_clean() {
 }
 
 #[test]
-fn force_ends_a_busy_mount_clean() {
+fn a_forced_unmount_ends_a_busy_mount_cleanly() {
     ends_clean_under_load("force", |mount| {
-        let said = run(called("umount.lunfs"), ["-f".as_ref(), "-l".as_ref(), mount.dir().as_os_str()]);
-        said.ok();
+        let outcome = run(binary_named("umount.lunfs"), ["-f".as_ref(), "-l".as_ref(), mount.dir().as_os_str()]);
+        outcome.ok();
     });
 }
 
 /// A tmpfs for the image, which a test can fill.
-struct Host<'a>(&'a Path);
+struct BackingTmpfs<'a>(&'a Path);
 
-impl<'a> Host<'a> {
-    fn of(dir: &'a Path, size: &str) -> Self {
+impl<'a> BackingTmpfs<'a> {
+    fn create(dir: &'a Path, size: &str) -> Self {
         fs::create_dir(dir).unwrap();
-        Self::of_existing(dir, size)
+        Self::mount_on(dir, size)
     }
 
-    fn of_existing(dir: &'a Path, size: &str) -> Self {
+    fn mount_on(dir: &'a Path, size: &str) -> Self {
         run("mount", ["-t", "tmpfs", "-o", &format!("size={size}"), "host", dir.to_str().unwrap()]).ok();
         Self(dir)
     }
@@ -91,7 +91,7 @@ impl<'a> Host<'a> {
     }
 }
 
-impl Drop for Host<'_> {
+impl Drop for BackingTmpfs<'_> {
     fn drop(&mut self) {
         run("umount", ["-l".as_ref(), self.0.as_os_str()]);
     }
@@ -107,9 +107,9 @@ fn a_device_that_fails_makes_the_node_withdraw() {
     }
     let _watchdog = Watchdog::minutes("a_device_that_fails", 5);
     let scratch = Scratch::new("withdraw");
-    let host_dir = scratch.path("host");
-    let host = Host::of(&host_dir, "64M");
-    let volume = Volume::make(host_dir.join("volume.img"), "400M", &["-j", "1", "-J", "8M"]);
+    let backing_dir = scratch.path("host");
+    let backing = BackingTmpfs::create(&backing_dir, "64M");
+    let volume = Volume::make(backing_dir.join("volume.img"), "400M", &["-j", "1", "-J", "8M"]);
     let dir = scratch.path("mnt");
     let mount = Mount::foreground(&volume, &dir, "single");
     let mut kept = File::create(dir.join("kept")).unwrap();
@@ -126,27 +126,27 @@ fn a_device_that_fails_makes_the_node_withdraw() {
     assert_eq!(fs::write(dir.join("later"), "x").unwrap_err().raw_os_error(), Some(5));
     assert_eq!(fs::read_dir(&dir).and_then(|mut entries| entries.next().unwrap()).unwrap_err().raw_os_error(), Some(5));
     drop((kept, big));
-    let said = run(called("umount.lunfs"), [&dir]).status_is(&[32]);
-    assert_eq!(said.stderr.lines().count(), 1, "{}", said.stderr);
-    assert!(said.stderr.contains("No space left on device"), "the line keeps the cause: {}", said.stderr);
+    let outcome = run(binary_named("umount.lunfs"), [&dir]).status_is(&[32]);
+    assert_eq!(outcome.stderr.lines().count(), 1, "{}", outcome.stderr);
+    assert!(outcome.stderr.contains("No space left on device"), "the line keeps the cause: {}", outcome.stderr);
     let (status, log) = mount.wait_for_end();
     assert_ne!(status, Some(0));
-    let told: Vec<_> = log.lines().filter(|line| line.contains("withdrawn from the volume")).collect();
-    assert_eq!(told.len(), 1, "one clear line:\n{log}");
-    assert!(told[0].contains("No space left on device"), "{log}");
+    let withdrawals: Vec<_> = log.lines().filter(|line| line.contains("withdrawn from the volume")).collect();
+    assert_eq!(withdrawals.len(), 1, "one clear line:\n{log}");
+    assert!(withdrawals[0].contains("No space left on device"), "{log}");
 
     // With free space, the next mount replays the journal and finds the acknowledged data.
-    host.grow("512M");
+    backing.grow("512M");
     mount_lunfs(volume.image(), &dir, "single").ok();
     assert_eq!(fs::read(dir.join("kept")).unwrap(), b"acknowledged");
     assert!(fs::metadata(dir.join("later")).is_err());
-    run(called("umount.lunfs"), [&dir]).ok();
+    run(binary_named("umount.lunfs"), [&dir]).ok();
     volume.assert_clean();
 }
 
 /// The script sends FS_IOC_SHUTDOWN, as `xfs_io -x -c shutdown` does.
 #[test]
-fn who_is_told_to_leave_the_volume_leaves_it_whole() {
+fn the_shutdown_ioctl_withdraws_and_keeps_earlier_changes() {
     const SCRIPT: &str = "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, bytes(4))";
     need::root_and_fuse();
     need::tools(&["python3", "setpriv"]);
@@ -161,8 +161,8 @@ fn who_is_told_to_leave_the_volume_leaves_it_whole() {
     run("python3", shut_down.into_iter().skip(1)).ok();
     assert_eq!(fs::write(mount.path("other"), "").unwrap_err().raw_os_error(), Some(5));
     run("umount", ["-l".as_ref(), mount.dir().as_os_str()]);
-    let (status, said) = mount.wait_for_end();
-    assert!(status != Some(0) && said.contains("shut down by an administrator"), "{status:?}: {said}");
+    let (status, log) = mount.wait_for_end();
+    assert!(status != Some(0) && log.contains("shut down by an administrator"), "{status:?}: {log}");
     let mount = Mount::new(&volume, &scratch.path("mnt"), "single");
     assert_eq!(fs::read(mount.path("file")).unwrap(), b"text");
     mount.umount();
@@ -170,14 +170,14 @@ fn who_is_told_to_leave_the_volume_leaves_it_whole() {
 }
 
 #[test]
-fn what_covers_a_mount_stays_and_what_is_out_of_sight_is_told_so() {
+fn commands_refuse_covered_aliased_and_detached_mounts_with_the_cause() {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "mount", "umount", "losetup"]);
     if kind() == Kind::Ext4 {
         println!("not run: this is about our own commands");
         return;
     }
-    let _watchdog = Watchdog::minutes("what_covers_a_mount", 5);
+    let _watchdog = Watchdog::minutes("commands_refuse_covered_aliased_and_detached_mounts_with_the_cause", 5);
     let scratch = Scratch::new("covered");
     let volume = Volume::make(scratch.path("volume.img"), "300M", &["-j", "1", "-J", "8M"]);
     let (dir, other) = (scratch.path("mnt"), scratch.path("other"));
@@ -185,59 +185,59 @@ fn what_covers_a_mount_stays_and_what_is_out_of_sight_is_told_so() {
 
     // An unmount by device is refused while another filesystem covers the mount point.
     let mount = Mount::foreground(&volume, &dir, "single");
-    let cover = Host::of_existing(&dir, "1M");
+    let cover = BackingTmpfs::mount_on(&dir, "1M");
     fs::write(dir.join("precious"), "of somebody else").unwrap();
-    let said = run(called("umount.lunfs"), [volume.image()]).status_is(&[32]);
-    assert!(said.stderr.contains("mounted over it"), "{}", said.stderr);
+    let outcome = run(binary_named("umount.lunfs"), [volume.image()]).status_is(&[32]);
+    assert!(outcome.stderr.contains("mounted over it"), "{}", outcome.stderr);
     assert!(dir.join("precious").exists());
     drop(cover);
 
     // An image and its loop device count as the same disk, whichever is mounted first.
     let device = bash("losetup --find --show \"$1\"", [volume.image()]).ok().stdout.trim().to_owned();
-    let said = mount_lunfs(Path::new(&device), &other, "single").status_is(&[32]);
-    assert!(said.stderr.contains("in use"), "{}", said.stderr);
+    let outcome = mount_lunfs(Path::new(&device), &other, "single").status_is(&[32]);
+    assert!(outcome.stderr.contains("in use"), "{}", outcome.stderr);
     mount.umount();
     mount_lunfs(Path::new(&device), &dir, "single").ok();
-    let said = mount_lunfs(volume.image(), &other, "single").status_is(&[32]);
-    assert!(said.stderr.contains("in use"), "{}", said.stderr);
-    run(called("umount.lunfs"), [&dir]).ok();
+    let outcome = mount_lunfs(volume.image(), &other, "single").status_is(&[32]);
+    assert!(outcome.stderr.contains("in use"), "{}", outcome.stderr);
+    run(binary_named("umount.lunfs"), [&dir]).ok();
     run("losetup", ["-d", &device]).ok();
     volume.assert_clean();
 
     // The mount is lazily unmounted but still in use. The message must not name a mount point where nothing is mounted.
     let mount = Mount::foreground(&volume, &dir, "single");
     let used = File::create(dir.join("used")).unwrap();
-    run(called("umount.lunfs"), ["-l".as_ref(), dir.as_os_str()]).ok();
-    let said = mount_lunfs(volume.image(), &dir, "single").status_is(&[32]);
-    assert!(said.stderr.contains("cannot be seen from here"), "{}", said.stderr);
+    run(binary_named("umount.lunfs"), ["-l".as_ref(), dir.as_os_str()]).ok();
+    let outcome = mount_lunfs(volume.image(), &dir, "single").status_is(&[32]);
+    assert!(outcome.stderr.contains("cannot be seen from here"), "{}", outcome.stderr);
     drop(used);
     assert_eq!(mount.wait_for_end().0, Some(0));
     volume.assert_clean();
 }
 
 #[test]
-fn a_daemon_outlives_the_limits_of_the_shell_and_a_kill_is_seen_at_once() {
+fn a_daemon_raises_inherited_rlimits_and_a_mount_succeeds_right_after_its_kill() {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "bash"]);
     if kind() == Kind::Ext4 {
         println!("not run: the stand-in has no daemon");
         return;
     }
-    let _watchdog = Watchdog::minutes("a_daemon_outlives_the_limits", 5);
+    let _watchdog = Watchdog::minutes("a_daemon_raises_inherited_rlimits_and_a_mount_succeeds_right_after_its_kill", 5);
     let scratch = Scratch::new("limits");
     let volume = Volume::make(scratch.path("volume.img"), "300M", &["-j", "1", "-J", "8M"]);
     let dir = scratch.path("mnt");
     fs::create_dir(&dir).unwrap();
     let limited = |limits: &str| {
         let script = format!("{limits}; umask 777; exec \"$1\" \"$2\" \"$3\" -o single");
-        bash(&script, [called("mount.lunfs").as_os_str(), volume.image().as_os_str(), dir.as_os_str()])
+        bash(&script, [binary_named("mount.lunfs").as_os_str(), volume.image().as_os_str(), dir.as_os_str()])
     };
     // The mount has to refuse if it may not raise the hard limit. In some containers even root may not.
-    let said = limited("ulimit -f 64");
-    if said.status == 0 {
-        run(called("umount.lunfs"), [&dir]).ok();
+    let outcome = limited("ulimit -f 64");
+    if outcome.status == 0 {
+        run(binary_named("umount.lunfs"), [&dir]).ok();
     } else {
-        assert!(said.status_is(&[2]).stderr.contains("ulimit -f unlimited"));
+        assert!(outcome.status_is(&[2]).stderr.contains("ulimit -f unlimited"));
     }
     limited("ulimit -S -f 64; ulimit -S -v 2000000").ok();
     fs::write(dir.join("big"), vec![7; 30 << 20]).unwrap();
@@ -249,6 +249,6 @@ fn a_daemon_outlives_the_limits_of_the_shell_and_a_kill_is_seen_at_once() {
         mount_lunfs(volume.image(), &dir, "single").ok();
         assert_eq!(fs::metadata(dir.join("big")).unwrap().len(), 30 << 20);
     }
-    run(called("umount.lunfs"), [&dir]).ok();
+    run(binary_named("umount.lunfs"), [&dir]).ok();
     volume.assert_clean();
 }

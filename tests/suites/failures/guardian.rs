@@ -19,7 +19,7 @@ use lunfs_tests::files::errno;
 use lunfs_tests::mount::{Mount, detach, mount_lunfs, process_state};
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
-use lunfs_tests::volume::{Kind, LoopDevice, Volume, called, kind};
+use lunfs_tests::volume::{Kind, LoopDevice, Volume, binary_named, kind};
 use lunfs_tests::watchdog::Watchdog;
 
 /// Reads an open file repeatedly. Once the file `over` signals a peer's change, the old value is stale and fails the
@@ -62,15 +62,15 @@ while True:
 fn reader(mut python: Command, how: &str, path: &Path, over: &Path) -> Child {
     let mut reader =
         python.args(["-c", READER, how]).args([path, over]).stdout(Stdio::piped()).spawn().expect("python3 can be run");
-    let mut said = String::new();
-    BufReader::new(reader.stdout.as_mut().unwrap()).read_line(&mut said).unwrap();
-    assert_eq!(said, "ready\n", "{how}");
+    let mut line = String::new();
+    BufReader::new(reader.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    assert_eq!(line, "ready\n", "{how}");
     reader
 }
 
 fn daemon_at(dir: &Path, node: &str) -> u32 {
-    let called = format!("{} -o node={node} --detached$", dir.display());
-    run("pgrep", ["-f".as_ref(), "--".as_ref(), called.as_ref() as &std::ffi::OsStr])
+    let pattern = format!("{} -o node={node} --detached$", dir.display());
+    run("pgrep", ["-f".as_ref(), "--".as_ref(), pattern.as_ref() as &std::ffi::OsStr])
         .ok()
         .stdout
         .trim()
@@ -79,7 +79,7 @@ fn daemon_at(dir: &Path, node: &str) -> u32 {
 }
 
 #[test]
-fn what_is_left_of_a_daemon_is_seen_by_nobody() {
+fn readers_see_nothing_stale_after_a_daemon_is_killed_or_stopped() {
     let _watchdog = Watchdog::minutes("what is left of a daemon", need::amount(10, 90));
     need::root_and_fuse();
     lunfs_tests::mount::expect_evictions();
@@ -117,8 +117,8 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
         for (how, mut reader) in readers {
             let ended = reader.wait().unwrap();
             // SIGBUS is acceptable: the page is invalidated, and no daemon could supply it.
-            let is_well = ended.success() || ended.signal() == Some(7);
-            assert!(is_well, "round {round}, after SIG{signal}: {how}: {ended}");
+            let is_acceptable = ended.success() || ended.signal() == Some(7);
+            assert!(is_acceptable, "round {round}, after SIG{signal}: {how}: {ended}");
         }
         until("the daemon is gone", Duration::from_secs(60), || matches!(process_state(daemon), None | Some('Z')));
         until("it is mounted again", Duration::from_secs(60), || {
@@ -133,7 +133,7 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
 /// A daemon thread that sends a notification may block in the kernel until another thread replies to a request. It
 /// cannot exit meanwhile.
 #[test]
-fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
+fn a_daemon_killed_during_page_invalidation_leaves_nothing_hanging() {
     let _watchdog = Watchdog::minutes("a daemon that dies while it takes pages back", 10);
     need::root_and_fuse();
     lunfs_tests::mount::expect_evictions();
@@ -171,7 +171,7 @@ fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
 
 /// The guardian does not restore a dead mount that the operator has unmounted.
 #[test]
-fn what_was_unmounted_stays_unmounted() {
+fn an_unmounted_dead_mount_is_not_restored() {
     let _watchdog = Watchdog::minutes("unmounting what has died", 10);
     need::root_and_fuse();
     lunfs_tests::mount::expect_evictions();
@@ -201,7 +201,7 @@ fn what_was_unmounted_stays_unmounted() {
 
 /// Disks that reappear may have swapped their names.
 #[test]
-fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
+fn a_new_daemon_refuses_another_volume_under_the_old_device_name() {
     let _watchdog = Watchdog::minutes("another volume under the old name", 10);
     need::root_and_fuse();
     lunfs_tests::mount::expect_evictions();
@@ -214,25 +214,25 @@ fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
     let [volume, other] =
         ["volume.img", "other.img"].map(|name| Volume::make(scratch.path(name), "512M", &["-j", "2", "-J", "8"]));
     let (name, dir) = (scratch.path("disk"), scratch.path("mnt"));
-    let call_disk = |volume: &Volume| {
+    let link_disk = |volume: &Volume| {
         let _ = std::fs::remove_file(&name);
         std::os::unix::fs::symlink(volume.image(), &name).unwrap();
     };
     std::fs::create_dir(&dir).unwrap();
     let _mounted = Guard::new(Leftover::Mount(dir.clone()));
-    call_disk(&volume);
+    link_disk(&volume);
     mount_lunfs(&name, &dir, "node=one").ok();
     std::fs::write(dir.join("file"), "text").unwrap();
     File::open(dir.join("file")).unwrap().sync_all().unwrap();
     // The next read of the other image updates its atime, which shows that a new daemon has examined it.
-    call_disk(&other);
+    link_disk(&other);
     let times = FileTimes::new().set_accessed(SystemTime::UNIX_EPOCH).set_modified(SystemTime::now());
     File::options().write(true).open(other.image()).unwrap().set_times(times).unwrap();
     bash("kill -KILL \"$1\"", [daemon_at(&dir, "one").to_string()]).ok();
     until("the other volume is looked at", Duration::from_secs(60), || {
         other.image().metadata().unwrap().accessed().unwrap() > SystemTime::UNIX_EPOCH
     });
-    call_disk(&volume);
+    link_disk(&volume);
     until("it is mounted again", Duration::from_secs(120), || {
         let Ok(mut names) = std::fs::read_dir(&dir) else { return false };
         assert!(names.any(|name| name.unwrap().file_name() == "file"), "another volume is in its place");
@@ -243,7 +243,7 @@ fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
     other.assert_clean();
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 const EIO: i32 = 5;
 
 /// A volume in a scratch directory.
@@ -275,7 +275,7 @@ impl Setup {
     fn mount_filtered(&self, node: &str, options: &str, rules: &str) -> (PathBuf, Guard) {
         let dir = self.scratch.path(node);
         std::fs::create_dir(&dir).unwrap();
-        let (mounted, program) = (Guard::new(Leftover::Mount(dir.clone())), called("mount.lunfs"));
+        let (mounted, program) = (Guard::new(Leftover::Mount(dir.clone())), binary_named("mount.lunfs"));
         let paths = [&program, self.volume.image(), &dir].map(|path| path.to_str().unwrap());
         let options = format!("node={node},{options}");
         run("python3", [&["-c", FILTERED, rules][..], &paths, &["-o", &options]].concat()).ok();
@@ -362,9 +362,9 @@ impl Contention {
     }
 
     /// Waits until the glock has moved between the nodes many times.
-    fn makes_progress(&self) {
+    fn wait_for_progress(&self) {
         let targets = [&self.reads, &self.writes].map(|count| (count, count.load(Ordering::Relaxed) + 20));
-        until("readers and writer go on", PATIENCE, || {
+        until("readers and writer go on", WAIT_MAX, || {
             targets.iter().all(|(count, target)| count.load(Ordering::Relaxed) > *target)
         });
     }
@@ -378,13 +378,13 @@ fn a_daemon_killed_under_readers_of_a_contended_file_exits_and_readers_see_no_er
     let (node, peer, mut slowest) = (setup.mount("node"), setup.mount("peer"), Duration::ZERO);
     let errors = Contention::during(node.dir(), peer.dir(), |load| {
         for kill in 1..=kills {
-            load.makes_progress();
+            load.wait_for_progress();
             let (began, old) = (Instant::now(), node.kill());
-            until(&format!("daemon {kill} has exited"), PATIENCE, || has_exited(old));
+            until(&format!("daemon {kill} has exited"), WAIT_MAX, || has_exited(old));
             wait_for_successor(node.dir(), old);
             slowest = slowest.max(began.elapsed());
         }
-        load.makes_progress();
+        load.wait_for_progress();
     });
     println!("{kills} kills, {errors} failed calls, slowest replacement {} ms", slowest.as_millis());
     assert_eq!(errors, 0);
@@ -400,13 +400,13 @@ fn killing_daemon_and_guardian_ends_the_connection_and_leaves_no_process() {
     for round in 0..need::amount(4, 40) {
         let node = setup.mount(&format!("node{round}"));
         Contention::during(node.dir(), peer.dir(), |load| {
-            load.makes_progress();
+            load.wait_for_progress();
             let daemon = detached::daemon_at(node.dir());
             let children = run("pgrep", ["-P", &daemon.to_string()]).ok().stdout;
             signal("KILL", &[child_of(daemon, "--guard$"), daemon]);
             let all: Vec<u32> = children.lines().map(|pid| pid.parse().unwrap()).chain([daemon]).collect();
-            until("all processes have exited", PATIENCE, || all.iter().copied().all(has_exited));
-            until("readers get errors", PATIENCE, || load.errors.load(Ordering::Relaxed) > 0);
+            until("all processes have exited", WAIT_MAX, || all.iter().copied().all(has_exited));
+            until("readers get errors", WAIT_MAX, || load.errors.load(Ordering::Relaxed) > 0);
         });
     }
     peer.umount();
@@ -422,7 +422,7 @@ fn a_mapping_shows_nothing_stale_after_a_signal_has_forced_the_unmount() {
         reader(Command::new("python3"), "mapped", &node.path("file"), &peer.path("over")),
     );
     signal("TERM", &[daemon]);
-    until("the daemon has exited", PATIENCE, || has_exited(daemon));
+    until("the daemon has exited", WAIT_MAX, || has_exited(daemon));
     write_durably(&peer.path("file"), "AFTERWARDS");
     std::fs::write(peer.path("over"), "").unwrap();
     assert_eq!(reader.wait().unwrap().signal(), Some(7), "SIGBUS");
@@ -434,11 +434,11 @@ fn a_stopped_guardian_is_continued() {
     let setup = Setup::new("guardian-stopped");
     let node = setup.mount("node");
     let guardian = child_of(detached::daemon_at(node.dir()), "--guard$");
-    until("the guardian has stopped", PATIENCE, || {
+    until("the guardian has stopped", WAIT_MAX, || {
         signal("STOP", &[guardian]);
         process_state(guardian) == Some('T')
     });
-    until("the guardian runs", PATIENCE, || process_state(guardian) != Some('T'));
+    until("the guardian runs", WAIT_MAX, || process_state(guardian) != Some('T'));
     node.umount();
 }
 
@@ -451,19 +451,19 @@ fn a_stopped_or_killed_proxy_costs_no_error_and_no_stale_read() {
     let (file, mut content) = (File::open(node.path("file")).unwrap(), [0; 4]);
     let errors = Contention::during(node.dir(), peer.dir(), |load| {
         for name in ["STOP", "KILL", "TERM", "KILL"] {
-            load.makes_progress();
+            load.wait_for_progress();
             signal(name, &[child_of(daemon, "--proxy")]);
             std::fs::write(peer.path("file"), name).unwrap();
             file.read_exact_at(&mut content, 0).unwrap();
             assert_eq!(content, name.as_bytes());
         }
-        load.makes_progress();
+        load.wait_for_progress();
     });
     assert_eq!((errors, detached::daemon_at(node.dir())), (0, daemon));
     let proxy = child_of(daemon, "--proxy");
     drop(file);
     node.umount();
-    until("the proxy has exited", PATIENCE, || has_exited(proxy));
+    until("the proxy has exited", WAIT_MAX, || has_exited(proxy));
     peer.umount();
 }
 
@@ -515,9 +515,9 @@ fn a_request_that_crashes_each_daemon_fails_and_the_others_succeed() {
                 direct("innocent").ok();
             }
         });
-        let said = direct("fatal").text();
+        let output = direct("fatal").text();
         is_done.store(true, Ordering::Relaxed);
-        assert!(said.contains("Input/output error"), "{said}");
+        assert!(output.contains("Input/output error"), "{output}");
     });
     direct("innocent").ok();
     assert_ne!(detached::daemon_at(&dir), old);
@@ -541,15 +541,15 @@ fn programs_get_eio_while_the_backing_filesystem_stays_full_and_the_mount_return
         timeout -s KILL 100 dd if=/dev/zero of="$2/big" bs=1M count=20 conv=fsync"#;
     assert!(bash(fill, [&backing, node.dir()]).status_is(&[1]).text().contains("dd: "));
     let read = || std::fs::read_to_string(node.path("kept"));
-    until("reads fail", 2 * PATIENCE, || read().is_err());
+    until("reads fail", 2 * WAIT_MAX, || read().is_err());
     let began = Instant::now();
     assert_eq!(errno(read()), EIO);
     let remount = r#"timeout -s KILL 30 "$1" "$2" "$3" -o remount,ro"#;
-    bash(remount, [&called("mount.lunfs"), device.path(), node.dir()]).status_is(&[32]);
-    assert!(began.elapsed() < PATIENCE, "later calls do not wait for the limit again");
+    bash(remount, [&binary_named("mount.lunfs"), device.path(), node.dir()]).status_is(&[32]);
+    assert!(began.elapsed() < WAIT_MAX, "later calls do not wait for the limit again");
 
     std::fs::remove_file(backing.join("filler")).unwrap();
-    until("the mount is back", PATIENCE, || read().is_ok_and(|text| text == "kept"));
+    until("the mount is back", WAIT_MAX, || read().is_ok_and(|text| text == "kept"));
     node.umount();
     drop(device);
     volume.assert_clean();
@@ -562,7 +562,7 @@ fn mounting_a_copy_does_not_kill_the_stopped_daemon_of_the_original() {
     write_durably(&original.path("file"), "text");
     let daemon = original.pid().unwrap();
     signal("STOP", &[daemon]);
-    until("it has stopped", PATIENCE, || process_state(daemon) == Some('T'));
+    until("it has stopped", WAIT_MAX, || process_state(daemon) == Some('T'));
     let (copy, dir) = (setup.volume.copy(setup.scratch.path("copy.img")), setup.scratch.path("copied"));
     std::fs::create_dir(&dir).unwrap();
     let _mounted = Guard::new(Leftover::Mount(dir.clone()));
@@ -589,14 +589,14 @@ fn nodes_unmount_or_shut_down_while_a_peer_keeps_the_volume_frozen() {
     };
     let frozen = snapshot();
     let mut writer = Command::new("touch").arg(terminated.path("blocked")).spawn().unwrap();
-    until("a change waits for the thaw", PATIENCE, || {
+    until("a change waits for the thaw", WAIT_MAX, || {
         std::fs::read(format!("/proc/{}/wchan", writer.id())).unwrap() == b"request_wait_answer"
     });
 
     unmounted.umount();
     let daemon = detached::daemon_at(terminated.dir());
     signal("TERM", &[daemon]);
-    until("the daemon has exited", PATIENCE, || has_exited(daemon));
+    until("the daemon has exited", WAIT_MAX, || has_exited(daemon));
     assert!(!writer.wait().unwrap().success());
     drop((orphan, terminated));
     for name in ["one", "two"] {
@@ -630,22 +630,22 @@ fn the_guardian_confirms_although_the_kernel_has_evicted_an_inode() {
         // Closing such a descriptor makes no request, and evicts the unlinked inode.
         let held = rustix::fs::open(&path, rustix::fs::OFlags::PATH, rustix::fs::Mode::empty()).unwrap();
         std::fs::remove_file(&path).and_then(|()| File::open(node.dir())?.sync_all()).unwrap();
-        until("the guardian has locked the notes", PATIENCE, || {
+        until("the guardian has locked the notes", WAIT_MAX, || {
             notes.iter().all(|note| note.try_lock_shared().map(|()| note.unlock().unwrap()).is_err())
         });
         // The other note is set while a disk write is in flight.
-        until("the daemon has stopped between writes", PATIENCE, || {
+        until("the daemon has stopped between writes", WAIT_MAX, || {
             signal("CONT", &[old]);
             signal("STOP", &[old]);
             let state = |task: std::fs::DirEntry| std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
             let tasks = || std::fs::read_dir(format!("/proc/{old}/task")).unwrap().flatten();
-            until("all threads have stopped", PATIENCE, || tasks().all(|task| state(task).contains(") T ")));
+            until("all threads have stopped", WAIT_MAX, || tasks().all(|task| state(task).contains(") T ")));
             notes.iter().filter(|note| is_set(note)).count() == 1
         });
         let held = (!has_unknown_inode).then_some(held);
         signal("KILL", &[old]);
         wait_for_successor(node.dir(), old);
-        until("the guardian has exited", PATIENCE, || has_exited(guardian));
+        until("the guardian has exited", WAIT_MAX, || has_exited(guardian));
         assert!(!notes.iter().any(is_set));
         drop(held);
     }

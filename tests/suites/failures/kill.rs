@@ -1,7 +1,7 @@
 //! Kills the daemon at random moments under a mixed load. All data that fsync has acknowledged must survive each kill.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
+use lunfs_tests::load::{Load, Rules, check_recovered, create_skeleton, read_found};
 use lunfs_tests::mount::{Mount, detach};
 use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
@@ -14,7 +14,7 @@ use lunfs_tests::watchdog::{Watchdog, step};
 const THREADS: u64 = 4;
 
 #[test]
-fn what_fsync_acknowledged_survives_every_kill() {
+fn fsynced_data_survives_every_kill() {
     kill_under_load(Mode::usual(), need::amounts(3, 6, 200));
 }
 
@@ -39,7 +39,7 @@ fn kill_under_load(mode: Mode, rounds: u64) {
     let (dir, copy_dir) = (scratch.path("mnt"), scratch.path("copy"));
     let site = Site::new(mode, &volume, &scratch);
     let mount = site.mount();
-    let mut histories = skeleton(&dir, THREADS);
+    let mut histories = create_skeleton(&dir, THREADS);
     site.umount(mount);
 
     let (mut operations, mut syncs, mut twice) = (0, 0, 0);
@@ -70,7 +70,7 @@ fn kill_under_load(mode: Mode, rounds: u64) {
         (operations, syncs) = (operations + counts.0, syncs + counts.1);
 
         if let Some(survivor) = survivor {
-            adopt(&mut histories, &read_found(survivor), rules);
+            check_recovered(&mut histories, &read_found(survivor), rules);
         }
 
         // An image that a node still writes cannot be copied.
@@ -88,7 +88,7 @@ fn kill_under_load(mode: Mode, rounds: u64) {
             detach(&dir);
         }
         let mount = Mount::foreground(&volume, &dir, mode.options());
-        adopt(&mut histories, &read_found(&dir), rules);
+        check_recovered(&mut histories, &read_found(&dir), rules);
         let ours = copy.as_ref().map(|_| tree::read_after_crash(&dir));
         site.umount(mount);
 

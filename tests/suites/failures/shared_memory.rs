@@ -15,10 +15,10 @@ use lunfs_tests::need;
 use lunfs_tests::nodes::{Io, Nodes};
 use lunfs_tests::rng::{Rng, seed};
 use lunfs_tests::scratch::{Scratch, kill};
-use lunfs_tests::volume::{Volume, called};
+use lunfs_tests::volume::{Volume, binary_named};
 use lunfs_tests::watchdog::Watchdog;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 const NODES: usize = 3;
 /// The node and the function in `client.py` of each program.
 const CLIENTS: [(usize, &str); 7] = [
@@ -102,7 +102,7 @@ impl Site {
         while !condition(self) {
             let violations = std::fs::read_to_string(self.records.join("violations")).unwrap_or_default();
             assert!(violations.is_empty(), "{violations}");
-            assert!(started.elapsed() < PATIENCE, "waited {PATIENCE:?} in vain until {what}");
+            assert!(started.elapsed() < WAIT_MAX, "waited {WAIT_MAX:?} in vain until {what}");
             for (index, (node, function)) in CLIENTS.into_iter().enumerate() {
                 if self.clients[index].take_if(|it| it.process.try_wait().unwrap().is_some()).is_some() {
                     self.restarts += 1;
@@ -182,6 +182,6 @@ fn sqlite_keeps_every_synced_commit_when_nodes_fail_at_random() {
     for mount in site.mounts.iter_mut().filter_map(Option::take) {
         mount.umount();
     }
-    run(called("fsck.lunfs"), ["-n".as_ref(), site.volume.image().as_os_str()]).ok();
+    run(binary_named("fsck.lunfs"), ["-n".as_ref(), site.volume.image().as_os_str()]).ok();
     site.volume.assert_clean();
 }

@@ -27,7 +27,7 @@ mod losses;
 mod program;
 mod survivors;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 const EIO: i32 = 5;
 const ESTALE: i32 = 116;
 
@@ -185,7 +185,7 @@ fn references_survive_a_crash_and_show_the_changes_of_peers() {
 }
 
 #[test]
-fn a_mount_whose_options_end_with_two_dashes_survives_a_crash() {
+fn a_mount_with_two_dashes_after_its_options_survives_a_crash() {
     let pair = Pair::new("takeover-dashes");
     pair.file("file", "content");
     let dir = pair.scratch.path("-dir");
@@ -208,7 +208,7 @@ fn a_deleted_file_is_stale_and_never_the_file_in_its_block() {
     let number = old.metadata().unwrap().ino();
     pair.without_daemon(|| {
         fs::remove_file(pair.peer.path("old")).unwrap();
-        until("the block is reused", PATIENCE, || {
+        until("the block is reused", WAIT_MAX, || {
             run(need::lunfs(), ["sync".as_ref(), pair.peer.dir().as_os_str()]).ok();
             pair.file("new", "new");
             let is_reused = pair.peer.path("new").metadata().unwrap().ino() == number;
@@ -285,7 +285,7 @@ fn while_working(work: impl Fn(u64) + Sync, rounds: usize, disturb: impl Fn()) {
         let disturbed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             for round in 0..=rounds {
                 let target = calls.load(Ordering::Relaxed) + 50;
-                until("the workers go on", PATIENCE, || {
+                until("the workers go on", WAIT_MAX, || {
                     calls.load(Ordering::Relaxed) > target || workers.iter().any(|worker| worker.is_finished())
                 });
                 if round < rounds {
@@ -322,7 +322,7 @@ fn callers_wait_for_the_next_daemon_and_can_be_killed() {
     let pair = Pair::new("takeover-waiting");
     let path = pair.file("file", "text");
     let mut holder = started(Command::new("bash").args(["-c", r#"exec 9<"$0"; echo open; read"#]).arg(&path));
-    let mut patient = None;
+    let mut survivor = None;
     pair.without_daemon(|| {
         // The peer gets this lock after the guardian has invalidated the caches.
         fs::write(pair.peer.path("file"), "later").unwrap();
@@ -330,15 +330,15 @@ fn callers_wait_for_the_next_daemon_and_can_be_killed() {
         let script = r#"cat "$1"; echo created > "$1.new""#;
         let waiting =
             Command::new("bash").args(["-ec", script, "-"]).arg(&path).stdout(Stdio::piped()).spawn().unwrap();
-        until("it waits", PATIENCE, || waits_for_the_mount(&killed));
+        until("it waits", WAIT_MAX, || waits_for_the_mount(&killed));
         for child in [&mut killed, &mut holder] {
             child.kill().and_then(|()| child.wait()).unwrap();
         }
         let status = run(need::lunfs(), ["status".as_ref(), pair.node.dir().as_os_str()]).status_is(&[1]).text();
         assert!(status.contains("waits for a new daemon"), "{status}");
-        patient = Some(waiting);
+        survivor = Some(waiting);
     });
-    assert_eq!(patient.unwrap().wait_with_output().unwrap().stdout, b"later");
+    assert_eq!(survivor.unwrap().wait_with_output().unwrap().stdout, b"later");
     assert_eq!(fs::read(pair.peer.path("file.new")).unwrap(), b"created\n");
     pair.end();
 }
@@ -353,7 +353,7 @@ fn killing_a_waiting_writer_leaves_the_file_open_for_others() {
     (&log).write_all(b"first ").and_then(|()| log.sync_all()).unwrap();
     pair.without_daemon(|| {
         writer.stdin.take().unwrap().write_all(b"\n").unwrap();
-        until("it waits", PATIENCE, || waits_for_the_mount(&writer));
+        until("it waits", WAIT_MAX, || waits_for_the_mount(&writer));
         writer.kill().and_then(|()| writer.wait()).unwrap();
     });
     (&log).write_all(b"second").and_then(|()| log.sync_all()).unwrap();
@@ -387,10 +387,10 @@ fn a_forced_unmount_ends_the_wait() {
     pair.node.kill();
     fs::write(pair.peer.path("file"), "later").unwrap();
     let mut waiting = Command::new("cat").arg(&path).spawn().unwrap();
-    until("it waits", PATIENCE, || waits_for_the_mount(&waiting));
+    until("it waits", WAIT_MAX, || waits_for_the_mount(&waiting));
     bash(r#"umount -f "$1" || umount "$1""#, [pair.node.dir()]).ok();
     assert!(!waiting.wait().unwrap().success());
-    until("the guardian has exited", PATIENCE, || {
+    until("the guardian has exited", WAIT_MAX, || {
         run("pgrep", ["-f".as_ref(), pair.node.dir().as_os_str()]).status == 1
     });
     pair.peer.umount();
@@ -411,7 +411,7 @@ fn references_survive_an_eviction() {
     flock(File::open(other.join("locked")).unwrap(), FlockOperation::LockExclusive).unwrap();
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| read(&open));
-        until("the evicted daemon has exited", PATIENCE, || matches!(process_state(old), None | Some('Z')));
+        until("the evicted daemon has exited", WAIT_MAX, || matches!(process_state(old), None | Some('Z')));
         nodes.hosts().heal(Cut::Node(0));
         assert_eq!(reader.join().unwrap().unwrap(), "afterwards");
     });
@@ -440,12 +440,12 @@ fn a_restart_keeps_locks_orphans_and_unsynced_data() {
     pair.file("locked", "");
     pair.file("awaited", "");
     let holders = ["flock", "range"].map(|how| locker(how, pair.node.dir(), "holder"));
-    until("the locks are held", PATIENCE, || holders.iter().all(|(_, flag)| flag.exists()));
+    until("the locks are held", WAIT_MAX, || holders.iter().all(|(_, flag)| flag.exists()));
     let waiters = ["flock", "range"].map(|how| locker(how, pair.peer.dir(), "waiter"));
     let awaited = File::open(pair.peer.path("awaited")).unwrap();
     flock(&awaited, FlockOperation::LockExclusive).unwrap();
     let mut local = Command::new("flock").arg(pair.node.path("awaited")).arg("true").spawn().unwrap();
-    until("all wait", PATIENCE, || waiters.iter().map(|(child, _)| child).chain([&local]).all(waits_for_the_mount));
+    until("all wait", WAIT_MAX, || waiters.iter().map(|(child, _)| child).chain([&local]).all(waits_for_the_mount));
 
     let orphans = ["removed here", "removed there"].map(|name| writable(&pair.file(name, name)));
     fs::remove_file(pair.node.path("removed here"))
@@ -518,7 +518,7 @@ fn a_restart_runs_the_calling_program_and_a_refused_one_changes_nothing() {
 
     let upgraded = pair.scratch.path("lunfs");
     bash(r#"cp "$1" "$2""#, [need::lunfs(), &upgraded]).ok();
-    until("the node has thawed", PATIENCE, || {
+    until("the node has thawed", WAIT_MAX, || {
         run(&upgraded, ["restart".as_ref(), pair.node.dir().as_os_str()]).status == 0
     });
     assert_eq!(fs::read_link(format!("/proc/{}/exe", daemon_at(pair.node.dir()))).unwrap(), upgraded);
@@ -538,7 +538,7 @@ fn a_new_daemon_serves_reads_of_a_frozen_volume_and_holds_back_changes() {
     pair.node.crash();
     assert_eq!(fs::read(path).unwrap(), b"text");
     let mut writer = Command::new("mkdir").arg(pair.node.path("new")).spawn().unwrap();
-    until("it waits", PATIENCE, || waits_for_the_mount(&writer));
+    until("it waits", WAIT_MAX, || waits_for_the_mount(&writer));
     assert_eq!(names(pair.peer.dir()), ["file"]);
     on_peer("thaw");
     assert!(writer.wait().unwrap().success());

@@ -35,7 +35,7 @@ kill -STOP $(jobs -p)
 kill -KILL $(jobs -p)
 "#;
 
-fn die_far_away(scratch: &Scratch, volume: &Volume, text: &str, nodes: &str) {
+fn fail_remote_nodes(scratch: &Scratch, volume: &Volume, text: &str, nodes: &str) {
     let (id, dir) = (scratch.path("machine-id"), scratch.path("far"));
     std::fs::write(&id, "0123456789abcdef0123456789abcdef\n").unwrap();
     std::fs::create_dir_all(&dir).unwrap();
@@ -60,7 +60,7 @@ fn status(dir: &Path) -> String {
 }
 
 #[test]
-fn somebody_says_that_a_node_is_dead() {
+fn an_unfenced_node_is_recovered_after_operator_confirmation() {
     let _watchdog = Watchdog::minutes("a dead node in doubt", need::amount(5, 15));
     need::root_and_fuse();
     lunfs_tests::mount::expect_evictions();
@@ -71,24 +71,24 @@ fn somebody_says_that_a_node_is_dead() {
     let scratch = Scratch::new("dead-nodes");
     let volume = Volume::make(scratch.path("volume.img"), "512M", &["-j", "3", "-J", "8"]);
     let near = Mount::foreground(&volume, &scratch.path("near"), "node=near");
-    die_far_away(&scratch, &volume, "first", "1");
+    fail_remote_nodes(&scratch, &volume, "first", "1");
     until("it is unfenced", Duration::from_secs(60), || status(near.dir()).contains("unfenced"));
 
     for signal in [2, 15, 9] {
         // Restore the default action of any signal that the test's caller ignores.
         let mut waiting = Command::new("env").args(["--default-signal", "cat"]).arg(near.path("far")).spawn().unwrap();
         let pid = waiting.id().to_string();
-        let is_its = |line: &str| line.split_whitespace().any(|word| word == pid);
+        let names_pid = |line: &str| line.split_whitespace().any(|word| word == pid);
         until("it is listed as waiting", Duration::from_secs(60), || {
-            lunfs(&[&"locks", &near.dir()]).ok().stdout.lines().any(is_its)
+            lunfs(&[&"locks", &near.dir()]).ok().stdout.lines().any(names_pid)
         });
         bash("kill -$1 $2", [signal.to_string(), pid]).ok();
         assert_eq!(waiting.wait().unwrap().signal(), Some(signal));
     }
 
-    let said = status(near.dir());
-    assert!(said.contains("unfenced") && said.contains("lunfs evict"), "{said}");
-    assert!(said.lines().next().unwrap().ends_with(": BLOCKED, node far failed and cannot be fenced"), "{said}");
+    let report = status(near.dir());
+    assert!(report.contains("unfenced") && report.contains("lunfs evict"), "{report}");
+    assert!(report.lines().next().unwrap().ends_with(": BLOCKED, node far failed and cannot be fenced"), "{report}");
     assert!(lunfs(&[&"evict", &near.dir(), &"near", &"--confirm-dead"]).status_is(&[1]).text().contains("is alive"));
     assert!(
         lunfs(&[&"evict", &near.dir(), &"nobody", &"--confirm-dead"]).status_is(&[1]).text().contains("no such node")
@@ -101,7 +101,7 @@ fn somebody_says_that_a_node_is_dead() {
     near.umount();
 
     // The same without a survivor.
-    die_far_away(&scratch, &volume, "second", "2");
+    fail_remote_nodes(&scratch, &volume, "second", "2");
     let refused = mount_lunfs(volume.image(), &scratch.path("near"), "node=near").status_is(&[32]).text();
     assert!(refused.contains("far (") && refused.contains("further (") && refused.contains("lunfs evict"), "{refused}");
     let one_of_two = lunfs(&[&"evict", &volume.image(), &"far", &"--confirm-dead"]).status_is(&[1]).text();
@@ -120,7 +120,7 @@ fn somebody_says_that_a_node_is_dead() {
 /// systemd sends this signal at shutdown, or when a mount takes too long. The peers of a node that exits without
 /// leaving cleanly must assume that it may still be alive.
 #[test]
-fn who_is_ended_while_it_mounts_says_that_it_goes() {
+fn a_node_terminated_while_mounting_leaves_cleanly() {
     let _watchdog = Watchdog::minutes("an end while mounting", need::amount(5, 15));
     let Some(nodes) = Mounts::new("ended-early", 1) else { return };
     // A node that mounts a frozen volume joins the cluster, and then waits for a while.
@@ -168,7 +168,7 @@ echo again > "$4/again"
 /// An evicted node that is still running serves nothing from its earlier incarnation, and mounts the volume again
 /// automatically.
 #[test]
-fn who_was_taken_for_dead_mounts_again_by_itself() {
+fn an_evicted_live_node_mounts_again_automatically() {
     let _watchdog = Watchdog::minutes("a node that returns", need::amount(5, 15));
     need::root_and_fuse();
     lunfs_tests::mount::expect_evictions();
@@ -181,10 +181,10 @@ fn who_was_taken_for_dead_mounts_again_by_itself() {
     let volume = Volume::make(scratch.path("volume.img"), "512M", &["-j", "3", "-J", "8"]);
     let near = Mount::foreground(&volume, &scratch.path("near"), "node=near");
     let (id, dir) = (scratch.path("machine-id"), scratch.path("far"));
-    let (stopped, goes_on) = (scratch.path("stopped"), scratch.path("goes-on"));
+    let (stopped, resume) = (scratch.path("stopped"), scratch.path("goes-on"));
     std::fs::write(&id, "0123456789abcdef0123456789abcdef\n").unwrap();
     std::fs::create_dir_all(&dir).unwrap();
-    let paths = [need::lunfs(), volume.image(), &id, &dir, &stopped, &goes_on];
+    let paths = [need::lunfs(), volume.image(), &id, &dir, &stopped, &resume];
     std::thread::scope(|scope| {
         let far = scope.spawn(|| {
             let script = ["-m".as_ref(), "bash".as_ref(), "-c".as_ref(), FAR_RETURNS.as_ref(), "far".as_ref()];
@@ -196,7 +196,7 @@ fn who_was_taken_for_dead_mounts_again_by_itself() {
         });
         lunfs(&[&"evict", &near.dir(), &"far", &"--confirm-dead"]).ok();
         std::fs::write(near.path("far"), "after").unwrap();
-        std::fs::write(&goes_on, "").unwrap();
+        std::fs::write(&resume, "").unwrap();
         far.join().unwrap().ok();
     });
     assert_eq!(std::fs::read_to_string(near.path("again")).unwrap(), "again\n");
@@ -243,7 +243,7 @@ fn a_copy_of_a_mounted_volume_does_no_harm_to_the_original() {
 
 /// A node's statfs changes reach its peers with a delay. If it dies first, a survivor adds them.
 #[test]
-fn what_dead_nodes_have_counted_is_added() {
+fn statfs_changes_of_dead_nodes_are_added() {
     let _watchdog = Watchdog::minutes("counters of dead nodes", need::amount(5, 15));
     // The first node creates the journals of its peers.
     let Some(mut nodes) = Mounts::new("nodes-counted", 1) else { return };
@@ -320,7 +320,7 @@ exec "$4" mount -o "node=$5,foreground" "$6" "$7" 2>"$8"
 
 /// All machines lose power and boot again one after the other. Each mounts once, and needs no operator.
 #[test]
-fn after_a_power_cut_all_come_back_though_not_at_once() {
+fn after_a_power_cut_nodes_that_boot_one_by_one_all_mount() {
     let _watchdog = Watchdog::minutes("a power cut", 10);
     need::root_and_fuse();
     lunfs_tests::mount::expect_evictions();
@@ -343,9 +343,11 @@ fn after_a_power_cut_all_come_back_though_not_at_once() {
         machine.arg(need::lunfs()).arg(name).arg(volume.image()).arg(scratch.path(name)).arg(log(name, boot));
         machine.spawn().unwrap()
     };
-    let says =
-        |name: &str, boot, text: &str| std::fs::read_to_string(log(name, boot)).is_ok_and(|said| said.contains(text));
-    let mounted = |name, boot| until("it is mounted", Duration::from_secs(60), || says(name, boot, "INFO mounted"));
+    let has_logged = |name: &str, boot, text: &str| {
+        std::fs::read_to_string(log(name, boot)).is_ok_and(|contents| contents.contains(text))
+    };
+    let mounted =
+        |name, boot| until("it is mounted", Duration::from_secs(60), || has_logged(name, boot, "INFO mounted"));
     let mut machines = ["a", "b"].map(|name| {
         let machine = start(name, 1);
         mounted(name, 1);
@@ -354,7 +356,7 @@ fn after_a_power_cut_all_come_back_though_not_at_once() {
     machines.iter_mut().for_each(|machine| machine.kill().unwrap());
     machines.iter_mut().for_each(|machine| _ = machine.wait().unwrap());
     let mut first = start("a", 2);
-    until("it waits for the other one", Duration::from_secs(60), || says("a", 2, "waiting for it"));
+    until("it waits for the other one", Duration::from_secs(60), || has_logged("a", 2, "waiting for it"));
     let mut second = start("b", 2);
     for (name, machine) in [("a", &mut first), ("b", &mut second)] {
         mounted(name, 2);

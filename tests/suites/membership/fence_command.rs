@@ -18,7 +18,7 @@ use lunfs_tests::nodes::Io;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
-use machines::{Machines, PATIENCE};
+use machines::{Machines, WAIT_MAX};
 use serde_json::{Value, json};
 
 /// A power agent. It logs its calls and kills the process in `PLUG.pid`; with the file `refuse` it fails.
@@ -130,7 +130,7 @@ fn an_agent_is_added_without_a_remount_and_really_fences() {
     let (_, agent) = install_agent(scratch);
     machines.fence(0, "set", &[&agent]).ok();
     let before = calls(scratch);
-    until("node1 has read the policy", PATIENCE, || machines.status(1).contains("not configured on this host"));
+    until("node1 has read the policy", WAIT_MAX, || machines.status(1).contains("not configured on this host"));
     assert_eq!(calls(scratch), before, "the policy alone runs no program");
     // Copying the file is enough.
     bash(r#"cp -a "$1" "$2""#, [scratch.path("etc0"), scratch.path("etc1")]).ok();
@@ -152,7 +152,7 @@ fn an_agent_is_added_without_a_remount_and_really_fences() {
     assert!(result["evicted_ms"].as_u64() < result["fenced_ms"].as_u64(), "{result}");
     assert!(victim.status().is_some() && !calls(scratch).contains("off vm0"));
     assert_eq!(std::fs::read_to_string(machines.file(0, "file")).unwrap(), "synced");
-    until("the machine is powered on", PATIENCE, || calls(scratch).contains("on vm1"));
+    until("the machine is powered on", WAIT_MAX, || calls(scratch).contains("on vm1"));
     machines.unmount(0);
     machines.volume.assert_clean();
 }
@@ -188,7 +188,7 @@ fn status_and_doctor_of_every_node_call_a_virtual_watchdog_unsafe_unless_it_is_t
         machines.wait_for_coverage(0, 1, "watchdog");
         for (node, command) in [(0, "status"), (1, "status"), (0, "doctor")] {
             let says_unsafe = || machines.lunfs(node, &[command, &machines.dir()]).stdout.contains("unsafe");
-            until(&format!("{command} of node{node} is right"), PATIENCE, || says_unsafe() == is_unsafe);
+            until(&format!("{command} of node{node} is right"), WAIT_MAX, || says_unsafe() == is_unsafe);
         }
         machines.unmount(1);
     }
@@ -235,7 +235,7 @@ fn status_and_doctor_of_every_node_call_sbd_in_a_guest_unsafe() {
     assert_eq!(machines.mount(0, "rw").0, 0);
     assert_eq!(machines.mount(1, &format!("fence=agent:{}", program.display())).0, 0);
     for (node, command) in [(0, "status"), (1, "status"), (0, "doctor")] {
-        until(&format!("{command} of node{node} warns"), PATIENCE, || {
+        until(&format!("{command} of node{node} warns"), WAIT_MAX, || {
             machines.lunfs(node, &[command, &machines.dir()]).stdout.contains("is unsafe")
         });
     }
@@ -255,11 +255,11 @@ fn a_test_reveals_an_agent_that_fails_or_misses_and_the_victim_returns() {
     std::fs::write(machines.scratch.path("refuse"), "").unwrap();
     for reason in ["login with *** refused", "is still running"] {
         machines.wait_for_coverage(0, 2, "fence agent");
-        until("both nodes are healthy", PATIENCE, || machines.status(0).contains("HEALTHY, 2 nodes"));
+        until("both nodes are healthy", WAIT_MAX, || machines.status(0).contains("HEALTHY, 2 nodes"));
         assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, reason);
         std::fs::remove_file(machines.scratch.path("refuse")).ok();
         let is_back = || std::fs::read_to_string(machines.file(1, "file")).is_ok_and(|text| text == "synced");
-        until("node1 has mounted again", PATIENCE, || is_back() && machines.status(1).contains("HEALTHY, 2 nodes"));
+        until("node1 has mounted again", WAIT_MAX, || is_back() && machines.status(1).contains("HEALTHY, 2 nodes"));
     }
     (0..2).for_each(|node| machines.unmount(node));
     machines.volume.assert_clean();
@@ -277,11 +277,11 @@ fn a_test_reveals_an_agent_that_misses_although_the_victim_does_not_return() {
         let mut victim = machines.mount_in_foreground(1, "rw");
         machines.fence(1, "set", &[&agent]).ok();
         machines.wait_for_coverage(0, 2, "fence agent");
-        until("both nodes are healthy", PATIENCE, || machines.status(0).contains("HEALTHY, 2 nodes"));
+        until("both nodes are healthy", WAIT_MAX, || machines.status(0).contains("HEALTHY, 2 nodes"));
         assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, "is still running");
-        until("the victim reports its eviction", PATIENCE, || machines.status(1).contains("FAILED"));
+        until("the victim reports its eviction", WAIT_MAX, || machines.status(1).contains("FAILED"));
         machines.lunfs(1, &["umount", &machines.dir()]);
-        until("the victim has exited", PATIENCE, || victim.status().is_some());
+        until("the victim has exited", WAIT_MAX, || victim.status().is_some());
     }
     machines.unmount(0);
 }
@@ -333,10 +333,10 @@ fn the_watchdog_is_armed_only_while_a_reset_may_be_needed() {
     let choice = format!("watchdog={}", mock.path.display());
     let is_petted = || {
         let pets = mock.state().pets;
-        until("the watchdog is petted", PATIENCE, || mock.state().pets > pets + 1 && mock.state().is_armed());
+        until("the watchdog is petted", WAIT_MAX, || mock.state().pets > pets + 1 && mock.state().is_armed());
     };
     let is_disarmed =
-        |why: &str| until(&format!("the watchdog is disarmed {why}"), PATIENCE, || !mock.state().is_armed());
+        |why: &str| until(&format!("the watchdog is disarmed {why}"), WAIT_MAX, || !mock.state().is_armed());
 
     assert_eq!(machines.mount(0, "lease=1").0, 0);
     machines.fence(0, "set", &[&choice]).ok();
@@ -380,7 +380,7 @@ fn a_node_that_hangs_is_fenced_by_its_watchdog() {
     write_synced(&machines.file(1, "file"), "synced");
     let result = std::thread::scope(|scope| {
         let test = scope.spawn(|| parsed(machines.fence(0, "test", &["node1", "--yes"])));
-        until("the watchdog expires", PATIENCE, || machines.watchdog.state().has_expired() || test.is_finished());
+        until("the watchdog expires", WAIT_MAX, || machines.watchdog.state().has_expired() || test.is_finished());
         assert!(!test.is_finished(), "the takeover came before the reset");
         victim.kill();
         test.join().unwrap()
@@ -398,15 +398,15 @@ fn the_victim_resumes_when_the_testing_node_fails() {
     let [mut tester, mut victim] = [0, 1].map(|node| machines.mount_in_foreground(node, "rw"));
     // This method takes a minute, so the test cannot end by itself.
     machines.fence(0, "set", &["silence"]).ok();
-    until("node0 can fence node1", PATIENCE, || machines.show(0)["nodes"].to_string().contains("silence"));
+    until("node0 can fence node1", WAIT_MAX, || machines.show(0)["nodes"].to_string().contains("silence"));
     let has_logged = |text| victim.lines().iter().any(|line| line.contains(text));
     std::thread::scope(|scope| {
         let is_refused = || machines.fence(0, "test", &["node1", "--yes"]).stderr.contains("not tested");
-        scope.spawn(move || until("the test is accepted", PATIENCE, || !is_refused()));
-        until("the victim hangs", PATIENCE, || has_logged("simulating a hang"));
+        scope.spawn(move || until("the test is accepted", WAIT_MAX, || !is_refused()));
+        until("the victim hangs", WAIT_MAX, || has_logged("simulating a hang"));
         tester.kill();
     });
-    until("the victim resumes", PATIENCE, || has_logged("fencing test is over"));
+    until("the victim resumes", WAIT_MAX, || has_logged("fencing test is over"));
     victim.kill();
 }
 
@@ -428,8 +428,8 @@ fn the_files_for_hypervisors_suit_the_real_agents() {
             echo 'mistyped = 1' >>agent.toml
             { ! "$2" fence set volume.img agent=agent.toml 2>&1; } | grep -c mistyped
         done"#;
-    let said = bash(script, [scratch.dir(), need::lunfs(), need::repository()]).ok();
-    assert_eq!((said.stdout.lines().filter(|line| *line == "1").count(), &*said.stderr), (3, ""));
+    let outcome = bash(script, [scratch.dir(), need::lunfs(), need::repository()]).ok();
+    assert_eq!((outcome.stdout.lines().filter(|line| *line == "1").count(), &*outcome.stderr), (3, ""));
 }
 
 #[test]

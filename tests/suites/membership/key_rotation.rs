@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::area::Area;
-use cluster::area::keys::Keys;
+use cluster::area::keys::KeyState;
 use lunfs_tests::command::{Outcome, run, until};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::scratch::Scratch;
@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use transport::identity::{NodeId, VolumeId};
 use transport::secure::{ANSWER_BYTES, Credentials, Initiator, PreSharedKey};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 fn lunfs(words: &str, spec: &Path) -> Outcome {
     run(need::lunfs(), words.split(' ').chain(spec.to_str()))
@@ -54,12 +54,12 @@ impl Site {
         Mount::foreground_of(program, &self.volume, &self.scratch.path(name), &format!("node={name},addr=127.0.0.1"))
     }
 
-    fn keys(&self) -> Keys {
+    fn keys(&self) -> KeyState {
         self.runtime.block_on(self.area.keys()).unwrap()
     }
 
     /// Whether the node `name` replies to the TCP handshake of a peer with `keys`. The handshake is not completed.
-    fn greets(&self, name: &str, keys: Keys) -> bool {
+    fn accepts_handshake(&self, name: &str, keys: KeyState) -> bool {
         let (seal, node) = (&self.area.header().seal, NodeId { slot: 999, generation: 1 });
         let credentials = Credentials { key: PreSharedKey(keys.current(seal)), volume: VolumeId(seal.cluster), node };
         let mut stream = TcpStream::connect(self.find(name).1).unwrap();
@@ -68,18 +68,23 @@ impl Site {
     }
 
     /// The same for a membership datagram.
-    fn replies(&self, name: &str, keys: Keys) -> bool {
+    fn accepts_datagram(&self, name: &str, keys: KeyState) -> bool {
         let ((nonce, address), key) = (self.find(name), keys.current(&self.area.header().seal));
         self.runtime.block_on(reachability::check(&key, nonce, address)).udp.is_ok()
     }
 
     fn find(&self, name: &str) -> (cluster::id::Nonce, SocketAddr) {
         let mut found = None;
-        until("the heartbeat is readable", PATIENCE, || {
-            found = self.runtime.block_on(self.area.beats()).unwrap().into_iter().find(|it| it.person.name == name);
+        until("the heartbeat is readable", WAIT_MAX, || {
+            found = self
+                .runtime
+                .block_on(self.area.active_heartbeats())
+                .unwrap()
+                .into_iter()
+                .find(|it| it.person.name == name);
             found.is_some()
         });
-        found.map(|beat| (beat.nonce, ([127, 0, 0, 1], beat.person.addresses[0].port()).into())).unwrap()
+        found.map(|heartbeat| (heartbeat.nonce, ([127, 0, 0, 1], heartbeat.person.addresses[0].port()).into())).unwrap()
     }
 }
 
@@ -98,7 +103,9 @@ fn append(dir: &Path) {
 fn three_nodes_under_load_see_no_error_and_refuse_the_old_key() {
     let site = Site::new("key-load");
     let (nodes, old) = (["a", "b", "c"].map(|name| site.mount(name)), site.keys());
-    until("the original key is accepted", PATIENCE, || site.greets("b", old) && site.replies("b", old));
+    until("the original key is accepted", WAIT_MAX, || {
+        site.accepts_handshake("b", old) && site.accepts_datagram("b", old)
+    });
     let dirs = nodes.each_ref().map(Mount::dir);
     fs::write(nodes[0].path("log"), "").unwrap();
     // Every node rotates at the same time, while a fourth one joins.
@@ -115,13 +122,15 @@ fn three_nodes_under_load_see_no_error_and_refuse_the_old_key() {
     let new = site.keys();
     assert_eq!((new.rotations(), new.is_rotating()), (3, false));
     for name in ["a", "b", "c", "d"] {
-        assert!(!site.greets(name, old), "{name}");
-        until("the new key is accepted", PATIENCE, || site.greets(name, new) && site.replies(name, new));
+        assert!(!site.accepts_handshake(name, old), "{name}");
+        until("the new key is accepted", WAIT_MAX, || {
+            site.accepts_handshake(name, new) && site.accepts_datagram(name, new)
+        });
     }
-    assert!(!site.replies("b", old));
-    until("the rotation is logged", PATIENCE, || lunfs("events", dirs[0]).stdout.contains("rotated the cluster key"));
+    assert!(!site.accepts_datagram("b", old));
+    until("the rotation is logged", WAIT_MAX, || lunfs("events", dirs[0]).stdout.contains("rotated the cluster key"));
     nodes.into_iter().chain([late]).for_each(Mount::umount);
-    site.volume.assert_sound();
+    site.volume.assert_consistent();
 }
 
 #[test]
@@ -131,8 +140,8 @@ fn a_node_joins_and_completes_a_rotation_that_stopped_at_any_step() {
     for stop in 0..3 {
         let (old, steps) = (site.keys(), site.keys().steps_to([7; 32]).unwrap());
         // The last step has reached one copy of the header and torn the other, and no member was prompted.
-        let places = [0, header.layout.header_b];
-        let (whole, torn) = (places[stop % 2], places[1 - stop % 2]);
+        let offsets = [0, header.layout.header_b];
+        let (whole, torn) = (offsets[stop % 2], offsets[1 - stop % 2]);
         site.runtime.block_on(site.area.write(whole, &steps[stop].encode(header, whole))).unwrap();
         site.runtime.block_on(site.area.write(torn, &[0xff; 4096])).unwrap();
         let shown: serde_json::Value = lunfs("key show --json", survivor.dir()).ok().stdout.parse().unwrap();
@@ -140,12 +149,12 @@ fn a_node_joins_and_completes_a_rotation_that_stopped_at_any_step() {
         let joined = site.mount(&format!("b{stop}"));
         assert_share(&survivor, &joined, &format!("step {stop}"));
         lunfs("key rotate", joined.dir()).ok();
-        assert!(!site.greets("a", old) && !site.greets("a", steps[2]));
+        assert!(!site.accepts_handshake("a", old) && !site.accepts_handshake("a", steps[2]));
         assert_share(&joined, &survivor, "rotated");
         joined.umount();
     }
     survivor.umount();
-    site.volume.assert_sound();
+    site.volume.assert_consistent();
 }
 
 #[test]
@@ -154,12 +163,12 @@ fn the_survivors_go_on_when_the_rotating_node_is_killed() {
     let ([a, b, c], old) = (["a", "b", "c"].map(|name| site.mount(name)), site.keys());
     let dir = a.dir().to_owned();
     let rotation = std::thread::spawn(move || lunfs("key rotate", &dir));
-    until("the rotation has begun", PATIENCE, || site.keys() != old);
+    until("the rotation has begun", WAIT_MAX, || site.keys() != old);
     a.kill();
     rotation.join().unwrap();
     assert_share(&b, &c, "interrupted");
     lunfs("key rotate", b.dir()).ok();
-    assert!(!site.greets("c", old));
+    assert!(!site.accepts_handshake("c", old));
     assert_share(&c, &b, "rotated");
     [b, c].into_iter().for_each(Mount::umount);
 }
@@ -170,8 +179,8 @@ fn the_key_of_an_unmounted_volume_is_rotated_and_survives_repairs() {
     lunfs("key rotate", site.volume.image()).ok();
     let rotated = site.keys();
     assert!(!rotated.is_original() && !rotated.is_rotating());
-    for place in [0, site.area.header().layout.header_b] {
-        site.runtime.block_on(site.area.write(place, &[0xff; 4096])).unwrap();
+    for offset in [0, site.area.header().layout.header_b] {
+        site.runtime.block_on(site.area.write(offset, &[0xff; 4096])).unwrap();
         lunfs("fsck -y", site.volume.image()).status_is(&[1]);
     }
     assert_eq!(site.keys(), rotated);
@@ -187,7 +196,7 @@ fn baseline_members_prevent_a_rotation_and_open_a_rotated_volume() {
         let refusal = lunfs("key rotate", new.dir()).status_is(&[1]).stderr;
         assert!(refusal.contains("0.1.0 on old"), "{refusal}");
         assert!(lunfs("key rotate", old.dir()).status_is(&[1]).stderr.contains("too old"));
-        assert_eq!(site.keys(), Keys::default());
+        assert_eq!(site.keys(), KeyState::default());
         old.umount();
         lunfs("key rotate", new.dir()).ok();
         new.umount();

@@ -19,10 +19,10 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{Kind, LoopDevice, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 #[test]
-fn a_node_whose_disk_fails_beyond_the_stall_limit_comes_back_when_it_works() {
+fn a_node_rejoins_after_a_disk_failure_beyond_the_stall_limit() {
     let _watchdog = Watchdog::minutes("a disk that fails for a while", 5);
     let Some(nodes) = Mounts::apart("apart-disk", 3) else { return };
     let [lost, other] = [0, 1].map(|node| nodes.mounts[node].dir());
@@ -33,7 +33,7 @@ fn a_node_whose_disk_fails_beyond_the_stall_limit_comes_back_when_it_works() {
     let status = || run(need::lunfs(), ["status".as_ref(), lost.as_os_str()]).stdout;
     std::thread::scope(|scope| {
         let synced = scope.spawn(|| (&file).write_all(b"lost").and_then(|()| file.sync_all()));
-        until("the daemon has exited", PATIENCE, || status().contains("waits for a new daemon"));
+        until("the daemon has exited", WAIT_MAX, || status().contains("waits for a new daemon"));
         let writer = scope.spawn(|| std::fs::write(lost.join("new"), "text"));
         nodes.hosts()[0].disk().set(Io::Works);
         assert!(writer.join().unwrap().is_err(), "this process has lost a write");
@@ -49,7 +49,7 @@ fn a_node_whose_disk_fails_beyond_the_stall_limit_comes_back_when_it_works() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_shows_nothing_old_and_comes_back() {
+fn a_node_that_is_cut_off_serves_nothing_stale_and_rejoins() {
     let _watchdog = Watchdog::minutes("a network that is cut for a while", 5);
     let Some(nodes) = Mounts::apart("apart-network", 3) else { return };
     let [lost, other] = [0, 1].map(|node| nodes.mounts[node].dir());
@@ -61,7 +61,7 @@ fn a_node_that_is_cut_off_shows_nothing_old_and_comes_back() {
     std::fs::write(other.join("file"), "AFTERWARDS").unwrap();
     let mut reader = Command::new("cat").stdin(open.try_clone().unwrap()).stdout(Stdio::piped()).spawn().unwrap();
     let waits_at = format!("/proc/{}/wchan", reader.id());
-    until("it waits, or has read something", PATIENCE, || {
+    until("it waits, or has read something", WAIT_MAX, || {
         std::fs::read(&waits_at).unwrap() == b"request_wait_answer" || reader.try_wait().unwrap().is_some()
     });
     nodes.hosts().heal(Cut::Node(0));
@@ -74,33 +74,33 @@ fn a_node_that_is_cut_off_shows_nothing_old_and_comes_back() {
 /// Without a lease the node grants no file lock, because a peer may hold it by now. The requesting process waits, but
 /// can be killed.
 #[test]
-fn who_asks_for_a_lock_without_a_lease_can_be_killed() {
+fn a_lock_requester_on_a_node_without_a_lease_can_be_killed() {
     let _watchdog = Watchdog::minutes("a lock without a lease", 5);
     let Some(nodes) = Mounts::apart("apart-lock", 1) else { return };
     need::tools(&["bash", "flock"]);
     let mount = &nodes.mounts[0];
     let path = mount.path("file");
     std::fs::write(&path, "").unwrap();
-    let mut asks = Command::new("bash")
+    let mut caller = Command::new("bash")
         .args(["-c", "exec 9<\"$0\"; echo open; read; exec flock --nonblock 9"])
         .arg(&path)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    BufReader::new(asks.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+    BufReader::new(caller.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
     nodes.hosts()[0].disk().set(Io::Held);
     // No peer exists that could evict the node, so it stays suspended.
     let status = || run(need::lunfs(), ["status".as_ref(), "--json".as_ref(), mount.dir().as_os_str()]).stdout;
-    until("its lease is over", PATIENCE, || status().contains("\"state\":\"frozen\""));
-    asks.stdin.take().unwrap().write_all(b"\n").unwrap();
+    until("its lease is over", WAIT_MAX, || status().contains("\"state\":\"frozen\""));
+    caller.stdin.take().unwrap().write_all(b"\n").unwrap();
     let waits = || {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", asks.id())).unwrap();
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", caller.id())).unwrap();
         stat.contains("(flock) S") || stat.contains("(flock) D")
     };
-    until("it asks", PATIENCE, waits);
-    asks.kill().unwrap();
-    asks.wait().unwrap();
+    until("it asks", WAIT_MAX, waits);
+    caller.kill().unwrap();
+    caller.wait().unwrap();
     nodes.hosts()[0].disk().set(Io::Works);
     std::fs::write(&path, "text").unwrap();
     nodes.end();
@@ -108,7 +108,7 @@ fn who_asks_for_a_lock_without_a_lease_can_be_killed() {
 
 /// Access to the disk is not enough to join. A closed firewall has the same effect as this empty network namespace.
 #[test]
-fn who_cannot_reach_the_others_is_told_so() {
+fn a_mount_that_cannot_reach_its_peers_names_the_network() {
     let _watchdog = Watchdog::minutes("a mount without a network", 5);
     let Some(nodes) = Mounts::new("no-network", 1) else { return };
     need::tools(&["unshare"]);
@@ -126,7 +126,7 @@ fn who_cannot_reach_the_others_is_told_so() {
 
 /// Peers may mount the volume once the lease has expired, and the node without a disk cannot learn of that.
 #[test]
-fn who_had_the_volume_alone_shows_nothing_old_without_its_disk() {
+fn a_single_node_mount_without_its_disk_serves_nothing_stale() {
     let _watchdog = Watchdog::minutes("a lost disk that one node had alone", 5);
     let Some(mut nodes) = Mounts::apart("apart-alone", 2) else { return };
     nodes.mounts.drain(..).for_each(Mount::umount);
@@ -138,17 +138,17 @@ fn who_had_the_volume_alone_shows_nothing_old_without_its_disk() {
     assert!(!missing.exists());
     let disk = nodes.hosts()[0].disk();
     disk.set(Io::Held);
-    let way = nodes.hosts()[1].disk().path();
-    run(need::lunfs(), ["evict".as_ref(), way.as_os_str(), "node0".as_ref(), "--confirm-dead".as_ref()]).ok();
+    let device = nodes.hosts()[1].disk().path();
+    run(need::lunfs(), ["evict".as_ref(), device.as_os_str(), "node0".as_ref(), "--confirm-dead".as_ref()]).ok();
     let other = nodes.mount(1);
     std::fs::write(other.path("file"), "AFTERWARDS").unwrap();
     std::fs::write(other.path("missing"), "").unwrap();
     std::fs::set_permissions(other.dir(), Permissions::from_mode(0o711)).unwrap();
-    let mut asks = Command::new("stat").arg(lost.dir()).stdout(Stdio::null()).spawn().unwrap();
-    let waits_at = format!("/proc/{}/wchan", asks.id());
-    until("it waits for an answer", PATIENCE, || std::fs::read(&waits_at).unwrap() == b"request_wait_answer");
-    asks.kill().unwrap();
-    asks.wait().unwrap();
+    let mut caller = Command::new("stat").arg(lost.dir()).stdout(Stdio::null()).spawn().unwrap();
+    let waits_at = format!("/proc/{}/wchan", caller.id());
+    until("it waits for an answer", WAIT_MAX, || std::fs::read(&waits_at).unwrap() == b"request_wait_answer");
+    caller.kill().unwrap();
+    caller.wait().unwrap();
     // These calls wait for the disk, unless the kernel still has a cached result.
     let content = std::thread::spawn(move || {
         let mut seen = [0; 6];
@@ -175,7 +175,7 @@ fn who_had_the_volume_alone_shows_nothing_old_without_its_disk() {
 
 /// A node with a read-only disk is invisible to its peers, so it has to watch for their mounts itself.
 #[test]
-fn who_can_only_read_the_disk_shows_nothing_old_when_others_write() {
+fn a_mount_of_a_read_only_disk_ends_when_a_writer_mounts() {
     let _watchdog = Watchdog::minutes("a disk that one node can only read", 5);
     need::root_and_fuse();
     if kind() != Kind::Lunfs {
@@ -197,10 +197,10 @@ fn who_can_only_read_the_disk_shows_nothing_old_when_others_write() {
     let writer = Volume::existing(hosts[1].disk().path().to_owned());
     let writer = Mount::foreground(&writer, &scratch.path("writer"), "node=writer");
     std::fs::write(writer.path("file"), "after").unwrap();
-    let (_, said) = reader.wait_for_end();
+    let (_, log) = reader.wait_for_end();
     assert!(open.read_at(&mut [0; 6], 0).is_err(), "what was open shows nothing");
     drop((pages, open));
-    assert!(said.contains("other nodes mounted the volume"), "{said}");
+    assert!(log.contains("other nodes mounted the volume"), "{log}");
     writer.umount();
     drop((device, hosts));
     volume.assert_clean();

@@ -14,7 +14,7 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{LoopDevice, Volume};
 use lunfs_tests::watchdog::Watchdog;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_MAX: Duration = Duration::from_secs(90);
 
 /// A volume, and a snapshot of it in which `orders` is "old".
 struct Array {
@@ -37,7 +37,7 @@ fn read(mount: &Detached) -> String {
 }
 
 fn await_refusal(mount: &Detached) {
-    until("status names the cause", PATIENCE, || lunfs("status", mount.dir()).stdout.contains("rolled back"));
+    until("status names the cause", WAIT_MAX, || lunfs("status", mount.dir()).stdout.contains("rolled back"));
 }
 
 /// A device that a mount finds when it searches this host.
@@ -129,7 +129,7 @@ fn running_daemons_stop_at_a_rollback_and_the_disk_mounts_again_afterwards() {
     mounts.iter().for_each(|mount| drop(mount.restart().ok()));
     let daemons = mounts.each_ref().map(|mount| daemon_at(mount.dir()).to_string());
     run("kill", ["-STOP", &daemons[0], &daemons[1]]).ok();
-    until("both have stopped", PATIENCE, || daemons.iter().all(|pid| process_state(pid.parse().unwrap()) == Some('T')));
+    until("both have stopped", WAIT_MAX, || daemons.iter().all(|pid| process_state(pid.parse().unwrap()) == Some('T')));
     bash(r#"dd if="$1" of="$2" bs=4M conv=notrunc,fsync"#, [snapshot.image(), array.volume.image()]).ok();
     run("kill", ["-CONT", &daemons[0], &daemons[1]]).ok();
     mounts.iter().for_each(await_refusal);
@@ -142,7 +142,7 @@ fn running_daemons_stop_at_a_rollback_and_the_disk_mounts_again_afterwards() {
 }
 
 #[test]
-fn a_snapshot_is_refused_while_a_member_replies_and_mounts_once_it_stands_alone() {
+fn a_snapshot_is_refused_while_a_member_replies_and_mounts_once_none_does() {
     let array = Array::new("snapshot-members");
     let mount = array.mount(array.volume.image(), "node");
     let frozen = array.snapshot_frozen(&mount);

@@ -15,7 +15,7 @@ use lunfs_tests::quota::quota;
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A program with open, locked and unlinked files.
 struct Holder(Child, BufReader<ChildStdout>);
@@ -88,11 +88,11 @@ fn json(command: &str, dir: &Path) -> Value {
 }
 
 /// The first object in `value` for which `is_match` holds.
-fn find<'a>(value: &'a Value, is_it: &dyn Fn(&Value) -> bool) -> Option<&'a Value> {
+fn find<'a>(value: &'a Value, is_match: &dyn Fn(&Value) -> bool) -> Option<&'a Value> {
     match value {
-        Value::Object(_) if is_it(value) => Some(value),
-        Value::Object(fields) => fields.values().find_map(|value| find(value, is_it)),
-        Value::Array(items) => items.iter().find_map(|value| find(value, is_it)),
+        Value::Object(_) if is_match(value) => Some(value),
+        Value::Object(fields) => fields.values().find_map(|value| find(value, is_match)),
+        Value::Array(items) => items.iter().find_map(|value| find(value, is_match)),
         _ => None,
     }
 }
@@ -100,16 +100,16 @@ fn find<'a>(value: &'a Value, is_it: &dyn Fn(&Value) -> bool) -> Option<&'a Valu
 /// Node 0 as node 1 reports it.
 fn first_node(nodes: &Mounts) -> Value {
     let status = json("status", &nodes.dir(1));
-    let is_it = |node: &Value| node["name"] == "node0" && node.get("silent_ms").is_some();
-    find(&status, &is_it).unwrap_or_else(|| panic!("{status}")).clone()
+    let is_match = |node: &Value| node["name"] == "node0" && node.get("silent_ms").is_some();
+    find(&status, &is_match).unwrap_or_else(|| panic!("{status}")).clone()
 }
 
-fn wait_for_silence(nodes: &Mounts, ms: u64) {
-    until("the heartbeats are missed", PATIENCE, || first_node(nodes)["silent_ms"].as_u64().unwrap() >= ms);
+fn wait_for_missed_heartbeats(nodes: &Mounts, ms: u64) {
+    until("the heartbeats are missed", WAIT_MAX, || first_node(nodes)["silent_ms"].as_u64().unwrap() >= ms);
 }
 
 fn wait_until_unfenced(nodes: &Mounts) {
-    until("node0 is evicted", PATIENCE, || first_node(nodes)["state"] == "in doubt");
+    until("node0 is evicted", WAIT_MAX, || first_node(nodes)["state"] == "in doubt");
 }
 
 #[test]
@@ -121,13 +121,13 @@ fn a_pause_and_a_disk_stall_evict_no_one() {
     assert!(incarnation.is_string());
 
     processes.signal("STOP");
-    wait_for_silence(&nodes, 3500);
+    wait_for_missed_heartbeats(&nodes, 3500);
     processes.signal("CONT");
     holder.check("paused");
 
     nodes.hosts()[0].disk().set(Io::Held);
     holder.ask("stalled");
-    wait_for_silence(&nodes, 12_000);
+    wait_for_missed_heartbeats(&nodes, 12_000);
     nodes.hosts()[0].disk().set(Io::Works);
     holder.expect("stalled");
 
@@ -164,7 +164,7 @@ fn only_the_locks_of_an_unfenced_node_wait_and_it_resumes_with_them() {
     assert_eq!(listed.stdout, "held\nown1\nown2\npage\n", "a listing waits for one of its entries");
     let log = nodes.dir(1).join("held/log");
     let reader = Command::new("cat").arg(&log).stdout(Stdio::piped()).spawn().unwrap();
-    until("the holder is named", PATIENCE, || {
+    until("the holder is named", WAIT_MAX, || {
         find(&json("locks", &nodes.dir(1)), &|wait| wait["held_by"] == "node0").is_some()
     });
 
@@ -214,12 +214,12 @@ fn writers_in_other_directory_quotas_go_on_beside_an_unfenced_node() {
     assert_eq!(work(1, "new").status, 0, "node1 waits for {}", json("locks", &nodes.dir(1)));
     assert!(work(1, "more").text().contains("Disk quota exceeded"));
     processes.signal("CONT");
-    until("node0 has resumed", PATIENCE, || first_node(&nodes)["state"] != "in doubt");
+    until("node0 has resumed", WAIT_MAX, || first_node(&nodes)["state"] != "in doubt");
     nodes.end();
 }
 
 #[test]
-fn a_node_without_disk_and_network_drops_mapped_pages_whose_writeback_is_blocked() {
+fn a_node_without_disk_and_network_drops_mapped_pages_despite_blocked_writeback() {
     let _watchdog = Watchdog::minutes("a mapping on an isolated node", 5);
     let Some(nodes) = Mounts::apart("isolated-mapping", 2) else { return };
     bash(r#"echo data | dd of="$1" bs=4k seek=1 conv=fsync"#, [nodes.dir(1).join("file")]).ok();
@@ -241,9 +241,9 @@ open(sys.argv[2], 'w')";
     BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     nodes.hosts().cut(Cut::Node(0));
     nodes.hosts()[0].disk().set(Io::Held);
-    until("the second page is dropped", PATIENCE / 2, || dropped.exists());
+    until("the second page is dropped", WAIT_MAX / 2, || dropped.exists());
     nodes.hosts().heal_all();
     assert!(child.wait().unwrap().success());
-    until("the node serves the file again", PATIENCE, || std::fs::read(&file).is_ok());
+    until("the node serves the file again", WAIT_MAX, || std::fs::read(&file).is_ok());
     nodes.end();
 }

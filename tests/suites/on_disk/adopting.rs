@@ -9,12 +9,12 @@ use lunfs_tests::command::{Outcome, bash, run};
 use lunfs_tests::mount::{Mount, mount_lunfs};
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{Volume, called, make_by_gfs2};
+use lunfs_tests::volume::{Volume, binary_named, make_by_gfs2};
 use lunfs_tests::watchdog::Watchdog;
 
 #[track_caller]
 fn lunfs(command: &str, device: &Path, words: &[&str]) -> Outcome {
-    run(called("lunfs"), [command.as_ref(), device.as_os_str()].into_iter().chain(words.iter().map(OsStr::new)))
+    run(binary_named("lunfs"), [command.as_ref(), device.as_os_str()].into_iter().chain(words.iter().map(OsStr::new)))
 }
 
 fn superblock(image: &Path) -> String {
@@ -22,7 +22,7 @@ fn superblock(image: &Path) -> String {
 }
 
 #[test]
-fn a_volume_of_gfs2_is_shared_and_handed_back() {
+fn a_volume_of_gfs2_is_shared_after_adopt_and_released_again() {
     need::root_and_fuse();
     need::tools(&["mkfs.gfs2", "fsck.gfs2", "gfs2_edit", "diff"]);
     let _watchdog = Watchdog::minutes("a_volume_of_gfs2_is_shared", 10);
@@ -32,14 +32,14 @@ fn a_volume_of_gfs2_is_shared_and_handed_back() {
         make_by_gfs2(&image, "400M", &["-b", block_bytes, "-j", "2", "-J", "8", "-p", "lock_dlm", "-t", "web:data"]);
         let volume = Volume::existing(image.clone());
         let dir = |node: usize| scratch.path(&format!("node{node}"));
-        let alone = Mount::new(&volume, &dir(0), "single");
+        let single = Mount::new(&volume, &dir(0), "single");
         bash("cp -r /usr/include/linux \"$1/tree\"; echo kept > \"$1/file\"", [&dir(0)]).ok();
-        alone.umount();
+        single.umount();
         let refused = mount_lunfs(&image, &dir(0), "");
         assert!(refused.status != 0 && refused.stderr.contains("lunfs adopt"), "{}", refused.stderr);
 
-        let said = lunfs("adopt", &image, &[]).ok().stdout;
-        assert!(said.contains("all nodes can mount it now"), "{said}");
+        let output = lunfs("adopt", &image, &[]).ok().stdout;
+        assert!(output.contains("all nodes can mount it now"), "{output}");
         assert!(lunfs("adopt", &image, &[]).ok().stdout.contains("already"));
         volume.assert_clean();
         let nodes: Vec<Mount> =
@@ -69,20 +69,20 @@ fn a_volume_of_gfs2_is_shared_and_handed_back() {
         assert!(after.contains("lock_dlm") && after.contains("web:data"), "{after}");
         volume.assert_clean();
         assert!(mount_lunfs(&image, &dir(0), "").status != 0, "it is the kernel's");
-        let alone = Mount::new(&volume, &dir(0), "single");
+        let single = Mount::new(&volume, &dir(0), "single");
         assert_eq!(std::fs::read_to_string(dir(0).join("file")).unwrap(), "kept\nmore\n");
         assert!(!dir(0).join(".lunfs-nodes").exists());
-        alone.umount();
+        single.umount();
     }
 }
 
 /// A lunfs disk that `mkfs.gfs2` has reformatted keeps remnants of the old volume. The new volume has resource groups
 /// where the old cluster area was.
 #[test]
-fn what_an_earlier_volume_has_left_is_no_place_to_meet() {
+fn the_cluster_area_of_an_earlier_volume_is_ignored() {
     need::root_and_fuse();
     need::tools(&["mkfs.gfs2", "fsck.gfs2"]);
-    let _watchdog = Watchdog::minutes("what_an_earlier_volume_has_left", 5);
+    let _watchdog = Watchdog::minutes("the_cluster_area_of_an_earlier_volume_is_ignored", 5);
     let scratch = Scratch::new("earlier");
     let (image, dir) = (scratch.path("volume.img"), scratch.path("mnt"));
     let volume = Volume::make(image.clone(), "400M", &["-j", "2", "-J", "8M"]);
@@ -91,31 +91,31 @@ fn what_an_earlier_volume_has_left_is_no_place_to_meet() {
     bash(make, [&image]).ok();
     let marks = "od -A n -c -j 131072 -N 4096 \"$1\" | grep -c '[a-z]'";
     assert_ne!(bash(marks, [&image]).stdout.trim(), "0", "nothing is left there: this test shows nothing");
-    let alone = Mount::new(&volume, &dir, "single");
+    let single = Mount::new(&volume, &dir, "single");
     bash("cp -r /usr/include/linux \"$1\"", [&dir]).ok();
-    alone.umount();
+    single.umount();
     volume.assert_clean();
 }
 
 /// A user may already have a file with the name of the file that holds the cluster area.
 #[test]
-fn a_file_of_the_same_name_is_left_alone() {
+fn adopt_refuses_to_replace_a_users_file_of_the_same_name() {
     need::root_and_fuse();
     need::tools(&["mkfs.gfs2", "fsck.gfs2"]);
-    let _watchdog = Watchdog::minutes("a_file_of_the_same_name", 5);
+    let _watchdog = Watchdog::minutes("adopt_refuses_to_replace_a_users_file_of_the_same_name", 5);
     let scratch = Scratch::new("same-name");
     let (image, dir) = (scratch.path("volume.img"), scratch.path("mnt"));
     make_by_gfs2(&image, "400M", &["-j", "1", "-J", "8"]);
     let volume = Volume::existing(image.clone());
-    let alone = Mount::new(&volume, &dir, "single");
+    let single = Mount::new(&volume, &dir, "single");
     std::fs::write(dir.join(".lunfs-nodes"), "mine").unwrap();
-    alone.umount();
+    single.umount();
     let refused = lunfs("adopt", &image, &[]);
     assert!(refused.status == 1 && refused.stderr.contains("rename that file"), "{}", refused.stderr);
-    let alone = Mount::new(&volume, &dir, "single");
+    let single = Mount::new(&volume, &dir, "single");
     assert_eq!(std::fs::read_to_string(dir.join(".lunfs-nodes")).unwrap(), "mine");
     std::fs::remove_file(dir.join(".lunfs-nodes")).unwrap();
-    alone.umount();
+    single.umount();
     lunfs("adopt", &image, &[]).ok();
     let mount = Mount::new(&volume, &dir, "");
     assert!(dir.join(".lunfs-nodes").exists());
@@ -124,10 +124,10 @@ fn a_file_of_the_same_name_is_left_alone() {
 }
 
 #[test]
-fn what_lunfs_has_made_is_released_and_taken_back() {
+fn a_lunfs_volume_is_released_and_adopted_again() {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "gfs2_edit"]);
-    let _watchdog = Watchdog::minutes("what_lunfs_has_made_is_released", 5);
+    let _watchdog = Watchdog::minutes("a_lunfs_volume_is_released_and_adopted_again", 5);
     let scratch = Scratch::new("release");
     let image = scratch.path("volume.img");
     let volume = Volume::make(image.clone(), "200M", &["-j", "2", "-J", "8M", "-L", "shelf"]);
@@ -142,6 +142,6 @@ fn what_lunfs_has_made_is_released_and_taken_back() {
     volume.assert_clean();
     let small = scratch.path("small.img");
     make_by_gfs2(&small, "64M", &["-j", "1", "-J", "8"]);
-    let said = lunfs("adopt", &small, &[]);
-    assert!(said.status == 1 && said.stderr.contains("128 MiB"), "{}", said.stderr);
+    let outcome = lunfs("adopt", &small, &[]);
+    assert!(outcome.status == 1 && outcome.stderr.contains("128 MiB"), "{}", outcome.stderr);
 }

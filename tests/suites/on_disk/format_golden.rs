@@ -2,7 +2,7 @@
 //! of `mkfs.gfs2`, and the two kinds are compared.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation)]
 
-mod compared;
-mod made;
-mod referee;
+mod comparison;
+mod fsck_gfs2;
+mod volumes;
 mod walk;

@@ -16,7 +16,7 @@ use lunfs_tests::installed::in_a_copy_of_the_system;
 use lunfs_tests::mount::{Mount, detach, mount_lunfs};
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{LoopDevice, Volume, called, make_by_gfs2};
+use lunfs_tests::volume::{LoopDevice, Volume, binary_named, make_by_gfs2};
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
@@ -47,7 +47,7 @@ impl Site {
         lunfs_tests::mount::expect_evictions();
         let (_watchdog, scratch) = (Watchdog::minutes(name, 5), Scratch::new(name));
         let image = scratch.path("volume.img");
-        run(called("mkfs.lunfs"), ["-q", "-j2", "-J8", image.to_str().unwrap(), "128M"]).ok();
+        run(binary_named("mkfs.lunfs"), ["-q", "-j2", "-J8", image.to_str().unwrap(), "128M"]).ok();
         let volume = Volume::existing(image);
         let mount = Mount::foreground(&volume, &scratch.path("setup"), "rw");
         fs::create_dir(mount.path("docs")).unwrap();
@@ -88,7 +88,7 @@ impl Site {
 }
 
 fn fsck(device: &Path, options: &str) -> Outcome {
-    run(called("fsck.lunfs"), options.split_whitespace().chain([device.to_str().unwrap()]))
+    run(binary_named("fsck.lunfs"), options.split_whitespace().chain([device.to_str().unwrap()]))
 }
 
 fn digest(path: &Path) -> String {
@@ -124,7 +124,7 @@ fn each_mode_has_its_exit_status_and_names_the_paths() {
 }
 
 #[test]
-fn preen_repairs_what_affects_no_file() {
+fn preen_makes_repairs_that_affect_no_file() {
     let site = Site::new("fsck-preen");
     site.destroy_block(256);
     expect(site.fsck("-p -f"), 1, &["no file was affected"]);
@@ -166,7 +166,7 @@ fn the_question_is_asked_on_a_terminal_while_mounts_are_kept_out() {
     let site = Site::new("fsck-question");
     site.destroy_block(site.a);
     for (answer, status) in [("n\n", 4), ("\x03", 32), ("y\n", 1)] {
-        let line = format!("exec {} {}", called("fsck.lunfs").display(), site.image().display());
+        let line = format!("exec {} {}", binary_named("fsck.lunfs").display(), site.image().display());
         let mut script = Command::new("script");
         let mut child =
             script.args(["-qec", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -324,7 +324,7 @@ fn a_volume_beneath_swap_space_is_recovered_only_on_request() {
     need::tools(&["mkswap", "wipefs", "blkid", "fsck.gfs2"]);
     let site = Site::new("fsck-beneath-swap");
     let (undo, blank) = (site.scratch.path("undo"), site.scratch.path("blank"));
-    let script = |line: &str| bash(line, [&called("fsck.lunfs"), site.image(), &undo, &blank]);
+    let script = |line: &str| bash(line, [&binary_named("fsck.lunfs"), site.image(), &undo, &blank]);
     let kind = || script("blkid -p -s TYPE -o value $2").ok().stdout;
     script("wipefs -qa $2; mkswap $2; truncate -s 16M $4; mkswap $4").ok();
     assert!(!script("$1 -y $4").status_is(&[8]).text().contains("--ignore-signature"));
@@ -339,7 +339,7 @@ fn a_volume_beneath_swap_space_is_recovered_only_on_request() {
     assert_eq!(kind(), "swap\n");
 
     script("$1 -y --ignore-signature $2").status_is(&[1]);
-    site.volume.assert_sound();
+    site.volume.assert_consistent();
     let mount = Mount::foreground(&site.volume, &site.scratch.path("after"), "rw");
     assert_eq!(fs::read_to_string(mount.path("docs/a")).unwrap(), "docs/a".repeat(3000));
     mount.umount();

@@ -44,7 +44,7 @@ const FLAGS: [(char, u64, u64); 6] = [
     ('T', 0, 0x400),
 ];
 /// The flags for a hashed directory and for indirect attribute blocks. lsattr shows the first as `I`.
-const SHAPES: u64 = 0x2 | 0x8;
+const LAYOUT_FLAGS: u64 = 0x2 | 0x8;
 
 /// Parses lines of the form `  name   decimal   0xhex` into numbers by name.
 fn fields(text: &str) -> BTreeMap<&str, u64> {
@@ -66,10 +66,10 @@ fn print(volume: &Volume, block: u64) -> String {
 }
 
 /// Groups the output lines of getfattr by file name.
-fn by_name(said: &str) -> BTreeMap<String, Vec<String>> {
+fn by_name(output: &str) -> BTreeMap<String, Vec<String>> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut name = String::new();
-    for line in said.lines() {
+    for line in output.lines() {
         match line.strip_prefix("# file: ") {
             Some(path) => name = path.replace("\\040", " "),
             None if line.is_empty() || line.starts_with('#') => {}
@@ -79,7 +79,7 @@ fn by_name(said: &str) -> BTreeMap<String, Vec<String>> {
     found
 }
 
-struct Shown {
+struct FileReport {
     path: String,
     stat: std::fs::Metadata,
     letters: String,
@@ -89,7 +89,7 @@ struct Shown {
 
 /// Collects the output of stat, lsattr and getfattr for the files below `dir`.
 #[track_caller]
-fn shown(dir: &Path) -> Vec<Shown> {
+fn report_files(dir: &Path) -> Vec<FileReport> {
     let letters = bash("cd \"$1\"; lsattr -R -a . 2>/dev/null || true", [dir]).ok().stdout;
     let letters: BTreeMap<&str, &str> =
         letters.lines().filter_map(|line| line.split_once(' ')).map(|(letters, path)| (path.trim(), letters)).collect();
@@ -103,7 +103,7 @@ fn shown(dir: &Path) -> Vec<Shown> {
             let (name, hex) = line.split_once("=0x").unwrap_or((line, ""));
             (name.to_owned(), hex.len() / 2)
         });
-        Shown {
+        FileReport {
             path: path.to_owned(),
             stat: dir.join(path).symlink_metadata().unwrap(),
             letters: letters.get(path).map_or_else(String::new, |letters| letters.replace('-', "")),
@@ -114,11 +114,11 @@ fn shown(dir: &Path) -> Vec<Shown> {
 }
 
 #[track_caller]
-fn compare_inode(volume: &Volume, shown: &Shown) {
-    let printed = print(volume, shown.stat.ino());
+fn compare_inode(volume: &Volume, report: &FileReport) {
+    let printed = print(volume, report.stat.ino());
     let fields = fields(&printed);
-    let path = &shown.path;
-    let stat = &shown.stat;
+    let path = &report.path;
+    let stat = &report.stat;
     let same = |name: &str, wanted: u64| assert_eq!(fields.get(name), Some(&wanted), "{path}: {name}\n{printed}");
     same("no_addr", stat.ino());
     same("di_mode", u64::from(stat.mode()));
@@ -136,16 +136,16 @@ fn compare_inode(volume: &Volume, shown: &Shown) {
     // lsattr cannot open other file types.
     if directory || stat.file_type().is_file() {
         let mut wanted = 0;
-        for letter in shown.letters.chars().filter(|letter| *letter != 'I') {
+        for letter in report.letters.chars().filter(|letter| *letter != 'I') {
             let known = FLAGS.iter().find(|(known, ..)| *known == letter);
             let (_, of_file, of_directory) = known.unwrap_or_else(|| panic!("{path}: lsattr shows {letter}"));
             wanted |= if directory { of_directory } else { of_file };
         }
         let directory_is_journaled = if directory { 0x1 } else { 0 };
-        assert_eq!(fields["di_flags"] & !SHAPES & !directory_is_journaled, wanted, "{path}: di_flags\n{printed}");
-        assert_eq!(shown.letters.contains('I'), fields["di_flags"] & 0x2 != 0, "{path}: a large directory\n{printed}");
+        assert_eq!(fields["di_flags"] & !LAYOUT_FLAGS & !directory_is_journaled, wanted, "{path}: di_flags\n{printed}");
+        assert_eq!(report.letters.contains('I'), fields["di_flags"] & 0x2 != 0, "{path}: a large directory\n{printed}");
     }
-    let Some((name, len)) = &shown.attribute else {
+    let Some((name, len)) = &report.attribute else {
         return assert_eq!(fields["di_eattr"], 0, "{path} has no attributes");
     };
     let types = [(".", 0), ("user.", 1), ("system.", 2), ("security.", 3), ("trusted.", 4)];
@@ -162,7 +162,7 @@ fn compare_inode(volume: &Volume, shown: &Shown) {
 }
 
 #[test]
-fn gfs2_edit_prints_what_programs_show() {
+fn gfs2_edit_agrees_with_stat_lsattr_and_getfattr() {
     need::root_and_fuse();
     need::tools(&[
         "fsck.gfs2",
@@ -176,7 +176,7 @@ fn gfs2_edit_prints_what_programs_show() {
         "setcap",
         "python3",
     ]);
-    let _watchdog = Watchdog::minutes("gfs2_edit_prints_what_programs_show", 10);
+    let _watchdog = Watchdog::minutes("gfs2_edit_agrees_with_stat_lsattr_and_getfattr", 10);
     let scratch = Scratch::new("gfs2-edit");
     let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);
     let dir = scratch.path("mnt");
@@ -185,7 +185,7 @@ fn gfs2_edit_prints_what_programs_show() {
     mount.umount();
     // A new read-only mount shows the stored state, and changes nothing.
     let mount = Mount::foreground(&volume, &dir, "single,ro,noatime");
-    let all = shown(mount.dir());
+    let all = report_files(mount.dir());
     mount.umount();
     assert_fsck_clean(volume.image());
     assert!(all.len() >= 29 && all.iter().filter(|shown| shown.attribute.is_some()).count() >= 8, "{}", all.len());

@@ -43,7 +43,7 @@ fn compare(manifest: &Path, dir: &Path) -> Outcome {
 }
 
 /// Checks each `path sha256 size` line of a list, and returns their number.
-fn acknowledged_files_are_there(list: &Path, base: &Path) -> usize {
+fn check_acknowledged_files(list: &Path, base: &Path) -> usize {
     let text = std::fs::read_to_string(list).unwrap();
     let entries: Vec<Vec<&str>> = text.lines().map(|line| line.split(' ').collect()).collect();
     let sums: String = entries.iter().map(|entry| format!("{}  {}\n", entry[1], entry[0])).collect();
@@ -76,14 +76,14 @@ fn every_volume_of_the_kernel_is_read_replayed_and_left_clean() {
     for packed in &images {
         let name = packed.file_name().unwrap().to_string_lossy().replace(".img.zst", "");
         // One broken volume must not hide the others.
-        if std::panic::catch_unwind(|| volume(&fixtures, packed, &name)).is_err() {
+        if std::panic::catch_unwind(|| check_volume(&fixtures, packed, &name)).is_err() {
             failures.push(name);
         }
     }
     assert!(failures.is_empty(), "{} of {} volumes failed: {failures:?}", failures.len(), images.len());
 }
 
-fn volume(fixtures: &Path, packed: &Path, name: &str) {
+fn check_volume(fixtures: &Path, packed: &Path, name: &str) {
     let _step = step(name);
     let scratch = Scratch::new("kernel");
     let (image, dir, manifest) = (scratch.path("volume.img"), scratch.path("mnt"), scratch.path("manifest"));
@@ -92,19 +92,19 @@ fn volume(fixtures: &Path, packed: &Path, name: &str) {
     let volume = Volume::existing(image);
 
     let mount = Mount::new(&volume, &dir, "single");
-    let said = compare(&manifest, &dir).ok();
+    let comparison = compare(&manifest, &dir).ok();
     let mut acknowledged = 0;
     for suffix in ["ack", "ack1", "ack2"] {
         let list = format!("{name}.{suffix}");
         if fixtures.join(&list).is_file() {
-            acknowledged += acknowledged_files_are_there(&fixtures.join(&list), &dir.join(acknowledged_below(&list)));
+            acknowledged += check_acknowledged_files(&fixtures.join(&list), &dir.join(acknowledged_below(&list)));
         }
     }
     let dirty = !name.starts_with("features");
     assert!(!dirty || acknowledged > 0, "a crashed volume comes with a list of what was acknowledged");
     mount.umount();
     volume.assert_clean();
-    println!("{name}: {}, {acknowledged} acknowledged files there", said.stdout.trim());
+    println!("{name}: {}, {acknowledged} acknowledged files there", comparison.stdout.trim());
 
     // The volume still supports every operation.
     let mount = Mount::new(&volume, &dir, "single");

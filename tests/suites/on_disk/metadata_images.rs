@@ -9,7 +9,7 @@ use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{Volume, called, make_by_gfs2};
+use lunfs_tests::volume::{Volume, binary_named, make_by_gfs2};
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
@@ -19,11 +19,11 @@ setfattr -n user.note -v top-secret large; setfacl -m u:1001:rw large; chown 7:8
 const LIST: &str = r#"cd "$1"; find . -printf '%p %y %m %U %s %T@ %l\n' | sort; getfacl -n large; getfattr large"#;
 
 fn lunfs(words: &[&dyn AsRef<OsStr>]) -> Outcome {
-    run(called("lunfs"), words.iter().map(AsRef::as_ref))
+    run(binary_named("lunfs"), words.iter().map(AsRef::as_ref))
 }
 
 fn make(image: &Path) -> Volume {
-    run(called("mkfs.lunfs"), ["-q", "-j", "2", "-J", "8M", image.to_str().unwrap(), "130M"]).ok();
+    run(binary_named("mkfs.lunfs"), ["-q", "-j", "2", "-J", "8M", image.to_str().unwrap(), "130M"]).ok();
     Volume::existing(image.to_owned())
 }
 
@@ -59,7 +59,7 @@ fn assert_copy_of_live_volume_mounts(scratch: &Scratch, volume: &Volume) {
     assert_eq!(bash(LIST, [copy.dir()]).ok().stdout, listing);
     assert_eq!(std::fs::read(copy.path("large")).unwrap(), vec![0; 300_000]);
     copy.umount();
-    restored.assert_sound();
+    restored.assert_consistent();
     // The copy's mount has not fenced the original's node.
     std::fs::write(mount.path("after"), "alive").unwrap();
     mount.umount();
@@ -67,7 +67,7 @@ fn assert_copy_of_live_volume_mounts(scratch: &Scratch, volume: &Volume) {
     std::fs::remove_file(&file).unwrap();
     lunfs(&[&"image", &"save", &volume.image(), &file]).ok();
     lunfs(&[&"image", &"restore", &"-f", &file, &restored.image()]).ok();
-    restored.assert_sound();
+    restored.assert_consistent();
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn save_and_restore_refuse_to_destroy_data() {
     let (image, file, broken) = (scratch.path("volume.img"), scratch.path("metadata"), scratch.path("broken"));
     let (small, new) = (scratch.path("small"), scratch.path("new.vhdx"));
     make(&image);
-    bash("\"$1\" image save \"$2\" - > \"$3\"", [&called("lunfs"), &image, &file]).ok();
+    bash("\"$1\" image save \"$2\" - > \"$3\"", [&binary_named("lunfs"), &image, &file]).ok();
     let saved = std::fs::read(&file).unwrap();
     assert!(saved.len() < 400_000, "{} bytes", saved.len());
     std::fs::write(&broken, &saved[..saved.len() - 1]).unwrap();

@@ -11,7 +11,7 @@ use lunfs_tests::command::{Outcome, bash, run};
 use lunfs_tests::mount::{Mount, mount_lunfs};
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{LoopDevice, Volume, assert_fsck_clean, called};
+use lunfs_tests::volume::{LoopDevice, Volume, assert_fsck_clean, binary_named};
 use lunfs_tests::watchdog::Watchdog;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -21,14 +21,14 @@ fn mkfs(args: &[&str], target: &Path, size: Option<&str>) -> Outcome {
     let mut line: Vec<OsString> = args.iter().map(OsString::from).collect();
     line.push(target.into());
     line.extend(size.map(OsString::from));
-    run(called("mkfs.lunfs"), line)
+    run(binary_named("mkfs.lunfs"), line)
 }
 
 #[track_caller]
-fn refused(said: Outcome, words: &str) {
-    let said = said.status_is(&[1]);
-    assert!(said.stderr.contains(words), "{}\n  does not say {words:?}:\n{}", said.line, said.stderr);
-    assert!(!said.stderr.contains("panicked"), "{}", said.stderr);
+fn assert_refused(outcome: Outcome, words: &str) {
+    let outcome = outcome.status_is(&[1]);
+    assert!(outcome.stderr.contains(words), "{}\n  does not say {words:?}:\n{}", outcome.line, outcome.stderr);
+    assert!(!outcome.stderr.contains("panicked"), "{}", outcome.stderr);
 }
 
 /// Mounts `image` on two nodes, and checks that each sees what the other wrote.
@@ -52,15 +52,15 @@ fn a_volume_smaller_than_its_device_is_shareable() {
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
     bash("truncate -s 2G $1; echo beyond | dd of=$1 bs=1M seek=200 conv=notrunc status=none", [&file]).ok();
-    let said = mkfs(&["-j", "2"], &file, Some("200M")).ok();
-    assert!(!said.text().contains("single"), "{}", said.text());
+    let outcome = mkfs(&["-j", "2"], &file, Some("200M")).ok();
+    assert!(!outcome.text().contains("single"), "{}", outcome.text());
     assert_shareable(&scratch, &file);
     assert_fsck_clean(&file);
     bash("cmp -n 7 -i 200M:0 $1 <(echo beyond)", [&file]).ok();
 }
 
 #[test]
-fn each_wrong_use_has_its_message_and_status_1() {
+fn each_invalid_use_has_its_message_and_status_1() {
     let scratch = Scratch::new("mkfs");
     let (file, none) = (scratch.path("file"), scratch.path("none"));
     bash("truncate -s 128M $1; mkfifo $2", [&file, &scratch.path("pipe")]).ok();
@@ -98,24 +98,24 @@ fn each_wrong_use_has_its_message_and_status_1() {
         (&["-q", "-v"], &file, None, "cannot be used with"),
     ];
     for (args, target, size, words) in rows {
-        refused(mkfs(args, target, *size), words);
+        assert_refused(mkfs(args, target, *size), words);
         assert!(!none.exists(), "{args:?} left a file behind");
     }
-    refused(run(called("mkfs.lunfs"), [""; 0]), "DEVICE");
+    assert_refused(run(binary_named("mkfs.lunfs"), [""; 0]), "DEVICE");
     assert_eq!(bash("cmp -n 134217728 $1 /dev/zero", [&file]).status, 0, "something was written");
 }
 
 #[test]
-fn what_is_on_a_disk_is_named_and_kept_until_forced() {
+fn existing_content_is_named_and_kept_unless_forced() {
     need::tools(&["mkfs.ext4", "fsck.gfs2", "blkid"]);
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
     bash("truncate -s 64M $1; mkfs.ext4 -qF $1; cp $1 $1.before", [&file]).ok();
-    refused(mkfs(&[], &file, None), "contains ext2, ext3 or ext4; to overwrite it, add -f");
+    assert_refused(mkfs(&[], &file, None), "contains ext2, ext3 or ext4; to overwrite it, add -f");
     bash("cmp $1 $1.before", [&file]).ok();
     mkfs(&["-f", "-q"], &file, None).ok();
     assert_fsck_clean(&file);
-    refused(mkfs(&[], &file, None), "contains lunfs");
+    assert_refused(mkfs(&[], &file, None), "contains lunfs");
     mkfs(&["-O"], &file, None).ok();
 
     let gpt = "truncate -s 0 $1; truncate -s 64M $1
@@ -123,7 +123,7 @@ fn what_is_on_a_disk_is_named_and_kept_until_forced() {
             printf 'EFI PART' | dd of=$1 bs=1 seek=$at conv=notrunc status=none
         done";
     bash(gpt, [&file]).ok();
-    refused(mkfs(&[], &file, None), "contains GPT partition table");
+    assert_refused(mkfs(&[], &file, None), "contains GPT partition table");
     mkfs(&["-f", "-q"], &file, None).ok();
     let type_found = run(
         "blkid",
@@ -141,38 +141,38 @@ fn a_disk_in_use_is_refused_even_when_forced() {
     bash("truncate -s 64M $1; mkfs.ext4 -qF $1; mkdir $2", [&file, &dir]).ok();
     {
         let _claim = Claim::take(&file, Sharing::Exclusive).unwrap();
-        refused(mkfs(&["-f"], &file, None), "in use on this machine");
+        assert_refused(mkfs(&["-f"], &file, None), "in use on this machine");
     }
     let device = LoopDevice::attach(&file, &[]);
-    refused(mkfs(&["-f"], &file, None), "in use by /dev/loop");
+    assert_refused(mkfs(&["-f"], &file, None), "in use by /dev/loop");
     run("mount", [device.path(), &dir]).ok();
-    refused(mkfs(&["-f"], device.path(), None), "in use on this machine");
+    assert_refused(mkfs(&["-f"], device.path(), None), "in use on this machine");
     run("umount", [&dir]).ok();
     mkfs(&["-f", "-q"], device.path(), None).ok();
 }
 
 #[test]
-fn sectors_of_a_device_limit_the_blocks() {
+fn the_sector_size_limits_the_block_size() {
     need::root();
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
     bash("truncate -s 256M $1", [&file]).ok();
     {
         let device = LoopDevice::attach(&file, &["--sector-size", "4096"]);
-        refused(
+        assert_refused(
             mkfs(&["-b", "512"], device.path(), None),
             "smaller than the device's sector size of 4096; use -b 4096",
         );
         mkfs(&["-q"], device.path(), None).ok();
     }
     assert_fsck_clean(&file);
-    let said = mkfs(&["-f", "-b", "1024"], &file, None).ok();
-    assert!(said.stderr.contains("physical sector size of 4096"), "{}", said.stderr);
+    let outcome = mkfs(&["-f", "-b", "1024"], &file, None).ok();
+    assert!(outcome.stderr.contains("physical sector size of 4096"), "{}", outcome.stderr);
     assert_fsck_clean(&file);
 }
 
 #[test]
-fn a_read_only_device_and_one_of_somebody_else_are_refused() {
+fn a_read_only_device_and_one_without_permission_are_refused() {
     need::root();
     need::tools(&["setpriv"]);
     let scratch = Scratch::new("mkfs");
@@ -180,23 +180,24 @@ fn a_read_only_device_and_one_of_somebody_else_are_refused() {
     bash("truncate -s 64M $1; cp $2 $3; chmod 755 $3 $(dirname $3)", [file.as_path(), need::lunfs(), &program]).ok();
     {
         let device = LoopDevice::attach(&file, &["--read-only"]);
-        refused(mkfs(&[], device.path(), None), "the medium is read-only");
+        assert_refused(mkfs(&[], device.path(), None), "the medium is read-only");
     }
     let device = LoopDevice::attach(&file, &[]);
-    let mut nobody: Vec<OsString> = ["--reuid=65534", "--regid=65534", "--clear-groups"].map(OsString::from).to_vec();
-    nobody.extend([program.into_os_string(), device.path().into()]);
-    refused(run("setpriv", nobody), "permission denied; run as root");
+    let mut unprivileged: Vec<OsString> =
+        ["--reuid=65534", "--regid=65534", "--clear-groups"].map(OsString::from).to_vec();
+    unprivileged.extend([program.into_os_string(), device.path().into()]);
+    assert_refused(run("setpriv", unprivileged), "permission denied; run as root");
 }
 
 #[test]
 fn a_dry_run_prints_the_plan_and_writes_nothing() {
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
-    let said = mkfs(&["-n", "--json", "-j", "2"], &file, Some("10T")).ok();
+    let outcome = mkfs(&["-n", "--json", "-j", "2"], &file, Some("10T")).ok();
     assert!(
-        said.stdout.starts_with("{\"output_version\":1") && said.stdout.contains("\"journals\":2"),
+        outcome.stdout.starts_with("{\"output_version\":1") && outcome.stdout.contains("\"journals\":2"),
         "{}",
-        said.stdout
+        outcome.stdout
     );
     assert!(!file.exists());
     bash("truncate -s 64M $1; mkfs.ext4 -qF $1; cp $1 $1.before", [&file]).ok();
@@ -208,14 +209,14 @@ fn a_dry_run_prints_the_plan_and_writes_nothing() {
 fn options_of_mkfs_gfs2_are_taken_with_a_warning_and_quiet_is_quiet() {
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
-    let said = mkfs(&["-p", "lock_dlm", "-t", "c:v", "-J", "8", "-r", "32", "-L", "data"], &file, Some("256M")).ok();
-    assert!(said.stderr.contains("-p is ignored") && said.stderr.contains("-t is ignored"), "{}", said.stderr);
-    assert!(said.stdout.contains("mount -t lunfs") && said.stdout.contains("data"), "{}", said.stdout);
+    let outcome = mkfs(&["-p", "lock_dlm", "-t", "c:v", "-J", "8", "-r", "32", "-L", "data"], &file, Some("256M")).ok();
+    assert!(outcome.stderr.contains("-p is ignored") && outcome.stderr.contains("-t is ignored"), "{}", outcome.stderr);
+    assert!(outcome.stdout.contains("mount -t lunfs") && outcome.stdout.contains("data"), "{}", outcome.stdout);
     assert_fsck_clean(&file);
-    let said = mkfs(&["-q", "-f"], &file, None).ok();
-    assert_eq!(said.text(), "");
-    let said = mkfs(&["--json"], &file, None).status_is(&[1]);
-    assert!(said.stdout.contains("\"error\":"), "{}", said.stdout);
+    let outcome = mkfs(&["-q", "-f"], &file, None).ok();
+    assert_eq!(outcome.text(), "");
+    let outcome = mkfs(&["--json"], &file, None).status_is(&[1]);
+    assert!(outcome.stdout.contains("\"error\":"), "{}", outcome.stdout);
 }
 
 #[test]
@@ -225,15 +226,15 @@ fn every_option_of_mkfs_gfs2_is_accepted() {
     let line = "-O -O -D -K -b 4096 -c 2 -J 8 -j1 -j2 -r 32 -p lock_dlm -t web:data \
         -U 123e4567-e89b-42d3-a456-426614174000 -o sunit=65536,swidth=262144 -o align=1,format=1801";
     let mut args: Vec<&str> = line.split_whitespace().collect();
-    let said = mkfs(&args, &file, Some("200M")).ok();
+    let outcome = mkfs(&args, &file, Some("200M")).ok();
     for warning in ["-c is ignored", "-o format is ignored"] {
-        assert!(said.stderr.contains(warning), "{}", said.stderr);
+        assert!(outcome.stderr.contains(warning), "{}", outcome.stderr);
     }
     assert_fsck_clean(&file);
     args.push("-q");
     assert_eq!(mkfs(&args, &file, None).ok().text(), "");
-    assert!(run(called("mkfs.lunfs"), ["-o", "help"]).ok().stdout.contains("swidth=BYTES"));
-    assert!(run(called("lunfs"), ["mkfs", "-o", "help"]).ok().stdout.contains("swidth=BYTES"));
+    assert!(run(binary_named("mkfs.lunfs"), ["-o", "help"]).ok().stdout.contains("swidth=BYTES"));
+    assert!(run(binary_named("lunfs"), ["mkfs", "-o", "help"]).ok().stdout.contains("swidth=BYTES"));
 }
 
 /// The addresses of the resource groups, in blocks.
@@ -249,8 +250,8 @@ fn resource_groups_are_aligned_to_stripes_and_the_volume_can_grow() {
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
     let make = |options| {
-        let said = mkfs(&["-f", "-j", "3", "-o", options], &file, Some("300M")).ok();
-        (group_addresses(&file), said.stderr)
+        let output = mkfs(&["-f", "-j", "3", "-o", options], &file, Some("300M")).ok();
+        (group_addresses(&file), output.stderr)
     };
     let (plain, _) = make("align=1");
     for (options, warning) in [
@@ -259,20 +260,20 @@ fn resource_groups_are_aligned_to_stripes_and_the_volume_can_grow() {
         ("sunit=0,swidth=0", "specify both"),
         ("sunit=64K,swidth=256M", "too small"),
     ] {
-        let (groups, said) = make(options);
+        let (groups, output) = make(options);
         assert!(
-            groups == plain && said.contains(warning) && said.is_empty() == warning.is_empty(),
-            "{options}: {said}"
+            groups == plain && output.contains(warning) && output.is_empty() == warning.is_empty(),
+            "{options}: {output}"
         );
     }
 
-    let (groups, said) = make("sunit=64K,swidth=192K");
-    assert!(groups.len() > 6 && said.is_empty(), "{groups:?} {said}");
+    let (groups, output) = make("sunit=64K,swidth=192K");
+    assert!(groups.len() > 6 && output.is_empty(), "{groups:?} {output}");
     assert!(groups.iter().all(|addr| addr % 16 == 0), "{groups:?}");
     assert!(groups.windows(2).all(|pair| (pair[1] - pair[0]) % 48 == 16), "{groups:?}");
     assert_fsck_clean(&file);
     std::fs::File::options().write(true).open(&file).unwrap().set_len(400 << 20).unwrap();
-    run(called("lunfs"), ["grow".as_ref(), file.as_os_str()]).ok();
+    run(binary_named("lunfs"), ["grow".as_ref(), file.as_os_str()]).ok();
     assert!(group_addresses(&file).len() > groups.len());
     assert_fsck_clean(&file);
 }
@@ -291,22 +292,22 @@ fn extended_options_are_accepted_only_if_every_item_is_valid() {
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let checked = runner.run(&proptest::collection::vec(item, 1..5), |items| {
         let (texts, validity): (Vec<_>, Vec<_>) = items.into_iter().unzip();
-        let said = mkfs(&["-n", "-o", &texts.join(",")], &scratch.path("file"), Some("1G"));
-        prop_assert_eq!(said.status, i32::from(validity.contains(&false)), "{}", said.stderr);
+        let outcome = mkfs(&["-n", "-o", &texts.join(",")], &scratch.path("file"), Some("1G"));
+        prop_assert_eq!(outcome.status, i32::from(validity.contains(&false)), "{}", outcome.stderr);
         Ok(())
     });
     checked.unwrap();
 }
 
 #[test]
-fn a_new_vhdx_file_holds_a_volume_that_the_referee_finds_clean() {
+fn a_new_vhdx_file_holds_a_volume_that_passes_fsck_gfs2() {
     need::tools(&["qemu-img", "fsck.gfs2"]);
     let scratch = Scratch::new("mkfs");
     let (disk, raw) = (scratch.path("disk.vhdx"), scratch.path("raw"));
     mkfs(&["-q"], &disk, Some("300M")).ok();
     run("qemu-img", ["convert".as_ref(), "-O".as_ref(), "raw".as_ref(), disk.as_os_str(), raw.as_os_str()]).ok();
     assert_fsck_clean(&raw);
-    refused(mkfs(&[], &disk, None), "contains lunfs");
+    assert_refused(mkfs(&[], &disk, None), "contains lunfs");
 }
 
 #[track_caller]
@@ -331,15 +332,15 @@ fn a_dynamic_vhdx_is_for_one_node_and_the_advised_conversion_makes_it_shareable(
     need::tools(&["qemu-img", "fsck.gfs2"]);
     let scratch = Scratch::new("mkfs");
     let disk = scratch.path("disk.vhdx");
-    refused(mkfs(&["--dynamic"], &scratch.path("raw"), Some("200M")), "only to .vhdx files");
-    let said = mkfs(&["--dynamic", "-j", "2"], &disk, Some("200M")).ok();
-    assert!(said.stdout.contains("-o single") && said.stderr.is_empty(), "{}", said.text());
+    assert_refused(mkfs(&["--dynamic"], &scratch.path("raw"), Some("200M")), "only to .vhdx files");
+    let outcome = mkfs(&["--dynamic", "-j", "2"], &disk, Some("200M")).ok();
+    assert!(outcome.stdout.contains("-o single") && outcome.stderr.is_empty(), "{}", outcome.text());
     assert!(std::fs::metadata(&disk).unwrap().len() < 100 << 20);
-    assert!(run(called("lunfs"), [Path::new("adopt"), &disk]).ok().stderr.contains("is a dynamic VHDX"));
+    assert!(run(binary_named("lunfs"), [Path::new("adopt"), &disk]).ok().stderr.contains("is a dynamic VHDX"));
 
-    let said = mkfs(&["-f", "-j", "2"], &disk, None).ok();
-    assert!(said.stdout.contains("-o single"), "{}", said.stdout);
-    bash(&said.stderr[said.stderr.find("qemu-img").expect("no advice")..], [""; 0]).ok();
+    let outcome = mkfs(&["-f", "-j", "2"], &disk, None).ok();
+    assert!(outcome.stdout.contains("-o single"), "{}", outcome.stdout);
+    bash(&outcome.stderr[outcome.stderr.find("qemu-img").expect("no advice")..], [""; 0]).ok();
     let fixed = scratch.path("disk.fixed.vhdx");
     assert_shareable(&scratch, &fixed);
     assert_vhdx_clean(&scratch, &fixed);
@@ -353,7 +354,7 @@ fn a_fixed_vhdx_with_unallocated_blocks_is_shareable_after_mkfs_or_adopt() {
     bash("qemu-img create -q -f vhdx -o subformat=fixed $1 200M", [&created]).ok();
     mkfs(&["-q", "-j", "2"], &created, None).ok();
     bash("qemu-img convert -O vhdx -o subformat=fixed $1 $2", [&created, &converted]).ok();
-    assert_eq!(run(called("lunfs"), [Path::new("adopt"), &converted]).ok().stderr, "");
+    assert_eq!(run(binary_named("lunfs"), [Path::new("adopt"), &converted]).ok().stderr, "");
     for disk in [created, converted] {
         assert_shareable(&scratch, &disk);
         assert_vhdx_clean(&scratch, &disk);
@@ -366,16 +367,16 @@ fn a_fixed_vhdx_that_does_not_fit_is_refused_and_removed() {
     let scratch = Scratch::new("mkfs");
     let script = r#"unshare -m bash -c 'mount -t tmpfs -o size=64M none "$1" && "$2" "$1/disk.vhdx" 1G; status=$?
         ls "$1"; "$2" -q -j 1 --dynamic "$1/disk.vhdx" 1G || exit 9; exit $status' bash "$1" "$2""#;
-    let said = bash(script, [scratch.dir(), &called("mkfs.lunfs")]);
-    assert_eq!(said.stdout, "");
-    refused(said, "use --dynamic");
+    let outcome = bash(script, [scratch.dir(), &binary_named("mkfs.lunfs")]);
+    assert_eq!(outcome.stdout, "");
+    assert_refused(outcome, "use --dynamic");
 }
 
 /// Checks that mkfs names the content of `file`, and leaves the file unchanged.
 #[track_caller]
 fn assert_protected(file: &Path, words: &str) {
     bash("cp --sparse=always $1 $1.before", [file]).ok();
-    refused(mkfs(&[], file, None), words);
+    assert_refused(mkfs(&[], file, None), words);
     bash("cmp $1 $1.before; rm $1.before", [file]).ok();
 }
 
@@ -402,7 +403,7 @@ fn vm_images_are_not_overwritten_without_force() {
         assert_protected(&file, &format!("contains {name}; to overwrite it, add -f"));
         mkfs(&["-q", "-f", "-K"], &file, None).ok();
         if format != "vhdx" {
-            refused(mkfs(&[], &file, None), "contains lunfs;");
+            assert_refused(mkfs(&[], &file, None), "contains lunfs;");
         }
     }
 }
@@ -425,8 +426,8 @@ fn content_known_to_blkid_is_named_by_mkfs_and_mount_also_inside_a_vhdx() {
         let script = format!("rm -f $1 $2; truncate -s 40M $1; {fill}; qemu-img convert -f raw -O vhdx $1 $2");
         bash(&script, [&raw, &disk]).ok();
         for file in [&raw, &disk] {
-            let said = mount_lunfs(file, &dir, "single").status_is(&[32]);
-            assert!(said.stderr.contains(name), "{}", said.stderr);
+            let outcome = mount_lunfs(file, &dir, "single").status_is(&[32]);
+            assert!(outcome.stderr.contains(name), "{}", outcome.stderr);
             assert_protected(file, name);
             mkfs(&["-q", "-f", "-K"], file, None).ok();
         }
@@ -449,16 +450,16 @@ fn blkid_probes_block_devices_and_an_empty_partition_needs_no_force() {
     let script = "sysfs=/sys/class/block/${2##*/}; [[ -e $sysfs ]] || partx -a $1
         [[ -e $2 ]] || mknod $2 b $(tr : ' ' <$sysfs/dev)";
     bash(script, [device.path(), &partition]).ok();
-    refused(mkfs(&[], device.path(), None), "partition table");
+    assert_refused(mkfs(&[], device.path(), None), "partition table");
     mkfs(&["-q"], &partition, None).ok();
     bash("dd if=/dev/zero of=$1 bs=1M count=1 conv=fsync status=none; mkfs.minix -3 $1", [&partition]).ok();
-    refused(mkfs(&[], &partition, None), "contains minix");
+    assert_refused(mkfs(&[], &partition, None), "contains minix");
 }
 
 #[test]
 fn without_a_working_blkid_only_a_blank_device_is_formatted() {
     let scratch = Scratch::new("mkfs");
-    let (file, program) = (scratch.path("file"), called("mkfs.lunfs"));
+    let (file, program) = (scratch.path("file"), binary_named("mkfs.lunfs"));
     // The stubs stand for a blkid that is missing, is BusyBox's, cannot open the device, or crashes.
     for stub in ["exit 127", "exit 0", "echo error >&2; exit 2", "kill -KILL $$"] {
         std::fs::write(scratch.path("stub"), format!("#!/bin/sh\n{stub}\n")).unwrap();
@@ -469,8 +470,8 @@ fn without_a_working_blkid_only_a_blank_device_is_formatted() {
         };
         format("true").ok();
         for mib in [1, 19] {
-            let said = format(&format!("echo data | dd of=$1 bs=1M seek={mib} conv=notrunc status=none"));
-            refused(said, "without a working blkid");
+            let outcome = format(&format!("echo data | dd of=$1 bs=1M seek={mib} conv=notrunc status=none"));
+            assert_refused(outcome, "without a working blkid");
         }
     }
 }
@@ -480,11 +481,11 @@ fn vhd_sets_and_parents_of_checkpoints_are_refused() {
     need::root_and_fuse();
     let scratch = Scratch::new("mkfs");
     let (set, disk) = (scratch.path("disk.VHDS"), scratch.path("disk.vhdx"));
-    refused(mkfs(&[], &set, Some("20M")), "VHD Sets (.vhds) are not supported");
+    assert_refused(mkfs(&[], &set, Some("20M")), "VHD Sets (.vhds) are not supported");
     assert!(!set.exists());
-    block::vhdx::create(&disk, 20 << 20, block::vhdx::Kind::Dynamic, 512).unwrap();
+    block::vhdx::create(&disk, 20 << 20, block::vhdx::VhdxKind::Dynamic, 512).unwrap();
     std::fs::copy(&disk, &set).unwrap();
-    refused(mkfs(&["-f"], &set, None), "VHD Sets (.vhds) are not supported");
+    assert_refused(mkfs(&["-f"], &set, None), "VHD Sets (.vhds) are not supported");
     assert!(mount_lunfs(&set, scratch.dir(), "single").status_is(&[32]).stderr.contains("VHD Sets"));
 
     std::fs::write(scratch.path("disk_0A1B.avhdx"), "").unwrap();
@@ -524,7 +525,7 @@ fn an_ordinary_file_is_overwritten_only_with_force() {
     bash(script, [scratch.dir()]).ok();
     for (name, words) in [("archive", "contains a tar archive"), ("odd", "does not look like a disk image")] {
         let (file, before) = (scratch.path(name), std::fs::read(scratch.path(name)).unwrap());
-        refused(mkfs(&[], &file, None), words);
+        assert_refused(mkfs(&[], &file, None), words);
         assert!(std::fs::read(&file).unwrap() == before);
         mkfs(&["-f"], &file, None).ok();
     }

@@ -41,13 +41,13 @@ fn each_rule_of_the_checker_has_a_repair() {
     in_parallel(0..cases.len() as u64, |number| {
         let ((rules, corrupt), disk) = (cases[number as usize], lab.disk.fork());
         corrupt(&lab, &disk);
-        let story = format!("case {number} {rules:?}");
+        let context = format!("case {number} {rules:?}");
         if rules == ["fs-format"] {
             // Without a marker, a corrupt format number of 1803 cannot be distinguished from a volume of a future
             // release.
-            return assert!(matches!(oracle::repair(&disk), Err(fsck::Error::Undecided(_))), "{story}");
+            return assert!(matches!(oracle::repair(&disk), Err(fsck::Error::Undecided(_))), "{context}");
         }
-        let repaired = subject.assert_repairs(&disk, &story);
+        let repaired = subject.assert_repairs(&disk, &context);
         oracle::sample_on_two_nodes(&repaired, number);
     });
 }

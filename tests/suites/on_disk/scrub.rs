@@ -26,7 +26,7 @@ use rustix::fs::{XattrFlags, setxattr};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 fn setup(name: &'static str) -> (Watchdog, Scratch, Volume) {
     need::root_and_fuse();
@@ -89,13 +89,13 @@ fn change(root: &Path, rng: &mut Rng) -> io::Result<()> {
 
 /// Scrubs each of `roots` in turn, while two threads write to each.
 fn scrub_beside_writers(roots: &[&Path], runs: usize) {
-    let (seed, is_over) = (seed(), &AtomicBool::new(false));
+    let (seed, is_done) = (seed(), &AtomicBool::new(false));
     let counts = Vec::from_iter(roots.iter().chain(roots).map(|root| (*root, AtomicU64::new(0))));
     std::thread::scope(|scope| {
         for (number, (root, count)) in (0..).zip(&counts) {
             scope.spawn(move || {
                 let mut rng = Rng::new(seed ^ number);
-                while !is_over.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     match change(root, &mut rng) {
                         Ok(()) => drop(count.fetch_add(1, Ordering::Relaxed)),
                         Err(error) => assert_ne!(error.raw_os_error(), Some(libc::EIO)),
@@ -108,14 +108,14 @@ fn scrub_beside_writers(roots: &[&Path], runs: usize) {
             let options = ["--rate 2M", "--rate 4M", "--rate 0 --data"].into_iter().cycle();
             for (root, options) in roots.iter().cycle().zip(options).take(runs) {
                 for (count, before) in Vec::from_iter(counts.iter().map(|(_, it)| (it, it.load(Ordering::Relaxed)))) {
-                    until("each writer has made changes", LIMIT, || count.load(Ordering::Relaxed) >= before + 5);
+                    until("each writer has made changes", WAIT_MAX, || count.load(Ordering::Relaxed) >= before + 5);
                 }
                 let report = scrub(options, root, 0);
                 assert!(report["state"] == "finished" && report["inodes"].as_u64() > Some(10), "{report}");
             }
         });
         let result = scrubs.join();
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         result.unwrap();
     });
 }
@@ -234,17 +234,17 @@ fn each_seeded_corruption_is_reported_by_path_and_no_node_withdraws() {
             (corrupt(volume.image(), inode, pointers, how, &mut rng), path)
         }));
     assert_eq!(blocks_and_paths(&scrub("", a.dir(), 3)["findings"]), seeded);
-    until("the peer's status has them", LIMIT, || blocks_and_paths(&faults(b.dir())["corruption"]) == seeded);
-    until("the event is logged", LIMIT, || lunfs("events", b.dir()).stdout.contains("22 corrupt and 0 unreadable"));
+    until("the peer's status has them", WAIT_MAX, || blocks_and_paths(&faults(b.dir())["corruption"]) == seeded);
+    until("the event is logged", WAIT_MAX, || lunfs("events", b.dir()).stdout.contains("22 corrupt and 0 unreadable"));
     let text = lunfs("scrub --status", a.dir()).status_is(&[3]).stdout;
     assert!(text.contains("/top/sub/21") && text.contains("lunfs fsck"), "{text}");
 
-    let as_nobody = |option: &str| {
+    let as_unprivileged = |option: &str| {
         let script = r#"cp "$1" "$2/lunfs"; chmod a+rx "$2"; setpriv --reuid 65534 "$2/lunfs" scrub "$4" "$3""#;
         bash(script, [need::lunfs(), scratch.dir(), a.dir(), Path::new(option)])
     };
-    assert!(!as_nobody("--status").status_is(&[3]).stdout.contains("/top"));
-    assert!(as_nobody("--background").status_is(&[1]).stderr.contains("only root"));
+    assert!(!as_unprivileged("--status").status_is(&[3]).stdout.contains("/top"));
+    assert!(as_unprivileged("--background").status_is(&[1]).stderr.contains("only root"));
 
     fs::write(a.path("new"), "written").unwrap();
     assert_eq!(fs::read(b.path("new")).unwrap(), b"written");
@@ -284,7 +284,7 @@ fn start_slow_scrub(dir: &Path) -> Child {
     let mut command = Command::new(need::lunfs());
     command.args(["scrub", "--data", "--rate", "32K"]).arg(dir).stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = command.spawn().unwrap();
-    until("the scrub reads file data", LIMIT, || {
+    until("the scrub reads file data", WAIT_MAX, || {
         let report: Value = serde_json::from_str(&lunfs("scrub --status --json", dir).stdout).unwrap_or_default();
         report["state"] == "running" && report["read_bytes"].as_u64() > Some(1 << 20)
     });

@@ -24,7 +24,7 @@ use lunfs_tests::{aio, data, direct, need};
 
 const BLOCK: usize = 4096;
 const MIB: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 fn open_direct(path: &Path, flags: i32) -> File {
     File::options().read(true).write(true).create(true).custom_flags(libc::O_DIRECT | flags).open(path).unwrap()
@@ -60,7 +60,7 @@ fn asynchronous_writes_reach_the_disk_together() {
     disk.set_writes(Io::Held);
     let writes: Vec<_> = (0..8).map(|index| (index << 16, &[1; BLOCK][..])).collect();
     let results = aio::write(&file, &writes, || {
-        until("all writes are in flight", PATIENCE, || disk.waiting_writes() >= 8);
+        until("all writes are in flight", WAIT_MAX, || disk.waiting_writes() >= 8);
         disk.set_writes(Io::Works);
     });
     assert_complete(results, BLOCK);
@@ -76,7 +76,7 @@ fn begin_blocked_write<'scope>(scope: &'scope Scope<'scope, '_>, file: &'scope F
         file.write_all_at(&[1; BLOCK], 0).unwrap();
     });
     let (path, call) = (format!("/proc/{}/syscall", receiver.recv().unwrap()), format!("{} ", libc::SYS_pwrite64));
-    until("the write waits", PATIENCE, || std::fs::read_to_string(&path).unwrap().starts_with(&call));
+    until("the write waits", WAIT_MAX, || std::fs::read_to_string(&path).unwrap().starts_with(&call));
 }
 
 /// mmap(2) would wait with the address space locked. That deadlocks with a writer in the same process, and makes any
@@ -207,12 +207,12 @@ fn a_daemon_that_cannot_see_the_writer_keeps_the_appends_of_a_peer() {
 
 fn assert_failed_appends_keep_those_of_the_peer(nodes: Mounts) {
     let [ours, theirs] = [0, 1].map(|node| nodes.dir(node).join("log"));
-    let (file, room) = (open_direct(&ours, libc::O_APPEND), nodes.dir(0).join("room"));
+    let (file, reserve) = (open_direct(&ours, libc::O_APPEND), nodes.dir(0).join("room"));
     std::fs::write(&theirs, [1; BLOCK]).unwrap();
-    std::fs::write(&room, vec![1; MIB / 2]).unwrap();
+    std::fs::write(&reserve, vec![1; MIB / 2]).unwrap();
     let mut filler = File::create(nodes.dir(0).join("filler")).unwrap();
     assert_eq!(io::copy(&mut io::repeat(1), &mut filler).unwrap_err().kind(), io::ErrorKind::StorageFull);
-    File::create(room).unwrap().sync_all().unwrap();
+    File::create(reserve).unwrap().sync_all().unwrap();
     // From here on, the first node's kernel has an outdated size.
     File::options().append(true).open(&theirs).unwrap().write_all(&[2; BLOCK]).unwrap();
     // The short last part of the second append would fit.

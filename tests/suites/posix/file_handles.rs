@@ -52,20 +52,20 @@ fn a_handle_opens_the_same_file_after_the_next_mount() {
             mount.umount();
         }
         drop(device);
-        volume.assert_sound();
+        volume.assert_consistent();
     }
 }
 
 #[test]
-fn a_handle_of_what_is_gone_is_stale_also_when_its_block_is_used_again() {
+fn a_handle_of_a_deleted_file_stays_stale_when_its_block_is_reused() {
     needs();
-    let _watchdog = Watchdog::minutes("a_handle_of_what_is_gone_is_stale", 10);
+    let _watchdog = Watchdog::minutes("a_handle_of_a_deleted_file_stays_stale_when_its_block_is_reused", 10);
     let scratch = Scratch::new("stale");
     let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);
     let (dir, list) = (scratch.path("mnt"), scratch.path("handles"));
     let numbers = |dir: &Path| {
-        let said = bash("cd \"$1\"; find . -mindepth 1 -printf '%i\n'", [dir]).ok().stdout;
-        said.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
+        let output = bash("cd \"$1\"; find . -mindepth 1 -printf '%i\n'", [dir]).ok().stdout;
+        output.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
     };
     let mount = Mount::new(&volume, &dir, "single");
     bash("cd \"$1\"; mkdir d; for i in $(seq 50); do echo old > d/$i; done", [&dir]).ok();
@@ -73,9 +73,9 @@ fn a_handle_of_what_is_gone_is_stale_also_when_its_block_is_used_again() {
     let old = numbers(&dir);
     bash("rm -r \"$1/d\"", [&dir]).ok();
     let stale = |dir: &Path| {
-        let said = handles("open", dir, &list).ok().stdout;
-        assert_eq!(said.lines().count(), 51);
-        for line in said.lines() {
+        let output = handles("open", dir, &list).ok().stdout;
+        assert_eq!(output.lines().count(), 51);
+        for line in output.lines() {
             assert!(line.ends_with(" Stale file handle"), "{line}");
         }
     };
@@ -92,13 +92,13 @@ fn a_handle_of_what_is_gone_is_stale_also_when_its_block_is_used_again() {
     stale(&dir);
     assert_eq!(bash("cat \"$1\"/d/* | sort -u", [&dir]).ok().stdout, "new\n");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 /// A crash undoes the file's creation and every record of its inode number. The next file gets the same block, and must
 /// not match the old handle.
 #[test]
-fn a_handle_of_what_a_crash_has_undone_opens_nothing_else() {
+fn a_handle_of_a_file_lost_in_a_crash_opens_no_other_file() {
     needs();
     need::linux_at_least((6, 18), "a mount without the idle commit");
     let _watchdog = Watchdog::minutes("a handle of what a crash has undone", 10);
@@ -116,13 +116,13 @@ fn a_handle_of_what_a_crash_has_undone_opens_nothing_else() {
     assert_eq!(old, new, "this proves nothing: the new file is in another place");
     assert_eq!(handles("open", &dir, &list).ok().stdout, "file Stale file handle\n");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn handles_that_nobody_gave_out_open_nothing() {
+fn forged_handles_open_nothing() {
     needs();
-    let _watchdog = Watchdog::minutes("handles_that_nobody_gave_out_open_nothing", 10);
+    let _watchdog = Watchdog::minutes("forged_handles_open_nothing", 10);
     for options in ["single", "single,transport=fuser"] {
         let scratch = Scratch::new("forged");
         let volume = Volume::make(scratch.path("volume.img"), "24M", &["-j", "1", "-J", "8M"]);
@@ -131,14 +131,14 @@ fn handles_that_nobody_gave_out_open_nothing() {
         bash("cd \"$1\"; echo 1 > file", [&dir]).ok();
         // Tries each block of the volume and some beyond its end, each with three generations. The root's handle is
         // always valid.
-        let said = handles("forge", &dir, "6200").ok().stdout;
-        let opened = said.split("'opened': [").nth(1).and_then(|rest| rest.split(']').next()).unwrap_or_default();
+        let output = handles("forge", &dir, "6200").ok().stdout;
+        let opened = output.split("'opened': [").nth(1).and_then(|rest| rest.split(']').next()).unwrap_or_default();
         let number = bash("stat -c %i \"$1/file\"", [&dir]).ok().stdout;
         let allowed = ["1", number.trim()];
-        assert!(opened.split(", ").all(|number| allowed.contains(&number)), "{said}");
-        assert!(said.contains("'Stale file handle': 18"), "{said}");
+        assert!(opened.split(", ").all(|number| allowed.contains(&number)), "{output}");
+        assert!(output.contains("'Stale file handle': 18"), "{output}");
         assert_eq!(bash("cat \"$1/file\"", [&dir]).ok().stdout, "1\n");
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
     }
 }

@@ -37,7 +37,7 @@ sys.stdin.readline()
 
 struct Locker {
     process: Child,
-    said: Receiver<String>,
+    reply: Receiver<String>,
 }
 
 impl Locker {
@@ -50,22 +50,22 @@ impl Locker {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (out, (sender, said)) = (process.stdout.take().unwrap(), channel());
+        let (out, (sender, reply)) = (process.stdout.take().unwrap(), channel());
         thread::spawn(move || {
             for line in BufReader::new(out).lines() {
                 sender.send(line.unwrap()).ok();
             }
         });
-        Self { process, said }
+        Self { process, reply }
     }
 
     /// Waits for the result of the lock request.
-    fn said(&self) -> String {
-        self.said.recv().unwrap()
+    fn reply(&self) -> String {
+        self.reply.recv().unwrap()
     }
 
     fn waits(&self) -> bool {
-        self.said.try_recv().is_err()
+        self.reply.try_recv().is_err()
     }
 
     fn end(mut self) {
@@ -80,18 +80,18 @@ impl Locker {
 }
 
 #[test]
-fn locks_of_files_count_on_all_nodes() {
+fn file_locks_apply_on_all_nodes() {
     let _watchdog = Watchdog::minutes("locks of files", 10);
     let Some(mut nodes) = Mounts::new("nodes-locks", 3) else { return };
     let path = |node: usize| nodes.dir(node).join("file");
     std::fs::write(path(0), "x".repeat(100)).unwrap();
     for how in ["flock", "range"] {
         let first = Locker::new(how, &path(0), 10, 10);
-        assert_eq!(first.said(), "locked");
+        assert_eq!(first.reply(), "locked");
         let (second, third) = (Locker::new(how, &path(1), 15, 10), Locker::new(how, &path(1), 5, 10));
         // While this later request gets its reply, the two requests above have time to arrive.
         let tried = Locker::new("try", &path(2), 12, 1);
-        assert_eq!(tried.said(), if how == "flock" { "locked" } else { "11" });
+        assert_eq!(tried.reply(), if how == "flock" { "locked" } else { "11" });
         tried.end();
         assert!(second.waits() && third.waits());
         let status = run(need::lunfs(), ["status".as_ref(), "--json".as_ref(), nodes.dir(0).as_os_str()]).ok().stdout;
@@ -105,23 +105,23 @@ fn locks_of_files_count_on_all_nodes() {
         // A waiting process can be killed.
         third.kill();
         first.end();
-        assert_eq!(second.said(), "locked");
+        assert_eq!(second.reply(), "locked");
         second.kill();
         let last = Locker::new(how, &path(2), 0, 100);
-        assert_eq!(last.said(), "locked");
+        assert_eq!(last.reply(), "locked");
         last.end();
     }
     let (left, right) = (Locker::new("range", &path(0), 0, 10), Locker::new("range", &path(1), 10, 10));
-    assert_eq!((left.said(), right.said()), ("locked".to_owned(), "locked".to_owned()));
+    assert_eq!((left.reply(), right.reply()), ("locked".to_owned(), "locked".to_owned()));
     let readers = [0, 1, 2].map(|node| Locker::new("shared", &path(node), 50, 10));
-    assert!(readers.iter().all(|reader| reader.said() == "locked"));
+    assert!(readers.iter().all(|reader| reader.reply() == "locked"));
     readers.into_iter().for_each(Locker::end);
     left.end();
     // The locks of a dead node are released by its recovery.
     let waiting = Locker::new("range", &path(2), 0, 100);
     let dead = nodes.mounts.remove(1);
     dead.kill();
-    assert_eq!(waiting.said(), "locked");
+    assert_eq!(waiting.reply(), "locked");
     waiting.end();
     detach(&nodes.dir(1));
     right.end();
@@ -130,7 +130,7 @@ fn locks_of_files_count_on_all_nodes() {
 
 /// After a lock is released, by an unlock or a close, a non-blocking request on any node succeeds at once.
 #[test]
-fn what_was_given_up_is_there_for_who_asks_next() {
+fn a_released_lock_is_granted_to_the_next_non_blocking_request() {
     let _watchdog = Watchdog::minutes("locks given up", 5);
     let Some(nodes) = Mounts::new("locks-next", 3) else { return };
     std::fs::write(nodes.dir(0).join("file"), "x").unwrap();
@@ -160,18 +160,18 @@ fn what_was_given_up_is_there_for_who_asks_next() {
 /// After `umount -l`, processes keep using their files. The kernel ends the mount without waiting until the daemon has
 /// seen the last close.
 #[test]
-fn who_leaves_after_its_last_program_takes_no_lock_along() {
+fn a_lazily_unmounted_node_leaves_cleanly_after_its_last_lock_holder() {
     let _watchdog = Watchdog::minutes("leaving with locks", 5);
     let Some(mut nodes) = Mounts::new("locks-leave", 2) else { return };
     std::fs::write(nodes.dir(0).join("file"), "x").unwrap();
     for _ in 0..need::amount(5, 50) {
-        let leaves = nodes.mounts.remove(1);
-        let file = File::options().write(true).open(leaves.path("file")).unwrap();
+        let leaving = nodes.mounts.remove(1);
+        let file = File::options().write(true).open(leaving.path("file")).unwrap();
         fcntl_lock(&file, FlockOperation::LockExclusive).unwrap();
-        run("umount", ["-l".as_ref(), leaves.dir()]).ok();
+        run("umount", ["-l".as_ref(), leaving.dir()]).ok();
         fcntl_lock(&file, FlockOperation::Unlock).unwrap();
         drop(file);
-        assert_eq!(leaves.wait_for_end().0, Some(0));
+        assert_eq!(leaving.wait_for_end().0, Some(0));
         nodes.mounts.push(nodes.mount(1));
     }
     let log = nodes.mounts[0].log();

@@ -25,7 +25,7 @@ fn script(name: &str) -> PathBuf {
 }
 
 /// Runs the script `name` on volumes of several kinds and on ext4, asserts equal output, and returns it.
-fn compared(name: &str) -> String {
+fn compare_with_ext4(name: &str) -> String {
     needs();
     let scratch = Scratch::new(name);
     let mut all = String::new();
@@ -40,7 +40,7 @@ fn compared(name: &str) -> String {
         all = same_on_ext4(name, mount.dir(), ext4.dir(), "python3 -B \"$1\"", &args);
         bash("rmdir \"$1\" \"$2\"", [mount.dir().join(name), ext4.dir().join(name)]).ok();
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
         std::fs::remove_file(image).unwrap();
     }
     all
@@ -82,24 +82,24 @@ assert came, "no signal came in time: this shows nothing"
 }
 
 #[test]
-fn fallocate_does_what_it_does_on_ext4() {
-    let _watchdog = Watchdog::minutes("fallocate_does_what_it_does_on_ext4", 20);
-    let said = compared("allocate");
-    assert!(said.lines().count() > 900 && said.contains("# privileges"), "{said}");
+fn fallocate_matches_ext4() {
+    let _watchdog = Watchdog::minutes("fallocate_matches_ext4", 20);
+    let output = compare_with_ext4("allocate");
+    assert!(output.lines().count() > 900 && output.contains("# privileges"), "{output}");
 }
 
 #[test]
-fn copy_file_range_does_what_it_does_on_ext4() {
-    let _watchdog = Watchdog::minutes("copy_file_range_does_what_it_does_on_ext4", 20);
-    let said = compared("copy");
-    assert!(said.lines().count() > 250 && said.contains("# many"), "{said}");
+fn copy_file_range_matches_ext4() {
+    let _watchdog = Watchdog::minutes("copy_file_range_matches_ext4", 20);
+    let output = compare_with_ext4("copy");
+    assert!(output.lines().count() > 250 && output.contains("# many"), "{output}");
 }
 
 /// ext4 supports collapsing and inserting ranges, but GFS2 does not.
 #[test]
-fn ranges_are_neither_taken_out_nor_put_in() {
+fn collapse_and_insert_range_are_not_supported() {
     needs();
-    let _watchdog = Watchdog::minutes("ranges_are_neither_taken_out_nor_put_in", 5);
+    let _watchdog = Watchdog::minutes("collapse_and_insert_range_are_not_supported", 5);
     let scratch = Scratch::new("collapse");
     let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);
     let mount = Mount::new(&volume, &scratch.path("mnt"), "single");
@@ -109,5 +109,5 @@ fn ranges_are_neither_taken_out_nor_put_in() {
         assert!(refused.stderr.contains("not supported"), "{}", refused.stderr);
     }
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }

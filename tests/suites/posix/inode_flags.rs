@@ -24,14 +24,14 @@ fn small(scratch: &Scratch) -> Volume {
 /// The letters that lsattr prints, without the dashes of unset flags.
 #[track_caller]
 fn letters(path: &Path) -> String {
-    let said = run("lsattr", ["-d".as_ref(), path.as_os_str()]).ok().stdout;
-    said.split(' ').next().unwrap().replace('-', "")
+    let output = run("lsattr", ["-d".as_ref(), path.as_os_str()]).ok().stdout;
+    output.split(' ').next().unwrap().replace('-', "")
 }
 
 #[test]
-fn what_flags_forbid_is_what_ext4_forbids() {
+fn flags_forbid_the_same_operations_as_on_ext4() {
     needs();
-    let _watchdog = Watchdog::minutes("what_flags_forbid_is_what_ext4_forbids", 20);
+    let _watchdog = Watchdog::minutes("flags_forbid_the_same_operations_as_on_ext4", 20);
     let scratch = Scratch::new("flags");
     let ext4 = Ext4::new(&scratch);
     let script = need::repository().join("tests/suites/posix/inode_flags/flags.py");
@@ -42,13 +42,13 @@ fn what_flags_forbid_is_what_ext4_forbids() {
             std::fs::set_permissions(base, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         }
         let line = "chmod 777 .; python3 -B \"$1\"";
-        let said = same_on_ext4("flags", mount.dir(), ext4.dir(), line, &[&script]);
+        let output = same_on_ext4("flags", mount.dir(), ext4.dir(), line, &[&script]);
         for line in ["with-i write f EPERM", "with-a append f ok", "with-a unlink in d EPERM", "read with A True"] {
-            assert!(said.lines().any(|found| found == line), "{line} is missing in\n{said}");
+            assert!(output.lines().any(|found| found == line), "{line} is missing in\n{output}");
         }
         bash("rmdir \"$1/flags\" \"$2/flags\"", [mount.dir(), ext4.dir()]).ok();
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
         std::fs::remove_file(volume.image()).unwrap();
     }
 }
@@ -74,7 +74,7 @@ fn chattr_and_lsattr_work_and_flags_stay() {
     check(&dir);
     for round in 0..2 {
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
         mount = Mount::new(&volume, &dir, if round == 0 { "single" } else { "single,transport=fuser" });
         check(&dir);
     }
@@ -88,7 +88,7 @@ fn chattr_and_lsattr_work_and_flags_stay() {
     bash("cd \"$1\"; chattr -i i; chattr -a a; rm i a; chattr -jSA f; cat f d/sub/g", [&dir]).ok();
     assert_eq!(letters(&dir.join("f")), "");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 /// The kernel does not know that the file is append-only, so the daemon has to refuse overwrites.
@@ -111,8 +111,8 @@ try: view.flush(); print("flushed")
 except OSError: print("refused")
 END
 echo more >> log"#;
-    let said = bash(script, [mount.dir()]).ok();
-    assert_eq!(said.stdout, "refused\nrefused\n");
+    let output = bash(script, [mount.dir()]).ok();
+    assert_eq!(output.stdout, "refused\nrefused\n");
     let content = bash(
         "cd \"$1\"; python3 -c 'import os; fd = os.open(\"log\", 0); os.posix_fadvise(fd, 0, 0, 4); print(os.read(fd, 99))'",
         [mount.dir()],
@@ -120,14 +120,14 @@ echo more >> log"#;
     assert_eq!(content.ok().stdout.trim(), r"b'0123456789\nmore\n'");
     bash("chattr -a \"$1/log\"", [mount.dir()]).ok();
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 /// Changes under the `S` flag survive SIGKILL of the daemon.
 #[test]
-fn what_is_synchronous_survives_the_daemon() {
+fn changes_under_the_sync_flag_survive_a_kill() {
     needs();
-    let _watchdog = Watchdog::minutes("what_is_synchronous_survives_the_daemon", 5);
+    let _watchdog = Watchdog::minutes("changes_under_the_sync_flag_survive_a_kill", 5);
     let scratch = Scratch::new("chattr-sync");
     let volume = small(&scratch);
     let dir = scratch.path("mnt");
@@ -139,13 +139,13 @@ fn what_is_synchronous_survives_the_daemon() {
     let found = bash("cd \"$1\"; cat f; ls d", [&dir]).ok();
     assert_eq!(found.stdout, "content\nlink\nnew\nsub\n");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn the_label_is_read_and_set_by_who_may() {
+fn the_label_ioctls_work_and_only_root_can_set_the_label() {
     needs();
-    let _watchdog = Watchdog::minutes("the_label_is_read_and_set_by_who_may", 5);
+    let _watchdog = Watchdog::minutes("the_label_ioctls_work_and_only_root_can_set_the_label", 5);
     let scratch = Scratch::new("label");
     let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M", "-L", "first"]);
     let dir = scratch.path("mnt");
@@ -170,7 +170,7 @@ print(fcntl.ioctl(fd, 0x81009431, bytes(256)).rstrip(b"\0").decode())"#;
     );
     assert_eq!(user.ok().stdout.trim(), "Operation not permitted\nsecond");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
     let shown = run("blkid", ["-p".as_ref(), "-s".as_ref(), "LABEL".as_ref(), volume.image().as_os_str()]).ok();
     assert!(shown.stdout.contains("LABEL=\"second\""), "{}", shown.stdout);
     let mount = Mount::new(&volume, &dir, "single");
@@ -184,5 +184,5 @@ print(fcntl.ioctl(fd, 0x81009431, bytes(256)).rstrip(b"\0").decode())"#;
     let mount = Mount::new(&volume, &dir, "single");
     assert_eq!(call(&["mine"]), "Operation not supported\ncluster:name");
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }

@@ -26,7 +26,7 @@ fn tmpfile(dir: &Path, more: OFlags) -> File {
     rustix::fs::open(dir, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC | more, Mode::from(0o640)).unwrap().into()
 }
 
-fn name(file: &File, path: &Path) -> Result<(), Errno> {
+fn link_as(file: &File, path: &Path) -> Result<(), Errno> {
     rustix::fs::linkat(CWD, format!("/proc/self/fd/{}", file.as_raw_fd()), CWD, path, AtFlags::SYMLINK_FOLLOW)
 }
 
@@ -50,17 +50,17 @@ fn a_tmpfile_can_be_named_once_and_is_freed_otherwise() {
     let mut named = tmpfile(&dir, OFlags::empty());
     named.write_all(b"content").unwrap();
     assert_eq!((named.metadata().unwrap().nlink(), fs::read_dir(&other).unwrap().count()), (0, 0));
-    name(&named, &dir.join("named")).unwrap();
+    link_as(&named, &dir.join("named")).unwrap();
     assert_eq!(fs::read(other.join("named")).unwrap(), b"content");
     assert_eq!(fs::metadata(other.join("named")).unwrap().mode() & 0o777, 0o640);
     fs::remove_file(other.join("named")).unwrap();
-    assert_eq!(name(&named, &dir.join("again")), Err(Errno::NOENT), "a file that lost its name stays unlinked");
-    assert_eq!(name(&tmpfile(&dir, OFlags::EXCL), &dir.join("never")), Err(Errno::NOENT));
+    assert_eq!(link_as(&named, &dir.join("again")), Err(Errno::NOENT), "a file that lost its name stays unlinked");
+    assert_eq!(link_as(&tmpfile(&dir, OFlags::EXCL), &dir.join("never")), Err(Errno::NOENT));
     drop(named);
 
     let (mut kept, mut orphan) = (tmpfile(&dir, OFlags::empty()), tmpfile(&dir, OFlags::empty()));
     kept.write_all(b"kept").unwrap();
-    name(&kept, &dir.join("kept")).unwrap();
+    link_as(&kept, &dir.join("kept")).unwrap();
     let before = free_blocks(&other);
     orphan.write_all(&vec![1; 8 << 20]).unwrap();
     kept.sync_all().and_then(|()| orphan.sync_all()).unwrap();
@@ -153,13 +153,13 @@ fn an_idmapped_mount_maps_owners_and_their_rights() {
     mount_idmapped(&nodes.dir(0), &mapped).unwrap();
     let owns = as_user(101_000, &mapped, "echo x >f; chmod 4766 f; touch -d 2001-01-01 f; setfacl -m u:101002:r f");
     let created_for = fs::metadata(&there).map(|file| (file.uid(), file.gid())).ok();
-    let stranger = (as_user(101_001, &mapped, "chmod 777 f"), as_user(101_001, &mapped, "echo y >>f"));
+    let other_user = (as_user(101_001, &mapped, "chmod 777 f"), as_user(101_001, &mapped, "echo y >>f"));
     let setuid = fs::metadata(&there).map(|file| file.mode() & 0o4000).ok();
     chown(&there, Some(1001), Some(1001)).ok();
     let after_chown = (as_user(101_001, &mapped, "chmod 600 f"), as_user(101_000, &mapped, "chmod 666 f"));
     run("umount", [&mapped]).ok();
     assert_eq!((owns, created_for), (true, Some((1000, 1000))));
-    assert_eq!((stranger, setuid), ((false, true), Some(0)), "another user may write, which clears setuid");
+    assert_eq!((other_user, setuid), ((false, true), Some(0)), "another user may write, which clears setuid");
     assert_eq!(after_chown, (true, false), "only the owner that another node has set may chmod");
     nodes.end();
 }

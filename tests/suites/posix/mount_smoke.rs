@@ -83,8 +83,8 @@ fn copy_of_a_tree(site: &Site, sources: &[PathBuf], check: impl Fn()) {
     for source in sources {
         let target = dir.join(source.strip_prefix("/").unwrap());
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-        let said = run("cp", ["-a".as_ref(), source.as_os_str(), target.as_os_str()]);
-        assert!(said.status == 0, "cp -a {}: {}", source.display(), said.text());
+        let outcome = run("cp", ["-a".as_ref(), source.as_os_str(), target.as_os_str()]);
+        assert!(outcome.status == 0, "cp -a {}: {}", source.display(), outcome.text());
     }
     let pairs = || sources.iter().map(|source| (source, dir.join(source.strip_prefix("/").unwrap())));
     for (source, target) in pairs() {
@@ -94,8 +94,9 @@ fn copy_of_a_tree(site: &Site, sources: &[PathBuf], check: impl Fn()) {
     check();
     let mount = site.mount();
     for (source, target) in pairs() {
-        let said = bash("rsync -aHAXn --checksum --delete --itemize-changes \"$1/\" \"$2/\"", [source, &target]).ok();
-        assert!(said.stdout.trim().is_empty(), "rsync sees differences:\n{}", said.stdout);
+        let outcome =
+            bash("rsync -aHAXn --checksum --delete --itemize-changes \"$1/\" \"$2/\"", [source, &target]).ok();
+        assert!(outcome.stdout.trim().is_empty(), "rsync sees differences:\n{}", outcome.stdout);
     }
     site.umount_unchecked(mount);
     check();
@@ -136,8 +137,11 @@ fn a_copied_tree_on_fixed_and_dynamic_vhdx() {
             [image.as_os_str(), subformat.as_ref(), size.as_ref()],
         )
         .ok();
-        run(lunfs_tests::volume::called("mkfs.lunfs"), ["-q".as_ref(), "-j".as_ref(), "1".as_ref(), image.as_os_str()])
-            .ok();
+        run(
+            lunfs_tests::volume::binary_named("mkfs.lunfs"),
+            ["-q".as_ref(), "-j".as_ref(), "1".as_ref(), image.as_os_str()],
+        )
+        .ok();
         let volume = Volume::existing(image.clone());
         copy_of_a_tree(&Site::new(Mode::Single, &volume, &scratch), &fewer_sources(), || {
             // `fsck.gfs2` reads only raw images. `qemu-img` converts the file, and so also checks the VHDX

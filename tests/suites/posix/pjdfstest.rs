@@ -52,8 +52,8 @@ umount mnt
 "#;
 
 /// Parses the lines `module::test   ok` into a result for each test.
-fn results(said: &str) -> BTreeMap<&str, &str> {
-    let results = said.lines().filter_map(|line| {
+fn results(output: &str) -> BTreeMap<&str, &str> {
+    let results = output.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         let (name, result) = (words.next()?, words.next()?);
         (name.contains("::") && ["ok", "FAILED", "skipped"].contains(&result)).then_some((name, result))
@@ -62,13 +62,13 @@ fn results(said: &str) -> BTreeMap<&str, &str> {
 }
 
 #[track_caller]
-fn compare(scratch: &Scratch, what: &str, said: &Outcome) -> usize {
+fn compare(scratch: &Scratch, what: &str, outcome: &Outcome) -> usize {
     let mut done = 0;
     for config in ["plain", "remount"] {
         let [ext4, lunfs] =
             ["ext4", "mnt"].map(|fs| std::fs::read_to_string(scratch.path(&format!("{fs}.{config}"))).unwrap());
         let (theirs, ours) = (results(&ext4), results(&lunfs));
-        assert!(theirs.keys().eq(ours.keys()) && !ours.is_empty(), "{what}: other tests were run\n{}", said.text());
+        assert!(theirs.keys().eq(ours.keys()) && !ours.is_empty(), "{what}: other tests were run\n{}", outcome.text());
         for (name, result) in ours {
             let excused = SKIPPED.iter().any(|(skipped, _)| *skipped == name) && result == "skipped";
             assert!(
@@ -92,8 +92,8 @@ fn conforms(mkfs: &str, options: &str) {
     for (name, remount) in [("plain", "false"), ("remount", "true")] {
         std::fs::write(scratch.path(&format!("{name}.toml")), CONFIG.replace("REMOUNT", remount)).unwrap();
     }
-    let said = in_a_copy_of_the_system(&scratch, &SCRIPT.replace("MKFS", mkfs).replace("OPTIONS", options)).ok();
-    let done = compare(&scratch, &what, &said);
+    let outcome = in_a_copy_of_the_system(&scratch, &SCRIPT.replace("MKFS", mkfs).replace("OPTIONS", options)).ok();
+    let done = compare(&scratch, &what, &outcome);
     // 384 without remounts, 13 with them.
     assert!(done >= 397, "{what}: only {done} tests passed");
     assert_fsck_clean(&scratch.path("volume.img"));
@@ -101,7 +101,7 @@ fn conforms(mkfs: &str, options: &str) {
 }
 
 #[test]
-fn what_ext4_does_lunfs_does() {
+fn a_default_mount_matches_ext4() {
     conforms("", "defaults");
 }
 

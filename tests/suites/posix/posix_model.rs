@@ -55,14 +55,14 @@ fn surface() -> Surface {
 
 /// The number of calls that failed with EACCES (`access`) and with EPERM (`owner`).
 #[derive(Debug, Default)]
-struct Refused {
+struct RefusalCounts {
     access: u64,
     owner: u64,
 }
 
 /// Runs `steps` in a new directory, and describes the first difference from the model. `dirs` are the mounts of one
 /// volume.
-fn differs(dirs: &[PathBuf], steps: &[Step], refused: &mut Refused) -> Option<String> {
+fn find_difference(dirs: &[PathBuf], steps: &[Step], refused: &mut RefusalCounts) -> Option<String> {
     let root = dirs[0].join("w");
     std::fs::create_dir(&root).unwrap();
     std::fs::set_permissions(&root, PermissionsExt::from_mode(MODE)).unwrap();
@@ -83,29 +83,29 @@ fn differs(dirs: &[PathBuf], steps: &[Step], refused: &mut Refused) -> Option<St
             break;
         }
     }
-    let difference = difference.or_else(|| runners.iter_mut().find_map(|runner| tree_differs(runner, &tree)));
-    runners[0].release();
+    let difference = difference.or_else(|| runners.iter_mut().find_map(|runner| find_tree_difference(runner, &tree)));
+    runners[0].clear_protective_flags();
     drop(runners);
     std::fs::remove_dir_all(&root).unwrap();
     difference
 }
 
-fn tree_differs(runner: &mut Runner, tree: &Tree) -> Option<String> {
+fn find_tree_difference(runner: &mut Runner, tree: &Tree) -> Option<String> {
     let mut names = tree.names();
     names.push((Path::default(), tree::ROOT));
     for (path, id) in names {
         let inode = tree.inode(id);
-        let look = match runner.look(&path) {
-            Ok(look) => look,
+        let state = match runner.inspect(&path) {
+            Ok(state) => state,
             Err(errno) => return Some(format!("at the end, {path}: {errno}")),
         };
-        if !same_stat(&inode.stat(), &look.stat) {
-            return Some(format!("at the end, {path} is {:?} instead of {:?}", look.stat, inode.stat()));
+        if !same_stat(&inode.stat(), &state.stat) {
+            return Some(format!("at the end, {path} is {:?} instead of {:?}", state.stat, inode.stat()));
         }
-        if inode.flags != look.flags {
-            return Some(format!("at the end, {path} has the flags {} instead of {}", look.flags, inode.flags));
+        if inode.flags != state.flags {
+            return Some(format!("at the end, {path} has the flags {} instead of {}", state.flags, inode.flags));
         }
-        if *inode.content != look.content {
+        if *inode.content != state.content {
             return Some(format!("at the end, {path} has other content"));
         }
         let user = inode.xattrs.iter().map(|(name, value)| (format!("user.{name}"), value.to_vec()));
@@ -115,8 +115,8 @@ fn tree_differs(runner: &mut Runner, tree: &Tree) -> Option<String> {
             .filter_map(|(name, list)| Some((format!("system.posix_acl_{name}"), list.as_ref()?.to_bytes())));
         let mut attributes: Vec<_> = user.chain(lists).collect();
         attributes.sort_unstable();
-        if attributes != look.attributes {
-            return Some(format!("at the end, {path} has attributes {:?} instead of {attributes:?}", look.attributes));
+        if attributes != state.attributes {
+            return Some(format!("at the end, {path} has attributes {:?} instead of {attributes:?}", state.attributes));
         }
         if inode.kind == Kind::Directory {
             let listed = runner.run(&Step { user: 0, op: posix_model::op::Op::List { path: path.clone() } });
@@ -129,12 +129,12 @@ fn tree_differs(runner: &mut Runner, tree: &Tree) -> Option<String> {
     None
 }
 
-fn check(dirs: &[PathBuf], seed: u64, refused: &mut Refused) {
+fn check(dirs: &[PathBuf], seed: u64, refused: &mut RefusalCounts) {
     let mut tree = Tree::new(surface(), MODE);
     let steps = Generator::new(profile(), Rng::new(seed)).steps(&mut tree, STEPS);
-    let Some(reason) = differs(dirs, &steps, refused) else { return };
-    let short = shrink(steps, 300, |steps| differs(dirs, steps, refused).is_some());
-    let reason_now = differs(dirs, &short, refused).unwrap_or_default();
+    let Some(reason) = find_difference(dirs, &steps, refused) else { return };
+    let short = shrink(steps, 300, |steps| find_difference(dirs, steps, refused).is_some());
+    let reason_now = find_difference(dirs, &short, refused).unwrap_or_default();
     panic!(
         "{reason}\nshortened to {} steps: {reason_now}\n{}repeat: LUNFS_SEED={seed} LUNFS_MOUNT_SEQUENCES=1 tests/run \
          posix_model",
@@ -144,14 +144,14 @@ fn check(dirs: &[PathBuf], seed: u64, refused: &mut Refused) {
 }
 
 /// Runs the sequences on `mounts`, which share one volume.
-fn play(mounts: &[Mount], sequences: u64) {
+fn run_sequences(mounts: &[Mount], sequences: u64) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let first = lunfs_tests::rng::seed();
     // Several nodes are slower.
-    let asked = number("LUNFS_MOUNT_SEQUENCES").map(|sequences| sequences.div_ceil(mounts.len().pow(3) as u64));
-    let sequences = asked.unwrap_or(sequences);
+    let requested = number("LUNFS_MOUNT_SEQUENCES").map(|sequences| sequences.div_ceil(mounts.len().pow(3) as u64));
+    let sequences = requested.unwrap_or(sequences);
     let dirs: Vec<PathBuf> = mounts.iter().map(|mount| mount.dir().to_owned()).collect();
-    let mut refused = Refused::default();
+    let mut refused = RefusalCounts::default();
     for seed in first..first + sequences {
         let _step = step(&format!("sequence {seed}"));
         check(&dirs, seed, &mut refused);
@@ -161,21 +161,21 @@ fn play(mounts: &[Mount], sequences: u64) {
 }
 
 #[test]
-fn a_mount_answers_as_the_model_does() {
+fn a_mount_matches_the_model() {
     need::root_and_fuse();
     let _watchdog = Watchdog::minutes("posix_model", need::amount(15, 600));
     let scratch = Scratch::new("posix-model");
     let extra: &[&str] = if kind() == Filesystem::Lunfs { &["-j", "1"] } else { &[] };
     let volume = Volume::make(scratch.path("volume.img"), "256M", extra);
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single");
-    play(std::slice::from_ref(&mount), need::amounts(30, 150, 20_000));
+    run_sequences(std::slice::from_ref(&mount), need::amounts(30, 150, 20_000));
     mount.umount();
     volume.assert_clean();
 }
 
 /// Each step runs on one of three mounts of a volume, as if they were three machines.
 #[test]
-fn three_nodes_answer_like_one() {
+fn three_nodes_match_the_model() {
     need::root_and_fuse();
     if kind() != Filesystem::Lunfs {
         return println!("only lunfs has several nodes");
@@ -185,7 +185,7 @@ fn three_nodes_answer_like_one() {
     let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "3", "-J", "8"]);
     let mount = |name| Mount::foreground(&volume, &scratch.path(name), &format!("node={name}"));
     let mounts = ["one", "two", "three"].map(mount);
-    play(&mounts, need::amounts(4, 20, 5000));
+    run_sequences(&mounts, need::amounts(4, 20, 5000));
     mounts.into_iter().for_each(Mount::umount);
     volume.assert_clean();
 }

@@ -12,10 +12,10 @@ use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
 
 #[test]
-fn privileges_go_when_they_go_on_ext4() {
+fn privileges_are_cleared_as_on_ext4() {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "mkfs.ext4", "python3", "setpriv", "setcap"]);
-    let _watchdog = Watchdog::minutes("privileges_go_when_they_go_on_ext4", 10);
+    let _watchdog = Watchdog::minutes("privileges_are_cleared_as_on_ext4", 10);
     let scratch = Scratch::new("privileges");
     let ext4 = Ext4::new(&scratch);
     let script = need::repository().join("tests/suites/posix/privileges/privileges.py");
@@ -27,7 +27,7 @@ fn privileges_go_when_they_go_on_ext4() {
             std::fs::set_permissions(base, Permissions::from_mode(0o755)).unwrap();
         }
         let line = "chmod 777 .; python3 -B \"$1\"";
-        let said = same_on_ext4("privileges", mount.dir(), ext4.dir(), line, &[&script]);
+        let output = same_on_ext4("privileges", mount.dir(), ext4.dir(), line, &[&script]);
         for line in [
             "4777 user write: ok 777",
             "4777 root write: ok 4777",
@@ -35,11 +35,11 @@ fn privileges_go_when_they_go_on_ext4() {
             "after 1000 1000",
             "user write ok False",
         ] {
-            assert!(said.lines().any(|found| found == line), "{line} is missing in\n{said}");
+            assert!(output.lines().any(|found| found == line), "{line} is missing in\n{output}");
         }
         lunfs_tests::command::bash("rm -r \"$1/privileges\" \"$2/privileges\"", [mount.dir(), ext4.dir()]).ok();
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
         std::fs::remove_file(volume.image()).unwrap();
     }
 }

@@ -25,7 +25,7 @@ fn sources(suite: &str) -> Vec<PathBuf> {
     own.chain(inside.map(|entry| entry.path())).filter(|path| path.is_file()).collect()
 }
 
-fn is_there(suite: &str, test: &str) -> bool {
+fn test_exists(suite: &str, test: &str) -> bool {
     let has = |path: &PathBuf| {
         let source = std::fs::read_to_string(path).unwrap();
         let source = source.replace("\nasync fn ", "\nfn ");
@@ -37,16 +37,14 @@ fn is_there(suite: &str, test: &str) -> bool {
 }
 
 #[test]
-fn every_promise_names_a_test_that_is_there() {
-    assert!(
-        !is_there("kill", "what_nobody_wrote") && !is_there("nowhere", "what_fsync_acknowledged_survives_every_kill")
-    );
+fn every_guarantee_names_an_existing_test() {
+    assert!(!test_exists("kill", "what_nobody_wrote") && !test_exists("nowhere", "fsynced_data_survives_every_kill"));
     let page = std::fs::read_to_string(need::repository().join("docs/semantics.md")).unwrap();
     let mut named = 0;
     for quoted in page.split('`').skip(1).step_by(2) {
         let Some((suite, test)) = quoted.split_once(": ") else { continue };
         if test.contains('_') {
-            assert!(is_there(suite, test), "docs/semantics.md names {quoted}, which is not there");
+            assert!(test_exists(suite, test), "docs/semantics.md names {quoted}, which is not there");
             named += 1;
         }
     }
@@ -68,7 +66,7 @@ fn on_a_volume(name: &'static str, mode: Mode, options: &str, act: impl Fn(&Path
     let mount = site.mount_with(options);
     act(mount.dir());
     site.umount_unchecked(mount);
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
@@ -85,11 +83,11 @@ fn an_inode_keeps_its_number_over_renames_and_remounts() {
     let mount = Mount::new(&volume, &dir, "single");
     assert_eq!(bash("cd \"$1\"; stat -c %i . d d/e/g", [&dir]).ok().stdout, made);
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn lines_that_several_processes_append_are_all_there_and_whole() {
+fn concurrent_appends_are_complete_and_not_interleaved() {
     const SCRIPT: &str = r#"cd "$1"; python3 - <<'END'
 import os
 for writer in range(4):
@@ -113,7 +111,7 @@ END"#;
 }
 
 #[test]
-fn what_is_written_one_way_is_read_every_other_way() {
+fn buffered_mapped_and_direct_io_are_coherent() {
     const SCRIPT: &str = r#"cd "$1"; python3 - <<'END'
 import mmap, os, random
 SIZE, BLOCK = 1 << 20, 4096
@@ -152,7 +150,7 @@ END"#;
 /// Tests POSIX, OFD and flock(2) locks with one active node. A lock excludes other owners, a waiter can be killed, and
 /// the locks of a process end with it.
 #[test]
-fn locks_keep_others_out_on_one_node() {
+fn locks_exclude_other_owners_on_one_node() {
     const SCRIPT: &str = r#"cd "$1"; python3 - <<'END'
 import errno, fcntl, os, signal, struct, subprocess, sys
 F_OFD_SETLK, F_OFD_SETLKW = 37, 38
@@ -212,7 +210,7 @@ END"#;
 }
 
 #[test]
-fn limits_are_where_they_are_said_to_be() {
+fn limits_match_the_documentation() {
     on_a_volume("limits-said", Mode::usual(), "", |dir| {
         let errno = |result: std::io::Result<()>| result.err().and_then(|error| error.raw_os_error());
         let name = |length: usize| dir.join("n".repeat(length));

@@ -38,7 +38,7 @@ fn script(name: &str) -> PathBuf {
 }
 
 #[test]
-fn what_is_allowed_is_what_ext4_allows() {
+fn errors_match_ext4_on_a_default_mount() {
     errors_match_ext4(Mode::usual());
 }
 
@@ -49,7 +49,7 @@ fn errors_match_ext4_in_single_node_mode() {
 
 fn errors_match_ext4(mode: Mode) {
     needs();
-    let _watchdog = Watchdog::minutes("what_is_allowed_is_what_ext4_allows", 10);
+    let _watchdog = Watchdog::minutes("errors_match_ext4_on_a_default_mount", 10);
     let scratch = Scratch::new("xattr-errors");
     let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "2", "-J", "8M"]);
     let site = Site::new(mode, &volume, &scratch);
@@ -61,14 +61,14 @@ fn errors_match_ext4(mode: Mode) {
         std::fs::set_permissions(base, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     }
     let root = "python3 \"$1\" make; python3 \"$1\" try";
-    let said = same_on_ext4("root", &dir, ext4.dir(), root, &[&errors]);
+    let output = same_on_ext4("root", &dir, ext4.dir(), root, &[&errors]);
     for line in ["set file trusted.a None", "set fifo user.a EPERM", "set file system.a ENOTSUP", "too long E2BIG"] {
-        assert!(said.lines().any(|found| found == line), "{line} is missing in\n{said}");
+        assert!(output.lines().any(|found| found == line), "{line} is missing in\n{output}");
     }
     let user = "python3 \"$1\" make; setpriv --reuid=1000 --regid=1000 --clear-groups -- python3 - try < \"$1\"";
-    let said = same_on_ext4("user", &dir, ext4.dir(), user, &[&errors]);
+    let output = same_on_ext4("user", &dir, ext4.dir(), user, &[&errors]);
     for line in ["set file trusted.a EPERM", "set foreign user.a EACCES", "list file ['user.old']"] {
-        assert!(said.lines().any(|found| found == line), "{line} is missing in\n{said}");
+        assert!(output.lines().any(|found| found == line), "{line} is missing in\n{output}");
     }
     drop(ext4);
     site.umount(mount);
@@ -87,9 +87,9 @@ fn access_control_lists_are_those_of_ext4() {
     for base in [scratch.dir(), dir.as_path(), ext4.dir()] {
         std::fs::set_permissions(base, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     }
-    let said = same_on_ext4("lists", &dir, ext4.dir(), ". \"$1\"", &[&script("lists.sh")]);
-    assert!(said.contains("user:1001:rwx"), "lists were set:\n{said}");
-    assert!(said.contains("1000 true > c:  -rwxr-xr-x"), "writing takes capabilities away");
+    let output = same_on_ext4("lists", &dir, ext4.dir(), ". \"$1\"", &[&script("lists.sh")]);
+    assert!(output.contains("user:1001:rwx"), "lists were set:\n{output}");
+    assert!(output.contains("1000 true > c:  -rwxr-xr-x"), "writing takes capabilities away");
     drop(ext4);
     let list = |dir: &Path| bash("cd \"$1\"; getfacl -n -R -P .; getfattr -R -h -d -m - .", [dir]).ok().stdout;
     let before = list(&dir);
@@ -180,9 +180,9 @@ fn a_volume_of_the_older_format_has_no_trusted_attributes() {
     let volume = Volume::existing(image);
     let dir = scratch.path("mnt");
     let mount = Mount::new(&volume, &dir, "single");
-    let said =
+    let output =
         bash("cd \"$1\"; touch f; setfattr -n user.a -v b f; setfattr -n trusted.a -v b f", [&dir]).status_is(&[1]);
-    assert!(said.stderr.contains("Operation not supported"), "{}", said.stderr);
+    assert!(output.stderr.contains("Operation not supported"), "{}", output.stderr);
     mount.umount();
     volume.assert_clean();
 }

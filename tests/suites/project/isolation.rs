@@ -22,9 +22,9 @@ fn a_failed_test_leaves_no_file_device_mode_or_process_and_sees_no_port() {
     let script = r#"touch /run/left /dev/shm/left; chmod 666 /dev/fuse
         if : <"/dev/tcp/127.0.0.1/$0"; then exit 0; fi
         setsid sleep 600 & echo $!; exit 3"#;
-    let said =
+    let outcome =
         run(isolate, ["bash", "-ec", script, &listener.local_addr().unwrap().port().to_string()]).status_is(&[1]);
-    assert_eq!(process_state(said.stdout.trim().parse().unwrap()), None);
+    assert_eq!(process_state(outcome.stdout.trim().parse().unwrap()), None);
     assert!(!Path::new("/run/left").exists() && !Path::new("/dev/shm/left").exists());
     assert_eq!(run("stat", ["-c%a", "/dev/fuse"]).ok().stdout, "600\n");
 }

@@ -19,7 +19,7 @@ use lunfs_tests::volume::LoopDevice;
 use lunfs_tests::watchdog::Watchdog;
 
 /// The timeout of a step, sized for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 const PORT: u16 = 7000;
 
 fn image(scratch: &Scratch) -> PathBuf {
@@ -91,17 +91,17 @@ fn listen(node: &Node) -> TcpListener {
 
 /// Opens a connection, and returns the client's end and the server's.
 fn connect(from: &Node, to: &Node, listener: &TcpListener) -> (TcpStream, TcpStream) {
-    let caller = from.inside(|| TcpStream::connect_timeout(&(to.address(), PORT).into(), PATIENCE)).unwrap();
+    let caller = from.inside(|| TcpStream::connect_timeout(&(to.address(), PORT).into(), WAIT_MAX)).unwrap();
     let (called, address) = listener.accept().unwrap();
     assert_eq!(address.ip(), from.address(), "each host has its own address");
     for end in [&caller, &called] {
         end.set_nodelay(true).unwrap();
-        end.set_read_timeout(Some(PATIENCE)).unwrap();
+        end.set_read_timeout(Some(WAIT_MAX)).unwrap();
     }
     (caller, called)
 }
 
-fn arrives(mut from: &TcpStream, mut to: &TcpStream, byte: u8) {
+fn assert_arrives(mut from: &TcpStream, mut to: &TcpStream, byte: u8) {
     from.write_all(&[byte]).unwrap();
     let mut got = [0];
     to.read_exact(&mut got).unwrap();
@@ -120,8 +120,8 @@ fn hosts_reach_each_other_except_where_it_is_cut() {
     for from in 0..5 {
         for to in 0..5 {
             let (caller, called) = connect(&nodes[from], &nodes[to], &listeners[to]);
-            arrives(&caller, &called, 1);
-            arrives(&called, &caller, 2);
+            assert_arrives(&caller, &called, 1);
+            assert_arrives(&called, &caller, 2);
         }
     }
 
@@ -129,7 +129,7 @@ fn hosts_reach_each_other_except_where_it_is_cut() {
     let (one, two) = connect(&nodes[1], &nodes[2], &listeners[2]);
     nodes.cut(Cut::OneWay(1, 2));
     (&one).write_all(&[3]).unwrap();
-    arrives(&two, &one, 4);
+    assert_arrives(&two, &one, 4);
     two.set_nonblocking(true).unwrap();
     assert_eq!((&two).read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock, "what was cut has arrived");
     let _others_are_not_cut = connect(&nodes[1], &nodes[3], &listeners[3]);
@@ -140,7 +140,7 @@ fn hosts_reach_each_other_except_where_it_is_cut() {
     assert_eq!(got, [3], "it arrives after the cut");
 
     // A cut drops packets in both directions without an error, and affects no other host.
-    let refuses = |from: usize, to: usize| {
+    let assert_times_out = |from: usize, to: usize| {
         let address = (nodes[to].address(), PORT).into();
         let error =
             nodes[from].inside(|| TcpStream::connect_timeout(&address, Duration::from_millis(200))).unwrap_err();
@@ -149,19 +149,19 @@ fn hosts_reach_each_other_except_where_it_is_cut() {
     nodes.cut(Cut::Node(4));
     nodes.cut(Cut::Link(0, 1));
     for (from, to) in [(4, 0), (3, 4), (0, 1), (1, 0)] {
-        refuses(from, to);
+        assert_times_out(from, to);
     }
     let _others_are_not_cut = connect(&nodes[0], &nodes[2], &listeners[2]);
     nodes.heal(Cut::Node(4));
     let _healed = connect(&nodes[4], &nodes[0], &listeners[0]);
-    refuses(0, 1);
+    assert_times_out(0, 1);
     nodes.heal_all();
     let _healed = connect(&nodes[0], &nodes[1], &listeners[1]);
 }
 
 #[test]
-fn what_one_node_has_written_the_others_read_at_once() {
-    let _watchdog = Watchdog::minutes("what_one_node_has_written_the_others_read_at_once", 10);
+fn a_write_of_one_node_is_visible_to_its_peers_at_once() {
+    let _watchdog = Watchdog::minutes("a_write_of_one_node_is_visible_to_its_peers_at_once", 10);
     let scratch = Scratch::new("turns");
     let image = image(&scratch);
     let nodes = Nodes::new(2, &image);
@@ -186,24 +186,24 @@ fn each_node_has_its_own_faults() {
     let disk = nodes[0].disk();
     let count = |process: &Process| process.lines().len();
     // Waits long enough that the first process could do something that it should not.
-    let other_goes_on = || {
+    let await_other_writes = || {
         let before = count(&other);
         other.wait_until("it has written ten times more", |lines| lines.len() >= before + 10);
         assert!(other.lines().iter().all(|line| line.starts_with("wrote")), "{:?}", other.lines());
     };
-    let goes_on = |process: &Process| {
+    let await_write = |process: &Process| {
         let before = count(process);
         process.wait_until("it writes again", |lines| lines[before..].iter().any(|line| line.starts_with("wrote")));
     };
-    goes_on(&one);
+    await_write(&one);
 
     disk.set_writes(Io::Held);
-    until("a write is held", PATIENCE, || disk.waiting_writes() == 1);
-    let (said, written) = (count(&one), on_disk(&image, 0));
-    other_goes_on();
-    assert_eq!((count(&one), on_disk(&image, 0)), (said, written), "a held write is neither done nor answered");
+    until("a write is held", WAIT_MAX, || disk.waiting_writes() == 1);
+    let (printed, written) = (count(&one), on_disk(&image, 0));
+    await_other_writes();
+    assert_eq!((count(&one), on_disk(&image, 0)), (printed, written), "a held write is neither done nor answered");
     disk.set(Io::Works);
-    goes_on(&one);
+    await_write(&one);
 
     disk.set(Io::Slow(Duration::from_millis(100)));
     one.wait_for("slowly");
@@ -211,61 +211,61 @@ fn each_node_has_its_own_faults() {
     disk.set(Io::Fails);
     let written = on_disk(&image, 0);
     one.wait_for("error 5");
-    other_goes_on();
+    await_other_writes();
     assert_eq!(on_disk(&image, 0), written, "a write that failed was done");
     disk.set(Io::Works);
-    goes_on(&one);
+    await_write(&one);
 
     one.pause();
-    let (said, written) = (count(&one), on_disk(&image, 0));
-    other_goes_on();
-    assert_eq!((count(&one), on_disk(&image, 0)), (said, written), "it is stopped");
+    let (printed, written) = (count(&one), on_disk(&image, 0));
+    await_other_writes();
+    assert_eq!((count(&one), on_disk(&image, 0)), (printed, written), "it is stopped");
     one.resume();
-    goes_on(&one);
+    await_write(&one);
 
     // A write in flight reaches the disk after its process has died and the disk works again. It blocks no other write.
     let mut more = python(&nodes[0], COUNTER, disk.path(), 2);
     disk.set_writes(Io::Held);
-    until("a write of each process is held", PATIENCE, || disk.waiting_writes() == 2);
+    until("a write of each process is held", WAIT_MAX, || disk.waiting_writes() == 2);
     more.kill();
     assert_eq!(disk.waiting_writes(), 1, "that of the other process is still held");
     let written = on_disk(&image, 0);
     one.kill();
     assert_eq!(one.status(), Some(128 + 9));
     disk.set(Io::Works);
-    other_goes_on();
+    await_other_writes();
     assert_eq!(on_disk(&image, 0), written);
-    assert_eq!(disk.land_late_writes(), 2);
+    assert_eq!(disk.apply_late_writes(), 2);
     assert_eq!(on_disk(&image, 0), written + 1);
-    goes_on(&counter(&nodes, 0));
+    await_write(&counter(&nodes, 0));
 }
 
 /// The resources of a run, which must be gone after it.
-struct Traces {
+struct Leftovers {
     folder: PathBuf,
     network: PathBuf,
     pids: Vec<u32>,
 }
 
-impl Traces {
+impl Leftovers {
     /// Creates every kind of leftover at once: a process with a held write, a process in a session of its own, and a
     /// network cut. The caller adds a loop device.
-    fn leave(nodes: &Nodes) -> (Self, Vec<Process>) {
+    fn create(nodes: &Nodes) -> (Self, Vec<Process>) {
         let stuck = counter(nodes, 0);
         stuck.wait_for("wrote");
         nodes[0].disk().set(Io::Held);
-        until("a write is held", PATIENCE, || nodes[0].disk().waiting_writes() == 1);
+        until("a write is held", WAIT_MAX, || nodes[0].disk().waiting_writes() == 1);
         let mut command = Command::new("sh");
         command.args(["-c", "setsid sh -c 'echo hidden $$; exec sleep 3600' & sleep 3600"]);
         let parent = nodes[1].run(command);
         let hidden = parent.wait_for("hidden ").split(' ').next_back().unwrap().parse().unwrap();
         nodes.cut(Cut::Node(1));
-        let traces = Self {
+        let leftovers = Self {
             folder: nodes[0].disk().path().ancestors().nth(2).unwrap().to_owned(),
             network: nodes[1].inside(|| std::fs::read_link("/proc/thread-self/ns/net").unwrap()),
             pids: vec![stuck.pid(), parent.pid(), hidden],
         };
-        (traces, vec![stuck, parent])
+        (leftovers, vec![stuck, parent])
     }
 
     /// Prints the resources, for a test process that is about to be killed.
@@ -287,7 +287,7 @@ impl Traces {
     }
 
     fn assert_gone(&self) {
-        until("all processes are gone", PATIENCE, || {
+        until("all processes are gone", WAIT_MAX, || {
             self.pids.iter().all(|pid| matches!(process_state(*pid), None | Some('Z')))
         });
         assert_eq!(mounts_below(&self.folder), 0, "a mount is left");
@@ -295,7 +295,7 @@ impl Traces {
         let devices = std::fs::read_dir("/sys/block").unwrap().flatten();
         let files = devices.filter_map(|device| std::fs::read_to_string(device.path().join("loop/backing_file")).ok());
         assert_eq!(files.filter(|file| Path::new(file).starts_with(&self.folder)).count(), 0, "a loop device is left");
-        until("nobody is in the network any more", PATIENCE, || {
+        until("nobody is in the network any more", WAIT_MAX, || {
             let entries = std::fs::read_dir("/proc").unwrap().flatten();
             let mut networks = entries.filter_map(|entry| std::fs::read_link(entry.path().join("ns/net")).ok());
             let own = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
@@ -310,49 +310,49 @@ fn nothing_is_left_after_a_panic() {
     let _watchdog = Watchdog::minutes("nothing_is_left_after_a_panic", 10);
     let scratch = Scratch::new("panic");
     let image = image(&scratch);
-    let mut traces = None;
+    let mut leftovers = None;
     let failed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let nodes = Nodes::new(2, &image);
         let _device = LoopDevice::attach(nodes[1].disk().path(), &["--direct-io=on"]);
-        let (left, _processes) = Traces::leave(&nodes);
-        traces = Some(left);
+        let (left, _processes) = Leftovers::create(&nodes);
+        leftovers = Some(left);
         panic!("on purpose, to see what is left");
     }));
     assert!(failed.is_err());
-    traces.expect("it got as far as the panic").assert_gone();
+    leftovers.expect("it got as far as the panic").assert_gone();
 }
 
 #[test]
-fn what_a_killed_run_has_left_is_cleared_by_the_next() {
+fn leftovers_of_a_killed_run_are_cleared_by_the_next() {
     /// Set when this test runs as its own victim. The value is the image to use.
     const VICTIM: &str = "LUNFS_NODES_VICTIM";
-    let _watchdog = Watchdog::minutes("what_a_killed_run_has_left_is_cleared_by_the_next", 10);
+    let _watchdog = Watchdog::minutes("leftovers_of_a_killed_run_are_cleared_by_the_next", 10);
     if let Some(image) = std::env::var_os(VICTIM) {
         let nodes = Nodes::new(2, image.as_ref());
         let _device = LoopDevice::attach(nodes[1].disk().path(), &["--direct-io=on"]);
-        let (traces, _processes) = Traces::leave(&nodes);
-        traces.print();
-        std::thread::sleep(10 * PATIENCE);
+        let (leftovers, _processes) = Leftovers::create(&nodes);
+        leftovers.print();
+        std::thread::sleep(10 * WAIT_MAX);
         return;
     }
     let scratch = Scratch::new("killed");
     let image = image(&scratch);
     let mut victim = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "project::nodes_harness::what_a_killed_run_has_left_is_cleared_by_the_next", "--nocapture"])
+        .args(["--exact", "project::nodes_harness::leftovers_of_a_killed_run_are_cleared_by_the_next", "--nocapture"])
         .env(VICTIM, &image)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let said = reader(victim.stdout.take().unwrap());
-    let mut traces = None;
-    until("the victim is at work", PATIENCE, || {
-        traces = Traces::parse(&said.text());
-        traces.is_some() || said.is_finished()
+    let output = reader(victim.stdout.take().unwrap());
+    let mut leftovers = None;
+    until("the victim is at work", WAIT_MAX, || {
+        leftovers = Leftovers::parse(&output.text());
+        leftovers.is_some() || output.is_finished()
     });
     victim.kill().unwrap();
     victim.wait().unwrap();
-    let traces = traces.expect("the victim gets there");
-    assert!(mounts_below(&traces.folder) > 0, "there is nothing to be cleared");
+    let leftovers = leftovers.expect("the victim gets there");
+    assert!(mounts_below(&leftovers.folder) > 0, "there is nothing to be cleared");
     drop(Nodes::new(1, &image));
-    traces.assert_gone();
+    leftovers.assert_gone();
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use cluster::area::Area;
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::detached::{Detached, daemon_at};
-use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
+use lunfs_tests::load::{Load, Rules, check_recovered, create_skeleton, read_found};
 use lunfs_tests::mount::{Mount, expect_evictions};
 use lunfs_tests::ops::every_operation;
 use lunfs_tests::quota::quota;
@@ -18,7 +18,7 @@ use lunfs_tests::released::{self, fixture, unpack};
 use lunfs_tests::rng::seed;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::site::{Mode, Site};
-use lunfs_tests::volume::{Kind, Volume, called, kind};
+use lunfs_tests::volume::{Kind, Volume, binary_named, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
 use lunfs_tests::{direct, need, tree};
 use node::linux::copies::{Relation, compare};
@@ -44,7 +44,7 @@ fn needs() {
 }
 
 /// Both nodes show exactly the tree of the manifest, and the volume can be emptied and used again.
-fn assert_opens_whole(commit: &str, name: &str, volume: &Volume, scratch: &Scratch, also: impl Fn(&Path)) {
+fn assert_opens_intact(commit: &str, name: &str, volume: &Volume, scratch: &Scratch, also: impl Fn(&Path)) {
     let manifest = unpack(commit, &format!("{name}.manifest"), scratch);
     let site = Site::new(Mode::Shared, volume, scratch);
     let mount = site.mount();
@@ -54,16 +54,16 @@ fn assert_opens_whole(commit: &str, name: &str, volume: &Volume, scratch: &Scrat
         also(dir);
     }
     site.umount(mount);
-    volume.assert_sound();
+    volume.assert_consistent();
 
     let mount = site.mount();
     bash("cd \"$1\"; cp -a one copy; diff -r --no-dereference one/files copy/files; rm -r one two", [site.dir()]).ok();
     site.umount(mount);
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
-fn clean_volumes_of_all_releases_open_whole() {
+fn clean_volumes_of_all_releases_open_intact() {
     released::ALL.into_iter().for_each(assert_clean_volume_opens);
 }
 
@@ -72,8 +72,8 @@ fn assert_clean_volume_opens((commit, _): Release) {
     let _watchdog = Watchdog::minutes("clean released volume", 5);
     let scratch = Scratch::new(&format!("{commit}-clean"));
     let volume = Volume::existing(unpack(commit, "clean.img", &scratch));
-    volume.assert_sound();
-    assert_opens_whole(commit, "clean", &volume, &scratch, |_| ());
+    volume.assert_consistent();
+    assert_opens_intact(commit, "clean", &volume, &scratch, |_| ());
 }
 
 #[test]
@@ -90,8 +90,8 @@ fn assert_crashed_volume_recovers((commit, _): Release) {
     let fsck = run("fsck.gfs2", ["-n".as_ref(), volume.image().as_os_str()]).text();
     assert_eq!(fsck.matches("is dirty").count(), 2, "expected two dirty journals:\n{fsck}");
     // The nodes ran on another machine, so only the operator can confirm that they are dead.
-    bash("\"$1\" evict \"$2\" one two --confirm-dead", [&called("lunfs"), volume.image()]).ok();
-    assert_opens_whole(commit, "crashed", &volume, &scratch, |dir| {
+    bash("\"$1\" evict \"$2\" one two --confirm-dead", [&binary_named("lunfs"), volume.image()]).ok();
+    assert_opens_intact(commit, "crashed", &volume, &scratch, |dir| {
         bash("cd \"$1\"; sha256sum --check --quiet --strict \"$2\"", [dir, &fixture(commit, "crashed.ack")]).ok();
     });
 }
@@ -127,7 +127,7 @@ fn quotas_keys_roster_faults_and_services_of_0_2_0_survive_clean_or_crashed() {
         assert_eq!(json!(roster), json!([["failed", "failed", true, "0.2.0"], ["lossy", "unmounted", false, "0.2.0"]]));
         assert_eq!(status["faults"]["reports"][0]["loss"]["files"][0]["path"], "/lost");
         mount.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
     }
 }
 
@@ -146,7 +146,7 @@ fn heartbeats_of_0_3_0_tell_diverged_copies_apart() {
 }
 
 #[test]
-fn a_reboot_proof_of_0_3_0_fences_its_node_and_listed_orphans_are_freed() {
+fn a_reboot_confirmation_of_0_3_0_fences_its_node_and_listed_orphans_are_freed() {
     needs();
     expect_evictions();
     let _watchdog = Watchdog::minutes("the stored state of 0.3.0", 5);
@@ -159,7 +159,7 @@ fn a_reboot_proof_of_0_3_0_fences_its_node_and_listed_orphans_are_freed() {
         }
         let mount = || Mount::foreground(&volume, &scratch.path("mnt"), "node=new");
         mount().umount();
-        volume.assert_sound();
+        volume.assert_consistent();
         let mount = mount();
         let free_blocks = rustix::fs::statvfs(mount.dir()).unwrap().f_bfree;
         mount.umount();
@@ -224,14 +224,14 @@ fn assert_recovers(victim: Mount, survivor: &Path, name: &str, operations: u64) 
     flock(&held, FlockOperation::LockExclusive).unwrap();
     let seed = seed();
     println!("{name}: repeat with LUNFS_SEED={seed}");
-    let histories = skeleton(&dir, 2);
+    let histories = create_skeleton(&dir, 2);
     let load = Load::start(histories, seed, &dir, u64::MAX);
     load.wait_for(operations);
     load.expect_crash();
     victim.kill();
     assert!(load.counts().1 > 0, "the load never called fsync");
     let mut histories = load.join();
-    adopt(&mut histories, &read_found(&survivor.join(name)), Rules { unsynced_may_be_zero: false });
+    check_recovered(&mut histories, &read_found(&survivor.join(name)), Rules { unsynced_may_be_zero: false });
     let contender = File::open(survivor.join("held")).unwrap();
     until("the lock of the dead node is released", Duration::from_secs(60), || {
         flock(&contender, FlockOperation::NonBlockingLockExclusive).is_ok()
@@ -278,8 +278,12 @@ fn baseline_is_kept_out_only_while_a_directory_quota_exists() {
     let mount_old = || Mount::foreground_of(&old, &volume, &scratch.path("old"), "node=old");
     let mount_new = || Mount::foreground(&volume, &scratch.path("new"), "node=new");
     let assert_refused = |command: &str| {
-        let said = bash(&format!("\"$1\" {command}"), [&old, volume.image(), &scratch.path("old")]);
-        assert!(said.status != 0 && said.text().contains("format version 3; upgrade lunfs"), "{}", said.text());
+        let outcome = bash(&format!("\"$1\" {command}"), [&old, volume.image(), &scratch.path("old")]);
+        assert!(
+            outcome.status != 0 && outcome.text().contains("format version 3; upgrade lunfs"),
+            "{}",
+            outcome.text()
+        );
     };
     let (old_node, new) = (mount_old(), mount_new());
     std::fs::create_dir(new.path("top")).unwrap();
@@ -287,7 +291,7 @@ fn baseline_is_kept_out_only_while_a_directory_quota_exists() {
     assert!(set("1M").status_is(&[1]).stderr.contains("lunfs 0.1.0 on old does not support directory quotas"));
     old_node.umount();
     set("1M").ok();
-    bash("\"$1\" key rotate \"$2\"; \"$1\" key reset \"$2\"", [&called("lunfs"), new.dir()]).ok();
+    bash("\"$1\" key rotate \"$2\"; \"$1\" key reset \"$2\"", [&binary_named("lunfs"), new.dir()]).ok();
     assert_refused(r#"mount "$2" "$3""#);
     set("none").ok();
     mount_old().umount();
@@ -299,7 +303,7 @@ fn baseline_is_kept_out_only_while_a_directory_quota_exists() {
     std::fs::remove_dir(new.path("top")).unwrap();
     new.umount();
     mount_old().umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 /// Runs a release and the current code in one cluster. Each version is killed twice, after `operations` operations.
@@ -335,7 +339,7 @@ fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(
         also(&volume, &scratch);
         first.umount();
         second.umount();
-        volume.assert_sound();
+        volume.assert_consistent();
     }
 }
 
@@ -390,7 +394,7 @@ fn assert_rolling_restart((commit, old_version): Release) {
     }
     assert!(scratch.path("lock").exists() && !scratch.path("twice").exists());
     nodes.into_iter().for_each(Detached::umount);
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 /// Across `action`, `node` keeps both kinds of file lock, and the unsynced data of a file that it has unlinked.

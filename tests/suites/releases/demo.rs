@@ -9,13 +9,13 @@ use std::time::Duration;
 use lunfs_tests::command::{Outcome, finish, until};
 use lunfs_tests::mount::{Mount, mounts_below};
 use lunfs_tests::need;
-use lunfs_tests::refusal::without_io_uring;
+use lunfs_tests::no_io_uring::without_io_uring;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
 
 /// Allows all users to open /dev/fuse until the guard is dropped.
-fn fuse_for_everybody() -> Guard {
+fn open_fuse_to_all_users() -> Guard {
     let path = PathBuf::from("/dev/fuse");
     let guard = Guard::new(Leftover::Mode(path.clone(), path.metadata().unwrap().mode() & 0o7777));
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666)).unwrap();
@@ -34,8 +34,8 @@ fn demo(scratch: &Scratch, before: &[&str]) -> Outcome {
     words.extend([binary.to_str().unwrap(), "demo"]);
     let mut command = Command::new(words[0]);
     command.args(&words[1..]).env("TMPDIR", &tmp).env("HOME", &tmp).env("NO_COLOR", "1").current_dir("/");
-    let said = finish(command).ok();
-    println!("{}", said.stdout);
+    let outcome = finish(command).ok();
+    println!("{}", outcome.stdout);
     for step in [
         "create a volume",
         "mount it",
@@ -45,16 +45,16 @@ fn demo(scratch: &Scratch, before: &[&str]) -> Outcome {
         "moved back",
         "fsck.lunfs -n",
     ] {
-        assert!(said.stdout.contains(step), "the demo does not show \"{step}\":\n{}", said.text());
+        assert!(outcome.stdout.contains(step), "the demo does not show \"{step}\":\n{}", outcome.text());
     }
     assert_eq!(mounts_below(&tmp), 0, "the demo has left a mount");
     assert_eq!(std::fs::read_dir(&tmp).unwrap().count(), 0, "the demo has left files");
-    assert!(!runs(&binary), "the demo has left a process");
-    said
+    assert!(!is_running(&binary), "the demo has left a process");
+    outcome
 }
 
 /// Whether a process runs this binary.
-fn runs(binary: &Path) -> bool {
+fn is_running(binary: &Path) -> bool {
     let links = std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path().join("exe"));
     links.filter_map(|link| std::fs::read_link(link).ok()).any(|exe| exe == binary)
 }
@@ -67,7 +67,7 @@ fn needs() -> Watchdog {
 
 /// As when the terminal is closed: the demo gets a signal, and its output has no reader any more.
 #[test]
-fn interrupted_and_unheard_it_ends_and_leaves_nothing() {
+fn an_interrupted_demo_with_closed_output_ends_and_leaves_nothing() {
     let _watchdog = needs();
     let scratch = Scratch::new("demo-unheard");
     let (binary, tmp) = (scratch.path("lunfs"), scratch.path("tmp"));
@@ -89,21 +89,21 @@ fn interrupted_and_unheard_it_ends_and_leaves_nothing() {
         let pid = rustix::process::Pid::from_child(&demo);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         assert!(!demo.wait().unwrap().success());
-        until("the demo's processes are gone", Duration::from_secs(60), || !runs(&binary));
+        until("the demo's processes are gone", Duration::from_secs(60), || !is_running(&binary));
         assert_eq!(mounts_below(&tmp), 0, "the demo has left a mount");
         std::fs::remove_dir(&tmp).unwrap_or_else(|_| panic!("interrupted when there was {made}, it has left files"));
     }
 }
 
 #[test]
-fn as_an_ordinary_user() {
+fn the_demo_runs_as_an_ordinary_user() {
     let _watchdog = needs();
-    let _fuse = fuse_for_everybody();
+    let _fuse = open_fuse_to_all_users();
     demo(&Scratch::new("demo-user"), &["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]);
 }
 
 #[test]
-fn as_an_ordinary_user_who_may_not_open_the_device() {
+fn the_demo_names_dev_fuse_if_the_user_may_not_open_it() {
     let _watchdog = needs();
     let scratch = Scratch::new("demo-refused");
     std::fs::set_permissions(scratch.dir(), std::fs::Permissions::from_mode(0o777)).unwrap();
@@ -114,20 +114,20 @@ fn as_an_ordinary_user_who_may_not_open_the_device() {
     }
     let mut command = Command::new("setpriv");
     command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(scratch.path("lunfs")).arg("demo");
-    let said = finish(command);
-    assert_ne!(said.status, 0);
-    assert!(said.stderr.contains("/dev/fuse") && said.stderr.trim().lines().count() == 1, "{}", said.stderr);
+    let outcome = finish(command);
+    assert_ne!(outcome.status, 0);
+    assert!(outcome.stderr.contains("/dev/fuse") && outcome.stderr.trim().lines().count() == 1, "{}", outcome.stderr);
 }
 
 /// This run also covers the demo as root.
 #[test]
-fn where_io_uring_is_refused() {
+fn the_demo_runs_where_io_uring_is_refused() {
     let _watchdog = needs();
     without_io_uring(|| demo(&Scratch::new("demo-no-uring"), &["env"]));
 }
 
 #[test]
-fn a_mount_says_once_that_io_uring_is_refused() {
+fn a_mount_logs_once_that_io_uring_is_refused() {
     let _watchdog = needs();
     let scratch = Scratch::new("no-uring");
     let volume = Volume::make(scratch.path("volume.img"), "128M", &["-j", "1", "-J", "8M"]);

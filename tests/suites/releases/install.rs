@@ -72,7 +72,7 @@ fn mount_umount_and_fstab_work_after_install() {
 }
 
 #[test]
-fn umount_tells_of_a_mount_in_another_namespace() {
+fn umount_reports_a_mount_in_another_namespace() {
     let _watchdog = needs();
     let scratch = Scratch::new("install-namespace");
     in_a_copy_of_the_system(
@@ -101,10 +101,10 @@ fn umount_tells_of_a_mount_in_another_namespace() {
 }
 
 #[test]
-fn what_others_installed_is_not_overwritten() {
+fn install_does_not_overwrite_a_foreign_file() {
     let _watchdog = needs();
     let scratch = Scratch::new("install-foreign");
-    let said = in_a_copy_of_the_system(
+    let outcome = in_a_copy_of_the_system(
         &scratch,
         r#"
         rm -f /usr/sbin/mount.lunfs
@@ -114,6 +114,6 @@ fn what_others_installed_is_not_overwritten() {
         test $status -ne 0
         "#,
     );
-    let said = said.ok();
-    assert!(said.stderr.contains("mount.lunfs"), "the message names the file");
+    let outcome = outcome.ok();
+    assert!(outcome.stderr.contains("mount.lunfs"), "the message names the file");
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::services::{PATIENCE, ServiceCluster};
+use lunfs_tests::services::{ServiceCluster, WAIT_MAX};
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
 use lunfs_tests::{need, released};
@@ -47,7 +47,7 @@ fn fixture(name: &str) -> (Watchdog, Scratch, Volume) {
 /// Mounts the volume, and waits until the list of its services contains `text`.
 fn mount_until(volume: &Volume, scratch: &Scratch, text: &str) -> Mount {
     let mount = Mount::foreground(volume, &scratch.path("node0"), "node=node0,services");
-    until(text, PATIENCE, || service(need::lunfs(), "list", mount.dir(), &[]).text().contains(text));
+    until(text, WAIT_MAX, || service(need::lunfs(), "list", mount.dir(), &[]).text().contains(text));
     mount
 }
 
@@ -60,9 +60,9 @@ fn released_definitions_run_and_can_be_edited_but_not_on_a_volume_with_another_u
     assert!(service(need::lunfs(), "list", mount.dir(), &["--json"]).stdout.contains(r#""moved_to":"node0""#));
     assert_eq!(bash(r#"getfattr -d -m - "$1""#, [mount.dir()]).ok().stdout, "");
     service(need::lunfs(), "set", mount.dir(), &["app", "--stop-timeout", "5"]).ok();
-    until("the service has started once more", PATIENCE, || starts(&mount) == 2);
+    until("the service has started once more", WAIT_MAX, || starts(&mount) == 2);
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 
     // The kernel's GFS2 does not hide the definitions, so a copy made there can carry them to another volume.
     let script =
@@ -71,7 +71,7 @@ fn released_definitions_run_and_can_be_edited_but_not_on_a_volume_with_another_u
     let mount = mount_until(&volume, &scratch, "another UUID");
     assert_eq!(starts(&mount), 2);
     service(need::lunfs(), "enable", mount.dir(), &["app"]).ok();
-    until("the service has started", PATIENCE, || starts(&mount) == 3);
+    until("the service has started", WAIT_MAX, || starts(&mount) == 3);
     assert!(!service(need::lunfs(), "list", mount.dir(), &[]).ok().stdout.contains("problems"));
     mount.umount();
 }
@@ -88,7 +88,7 @@ fn invalid_definitions_are_reported_and_replaced_only_on_request() {
     assert!(apply(&["--prune"]).status_is(&[1]).stderr.contains("discards the definitions"));
     assert!(apply(&["--prune", "--force"]).ok().stdout.contains("running"));
     mount.umount();
-    volume.assert_sound();
+    volume.assert_consistent();
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
         .ok();
     let await_start = |node: usize| {
         let is_logged = || std::fs::read_to_string(&log).is_ok_and(|text| text.ends_with(&format!("node{node}\n")));
-        until("the program has logged its start", PATIENCE, is_logged);
+        until("the program has logged its start", WAIT_MAX, is_logged);
     };
     await_start(0);
 
@@ -122,7 +122,7 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     await_start(1);
     cluster.mount(0, OPTIONS);
     // A node of late 0.1.0 refuses a move to a member whose name it has not read yet.
-    until("the old nodes know the new one", PATIENCE, || {
+    until("the old nodes know the new one", WAIT_MAX, || {
         [1, 2]
             .iter()
             .all(|node| run(&old, ["status".as_ref(), cluster.dir(*node).as_os_str()]).stdout.contains("node0 "))
@@ -149,7 +149,7 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     // A node that missed the upgrade reports that, and is no candidate for the service.
     cluster.take(1).umount();
     mount_old(&mut cluster, 1);
-    until("the old node objects", PATIENCE, || {
+    until("the old node objects", WAIT_MAX, || {
         service(&old, "list", &cluster.dir(1), &[]).stderr.contains("newer release")
     });
     cluster.take(0).umount();

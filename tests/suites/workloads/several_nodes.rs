@@ -30,7 +30,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn what_all_append_to_one_file_is_there_whole_and_once() {
+fn appends_of_all_nodes_appear_complete_and_exactly_once() {
     let _watchdog = Watchdog::minutes("appending from all nodes", need::amount(10, 60));
     let Some(nodes) = Mounts::new("nodes-append", 3) else { return };
     let records = need::amount(150, 20_000);
@@ -85,7 +85,7 @@ fn appends_at_the_limits_of_size_and_segments_reach_the_daemon_whole() {
 
 /// fsync(2) covers all writes to the file, also those of another node.
 #[test]
-fn what_another_node_has_written_is_durable_after_fsync() {
+fn a_peers_writes_are_durable_after_fsync() {
     let _watchdog = Watchdog::minutes("fsync of what others write", 5);
     let Some(mut nodes) = Mounts::new("nodes-fsync", 2) else { return };
     std::fs::write(nodes.dir(1).join("file"), "before").unwrap();
@@ -101,7 +101,7 @@ fn what_another_node_has_written_is_durable_after_fsync() {
 
 /// A stat on a peer returns the current size and mtime, although it does not take the glock from the writer.
 #[test]
-fn a_file_that_grows_elsewhere_can_be_watched() {
+fn stat_follows_a_file_that_grows_on_a_peer() {
     let _watchdog = Watchdog::minutes("a file that grows elsewhere", 10);
     let Some(nodes) = Mounts::new("nodes-watched", 2) else { return };
     let path = |node: usize| nodes.dir(node).join("log");
@@ -133,7 +133,7 @@ fn a_file_that_grows_elsewhere_can_be_watched() {
 
 /// A node that mounts with `lease=` sets the lease of all nodes.
 #[test]
-fn a_lease_counts_for_all_nodes() {
+fn a_lease_option_applies_to_all_nodes() {
     let _watchdog = Watchdog::minutes("another lease", 10);
     let Some(mut nodes) = Mounts::new("nodes-lease", 2) else { return };
     nodes.mounts.remove(1).umount();
@@ -278,8 +278,8 @@ fn there_are_as_many_journals_as_nodes() {
     detach(&nodes.dir(1));
     nodes.mounts.push(nodes.mount(1));
     let count = || {
-        let said = run(need::lunfs(), ["journals".as_ref(), nodes.dir(0).as_os_str(), "--json".as_ref()]).ok().stdout;
-        serde_json::from_str::<serde_json::Value>(&said).unwrap()["journals"].as_u64().unwrap()
+        let output = run(need::lunfs(), ["journals".as_ref(), nodes.dir(0).as_os_str(), "--json".as_ref()]).ok().stdout;
+        serde_json::from_str::<serde_json::Value>(&output).unwrap()["journals"].as_u64().unwrap()
     };
     // The node may have mounted again before its old journal was recovered.
     let before = count();
@@ -301,7 +301,7 @@ impl Drop for Stop<'_> {
 
 /// A copy of a frozen volume's disk is consistent, although several nodes were writing.
 #[test]
-fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
+fn a_freeze_stops_changes_on_all_nodes() {
     let _watchdog = Watchdog::minutes("freezing all nodes", 10);
     let Some(mut nodes) = Mounts::new("nodes-freeze", 3) else { return };
     let dirs = [0, 1, 2].map(|node| nodes.dir(node));
@@ -310,7 +310,8 @@ fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
     // directory.
     std::fs::create_dir(dirs[0].join("busy")).unwrap();
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
-    let more = |than: u64| until("somebody writes", Duration::from_secs(60), || written.load(Ordering::Relaxed) > than);
+    let await_writes =
+        |count: u64| until("somebody writes", Duration::from_secs(60), || written.load(Ordering::Relaxed) > count);
     thread::scope(|scope| {
         let _stop = Stop(&stop, &dirs[0]);
         for node in [1, 2] {
@@ -326,7 +327,7 @@ fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
             });
         }
         for round in 0..3 {
-            more(written.load(Ordering::Relaxed) + 20);
+            await_writes(written.load(Ordering::Relaxed) + 20);
             lunfs("freeze", 0).ok();
             let copies = ["first", "second"].map(|name| {
                 let copy = nodes.path(&format!("{name}{round}.img"));
@@ -343,31 +344,31 @@ fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
             assert!(lunfs("freeze", 2).status_is(&[1]).text().contains("frozen"));
             assert!(std::fs::read_dir(&dirs[2]).unwrap().count() > 0, "reading goes on");
             lunfs("thaw", 0).ok();
-            more(written.load(Ordering::Relaxed) + 20);
+            await_writes(written.load(Ordering::Relaxed) + 20);
             copies.iter().for_each(|copy| std::fs::remove_file(copy).unwrap());
         }
         // The freeze ends when the node that froze the volume dies.
         lunfs("freeze", 0).ok();
         let before = written.load(Ordering::Relaxed);
         nodes.mounts.remove(0).kill();
-        more(before + 20);
+        await_writes(before + 20);
     });
     detach(&dirs[0]);
     nodes.end();
 }
 
 #[test]
-fn a_mount_is_not_covered_by_one_more_of_the_same_volume() {
+fn a_second_mount_of_a_volume_on_the_same_directory_is_refused() {
     let _watchdog = Watchdog::minutes("mounting twice", 5);
     let Some(nodes) = Mounts::new("nodes-covered", 1) else { return };
-    let said = mount_lunfs(nodes.volume().image(), &nodes.dir(0), "node=again").status_is(&[32]).text();
-    assert!(said.contains("already mounted on") && said.contains("unmount it there first"), "{said}");
+    let output = mount_lunfs(nodes.volume().image(), &nodes.dir(0), "node=again").status_is(&[32]).text();
+    assert!(output.contains("already mounted on") && output.contains("unmount it there first"), "{output}");
     nodes.end();
 }
 
 /// A node withdraws, as after a disk error. Its peers get its locks at once, and find the data that it had synced.
 #[test]
-fn who_has_withdrawn_is_in_nobodys_way() {
+fn withdrawn_node_does_not_block_peers() {
     const SHUT_DOWN: &str =
         "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, bytes(4))";
     need::tools(&["python3"]);
@@ -394,9 +395,9 @@ fn who_has_withdrawn_is_in_nobodys_way() {
 }
 
 /// Sets the flag when dropped, also after a failed check.
-struct Over<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -412,12 +413,12 @@ fn a_volume_that_grows_on_one_node_has_grown_on_all() {
     // The files go into directories that all nodes have cached, and that two nodes keep scanning.
     nodes.all(|node, dir| std::fs::create_dir(dir.join(format!("of{node}"))).unwrap());
     OpenOptions::new().write(true).open(nodes.volume().image()).unwrap().set_len(1600 << 20).unwrap();
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _over = Over(&is_over);
+        let _done = SetOnDrop(&is_done);
         for mount in &nodes.mounts[1..] {
             scope.spawn(|| {
-                while !is_over.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     run(
                         "find",
                         [mount.dir().as_os_str(), "-type".as_ref(), "f".as_ref(), "-size".as_ref(), "+1".as_ref()],
@@ -426,8 +427,8 @@ fn a_volume_that_grows_on_one_node_has_grown_on_all() {
                 }
             });
         }
-        let said = run(need::lunfs(), ["grow".as_ref(), nodes.mounts[0].dir().as_os_str()]).ok().stdout;
-        assert!(said.contains("added bytes"), "{said}");
+        let output = run(need::lunfs(), ["grow".as_ref(), nodes.mounts[0].dir().as_os_str()]).ok().stdout;
+        assert!(output.contains("added bytes"), "{output}");
         // Together the three files need more space than the volume had before.
         nodes.all(|node, dir| {
             let content = vec![b"abc"[node]; 400 << 20];
@@ -469,7 +470,7 @@ fn all_nodes_mount_at_the_same_moment() {
 
 /// One node dies while all write. The survivors continue and find all synced files; then the node rejoins.
 #[test]
-fn the_others_go_on_when_a_node_is_killed() {
+fn survivors_continue_when_a_node_is_killed() {
     let _watchdog = Watchdog::minutes("killing nodes", need::amount(10, 90));
     let Some(nodes) = Mounts::new("nodes-kill", 3) else { return };
     kill_nodes(nodes, need::amount(3, 50));
@@ -477,7 +478,7 @@ fn the_others_go_on_when_a_node_is_killed() {
 
 /// When `fsck.gfs2 -y` has erased the marker that declares the checksums valid, only the checksums are lost.
 #[test]
-fn the_others_go_on_without_checksums() {
+fn survivors_continue_without_checksums() {
     let _watchdog = Watchdog::minutes("killing nodes without checksums", need::amount(10, 30));
     let Some(mut nodes) = Mounts::new("nodes-unmarked", 3) else { return };
     std::mem::take(&mut nodes.mounts).into_iter().for_each(Mount::umount);
@@ -492,7 +493,7 @@ fn kill_nodes(mut nodes: Mounts, rounds: usize) {
         let victim = round % nodes.mounts.len();
         let synced = [const { AtomicU64::new(0) }; 3];
         let file = |node: usize, number: u64| format!("{round}.{node}.{number}");
-        let are_there = |mounts: &[Mount]| {
+        let assert_synced_files_exist = |mounts: &[Mount]| {
             for mount in mounts {
                 for (node, synced) in synced.iter().enumerate() {
                     for number in 0..synced.load(Ordering::SeqCst) {
@@ -534,17 +535,17 @@ fn kill_nodes(mut nodes: Mounts, rounds: usize) {
             nodes.dir(victim)
         });
         // The node has not returned yet, so a survivor must have recovered its synced files.
-        are_there(&nodes.mounts);
+        assert_synced_files_exist(&nodes.mounts);
         detach(&dead);
         nodes.mounts.insert(victim, nodes.mount(victim));
-        are_there(&nodes.mounts);
+        assert_synced_files_exist(&nodes.mounts);
     }
     nodes.end();
 }
 
 /// A node that has touched many files does not keep their glocks, nor the memory that they take.
 #[test]
-fn locks_that_nobody_needs_are_given_back() {
+fn unused_glocks_are_demoted() {
     let _watchdog = Watchdog::minutes("locks that nobody needs", need::amount(10, 120));
     let files: usize = need::amount(20_000, 1_000_000);
     let Some(nodes) = Mounts::sized("nodes-touched", 2, need::amount("768M", "8G")) else { return };

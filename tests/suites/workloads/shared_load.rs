@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use lunfs_tests::load::{History, Load, Rules, adopt, read_found, skeleton};
+use lunfs_tests::load::{History, Load, Rules, check_recovered, create_skeleton, read_found};
 use lunfs_tests::mount::detach;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
@@ -29,13 +29,13 @@ fn start(nodes: &Mounts, histories: Vec<History>, rng: &mut Rng) -> Vec<Load> {
 fn end(loads: Vec<Load>, victim: Option<usize>) -> Vec<History> {
     loads.iter().for_each(Load::expect_crash);
     let histories = loads.into_iter().enumerate().map(|(node, load)| (node, load.join()));
-    let promised = histories.map(|(node, mut histories)| {
+    let guaranteed = histories.map(|(node, mut histories)| {
         if Some(node) != victim {
             histories.iter_mut().for_each(History::all_acknowledged);
         }
         histories
     });
-    promised.flatten().collect()
+    guaranteed.flatten().collect()
 }
 
 /// Asserts that all nodes show the same tree, and that it has every change that `histories` guarantee.
@@ -46,11 +46,11 @@ fn compare(nodes: &Mounts, histories: &mut [History]) {
         let differing = first.iter().find(|(path, entry)| found.get(*path) != Some(*entry)).map(|(path, _)| path);
         assert!(first.len() == found.len() && differing.is_none(), "{}: {differing:?}", mount.dir().display());
     }
-    adopt(histories, &first, RULES);
+    check_recovered(histories, &first, RULES);
 }
 
 #[test]
-fn nodes_that_die_under_load_take_nothing_with_them_that_was_synced() {
+fn nodes_killed_under_load_lose_no_synced_data() {
     let rounds = need::amounts(2, 4, 50);
     let _watchdog = Watchdog::minutes("nodes that die under load", need::amount(15, 120));
     let Some(mut nodes) = Mounts::new("shared-kill", 3) else { return };
@@ -58,7 +58,7 @@ fn nodes_that_die_under_load_take_nothing_with_them_that_was_synced() {
     let seed = seed();
     println!("{rounds} rounds; repeat with LUNFS_SEED={seed}");
     let mut rng = Rng::new(seed);
-    let mut histories = skeleton(nodes.mounts[0].dir(), 3 * THREADS);
+    let mut histories = create_skeleton(nodes.mounts[0].dir(), 3 * THREADS);
     let (mut operations, mut syncs, mut longest) = (0, 0, Duration::ZERO);
     for round in 0..rounds {
         let _step = step(&format!("round {round} of seed {seed}"));
@@ -92,14 +92,14 @@ fn nodes_that_die_under_load_take_nothing_with_them_that_was_synced() {
 }
 
 #[test]
-fn five_nodes_work_side_by_side() {
+fn five_nodes_work_concurrently() {
     let _watchdog = Watchdog::minutes("five nodes side by side", need::amount(10, 60));
     let Some(nodes) = Mounts::new("shared-load", 5) else { return };
     let _watch = nodes.watch();
     let seed = seed();
     println!("LUNFS_SEED={seed}");
     let mut rng = Rng::new(seed);
-    let mut histories = skeleton(nodes.mounts[0].dir(), 5 * THREADS);
+    let mut histories = create_skeleton(nodes.mounts[0].dir(), 5 * THREADS);
     let (started, work) = (Instant::now(), Duration::from_secs(need::amount(0, 600)));
     let mut operations = 0;
     while operations == 0 || started.elapsed() < work {
@@ -115,7 +115,7 @@ fn five_nodes_work_side_by_side() {
 
 /// The nodes contend for the last free blocks, for files in the same directory.
 #[test]
-fn nodes_that_fill_a_volume_from_one_directory_go_on() {
+fn nodes_that_fill_a_volume_from_one_directory_do_not_hang() {
     let _watchdog = Watchdog::minutes("a small volume", need::amount(10, 30));
     let Some(nodes) = Mounts::sized("shared-small", 2, "200M") else { return };
     let _watch = nodes.watch();

@@ -43,20 +43,20 @@ fn ping_pong(count: usize, way: &str) {
     let _watchdog = Watchdog::minutes("ping_pong", need::amount(10, 30));
     let Some(nodes) = Mounts::new("ping-pong", count) else { return };
     // One more lock than nodes, or all processes would deadlock in a wait-for cycle.
-    let (places, rounds) = (count + 1, need::amount(300, 20_000));
-    std::fs::write(nodes.dir(0).join("ring"), vec![0; 8 * places]).unwrap();
+    let (slots, rounds) = (count + 1, need::amount(300, 20_000));
+    std::fs::write(nodes.dir(0).join("ring"), vec![0; 8 * slots]).unwrap();
     let started = Instant::now();
     nodes.all(|_, dir| {
         let ring = dir.join("ring");
-        python(PING_PONG, &[ring.to_str().unwrap(), &places.to_string(), &rounds.to_string(), way]).ok();
+        python(PING_PONG, &[ring.to_str().unwrap(), &slots.to_string(), &rounds.to_string(), way]).ok();
     });
     let seconds = started.elapsed().as_secs_f64();
     println!("{count} nodes, {way}: {:.0} locks a second", (count * rounds) as f64 / seconds);
     for node in 0..count {
         let (ring, mut sum) = (File::open(nodes.dir(node).join("ring")).unwrap(), 0);
-        for place in 0..places {
+        for slot in 0..slots {
             let mut bytes = [0; 8];
-            ring.read_exact_at(&mut bytes, 8 * place as u64).unwrap();
+            ring.read_exact_at(&mut bytes, 8 * slot as u64).unwrap();
             sum += u64::from_le_bytes(bytes);
         }
         assert_eq!(sum, (count * rounds) as u64, "counts are lost, as node {node} sees it");
@@ -92,7 +92,7 @@ for _ in range(rounds):
 "#;
 
 #[test]
-fn pages_that_are_being_written_are_there_for_the_next_one() {
+fn pages_in_writeback_are_seen_by_the_next_lock_holder() {
     let _watchdog = Watchdog::minutes("pages that are being written", 10);
     let Some(nodes) = Mounts::new("written-back", 2) else { return };
     let (pages, rounds) = (200, 20);

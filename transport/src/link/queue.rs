@@ -13,7 +13,7 @@ pub(super) const OVERHEAD_BYTES: usize = 64;
 ///
 /// Invariant: `acknowledged <= sent <= sent_max <= acknowledged + messages.len()`.
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(super) struct SendQueue {
     bytes_max: usize,
     bytes: usize,
     messages: VecDeque<Bytes>,
@@ -25,7 +25,7 @@ pub(super) struct Queue {
     sent_max: u64,
 }
 
-impl Queue {
+impl SendQueue {
     pub(super) const fn new(bytes_max: usize) -> Self {
         Self { bytes_max, bytes: 0, messages: VecDeque::new(), acknowledged: 0, sent: 0, sent_max: 0 }
     }
@@ -38,18 +38,18 @@ impl Queue {
         self.messages.is_empty()
     }
 
-    pub(super) const fn has_room(&self, bytes: usize) -> bool {
+    pub(super) const fn has_space(&self, bytes: usize) -> bool {
         self.bytes + OVERHEAD_BYTES + bytes <= self.bytes_max
     }
 
     /// Appends a message. Returns false if the queue has no space for it.
     pub(super) fn push(&mut self, message: Bytes) -> bool {
-        let room = self.has_room(message.len());
-        if room {
+        let fits = self.has_space(message.len());
+        if fits {
             self.bytes += OVERHEAD_BYTES + message.len();
             self.messages.push_back(message);
         }
-        room
+        fits
     }
 
     /// Appends a data frame with as many unsent messages as fit. Returns false if there are none.

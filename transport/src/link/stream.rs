@@ -1,7 +1,7 @@
 //! Decides from the hellos which stream a connection carries, and ends streams.
 
 use super::wire::Hello;
-use super::{Connection, Link, Output, Reason};
+use super::{ConnectionState, Link, Output, Reason};
 use crate::identity::NodeId;
 
 impl Link {
@@ -17,7 +17,7 @@ impl Link {
     }
 
     /// Handles the peer's hello: resumes the stream, begins a new one, or rejects the connection.
-    pub(super) fn greeted(&mut self, peer: NodeId, hello: &Hello) {
+    pub(super) fn on_hello(&mut self, peer: NodeId, hello: &Hello) {
         let versions = &self.config.versions;
         let version = hello.version_max.min(*versions.end());
         if version < hello.version_min.max(*versions.start()) {
@@ -31,7 +31,7 @@ impl Link {
             ));
         }
         if peer.slot != self.peer.slot || peer.generation < self.peer.generation {
-            return self.refuse(over(peer, self.peer));
+            return self.refuse(superseded_explanation(peer, self.peer));
         }
         if hello.session_known > self.session {
             // The peer remembers a later session of this node, which has lost it. A still higher session makes both
@@ -56,13 +56,13 @@ impl Link {
         self.hello_count_peer = hello.count;
         // A peer that has not yet seen this node's session has received no message of this stream, and cannot have sent
         // one either.
-        let knows_us = hello.session_known == self.session;
-        let received = if knows_us { hello.received } else { 0 };
-        if !(knows_us || self.received == 0) || !self.queue.resume(received) {
+        let knows_own_session = hello.session_known == self.session;
+        let received = if knows_own_session { hello.received } else { 0 };
+        if !(knows_own_session || self.received == 0) || !self.queue.resume(received) {
             self.lose_stream();
             return self.refuse(format!("{peer} has lost the state of its session"));
         }
-        self.connection = Connection::Open;
+        self.connection = ConnectionState::Open;
         self.begun = true;
         self.outputs.push_back(Output::Up { peer, version, resumed });
     }
@@ -80,7 +80,7 @@ impl Link {
         self.queue.clear();
         self.received = 0;
         self.unacknowledged_bytes = 0;
-        self.acknowledge = false;
+        self.is_ack_due = false;
     }
 
     /// Discards the stream on this node's initiative. The peer learns of it from the higher session in the next hello.
@@ -91,6 +91,6 @@ impl Link {
 }
 
 /// The explanation with which a node of an older generation is rejected.
-pub(super) fn over(old: NodeId, new: NodeId) -> String {
+pub(super) fn superseded_explanation(old: NodeId, new: NodeId) -> String {
     format!("{old} was replaced by {new}")
 }

@@ -20,7 +20,7 @@ pub const HELLO_BYTES: usize = 44;
 /// The bytes that precede each message in a data frame.
 pub(super) const MESSAGE_HEADER_BYTES: usize = 2;
 /// Longest explanation of a refusal that is sent or accepted, in bytes.
-const WORDS_BYTES_MAX: usize = 500;
+const EXPLANATION_BYTES_MAX: usize = 500;
 
 const DATA_HEADER_BYTES: usize = 17;
 const MAGIC: &[u8; 4] = b"lunp";
@@ -49,11 +49,11 @@ pub(super) struct Hello {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Frame {
+pub(super) enum LinkFrame {
     Hello(Hello),
     Data { received: u64, first: u64, messages: Messages },
     Acknowledgement { received: u64 },
-    Refusal { words: String },
+    Refusal { explanation: String },
 }
 
 /// Iterates over the remaining messages of a data frame.
@@ -82,7 +82,7 @@ impl Iterator for Messages {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed(pub(super) &'static str);
 
-impl Frame {
+impl LinkFrame {
     pub(super) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         const SHORT: Malformed = Malformed("a truncated frame");
         let kind = bytes.try_get_u8().map_err(|_| SHORT)?;
@@ -100,7 +100,7 @@ impl Frame {
                 }
                 Ok(Self::Acknowledgement { received })
             }
-            KIND_REFUSAL => Ok(Self::Refusal { words: readable(&bytes) }),
+            KIND_REFUSAL => Ok(Self::Refusal { explanation: sanitize(&bytes) }),
             _ => Err(Malformed("a frame of unknown type")),
         }
     }
@@ -130,8 +130,8 @@ fn decode_hello(mut bytes: Bytes) -> Result<Hello, Malformed> {
 }
 
 /// Makes a peer's text safe to log: truncates it and replaces control characters.
-fn readable(bytes: &[u8]) -> String {
-    let bytes = bytes.get(..WORDS_BYTES_MAX).unwrap_or(bytes);
+fn sanitize(bytes: &[u8]) -> String {
+    let bytes = bytes.get(..EXPLANATION_BYTES_MAX).unwrap_or(bytes);
     String::from_utf8_lossy(bytes).chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
@@ -151,10 +151,10 @@ pub(super) fn encode_acknowledgement(received: u64, frame: &mut Vec<u8>) {
     frame.extend_from_slice(&received.to_le_bytes());
 }
 
-pub(super) fn encode_refusal(words: &str, frame: &mut Vec<u8>) {
+pub(super) fn encode_refusal(explanation: &str, frame: &mut Vec<u8>) {
     frame.push(KIND_REFUSAL);
-    let bytes = words.as_bytes();
-    frame.extend_from_slice(bytes.get(..WORDS_BYTES_MAX).unwrap_or(bytes));
+    let bytes = explanation.as_bytes();
+    frame.extend_from_slice(bytes.get(..EXPLANATION_BYTES_MAX).unwrap_or(bytes));
 }
 
 pub(super) fn encode_data_header(received: u64, first: u64, frame: &mut Vec<u8>) {

@@ -8,7 +8,7 @@ use crate::secure::{Channel, LENGTH_BYTES, PreSharedKey, RECORD_BYTES_MAX};
 /// Twice the longest record, so that many small records are read at once.
 const BUFFER_BYTES: usize = 2 * RECORD_BYTES_MAX;
 
-pub(super) struct Connection {
+pub(super) struct SecureConnection {
     pub(super) stream: TcpStream,
     pub(super) channel: Channel,
     pub(super) peer: NodeId,
@@ -21,14 +21,14 @@ pub(super) struct Connection {
 }
 
 /// Received bytes that have not been decrypted yet. It is allocated only for an authenticated peer.
-pub(super) struct Arrived {
+pub(super) struct ReadBuffer {
     buffer: Box<[u8]>,
     /// The unconsumed bytes are `start..end`.
     start: usize,
     end: usize,
 }
 
-impl Arrived {
+impl ReadBuffer {
     pub(super) fn new() -> Self {
         Self { buffer: vec![0; BUFFER_BYTES].into_boxed_slice(), start: 0, end: 0 }
     }
@@ -65,27 +65,27 @@ mod test {
     use super::*;
 
     #[test]
-    fn records_are_cut_out_however_their_bytes_arrive() {
+    fn records_are_reassembled_from_reads_of_any_size() {
         let records: Vec<Vec<u8>> = [0, 1, 65_535, 300, 65_535, 2, 65_534].iter().map(|n| vec![7; *n]).collect();
         let bytes: Vec<u8> = records
             .iter()
             .flat_map(|record| u16::try_from(record.len()).unwrap().to_le_bytes().into_iter().chain(record.clone()))
             .collect();
         for step in [1, 2, 3, 1000, 65_537, 100_000] {
-            let (mut arrived, mut cut) = (Arrived::new(), Vec::new());
+            let (mut buffer, mut extracted) = (ReadBuffer::new(), Vec::new());
             let mut bytes = &bytes[..];
             while !bytes.is_empty() {
-                let space = arrived.space();
+                let space = buffer.space();
                 let n = step.min(bytes.len()).min(space.len());
                 assert!(n > 0);
                 space[..n].copy_from_slice(&bytes[..n]);
                 bytes = &bytes[n..];
-                arrived.add(n);
-                while let Some(record) = arrived.next() {
-                    cut.push(record.to_vec());
+                buffer.add(n);
+                while let Some(record) = buffer.next() {
+                    extracted.push(record.to_vec());
                 }
             }
-            assert_eq!(cut, records, "in steps of {step}");
+            assert_eq!(extracted, records, "in steps of {step}");
         }
     }
 }

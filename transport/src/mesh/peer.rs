@@ -13,9 +13,9 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
-use super::connection::{Arrived, Connection};
+use super::connection::{ReadBuffer, SecureConnection};
 use super::dial::dial;
-use super::{Event, Mesh};
+use super::{Mesh, PeerEvent};
 use crate::identity::NodeId;
 use crate::link::{Input, Link, Output, Reason, SendError};
 use crate::secure::Channel;
@@ -26,25 +26,25 @@ const OFFERS_MAX: usize = 4;
 /// calls.
 const WRITE_BYTES: usize = 256 << 10;
 /// The timeout for writing the last frames before a connection is closed.
-const FAREWELL_LIMIT: Duration = Duration::from_millis(100);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The state that a peer's task shares with the mesh.
-pub(super) struct Peer {
+pub(super) struct PeerHandle {
     link: Mutex<Link>,
     addresses: Mutex<Vec<SocketAddr>>,
     /// Wakes the task: the link, the addresses or the keys have changed.
     work: Notify,
     /// Wakes the senders that wait for queue space.
     acknowledged: Notify,
-    offers: mpsc::Sender<Connection>,
+    offers: mpsc::Sender<SecureConnection>,
     /// Whether the mesh has removed this peer.
-    forgotten: AtomicBool,
+    is_removed: AtomicBool,
 }
 
 /// Receives the connections from [`PeerHandle::offer`].
-pub(super) type Offers = mpsc::Receiver<Connection>;
+pub(super) type Offers = mpsc::Receiver<SecureConnection>;
 
-impl Peer {
+impl PeerHandle {
     pub(super) fn new(link: Link) -> (Self, Offers) {
         let (sender, offers) = mpsc::channel(OFFERS_MAX);
         let peer = Self {
@@ -53,7 +53,7 @@ impl Peer {
             work: Notify::new(),
             acknowledged: Notify::new(),
             offers: sender,
-            forgotten: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
         };
         (peer, offers)
     }
@@ -77,8 +77,8 @@ impl Peer {
     }
 
     /// Marks the peer as removed. Senders that wait for queue space get `SendError::Gone`.
-    pub(super) fn forget(&self) {
-        self.forgotten.store(true, Ordering::Relaxed);
+    pub(super) fn mark_removed(&self) {
+        self.is_removed.store(true, Ordering::Relaxed);
         self.acknowledged.notify_waiters();
     }
 
@@ -97,16 +97,16 @@ impl Peer {
         Ok(())
     }
 
-    pub(super) async fn room(&self, to: NodeId, bytes: usize) -> Result<(), SendError> {
+    pub(super) async fn wait_for_space(&self, to: NodeId, bytes: usize) -> Result<(), SendError> {
         loop {
             let mut acknowledged = pin!(self.acknowledged.notified());
             acknowledged.as_mut().enable();
             {
                 let link = self.link.lock();
-                if link.peer() != to || self.forgotten.load(Ordering::Relaxed) {
+                if link.peer() != to || self.is_removed.load(Ordering::Relaxed) {
                     return Err(SendError::Gone);
                 }
-                if link.has_room(bytes) {
+                if link.has_space(bytes) {
                     return Ok(());
                 }
             }
@@ -114,30 +114,30 @@ impl Peer {
         }
     }
 
-    pub(super) fn offer(&self, connection: Connection) {
+    pub(super) fn offer(&self, connection: SecureConnection) {
         // If the channel is full, the newest connection is dropped.
         drop(self.offers.try_send(connection));
     }
 }
 
 /// How a connection ended.
-enum End {
+enum ConnectionEnd {
     /// Another connection replaces it.
-    Replaced(Box<Connection>),
+    Replaced(Box<SecureConnection>),
     Broken,
     /// One side rejected it, for a reason that is likely to persist.
     Refused,
 }
 
-struct Task {
+struct PeerTask {
     mesh: Mesh,
-    peer: Arc<Peer>,
+    peer: Arc<PeerHandle>,
     offers: Offers,
     /// When to dial next, if the peer has an address.
     dial_at: Instant,
     backoff: Duration,
     /// The last reported reason for having no connection.
-    complaint: String,
+    last_failure: String,
     /// Whether the latest connection got past the hellos.
     was_up: bool,
     /// Set when the link asks for the connection to be closed.
@@ -145,11 +145,11 @@ struct Task {
 }
 
 /// Runs until it is aborted.
-pub(super) async fn run(mesh: Mesh, peer: Arc<Peer>, offers: Offers) {
+pub(super) async fn run(mesh: Mesh, peer: Arc<PeerHandle>, offers: Offers) {
     let backoff = mesh.0.config.backoff.0;
-    let (dial_at, complaint) = (Instant::now(), String::new());
-    let mut task = Task { mesh, peer, offers, dial_at, backoff, complaint, was_up: false, close: None };
-    task.dial_at += task.courtesy();
+    let (dial_at, last_failure) = (Instant::now(), String::new());
+    let mut task = PeerTask { mesh, peer, offers, dial_at, backoff, last_failure, was_up: false, close: None };
+    task.dial_at += task.dial_delay();
     let mut next = None;
     loop {
         let connection = match next.take() {
@@ -162,36 +162,36 @@ pub(super) async fn run(mesh: Mesh, peer: Arc<Peer>, offers: Offers) {
         task.was_up = false;
         let end = task.carry(connection).await;
         match end {
-            End::Replaced(connection) => next = Some(*connection),
-            End::Broken | End::Refused => {
+            ConnectionEnd::Replaced(connection) => next = Some(*connection),
+            ConnectionEnd::Broken | ConnectionEnd::Refused => {
                 task.handle(Input::Disconnected);
-                task.outputs();
-                task.wait_before_dialing(matches!(end, End::Refused));
+                task.drain_outputs();
+                task.schedule_dial(matches!(end, ConnectionEnd::Refused));
             }
         }
     }
 }
 
-impl Task {
+impl PeerTask {
     /// The extra delay before dialing if this node has the higher slot.
-    fn courtesy(&self) -> Duration {
+    fn dial_delay(&self) -> Duration {
         let slot = self.peer.link.lock().peer().slot;
         if self.mesh.dials_first(slot) { Duration::ZERO } else { self.mesh.0.config.backoff.0 * 4 }
     }
 
-    fn wait_before_dialing(&mut self, long: bool) {
+    fn schedule_dial(&mut self, long: bool) {
         let (min, max) = self.mesh.0.config.backoff;
         if long {
             self.backoff = max;
         } else if self.was_up {
             self.backoff = min;
         }
-        self.dial_at = Instant::now() + self.backoff + self.courtesy();
+        self.dial_at = Instant::now() + self.backoff + self.dial_delay();
         self.backoff = (self.backoff * 2).min(max);
     }
 
     /// Dials, and meanwhile waits for an incoming connection. `None`: the channel of offers is closed.
-    async fn connection(&mut self) -> Option<Connection> {
+    async fn connection(&mut self) -> Option<SecureConnection> {
         let mesh = self.mesh.clone();
         loop {
             let addresses = self.peer.addresses.lock().clone();
@@ -208,13 +208,13 @@ impl Task {
                     result = &mut attempt => match result {
                         Ok(connection) => return Some(connection),
                         Err(error) => {
-                            self.complain(error.to_string());
-                            self.wait_before_dialing(false);
+                            self.report_unreachable(error.to_string());
+                            self.schedule_dial(false);
                             break;
                         }
                     },
                     () = self.peer.work.notified() => {
-                        self.outputs();
+                        self.drain_outputs();
                         if *self.peer.addresses.lock() != addresses {
                             break;
                         }
@@ -224,14 +224,14 @@ impl Task {
         }
     }
 
-    fn complain(&mut self, why: String) {
-        if why == self.complaint {
+    fn report_unreachable(&mut self, why: String) {
+        if why == self.last_failure {
             return;
         }
         let peer = self.peer.link.lock().peer();
         info!(node = %peer, reason = %why, "cannot connect to peer");
-        self.complaint.clone_from(&why);
-        self.mesh.0.handler.event(&self.mesh, Event::Unreachable { peer, why });
+        self.last_failure.clone_from(&why);
+        self.mesh.0.handler.event(&self.mesh, PeerEvent::Unreachable { peer, why });
     }
 
     fn handle(&self, input: Input) {
@@ -239,14 +239,14 @@ impl Task {
     }
 
     /// Drains the link's outputs, and passes the messages and events to the handler.
-    fn outputs(&mut self) {
-        while !self.peer.forgotten.load(Ordering::Relaxed) {
+    fn drain_outputs(&mut self) {
+        while !self.peer.is_removed.load(Ordering::Relaxed) {
             let Some(output) = self.peer.link.lock().poll_output() else { break };
             let event = match output {
                 Output::Message { from, bytes } => {
-                    if let Err(nonsense) = self.mesh.0.handler.message(&self.mesh, from, &bytes) {
-                        warn!(node = %from, reason = %nonsense.why, "protocol violation by peer");
-                        self.handle(Input::Nonsense { why: nonsense.why });
+                    if let Err(violation) = self.mesh.0.handler.message(&self.mesh, from, &bytes) {
+                        warn!(node = %from, reason = %violation.why, "protocol violation by peer");
+                        self.handle(Input::Nonsense { why: violation.why });
                     }
                     continue;
                 }
@@ -256,11 +256,11 @@ impl Task {
                 }
                 Output::Up { peer, version, resumed } => {
                     self.was_up = true;
-                    self.complaint.clear();
-                    Event::Up { peer, version, resumed }
+                    self.last_failure.clear();
+                    PeerEvent::Up { peer, version, resumed }
                 }
-                Output::Down { peer, reason } => Event::Down { peer, reason },
-                Output::Ended { peer, unacknowledged } => Event::Ended { peer, unacknowledged },
+                Output::Down { peer, reason } => PeerEvent::Down { peer, reason },
+                Output::Ended { peer, unacknowledged } => PeerEvent::Ended { peer, unacknowledged },
             };
             self.mesh.0.handler.event(&self.mesh, event);
         }
@@ -268,11 +268,11 @@ impl Task {
     }
 
     /// Carries frames until the connection ends.
-    async fn carry(&mut self, connection: Connection) -> End {
-        let Connection { mut stream, mut channel, peer, key, outgoing, hello } = connection;
+    async fn carry(&mut self, connection: SecureConnection) -> ConnectionEnd {
+        let SecureConnection { mut stream, mut channel, peer, key, outgoing, hello } = connection;
         let mut keys = self.mesh.0.keys.subscribe();
         if !keys.borrow_and_update().accepts(&key) {
-            return End::Broken;
+            return ConnectionEnd::Broken;
         }
         self.close = None;
         self.handle(Input::Connected { peer });
@@ -281,43 +281,43 @@ impl Task {
         }
         let keepalive = self.mesh.0.config.link.keepalive;
         let (mut reader, mut writer) = stream.split();
-        let (mut arrived, mut leaving) = (Arrived::new(), Leaving::default());
+        let (mut read_buffer, mut write_buffer) = (ReadBuffer::new(), WriteBuffer::default());
         let mut timer = pin!(sleep_until(Instant::now() + keepalive));
         loop {
             if keys.has_changed().unwrap_or(false) && !keys.borrow_and_update().accepts(&key) {
-                return End::Broken;
+                return ConnectionEnd::Broken;
             }
-            self.outputs();
-            if !leaving.fill(&self.peer, &mut channel, self.mesh.now()) {
-                return End::Broken;
+            self.drain_outputs();
+            if !write_buffer.fill(&self.peer, &mut channel, self.mesh.now()) {
+                return ConnectionEnd::Broken;
             }
             if let Some(reason) = self.close.take() {
-                let words = async {
-                    writer.write_all(leaving.rest()).await?;
-                    leaving.written = leaving.records.len();
-                    leaving.fill(&self.peer, &mut channel, self.mesh.now());
-                    writer.write_all(leaving.rest()).await
+                let last_frames = async {
+                    writer.write_all(write_buffer.unwritten()).await?;
+                    write_buffer.written = write_buffer.records.len();
+                    write_buffer.fill(&self.peer, &mut channel, self.mesh.now());
+                    writer.write_all(write_buffer.unwritten()).await
                 };
-                drop(timeout(FAREWELL_LIMIT, words).await);
+                drop(timeout(CLOSE_TIMEOUT, last_frames).await);
                 return self.closed(reason);
             }
             tokio::select! {
                 biased;
-                written = writer.write(leaving.rest()), if !leaving.rest().is_empty() => match written {
-                    Ok(bytes) if bytes > 0 => leaving.written += bytes,
-                    _ => return End::Broken,
+                written = writer.write(write_buffer.unwritten()), if !write_buffer.unwritten().is_empty() => match written {
+                    Ok(bytes) if bytes > 0 => write_buffer.written += bytes,
+                    _ => return ConnectionEnd::Broken,
                 },
-                read = reader.read(arrived.space()) => match read {
+                read = reader.read(read_buffer.space()) => match read {
                     Ok(bytes) if bytes > 0 => {
-                        arrived.add(bytes);
-                        if !self.open_all(&mut arrived, &mut channel) {
-                            return End::Broken;
+                        read_buffer.add(bytes);
+                        if !self.open_all(&mut read_buffer, &mut channel) {
+                            return ConnectionEnd::Broken;
                         }
                     }
-                    _ => return End::Broken,
+                    _ => return ConnectionEnd::Broken,
                 },
                 offer = self.offers.recv() => match offer {
-                    Some(offer) if self.prefers(&offer, peer, outgoing) => return End::Replaced(Box::new(offer)),
+                    Some(offer) if self.prefers(&offer, peer, outgoing) => return ConnectionEnd::Replaced(Box::new(offer)),
                     _ => {}
                 },
                 () = self.peer.work.notified() => {}
@@ -334,8 +334,8 @@ impl Task {
     }
 
     /// Decrypts and handles every complete record in the buffer. Returns false if one fails to decrypt.
-    fn open_all(&mut self, arrived: &mut Arrived, channel: &mut Channel) -> bool {
-        while let Some(record) = arrived.next() {
+    fn open_all(&mut self, read_buffer: &mut ReadBuffer, channel: &mut Channel) -> bool {
+        while let Some(record) = read_buffer.next() {
             match channel.open(record) {
                 Ok(frame) => self.handle(Input::Frame(Bytes::from(frame))),
                 Err(error) => {
@@ -343,7 +343,7 @@ impl Task {
                     return false;
                 }
             }
-            self.outputs();
+            self.drain_outputs();
         }
         true
     }
@@ -351,38 +351,38 @@ impl Task {
     /// Whether `offer` should replace the current connection. A newer generation always wins. Otherwise both sides keep
     /// the connection that the lower slot dialed; a second one in the same direction means that the dialer has lost the
     /// first.
-    fn prefers(&self, offer: &Connection, current: NodeId, outgoing: bool) -> bool {
+    fn prefers(&self, offer: &SecureConnection, current: NodeId, outgoing: bool) -> bool {
         let first = self.mesh.dials_first(current.slot);
         offer.peer.generation > current.generation || offer.outgoing == first || outgoing != first
     }
 
-    fn closed(&mut self, reason: Reason) -> End {
+    fn closed(&mut self, reason: Reason) -> ConnectionEnd {
         match reason {
             Reason::Refused(_) | Reason::RefusedByPeer(_) => {
                 warn!(node = %self.peer.link.lock().peer(), %reason, "connection to peer closed");
-                self.complain(reason.to_string());
-                End::Refused
+                self.report_unreachable(reason.to_string());
+                ConnectionEnd::Refused
             }
-            _ => End::Broken,
+            _ => ConnectionEnd::Broken,
         }
     }
 }
 
 /// Encrypted records that wait to be written to the socket.
 #[derive(Default)]
-struct Leaving {
+struct WriteBuffer {
     records: Vec<u8>,
     written: usize,
     frame: Vec<u8>,
 }
 
-impl Leaving {
-    fn rest(&self) -> &[u8] {
+impl WriteBuffer {
+    fn unwritten(&self) -> &[u8] {
         self.records.get(self.written..).unwrap_or_default()
     }
 
     /// Encrypts the link's next frames, once all earlier records have been written. Returns false if encryption fails.
-    fn fill(&mut self, peer: &Peer, channel: &mut Channel, now: Duration) -> bool {
+    fn fill(&mut self, peer: &PeerHandle, channel: &mut Channel, now: Duration) -> bool {
         if self.written < self.records.len() {
             return true;
         }

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use transport::identity::{NodeId, VolumeId};
-use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
+use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
 use transport::secure::{Credentials, PreSharedKey};
 
 pub(crate) const KEY: [u8; 32] = [42; 32];
 pub(crate) const VOLUME: VolumeId = VolumeId([7; 16]);
 /// A message that `Recorder` rejects as a protocol violation.
-pub(crate) const NONSENSE: &[u8] = b"nonsense";
+pub(crate) const INVALID_MESSAGE: &[u8] = b"nonsense";
 
 pub(crate) fn credentials(slot: u16, generation: u64) -> Credentials {
     Credentials { key: PreSharedKey(KEY), volume: VOLUME, node: NodeId { slot, generation } }
@@ -30,29 +30,29 @@ pub(crate) fn any_port() -> SocketAddr {
 
 /// The messages and events that one node has received.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct Recorder {
     pub(crate) messages: Mutex<Vec<(NodeId, Bytes)>>,
-    pub(crate) events: Mutex<Vec<Event>>,
+    pub(crate) events: Mutex<Vec<PeerEvent>>,
     changed: Notify,
 }
 
-impl Handler for Seen {
-    fn message(&self, _: &Mesh, from: NodeId, message: &Bytes) -> Result<(), Nonsense> {
-        if &message[..] == NONSENSE {
-            return Err(Nonsense { why: "no such lock mode: 77".to_owned() });
+impl Handler for Recorder {
+    fn message(&self, _: &Mesh, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+        if &message[..] == INVALID_MESSAGE {
+            return Err(ProtocolViolation { why: "no such lock mode: 77".to_owned() });
         }
         self.messages.lock().push((from, message.clone()));
         self.changed.notify_waiters();
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, event: Event) {
+    fn event(&self, _: &Mesh, event: PeerEvent) {
         self.events.lock().push(event);
         self.changed.notify_waiters();
     }
 }
 
-impl Seen {
+impl Recorder {
     pub(crate) async fn wait(&self, condition: impl Fn(&Self) -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -64,7 +64,7 @@ impl Seen {
         }
     }
 
-    pub(crate) async fn event(&self, wanted: impl Fn(&Event) -> bool) -> Event {
+    pub(crate) async fn event(&self, wanted: impl Fn(&PeerEvent) -> bool) -> PeerEvent {
         self.wait(|seen| seen.events.lock().iter().any(&wanted)).await;
         self.events.lock().iter().find(|event| wanted(event)).cloned().unwrap()
     }
@@ -74,12 +74,12 @@ impl Seen {
     }
 }
 
-pub(crate) async fn start(config: Config) -> (Mesh, Arc<Seen>) {
-    let seen = Arc::new(Seen::default());
+pub(crate) async fn start(config: Config) -> (Mesh, Arc<Recorder>) {
+    let seen = Arc::new(Recorder::default());
     let mesh = Mesh::start(config, any_port(), Arc::clone(&seen) as Arc<dyn Handler>).await.unwrap();
     (mesh, seen)
 }
 
-pub(crate) fn is_up(event: &Event) -> bool {
-    matches!(event, Event::Up { .. })
+pub(crate) fn is_up(event: &PeerEvent) -> bool {
+    matches!(event, PeerEvent::Up { .. })
 }

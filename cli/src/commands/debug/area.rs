@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, IoBuf};
-use cluster::area::beat::State;
+use cluster::area::heartbeat::State;
 use cluster::area::layout::{SECTOR_BYTES, START_BYTES};
 use cluster::area::pointer::{self, POINTER_BYTES};
-use cluster::area::survey::{Found, Slot, Survey};
+use cluster::area::survey::{DecodedRecord, Slot, Survey};
 use cluster::area::{Area, Flaw};
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, SlotSet};
@@ -80,14 +80,14 @@ fn join_requests(out: &mut Printer<impl Write>, survey: &Survey) -> io::Result<(
     let columns = [("sector", 6), ("record", 7), ("node", 16), ("nonce", 16), ("sequence", 8), ("withdrawn", 0)];
     out.table("join_requests", &columns)?;
     for (index, found) in survey.claims.iter().enumerate().filter(|(_, found)| !found.is_empty()) {
-        let claim = found.record.as_ref().ok();
+        let request = found.record.as_ref().ok();
         out.row(&[
             &index,
             &condition(found),
-            &claim.map(|claim| escape(claim.person.name.as_bytes())),
-            &claim.map(|claim| hex(claim.nonce)),
-            &claim.map(|claim| claim.sequence),
-            &claim.map(|claim| claim.withdrawn),
+            &request.map(|request| escape(request.person.name.as_bytes())),
+            &request.map(|request| hex(request.nonce)),
+            &request.map(|request| request.sequence),
+            &request.map(|request| request.withdrawn),
         ])?;
     }
     out.end()
@@ -109,19 +109,19 @@ fn heartbeats(out: &mut Printer<impl Write>, slots: &[&Slot]) -> io::Result<()> 
     ];
     out.table("slots", &columns)?;
     for slot in slots {
-        let beat = slot.beat.record.as_ref().ok();
+        let heartbeat = slot.beat.record.as_ref().ok();
         out.row(&[
             &slot.number.0,
             &condition(&slot.beat),
-            &beat.map(|beat| escape(beat.person.name.as_bytes())),
-            &beat.map(|beat| state_name(beat.state)),
-            &beat.map(|beat| beat.generation.0),
-            &beat.map(|beat| beat.sequence),
-            &beat.map(|beat| beat.epoch),
-            &beat.map(|beat| beat.lease.as_ms()),
-            &beat.map(|beat| hex(beat.nonce)),
-            &beat.map(|beat| beat.person.host.pid),
-            &beat.map(|beat| addresses(&beat.person)),
+            &heartbeat.map(|heartbeat| escape(heartbeat.person.name.as_bytes())),
+            &heartbeat.map(|heartbeat| state_name(heartbeat.state)),
+            &heartbeat.map(|heartbeat| heartbeat.generation.0),
+            &heartbeat.map(|heartbeat| heartbeat.sequence),
+            &heartbeat.map(|heartbeat| heartbeat.epoch),
+            &heartbeat.map(|heartbeat| heartbeat.lease.as_ms()),
+            &heartbeat.map(|heartbeat| hex(heartbeat.nonce)),
+            &heartbeat.map(|heartbeat| heartbeat.person.host.pid),
+            &heartbeat.map(|heartbeat| addresses(&heartbeat.person)),
         ])?;
     }
     out.end()
@@ -176,7 +176,7 @@ fn epoch(out: &mut Printer<impl Write>, epoch: &Epoch) -> io::Result<()> {
     out.end()
 }
 
-fn condition<T>(found: &Found<T>) -> &'static str {
+fn condition<T>(found: &DecodedRecord<T>) -> &'static str {
     match &found.record {
         Ok(_) => "valid",
         Err(Flaw::Empty) => "empty",

@@ -6,10 +6,10 @@ use fs_core::addr::BlockAddr;
 use fs_core::blocks::Blocks;
 use fs_core::error::CorruptKind;
 use fs_core::format::meta::BlockKind;
-use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpPlace};
+use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpLocation};
 use inspect::volume::Volume;
 
-use super::View;
+use super::Inspector;
 
 /// How many blocks are in each state.
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl Counts {
     }
 }
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     pub(super) async fn bitmap(&mut self, n: u64) -> anyhow::Result<()> {
         let groups = self.volume.groups().await?;
         let place = groups.get(n)?;
@@ -41,15 +41,15 @@ impl<W: Write> View<'_, W> {
         let mut counts = Counts::default();
         self.out.table("runs", &[("from", 12), ("to", 12), ("blocks", 9), ("state", 0)])?;
         // The run that is being extended: its first index and state.
-        let mut run: Option<(u32, BlockState)> = None;
+        let mut current: Option<(u32, BlockState)> = None;
         let mut index = 0;
         for header_block in 0..place.length {
             for state in states(&self.volume, place, header_block).await? {
-                match run {
+                match current {
                     Some((_, same)) if same == state => {}
                     _ => {
-                        self.run(place, &mut counts, run, index)?;
-                        run = Some((index, state));
+                        self.print_run(place, &mut counts, current, index)?;
+                        current = Some((index, state));
                     }
                 }
                 index += 1;
@@ -58,7 +58,7 @@ impl<W: Write> View<'_, W> {
                 }
             }
         }
-        self.run(place, &mut counts, run, index)?;
+        self.print_run(place, &mut counts, current, index)?;
         self.out.end()?;
         self.out.section("counts")?;
         self.out.field("free", counts.free)?;
@@ -70,20 +70,20 @@ impl<W: Write> View<'_, W> {
     }
 
     /// Counts the run that ends before index `end`, and prints its row.
-    fn run(
+    fn print_run(
         &mut self,
-        place: &RgrpPlace,
+        place: &RgrpLocation,
         counts: &mut Counts,
-        run: Option<(u32, BlockState)>,
+        current: Option<(u32, BlockState)>,
         end: u32,
     ) -> std::io::Result<()> {
-        let Some((start, state)) = run.filter(|(start, _)| *start < end) else { return Ok(()) };
+        let Some((start, state)) = current.filter(|(start, _)| *start < end) else { return Ok(()) };
         counts.add(state, end - start);
         self.out.row(&[&place.block_at(start).0, &place.block_at(end - 1).0, &(end - start), &state_name(state)])
     }
 
     /// Records a problem if the free count in the resource group header differs from the bitmap's.
-    async fn compare(&mut self, place: &RgrpPlace, counts: &Counts) -> anyhow::Result<()> {
+    async fn compare(&mut self, place: &RgrpLocation, counts: &Counts) -> anyhow::Result<()> {
         let blocks = &self.volume.blocks;
         let image = blocks.meta(place.addr, BlockKind::RGRP).await?;
         match RgrpHeader::parse(place, &image) {
@@ -98,7 +98,7 @@ impl<W: Write> View<'_, W> {
 }
 
 /// The block states in one bitmap block of a resource group. The last bitmap block may have unused entries at its end.
-async fn states(volume: &Volume, place: &RgrpPlace, header_block: u32) -> anyhow::Result<Vec<BlockState>> {
+async fn states(volume: &Volume, place: &RgrpLocation, header_block: u32) -> anyhow::Result<Vec<BlockState>> {
     let kind = if header_block == 0 { BlockKind::RGRP } else { BlockKind::RGRP_BITMAP };
     let first =
         if header_block == 0 { fs_core::format::rgrp::HEADER_BYTES } else { fs_core::format::meta::HEADER_BYTES };

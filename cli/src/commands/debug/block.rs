@@ -8,18 +8,18 @@ use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, RawLeaf};
 use fs_core::format::indirect::{self, FIRST_IN_INDIRECT};
 use fs_core::format::meta::{self, BlockKind};
-use fs_core::format::rgrp::{BlockState, RgrpPlace};
+use fs_core::format::rgrp::{BlockState, RgrpLocation};
 use fs_core::format::superblock::Superblock;
 use fs_core::format::system_files::RawQuotaChange;
 use fs_core::format::xattr::RawXattrHeader;
 use zerocopy::FromBytes;
 
-use super::View;
+use super::Inspector;
 use super::bitmap::state_name;
 use super::{dinode, directory, hex, journal, rgrp, sb};
 use crate::output::{Explained, Worded, escape};
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     /// Fails if the device has no block `addr`.
     pub(super) fn require_on_device(&self, addr: BlockAddr) -> anyhow::Result<()> {
         let blocks = &self.volume.blocks;
@@ -36,7 +36,7 @@ impl<W: Write> View<'_, W> {
         let (image, verdict) = blocks.verified(addr).await?;
         self.out.field("block", addr.0)?;
         self.out.field("offset_bytes", addr.0 << blocks.block_size().shift())?;
-        let in_journal = self.place(addr).await?;
+        let in_journal = self.print_location(addr).await?;
         let Some(header) = meta::header(&image) else {
             self.out.field("type", Worded("no metadata block", "not metadata"))?;
             return Ok(self.out.lines("content", hex::dump(&image))?);
@@ -69,7 +69,7 @@ impl<W: Write> View<'_, W> {
     }
 
     /// Prints where the block lies in the volume. Returns whether it is part of a journal.
-    async fn place(&mut self, addr: BlockAddr) -> anyhow::Result<bool> {
+    async fn print_location(&mut self, addr: BlockAddr) -> anyhow::Result<bool> {
         let superblock = Superblock::addr(self.volume.blocks.block_size());
         let groups = match self.volume.groups().await {
             Ok(groups) => groups,
@@ -83,10 +83,10 @@ impl<W: Write> View<'_, W> {
             None if addr == superblock => self.out.field("place", "superblock")?,
             None if addr < superblock => self.out.field("place", "before the superblock")?,
             None => self.out.field("place", "in no resource group")?,
-            Some((n, place)) => {
-                self.out.field("place", part_of(place, addr))?;
+            Some((n, group)) => {
+                self.out.field("place", part_of(group, addr))?;
                 self.out.field("resource_group", n)?;
-                state = self.volume.state(place, addr).await?;
+                state = self.volume.state(group, addr).await?;
                 self.out.field_if("state", state.map(state_name))?;
             }
         }
@@ -223,7 +223,7 @@ impl<W: Write> View<'_, W> {
 }
 
 /// The part of the resource group at `place` that contains the block `addr`.
-fn part_of(place: &RgrpPlace, addr: BlockAddr) -> &'static str {
+fn part_of(place: &RgrpLocation, addr: BlockAddr) -> &'static str {
     if addr == place.addr {
         "header of a resource group"
     } else if addr < place.data0 {

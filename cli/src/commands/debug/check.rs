@@ -10,7 +10,7 @@ use fs_core::check::rule::{Finding, Severity};
 use fs_core::check::{self, Options};
 use inspect::volume::processors;
 
-use super::View;
+use super::Inspector;
 use crate::output::{Printer, Worded, escape};
 
 /// Prints findings as they arise.
@@ -44,7 +44,7 @@ impl<W: Write + Send> Watch for Lines<'_, W> {
     }
 }
 
-impl<W: Write + Send> View<'_, W> {
+impl<W: Write + Send> Inspector<'_, W> {
     pub(super) async fn check(&mut self, device: Arc<dyn BlockDevice>) -> anyhow::Result<ExitCode> {
         let findings_max = if self.verbose { u64::MAX } else { Options::default().findings_max };
         self.out.table("findings", &[("severity", 8), ("block", 12), ("inode", 12), ("rule", 20), ("what", 0)])?;

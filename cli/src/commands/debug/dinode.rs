@@ -11,7 +11,7 @@ use inspect::text::date;
 use inspect::volume::tree::Tree;
 use zerocopy::FromBytes;
 
-use super::View;
+use super::Inspector;
 use super::directory::kind_name;
 use crate::output::{Explained, Printer, escape, human_bytes};
 
@@ -33,7 +33,7 @@ const FLAGS: [(u32, &str); 11] = [
     (flags::INHERIT_JDATA, "inherit_jdata"),
 ];
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     pub(super) async fn inode(&mut self, ino: InodeNo) -> anyhow::Result<()> {
         let image = self.volume.blocks.meta(ino.addr(), BlockKind::DINODE).await?;
         fields(self.out, &image)?;

@@ -12,12 +12,12 @@ use fs_core::error::CorruptKind;
 use fs_core::format::dinode::{DIR_DEPTH_MAX, Dinode};
 use fs_core::format::dirent::{Dirents, Leaf};
 use inspect::volume::DeviceBlocks;
-use inspect::volume::directory::{Area, Areas};
+use inspect::volume::directory::{EntryBlock, EntryBlocks};
 
-use super::View;
+use super::Inspector;
 use crate::output::escape;
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     pub(super) async fn path(&mut self, path: &OsStr) -> anyhow::Result<()> {
         let mut ino = self.volume.superblock.root;
         let mut walked = Vec::new();
@@ -60,7 +60,7 @@ impl<W: Write> View<'_, W> {
         self.out.table("entries", &ENTRY_COLUMNS)?;
         let (mut found, mut leaves) = (0_u64, 0_u64);
         let blocks = &self.volume.blocks;
-        let mut areas = Areas::new(blocks, &dir, &image).await?;
+        let mut areas = EntryBlocks::new(blocks, &dir, &image).await?;
         loop {
             let area = match areas.next().await {
                 Ok(Some(area)) => area,
@@ -116,7 +116,7 @@ pub(super) fn entry_rows(
 }
 
 /// Records a problem if a leaf's entry count is wrong, or if its depth does not match its hash table slots.
-fn check_leaf(blocks: &DeviceBlocks, dir: &Dinode, area: &Area, leaf: Leaf, found: u64) {
+fn check_leaf(blocks: &DeviceBlocks, dir: &Dinode, area: &EntryBlock, leaf: Leaf, found: u64) {
     if u64::from(leaf.entries) != found {
         blocks.note(CorruptKind::LeafEntries { entries: leaf.entries }.at(area.addr));
     }

@@ -16,7 +16,7 @@ use fs_core::journal::owner::Owner;
 use inspect::text::date;
 use zerocopy::FromBytes;
 
-use super::View;
+use super::Inspector;
 use crate::output::{Explained, Printer, human_bytes};
 
 /// The maximum number of blocks in one read.
@@ -32,7 +32,7 @@ const FLAGS: [(u32, &str); 6] = [
     (flags::USERSPACE, "userspace"),
 ];
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     pub(super) async fn journal(&mut self, jid: u64) -> anyhow::Result<()> {
         let (map, extents) = self.volume.journal_map(jid).await?;
         let blocks = &self.volume.blocks;
@@ -65,7 +65,7 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     /// The ID of the journal that contains the device block `addr`, and the block's position in that journal.
     pub(super) async fn journal_position(&self, addr: BlockAddr) -> Option<(u64, u32)> {
         for jid in self.volume.journal_numbers().await.ok()? {
@@ -82,7 +82,7 @@ impl<W: Write> View<'_, W> {
 
 /// A traversal of a log from its tail to its head.
 struct Walk<'a, 'b, W: Write> {
-    view: &'a mut View<'b, W>,
+    view: &'a mut Inspector<'b, W>,
     map: &'a JournalMap,
     /// The blocks in `buffer`, as distances from the tail.
     window: Range<u32>,

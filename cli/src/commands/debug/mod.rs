@@ -47,7 +47,7 @@ pub(crate) struct Debug {
     #[command(flatten)]
     options: Options,
     #[command(subcommand)]
-    what: What,
+    what: DebugAction,
 }
 
 /// How to show it.
@@ -63,7 +63,7 @@ struct Options {
 
 /// What to show.
 #[derive(Debug, Subcommand)]
-enum What {
+enum DebugAction {
     /// Show the superblock and a summary of the volume
     Sb,
     /// List the resource groups, or show one
@@ -146,7 +146,7 @@ impl Run for Debug {
                 out.field("in_use", use_)?;
             } else {
                 let meaning = match self.what {
-                    What::Check => "findings may be caused by writes in flight rather than corruption",
+                    DebugAction::Check => "findings may be caused by writes in flight rather than corruption",
                     _ => "the data may change while it is read",
                 };
                 eprintln!("{}: {use_}; {meaning}", self.device.display());
@@ -160,47 +160,47 @@ impl Run for Debug {
 /// Runs a subcommand on the volume on `device`.
 async fn show<W: std::io::Write + Send>(
     device: Arc<dyn BlockDevice>,
-    what: &What,
+    action: &DebugAction,
     out: &mut Printer<W>,
     verbose: bool,
 ) -> anyhow::Result<ExitCode> {
-    if matches!(what, What::Area) {
+    if matches!(action, DebugAction::Area) {
         return area::show(&device, out).await;
     }
-    let mut view = View { out, volume: Volume::open(Arc::clone(&device)).await?, verbose };
-    if matches!(what, What::Check) {
+    let mut view = Inspector { out, volume: Volume::open(Arc::clone(&device)).await?, verbose };
+    if matches!(action, DebugAction::Check) {
         return view.check(device).await;
     }
-    view.show(what).await?;
+    view.show(action).await?;
     view.problems()
 }
 
 /// The volume under inspection, and the printer for the output.
-struct View<'a, W: std::io::Write> {
+struct Inspector<'a, W: std::io::Write> {
     out: &'a mut Printer<W>,
     volume: Volume,
     verbose: bool,
 }
 
-impl<W: std::io::Write> View<'_, W> {
-    async fn show(&mut self, what: &What) -> anyhow::Result<()> {
-        match what {
-            What::Sb => self.superblock().await,
-            What::Rgrp { n: None } => self.groups().await,
-            What::Rgrp { n: Some(n) } => self.group(*n).await,
-            What::Inode { n } => {
+impl<W: std::io::Write> Inspector<'_, W> {
+    async fn show(&mut self, action: &DebugAction) -> anyhow::Result<()> {
+        match action {
+            DebugAction::Sb => self.superblock().await,
+            DebugAction::Rgrp { n: None } => self.groups().await,
+            DebugAction::Rgrp { n: Some(n) } => self.group(*n).await,
+            DebugAction::Inode { n } => {
                 let ino = inode_number(*n)?;
                 self.inode(ino).await?;
                 self.paths(ino).await
             }
-            What::Owner { blocks } => self.owners(blocks).await,
-            What::Path { path } => self.path(path).await,
-            What::Dir { n } => self.directory(inode_number(*n)?).await,
-            What::Block { n } => self.block(BlockAddr(*n)).await,
-            What::Journal { n } => self.journal(*n).await,
-            What::Bitmap { n } => self.bitmap(*n).await,
+            DebugAction::Owner { blocks } => self.owners(blocks).await,
+            DebugAction::Path { path } => self.path(path).await,
+            DebugAction::Dir { n } => self.directory(inode_number(*n)?).await,
+            DebugAction::Block { n } => self.block(BlockAddr(*n)).await,
+            DebugAction::Journal { n } => self.journal(*n).await,
+            DebugAction::Bitmap { n } => self.bitmap(*n).await,
             // The free function `show` runs these, because they have an exit status of their own.
-            What::Check | What::Area => Ok(()),
+            DebugAction::Check | DebugAction::Area => Ok(()),
         }
     }
 

@@ -10,7 +10,7 @@ use fs_core::check::rule::Finding;
 use fs_core::check::{self, Options};
 use inspect::volume::processors;
 
-use super::View;
+use super::Inspector;
 use crate::output::escape;
 
 /// The maximum number of references listed for one block. On a consistent volume a block has one.
@@ -36,7 +36,7 @@ impl Watch for References {
     }
 }
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     /// Prints one row for each reference to one of `blocks`, and one for each block without a reference.
     pub(super) async fn owners(&mut self, blocks: &[u64]) -> anyhow::Result<()> {
         let blocks: BTreeSet<BlockAddr> = blocks.iter().copied().map(BlockAddr).collect();

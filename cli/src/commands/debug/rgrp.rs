@@ -4,18 +4,18 @@ use std::io::Write;
 
 use fs_core::blocks::BlockImage;
 use fs_core::error::FsError;
-use fs_core::format::rgrp::{FLAG_NOALLOC, FLAG_TRIMMED, RawRgrpHeader, RgrpHeader, RgrpPlace};
+use fs_core::format::rgrp::{FLAG_NOALLOC, FLAG_TRIMMED, RawRgrpHeader, RgrpHeader, RgrpLocation};
 use futures_util::StreamExt;
 use futures_util::stream;
 use zerocopy::FromBytes;
 
-use super::View;
+use super::Inspector;
 use crate::output::{Explained, Printer, human_bytes};
 
 /// The number of concurrent header reads when all resource groups are listed.
 const READS_AT_ONCE: usize = 64;
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     pub(super) async fn groups(&mut self) -> anyhow::Result<()> {
         let groups = self.volume.groups().await?;
         let blocks = &self.volume.blocks;
@@ -57,7 +57,7 @@ impl<W: Write> View<'_, W> {
     }
 }
 
-fn checked(place: &RgrpPlace, image: &BlockImage, verdict: Result<(), FsError>) -> Result<RgrpHeader, FsError> {
+fn checked(place: &RgrpLocation, image: &BlockImage, verdict: Result<(), FsError>) -> Result<RgrpHeader, FsError> {
     let header = RgrpHeader::parse(place, image)?;
     verdict.map(|()| header)
 }

@@ -9,10 +9,10 @@ use fs_core::format::system_files::RawStatfs;
 use inspect::volume::tree::content;
 use zerocopy::FromBytes;
 
-use super::View;
+use super::Inspector;
 use crate::output::{Explained, Printer, Worded, escape, human_bytes};
 
-impl<W: Write> View<'_, W> {
+impl<W: Write> Inspector<'_, W> {
     pub(super) async fn superblock(&mut self) -> anyhow::Result<()> {
         fields(self.out, &self.volume.superblock)?;
         marker_fields(self.out, self.volume.marker.as_ref())?;

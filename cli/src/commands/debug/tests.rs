@@ -68,13 +68,13 @@ async fn make_sample() -> Sample {
     let volume = Volume::open(device).await.unwrap();
     let (journal, other_journal) = (volume.journal_map(0).await.unwrap().0, volume.journal_map(1).await.unwrap().0);
     // Journals and quota change files make up most metadata of a small volume. A few of their blocks are enough.
-    let is_worth_it = |number: &u64| {
+    let is_selected = |number: &u64| {
         let block = &bytes[usize::try_from(*number).unwrap() * BLOCK_BYTES..][..BLOCK_BYTES];
         let in_journal = [&journal, &other_journal].iter().any(|map| map.contains(BlockAddr(*number)));
         let kind = fs_core::format::meta::header(block).map(|header| header.kind.get());
         kind.is_some_and(|kind| (!in_journal && kind != 14) || number.is_multiple_of(250))
     };
-    let metadata = (0..SIZE_BYTES / 1024).filter(is_worth_it).collect();
+    let metadata = (0..SIZE_BYTES / 1024).filter(is_selected).collect();
     Sample { bytes, metadata, root, hashed: hashed.get(), large: large.get() }
 }
 
@@ -90,75 +90,75 @@ fn device(bytes: &[u8]) -> Arc<dyn BlockDevice> {
 }
 
 /// Runs a subcommand on `device` for text and for JSON output. Returns whether it succeeded, and both outputs.
-fn show_both(device: &Arc<dyn BlockDevice>, what: &What) -> (bool, String, Value) {
+fn show_both(device: &Arc<dyn BlockDevice>, action: &DebugAction) -> (bool, String, Value) {
     let runtime = runtime();
     let print = |json| {
         let mut text = Vec::new();
         let mut printer = Printer::on(&mut text, Format { json });
-        let shown = runtime.block_on(show(Arc::clone(device), what, &mut printer, !json));
-        let well = matches!(&shown, Ok(status) if *status == ExitCode::SUCCESS);
+        let shown = runtime.block_on(show(Arc::clone(device), action, &mut printer, !json));
+        let succeeded = matches!(&shown, Ok(status) if *status == ExitCode::SUCCESS);
         printer.complete(shown).ok();
-        (well, String::from_utf8(text).unwrap())
+        (succeeded, String::from_utf8(text).unwrap())
     };
-    let ((well, text), (well_too, json)) = (print(false), print(true));
-    assert_eq!(well, well_too);
-    (well, text, serde_json::from_str(&json).unwrap())
+    let ((succeeded, text), (json_succeeded, json)) = (print(false), print(true));
+    assert_eq!(succeeded, json_succeeded);
+    (succeeded, text, serde_json::from_str(&json).unwrap())
 }
 
 /// The subcommands to run on the sample, without `check` and `area`. `block` is the argument of those that take a
 /// block.
-fn ways(sample: &Sample, block: u64) -> Vec<What> {
+fn subcommands(sample: &Sample, block: u64) -> Vec<DebugAction> {
     vec![
-        What::Sb,
-        What::Rgrp { n: None },
-        What::Rgrp { n: Some(1) },
-        What::Bitmap { n: 0 },
-        What::Inode { n: sample.root },
-        What::Inode { n: sample.large },
-        What::Path { path: "/hashed/a file with quite a long name, so that leaves are soon full: 7".into() },
-        What::Dir { n: sample.hashed },
-        What::Dir { n: sample.root },
-        What::Block { n: block },
-        What::Journal { n: 0 },
-        What::Owner { blocks: vec![block] },
+        DebugAction::Sb,
+        DebugAction::Rgrp { n: None },
+        DebugAction::Rgrp { n: Some(1) },
+        DebugAction::Bitmap { n: 0 },
+        DebugAction::Inode { n: sample.root },
+        DebugAction::Inode { n: sample.large },
+        DebugAction::Path { path: "/hashed/a file with quite a long name, so that leaves are soon full: 7".into() },
+        DebugAction::Dir { n: sample.hashed },
+        DebugAction::Dir { n: sample.root },
+        DebugAction::Block { n: block },
+        DebugAction::Journal { n: 0 },
+        DebugAction::Owner { blocks: vec![block] },
     ]
 }
 
 #[test]
-fn a_sound_volume_is_shown_without_problems() {
+fn consistent_volume_is_shown_without_problems() {
     let sample = sample();
     let device = device(&sample.bytes);
-    for what in ways(sample, SUPERBLOCK) {
-        let (well, text, json) = show_both(&device, &what);
-        assert!(well, "{what:?}: {text}");
-        assert_eq!(json["output_version"], 1, "{what:?}");
+    for action in subcommands(sample, SUPERBLOCK) {
+        let (succeeded, text, json) = show_both(&device, &action);
+        assert!(succeeded, "{action:?}: {text}");
+        assert_eq!(json["output_version"], 1, "{action:?}");
     }
     for block in sample.metadata.iter().step_by(sample.metadata.len() / 60 + 1) {
-        let (well, text, _) = show_both(&device, &What::Block { n: *block });
-        assert!(well, "block {block}: {text}");
+        let (succeeded, text, _) = show_both(&device, &DebugAction::Block { n: *block });
+        assert!(succeeded, "block {block}: {text}");
     }
 }
 
 #[test]
-fn what_is_shown_is_what_is_there() {
+fn output_matches_the_content_of_the_volume() {
     let sample = sample();
     let device = device(&sample.bytes);
-    let (_, _, json) = show_both(&device, &What::Dir { n: sample.hashed });
+    let (_, _, json) = show_both(&device, &DebugAction::Dir { n: sample.hashed });
     assert_eq!(json["entries"].as_array().unwrap().len(), 302);
     assert_eq!(json["hashed"], true);
-    let (_, text, json) = show_both(&device, &What::Dir { n: sample.root });
+    let (_, text, json) = show_both(&device, &DebugAction::Dir { n: sample.root });
     assert!(text.contains(r"odd \u{1b}[2J \xff"), "{text}");
     assert_eq!(json["entries"].as_array().unwrap().len(), 5);
-    let (_, text, json) = show_both(&device, &What::Journal { n: 0 });
+    let (_, text, json) = show_both(&device, &DebugAction::Journal { n: 0 });
     assert_eq!(json["state"], "dirty");
     assert!(text.contains("image") && text.contains("owner 2:"), "{text}");
-    let (_, _, json) = show_both(&device, &What::Journal { n: 1 });
+    let (_, _, json) = show_both(&device, &DebugAction::Journal { n: 1 });
     assert_eq!(json["state"], "clean");
-    let (_, _, json) = show_both(&device, &What::Sb);
+    let (_, _, json) = show_both(&device, &DebugAction::Sb);
     assert_eq!((&json["label"], &json["journals"]), (&"sample".into(), &2.into()));
-    let (_, _, json) = show_both(&device, &What::Path { path: "large".into() });
+    let (_, _, json) = show_both(&device, &DebugAction::Path { path: "large".into() });
     assert_eq!((&json["inode"], &json["kind"]), (&sample.large.into(), &"file".into()));
-    let (_, _, json) = show_both(&device, &What::Block { n: sample.large });
+    let (_, _, json) = show_both(&device, &DebugAction::Block { n: sample.large });
     assert_eq!((&json["state"], &json["type"]), (&"dinode".into(), &4.into()));
 }
 
@@ -166,14 +166,15 @@ fn what_is_shown_is_what_is_there() {
 fn a_block_leads_to_its_owner_and_path_and_back() {
     let sample = sample();
     let device = device(&sample.bytes);
-    let (_, _, file) = show_both(&device, &What::Path { path: "large".into() });
+    let (_, _, file) = show_both(&device, &DebugAction::Path { path: "large".into() });
     let extent = file["extents"].as_array().unwrap().last().unwrap();
     let (data, offset) = (extent["block"].as_u64().unwrap(), extent["logical"].as_u64().unwrap() * 1024);
-    assert!(show_both(&device, &What::Block { n: data }).1.contains(&format!("`owner {data}`")));
-    let (_, _, dir) = show_both(&device, &What::Dir { n: sample.hashed });
+    assert!(show_both(&device, &DebugAction::Block { n: data }).1.contains(&format!("`owner {data}`")));
+    let (_, _, dir) = show_both(&device, &DebugAction::Dir { n: sample.hashed });
     let leaf = dir["entries"][0]["block"].as_u64().unwrap();
-    let (well, text, json) = show_both(&device, &What::Owner { blocks: vec![data, leaf, sample.root, SUPERBLOCK] });
-    assert!(well, "{text}");
+    let (succeeded, text, json) =
+        show_both(&device, &DebugAction::Owner { blocks: vec![data, leaf, sample.root, SUPERBLOCK] });
+    assert!(succeeded, "{text}");
     let owners = json["owners"].as_array().unwrap();
     for (block, inode, role, offset, paths) in [
         (data, Some(sample.large), "data", Some(offset), vec!["/large"]),
@@ -185,9 +186,9 @@ fn a_block_leads_to_its_owner_and_path_and_back() {
             serde_json::json!({"block": block, "inode": inode, "role": role, "file_offset": offset, "paths": paths});
         assert!(owners.contains(&row), "{row}: {text}");
     }
-    let (_, _, root) = show_both(&device, &What::Dir { n: sample.root });
+    let (_, _, root) = show_both(&device, &DebugAction::Dir { n: sample.root });
     let link = root["entries"].as_array().unwrap().iter().find(|entry| entry["kind"] == "symlink").unwrap();
-    let (_, _, json) = show_both(&device, &What::Inode { n: link["inode"].as_u64().unwrap() });
+    let (_, _, json) = show_both(&device, &DebugAction::Inode { n: link["inode"].as_u64().unwrap() });
     assert_eq!(json["paths"], serde_json::json!([r"/odd \u{1b}[2J \xff"]));
 }
 
@@ -198,27 +199,27 @@ fn a_wrong_checksum_is_a_problem_that_names_its_block() {
     let at = usize::try_from(sample.large).unwrap() * BLOCK_BYTES;
     bytes[at + 80] ^= 1;
     let device = device(&bytes);
-    for what in [What::Block { n: sample.large }, What::Inode { n: sample.large }] {
-        let (well, _, json) = show_both(&device, &what);
+    for action in [DebugAction::Block { n: sample.large }, DebugAction::Inode { n: sample.large }] {
+        let (succeeded, _, json) = show_both(&device, &action);
         let problem = json["problems"][0].as_str().unwrap_or_default().to_owned();
-        assert!(!well && problem.starts_with(&format!("block {}: block checksum", sample.large)), "{problem}");
+        assert!(!succeeded && problem.starts_with(&format!("block {}: block checksum", sample.large)), "{problem}");
     }
 }
 
 #[test]
-fn a_check_says_clean_or_names_rule_and_block() {
+fn check_reports_clean_or_names_rule_and_block() {
     let sample = sample();
     // The sample's journal is dirty. Mounting and unmounting cleans it.
-    let (well, text, json) = show_both(&device(&sample.bytes), &What::Check);
-    assert!(!well && text.contains("journal-dirty"), "{text}");
+    let (succeeded, text, json) = show_both(&device(&sample.bytes), &DebugAction::Check);
+    assert!(!succeeded && text.contains("journal-dirty"), "{text}");
     assert!(json["errors"].as_u64().unwrap() > 0);
     let device = device(&sample.bytes);
     runtime().block_on(async {
         let fs = Fs::mount(Arc::clone(&device), MountOptions::default(), Arc::new(Clock)).await.unwrap();
         fs.unmount().await.unwrap();
     });
-    let (well, text, json) = show_both(&device, &What::Check);
-    assert!(well && text.trim_end().ends_with("clean: 0 error(s), 0 note(s)"), "{text}");
+    let (succeeded, text, json) = show_both(&device, &DebugAction::Check);
+    assert!(succeeded && text.trim_end().ends_with("clean: 0 error(s), 0 note(s)"), "{text}");
     assert_eq!(
         (&json["findings"], &json["complete"], &json["errors"]),
         (&Value::Array(vec![]), &true.into(), &0.into())
@@ -226,20 +227,20 @@ fn a_check_says_clean_or_names_rule_and_block() {
 
     let at = sample.hashed * BLOCK_BYTES as u64;
     let block = runtime().block_on(device.read(at, IoBuf::zeroed(BLOCK_BYTES))).unwrap();
-    let mut damaged = IoBuf::copied_from(&block);
+    let mut corrupted = IoBuf::copied_from(&block);
     // Raises the link count, and recomputes the checksum.
-    damaged[55] ^= 8;
-    fs_core::format::meta::seal(BlockAddr(sample.hashed), &mut damaged, 0, 1);
-    runtime().block_on(device.write(at, damaged, Durability::Cached)).unwrap();
-    let (well, text, json) = show_both(&device, &What::Check);
-    assert!(!well && text.trim_end().ends_with("corrupt: 1 error(s), 0 note(s)"), "{text}");
+    corrupted[55] ^= 8;
+    fs_core::format::meta::seal(BlockAddr(sample.hashed), &mut corrupted, 0, 1);
+    runtime().block_on(device.write(at, corrupted, Durability::Cached)).unwrap();
+    let (succeeded, text, json) = show_both(&device, &DebugAction::Check);
+    assert!(!succeeded && text.trim_end().ends_with("corrupt: 1 error(s), 0 note(s)"), "{text}");
     let finding = &json["findings"][0];
     assert_eq!((&finding["rule"], &finding["block"]), (&"link-count".into(), &sample.hashed.into()));
     assert_eq!((&finding["severity"], &finding["inode"]), (&"error".into(), &sample.hashed.into()));
 }
 
 #[test]
-fn damaged_volumes_end_every_look_without_a_panic() {
+fn corrupt_volumes_make_no_subcommand_panic() {
     let sample = sample();
     let mut rng = test_kit::Rng::new(1);
     let mut random = |end: usize| rng.index(end);
@@ -264,13 +265,13 @@ fn damaged_volumes_end_every_look_without_a_panic() {
         }
         let block = sample.metadata[random(sample.metadata.len())];
         let device = device(&bytes);
-        let ways = ways(sample, block);
-        for (index, what) in ways.iter().enumerate() {
+        let subcommands = subcommands(sample, block);
+        for (index, action) in subcommands.iter().enumerate() {
             // The subcommands are slow, so each round runs a quarter of them.
             if index % 4 == round % 4 {
-                let (well, _, json) = show_both(&device, what);
-                found += usize::from(!well);
-                assert!(well != (json["error"].is_string() || json["problems"].is_array()), "{what:?}: {json}");
+                let (succeeded, _, json) = show_both(&device, action);
+                found += usize::from(!succeeded);
+                assert!(succeeded != (json["error"].is_string() || json["problems"].is_array()), "{action:?}: {json}");
             }
         }
     }
@@ -278,34 +279,34 @@ fn damaged_volumes_end_every_look_without_a_panic() {
 }
 
 #[test]
-fn a_device_that_is_cut_short_says_so() {
+fn truncated_device_is_reported() {
     let sample = sample();
-    let (well, _, json) = show_both(&device(&sample.bytes[..20 << 20]), &What::Sb);
-    assert!(!well && json["problems"].to_string().contains("truncated"), "{json}");
+    let (succeeded, _, json) = show_both(&device(&sample.bytes[..20 << 20]), &DebugAction::Sb);
+    assert!(!succeeded && json["problems"].to_string().contains("truncated"), "{json}");
     for size in [0, 512, 65536, 66000 / 512 * 512] {
-        let (well, _, json) = show_both(&device(&sample.bytes[..size]), &What::Sb);
-        assert!(!well && json["error"].to_string().contains("too small for a volume"), "{json}");
+        let (succeeded, _, json) = show_both(&device(&sample.bytes[..size]), &DebugAction::Sb);
+        assert!(!succeeded && json["error"].to_string().contains("too small for a volume"), "{json}");
     }
 }
 
 #[test]
-fn what_is_not_there_is_refused_with_what_there_is() {
+fn invalid_argument_fails_with_an_explanation() {
     let sample = sample();
     let device = device(&sample.bytes);
-    for (what, wanted) in [
-        (What::Rgrp { n: Some(999) }, "no resource group 999: the volume has"),
-        (What::Bitmap { n: u64::MAX }, "no resource group"),
-        (What::Journal { n: 2 }, "no journal 2: the volume has 2, numbered from 0"),
-        (What::Block { n: u64::MAX }, "is outside the device, which has"),
-        (What::Inode { n: 0 }, "0 is not a valid inode number"),
-        (What::Inode { n: SUPERBLOCK }, "block 64: expected a dinode, found a superblock"),
-        (What::Inode { n: u64::MAX }, "outside the data area"),
-        (What::Dir { n: sample.large }, "is a file, not a directory"),
-        (What::Path { path: "/large/x".into() }, "/large is not a directory"),
-        (What::Path { path: "/hashed/none".into() }, "none not found in /hashed"),
+    for (action, wanted) in [
+        (DebugAction::Rgrp { n: Some(999) }, "no resource group 999: the volume has"),
+        (DebugAction::Bitmap { n: u64::MAX }, "no resource group"),
+        (DebugAction::Journal { n: 2 }, "no journal 2: the volume has 2, numbered from 0"),
+        (DebugAction::Block { n: u64::MAX }, "is outside the device, which has"),
+        (DebugAction::Inode { n: 0 }, "0 is not a valid inode number"),
+        (DebugAction::Inode { n: SUPERBLOCK }, "block 64: expected a dinode, found a superblock"),
+        (DebugAction::Inode { n: u64::MAX }, "outside the data area"),
+        (DebugAction::Dir { n: sample.large }, "is a file, not a directory"),
+        (DebugAction::Path { path: "/large/x".into() }, "/large is not a directory"),
+        (DebugAction::Path { path: "/hashed/none".into() }, "none not found in /hashed"),
     ] {
-        let (well, _, json) = show_both(&device, &what);
+        let (succeeded, _, json) = show_both(&device, &action);
         let error = json["error"].as_str().unwrap_or_default().to_owned();
-        assert!(!well && error.contains(wanted), "{what:?}: {error}");
+        assert!(!succeeded && error.contains(wanted), "{action:?}: {error}");
     }
 }

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 
 use super::interrupt;
-use super::place::{NODES, Place, name_of};
 use super::steps::Steps;
+use super::workspace::{NODES, Workspace, name_of};
 
 const NAME: &str = "demo";
 /// The service appends the name of its node to a file on the volume.
 const SCRIPT: &str = r#"echo "$LUNFS_NODE" >>"$LUNFS_MOUNT/owners" && sync "$LUNFS_MOUNT/owners" && exec sleep 3600"#;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn play(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
-    let (first, second, observer) = (0, 1, place.mount_of(NODES - 1));
+pub(super) fn run(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<()> {
+    let (first, second, observer) = (0, 1, workspace.mount_of(NODES - 1));
     let service = |action: &str, arguments: &[&str]| {
         let start = ["service".as_ref(), action.as_ref(), observer.as_os_str(), NAME.as_ref()];
-        place.lunfs("lunfs", &start.into_iter().chain(arguments.iter().map(OsStr::new)).collect::<Vec<_>>())
+        workspace.lunfs("lunfs", &start.into_iter().chain(arguments.iter().map(OsStr::new)).collect::<Vec<_>>())
     };
     let await_start_on = |node: usize| {
         let (started, owners) = (Instant::now(), observer.join("owners"));
@@ -26,7 +26,7 @@ pub(super) fn play(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
             if started.elapsed() > TIMEOUT {
                 bail!("the service did not start on {} within {} s", name_of(node), TIMEOUT.as_secs());
             }
-            interrupt::stop_if_asked();
+            interrupt::stop_if_interrupted();
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
@@ -39,13 +39,13 @@ pub(super) fn play(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     })?;
     steps.run(&format!("kill {} (SIGKILL) for a failover", name_of(first)), || {
         let killed = Instant::now();
-        place.kill(first)?;
+        workspace.kill(first)?;
         await_start_on(second)?;
         Ok(format!("the service runs on {} after {:.2} s", name_of(second), killed.elapsed().as_secs_f64()))
     })?;
     steps.run(&format!("mount it on {} again", name_of(first)), || {
-        place.detach(first)?;
-        place.mount(first)?;
+        workspace.detach(first)?;
+        workspace.mount(first)?;
         await_start_on(first)?;
         service("rm", &[])?;
         Ok(format!("the service moved back to {}", name_of(first)))

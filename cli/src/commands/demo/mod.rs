@@ -9,9 +9,9 @@ mod content;
 mod failover;
 mod interrupt;
 mod namespace;
-mod place;
 mod steps;
 mod tree;
+mod workspace;
 mod writers;
 
 use std::path::PathBuf;
@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::Args;
 
-use self::place::{NODES, Place, name_of};
 use self::steps::Steps;
+use self::workspace::{NODES, Workspace, name_of};
 use self::writers::Load;
 use super::{Command, Run};
 use crate::output::{Format, human_bytes};
@@ -37,7 +37,7 @@ const WRITERS: usize = 2;
 /// The node that is killed.
 const VICTIM: usize = 1;
 /// The number of writes that must be acknowledged after the killed node has been recovered.
-const GOING_ON_MIN: u64 = 50;
+const WRITES_AFTER_KILL_MIN: u64 = 50;
 /// The minimum time of writing before the kill.
 const LOAD_TIME_MIN: Duration = Duration::from_secs(2);
 /// The maximum time of writing before the kill, which a slow disk can reach.
@@ -64,68 +64,68 @@ pub(crate) struct Demo {
 impl Run for Demo {
     fn run(self) -> anyhow::Result<ExitCode> {
         namespace::check_fuse()?;
-        let place = match self.inside {
-            Some(dir) => Place::in_namespace(dir),
+        let workspace = match self.inside {
+            Some(dir) => Workspace::in_namespace(dir),
             None => {
-                let place = Place::make()?;
+                let workspace = Workspace::make()?;
                 if !namespace::may_mount() {
-                    let error = namespace::enter(&place);
-                    place.clean_up().ok();
+                    let error = namespace::enter(&workspace);
+                    workspace.clean_up().ok();
                     return Err(error);
                 }
-                place
+                workspace
             }
         };
-        interrupt::clean_up_on_signals(place.clone())?;
+        interrupt::clean_up_on_signals(workspace.clone())?;
         let mut steps = Steps::new(self.format);
-        let played = play(&place, &mut steps, self.keep);
-        interrupt::stop_if_asked();
-        let cleaned = if self.keep { keep(&place, &mut steps) } else { clean_up(&place, &mut steps) };
-        steps.finish(played.and(cleaned))
+        let result = run_steps(&workspace, &mut steps, self.keep);
+        interrupt::stop_if_interrupted();
+        let cleaned = if self.keep { keep(&workspace, &mut steps) } else { clean_up(&workspace, &mut steps) };
+        steps.finish(result.and(cleaned))
     }
 }
 
 /// Runs the steps of the demo, except the cleanup.
-fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
+fn run_steps(workspace: &Workspace, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
     steps.run("create a volume", || {
-        place.format(VOLUME_BYTES)?;
-        Ok(format!("{} in {}", human_bytes(VOLUME_BYTES), place.image().display()))
+        workspace.format(VOLUME_BYTES)?;
+        Ok(format!("{} in {}", human_bytes(VOLUME_BYTES), workspace.image().display()))
     })?;
     for node in 0..NODES {
         steps.run(&format!("mount it on {}", name_of(node)), || {
-            Ok(format!("mounted on {}, daemon PID {}", place.mount_of(node).display(), place.mount(node)?))
+            Ok(format!("mounted on {}, daemon PID {}", workspace.mount_of(node).display(), workspace.mount(node)?))
         })?;
     }
     let (writer, reader) = (0, NODES - 1);
-    let mut copied = tree::Copied::new(place.mount_of(writer));
+    let mut copied = tree::Copied::new(workspace.mount_of(writer));
     steps.run(&format!("copy a directory tree on {}", name_of(writer)), || {
-        tree::generate(&place.source())?;
-        copied.copy(&place.source(), "generated")?;
+        tree::generate(&workspace.source())?;
+        copied.copy(&workspace.source(), "generated")?;
         Ok(format!("{} files, {}", copied.files(), human_bytes(copied.bytes())))
     })?;
     let compare = |steps: &mut Steps, node: usize| {
         steps.run(&format!("verify the copy on {}", name_of(node)), || {
-            copied.compare(&place.mount_of(node)).map(|()| "identical".to_owned())
+            copied.compare(&workspace.mount_of(node)).map(|()| "identical".to_owned())
         })
     };
     compare(steps, reader)?;
-    kill_under_load(place, steps)?;
+    kill_under_load(workspace, steps)?;
 
     steps.run(&format!("mount it on {} again", name_of(VICTIM)), || {
-        place.detach(VICTIM)?;
-        Ok(format!("rejoined the cluster, daemon PID {}", place.mount(VICTIM)?))
+        workspace.detach(VICTIM)?;
+        Ok(format!("rejoined the cluster, daemon PID {}", workspace.mount(VICTIM)?))
     })?;
     compare(steps, VICTIM)?;
-    failover::play(place, steps)?;
+    failover::run(workspace, steps)?;
     steps.run("unmount it on all nodes", || {
-        (0..NODES).try_for_each(|node| place.unmount(node))?;
+        (0..NODES).try_for_each(|node| workspace.unmount(node))?;
         Ok("all data is on disk".to_owned())
     })?;
-    steps.run("check it with fsck.lunfs -n", || check(place))?;
+    steps.run("check it with fsck.lunfs -n", || check(workspace))?;
     if keep {
         for node in 0..NODES {
             steps.run(&format!("mount it on {} for --keep", name_of(node)), || {
-                Ok(format!("mounted on {}, daemon PID {}", place.mount_of(node).display(), place.mount(node)?))
+                Ok(format!("mounted on {}, daemon PID {}", workspace.mount_of(node).display(), workspace.mount(node)?))
             })?;
         }
     }
@@ -134,9 +134,9 @@ fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
 
 /// Kills one node while all nodes write. The survivors must keep writing, and must see every write that fsync has
 /// acknowledged on the killed node.
-fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
+fn kill_under_load(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<()> {
     const FOLDER: &str = "load";
-    let mounts: Vec<_> = place.mounts().collect();
+    let mounts: Vec<_> = workspace.mounts().collect();
     let load = steps.value("write and fsync files on all nodes", || {
         let load = Load::start(&mounts, FOLDER, WRITERS)?;
         let started = Instant::now();
@@ -144,60 +144,63 @@ fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
             if started.elapsed() > LOAD_TIME_MAX || load.has_failed() {
                 break;
             }
-            interrupt::stop_if_asked();
+            interrupt::stop_if_interrupted();
             std::thread::sleep(Duration::from_millis(20));
         }
         let text = format!("{} writers, {} writes acknowledged so far", NODES * WRITERS, load.acknowledged());
         Ok((load, text))
     })?;
-    let (victim, other) = (name_of(VICTIM), 0);
+    let (victim, survivor) = (name_of(VICTIM), 0);
     let acknowledged = steps.value(&format!("kill {victim} (SIGKILL)"), || {
         load.expect_failures(VICTIM);
-        let pid = place.kill(VICTIM)?;
+        let pid = workspace.kill(VICTIM)?;
         // The read blocks on the killed node's glock until a survivor has replayed that node's journal.
         let killed = Instant::now();
-        let its_log = mounts[other].join(FOLDER).join(format!("writer{}/log", VICTIM * WRITERS));
-        std::fs::read(&its_log).with_context(|| format!("cannot read {}", its_log.display()))?;
+        let victim_log = mounts[survivor].join(FOLDER).join(format!("writer{}/log", VICTIM * WRITERS));
+        std::fs::read(&victim_log).with_context(|| format!("cannot read {}", victim_log.display()))?;
         let took = killed.elapsed().as_secs_f64();
         let before = load.acknowledged();
-        while load.acknowledged() < before + GOING_ON_MIN && !load.has_failed() {
+        while load.acknowledged() < before + WRITES_AFTER_KILL_MIN && !load.has_failed() {
             if killed.elapsed() > LOAD_TIME_MAX {
-                bail!("the surviving nodes stalled: fewer than {GOING_ON_MIN} writes in {} s", LOAD_TIME_MAX.as_secs());
+                bail!(
+                    "the surviving nodes stalled: fewer than {WRITES_AFTER_KILL_MIN} writes in {} s",
+                    LOAD_TIME_MAX.as_secs()
+                );
             }
-            interrupt::stop_if_asked();
+            interrupt::stop_if_interrupted();
             std::thread::sleep(Duration::from_millis(5));
         }
         let acknowledged = load.finish()?;
         let text = format!(
             "killed PID {pid} under load; {} could read its files after {took:.2} s, and the surviving nodes kept \
              writing",
-            name_of(other)
+            name_of(survivor)
         );
         Ok((acknowledged, text))
     })?;
     if acknowledged.writes() == 0 {
         bail!("no write was acknowledged within {} s", LOAD_TIME_MAX.as_secs());
     }
-    steps.run(&format!("verify on {} the writes that fsync acknowledged", name_of(other)), || {
-        let found = acknowledged.check(&mounts[other])?;
+    steps.run(&format!("verify on {} the writes that fsync acknowledged", name_of(survivor)), || {
+        let found = acknowledged.check(&mounts[survivor])?;
         Ok(format!("all {} writes are intact ({})", found.writes, human_bytes(found.bytes)))
     })
 }
 
-fn check(place: &Place) -> anyhow::Result<String> {
-    place.lunfs("fsck.lunfs", &["-n".as_ref(), place.image().as_ref()])?;
+fn check(workspace: &Workspace) -> anyhow::Result<String> {
+    workspace.lunfs("fsck.lunfs", &["-n".as_ref(), workspace.image().as_ref()])?;
     Ok("clean".to_owned())
 }
 
-fn clean_up(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
-    steps.run("clean up", || place.clean_up().map(|()| format!("removed {}", place.dir().display())))
+fn clean_up(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<()> {
+    steps.run("clean up", || workspace.clean_up().map(|()| format!("removed {}", workspace.dir().display())))
 }
 
 /// Prints where the files and mounts are, and how to remove them.
-fn keep(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
+fn keep(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("keep", || {
-        let (dir, enter) = (place.dir().display(), place.how_to_enter());
-        let mounts: Vec<String> = place.mounts().map(|mount| mount.display().to_string()).collect();
+        let (dir, enter) = (workspace.dir().display(), workspace.how_to_enter());
+        let mounts: Vec<String> = workspace.mounts().map(|mount| mount.display().to_string()).collect();
         Ok(format!("files are in {dir}{enter}; to clean up: umount {}; rm -r {dir}", mounts.join(" ")))
     })
 }

@@ -12,7 +12,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::thread::{CapabilitySet, UnshareFlags};
 use support::proc;
 
-use super::place::Place;
+use super::workspace::Workspace;
 
 /// Checks that `/dev/fuse` can be opened.
 pub(super) fn check_fuse() -> anyhow::Result<()> {
@@ -36,13 +36,13 @@ pub(super) fn may_mount() -> bool {
 }
 
 /// Executes this program again in a namespace in which it may mount. Returns only on failure.
-pub(super) fn enter(place: &Place) -> anyhow::Error {
-    let Err(error) = try_enter(place);
+pub(super) fn enter(workspace: &Workspace) -> anyhow::Error {
+    let Err(error) = try_enter(workspace);
     error
         .context("cannot mount: unprivileged user namespaces are disabled on this machine; run the demo as root (sudo)")
 }
 
-fn try_enter(place: &Place) -> anyhow::Result<std::convert::Infallible> {
+fn try_enter(workspace: &Workspace) -> anyhow::Result<std::convert::Infallible> {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     // SAFETY: no other thread has been started: commands are run from `main`, and the demo starts its threads later.
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUSER | UnshareFlags::NEWNS) }.context("unshare")?;
@@ -53,15 +53,15 @@ fn try_enter(place: &Place) -> anyhow::Result<std::convert::Infallible> {
     write("uid_map", format!("0 {uid} 1"))?;
     write("gid_map", format!("0 {gid} 1"))?;
     // Some hosts let a user create the namespace but refuse mounts in it, so a test mount comes first.
-    let mounted = place.mount_of(0);
+    let mounted = workspace.mount_of(0);
     rustix::mount::mount("none", &mounted, "tmpfs", MountFlags::empty(), None).context("mounting")?;
     rustix::mount::unmount(&mounted, UnmountFlags::empty()).context("unmounting")?;
     let program = std::env::current_exe().context("cannot locate the lunfs executable")?;
     let error = Command::new(program)
         .args(std::env::args_os().skip(1))
         .arg("--inside")
-        .arg(place.dir())
-        .env("XDG_RUNTIME_DIR", place.runtime())
+        .arg(workspace.dir())
+        .env("XDG_RUNTIME_DIR", workspace.runtime())
         .exec();
     Err(error).context("cannot re-execute lunfs")
 }

@@ -25,7 +25,7 @@ pub(super) fn generate(dir: &Path) -> anyhow::Result<()> {
         let mut seed = 0;
         let mut file = |path: PathBuf, len: usize| {
             seed += 1;
-            interrupt::stop_if_asked();
+            interrupt::stop_if_interrupted();
             fs::write(path, content::bytes(seed, len))
         };
         let sizes = dir.join("sizes");
@@ -113,7 +113,7 @@ impl Copied {
         let mut entries = entries.with_context(|| format!("cannot list {}", from.display()))?;
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            interrupt::stop_if_asked();
+            interrupt::stop_if_interrupted();
             let (from, to) = (entry.path(), to.join(entry.file_name()));
             let kind = entry.file_type().with_context(|| format!("cannot stat {}", from.display()))?;
             if kind.is_dir() {
@@ -123,7 +123,7 @@ impl Copied {
             }
         }
         // This comes last, because creating entries changes the directory's mtime.
-        dress(&meta, &made).with_context(|| format!("cannot copy {}", from.display()))?;
+        copy_attributes(&meta, &made).with_context(|| format!("cannot copy {}", from.display()))?;
         self.pairs.push((from.to_owned(), to.to_owned()));
         Ok(())
     }
@@ -139,7 +139,7 @@ impl Copied {
             } else {
                 fs::copy(&from, &made)?;
             }
-            dress(&meta, &made)
+            copy_attributes(&meta, &made)
         };
         copy().with_context(|| format!("cannot copy {} to {}", from.display(), made.display()))?;
         self.bytes += meta.len();
@@ -158,9 +158,9 @@ impl Copied {
             *listed.entry(to.parent().unwrap_or(to)).or_default() += 1;
         }
         for (from, to) in &self.pairs {
-            interrupt::stop_if_asked();
+            interrupt::stop_if_interrupted();
             let copy = mount.join(to);
-            if let Some(difference) = differs(from, &copy)? {
+            if let Some(difference) = first_difference(from, &copy)? {
                 bail!("{} differs from {}: {difference}", copy.display(), from.display());
             }
             if copy.symlink_metadata()?.is_dir() {
@@ -176,19 +176,19 @@ impl Copied {
 }
 
 /// Whether this process can set any owner: it is root, and its user namespace maps all IDs.
-fn owners_count() -> bool {
+fn can_set_owners() -> bool {
     proc::text("self", "uid_map").is_ok_and(|map| map.split_whitespace().nth(2) == Some("4294967295"))
         && rustix::process::geteuid().is_root()
 }
 
 /// Permissions that this user can set.
 fn permissions(meta: &Metadata) -> u32 {
-    meta.mode() & if owners_count() { 0o7777 } else { 0o777 }
+    meta.mode() & if can_set_owners() { 0o7777 } else { 0o777 }
 }
 
 /// Sets the owner, permissions and timestamps of `to` from `meta`.
-fn dress(meta: &Metadata, to: &Path) -> std::io::Result<()> {
-    if owners_count() {
+fn copy_attributes(meta: &Metadata, to: &Path) -> std::io::Result<()> {
+    if can_set_owners() {
         let (owner, group) = (Uid::from_raw(meta.uid()), Gid::from_raw(meta.gid()));
         rustix::fs::chownat(CWD, to, Some(owner), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
     }
@@ -199,13 +199,13 @@ fn dress(meta: &Metadata, to: &Path) -> std::io::Result<()> {
 }
 
 /// The first difference between `to` and `from`, if there is one.
-fn differs(from: &Path, to: &Path) -> anyhow::Result<Option<&'static str>> {
+fn first_difference(from: &Path, to: &Path) -> anyhow::Result<Option<&'static str>> {
     let meta = |path: &Path| path.symlink_metadata().with_context(|| format!("cannot stat {}", path.display()));
     let (a, b) = (meta(from)?, meta(to)?);
     if a.file_type() != b.file_type() {
         return Ok(Some("different file type"));
     }
-    if owners_count() && (a.uid(), a.gid()) != (b.uid(), b.gid()) {
+    if can_set_owners() && (a.uid(), a.gid()) != (b.uid(), b.gid()) {
         return Ok(Some("different owner"));
     }
     if !a.is_symlink() && permissions(&a) != permissions(&b) {
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_like_the_original_until_anything_is_changed() {
+    fn copy_matches_its_source_until_it_is_modified() {
         let dir = std::env::temp_dir().join(format!("lunfs-demo-tree-{}", std::process::id()));
         let from = dir.join("from");
         generate(&from).unwrap();
@@ -244,7 +244,7 @@ mod tests {
         let victim = copy_of("4097");
         let meta = victim.metadata().unwrap();
         fs::write(&victim, content::bytes(99, 4097)).unwrap();
-        dress(&meta, &victim).unwrap();
+        copy_attributes(&meta, &victim).unwrap();
         assert!(format!("{:#}", copied.compare(&dir).unwrap_err()).contains("different content"));
         fs::remove_file(copy_of("file 700")).unwrap();
         assert!(copied.compare(&dir).is_err());
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_copied_is_noticed() {
+    fn extra_file_in_the_copy_is_detected() {
         let dir = std::env::temp_dir().join(format!("lunfs-demo-extra-{}", std::process::id()));
         fs::create_dir_all(dir.join("from")).unwrap();
         let mut copied = Copied::new(dir.clone());

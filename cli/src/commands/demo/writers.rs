@@ -34,7 +34,7 @@ struct Shared {
 }
 
 /// The value of `victim` while no node may fail.
-const NOBODY: usize = usize::MAX;
+const NO_VICTIM: usize = usize::MAX;
 
 /// The writes that fsync has acknowledged. Paths are relative to the mount point, so any node can verify them.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ pub(super) struct Acknowledged {
 }
 
 /// The totals of the verified writes.
-pub(super) struct Found {
+pub(super) struct VerifiedWrites {
     pub(super) writes: u64,
     pub(super) bytes: u64,
 }
@@ -58,7 +58,7 @@ impl Load {
         let shared = Arc::new(Shared {
             acknowledged: AtomicU64::new(0),
             failed: AtomicBool::new(false),
-            victim: AtomicUsize::new(NOBODY),
+            victim: AtomicUsize::new(NO_VICTIM),
             stopped: AtomicBool::new(false),
         });
         let mut threads = Vec::new();
@@ -215,7 +215,7 @@ impl Acknowledged {
     }
 
     /// Verifies that all acknowledged writes are visible under the mount point `mount`.
-    pub(super) fn check(&self, mount: &Path) -> anyhow::Result<Found> {
+    pub(super) fn check(&self, mount: &Path) -> anyhow::Result<VerifiedWrites> {
         let mut bytes = 0;
         for (path, seed, len) in &self.files {
             let found = fs::read(mount.join(path))
@@ -235,7 +235,7 @@ impl Acknowledged {
             }
             bytes += wanted.len() as u64;
         }
-        Ok(Found { writes: self.writes(), bytes })
+        Ok(VerifiedWrites { writes: self.writes(), bytes })
     }
 }
 
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_acknowledged_is_found_and_what_is_changed_is_noticed() {
+    fn acknowledged_writes_verify_until_a_file_is_modified() {
         let dir = std::env::temp_dir().join(format!("lunfs-demo-writers-{}", std::process::id()));
         let load = Load::start(&[dir.clone(), dir.clone()], "load", 1).unwrap();
         while load.acknowledged() < 20 {

@@ -87,7 +87,7 @@ pub(crate) struct Fsck {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mode {
+enum RepairMode {
     No,
     Preen,
     Yes,
@@ -104,7 +104,7 @@ impl Run for Fsck {
             return Ok(report::usage("-C takes a file descriptor number"));
         }
         let Some(device) = self.device.clone() else { return Ok(report::usage("no device given")) };
-        if self.undo.is_some() && self.mode() == Mode::No {
+        if self.undo.is_some() && self.mode() == RepairMode::No {
             return Ok(report::usage("without a terminal, --undo needs -y or -p"));
         }
         let shows_bar = self.progress.is_some() || !(self.quiet || self.format.json);
@@ -117,17 +117,17 @@ impl Run for Fsck {
 }
 
 impl Fsck {
-    fn mode(&self) -> Mode {
+    fn mode(&self) -> RepairMode {
         match self {
-            Self { preen: true, .. } => Mode::Preen,
-            Self { yes: true, .. } => Mode::Yes,
-            Self { no: false, .. } if Terminal::is_interactive() && !self.format.json => Mode::Ask,
-            _ => Mode::No,
+            Self { preen: true, .. } => RepairMode::Preen,
+            Self { yes: true, .. } => RepairMode::Yes,
+            Self { no: false, .. } if Terminal::is_interactive() && !self.format.json => RepairMode::Ask,
+            _ => RepairMode::No,
         }
     }
 
     fn execute(&self, target: Target, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
-        if self.mode() == Mode::No && self.restore.is_none() {
+        if self.mode() == RepairMode::No && self.restore.is_none() {
             return check_only(&target, self.ignore_signature, terminal, report);
         }
         self.change(target, terminal, report).or_else(|error| match error.downcast::<Busy>()? {
@@ -154,7 +154,7 @@ impl Fsck {
         }
         let mut undo = self.undo.as_deref().map(|file| target.create_undo(file)).transpose()?;
         let access =
-            target.exclude(&self.confirm_dead, |question| self.mode() == Mode::Ask && terminal.ask(question))?;
+            target.exclude(&self.confirm_dead, |question| self.mode() == RepairMode::Ask && terminal.ask(question))?;
         self.repair(&access, undo.as_mut(), terminal, report)
     }
 
@@ -171,7 +171,7 @@ impl Fsck {
             access.verify()?;
             Ok(plan.commit(undo, terminal)?)
         };
-        if mode == Mode::Preen && !self.force {
+        if mode == RepairMode::Preen && !self.force {
             let Some(reason) = volume.reason_to_check() else {
                 let plan = volume.plan_replay();
                 report.repairs(&plan, &volume);
@@ -189,13 +189,13 @@ impl Fsck {
         report.repairs(&plan, &volume);
         let (safe, review) = (plan.actions().count(Risk::Safe), plan.actions().count(Risk::Review));
         let is_corrupt = check.errors + safe + review > 0;
-        if mode == Mode::Preen && (review > 0 || check.has_shared_blocks()) {
+        if mode == RepairMode::Preen && (review > 0 || check.has_shared_blocks()) {
             return Ok(Outcome::Corrupt(
                 "nothing was repaired, because the repair needs review; run fsck.lunfs without -p".to_owned(),
             ));
         }
         let warning = if review > 0 { " Those marked with ! may lose or change data." } else { "" };
-        if mode == Mode::Ask && is_corrupt && !terminal.ask(&format!("Make these repairs?{warning}")) {
+        if mode == RepairMode::Ask && is_corrupt && !terminal.ask(&format!("Make these repairs?{warning}")) {
             terminal.proceed()?;
             return Ok(Outcome::Corrupt("nothing was repaired".to_owned()));
         }

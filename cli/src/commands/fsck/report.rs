@@ -12,7 +12,7 @@ use fs_core::check::report::Report as Totals;
 use serde_json::{Value, json};
 
 use super::terminal::Terminal;
-use super::{Fsck, Mode};
+use super::{Fsck, RepairMode};
 use crate::output::{Printer, escape};
 
 // The exit status bits of fsck(8).
@@ -121,7 +121,7 @@ impl<'a> Report<'a> {
 
     pub(super) fn repairs(&mut self, plan: &Plan, volume: &Volume) {
         let actions = plan.actions().listed();
-        if let Some(totals) = plan.totals.as_ref().filter(|_| self.options.mode() != Mode::No) {
+        if let Some(totals) = plan.totals.as_ref().filter(|_| self.options.mode() != RepairMode::No) {
             self.totals = describe(totals);
         }
         self.reviews = plan.actions().count(Risk::Review);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use block::device::{BlockDevice, Durability, IoBuf};
 use block::probe;
-use block::vhdx::Kind;
+use block::vhdx::VhdxKind;
 use clap::Args;
 use fuse_mount::error::MountError;
 use fuse_mount::share::refuse_if_used;
@@ -63,7 +63,7 @@ impl Restore {
         let is_same = existing.as_ref().is_some_and(|old| (old.dev(), old.ino()) == (source.dev(), source.ino()));
         ensure!(!is_same, "{name}: cannot restore an image onto itself; specify another DEVICE");
 
-        let target = Target::open(&self.device, Some(header.size_bytes), Kind::Dynamic)?;
+        let target = Target::open(&self.device, Some(header.size_bytes), VhdxKind::Dynamic)?;
         let restored = super::runtime()?.block_on(async {
             if existing.is_some() {
                 self.prepare(target.device(), header).await?;

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use anyhow::Context as _;
 use block::device::Geometry;
 use block::probe::{self, Content};
-use block::vhdx::{self, Kind};
+use block::vhdx::{self, VhdxKind};
 use clap::Args;
 use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
@@ -184,7 +184,8 @@ impl Mkfs {
         // The plan is checked first, so that no image file is created for a volume that does not fit.
         let plan_first = target::expected_geometry(&self.device, self.size)?.map(|geometry| self.plan(&geometry));
         plan_first.transpose()?;
-        let target = Target::open(&self.device, self.size, if self.dynamic { Kind::Dynamic } else { Kind::Fixed })?;
+        let target =
+            Target::open(&self.device, self.size, if self.dynamic { VhdxKind::Dynamic } else { VhdxKind::Fixed })?;
         let done = self.format_target(&target, out);
         if done.is_err() {
             target.remove_if_new();

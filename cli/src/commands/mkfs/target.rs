@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use block::OpenOptions;
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, Geometry};
-use block::vhdx::{self, Kind, VhdxError};
+use block::vhdx::{self, VhdxError, VhdxKind};
 
 /// The logical sector size of image files, in bytes.
 const FILE_SECTOR_BYTES: u32 = 512;
@@ -61,7 +61,7 @@ pub(super) fn open_read_only(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>
 
 impl Target {
     /// Opens `path`, or makes a file of `size` there; `kind` applies to a new `.vhdx` file.
-    pub(crate) fn open(path: &Path, size: Option<u64>, kind: Kind) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: &Path, size: Option<u64>, kind: VhdxKind) -> anyhow::Result<Self> {
         let new = expected_geometry(path, size)?.map(|geometry| create(path, geometry.size_bytes, kind)).transpose()?;
         let opened = Self::claim_and_open(path);
         match opened {
@@ -112,10 +112,10 @@ pub(super) fn is_named_vhdx(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhdx"))
 }
 
-fn create(path: &Path, size_bytes: u64, kind: Kind) -> anyhow::Result<PathBuf> {
+fn create(path: &Path, size_bytes: u64, kind: VhdxKind) -> anyhow::Result<PathBuf> {
     if is_named_vhdx(path) {
         match vhdx::create(path, size_bytes, kind, FILE_SECTOR_BYTES) {
-            Err(VhdxError::Io { source, .. }) if kind == Kind::Fixed && source.kind() == ErrorKind::StorageFull => {
+            Err(VhdxError::Io { source, .. }) if kind == VhdxKind::Fixed && source.kind() == ErrorKind::StorageFull => {
                 anyhow::bail!(
                     "{}: not enough free space for a fixed-size VHDX of {size_bytes} bytes; reduce SIZE, or use \
                      --dynamic for an image that grows on demand (one node only)",

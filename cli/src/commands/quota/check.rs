@@ -13,7 +13,7 @@ use fuse_mount::offline::{self, Access};
 use inspect::volume::processors;
 
 use super::names::Names;
-use super::source::{Source, place, with_device};
+use super::source::{Source, locate, with_device};
 use super::{directories, kind_name};
 use crate::output::Printer;
 
@@ -26,18 +26,18 @@ struct Difference {
 
 /// The findings of a volume check that concern `quota check`.
 #[derive(Default)]
-struct Found {
+struct QuotaFindings {
     differences: Vec<Difference>,
     /// The first corruption of the volume itself.
-    damage: Option<String>,
+    corruption: Option<String>,
     is_dirty: bool,
     too_many: bool,
 }
 
 #[derive(Default)]
-struct Gather(Mutex<Found>);
+struct FindingCollector(Mutex<QuotaFindings>);
 
-impl Watch for Gather {
+impl Watch for FindingCollector {
     fn finding(&self, finding: &Finding) {
         let mut found = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match finding.rule {
@@ -46,8 +46,8 @@ impl Watch for Gather {
             }
             Rule::QuotaIds { .. } => found.too_many = true,
             Rule::JournalDirty { .. } => found.is_dirty = true,
-            rule if rule.severity() == Severity::Error && found.damage.is_none() => {
-                found.damage = Some(format!("block {}: {rule}", finding.block));
+            rule if rule.severity() == Severity::Error && found.corruption.is_none() => {
+                found.corruption = Some(format!("block {}: {rule}", finding.block));
             }
             _ => {}
         }
@@ -61,7 +61,7 @@ pub(super) fn run<W: Write>(
     names: &Names,
     out: &mut Printer<W>,
 ) -> anyhow::Result<ExitCode> {
-    let (path, is_mounted) = place(spec)?;
+    let (path, is_mounted) = locate(spec)?;
     if is_mounted {
         anyhow::bail!("cannot check quotas while the volume is mounted; unmount it first");
     }
@@ -101,19 +101,19 @@ pub(super) fn run<W: Write>(
 }
 
 /// Counts the actual usage. Fails unless the volume is consistent.
-fn count(path: &Path, access: Access) -> anyhow::Result<Found> {
+fn count(path: &Path, access: Access) -> anyhow::Result<QuotaFindings> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let (_claim, device) = offline::open_raw(path, access)?;
-    let gather = Gather::default();
+    let collector = FindingCollector::default();
     let options = Options { findings_max: u64::MAX, quotas: true, threads: processors(), ..Options::default() };
-    let report = runtime.block_on(check::check(device, options, &gather));
-    let found = gather.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let report = runtime.block_on(check::check(device, options, &collector));
+    let found = collector.0.into_inner().unwrap_or_else(PoisonError::into_inner);
     if found.is_dirty {
         anyhow::bail!("a journal needs to be replayed; mount and unmount the volume, or use --repair");
     }
-    if let Some(damage) = found.damage {
+    if let Some(corruption) = found.corruption {
         anyhow::bail!(
-            "cannot check quotas: the volume is corrupt ({damage}); unmount it on all nodes and repair it with \
+            "cannot check quotas: the volume is corrupt ({corruption}); unmount it on all nodes and repair it with \
              fsck.lunfs"
         );
     }

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use fs_core::quota::{Kind, Mode, Quota, QuotaId, SetQuota};
+use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
 use fuse_mount::offline::Access;
 use support::units::size;
 
@@ -37,12 +37,12 @@ pub(crate) struct QuotaCommand {
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
-    what: What,
+    what: QuotaAction,
 }
 
 /// What to do.
 #[derive(Debug, Subcommand)]
-enum What {
+enum QuotaAction {
     /// List all users, groups and directories that have usage or a limit
     Report {
         /// Users only
@@ -58,12 +58,12 @@ enum What {
     /// Show the usage and limits of one user, group or directory
     Get {
         #[command(flatten)]
-        whose: Whose,
+        whose: QuotaSubject,
     },
     /// Set the limits of one user, group or directory
     Set {
         #[command(flatten)]
-        whose: Whose,
+        whose: QuotaSubject,
         /// Hard limit, such as 10G or 512M, rounded up to whole blocks; 0 or none removes it
         #[arg(long, value_name = "SIZE", value_parser = size::bytes_or_none, required_unless_present = "warn")]
         limit: Option<u64>,
@@ -91,7 +91,7 @@ enum What {
 /// Whose quota.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Whose {
+struct QuotaSubject {
     /// User name or ID
     #[arg(long, value_name = "NAME|ID")]
     user: Option<String>,
@@ -103,11 +103,11 @@ struct Whose {
     dir: Option<PathBuf>,
 }
 
-impl Whose {
+impl QuotaSubject {
     fn id(&self, names: &Names) -> anyhow::Result<QuotaId> {
         match (&self.user, &self.group) {
-            (Some(user), _) => names.id(Kind::User, user),
-            (None, Some(group)) => match names.id(Kind::Group, group)? {
+            (Some(user), _) => names.id(QuotaKind::User, user),
+            (None, Some(group)) => match names.id(QuotaKind::Group, group)? {
                 id if id.is_directory() => anyhow::bail!("group ID {} is reserved for directory quotas", id.id),
                 id => Ok(id),
             },
@@ -130,17 +130,17 @@ impl QuotaCommand {
         let names = Names::read();
         let open = |access| Source::open(&self.spec, access);
         match &self.what {
-            What::Check { repair, dir } => return check::run(&self.spec, *repair, *dir, &names, out),
-            What::Report { dir: true, .. } => {
+            QuotaAction::Check { repair, dir } => return check::run(&self.spec, *repair, *dir, &names, out),
+            QuotaAction::Report { dir: true, .. } => {
                 let source = open(Access::Look)?;
                 heading(&source, None, out)?;
                 directories::report(&source, true, out)?;
                 source.close()?;
             }
-            What::Report { user, group, .. } => {
+            QuotaAction::Report { user, group, .. } => {
                 let source = open(Access::Look)?;
                 // Without `--user` and `--group`, both kinds are listed.
-                let kinds = [(Kind::User, !group), (Kind::Group, !user)];
+                let kinds = [(QuotaKind::User, !group), (QuotaKind::Group, !user)];
                 report(&source, kinds.into_iter().filter_map(|(kind, wanted)| wanted.then_some(kind)), &names, out)?;
                 plausibility::warn(&source, &self.spec);
                 if !user && !group {
@@ -148,32 +148,32 @@ impl QuotaCommand {
                 }
                 source.close()?;
             }
-            What::Get { whose: Whose { dir: Some(path), .. } } => {
+            QuotaAction::Get { whose: QuotaSubject { dir: Some(path), .. } } => {
                 let source = open(Access::Look)?;
                 directories::get(&source, path, out)?;
                 source.close()?;
             }
-            What::Set { whose: Whose { dir: Some(path), .. }, limit, warn } => {
+            QuotaAction::Set { whose: QuotaSubject { dir: Some(path), .. }, limit, warn } => {
                 let source = open(Access::Change)?;
                 directories::set(&source, path, &in_blocks(&source, *limit, *warn), out)?;
                 source.close()?;
             }
-            What::Get { whose } => {
+            QuotaAction::Get { whose } => {
                 let id = whose.id(&names)?;
                 let source = open(Access::Look)?;
-                one(&source, &source.get(id)?, &names, out)?;
+                show_one(&source, &source.get(id)?, &names, out)?;
                 source.close()?;
             }
-            What::Set { whose, limit, warn } => {
+            QuotaAction::Set { whose, limit, warn } => {
                 let id = whose.id(&names)?;
                 let source = open(Access::Change)?;
                 let set = source.set(id, &in_blocks(&source, *limit, *warn))?;
                 warn_about(&set, source.mode());
                 plausibility::warn(&source, &self.spec);
-                one(&source, &set, &names, out)?;
+                show_one(&source, &set, &names, out)?;
                 source.close()?;
             }
-            What::Sync => {
+            QuotaAction::Sync => {
                 let source = open(Access::Change)?;
                 source.sync()?;
                 source.close()?;
@@ -189,7 +189,7 @@ fn in_blocks(source: &Source, limit_bytes: Option<u64>, warn_bytes: Option<u64>)
 }
 
 /// These are not errors: limits may be set before quotas are turned on, and one level before the other.
-fn warn_about(quota: &Quota, mode: Option<Mode>) {
+fn warn_about(quota: &Quota, mode: Option<QuotaMode>) {
     let warn = |text| eprintln!("lunfs quota: warning: {text}");
     if quota.limit_blocks == 0 {
         return;
@@ -200,24 +200,24 @@ fn warn_about(quota: &Quota, mode: Option<Mode>) {
     if quota.limit_blocks == 1 {
         warn("the limit is a single block; a size without a unit (K, M, G, T) is in bytes");
     }
-    if matches!(mode, Some(Mode::Off | Mode::Account)) {
+    if matches!(mode, Some(QuotaMode::Off | QuotaMode::Account)) {
         warn("this mount does not enforce limits; mount the volume with -o quota=on");
     }
 }
 
-fn mode_name(mode: Mode) -> &'static str {
+fn mode_name(mode: QuotaMode) -> &'static str {
     match mode {
-        Mode::Off => "off",
-        Mode::Account => "account",
-        Mode::On => "on",
-        Mode::Quiet => "quiet",
+        QuotaMode::Off => "off",
+        QuotaMode::Account => "account",
+        QuotaMode::On => "on",
+        QuotaMode::Quiet => "quiet",
     }
 }
 
-const fn kind_name(kind: Kind) -> &'static str {
+const fn kind_name(kind: QuotaKind) -> &'static str {
     match kind {
-        Kind::User => "user",
-        Kind::Group => "group",
+        QuotaKind::User => "user",
+        QuotaKind::Group => "group",
     }
 }
 
@@ -228,14 +228,14 @@ fn amount(blocks: u64, block_bytes: u64, zero: &str) -> Explained<u64> {
 }
 
 /// Prints the block size and the quota mode.
-fn heading<W: Write>(source: &Source, mode: Option<Mode>, out: &mut Printer<W>) -> anyhow::Result<()> {
+fn heading<W: Write>(source: &Source, mode: Option<QuotaMode>, out: &mut Printer<W>) -> anyhow::Result<()> {
     out.field("block_size", Explained(source.block_bytes(), human_bytes(source.block_bytes())))?;
     // An unmounted device has no quota mode.
     out.field_if("mode", mode.map(mode_name))?;
     Ok(())
 }
 
-fn one<W: Write>(source: &Source, quota: &Quota, names: &Names, out: &mut Printer<W>) -> anyhow::Result<()> {
+fn show_one<W: Write>(source: &Source, quota: &Quota, names: &Names, out: &mut Printer<W>) -> anyhow::Result<()> {
     heading(source, source.mode(), out)?;
     let (Quota { id, .. }, bytes) = (quota, source.block_bytes());
     out.field("kind", kind_name(id.kind))?;
@@ -249,7 +249,7 @@ fn one<W: Write>(source: &Source, quota: &Quota, names: &Names, out: &mut Printe
 
 fn report<W: Write>(
     source: &Source,
-    kinds: impl Iterator<Item = Kind>,
+    kinds: impl Iterator<Item = QuotaKind>,
     names: &Names,
     out: &mut Printer<W>,
 ) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
-use fs_core::quota::{Kind, QuotaId};
+use fs_core::quota::{QuotaId, QuotaKind};
 
 /// The names in `/etc/passwd` and `/etc/group`. Other names are looked up individually with getent(1).
 pub(super) struct Names(BTreeMap<QuotaId, String>);
@@ -15,17 +15,17 @@ fn parse(line: &str) -> Option<(&str, u32)> {
     Some((name, fields.nth(1)?.parse().ok()?))
 }
 
-const fn database(kind: Kind) -> &'static str {
+const fn database(kind: QuotaKind) -> &'static str {
     match kind {
-        Kind::User => "passwd",
-        Kind::Group => "group",
+        QuotaKind::User => "passwd",
+        QuotaKind::Group => "group",
     }
 }
 
 impl Names {
     pub(super) fn read() -> Self {
         let mut names = BTreeMap::new();
-        for kind in [Kind::User, Kind::Group] {
+        for kind in [QuotaKind::User, QuotaKind::Group] {
             let text = std::fs::read(format!("/etc/{}", database(kind))).unwrap_or_default();
             for (name, id) in String::from_utf8_lossy(&text).lines().filter_map(parse) {
                 names.entry(QuotaId { kind, id }).or_insert_with(|| name.to_owned());
@@ -39,20 +39,20 @@ impl Names {
     }
 
     /// The quota ID for `text`, which is a number or a name.
-    pub(super) fn id(&self, kind: Kind, text: &str) -> anyhow::Result<QuotaId> {
+    pub(super) fn id(&self, kind: QuotaKind, text: &str) -> anyhow::Result<QuotaId> {
         if let Ok(id) = text.parse() {
             return Ok(QuotaId { kind, id });
         }
         let known = self.0.iter().find(|(id, name)| id.kind == kind && *name == text).map(|(id, _)| *id);
-        known.or_else(|| ask(kind, text)).ok_or_else(|| {
-            let what = if kind == Kind::User { "user" } else { "group" };
+        known.or_else(|| look_up_with_getent(kind, text)).ok_or_else(|| {
+            let what = if kind == QuotaKind::User { "user" } else { "group" };
             anyhow::anyhow!("no {what} '{}' on this host; specify a numeric ID", text.escape_debug())
         })
     }
 }
 
 /// Looks a name up with getent(1), which also knows the users and groups of a directory service.
-fn ask(kind: Kind, name: &str) -> Option<QuotaId> {
+fn look_up_with_getent(kind: QuotaKind, name: &str) -> Option<QuotaId> {
     let answer = Command::new("getent").arg("--").args([database(kind), name]).stderr(Stdio::null()).output().ok()?;
     let text = String::from_utf8(answer.stdout).ok()?;
     // getent(1) truncates a number that is too large. A name may come back in another spelling.
@@ -77,11 +77,11 @@ mod tests {
     #[test]
     fn numbers_need_no_name() {
         let names = Names::read();
-        assert_eq!(names.id(Kind::Group, "4000000000").unwrap(), QuotaId::group(4_000_000_000));
-        assert_eq!(names.id(Kind::User, "root").unwrap(), QuotaId::user(0));
+        assert_eq!(names.id(QuotaKind::Group, "4000000000").unwrap(), QuotaId::group(4_000_000_000));
+        assert_eq!(names.id(QuotaKind::User, "root").unwrap(), QuotaId::user(0));
         assert_eq!(names.name(QuotaId::user(0)).as_deref(), Some("root"));
         for wrong in ["4294967296", "-1", "no such user"] {
-            assert!(names.id(Kind::User, wrong).is_err(), "{wrong}");
+            assert!(names.id(QuotaKind::User, wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use fs_core::quota::Kind;
+use fs_core::quota::QuotaKind;
 use fuse_mount::control::{Command, Journals};
 use mounts::client::Daemon;
 
@@ -28,7 +28,7 @@ fn compare(source: &Source, spec: &Path) -> anyhow::Result<Option<String>> {
     };
     let journals: Journals = serde_json::from_value(daemon.call(Command::Journals { add: 0 })?)?;
     let (volume, mut counted) = (daemon.volume()?, 0_u64);
-    source.each(Kind::User, &mut |quota| {
+    source.each(QuotaKind::User, &mut |quota| {
         counted = counted.saturating_add(quota.used_blocks.saturating_mul(source.block_bytes()));
         Ok(())
     })?;

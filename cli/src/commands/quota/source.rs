@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use fs_core::quota::{Kind, Mode, Quota, QuotaId, SetQuota};
+use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
 use fuse_mount::offline::{Access, Offline};
 use fuse_mount::quota::{Mounted, Record, kind, mode, set};
 use mounts::registry::{Registered, State};
@@ -12,13 +12,13 @@ use mounts::spec;
 /// The way in which the command accesses a volume.
 pub(super) enum Source {
     /// A volume that is mounted on this host.
-    Mount { mounted: Mounted, directory: std::path::PathBuf, block_bytes: u64, mode: Mode },
+    Mount { mounted: Mounted, directory: std::path::PathBuf, block_bytes: u64, mode: QuotaMode },
     /// An unmounted volume, which this process has claimed until `close`.
     Device { volume: Box<Offline>, block_bytes: u64 },
 }
 
 /// Returns a directory on the mount of `spec` and true, or its device and false if it is not mounted.
-pub(super) fn place(spec: &Path) -> anyhow::Result<(std::path::PathBuf, bool)> {
+pub(super) fn locate(spec: &Path) -> anyhow::Result<(std::path::PathBuf, bool)> {
     if spec.is_dir() {
         return Ok((spec.to_owned(), true));
     }
@@ -29,7 +29,7 @@ pub(super) fn place(spec: &Path) -> anyhow::Result<(std::path::PathBuf, bool)> {
 
 impl Source {
     pub(super) fn open(spec: &Path, access: Access) -> anyhow::Result<Self> {
-        match place(spec)? {
+        match locate(spec)? {
             (directory, true) => Self::mounted(&directory),
             (device, false) => Self::device(&device, access),
         }
@@ -45,7 +45,7 @@ impl Source {
 
     fn device(path: &Path, access: Access) -> anyhow::Result<Self> {
         // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
-        let volume = Offline::open(path, access, Mode::Account)?;
+        let volume = Offline::open(path, access, QuotaMode::Account)?;
         if access == Access::Change {
             volume.run(async |fs| fs.count_directory_quotas().await)?;
         }
@@ -61,7 +61,7 @@ impl Source {
     }
 
     /// The quota mode of the mount; `None` for an unmounted device.
-    pub(super) const fn mode(&self) -> Option<Mode> {
+    pub(super) const fn mode(&self) -> Option<QuotaMode> {
         match self {
             Self::Mount { mode, .. } => Some(*mode),
             Self::Device { .. } => None,
@@ -119,7 +119,11 @@ impl Source {
 
     /// Calls `show` for each ID of this kind that has usage or a limit. On a mount, a user other than root gets only
     /// their own IDs.
-    pub(super) fn each(&self, kind: Kind, show: &mut dyn FnMut(&Quota) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    pub(super) fn each(
+        &self,
+        kind: QuotaKind,
+        show: &mut dyn FnMut(&Quota) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         if matches!(self, Self::Mount { .. }) && !rustix::process::geteuid().is_root() {
             return own(kind)?.into_iter().try_for_each(|id| show(&self.get(id)?));
         }
@@ -142,10 +146,10 @@ impl Source {
 }
 
 /// The effective user ID, or all group IDs, of this process.
-fn own(kind: Kind) -> anyhow::Result<Vec<QuotaId>> {
+fn own(kind: QuotaKind) -> anyhow::Result<Vec<QuotaId>> {
     Ok(match kind {
-        Kind::User => vec![QuotaId::user(rustix::process::geteuid().as_raw())],
-        Kind::Group => {
+        QuotaKind::User => vec![QuotaId::user(rustix::process::geteuid().as_raw())],
+        QuotaKind::Group => {
             let mut groups: Vec<u32> = rustix::process::getgroups()?.iter().map(|group| group.as_raw()).collect();
             groups.push(rustix::process::getegid().as_raw());
             groups.sort_unstable();
@@ -179,23 +183,23 @@ pub(super) fn explain(error: io::Error) -> anyhow::Error {
 
 const fn numbers(id: QuotaId) -> (u32, u32) {
     match id.kind {
-        Kind::User => (kind::USER, id.id),
-        Kind::Group => (kind::GROUP, id.id),
+        QuotaKind::User => (kind::USER, id.id),
+        QuotaKind::Group => (kind::GROUP, id.id),
     }
 }
 
-const fn mode_of(number: u32) -> Mode {
+const fn mode_of(number: u32) -> QuotaMode {
     match number {
-        mode::ACCOUNT => Mode::Account,
-        mode::ON => Mode::On,
-        mode::QUIET => Mode::Quiet,
-        _ => Mode::Off,
+        mode::ACCOUNT => QuotaMode::Account,
+        mode::ON => QuotaMode::On,
+        mode::QUIET => QuotaMode::Quiet,
+        _ => QuotaMode::Off,
     }
 }
 
 fn quota_of(record: &Record) -> Quota {
     Quota {
-        id: QuotaId { kind: if record.kind == kind::USER { Kind::User } else { Kind::Group }, id: record.id },
+        id: QuotaId { kind: if record.kind == kind::USER { QuotaKind::User } else { QuotaKind::Group }, id: record.id },
         limit_blocks: record.limit_blocks,
         warn_blocks: record.warn_blocks,
         used_blocks: record.used_blocks,

@@ -12,7 +12,7 @@ use service::admin::{Overview, Plan};
 use service::edit::{Edit, Effect};
 use service::options::Spec;
 
-use super::file::{self, Entry};
+use super::file::{self, ServiceEntry};
 use super::{client, report, review, wait};
 use crate::output::{Format, Printer, escape};
 
@@ -51,13 +51,13 @@ impl Apply {
         };
         let submit = |dry_run| -> anyhow::Result<Plan> {
             client::submit(&daemon, &edit, dry_run)?.map_err(|rejection| {
-                let place = rejection.setting.as_ref().map(|(service, option)| locate(service, option));
-                anyhow!("{}{rejection}", place.unwrap_or_default())
+                let location = rejection.setting.as_ref().map(|(service, option)| locate(service, option));
+                anyhow!("{}{rejection}", location.unwrap_or_default())
             })
         };
         let Plan { effects, reviews, .. } = submit(true)?;
         let specs: Vec<&Spec> = entries.iter().map(|entry| &entry.spec).collect();
-        review::judge(reviews, &specs, &|service| format!("{}service {service}: ", locate(service, "")), self.force)?;
+        review::enforce(reviews, &specs, &|service| format!("{}service {service}: ", locate(service, "")), self.force)?;
         if self.dry_run {
             return self.show(Printer::new(self.format), &effects, None)?.finish();
         }
@@ -75,7 +75,7 @@ impl Apply {
     }
 
     /// Returns the name of the file for messages, and its services.
-    fn read(&self) -> anyhow::Result<(String, Vec<Entry>)> {
+    fn read(&self) -> anyhow::Result<(String, Vec<ServiceEntry>)> {
         let (source, input): (_, std::io::Result<Box<dyn Read>>) = if self.file.as_os_str() == "-" {
             ("standard input".to_owned(), Ok(Box::new(std::io::stdin())))
         } else {

@@ -158,7 +158,7 @@ impl Add {
         self.settings.apply_to(&mut spec);
         spec.validate()?;
         let (daemon, edit) = (Daemon::of(&self.service.spec)?, Edit::Add(Box::new(spec.clone())));
-        review::judge(client::submit(&daemon, &edit, true)??.reviews, &[&spec], &|_| String::new(), self.force)?;
+        review::enforce(client::submit(&daemon, &edit, true)??.reviews, &[&spec], &|_| String::new(), self.force)?;
         self.service.edit(&daemon, &edit)
     }
 }
@@ -178,7 +178,7 @@ impl Set {
         let needs = |it: &Spec| (it.definition.check.clone(), it.definition.program.clone(), it.options.user.clone());
         let checked = if needs(&old) == needs(&new) { vec![] } else { vec![&new] };
         let edit = Edit::Set { old: Box::new(old), new: Box::new(new.clone()) };
-        review::judge(client::submit(&daemon, &edit, true)??.reviews, &checked, &|_| String::new(), self.force)?;
+        review::enforce(client::submit(&daemon, &edit, true)??.reviews, &checked, &|_| String::new(), self.force)?;
         self.service.edit(&daemon, &edit)
     }
 }
@@ -248,7 +248,7 @@ fn list(spec: &Path, format: Format) -> anyhow::Result<ExitCode> {
     if !overview.standby.is_empty() || out.is_json() {
         out.lines("standby", overview.standby.iter().map(|node| escape(node.as_bytes())))?;
     }
-    let problems = report::problems(&overview, &report::place(&daemon));
+    let problems = report::problems(&overview, &report::mount_point(&daemon));
     if !problems.is_empty() || out.is_json() {
         out.lines("problems", problems.into_iter().map(|(_, detail)| detail))?;
     }

@@ -12,7 +12,7 @@ use support::units::duration;
 use crate::output::{Printer, Show, escape};
 
 /// The mount point, for the commands in messages.
-pub(super) fn place(daemon: &Daemon) -> String {
+pub(super) fn mount_point(daemon: &Daemon) -> String {
     escape(daemon.mounted_on().as_os_str().as_encoded_bytes())
 }
 

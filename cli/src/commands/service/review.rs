@@ -16,7 +16,7 @@ use crate::output::escape;
 /// Prints the warnings, and fails on an objection. With `force`, objections are warnings too.
 ///
 /// `checked` are the services with a new program, user or check. `label` says where a service is defined.
-pub(super) fn judge(
+pub(super) fn enforce(
     reviews: Vec<(Option<String>, Review)>,
     checked: &[&Spec],
     label: &dyn Fn(&str) -> String,

@@ -39,7 +39,7 @@ pub(crate) fn until_placed(daemon: &Daemon, names: &[&String]) -> anyhow::Result
 /// Fails if one of the services called `names` has failed on all nodes or fails an edited check, and prints their other problems.
 pub(super) fn report_problems(daemon: &Daemon, overview: &Overview, names: &[&String]) -> anyhow::Result<()> {
     for item in names.iter().filter_map(|name| report::find(overview, name)) {
-        match report::problem(item, overview, &report::place(daemon)) {
+        match report::problem(item, overview, &report::mount_point(daemon)) {
             Some((_, detail)) if item.report.phase == Phase::Failed || item.is_unverified => bail!("{detail}"),
             Some((_, detail)) => review::warn(&detail),
             None => {}

@@ -13,7 +13,7 @@ use fuse_mount::mount::{leftover, target};
 use inspect::health::disk::DiskStatus;
 use inspect::health::mount::{Replies, ask, failure, hung, no_daemon};
 use monitor::Health;
-use mounts::client::{Daemon, Place};
+use mounts::client::{Daemon, ResolvedSpec};
 use mounts::mountinfo::Mount;
 use serde_json::Value;
 
@@ -81,7 +81,7 @@ impl Status {
             concurrently(&self.spec, |spec| Source::of(spec)).into_iter().collect::<Result<_, _>>()?
         };
         if sources.is_empty() {
-            out.field("volumes", Nothing)?;
+            out.field("volumes", EmptyList)?;
             return Ok((out.finish()?, None));
         }
         if self.format.json {
@@ -115,9 +115,9 @@ enum Source {
 
 impl Source {
     fn of(spec: &Path) -> anyhow::Result<Self> {
-        Ok(match Place::find(spec) {
-            Ok(Place::Mounted(daemon)) => Self::ask(daemon),
-            Ok(Place::Device(device)) => {
+        Ok(match ResolvedSpec::find(spec) {
+            Ok(ResolvedSpec::Mounted(daemon)) => Self::ask(daemon),
+            Ok(ResolvedSpec::Device(device)) => {
                 let point = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
                 match leftover::failing().into_iter().find(|mount| mount.point == point) {
                     Some(mount) => Self::Failed(mount),
@@ -140,20 +140,22 @@ impl Source {
     fn show(&self, out: &mut Printer<impl Write>) -> io::Result<Health> {
         match self {
             Self::Disk(status) => show_disk(out, status).map(|()| status.health()),
-            Self::Failed(mount) => show_failed(out, &mount.point, &mount.source, |place| no_daemon(place, mount)),
+            Self::Failed(mount) => {
+                show_failed(out, &mount.point, &mount.source, |mount_point| no_daemon(mount_point, mount))
+            }
             Self::Hung(daemon) => show_failed(out, daemon.mounted_on(), daemon.device(), |_| hung()),
             Self::Daemon(daemon, Ok(replies)) => show_mount(out, daemon.mounted_on(), daemon.device(), replies),
             Self::Daemon(daemon, Err(cause)) => {
-                show_failed(out, daemon.mounted_on(), daemon.device(), |place| failure(place, cause))
+                show_failed(out, daemon.mounted_on(), daemon.device(), |mount_point| failure(mount_point, cause))
             }
         }
     }
 }
 
 /// An empty list.
-struct Nothing;
+struct EmptyList;
 
-impl Show for Nothing {
+impl Show for EmptyList {
     fn value(&self) -> Value {
         Value::Array(Vec::new())
     }

@@ -26,9 +26,9 @@ pub(super) fn show_mount(
     replies: &Replies,
 ) -> io::Result<Health> {
     let Replies { report, services, fencing, faults, roster } = replies;
-    let place = escape(mounted_on.as_os_str().as_encoded_bytes());
-    let (problems, healthy) = assess(&place, device, replies);
-    headline(out, &place, &problems, &healthy)?;
+    let location = escape(mounted_on.as_os_str().as_encoded_bytes());
+    let (problems, healthy) = assess(&location, device, replies);
+    headline(out, &location, &problems, &healthy)?;
     let warnings = unsafe_fencing(fencing);
     if !warnings.is_empty() || out.is_json() {
         out.lines("warnings", warnings.into_iter())?;
@@ -61,18 +61,18 @@ pub(super) fn show_failed(
     device: &Path,
     problem: impl FnOnce(&str) -> Problem,
 ) -> io::Result<Health> {
-    let [place, device] = [mounted_on, device].map(|path| escape(path.as_os_str().as_encoded_bytes()));
-    let problem = problem(&place);
+    let [location, device] = [mounted_on, device].map(|path| escape(path.as_os_str().as_encoded_bytes()));
+    let problem = problem(&location);
     let health = problem.health;
-    headline(out, &place, &[problem], "")?;
+    headline(out, &location, &[problem], "")?;
     out.field("device", device)?;
     out.end().map(|()| health)
 }
 
 /// Opens the section of a volume with its health and its problems, worst first. Without any, the summary is `healthy`.
-fn headline(out: &mut Printer<impl Write>, place: &str, problems: &[Problem], healthy: &str) -> io::Result<()> {
+fn headline(out: &mut Printer<impl Write>, location: &str, problems: &[Problem], healthy: &str) -> io::Result<()> {
     let (health, summary) = summarize(problems, healthy);
-    out.headed_section(place, &format!("{place}: {}, {summary}", health.word().to_uppercase()))?;
+    out.headed_section(location, &format!("{location}: {}, {summary}", health.word().to_uppercase()))?;
     if out.is_json() {
         out.field("health", health.word())?;
     }
@@ -155,7 +155,7 @@ pub(super) fn show_disk(out: &mut Printer<impl Write>, status: &DiskStatus) -> i
 }
 
 fn show_disk_nodes(out: &mut Printer<impl Write>, status: &DiskStatus, survey: &Survey) -> io::Result<()> {
-    match status.nodes.iter().any(|node| node.is_live() && node.person.is_sole) {
+    match status.nodes.iter().any(|node| node.is_live() && node.descriptor.is_sole) {
         true => out.field("shared", Explained(false, "mounted with -o single".to_owned()))?,
         false => out.field("shared", true)?,
     }
@@ -171,12 +171,12 @@ fn show_disk_nodes(out: &mut Printer<impl Write>, status: &DiskStatus, survey: &
             Presence::Fenced => Worded("recovering", "fenced"),
         };
         out.row(&[
-            &escape(node.person.name.as_bytes()),
+            &escape(node.descriptor.name.as_bytes()),
             &node.id.to_string(),
             &state,
             &if node.is_live() { "advancing" } else { "stopped" },
             &status.roster.versions.get(&node.id.to_string()).cloned(),
-            &cluster_area::addresses(&node.person),
+            &cluster_area::addresses(&node.descriptor),
         ])?;
     }
     for node in if out.is_json() { &[][..] } else { &status.roster.offline } {

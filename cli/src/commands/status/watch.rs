@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use monitor::{Health, Probe};
+use monitor::{CachedQuery, Health};
 use ratatui::text::Span;
 
 use super::Status;
@@ -23,7 +23,7 @@ const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 type Outcome = Result<(Vec<u8>, ExitCode, Option<Health>), String>;
 
 fn reporter(status: Status, timeout: Duration) -> impl Fn() -> Outcome {
-    let probe = Probe::new(Duration::ZERO, timeout, move || -> Outcome {
+    let probe = CachedQuery::new(Duration::ZERO, timeout, move || -> Outcome {
         let mut output = Vec::new();
         let (code, worst) =
             status.report(Printer::on(&mut output, status.format)).map_err(|error| format!("{error:#}"))?;

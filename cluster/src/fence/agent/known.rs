@@ -15,9 +15,9 @@ const INEFFECTIVE: [(&str, Option<&str>, &str); 4] = [
 
 /// The names by which an agent is recognized: the configured file name, the target of that link, and the name in its
 /// metadata, which a wrapper script passes on.
-pub(super) struct Names(Vec<String>);
+pub(super) struct AgentNames(Vec<String>);
 
-impl Names {
+impl AgentNames {
     pub(super) fn of(program: &Path, metadata: Option<&Metadata>) -> Self {
         let paths = [Some(program.to_owned()), program.canonicalize().ok()].into_iter().flatten();
         let files = paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));

@@ -13,8 +13,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use super::{FenceError, FenceMethod, Target};
-use process::Finished;
-pub use set::{AgentSet, CheckedAgents, Options, Rejection};
+use process::ActionOutput;
+pub use set::{AgentRejection, AgentSet, CheckedAgents, Options};
 
 const NAME: &str = "fence agent";
 /// The exit status of the action `status` when the machine is off.
@@ -60,10 +60,10 @@ impl AgentFence {
     /// been on, in the wording of fence-agents.
     fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
         let plug = self.plug_of(target);
-        let said = self.expect_success("off", Some(&plug))?;
+        let stdout = self.expect_success("off", Some(&plug))?;
         let status = self.run("status", Some(&plug))?;
         if status.status.code() == Some(STATUS_OFF) {
-            return Ok(said.trim_ascii() == b"Success: Powered OFF");
+            return Ok(stdout.trim_ascii() == b"Success: Powered OFF");
         }
         Err(FenceError::NotProven {
             method: NAME,
@@ -79,7 +79,7 @@ impl AgentFence {
         Err(FenceError::NotProven { method: NAME, reason: format!("action '{action}' failed {finished}") })
     }
 
-    fn run(&self, action: &str, plug: Option<&str>) -> Result<Finished, FenceError> {
+    fn run(&self, action: &str, plug: Option<&str>) -> Result<ActionOutput, FenceError> {
         let mut input = String::new();
         let own = [("action", Some(action)), ("plug", plug)];
         let own = own.into_iter().filter_map(|(name, value)| Some((name, value?)));

@@ -21,14 +21,14 @@ const OUTPUT_BYTES_MAX: usize = 256 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of an action that exited within its time limit.
-pub(super) struct Finished {
+pub(super) struct ActionOutput {
     pub(super) status: ExitStatus,
     pub(super) stdout: Vec<u8>,
     /// The end of standard error as one line, without secrets.
     stderr: String,
 }
 
-impl fmt::Display for Finished {
+impl fmt::Display for ActionOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "({}){}", self.status, suffix(&self.stderr))
     }
@@ -54,8 +54,8 @@ pub(super) fn locate(program: &Path) -> Result<PathBuf, String> {
         let path = Some(program.to_owned()).filter(|path| path.is_absolute() && is_executable(path));
         return path.ok_or_else(|| format!("{name} is not the absolute path of an executable file"));
     }
-    let found = search_path().into_iter().map(|directory| directory.join(program)).find(is_executable);
-    found.ok_or_else(|| format!("{name} is not in PATH or {SYSTEM_PATH}; install it (package fence-agents)"))
+    let executable = search_path().into_iter().map(|directory| directory.join(program)).find(is_executable);
+    executable.ok_or_else(|| format!("{name} is not in PATH or {SYSTEM_PATH}; install it (package fence-agents)"))
 }
 
 /// One output stream of the agent.
@@ -103,7 +103,7 @@ fn spawn(agent: &AgentFence, input: &[u8]) -> io::Result<Child> {
         .spawn()
 }
 
-pub(super) fn run(agent: &AgentFence, action: &str, input: &[u8]) -> Result<Finished, FenceError> {
+pub(super) fn run(agent: &AgentFence, action: &str, input: &[u8]) -> Result<ActionOutput, FenceError> {
     let failed = |doing| move |source| FenceError::Io { method: NAME, doing, source };
     let mut child = spawn(agent, input).map_err(failed("cannot start the agent"))?;
     let (mut stdout, mut stderr) = (Capture::new(child.stdout.take()), Capture::new(child.stderr.take()));
@@ -122,7 +122,7 @@ pub(super) fn run(agent: &AgentFence, action: &str, input: &[u8]) -> Result<Fini
         tracing::info!(agent = %agent.program.display(), action, %stderr, "fence agent wrote to standard error");
     }
     if let Some(status) = status {
-        return Ok(Finished { status, stdout: stdout.bytes, stderr });
+        return Ok(ActionOutput { status, stdout: stdout.bytes, stderr });
     }
     // A surviving ipmitool or ssh could power the machine off after it has rejoined.
     kill_process_group(Pid::from_child(&child), Signal::KILL).ok();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::known::Names;
+use super::known::AgentNames;
 use super::metadata::{Metadata, canonical};
 use super::{AgentFence, FenceError, FenceMethod, NAME, STATUS_OFF, Target, process};
 
@@ -38,20 +38,20 @@ impl std::fmt::Debug for AgentSet {
 #[doc(hidden)]
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum Rejection {
+pub enum AgentRejection {
     /// The agent reports a running machine as off. Releases up to 0.3.0 accepted it.
     Ineffective(FenceError),
     /// The program is missing or unsuitable in another way, or the options are wrong.
     Invalid(FenceError),
 }
 
-impl From<FenceError> for Rejection {
+impl From<FenceError> for AgentRejection {
     fn from(error: FenceError) -> Self {
         Self::Invalid(error)
     }
 }
 
-impl Rejection {
+impl AgentRejection {
     /// The reason.
     #[must_use]
     pub fn into_error(self) -> FenceError {
@@ -74,7 +74,7 @@ impl AgentSet {
     /// # Errors
     /// The program is missing or unsuitable, or the options do not tell the machines apart.
     pub fn check(&self) -> Result<CheckedAgents, FenceError> {
-        self.examine().map_err(Rejection::into_error)
+        self.examine().map_err(AgentRejection::into_error)
     }
 
     /// As [`Self::check`], with an error that distinguishes an ineffective agent from an invalid configuration.
@@ -82,15 +82,15 @@ impl AgentSet {
     /// # Errors
     /// As [`Self::check`].
     #[doc(hidden)]
-    pub fn examine(&self) -> Result<CheckedAgents, Rejection> {
+    pub fn examine(&self) -> Result<CheckedAgents, AgentRejection> {
         let mut set = self.clone();
         set.common.program = process::locate(Path::new(&self.common.program)).map_err(unusable)?.into();
         let query = AgentFence { options: Vec::new(), timeout: METADATA_TIMEOUT, ..set.common.clone() };
         let output = query.run("metadata", None)?;
         let metadata = Metadata::parse(&output.stdout);
-        let names = Names::of(Path::new(&set.common.program), metadata.as_ref());
+        let names = AgentNames::of(Path::new(&set.common.program), metadata.as_ref());
         if let Some(reason) = names.ineffective(&Vec::from_iter(self.options())) {
-            return Err(Rejection::Ineffective(unusable(reason)));
+            return Err(AgentRejection::Ineffective(unusable(reason)));
         }
         let checked = match &metadata {
             Some(metadata) => set.check_program(metadata).and_then(|()| set.check_selection(metadata)),
@@ -98,7 +98,9 @@ impl AgentSet {
             None => Ok(()),
         };
         let program = set.common.program.display();
-        checked.and_then(|()| set.check_reserved()).map_err(|reason| unusable(format!("{program}: {reason}")))?;
+        checked
+            .and_then(|()| set.check_reserved_options())
+            .map_err(|reason| unusable(format!("{program}: {reason}")))?;
         Ok(CheckedAgents { set, has_metadata: metadata.is_some(), relies_on_watchdog: names.relies_on_watchdog() })
     }
 
@@ -110,7 +112,7 @@ impl AgentSet {
         self.options().map(|(name, _)| name.as_str())
     }
 
-    fn check_reserved(&self) -> Result<(), String> {
+    fn check_reserved_options(&self) -> Result<(), String> {
         if self.option_names().any(|name| canonical(name) == "action") {
             return Err("the option action cannot be set, because lunfs chooses it".to_owned());
         }

@@ -4,14 +4,14 @@ use dlm::{LockId, Mode, NodeId, ResourceName};
 
 /// A lock with a pending request.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct WaitingLock {
     pub node: NodeId,
     pub lock: LockId,
     pub name: ResourceName,
     pub wanted: Mode,
 }
 
-pub fn check(waiting: &[Waiting]) -> Result<(), String> {
+pub fn check(waiting: &[WaitingLock]) -> Result<(), String> {
     match waiting.first() {
         Some(first) => Err(format!(
             "answers: node {} waits for ever for {} in {} (lock {}); {} wait",

@@ -5,15 +5,15 @@ use dlm::{LockId, Mode, NodeId, ResourceName};
 
 /// A lock as its owner sees it.
 #[derive(Debug, Clone, Copy)]
-pub struct Belief {
+pub struct HeldLock {
     pub node: NodeId,
     pub lock: LockId,
     pub name: ResourceName,
     pub mode: Mode,
 }
 
-pub fn check(beliefs: &[Belief], name: ResourceName) -> Result<(), String> {
-    let concerned: Vec<&Belief> = beliefs.iter().filter(|belief| belief.name == name).collect();
+pub fn check(holders: &[HeldLock], name: ResourceName) -> Result<(), String> {
+    let concerned: Vec<&HeldLock> = holders.iter().filter(|holder| holder.name == name).collect();
     for (at, one) in concerned.iter().enumerate() {
         for other in &concerned[at + 1..] {
             if !one.mode.compatible(other.mode) {
@@ -28,9 +28,9 @@ pub fn check(beliefs: &[Belief], name: ResourceName) -> Result<(), String> {
 }
 
 #[test]
-fn two_writers_are_found() {
+fn incompatible_holders_are_detected() {
     let name = ResourceName { class: dlm::Class(1), number: 1, generation: 1 };
-    let belief = |slot, mode| Belief { node: NodeId { slot, generation: 1 }, lock: LockId(1), name, mode };
-    assert!(check(&[belief(0, Mode::Exclusive), belief(1, Mode::ConcurrentRead)], name).is_err());
-    assert!(check(&[belief(0, Mode::ProtectedWrite), belief(1, Mode::ConcurrentRead)], name).is_ok());
+    let holder = |slot, mode| HeldLock { node: NodeId { slot, generation: 1 }, lock: LockId(1), name, mode };
+    assert!(check(&[holder(0, Mode::Exclusive), holder(1, Mode::ConcurrentRead)], name).is_err());
+    assert!(check(&[holder(0, Mode::ProtectedWrite), holder(1, Mode::ConcurrentRead)], name).is_ok());
 }

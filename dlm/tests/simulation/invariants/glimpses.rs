@@ -6,7 +6,7 @@ use dlm::ResourceName;
 
 /// A value that a resource had, and until when.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Past {
+pub struct PastValue {
     pub bytes: Vec<u8>,
     /// `None` if the value is still current.
     pub until: Option<u64>,
@@ -14,7 +14,7 @@ pub struct Past {
 
 /// Every value that each resource has had.
 #[derive(Debug, Default)]
-pub struct History(BTreeMap<ResourceName, Vec<Past>>);
+pub struct History(BTreeMap<ResourceName, Vec<PastValue>>);
 
 impl History {
     /// Replaces the current value. `None`: the value is unknown.
@@ -23,12 +23,12 @@ impl History {
         for value in past.iter_mut().filter(|value| value.until.is_none()) {
             value.until = Some(now);
         }
-        past.extend(bytes.map(|bytes| Past { bytes, until: None }));
+        past.extend(bytes.map(|bytes| PastValue { bytes, until: None }));
     }
 
     /// Records a value that a holder supplied for a glimpse, which is current only at that moment.
     pub fn shown(&mut self, name: ResourceName, bytes: Vec<u8>, now: u64) {
-        self.0.entry(name).or_default().push(Past { bytes, until: Some(now) });
+        self.0.entry(name).or_default().push(PastValue { bytes, until: Some(now) });
     }
 
     pub fn check(&self, name: ResourceName, asked: u64, told: Option<&[u8]>) -> Result<(), String> {
@@ -42,7 +42,7 @@ impl History {
 }
 
 #[test]
-fn what_was_current_before_the_question_is_found() {
+fn stale_glimpse_value_is_detected() {
     let name = ResourceName { class: dlm::Class(1), number: 1, generation: 1 };
     let mut history = History::default();
     history.set(name, Some(vec![1]), 10);

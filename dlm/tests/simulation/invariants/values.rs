@@ -2,43 +2,45 @@
 
 use std::collections::BTreeMap;
 
-use dlm::{Mode, ResourceName, Value};
+use dlm::{LockValueBlock, Mode, ResourceName};
 
 /// The LVB that a resource must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Truth {
+pub enum ExpectedValue {
     Set(Vec<u8>),
     /// The resource has been without locks since the LVB was set, so the LVB may be gone with it.
-    Fading(Vec<u8>),
+    MaybeFreed(Vec<u8>),
     /// A holder of PW or EX has failed, so the LVB is unknown.
     Lost,
 }
 
 pub fn check(
-    truths: &BTreeMap<ResourceName, Truth>,
+    expected_values: &BTreeMap<ResourceName, ExpectedValue>,
     name: ResourceName,
     mode: Mode,
-    value: Option<&Value>,
+    value: Option<&LockValueBlock>,
 ) -> Result<(), String> {
     let Some(value) = value.filter(|value| value.valid) else { return Ok(()) };
     if matches!(mode, Mode::Null | Mode::ConcurrentRead) {
         return Ok(());
     }
-    match truths.get(&name) {
-        Some(Truth::Set(bytes) | Truth::Fading(bytes)) if bytes[..] == value.bytes[..] => Ok(()),
-        truth => Err(format!("values: {name} is granted in {mode} with {:?}, but the truth is {truth:?}", value.bytes)),
+    match expected_values.get(&name) {
+        Some(ExpectedValue::Set(bytes) | ExpectedValue::MaybeFreed(bytes)) if bytes[..] == value.bytes[..] => Ok(()),
+        expected => {
+            Err(format!("values: {name} is granted in {mode} with {:?}, but the truth is {expected:?}", value.bytes))
+        }
     }
 }
 
 /// Checks that, while no node fails, joins and clean leaves do not lose the LVB of a resource that has a holder.
 pub fn check_kept(
-    truths: &BTreeMap<ResourceName, Truth>,
+    expected_values: &BTreeMap<ResourceName, ExpectedValue>,
     name: ResourceName,
     mode: Mode,
-    value: Option<&Value>,
+    value: Option<&LockValueBlock>,
     others_hold: bool,
 ) -> Result<(), String> {
-    let is_set = matches!(truths.get(&name), Some(Truth::Set(_)));
+    let is_set = matches!(expected_values.get(&name), Some(ExpectedValue::Set(_)));
     if others_hold
         && is_set
         && mode != Mode::Null
@@ -47,7 +49,7 @@ pub fn check_kept(
     {
         return Err(format!(
             "values: {name} is granted in {mode} with {value:?}, but nobody has died: {:?}",
-            truths.get(&name)
+            expected_values.get(&name)
         ));
     }
     Ok(())

@@ -104,7 +104,7 @@ fn an_entry_in_the_wrong_leaf_is_found_before_it_is_moved() {
 }
 
 #[test]
-fn a_chain_that_is_a_circle_ends() {
+fn cyclic_leaf_chain_is_reported() {
     let (mut dir, names) = chained();
     let mut leaf = leaf_of(&dir, &names[0]);
     let first = leaf;
@@ -125,7 +125,7 @@ fn a_chain_that_is_a_circle_ends() {
 }
 
 #[test]
-fn a_linear_directory_that_miscounts_is_found() {
+fn wrong_entry_count_of_a_stuffed_directory_is_reported() {
     let mut dir = Dir::new(1024);
     dir.dinode.entries = 3;
     let miscount = CorruptKind::DirectoryEntries { entries: 3 };
@@ -137,13 +137,13 @@ fn a_linear_directory_that_miscounts_is_found() {
 }
 
 #[test]
-fn random_damage_never_panics_or_hangs() {
+fn random_corruption_never_panics_or_hangs() {
     let mut random = Rng::new(11);
     let mut tree = Dir::new(512);
     (0..60).for_each(|number| tree.insert(format!("name {number}").as_bytes(), link(2000)).unwrap());
-    let sound = [Dir::new(512), hashed(), tree, chained().0];
+    let consistent = [Dir::new(512), hashed(), tree, chained().0];
     for round in 0..1000 {
-        let mut dir = sound[round % sound.len()].clone();
+        let mut dir = consistent[round % consistent.len()].clone();
         let blocks: Vec<u64> = dir.memory.blocks.keys().copied().collect();
         for _ in 0..1 + random.index(4) {
             let addr = blocks[random.index(blocks.len())];

@@ -19,14 +19,14 @@ fn chained(dir: &mut Dir, hash: u32, count: usize) -> BTreeSet<Vec<u8>> {
 }
 
 #[test]
-fn the_greatest_change_is_a_linear_directory_that_turns_into_a_chain() {
+fn largest_transaction_turns_a_stuffed_directory_into_a_chain() {
     // Block size, and blocks of a table of depth 17: the last level of its tree, and above.
     for (block_bytes, table, above) in [(512, 2149, 37), (1024, 1049, 9), (2048, 519, 3), (4096, 258, 0)] {
         let mut dir = Dir::new(block_bytes);
-        let mut room = dir.memory.size.stuffed_bytes_max() - 2 * 48;
+        let mut space = dir.memory.size.stuffed_bytes_max() - 2 * 48;
         for name in colliding(0x8765_4321, 0) {
-            let Some(left) = room.checked_sub(space_for(name.len())) else { break };
-            room = left;
+            let Some(left) = space.checked_sub(space_for(name.len())) else { break };
+            space = left;
             dir.insert(&name, link(2000)).unwrap();
         }
         assert!(!dir.dinode.is_hashed());

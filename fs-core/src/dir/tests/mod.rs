@@ -7,6 +7,6 @@ mod check;
 mod corrupt;
 mod deep;
 mod double;
-mod listing;
 mod model;
 mod names;
+mod readdir;

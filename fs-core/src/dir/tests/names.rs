@@ -25,9 +25,9 @@ fn forge(stem: &[u8], hash: u32) -> Option<Vec<u8>> {
     // Backwards: which four table entries lead to the wanted end. Forwards: which bytes select them.
     let mut back = !hash;
     let mut indexes = [0usize; 4];
-    for place in indexes.iter_mut().rev() {
-        *place = table.iter().position(|entry| entry >> 24 == back >> 24).unwrap();
-        back = (back ^ table[*place]) << 8;
+    for slot in indexes.iter_mut().rev() {
+        *slot = table.iter().position(|entry| entry >> 24 == back >> 24).unwrap();
+        back = (back ^ table[*slot]) << 8;
     }
     let mut name = stem.to_vec();
     for index in indexes {

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::{FORMAT, UNLIMITED, current_tag, finish, open_top, retry, tag_top, update, walk_lock};
 use crate::error::FsError;
-use crate::format::directory_quota::{Entry, Tag};
+use crate::format::directory_quota::{DirectoryQuotaEntry, Tag};
 use crate::glock::service::Mode;
 use crate::quota::{Record, certificate, directory};
 use crate::types::InodeNo;
@@ -19,9 +19,10 @@ pub(crate) async fn begin_recount(volume: &Volume) -> Result<(), FsError> {
     let serial = directory::serial(volume, true).await?.unwrap_or(0);
     for (id, entry) in entries {
         let top = open_top(volume, &entry).await?;
-        let reset = |record: &mut Record, entry: &mut Entry| {
+        let reset = |record: &mut Record, entry: &mut DirectoryQuotaEntry| {
             let remains = top.is_some() && record.limit_blocks != UNLIMITED;
-            *entry = if remains { Entry { is_settled: 0, ..*entry } } else { Entry::default() };
+            *entry =
+                if remains { DirectoryQuotaEntry { is_settled: 0, ..*entry } } else { DirectoryQuotaEntry::default() };
             record.value_blocks = 0;
         };
         update(volume, id, &reset).await?;
@@ -51,7 +52,7 @@ pub(crate) async fn finish_walks(volume: &Volume) -> Result<(), FsError> {
     result
 }
 
-async fn finish_walk(volume: &Volume, id: u32, entry: &Entry) -> Result<(), FsError> {
+async fn finish_walk(volume: &Volume, id: u32, entry: &DirectoryQuotaEntry) -> Result<(), FsError> {
     let Some(top) = InodeNo::new(entry.top.get()).filter(|_| entry.is_settled == 0) else { return Ok(()) };
     let _walk = volume.glocks.lock(walk_lock(top), Mode::Exclusive).await?;
     let held = open_top(volume, entry).await?;

@@ -12,10 +12,10 @@ mod walk;
 
 pub(super) use self::walk::prepare_move;
 use crate::error::FsError;
-use crate::format::directory_quota::{Entry, Tag};
+use crate::format::directory_quota::{DirectoryQuotaEntry, Tag};
 use crate::glock::service::{Kind, Mode, Name};
-use crate::inode::refs::Hold;
-use crate::interrupt::Steps;
+use crate::inode::refs::RefGuard;
+use crate::interrupt::InterruptibleSteps;
 use crate::ops::child::{ancestors, lineage};
 use crate::ops::handle::{self, Orphan};
 use crate::quota::{Record, SetQuota, certificate, directory};
@@ -41,7 +41,7 @@ async fn retry<T, F: Future<Output = Result<T, FsError>>>(
     volume: &Volume,
     operation: impl Fn() -> F,
 ) -> Result<T, FsError> {
-    let steps = Steps::begin();
+    let steps = InterruptibleSteps::begin();
     loop {
         let result = operation().await;
         steps.done();
@@ -52,13 +52,20 @@ async fn retry<T, F: Future<Output = Result<T, FsError>>>(
     }
 }
 
-async fn update(volume: &Volume, id: u32, change: &(dyn Fn(&mut Record, &mut Entry) + Sync)) -> Result<(), FsError> {
+async fn update(
+    volume: &Volume,
+    id: u32,
+    change: &(dyn Fn(&mut Record, &mut DirectoryQuotaEntry) + Sync),
+) -> Result<(), FsError> {
     volume.check_writable()?;
     retry(volume, || Box::pin(directory::update(volume, id, change))).await
 }
 
 /// The top directory of `entry` with a reference, unless it has been removed.
-async fn open_top<'v>(volume: &'v Volume, entry: &Entry) -> Result<Option<(InodeNo, Hold<'v>)>, FsError> {
+async fn open_top<'v>(
+    volume: &'v Volume,
+    entry: &DirectoryQuotaEntry,
+) -> Result<Option<(InodeNo, RefGuard<'v>)>, FsError> {
     let Some(top) = InodeNo::new(entry.top.get()) else { return Ok(None) };
     match retry(volume, || handle::reopen(volume, top, entry.generation.get(), Orphan::Stale)).await {
         Ok(_) => Ok(Some((top, volume.refs.adopt(top)))),
@@ -150,9 +157,9 @@ async fn create(volume: &Volume, top: InodeNo, change: &SetQuota) -> Result<(), 
         return Err(FsError::Invalid("a subdirectory has a quota, and quotas cannot be nested"));
     }
     let id = directory::unused_id(volume, &header).await?;
-    let begin = |record: &mut Record, entry: &mut Entry| {
+    let begin = |record: &mut Record, entry: &mut DirectoryQuotaEntry| {
         set_limits(record, change);
-        *entry = Entry { top: top.get().into(), generation: dinode.generation.into(), is_settled: 0 };
+        *entry = DirectoryQuotaEntry { top: top.get().into(), generation: dinode.generation.into(), is_settled: 0 };
     };
     update(volume, id, &begin).await?;
     walk::lock_and_tag(volume, top, Tag { serial: header.serial, id: id.into(), flags: Tag::TOP.into() }).await
@@ -185,7 +192,7 @@ async fn finish(volume: &Volume, top: InodeNo) -> Result<Option<InodeNo>, FsErro
     let _passage = volume.gate.pass().await?;
     if tag.has(Tag::REMOVING) {
         tag_top(volume, top, Tag::default()).await?;
-        update(volume, tag.id.get(), &|_, entry| *entry = Entry::default()).await?;
+        update(volume, tag.id.get(), &|_, entry| *entry = DirectoryQuotaEntry::default()).await?;
     } else {
         update(volume, tag.id.get(), &|_, entry| entry.is_settled = 1).await?;
     }

@@ -18,10 +18,10 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::directory_quota::Tag;
 use crate::glock::service::{Mode, Name};
-use crate::inode::refs::Hold;
-use crate::interrupt::{self, patiently, yield_now};
-use crate::ops::ahead;
+use crate::inode::refs::RefGuard;
+use crate::interrupt::{self, with_lock_timeout, yield_now};
 use crate::ops::lookup::{check_directory, check_target, find};
+use crate::ops::statahead;
 use crate::quota::directory::{stage_tag, tag_of};
 use crate::quota::{self, QuotaId};
 use crate::stage::Stage;
@@ -56,19 +56,19 @@ async fn tag_entries<'v>(
     ino: InodeNo,
     top: Tag,
     shared: &OnceLock<InodeNo>,
-) -> Result<BTreeMap<InodeNo, Hold<'v>>, FsError> {
+) -> Result<BTreeMap<InodeNo, RefGuard<'v>>, FsError> {
     let (_guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
     check_directory(&dir)?;
     let (mut pending, mut after) = (BTreeMap::new(), 0);
     loop {
-        if interrupt::came().now_or_never().is_some() {
+        if interrupt::wait_for_interrupt().now_or_never().is_some() {
             return Err(FsError::Interrupted);
         }
         let entries = dir::read(&volume.blocks(ino), &dir, after, BATCH, &volume.cookies).await?;
         let Some(last) = entries.last().filter(|_| dir.nlink > 0) else { return Ok(pending) };
         after = last.cookie;
         let children: Vec<_> = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino).collect();
-        ahead::lock_all(volume, children, Mode::Exclusive).await;
+        statahead::lock_all(volume, children, Mode::Exclusive).await;
         for child in entries.iter().filter(|entry| !entry.is_special()) {
             pending.extend(tag_child(volume, &dir, child, top, shared).await?.map(|held| (child.ino, held)));
         }
@@ -83,9 +83,9 @@ async fn tag_child<'v>(
     entry: &DirEntry,
     top: Tag,
     shared: &OnceLock<InodeNo>,
-) -> Result<Option<Hold<'v>>, FsError> {
+) -> Result<Option<RefGuard<'v>>, FsError> {
     let link @ dir::Link { ino, .. } = find(volume, parent, &entry.name).await?;
-    let locked = patiently(&volume.env, CHILD_WAIT_MAX, volume.lock_inode(ino, Mode::Exclusive)).await?;
+    let locked = with_lock_timeout(&volume.env, CHILD_WAIT_MAX, volume.lock_inode(ino, Mode::Exclusive)).await?;
     let (_guard, inode) = locked.ok_or(FsError::Contended { lock: Name::inode(ino) })?;
     check_target(&link, &inode)?;
     let (found, wanted, is_removal) = (tag_of(volume, ino).await?, top.inherited(), top.has(Tag::REMOVING));

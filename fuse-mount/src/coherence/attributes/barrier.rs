@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use fs_core::addr::InodeNo;
 
-use super::held::Barrier;
+use super::cached::AttributeBarrier;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::{WARN_AFTER, unless_killed};
-use crate::kernel::{Errno, NodeId};
+use crate::kernel::{Errno, FuseNodeId};
 
 /// After a failed probe, writes and invalidations of the file wait for the barrier, because they make the kernel
 /// discard replies. The limit on that wait, the *hold*, doubles with each failure. There is a limit because a probe can
@@ -29,9 +29,9 @@ const EAGER_PROBES: u32 = 3;
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// Ends the hold when the probing request ends, however it ends.
-struct Holding<'a>(&'a Barrier);
+struct HoldGuard<'a>(&'a AttributeBarrier);
 
-impl Drop for Holding<'_> {
+impl Drop for HoldGuard<'_> {
     fn drop(&mut self) {
         self.0.progress.lock().hold = Duration::ZERO;
         self.0.passed.notify_waiters();
@@ -41,8 +41,8 @@ impl Drop for Holding<'_> {
 impl KernelCache {
     /// Waits for a barrier whose probes keep failing, so that it can finish. Await this, with no lock held, before any
     /// action that makes the kernel discard replies.
-    pub(in super::super) async fn yield_to_barrier(&self, node: NodeId) {
-        let Some(barrier) = self.with_held(node, |held| held.barrier.upgrade()).flatten() else { return };
+    pub(in super::super) async fn yield_to_barrier(&self, node: FuseNodeId) {
+        let Some(barrier) = self.with_attributes(node, |cached| cached.barrier.upgrade()).flatten() else { return };
         let passed = barrier.passed.notified();
         let hold = barrier.progress.lock().hold;
         if !hold.is_zero() {
@@ -54,22 +54,22 @@ impl KernelCache {
     ///
     /// # Errors
     /// `EINTR` if the requester was killed; the error of the probe's request.
-    pub(in super::super) async fn attribute_barrier(self: &Arc<Self>, node: NodeId) -> Result<(), Errno> {
-        if !self.is_in_doubt(node) || self.serves_probe() {
+    pub(in super::super) async fn attribute_barrier(self: &Arc<Self>, node: FuseNodeId) -> Result<(), Errno> {
+        if !self.may_be_stale(node) || self.serves_probe() {
             return Ok(());
         }
-        if let Some(update) = self.with_held(node, |held| held.size.take_overdue(self.now())).flatten() {
+        if let Some(update) = self.with_attributes(node, |cached| cached.size.take_overdue(self.now())).flatten() {
             // This probe waits for the inode lock, which the requester may hold, so it runs in the background.
             let cache = Arc::clone(self);
             self.clock.spawn(async move {
                 if cache.probe(node, Action::PassInodeLock).await.is_ok() {
-                    cache.with_held(node, |held| held.size.unlocked(update));
+                    cache.with_attributes(node, |cached| cached.size.note_inode_unlocked(update));
                 }
             });
         }
-        let barrier = self.with_held(node, |held| {
-            let barrier = held.barrier.upgrade().unwrap_or_default();
-            held.barrier = Arc::downgrade(&barrier);
+        let barrier = self.with_attributes(node, |cached| {
+            let barrier = cached.barrier.upgrade().unwrap_or_default();
+            cached.barrier = Arc::downgrade(&barrier);
             barrier
         });
         unless_killed(self.probe_until_current(node, &barrier.unwrap_or_default())).await
@@ -80,32 +80,32 @@ impl KernelCache {
     ///
     /// # Errors
     /// As [`KernelCache::attribute_barrier`].
-    async fn lock_barrier(self: &Arc<Self>, node: NodeId) -> Result<(), Errno> {
-        if let Some(update) = self.with_held(node, |held| held.size.pending_change()).flatten()
+    async fn lock_barrier(self: &Arc<Self>, node: FuseNodeId) -> Result<(), Errno> {
+        if let Some(update) = self.with_attributes(node, |cached| cached.size.pending_change()).flatten()
             && !mutant!(SkipLockBarrier)
             && unless_killed(self.probe(node, Action::PassInodeLock)).await?.is_some()
         {
-            self.with_held(node, |held| held.size.unlocked(update));
+            self.with_attributes(node, |cached| cached.size.note_inode_unlocked(update));
         }
         self.attribute_barrier(node).await
     }
 
-    async fn probe_until_current(&self, node: NodeId, barrier: &Barrier) -> Result<(), Errno> {
+    async fn probe_until_current(&self, node: FuseNodeId, barrier: &AttributeBarrier) -> Result<(), Errno> {
         let arrival = barrier.progress.lock().started;
         let _turn = barrier.turn.lock().await;
         // A probe that started after this request arrived serves it too.
         if barrier.progress.lock().succeeded > arrival {
             return Ok(());
         }
-        let _holding = Holding(barrier);
+        let _hold_guard = HoldGuard(barrier);
         let (mut failures, mut warn_at) = (0, self.now() + WARN_AFTER);
         loop {
-            let versions = self.with_held(node, |held| (held.size.version(), held.access_changes));
-            let Some((version, access)) = versions.filter(|_| self.is_in_doubt(node)) else { return Ok(()) };
+            let versions = self.with_attributes(node, |cached| (cached.size.version(), cached.access_changes));
+            let Some((version, access)) = versions.filter(|_| self.may_be_stale(node)) else { return Ok(()) };
             let is_open = self.is_open(node);
             barrier.progress.lock().started += 1;
             let Some((found, reported)) = self.probe(node, Action::Refresh).await? else {
-                self.with_held(node, |held| held.access_confirmed = held.access_changes);
+                self.with_attributes(node, |cached| cached.access_confirmed = cached.access_changes);
                 return Ok(());
             };
             {
@@ -117,13 +117,13 @@ impl KernelCache {
                         && (reported.owner == found.owner || reported.ctime == found.ctime)
                 });
                 if has_access && (has_size || !is_open) {
-                    self.with_held(node, |held| {
+                    self.with_attributes(node, |cached| {
                         if has_size {
                             progress.succeeded = progress.started;
-                            held.size.confirm(version);
+                            cached.size.confirm(version);
                         }
-                        if !held.size.is_replacing() || held.access_replied == access {
-                            held.access_confirmed = held.access_confirmed.max(access);
+                        if !cached.size.is_replacing() || cached.access_replied == access {
+                            cached.access_confirmed = cached.access_confirmed.max(access);
                         }
                     });
                     return Ok(());
@@ -148,7 +148,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Gives the kernel the file's current size after a file lock was granted, before the process continues.
-    pub(crate) async fn locked(&self, node: NodeId, ino: InodeNo) -> Result<(), Errno> {
+    pub(crate) async fn on_file_lock_granted(&self, node: FuseNodeId, ino: InodeNo) -> Result<(), Errno> {
         let Some(cache) = self.shared() else { return Ok(()) };
         cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
         // On a frozen volume, a pending update waits for the thaw with the inode lock held.

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use fs_core::attr::SetAttr;
 use parking_lot::Mutex;
 
-use crate::kernel::{NodeId, Process};
+use crate::kernel::{FuseNodeId, Process};
 
 /// The kernel truncates at once, so this only has to exceed the number of threads whose writes fail together.
 const THREADS_MAX: usize = 256;
@@ -16,12 +16,12 @@ const THREADS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct FailedWrites {
     /// Threads whose write to a file has failed, newest last. All threads outside the daemon's container are 0.
-    threads: Mutex<VecDeque<(u32, NodeId)>>,
+    threads: Mutex<VecDeque<(u32, FuseNodeId)>>,
 }
 
 impl FailedWrites {
     /// Records that a write of `process` is about to fail.
-    pub(crate) fn expect_truncation(&self, node: NodeId, process: Process) {
+    pub(crate) fn expect_truncation(&self, node: FuseNodeId, process: Process) {
         let mut threads = self.threads.lock();
         threads.retain(|failed| *failed != (process.pid, node));
         threads.push_back((process.pid, node));
@@ -32,7 +32,7 @@ impl FailedWrites {
 
     /// Whether `change` may be the kernel's truncation. It can also come from a process that truncates after the error.
     /// Consumes the record of the failed write.
-    pub(super) fn is_expected(&self, node: NodeId, change: &SetAttr, process: Process) -> bool {
+    pub(super) fn is_expected(&self, node: FuseNodeId, change: &SetAttr, process: Process) -> bool {
         let has_failed = {
             let mut threads = self.threads.lock();
             let index = threads.iter().position(|failed| *failed == (process.pid, node));

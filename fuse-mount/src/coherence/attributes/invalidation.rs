@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use super::state::Timeout;
+use super::state::AttributeTimeout;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::Kernel;
-use crate::coherence::table::Table;
-use crate::coherence::timeouts::Time;
-use crate::kernel::NodeId;
+use crate::coherence::table::CacheTable;
+use crate::coherence::timeouts::CacheTime;
+use crate::kernel::FuseNodeId;
 
-impl Table {
+impl CacheTable {
     /// Records that an invalidation has failed, because the kernel has not yet applied the reply that introduces
     /// `node`. Returns the directories whose attributes must be invalidated next.
-    pub(in super::super) fn miss_invalidation(&mut self, node: NodeId, now: Time) -> Vec<NodeId> {
+    pub(in super::super) fn note_missed_invalidation(&mut self, node: FuseNodeId, now: CacheTime) -> Vec<FuseNodeId> {
         self.attributes.missed.insert(node);
         self.note_unapplied_reply(node, now)
     }
@@ -20,7 +20,7 @@ impl Table {
 
 impl KernelCache {
     /// Invalidates the attributes for a glock demotion. They stay valid if the node keeps the glock shared.
-    pub(in super::super) async fn invalidate_for_demotion(self: &Arc<Self>, node: NodeId, keeps_shared: bool) {
+    pub(in super::super) async fn invalidate_for_demotion(self: &Arc<Self>, node: FuseNodeId, keeps_shared: bool) {
         let Some(kernel) = self.kernel() else { return };
         if keeps_shared || !self.table.lock().is_known(node) || mutant!(KeepAttributes) {
             return;
@@ -37,7 +37,7 @@ impl KernelCache {
             }
             self.clock.sleep(POLL).await;
         }
-        self.table.lock().timeout(node).into_iter().for_each(Timeout::clear);
+        self.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::clear);
     }
 
     /// Invalidates all attributes, so that the kernel also uses no dentry without a request. For a node whose locks
@@ -49,9 +49,9 @@ impl KernelCache {
 
     /// Leaves a failed invalidation to a background task, and to the requests through which a process reaches the
     /// inode.
-    fn defer_invalidation(self: &Arc<Self>, kernel: &dyn Kernel, node: NodeId) {
+    fn defer_invalidation(self: &Arc<Self>, kernel: &dyn Kernel, node: FuseNodeId) {
         let mut table = self.table.lock();
-        let (has_task, parents) = (table.attributes.has_missed(), table.miss_invalidation(node, self.now()));
+        let (has_task, parents) = (table.attributes.has_missed(), table.note_missed_invalidation(node, self.now()));
         drop(table);
         parents.into_iter().for_each(|parent| _ = kernel.invalidate_attributes(parent));
         let cache = Arc::clone(self);
@@ -67,7 +67,7 @@ impl KernelCache {
 
     pub(in super::super) fn repeat_missed_invalidations(&self) {
         let missed = self.table.lock().attributes.missed.clone();
-        let is_done = |node: &NodeId| self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(*node));
+        let is_done = |node: &FuseNodeId| self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(*node));
         missed.into_iter().filter(is_done).for_each(|node| _ = self.table.lock().attributes.missed.remove(&node));
     }
 }

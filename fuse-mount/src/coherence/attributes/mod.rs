@@ -9,8 +9,8 @@
 //! | Calls in which the kernel acts on outdated values | `reads`, `failed_writes`, `owners` |
 
 mod barrier;
+mod cached;
 mod failed_writes;
-mod held;
 mod invalidation;
 mod owners;
 mod reads;
@@ -20,8 +20,8 @@ mod state;
 mod timeouts;
 mod updates;
 
+pub(super) use cached::CachedAttributes;
 pub(super) use failed_writes::FailedWrites;
-pub(super) use held::Held;
-pub(super) use size::Effect;
-pub(super) use state::{AttributeState, Timeout};
-pub(super) use updates::Updating;
+pub(super) use size::SizeEffect;
+pub(super) use state::{AttributeState, AttributeTimeout};
+pub(super) use updates::UpdateGuard;

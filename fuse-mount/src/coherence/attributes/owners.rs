@@ -3,40 +3,40 @@
 
 use fs_core::attr::Ownership;
 
-use super::held::Held;
+use super::cached::CachedAttributes;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::unless_killed;
-use crate::kernel::{Errno, NodeId, Process};
+use crate::kernel::{Errno, FuseNodeId, Process};
 
 impl KernelCache {
     /// The owner against which the kernel checks requests, if that is certain.
-    fn owner(&self, node: NodeId) -> Option<Ownership> {
-        self.with_held(node, |held| held.is_owner_exact.then_some(held.owner)).flatten()
+    fn owner(&self, node: FuseNodeId) -> Option<Ownership> {
+        self.with_attributes(node, |cached| cached.is_owner_exact.then_some(cached.owner)).flatten()
     }
 
     /// Returns whether the kernel now holds the owner `current`. The probe takes no lock, because the request holds the
     /// inode lock. The kernel may still have checked that request against the previous owner.
-    async fn confirm_owner(&self, node: NodeId, current: Ownership) -> bool {
+    async fn confirm_owner(&self, node: FuseNodeId, current: Ownership) -> bool {
         let found = unless_killed(self.probe(node, Action::Nothing)).await;
-        let is_held = matches!(found, Ok(Some((found, _))) if found.owner == current);
-        let confirm = |held: &mut Held| {
-            held.is_owner_exact |= is_held && held.owner == current;
-            held.is_owner_exact && held.owner == current
+        let is_current = matches!(found, Ok(Some((found, _))) if found.owner == current);
+        let confirm = |cached: &mut CachedAttributes| {
+            cached.is_owner_exact |= is_current && cached.owner == current;
+            cached.is_owner_exact && cached.owner == current
         };
-        self.with_held(node, confirm) == Some(true)
+        self.with_attributes(node, confirm) == Some(true)
     }
 }
 
 impl Coherence {
     /// The owner against which the kernel has checked the running request, if that is certain.
-    pub(crate) fn checked_owner(&self, node: NodeId) -> Option<Ownership> {
+    pub(crate) fn checked_owner(&self, node: FuseNodeId) -> Option<Ownership> {
         self.shared()?.owner(node)
     }
 
     /// Authorises a request that the kernel may have checked against a previous owner. `owner` is the current one.
-    pub(crate) async fn check_owner(&self, node: NodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
+    pub(crate) async fn check_owner(&self, node: FuseNodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
         if process.counts_as(owner) {
             return Ok(());
         }

@@ -10,7 +10,7 @@ use fs_core::fs::Fs;
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
-use crate::kernel::{Errno, NodeId};
+use crate::kernel::{Errno, FuseNodeId};
 
 /// If the kernel discards this many sizes, over at least this time, a local resize is in progress. That resize may be
 /// waiting for the read.
@@ -19,15 +19,16 @@ const DISCARDS_MAX: (u32, Duration) = (8, Duration::from_millis(100));
 const READ_MAX: Duration = Duration::from_secs(1);
 
 impl KernelCache {
-    pub(in super::super) fn note_read(&self, node: NodeId, end: u64) {
-        self.with_held(node, |held| held.read_end = held.read_end.max(end));
+    pub(in super::super) fn note_read(&self, node: FuseNodeId, end: u64) {
+        self.with_attributes(node, |cached| cached.read_end = cached.read_end.max(end));
     }
 
     /// Records a truncation to `size`. Returns whether the kernel may already hold that size, and cached data beyond
     /// it.
-    pub(in super::super) fn note_cut(&self, node: NodeId, size: u64) -> bool {
-        self.with_held(node, |held| std::mem::replace(&mut held.read_end, size) > size && held.size.may_be(size))
-            == Some(true)
+    pub(in super::super) fn note_truncation(&self, node: FuseNodeId, size: u64) -> bool {
+        self.with_attributes(node, |cached| {
+            std::mem::replace(&mut cached.read_end, size) > size && cached.size.may_be(size)
+        }) == Some(true)
     }
 
     /// Handles a page cache READ that ends early, at `end`. Returns when `i_size` is no larger than the file. Otherwise
@@ -38,16 +39,16 @@ impl KernelCache {
     /// # Errors
     /// As [`KernelCache::delay_read`].
     pub(in super::super) async fn short_read(self: &Arc<Self>, fs: &Fs, ino: InodeNo, end: u64) -> Result<(), Errno> {
-        let node = NodeId(ino.get());
-        let is_in_doubt = self.with_held(node, |held| {
-            held.size.short_read(end);
-            held.latest = None;
-            !held.size.is_settled()
+        let node = FuseNodeId(ino.get());
+        let may_be_stale = self.with_attributes(node, |cached| {
+            cached.size.short_read(end);
+            cached.latest = None;
+            !cached.size.is_settled()
         });
-        if is_in_doubt != Some(true) || mutant!(SkipShortRead) {
+        if may_be_stale != Some(true) || mutant!(SkipShortRead) {
             return Ok(());
         }
-        if !self.hold_read(fs, ino, end, |i_size, size| i_size > size).await? {
+        if !self.delay_read(fs, ino, end, |i_size, size| i_size > size).await? {
             // As on a local filesystem, a read that races with a resize can return zeroes instead of EOF.
             self.invalidate_tail(node, end);
         }
@@ -60,24 +61,24 @@ impl KernelCache {
     /// # Errors
     /// `EINTR` if the probes stall. The error unlocks the pages; the kernel then repeats a readahead, and the process a
     /// read.
-    pub(in super::super) async fn hold_read(
+    pub(in super::super) async fn delay_read(
         &self,
         fs: &Fs,
         ino: InodeNo,
         end: u64,
         contradicts: impl Fn(u64, u64) -> bool,
     ) -> Result<bool, Errno> {
-        let node = NodeId(ino.get());
-        self.with_held(node, |held| held.latest = None);
-        let held_size = async || Ok::<_, Errno>(self.probe(node, Action::Nothing).await?.map_or(end, |it| it.0.size));
-        if !contradicts(held_size().await?, end) {
+        let node = FuseNodeId(ino.get());
+        self.with_attributes(node, |cached| cached.latest = None);
+        let kernel_size = async || Ok::<_, Errno>(self.probe(node, Action::Nothing).await?.map_or(end, |it| it.0.size));
+        if !contradicts(kernel_size().await?, end) {
             return Ok(true);
         }
         // A refresh that changes the size then blocks on this read's locked pages, so a second probe watches for the
         // change.
         let refresh = async {
             let (mut discards, until) = (0, self.now() + DISCARDS_MAX.1);
-            while self.probe_from(held_size().await?, node, Action::Refresh).await?.is_some() {
+            while self.probe_from(kernel_size().await?, node, Action::Refresh).await?.is_some() {
                 discards += 1;
                 if discards >= DISCARDS_MAX.0 && self.now() >= until && !mutant!(FailReadBesideResize) {
                     return Ok(false);
@@ -86,7 +87,7 @@ impl KernelCache {
             Ok(true)
         };
         let watch = async {
-            while let i_size = held_size().await?
+            while let i_size = kernel_size().await?
                 && contradicts(i_size, end)
                 && contradicts(i_size, fs.getattr(ino).await?.size_bytes)
             {}

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use crate::coherence::timeouts::Time;
+use crate::coherence::timeouts::CacheTime;
 
 /// A probe confirms an update this long after its reply, if no earlier event proves that it is applied.
 const CONFIRM_AFTER: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ const FORMER_MAX: usize = 8;
 
 /// What an update does to `i_size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum SizeEffect {
     /// Raises it to this value, through an open file.
     AtLeast(u64),
     /// Sets it.
@@ -39,12 +39,12 @@ struct Update {
     id: u64,
     /// The calling thread; 0 if the daemon cannot see it.
     thread: u32,
-    effect: Effect,
+    effect: SizeEffect,
     /// [`SizeState::version`] when the effect became known.
     version: u64,
     /// The kernel may have treated this write as one within `i_size`, which does not change the size.
     is_optional: bool,
-    replied: Option<Time>,
+    replied: Option<CacheTime>,
 }
 
 /// The kernel's `i_size`, not counting the pending update.
@@ -88,16 +88,16 @@ impl SizeState {
     /// The pending update, if applying it could change the size.
     pub(super) fn pending_change(&self) -> Option<u64> {
         let changes = |update: &Update| match update.effect {
-            Effect::AtLeast(end) => end > self.size,
-            Effect::Exactly(size) => size != self.size,
-            Effect::Unknown => true,
+            SizeEffect::AtLeast(end) => end > self.size,
+            SizeEffect::Exactly(size) => size != self.size,
+            SizeEffect::Unknown => true,
         };
         self.update.filter(changes).map(|update| update.id)
     }
 
     /// Whether the reply to a SETATTR or LINK may still replace the kernel's attributes.
     pub(crate) fn is_replacing(&self) -> bool {
-        self.update.is_some_and(|update| !matches!(update.effect, Effect::AtLeast(_)))
+        self.update.is_some_and(|update| !matches!(update.effect, SizeEffect::AtLeast(_)))
     }
 
     /// Whether `i_size` can be `size` before the pending update.
@@ -111,16 +111,16 @@ impl SizeState {
     }
 
     /// The values of `i_size` below `end` that a thread may act on.
-    pub(crate) fn below(&self, end: u64) -> Vec<u64> {
+    pub(crate) fn sizes_below(&self, end: u64) -> Vec<u64> {
         let sizes = self.former.iter().copied().chain([self.size]).chain(self.pending_size());
         sizes.filter(|size| *size < end).collect()
     }
 
     fn pending_size(&self) -> Option<u64> {
         match self.update?.effect {
-            Effect::AtLeast(end) => (end > self.former.first().copied().unwrap_or(self.size)).then_some(end),
-            Effect::Exactly(size) => Some(size),
-            Effect::Unknown => None,
+            SizeEffect::AtLeast(end) => (end > self.former.first().copied().unwrap_or(self.size)).then_some(end),
+            SizeEffect::Exactly(size) => Some(size),
+            SizeEffect::Unknown => None,
         }
     }
 
@@ -161,19 +161,19 @@ impl SizeState {
     }
 
     /// Records that the kernel may hold any size.
-    pub(super) const fn doubt(&mut self) {
+    pub(super) const fn mark_uncertain(&mut self) {
         self.is_exact = false;
         self.version += 1;
     }
 
     /// Records that `thread` has sent a request from a new system call, which proves that its earlier update is
     /// applied.
-    pub(crate) fn returned(&mut self, thread: u32) {
+    pub(crate) fn note_new_call(&mut self, thread: u32) {
         self.apply_if(|update| update.replied.is_some() && thread != 0 && update.thread == thread);
     }
 
     /// Returns the pending update if a probe is due to confirm it, and restarts its timer.
-    pub(super) fn take_overdue(&mut self, now: Time) -> Option<u64> {
+    pub(super) fn take_overdue(&mut self, now: CacheTime) -> Option<u64> {
         let update =
             self.update.as_mut().filter(|update| update.replied.is_some_and(|at| now >= at + CONFIRM_AFTER))?;
         update.replied = Some(now);
@@ -181,14 +181,14 @@ impl SizeState {
     }
 
     /// Records that the last open file description is closed, so no write is in progress.
-    pub(crate) fn closed(&mut self) {
-        self.apply_if(|update| matches!(update.effect, Effect::AtLeast(_)));
+    pub(crate) fn note_last_close(&mut self) {
+        self.apply_if(|update| matches!(update.effect, SizeEffect::AtLeast(_)));
         self.drop_former(self.version, self.size);
         self.shrunk_from = 0;
     }
 
     /// Records that the inode lock was free at some time after update `id` began, which proves that it is applied.
-    pub(crate) fn unlocked(&mut self, id: u64) {
+    pub(crate) fn note_inode_unlocked(&mut self, id: u64) {
         self.apply_if(|update| update.id == id);
     }
 
@@ -196,7 +196,7 @@ impl SizeState {
     pub(super) fn report(&mut self, size: u64) {
         if size != self.size || self.pending_change().is_some() {
             let pending = match self.update.map(|update| update.effect) {
-                Some(Effect::AtLeast(end) | Effect::Exactly(end)) => end,
+                Some(SizeEffect::AtLeast(end) | SizeEffect::Exactly(end)) => end,
                 _ => 0,
             };
             let before = self.size.max(pending);
@@ -205,7 +205,7 @@ impl SizeState {
             }
             self.note_former(self.size);
             self.size = size;
-            self.doubt();
+            self.mark_uncertain();
         }
     }
 
@@ -214,21 +214,21 @@ impl SizeState {
     pub(super) fn short_read(&mut self, end: u64) {
         if end < self.size || self.pending_change().is_some() {
             self.note_former(end);
-            self.doubt();
+            self.mark_uncertain();
         }
     }
 
     /// Begins an update, which proves that the one queued before it is applied. Returns its ID.
-    pub(super) fn begin(&mut self, thread: u32, sequence: u64, effect: Effect) -> u64 {
+    pub(super) fn begin(&mut self, thread: u32, sequence: u64, effect: SizeEffect) -> u64 {
         self.updates += 1;
         // Only an asynchronous write can be overtaken: it has no effect, or a later part of the same call has a larger one.
-        if sequence < self.sequence && matches!(effect, Effect::AtLeast(_)) {
+        if sequence < self.sequence && matches!(effect, SizeEffect::AtLeast(_)) {
             return self.updates;
         }
         self.sequence = sequence;
         self.apply_if(|_| true);
         self.drop_former(self.version, self.size);
-        let is_optional = matches!(effect, Effect::AtLeast(end) if end <= self.shrunk_from);
+        let is_optional = matches!(effect, SizeEffect::AtLeast(end) if end <= self.shrunk_from);
         let version = self.version;
         self.update = Some(Update { id: self.updates, thread, effect, version, is_optional, replied: None });
         self.updates
@@ -236,21 +236,21 @@ impl SizeState {
 
     /// Records that the daemon is about to reply to update `id`. `effect` is `None` if the request failed or did less
     /// than planned.
-    pub(super) fn reply(&mut self, id: u64, effect: Option<Effect>, now: Time) {
+    pub(super) fn reply(&mut self, id: u64, effect: Option<SizeEffect>, now: CacheTime) {
         let Some(mut update) = self.update.filter(|update| update.id == id) else {
             // A complete write that a later update has replaced adds nothing to that one.
-            if !matches!(effect, Some(Effect::AtLeast(_))) {
-                self.doubt();
+            if !matches!(effect, Some(SizeEffect::AtLeast(_))) {
+                self.mark_uncertain();
             }
             return;
         };
         update.replied = Some(now);
         match (effect, update.effect) {
-            (Some(effect @ Effect::Exactly(_)), _) => (update.effect, update.version) = (effect, self.version),
+            (Some(effect @ SizeEffect::Exactly(_)), _) => (update.effect, update.version) = (effect, self.version),
             (Some(_), _) => {}
             // A failed SETATTR or LINK leaves `i_size` alone.
-            (None, Effect::Unknown) => return self.update = None,
-            (None, _) => self.doubt(),
+            (None, SizeEffect::Unknown) => return self.update = None,
+            (None, _) => self.mark_uncertain(),
         }
         self.update = Some(update);
     }
@@ -261,8 +261,8 @@ impl SizeState {
         // After a report in between, the order in which the kernel applied the two is unknown.
         let is_ordered = update.version == self.version && !update.is_optional;
         match update.effect {
-            Effect::Exactly(size) if is_ordered => (self.size, self.is_exact) = (size, true),
-            Effect::AtLeast(end) if is_ordered => self.size = self.size.max(end),
+            SizeEffect::Exactly(size) if is_ordered => (self.size, self.is_exact) = (size, true),
+            SizeEffect::AtLeast(end) if is_ordered => self.size = self.size.max(end),
             _ => self.is_exact &= !changes,
         }
         if let Some(size) = size.filter(|_| !self.is_exact) {

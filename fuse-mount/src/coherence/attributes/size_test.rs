@@ -28,14 +28,14 @@ enum Call {
     },
     Updating {
         id: u64,
-        effect: Effect,
+        effect: SizeEffect,
     },
     Executed {
         id: u64,
-        effect: Effect,
+        effect: SizeEffect,
     },
     Replied {
-        effect: Effect,
+        effect: SizeEffect,
     },
     /// An asynchronous write within the kernel's size, which holds no lock once it is queued.
     Queued {
@@ -55,7 +55,7 @@ struct Model {
     attr_version: u64,
     sequence: u64,
     threads: [Option<Call>; 4],
-    now: Time,
+    now: CacheTime,
 }
 
 impl Model {
@@ -69,8 +69,8 @@ impl Model {
         let effect = match choice {
             0..=2 => return Some(Call::Issued { started: self.attr_version, probe: None }),
             3..=4 => return Some(Call::Issued { started: self.attr_version, probe: Some(self.state.version()) }),
-            5 => Effect::AtLeast(size),
-            6 => Effect::Unknown,
+            5 => SizeEffect::AtLeast(size),
+            6 => SizeEffect::Unknown,
             7 => {
                 self.disk = size;
                 return None;
@@ -90,7 +90,7 @@ impl Model {
         match call {
             Call::Issued { started, probe } => Some(Call::Read { started, probe, size: self.disk }),
             Call::Read { started, probe, size } => {
-                self.state.returned(thread);
+                self.state.note_new_call(thread);
                 self.state.report(size);
                 Some(Call::Reported { started, probe, size })
             }
@@ -106,32 +106,32 @@ impl Model {
                 }
                 None
             }
-            Call::Updating { id, effect: Effect::AtLeast(end) } => {
+            Call::Updating { id, effect: SizeEffect::AtLeast(end) } => {
                 self.disk = self.disk.max(end);
-                Some(Call::Executed { id, effect: Effect::AtLeast(end) })
+                Some(Call::Executed { id, effect: SizeEffect::AtLeast(end) })
             }
             Call::Updating { id, .. } => {
                 self.disk = new_size;
-                Some(Call::Executed { id, effect: Effect::Exactly(new_size) })
+                Some(Call::Executed { id, effect: SizeEffect::Exactly(new_size) })
             }
             Call::Executed { id, effect } => {
                 self.state.reply(id, Some(effect), self.now);
                 Some(Call::Replied { effect })
             }
             Call::Queued { sequence, end } => {
-                Some(Call::Overwriting { id: self.state.begin(thread, sequence, Effect::AtLeast(end)), end })
+                Some(Call::Overwriting { id: self.state.begin(thread, sequence, SizeEffect::AtLeast(end)), end })
             }
             Call::Overwriting { id, end } => {
                 self.disk = self.disk.max(end);
-                self.state.reply(id, Some(Effect::AtLeast(end)), self.now);
+                self.state.reply(id, Some(SizeEffect::AtLeast(end)), self.now);
                 self.attr_version += 1;
                 None
             }
             Call::Replied { effect } => {
                 self.kernel = match effect {
-                    Effect::AtLeast(end) => self.kernel.max(end),
-                    Effect::Exactly(size) => size,
-                    Effect::Unknown => unreachable!(),
+                    SizeEffect::AtLeast(end) => self.kernel.max(end),
+                    SizeEffect::Exactly(size) => size,
+                    SizeEffect::Unknown => unreachable!(),
                 };
                 self.attr_version += 1;
                 None
@@ -146,7 +146,7 @@ fn a_settled_size_is_the_size_in_the_kernel() {
     for seed in 1..=3000_u64 {
         let mut rng = test_kit::Rng::new(seed);
         let mut below = |limit: u64| rng.below(limit);
-        let (state, now) = (SizeState::new(1), Time::ZERO);
+        let (state, now) = (SizeState::new(1), CacheTime::ZERO);
         let mut model = Model { state, disk: 1, kernel: 1, attr_version: 0, sequence: 0, threads: [None; 4], now };
         for step in 0..300 {
             // Few sizes, so that a file often returns to a size that it had before.
@@ -167,12 +167,12 @@ fn a_settled_size_is_the_size_in_the_kernel() {
 
 #[test]
 fn a_writer_that_checks_its_own_appends_needs_no_probe() {
-    let (mut state, now) = (SizeState::new(0), Time::ZERO);
+    let (mut state, now) = (SizeState::new(0), CacheTime::ZERO);
     for end in [10, 20, 30] {
-        let id = state.begin(7, end, Effect::AtLeast(end));
-        state.reply(id, Some(Effect::AtLeast(end)), now);
+        let id = state.begin(7, end, SizeEffect::AtLeast(end));
+        state.reply(id, Some(SizeEffect::AtLeast(end)), now);
         assert!(!state.is_settled());
-        state.returned(7);
+        state.note_new_call(7);
         state.report(end);
         assert!(state.is_settled());
     }
@@ -181,26 +181,26 @@ fn a_writer_that_checks_its_own_appends_needs_no_probe() {
 #[test]
 fn the_parts_of_an_extending_write_are_pending_together_in_any_order() {
     for parts in [[10, 20], [20, 10]] {
-        let (mut state, now) = (SizeState::new(0), Time::ZERO);
+        let (mut state, now) = (SizeState::new(0), CacheTime::ZERO);
         for end in parts {
-            let id = state.begin(7, end, Effect::AtLeast(end));
-            state.reply(id, Some(Effect::AtLeast(end)), now);
+            let id = state.begin(7, end, SizeEffect::AtLeast(end));
+            state.reply(id, Some(SizeEffect::AtLeast(end)), now);
             assert!(!state.is_settled());
         }
-        state.returned(7);
+        state.note_new_call(7);
         assert!(state.is_settled() && state.size == 20);
     }
 }
 
 #[test]
 fn the_update_of_an_idle_thread_is_confirmed_and_never_assumed() {
-    let (mut state, now) = (SizeState::new(5), Time::ZERO);
-    let id = state.begin(7, 1, Effect::Unknown);
+    let (mut state, now) = (SizeState::new(5), CacheTime::ZERO);
+    let id = state.begin(7, 1, SizeEffect::Unknown);
     assert_eq!(state.take_overdue(now + CONFIRM_AFTER), None, "the request has no reply");
-    state.reply(id, Some(Effect::Exactly(0)), now);
+    state.reply(id, Some(SizeEffect::Exactly(0)), now);
     assert_eq!([now, CONFIRM_AFTER, CONFIRM_AFTER].map(|now| state.take_overdue(now)), [None, Some(id), None]);
-    state.returned(8);
+    state.note_new_call(8);
     assert!(!state.is_settled());
-    state.unlocked(id);
+    state.note_inode_unlocked(id);
     assert!(state.is_settled());
 }

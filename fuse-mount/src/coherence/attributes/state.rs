@@ -4,23 +4,23 @@ use std::collections::BTreeSet;
 
 use fs_core::types::fast::HashMap;
 
-use crate::coherence::grant::Ticket;
-use crate::coherence::timeouts::Time;
-use crate::kernel::NodeId;
+use crate::coherence::glock_history::Ticket;
+use crate::coherence::timeouts::CacheTime;
+use crate::kernel::FuseNodeId;
 
 #[derive(Debug, Default)]
 pub(crate) struct AttributeState {
     /// The inodes whose invalidation has failed. It must be repeated as soon as the kernel knows them.
-    pub(super) missed: BTreeSet<NodeId>,
+    pub(super) missed: BTreeSet<FuseNodeId>,
     /// For each thread, the inode and the number (`access_changes`) of the mode or owner change that its last reply
     /// carries.
-    pub(super) unapplied_access: HashMap<u32, (NodeId, u64)>,
+    pub(super) unapplied_access: HashMap<u32, (FuseNodeId, u64)>,
     /// The latest expiry of any short attribute timeout.
-    pub(super) last_expiry: Time,
+    pub(super) last_expiry: CacheTime,
 }
 
 impl AttributeState {
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget(&mut self, node: FuseNodeId) {
         self.missed.remove(&node);
     }
 
@@ -32,19 +32,19 @@ impl AttributeState {
         self.missed.clear();
     }
 
-    pub(crate) const fn last_expiry(&self) -> Time {
+    pub(crate) const fn last_expiry(&self) -> CacheTime {
         self.last_expiry
     }
 }
 
 /// The timeout of an inode's attributes, and the history that decides the next one.
 #[derive(Debug, Default)]
-pub(crate) struct Timeout {
+pub(crate) struct AttributeTimeout {
     /// Local updates of the attributes in progress, and when the last one ended.
     pub(super) updates: u32,
     pub(super) updated: Ticket,
     /// When the short timeout of the attributes ends, unless they were invalidated.
-    pub(super) expiry: Option<Time>,
+    pub(super) expiry: Option<CacheTime>,
     /// The attributes may have a long timeout instead, which outlasts `expiry`.
     pub(super) is_retained: bool,
     /// Whether the file was opened since its attributes were last refreshed while it was closed, and how many
@@ -55,7 +55,7 @@ pub(crate) struct Timeout {
     pub(super) has_acl: bool,
 }
 
-impl Timeout {
+impl AttributeTimeout {
     /// Records that the kernel has dropped the attributes.
     pub(crate) const fn clear(&mut self) {
         self.expiry = None;

@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use fs_core::attr::{Attr, FileKind};
 
-use super::state::Timeout;
+use super::state::AttributeTimeout;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::grant::Ticket;
-use crate::coherence::table::{Inode, Table};
-use crate::coherence::timeouts::{TIMEOUT_LONG, TIMEOUT_MAX, Time};
-use crate::kernel::NodeId;
+use crate::coherence::glock_history::Ticket;
+use crate::coherence::table::{CacheTable, CachedInode};
+use crate::coherence::timeouts::{CacheTime, TIMEOUT_LONG, TIMEOUT_MAX};
+use crate::kernel::FuseNodeId;
 
 /// A file that was opened after this many consecutive refreshes gets short timeouts, which its next OPEN need not
 /// invalidate. In READDIRPLUS, which renews timeouts cheaply, one open suffices.
 const OPENS_MAX: u8 = 3;
 
-impl Table {
-    pub(in super::super) fn timeout(&mut self, node: NodeId) -> Option<&mut Timeout> {
+impl CacheTable {
+    pub(in super::super) fn timeout(&mut self, node: FuseNodeId) -> Option<&mut AttributeTimeout> {
         self.inodes.get_mut(&node).map(|inode| &mut inode.timeout)
     }
 
@@ -28,24 +28,24 @@ impl Table {
     /// zero if a demotion or a local update may have outdated them since.
     pub(in super::super) fn grant_attributes(
         &mut self,
-        (node, attr): (NodeId, &Attr),
+        (node, attr): (FuseNodeId, &Attr),
         ticket: Ticket,
         limit: Duration,
-        now: Time,
+        now: CacheTime,
     ) -> Duration {
         let is_directory = attr.kind == FileKind::Directory;
         let needs_request = is_directory && self.needs_getattr(node, now);
         if limit.is_zero() || attr.is_passing || needs_request {
             return Duration::ZERO;
         }
-        let Some(Inode { grant, timeout, .. }) = self.inodes.get_mut(&node).map(Box::as_mut) else {
+        let Some(CachedInode { glock, timeout, .. }) = self.inodes.get_mut(&node).map(Box::as_mut) else {
             return Duration::ZERO;
         };
         // The kernel marks attributes valid before it stores them, so caching a file that peers keep changing would let
         // a concurrent stat(2) see the previous ones. A contended directory is still cached, because every path through
         // it needs its attributes.
-        let is_outdated = !grant.is_held_since(ticket) || timeout.updates > 0 || timeout.updated > ticket;
-        if is_outdated || !is_directory && grant.is_contended(now) {
+        let is_outdated = !glock.is_held_since(ticket) || timeout.updates > 0 || timeout.updated > ticket;
+        if is_outdated || !is_directory && glock.is_contended(now) {
             return Duration::ZERO;
         }
         timeout.is_retained &= timeout.expiry.is_some();
@@ -56,7 +56,7 @@ impl Table {
 
     /// Extends the timeout that `grant_attributes` has just returned for a regular file to a long one, if that is
     /// allowed.
-    fn retain_attributes(&mut self, node: NodeId, is_listed: bool) -> Option<Duration> {
+    fn retain_attributes(&mut self, node: FuseNodeId, is_readdirplus: bool) -> Option<Duration> {
         if !self.dentries.allows_long_timeouts() {
             return None;
         }
@@ -64,7 +64,7 @@ impl Table {
         let was_opened = std::mem::take(&mut timeout.was_opened);
         timeout.opens = if was_opened { timeout.opens.saturating_add(1) } else { 0 };
         // Without an expiry, a demotion or an update has invalidated the attributes since.
-        timeout.expiry.filter(|_| timeout.opens < if is_listed { 1 } else { OPENS_MAX })?;
+        timeout.expiry.filter(|_| timeout.opens < if is_readdirplus { 1 } else { OPENS_MAX })?;
         timeout.is_retained = true;
         if was_opened {
             self.note_long_file(node);
@@ -73,7 +73,7 @@ impl Table {
     }
 
     /// Records an open of a file. Returns whether its attributes have a long timeout, and so must be invalidated.
-    pub(in super::super) fn note_open(&mut self, node: NodeId) -> bool {
+    pub(in super::super) fn note_open(&mut self, node: FuseNodeId) -> bool {
         let Some(timeout) = self.timeout(node) else { return false };
         let (is_first, is_retained) = (!std::mem::replace(&mut timeout.was_opened, true), timeout.is_retained);
         if is_first {
@@ -84,20 +84,20 @@ impl Table {
 
     /// Records that a local request is about to change attributes. A peer can read the new values before the kernel has
     /// applied the reply, so the cached ones must be invalidated first. Returns whether they have had a timeout.
-    pub(super) fn begin_update(&mut self, node: NodeId) -> bool {
+    pub(super) fn begin_update(&mut self, node: FuseNodeId) -> bool {
         self.timeout(node).is_some_and(|timeout| {
             timeout.updates += 1;
             timeout.expiry.is_some()
         })
     }
 
-    pub(super) fn end_update(&mut self, node: NodeId) {
+    pub(super) fn end_update(&mut self, node: FuseNodeId) {
         let ticket = self.tick();
         self.timeout(node).into_iter().for_each(|it| (it.updates, it.updated) = (it.updates.saturating_sub(1), ticket));
     }
 
     /// The inodes whose attributes may not have expired.
-    pub(super) fn with_timeout(&self, now: Time) -> Vec<NodeId> {
+    pub(super) fn with_timeout(&self, now: CacheTime) -> Vec<FuseNodeId> {
         self.select(|inode| {
             inode.timeout.expiry.is_some_and(|expiry| inode.timeout.is_retained || now < expiry + TIMEOUT_MAX)
         })
@@ -107,32 +107,38 @@ impl Table {
 impl KernelCache {
     pub(in super::super) fn attribute_timeout(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         attr: &Attr,
         ticket: Ticket,
         limit: Duration,
     ) -> Duration {
         // The reply to a probe may repeat an earlier reply, so it must not be cached.
-        if self.is_in_doubt(node) || self.serves_probe() {
+        if self.may_be_stale(node) || self.serves_probe() {
             return Duration::ZERO;
         }
         self.table.lock().grant_attributes((node, attr), ticket, limit.min(self.timeout_limit()), self.now())
     }
 
     /// Returns a long timeout instead of `timeout` if the attributes are those of a closed file that qualifies.
-    pub(in super::super) fn retained(&self, node: NodeId, attr: &Attr, timeout: Duration, is_listed: bool) -> Duration {
+    pub(in super::super) fn retain_attributes(
+        &self,
+        node: FuseNodeId,
+        attr: &Attr,
+        timeout: Duration,
+        is_readdirplus: bool,
+    ) -> Duration {
         if timeout.is_zero() || attr.kind != FileKind::Regular {
             return timeout;
         }
-        self.table.lock().retain_attributes(node, is_listed).unwrap_or(timeout)
+        self.table.lock().retain_attributes(node, is_readdirplus).unwrap_or(timeout)
     }
 }
 
 impl Coherence {
     /// Records that the kernel is about to read an ACL, which it caches without a timeout.
-    pub(crate) fn reads_acl(&self, node: NodeId) {
+    pub(crate) fn note_acl_read(&self, node: FuseNodeId) {
         if let Some(cache) = self.shared() {
-            cache.table.lock().timeout(node).into_iter().for_each(Timeout::note_acl);
+            cache.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::note_acl);
         }
     }
 }

@@ -4,61 +4,61 @@ use std::time::Duration;
 
 use fs_core::attr::{Attr, SetAttr};
 
-use super::held::Held;
-use super::size::Effect;
-use super::state::Timeout;
+use super::cached::CachedAttributes;
+use super::size::SizeEffect;
+use super::state::AttributeTimeout;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::grant::Ticket;
-use crate::coherence::table::Table;
+use crate::coherence::glock_history::Ticket;
+use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::SHORT;
-use crate::kernel::{Attributes, Entry, Errno, NodeId, Process, requester};
+use crate::kernel::{Attributes, Entry, Errno, FuseNodeId, Process, requester};
 
 /// Limits `unapplied_access`. When it is full it is cleared, and probes confirm those changes of mode or owner instead.
 const THREADS_MAX: usize = 4096;
 
-impl Table {
+impl CacheTable {
     /// Records that `thread` has sent a new request, so the kernel has applied the mode and owner in its last reply.
     pub(super) fn confirm_access(&mut self, thread: u32) {
         if let Some((node, change)) = self.attributes.unapplied_access.remove(&thread)
-            && let Some(held) = self.inodes.get_mut(&node).and_then(|inode| inode.held.as_mut())
-            && held.access_replied == change
+            && let Some(cached) = self.inodes.get_mut(&node).and_then(|inode| inode.attributes.as_mut())
+            && cached.access_replied == change
         {
-            held.access_confirmed = held.access_confirmed.max(change);
+            cached.access_confirmed = cached.access_confirmed.max(change);
         }
     }
 }
 
 /// An update in progress: a request whose reply the kernel always applies to `i_size`. Drop it just before the reply.
 #[derive(Debug)]
-pub(crate) struct Updating<'a> {
+pub(crate) struct UpdateGuard<'a> {
     cache: &'a KernelCache,
-    node: NodeId,
+    node: FuseNodeId,
     id: u64,
-    effect: Option<Effect>,
+    effect: Option<SizeEffect>,
     is_truncation: bool,
     /// The update may change more than the timestamps.
     is_visible: bool,
 }
 
-impl Updating<'_> {
+impl UpdateGuard<'_> {
     /// Marks the request as one that sets the size.
-    pub(crate) fn truncates(&mut self) {
-        self.is_truncation = self.cache.with_held(self.node, |held| held.is_truncating = true).is_some();
+    pub(crate) fn mark_truncation(&mut self) {
+        self.is_truncation = self.cache.with_attributes(self.node, |cached| cached.is_truncating = true).is_some();
     }
 
     /// Records that the request succeeded with `effect`. Without this call, it counts as failed, which can make the
     /// size uncertain.
-    pub(crate) fn succeeded(mut self, effect: Effect) {
+    pub(crate) fn succeeded(mut self, effect: SizeEffect) {
         self.effect = Some(effect);
     }
 
     /// Records that the request succeeded, and that the kernel will apply all of `attr`.
     pub(crate) fn replies_with(self, attr: &Attr) {
-        let change = self.cache.with_held(self.node, |held| {
-            held.note_access(attr);
-            (held.is_owner_exact, held.access_replied) = (true, held.access_changes);
-            (held.access_confirmed < held.access_changes).then_some(held.access_changes)
+        let change = self.cache.with_attributes(self.node, |cached| {
+            cached.note_access(attr);
+            (cached.is_owner_exact, cached.access_replied) = (true, cached.access_changes);
+            (cached.access_confirmed < cached.access_changes).then_some(cached.access_changes)
         });
         if let Some(change) = change.flatten().filter(|_| requester::thread() != 0) {
             let threads = &mut self.cache.table.lock().attributes.unapplied_access;
@@ -67,50 +67,55 @@ impl Updating<'_> {
             }
             threads.insert(requester::thread(), (self.node, change));
         }
-        self.succeeded(Effect::Exactly(attr.size_bytes));
+        self.succeeded(SizeEffect::Exactly(attr.size_bytes));
     }
 }
 
-impl Drop for Updating<'_> {
+impl Drop for UpdateGuard<'_> {
     fn drop(&mut self) {
         if self.is_visible {
             self.cache.table.lock().end_update(self.node);
         }
-        self.cache.with_held(self.node, |held| {
-            held.count_reply();
-            held.is_truncating &= !self.is_truncation;
-            held.size.reply(self.id, self.effect, self.cache.now());
+        self.cache.with_attributes(self.node, |cached| {
+            cached.count_reply();
+            cached.is_truncating &= !self.is_truncation;
+            cached.size.reply(self.id, self.effect, self.cache.now());
         });
     }
 }
 
 impl KernelCache {
     /// Begins a request that holds the kernel's inode lock, and whose reply will have at most `effect`.
-    pub(in super::super) fn update(&self, node: NodeId, effect: Effect) -> Updating<'_> {
+    pub(in super::super) fn begin_update(&self, node: FuseNodeId, effect: SizeEffect) -> UpdateGuard<'_> {
         let (thread, sequence) = (requester::thread(), requester::intent().sequence);
         self.table.lock().confirm_access(thread);
-        let begin = |held: &mut Held| (held.size.begin(thread, sequence, effect), held.size.pending_change().is_some());
-        let (id, is_visible) = self.with_held(node, begin).unwrap_or_default();
+        let begin = |cached: &mut CachedAttributes| {
+            (cached.size.begin(thread, sequence, effect), cached.size.pending_change().is_some())
+        };
+        let (id, is_visible) = self.with_attributes(node, begin).unwrap_or_default();
         let is_cached = is_visible && self.table.lock().begin_update(node) && !mutant!(KeepAttributesInUpdate);
         if is_cached && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
-            self.table.lock().timeout(node).into_iter().for_each(Timeout::clear);
+            self.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::clear);
         }
-        Updating { cache: self, node, id, effect: None, is_truncation: false, is_visible }
+        UpdateGuard { cache: self, node, id, effect: None, is_truncation: false, is_visible }
     }
 
-    pub(in super::super) fn is_replacing(&self, node: NodeId) -> bool {
-        self.with_held(node, |held| held.size.is_replacing()) == Some(true)
+    pub(in super::super) fn is_replacing(&self, node: FuseNodeId) -> bool {
+        self.with_attributes(node, |cached| cached.size.is_replacing()) == Some(true)
     }
 
-    pub(in super::super) fn is_truncating(&self, node: NodeId) -> bool {
-        self.with_held(node, |held| held.is_truncating) == Some(true)
+    pub(in super::super) fn is_truncating(&self, node: FuseNodeId) -> bool {
+        self.with_attributes(node, |cached| cached.is_truncating) == Some(true)
     }
 }
 
 impl Coherence {
     /// Begins a SETATTR, a LINK or a CREATE of an existing file: the kernel applies their replies unconditionally.
-    pub(crate) fn replace_attributes(&self, node: NodeId) -> Replacement<'_> {
-        Replacement { coherence: self, updating: self.shared().map(|cache| cache.update(node, Effect::Unknown)) }
+    pub(crate) fn replace_attributes(&self, node: FuseNodeId) -> Replacement<'_> {
+        Replacement {
+            coherence: self,
+            update: self.shared().map(|cache| cache.begin_update(node, SizeEffect::Unknown)),
+        }
     }
 
     /// Whether a SETATTR is the kernel's reaction to a failed write, and must not be executed.
@@ -119,7 +124,7 @@ impl Coherence {
     /// `EINTR` if the daemon cannot tell. The kernel ignores that, and a process repeats its call.
     pub(crate) async fn is_kernel_truncation(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         change: &SetAttr,
         process: Process,
     ) -> Result<bool, Errno> {
@@ -133,31 +138,31 @@ impl Coherence {
 /// A request whose reply replaces the kernel's attributes.
 pub(crate) struct Replacement<'a> {
     coherence: &'a Coherence,
-    updating: Option<Updating<'a>>,
+    update: Option<UpdateGuard<'a>>,
 }
 
 impl Replacement<'_> {
     /// Marks the request as one that sets the size.
-    pub(crate) async fn truncates(&mut self) {
-        self.updating.iter_mut().for_each(Updating::truncates);
+    pub(crate) async fn mark_truncation(&mut self) {
+        self.update.iter_mut().for_each(UpdateGuard::mark_truncation);
         if let Some(cache) = self.coherence.shared().filter(|_| mutant!(SlowTruncation)) {
             cache.clock.sleep(SHORT * 10).await;
         }
     }
 
     /// Builds the reply to SETATTR.
-    pub(crate) fn attributes(self, attr: Attr) -> Attributes {
-        if let Some(updating) = self.updating {
-            updating.replies_with(&attr);
+    pub(crate) fn into_attributes(self, attr: Attr) -> Attributes {
+        if let Some(update) = self.update {
+            update.replies_with(&attr);
         }
         let limit = self.coherence.shared().filter(|_| mutant!(CacheReplacement));
         Attributes { attr, valid: limit.map_or(self.coherence.plain_timeout(), |cache| cache.timeout_limit()) }
     }
 
     /// Builds the reply to LINK or CREATE. It consumes a reference to the inode.
-    pub(crate) fn entry(self, attr: Attr) -> Entry {
-        let entry = self.coherence.entry(attr, Ticket::default(), Duration::ZERO);
-        self.attributes(attr);
-        entry
+    pub(crate) fn into_entry(self, attr: Attr) -> Entry {
+        let reply = self.coherence.entry(attr, Ticket::default(), Duration::ZERO);
+        self.into_attributes(attr);
+        reply
     }
 }

@@ -12,12 +12,12 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use futures_util::FutureExt;
 
-use super::blockage::Outcome;
-use super::checks::Step;
+use super::blockage::InvalidationOutcome;
+use super::checks::BarrierStep;
 use super::directory::Dentries;
 use crate::coherence::cache::{KernelCache, POLL};
-use crate::coherence::grant::Ticket;
-use crate::kernel::{NO_NAME, NodeId, requester};
+use crate::coherence::glock_history::Ticket;
+use crate::kernel::{FuseNodeId, NO_NAME, requester};
 
 impl KernelCache {
     /// Returns when the kernel has no dentry in the directory `node` that a completed operation has outdated. `attr`
@@ -28,11 +28,11 @@ impl KernelCache {
     pub(in super::super) async fn directory_barrier(
         &self,
         fs: &Fs,
-        (node, attr): (NodeId, &Attr),
+        (node, attr): (FuseNodeId, &Attr),
         ticket: Ticket,
         is_lookup: bool,
     ) -> Result<(), FsError> {
-        let Some(checker) = self.table.lock().checker(node) else { return Ok(()) };
+        let Some(checker) = self.table.lock().barrier_lock(node) else { return Ok(()) };
         if self.serves_probe() || mutant!(SkipDirectoryBarrier) {
             return Ok(());
         }
@@ -40,11 +40,11 @@ impl KernelCache {
         let invalidate =
             |names, expiry| Box::pin(self.invalidate_dentries(fs, attr.ino, (names, expiry), exemption.clone()));
         let checked = loop {
-            let Some(turn) = unless(exemption.clone(), checker.lock()).await else { break None };
+            let Some(turn) = unless_exempt(exemption.clone(), checker.lock()).await else { break None };
             let step = self.table.lock().next_step(node, requester::thread(), self.now());
             match step {
                 None => return Ok(()),
-                Some(Step::Compare(mut suspects)) => {
+                Some(BarrierStep::Compare(mut suspects)) => {
                     // Old negative dentries are invalidated unchecked. Comparing them in each barrier would keep taking
                     // the glock from a peer that creates files.
                     let mut changed: Dentries =
@@ -54,26 +54,26 @@ impl KernelCache {
                     let names = changed.iter().map(|(name, _)| name.clone()).collect();
                     let outcome = match changed.iter().map(|(_, record)| record.expiry).max() {
                         Some(expiry) => invalidate(names, expiry).await?,
-                        None => Outcome::Done,
+                        None => InvalidationOutcome::Done,
                     };
                     match outcome {
                         // A local rename may have moved one of the dentries to another name first. The loop then
                         // repeats.
-                        Outcome::Done if self.table.lock().drop_records(node, &changed, self.now()) => {
+                        InvalidationOutcome::Done if self.table.lock().drop_records(node, &changed, self.now()) => {
                             break Some(turn);
                         }
-                        Outcome::Done | Outcome::Retry => {}
-                        Outcome::Pass => break None,
+                        InvalidationOutcome::Done | InvalidationOutcome::Retry => {}
+                        InvalidationOutcome::Pass => break None,
                     }
                 }
-                Some(Step::AwaitChange(change)) => {
+                Some(BarrierStep::AwaitChange(change)) => {
                     // The thread that made the change may need the barrier for its next one, with the inode lock held.
                     drop(turn);
                     // No directory has an entry of this name, so the notification only waits for the inode lock.
                     match invalidate(vec![NO_NAME.into()], change.expiry).await? {
-                        Outcome::Done => self.table.lock().applied(node, change),
-                        Outcome::Retry => {}
-                        Outcome::Pass => break None,
+                        InvalidationOutcome::Done => self.table.lock().note_applied(node, change),
+                        InvalidationOutcome::Retry => {}
+                        InvalidationOutcome::Pass => break None,
                     }
                 }
             }
@@ -81,8 +81,8 @@ impl KernelCache {
         let files = self.table.lock().inherited_files(node, checked.is_some());
         self.kernel().inspect(|kernel| files.into_iter().for_each(|file| _ = kernel.invalidate_attributes(file)));
         self.repeat_missed_invalidations();
-        if self.table.lock().has_outdated_listing_in_use(node) {
-            self.invalidate_listing(node).await;
+        if self.table.lock().uses_outdated_readdir_cache(node) {
+            self.invalidate_readdir_cache(node).await;
         }
         self.table.lock().finish_check(node, (checked.is_some() && !attr.is_passing).then_some(ticket));
         Ok(())
@@ -109,7 +109,7 @@ impl KernelCache {
 }
 
 /// Awaits `wait`. Returns `None` if `exemption` completes first.
-pub(super) async fn unless<T>(exemption: impl Future<Output = ()>, wait: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn unless_exempt<T>(exemption: impl Future<Output = ()>, wait: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         result = wait => Some(result),

@@ -22,13 +22,13 @@ use fs_core::fs::Fs;
 use futures_util::FutureExt;
 use futures_util::future::{Shared, join_all};
 
-use super::barrier::unless;
-use super::directory::{Blockage, Dentries, Forced};
+use super::barrier::unless_exempt;
+use super::directory::{Blockage, Dentries, ForcedLookups};
 use crate::coherence::cache::{KernelCache, POLL};
-use crate::coherence::grant::Ticket;
-use crate::coherence::kernel::{Action, Call, Kernel};
-use crate::coherence::timeouts::{GRACE, TIMEOUT_MAX, Time};
-use crate::kernel::NodeId;
+use crate::coherence::glock_history::Ticket;
+use crate::coherence::kernel::{Action, Kernel, KernelCall};
+use crate::coherence::timeouts::{CacheTime, GRACE, TIMEOUT_MAX};
+use crate::kernel::FuseNodeId;
 
 const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 const FORCE_AGAIN_AFTER: Duration = Duration::from_millis(50);
@@ -41,7 +41,7 @@ pub(super) const NEGATIVE_MAX: usize = FORCED_MAX / 4 * 3;
 const FORCED_AT_ONCE: usize = 16;
 
 /// How the wait for an invalidation has ended.
-pub(super) enum Outcome {
+pub(super) enum InvalidationOutcome {
     /// The kernel no longer uses the dentries.
     Done,
     /// An earlier invalidation has ended, and this one was not sent.
@@ -59,28 +59,31 @@ impl KernelCache {
         &self,
         fs: &Fs,
         directory: InodeNo,
-        (names, expiry): (Vec<Box<[u8]>>, Time),
+        (names, expiry): (Vec<Box<[u8]>>, CacheTime),
         exemption: impl Future<Output = ()>,
-    ) -> Result<Outcome, FsError> {
-        let (Some(kernel), node) = (self.kernel(), self.node_of(directory.get())) else { return Ok(Outcome::Done) };
+    ) -> Result<InvalidationOutcome, FsError> {
+        let (Some(kernel), node) = (self.kernel(), self.node_of(directory.get())) else {
+            return Ok(InvalidationOutcome::Done);
+        };
         let earlier = self.blockage(node);
         let ended =
             earlier.as_ref().map_or_else(|| kernel.invalidate_entries(node, names).shared(), |it| it.ended.clone());
         let (is_own, limit) = (earlier.is_none(), (expiry + GRACE).saturating_sub(self.now()));
-        let mut wait = pin!(unless(exemption, self.clock.timeout(limit, self.while_serving(ended.clone()))).map(
-            |ended| match ended {
-                None | Some(Some(None)) => Outcome::Pass,
-                Some(Some(Some(()))) if !is_own => Outcome::Retry,
-                Some(None) if limit >= GRACE => {
-                    tracing::info!(
-                        inode = node.0,
-                        "lookups waited for cached names to expire, because a local call held the directory"
-                    );
-                    Outcome::Done
+        let mut wait =
+            pin!(unless_exempt(exemption, self.clock.timeout(limit, self.while_serving(ended.clone()))).map(|ended| {
+                match ended {
+                    None | Some(Some(None)) => InvalidationOutcome::Pass,
+                    Some(Some(Some(()))) if !is_own => InvalidationOutcome::Retry,
+                    Some(None) if limit >= GRACE => {
+                        tracing::info!(
+                            inode = node.0,
+                            "lookups waited for cached names to expire, because a local call held the directory"
+                        );
+                        InvalidationOutcome::Done
+                    }
+                    Some(_) => InvalidationOutcome::Done,
                 }
-                Some(_) => Outcome::Done,
-            }
-        ));
+            }));
         if is_own && let Some(outcome) = self.clock.timeout(BLOCKED_AFTER, &mut wait).await {
             return Ok(outcome);
         }
@@ -89,24 +92,24 @@ impl KernelCache {
         let deadline = self.now() + BLOCKED_MAX;
         loop {
             let (change, is_changing) = self.last_change(node);
-            let [suspects, taken] = {
+            let [suspects, changing] = {
                 let table = self.table.lock();
-                [table.suspects(node, self.now()), table.taken(node)]
+                [table.suspects(node, self.now()), table.changing_records(node)]
             };
-            let (mut changed, taken) = (
+            let (mut changed, changing) = (
                 self.changed_dentries(fs, directory, suspects).await?,
-                self.changed_dentries(fs, directory, taken).await?,
+                self.changed_dentries(fs, directory, changing).await?,
             );
             // Do not force a subdirectory or symlink that the local change involves. That change may itself have moved
             // the directory, whose mounts must stay.
-            let may_force = taken.iter().all(|(_, record)| !record.is_path) && !mutant!(SkipForcedLookups);
-            changed.extend(taken);
+            let may_force = changing.iter().all(|(_, record)| !record.is_path) && !mutant!(SkipForcedLookups);
+            changed.extend(changing);
             let force = async { may_force && self.force_lookups(kernel, node, &blockage, (changed, change)).await };
             tokio::select! {
                 biased;
                 outcome = &mut wait => return Ok(outcome),
                 are_gone = force => if are_gone && self.last_change(node).0 == change {
-                    return Ok(Outcome::Pass);
+                    return Ok(InvalidationOutcome::Pass);
                 },
             }
             if !is_changing && self.last_change(node).0 == change && self.now() >= deadline {
@@ -123,11 +126,11 @@ impl KernelCache {
         }
     }
 
-    fn blockage(&self, node: NodeId) -> Option<Arc<Blockage>> {
+    fn blockage(&self, node: FuseNodeId) -> Option<Arc<Blockage>> {
         self.table.lock().directory_mut(node)?.blockage.upgrade().filter(|blockage| blockage.ended.peek().is_none())
     }
 
-    fn begin_blockage(&self, node: NodeId, ended: Shared<Call<()>>) -> Arc<Blockage> {
+    fn begin_blockage(&self, node: FuseNodeId, ended: Shared<KernelCall<()>>) -> Arc<Blockage> {
         let blockage = Arc::new(Blockage { ended, forced: tokio::sync::Mutex::default() });
         self.table.lock().directory_mut(node).into_iter().for_each(|it| it.blockage = Arc::downgrade(&blockage));
         let kept = Arc::clone(&blockage);
@@ -136,7 +139,7 @@ impl KernelCache {
     }
 
     /// When a local change last began or ended, and whether one is in progress.
-    fn last_change(&self, node: NodeId) -> (Option<Ticket>, bool) {
+    fn last_change(&self, node: FuseNodeId) -> (Option<Ticket>, bool) {
         let mut table = self.table.lock();
         table.directory_mut(node).map_or((None, false), |it| (it.changed.map(|(ticket, _)| ticket), it.changes > 0))
     }
@@ -146,7 +149,7 @@ impl KernelCache {
     async fn force_lookups(
         &self,
         kernel: &dyn Kernel,
-        node: NodeId,
+        node: FuseNodeId,
         blockage: &Blockage,
         (mut changed, change): (Dentries, Option<Ticket>),
     ) -> bool {
@@ -157,7 +160,7 @@ impl KernelCache {
         }
         self.await_appliers(kernel, node).await;
         if forced.since != change {
-            *forced = Forced { since: change, names: HashSet::new() };
+            *forced = ForcedLookups { since: change, names: HashSet::new() };
         }
         changed.retain(|(name, _)| !forced.names.contains(name));
         for batch in changed.chunks(FORCED_AT_ONCE) {
@@ -181,12 +184,12 @@ impl KernelCache {
     }
 
     /// Waits until the kernel has applied the earlier replies, so that none can add a dentry after its forced lookup.
-    async fn await_appliers(&self, kernel: &dyn Kernel, node: NodeId) {
+    async fn await_appliers(&self, kernel: &dyn Kernel, node: FuseNodeId) {
         let found = self.table.lock().directory_mut(node).map(|it| (it.appliers.clone(), Arc::downgrade(&it.unsent)));
         let (appliers, unsent) = found.unwrap_or_default();
         for applier @ (thread, at) in appliers {
-            let is_listed = || self.table.lock().directory_mut(node).is_some_and(|it| it.appliers.contains(&applier));
-            while is_listed()
+            let is_pending = || self.table.lock().directory_mut(node).is_some_and(|it| it.appliers.contains(&applier));
+            while is_pending()
                 && self.now() < at + if thread == 0 { GRACE } else { BLOCKED_MAX }
                 && !(thread != 0 && unsent.strong_count() <= 1 && kernel.has_applied_reply(thread).await)
             {
@@ -198,7 +201,7 @@ impl KernelCache {
 
     /// Counts the running GETATTR if it is a forced lookup's permission check of its directory. Returns true for the
     /// first one, which must fail with ESTALE.
-    pub(in super::super) fn restarts_forced_lookup(&self, node: NodeId) -> bool {
+    pub(in super::super) fn restarts_forced_lookup(&self, node: FuseNodeId) -> bool {
         let probe = self.running_probe().filter(|probe| probe.name.is_some() && probe.node == node);
         probe.is_some_and(|probe| probe.checks.fetch_add(1, Ordering::SeqCst) == 0)
     }

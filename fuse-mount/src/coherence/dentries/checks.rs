@@ -5,66 +5,66 @@
 
 use std::sync::Arc;
 
-use super::directory::{Check, Dentries, Directory, Record, Unapplied};
-use crate::coherence::grant::{CONTENDED, Ticket};
-use crate::coherence::table::Table;
-use crate::coherence::timeouts::{TIMEOUT_MAX, Time};
-use crate::kernel::NodeId;
+use super::directory::{CachedDirectory, CheckState, Dentries, DentryRecord, UnappliedChange};
+use crate::coherence::glock_history::{CONTENDED, Ticket};
+use crate::coherence::table::CacheTable;
+use crate::coherence::timeouts::{CacheTime, TIMEOUT_MAX};
+use crate::kernel::FuseNodeId;
 
 /// The next step of a directory's barrier.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum BarrierStep {
     /// Wait until the kernel has applied a local change.
-    AwaitChange(Unapplied),
+    AwaitChange(UnappliedChange),
     /// Compare these dentries with the directory.
     Compare(Dentries),
 }
 
-impl Table {
-    pub(in super::super) fn is_unchecked(&self, node: NodeId) -> bool {
-        self.directory(node).is_some_and(|directory| directory.check == Check::Unchecked)
+impl CacheTable {
+    pub(in super::super) fn is_unchecked(&self, node: FuseNodeId) -> bool {
+        self.directory(node).is_some_and(|directory| directory.check == CheckState::Unchecked)
             || self.dentries.retention.inherited.contains_key(&node)
     }
 
     /// Whether the next path walk through the directory must send GETATTR.
-    pub(in super::super) fn needs_getattr(&self, node: NodeId, now: Time) -> bool {
+    pub(in super::super) fn needs_getattr(&self, node: FuseNodeId, now: CacheTime) -> bool {
         self.is_unchecked(node) || self.dentries.lookups.awaits_walk(node, now)
     }
 
     /// The lock that serialises the barrier of `node`. `None` if the directory needs no barrier.
-    pub(super) fn checker(&self, node: NodeId) -> Option<Arc<tokio::sync::Mutex<()>>> {
-        let directory = self.directory(node).filter(|directory| directory.check == Check::Unchecked)?;
-        Some(Arc::clone(&directory.checker))
+    pub(super) fn barrier_lock(&self, node: FuseNodeId) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        let directory = self.directory(node).filter(|directory| directory.check == CheckState::Unchecked)?;
+        Some(Arc::clone(&directory.barrier_lock))
     }
 
     /// The next step of the barrier that `thread` waits for. `None`: the directory is checked.
-    pub(super) fn next_step(&mut self, node: NodeId, thread: u32, now: Time) -> Option<Step> {
-        let directory = self.directory_mut(node).filter(|directory| directory.check == Check::Unchecked)?;
+    pub(super) fn next_step(&mut self, node: FuseNodeId, thread: u32, now: CacheTime) -> Option<BarrierStep> {
+        let directory = self.directory_mut(node).filter(|directory| directory.check == CheckState::Unchecked)?;
         // A new request of the same thread proves that its change is applied.
         if let Some(unapplied) = directory.live_unapplied(now).filter(|change| thread == 0 || change.thread != thread)
             && !mutant!(SkipUnappliedChange)
         {
-            return Some(Step::AwaitChange(unapplied));
+            return Some(BarrierStep::AwaitChange(unapplied));
         }
         directory.unapplied = None;
-        Some(Step::Compare(self.suspects(node, now)))
+        Some(BarrierStep::Compare(self.suspects(node, now)))
     }
 
     /// The records that a local change in progress has moved out of the directory.
-    pub(super) fn taken(&self, node: NodeId) -> Dentries {
-        self.directory(node).map_or(Vec::new(), |directory| directory.taken.clone())
+    pub(super) fn changing_records(&self, node: FuseNodeId) -> Dentries {
+        self.directory(node).map_or(Vec::new(), |directory| directory.changing.clone())
     }
 
     /// The dentries that a peer may have changed.
-    pub(super) fn suspects(&self, node: NodeId, now: Time) -> Dentries {
+    pub(super) fn suspects(&self, node: FuseNodeId, now: CacheTime) -> Dentries {
         let Some(directory) = self.directory(node) else { return Vec::new() };
-        let is_suspect = |record: &Record| match record.target {
+        let is_suspect = |record: &DentryRecord| match record.target {
             _ if record.is_inherited => true,
             None => !mutant!(TrustNegativeDentries),
             // Unlink and rename take the target's glock exclusively, so a dentry is current if that glock was held
             // throughout. If the kernel has evicted the target, it has no dentry.
             Some(target) => self.inodes.get(&target).is_some_and(|inode| {
-                !record.held_since.is_some_and(|since| inode.grant.is_held_since(since))
+                !record.held_since.is_some_and(|since| inode.glock.is_held_since(since))
                     && !mutant!(TrustPositiveDentries)
             }),
         };
@@ -75,14 +75,19 @@ impl Table {
     }
 
     /// Records that the kernel has applied `change`, or that its dentry has expired.
-    pub(super) fn applied(&mut self, node: NodeId, change: Unapplied) {
+    pub(super) fn note_applied(&mut self, node: FuseNodeId, change: UnappliedChange) {
         if let Some(directory) = self.directory_mut(node) {
             directory.unapplied.take_if(|unapplied| *unapplied == change);
         }
     }
 
     /// Drops the records of dentries that the kernel no longer has. Returns whether all of them were still in place.
-    pub(super) fn drop_records(&mut self, node: NodeId, changed: &[(Box<[u8]>, Record)], now: Time) -> bool {
+    pub(super) fn drop_records(
+        &mut self,
+        node: FuseNodeId,
+        changed: &[(Box<[u8]>, DentryRecord)],
+        now: CacheTime,
+    ) -> bool {
         let Some(directory) = self.directory_mut(node) else { return true };
         let before = directory.records.len();
         for (name, record) in changed {
@@ -98,23 +103,29 @@ impl Table {
 
     /// Ends a barrier. The directory's glock was held at some time between `held_since` and the selection of the
     /// suspects. The directory becomes checked unless that glock was lost after `held_since`.
-    pub(super) fn finish_check(&mut self, node: NodeId, held_since: Option<Ticket>) {
+    pub(super) fn finish_check(&mut self, node: FuseNodeId, held_since: Option<Ticket>) {
         if held_since.is_some_and(|ticket| self.is_held_since(node, ticket)) {
-            self.directory_mut(node).into_iter().for_each(|directory| directory.check = Check::Checked);
+            self.directory_mut(node).into_iter().for_each(|directory| directory.check = CheckState::Checked);
         }
     }
 
     /// Records that the kernel has yet to apply a reply that introduces `node`, which it does under the inode lock of a
     /// parent directory. Makes the barriers of those directories wait for that, and returns them: their attributes must
     /// be invalidated next.
-    pub(in super::super) fn note_unapplied_reply(&mut self, node: NodeId, now: Time) -> Vec<NodeId> {
-        let names_it = |directory: &Directory| directory.records.values().any(|record| record.target == Some(node));
-        let mut parents: Vec<_> =
-            self.dentries.with_records.iter().copied().filter(|it| self.directory(*it).is_some_and(names_it)).collect();
+    pub(in super::super) fn note_unapplied_reply(&mut self, node: FuseNodeId, now: CacheTime) -> Vec<FuseNodeId> {
+        let is_parent =
+            |directory: &CachedDirectory| directory.records.values().any(|record| record.target == Some(node));
+        let mut parents: Vec<_> = self
+            .dentries
+            .with_records
+            .iter()
+            .copied()
+            .filter(|it| self.directory(*it).is_some_and(is_parent))
+            .collect();
         parents.sort_unstable();
         for parent in &parents {
-            self.named_directory(*parent).unapplied = Some(Unapplied { thread: 0, expiry: now + TIMEOUT_MAX });
-            self.lose(*parent, now);
+            self.track_directory(*parent).unapplied = Some(UnappliedChange { thread: 0, expiry: now + TIMEOUT_MAX });
+            self.note_glock_loss(*parent, now);
         }
         parents
     }

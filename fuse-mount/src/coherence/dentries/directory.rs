@@ -8,10 +8,10 @@ use fs_core::attr::FileKind;
 use fs_core::dir::Link;
 use futures_util::future::Shared;
 
-use crate::coherence::grant::Ticket;
-use crate::coherence::kernel::Call;
-use crate::coherence::timeouts::{GRACE, TIMEOUT_LONG, TIMEOUT_MAX, Time};
-use crate::kernel::NodeId;
+use crate::coherence::glock_history::Ticket;
+use crate::coherence::kernel::KernelCall;
+use crate::coherence::timeouts::{CacheTime, GRACE, TIMEOUT_LONG, TIMEOUT_MAX};
+use crate::kernel::FuseNodeId;
 use crate::takeover::StoredDentry;
 
 /// How long a dentry with a long timeout is tracked. The kernel starts the timeout when the requester runs, which can
@@ -21,52 +21,52 @@ pub(super) const TRACKED: Duration = Duration::from_secs(300);
 /// thread.
 const APPLIERS_MAX: usize = 64;
 
-pub(super) type Records = HashMap<Box<[u8]>, Record>;
-pub(super) type Dentries = Vec<(Box<[u8]>, Record)>;
+pub(super) type DentryRecords = HashMap<Box<[u8]>, DentryRecord>;
+pub(super) type Dentries = Vec<(Box<[u8]>, DentryRecord)>;
 
 /// The record of a dentry that was given a timeout.
 #[derive(Debug, Clone)]
-pub(super) struct Record {
+pub(super) struct DentryRecord {
     /// `None`: a negative dentry.
-    pub(super) target: Option<NodeId>,
+    pub(super) target: Option<FuseNodeId>,
     /// The target is a directory or a symlink.
     pub(super) is_path: bool,
     /// The target's glock was held after this ticket was taken. `None`: it was not held.
     pub(super) held_since: Option<Ticket>,
-    pub(super) expiry: Time,
+    pub(super) expiry: CacheTime,
     /// The dentry's entry in the ledger, which the next daemon inherits. Present if the timeout is long.
     pub(super) stored: Option<Arc<StoredDentry>>,
     /// The dentry is from an earlier daemon, so another file may have reused the target's inode number.
     pub(super) is_inherited: bool,
     /// A later LOOKUP of this name has got a timeout of zero, as happens when the kernel repeats a rename.
-    pub(super) is_refuted: bool,
+    pub(super) has_zero_timeout: bool,
 }
 
-impl Record {
+impl DentryRecord {
     /// Whether the target, whose inode number matches, is also the file of this type and generation.
     pub(super) fn is_same_file(&self, kind: FileKind, generation: u64) -> bool {
         let stored = self.stored.as_ref().and_then(|stored| stored.target());
         stored.is_none_or(|(_, stored)| kind == FileKind::Regular && stored == generation)
     }
 
-    pub(super) fn matches(&self, entry: Option<(NodeId, Link)>) -> bool {
+    pub(super) fn matches(&self, entry: Option<(FuseNodeId, Link)>) -> bool {
         self.target == entry.map(|(node, _)| node)
             && entry.is_none_or(|(_, link)| !self.is_inherited || self.is_same_file(link.kind, link.formal))
     }
 
     /// Whether this is a negative dentry with a long timeout, and so old that a short one would have expired.
-    pub(super) fn is_old_negative(&self, now: Time) -> bool {
+    pub(super) fn is_old_negative(&self, now: CacheTime) -> bool {
         self.target.is_none() && self.stored.is_some() && now + TRACKED >= self.expiry + TIMEOUT_MAX + GRACE
     }
 
-    pub(super) fn is_live(&self, now: Time) -> bool {
+    pub(super) fn is_live(&self, now: CacheTime) -> bool {
         now < self.expiry + GRACE
     }
 }
 
 /// Whether the kernel may use the directory's cached dentries without a request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Check {
+pub(super) enum CheckState {
     /// Every cached dentry is correct.
     #[default]
     Checked,
@@ -76,11 +76,11 @@ pub(super) enum Check {
 
 /// The state of the kernel's readdir cache for a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Listing {
+pub(super) enum ReaddirCache {
     #[default]
     Empty,
     /// Filled after this time, and the directory has not changed since.
-    Current(Time),
+    Current(CacheTime),
     Outdated,
     /// An OPENDIR is invalidating it.
     Clearing,
@@ -88,7 +88,7 @@ pub(super) enum Listing {
 
 /// Whether an OPENDIR may use the readdir cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ListingUse {
+pub(super) enum ReaddirCacheUse {
     Uncached,
     Cached,
     /// It may, once the old contents are invalidated.
@@ -98,60 +98,60 @@ pub(super) enum ListingUse {
 /// A local change of a cached dentry. The kernel applies it at an unknown time after the reply, before it releases the
 /// directory's inode lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Unapplied {
+pub(super) struct UnappliedChange {
     pub(super) thread: u32,
     /// When the old dentry expires.
-    pub(super) expiry: Time,
+    pub(super) expiry: CacheTime,
 }
 
 /// An invalidation of dentries that is blocked on the directory's inode lock.
 pub(super) struct Blockage {
-    pub(super) ended: Shared<Call<()>>,
-    pub(super) forced: tokio::sync::Mutex<Forced>,
+    pub(super) ended: Shared<KernelCall<()>>,
+    pub(super) forced: tokio::sync::Mutex<ForcedLookups>,
 }
 
 /// The dentries that forced lookups have dropped since the local change `since`. A later rename can bring one back.
 #[derive(Default)]
-pub(super) struct Forced {
+pub(super) struct ForcedLookups {
     pub(super) since: Option<Ticket>,
     pub(super) names: HashSet<Box<[u8]>>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Directory {
-    pub(super) check: Check,
+pub(super) struct CachedDirectory {
+    pub(super) check: CheckState,
     /// Held by the request that runs the barrier.
-    pub(super) checker: Arc<tokio::sync::Mutex<()>>,
-    pub(super) records: Records,
+    pub(super) barrier_lock: Arc<tokio::sync::Mutex<()>>,
+    pub(super) records: DentryRecords,
     /// The approximate number of negative records. Each sweep counts them again.
     pub(super) negatives: usize,
     /// The records that a local change in progress has moved out of `records`.
-    pub(super) taken: Dentries,
+    pub(super) changing: Dentries,
     /// The threads that may hold the inode lock to apply a reply, with the time of that reply.
-    pub(super) appliers: Vec<(u32, Time)>,
+    pub(super) appliers: Vec<(u32, CacheTime)>,
     /// Each of those replies holds a clone of this until it is sent.
     pub(super) unsent: Arc<()>,
     pub(super) blockage: Weak<Blockage>,
-    pub(super) inherited_files: Vec<NodeId>,
+    pub(super) inherited_files: Vec<FuseNodeId>,
     /// The files that have got a short timeout or none since the kernel began to fill the readdir cache.
     pub(super) short_entries: usize,
     /// Local changes in progress.
     pub(super) changes: u32,
     /// When the last local change began or ended.
-    pub(super) changed: Option<(Ticket, Time)>,
-    pub(super) unapplied: Option<Unapplied>,
+    pub(super) changed: Option<(Ticket, CacheTime)>,
+    pub(super) unapplied: Option<UnappliedChange>,
     /// The name of the last entry that this node has unlinked.
-    pub(super) removed: Vec<u8>,
+    pub(super) last_unlinked: Vec<u8>,
     /// Subdirectories and symlinks get no timeout before this, because a peer has changed one.
-    pub(super) paths_contended_until: Option<Time>,
-    pub(super) listing: Listing,
+    pub(super) paths_contended_until: Option<CacheTime>,
+    pub(super) readdir_cache: ReaddirCache,
     /// The open file descriptions that use the readdir cache.
-    pub(super) listing_users: u32,
+    pub(super) readdir_cache_users: u32,
 }
 
-impl Directory {
+impl CachedDirectory {
     /// Records that a reply to `thread` adds or moves dentries. Keep the result until the reply is sent.
-    pub(super) fn note_applier(&mut self, thread: u32, now: Time) -> Arc<()> {
+    pub(super) fn note_applier(&mut self, thread: u32, now: CacheTime) -> Arc<()> {
         self.appliers.retain(|(other, at)| *other != thread && now < *at + TIMEOUT_MAX + GRACE);
         if self.appliers.len() >= APPLIERS_MAX {
             let at = self.appliers.drain(..APPLIERS_MAX / 2).map(|(_, at)| at).max();
@@ -161,26 +161,26 @@ impl Directory {
         Arc::clone(&self.unsent)
     }
 
-    pub(super) fn live_unapplied(&self, now: Time) -> Option<Unapplied> {
+    pub(super) fn live_unapplied(&self, now: CacheTime) -> Option<UnappliedChange> {
         self.unapplied.filter(|unapplied| now < unapplied.expiry + GRACE)
     }
 
     /// Records that a peer may change the directory.
-    pub(super) fn lose(&mut self, now: Time) {
-        if !self.records.is_empty() || self.listing_users > 0 || self.live_unapplied(now).is_some() {
-            self.check = Check::Unchecked;
+    pub(super) fn note_glock_loss(&mut self, now: CacheTime) {
+        if !self.records.is_empty() || self.readdir_cache_users > 0 || self.live_unapplied(now).is_some() {
+            self.check = CheckState::Unchecked;
         }
-        self.outdate_listing();
+        self.outdate_readdir_cache();
     }
 
-    pub(super) fn outdate_listing(&mut self) {
-        if matches!(self.listing, Listing::Current(_)) {
-            self.listing = Listing::Outdated;
+    pub(super) fn outdate_readdir_cache(&mut self) {
+        if matches!(self.readdir_cache, ReaddirCache::Current(_)) {
+            self.readdir_cache = ReaddirCache::Outdated;
         }
     }
 
     /// The time since the last local change.
-    pub(super) fn quiet_for(&self, now: Time) -> Duration {
+    pub(super) fn quiet_for(&self, now: CacheTime) -> Duration {
         match self.changed {
             _ if self.changes > 0 => Duration::ZERO,
             Some((_, at)) => now.saturating_sub(at),
@@ -191,19 +191,23 @@ impl Directory {
     /// Decides whether an OPENDIR may use the readdir cache. An old file description could append outdated entries to a
     /// new cache, so the cache is refilled only when all of those are closed. It also expires with the timeouts of most
     /// entries, because it suppresses the READDIRPLUS that would renew them.
-    pub(super) fn open_listing(&mut self, now: Time) -> ListingUse {
-        let is_used = self.listing_users > 0;
+    pub(super) fn open_readdir_cache(&mut self, now: CacheTime) -> ReaddirCacheUse {
+        let is_used = self.readdir_cache_users > 0;
         let timeout = if self.short_entries > self.records.len() / 2 { TIMEOUT_MAX } else { TIMEOUT_LONG };
-        let (listing, how) = match self.listing {
-            Listing::Empty => (Listing::Current(now), ListingUse::Cached),
-            Listing::Current(since) if is_used || now < since + timeout => (self.listing, ListingUse::Cached),
-            Listing::Current(_) | Listing::Outdated if !is_used => (Listing::Clearing, ListingUse::AfterClearing),
-            _ => return ListingUse::Uncached,
+        let (readdir_cache, usage) = match self.readdir_cache {
+            ReaddirCache::Empty => (ReaddirCache::Current(now), ReaddirCacheUse::Cached),
+            ReaddirCache::Current(since) if is_used || now < since + timeout => {
+                (self.readdir_cache, ReaddirCacheUse::Cached)
+            }
+            ReaddirCache::Current(_) | ReaddirCache::Outdated if !is_used => {
+                (ReaddirCache::Clearing, ReaddirCacheUse::AfterClearing)
+            }
+            _ => return ReaddirCacheUse::Uncached,
         };
-        if std::mem::replace(&mut self.listing, listing) != listing {
+        if std::mem::replace(&mut self.readdir_cache, readdir_cache) != readdir_cache {
             self.short_entries = 0;
         }
-        self.listing_users += 1;
-        how
+        self.readdir_cache_users += 1;
+        usage
     }
 }

@@ -6,45 +6,45 @@
 
 use std::collections::HashMap;
 
-use crate::kernel::NodeId;
+use crate::kernel::FuseNodeId;
 
 /// A parent directory and a name in it.
-pub(super) type Location = (NodeId, Vec<u8>);
+pub(super) type Location = (FuseNodeId, Vec<u8>);
 
 /// The directories for which the kernel has a dentry.
 #[derive(Debug, Default)]
 pub(super) struct Locations {
-    of: HashMap<NodeId, Location>,
+    by_directory: HashMap<FuseNodeId, Location>,
     /// The directory that was last reported at each location.
-    at: HashMap<Location, NodeId>,
+    by_location: HashMap<Location, FuseNodeId>,
 }
 
 impl Locations {
-    fn put(&mut self, dir: NodeId, location: Location) {
-        self.at.insert(location.clone(), dir);
-        self.of.insert(dir, location);
+    fn put(&mut self, dir: FuseNodeId, location: Location) {
+        self.by_location.insert(location.clone(), dir);
+        self.by_directory.insert(dir, location);
     }
 
-    pub(super) fn is_taken(&self, location: &Location) -> bool {
-        self.at.contains_key(location)
+    pub(super) fn is_occupied(&self, location: &Location) -> bool {
+        self.by_location.contains_key(location)
     }
 
     /// Clears `location`, and returns the directory that was there.
-    pub(super) fn clear(&mut self, location: &Location) -> Option<NodeId> {
-        let dir = self.at.remove(location)?;
-        self.of.remove(&dir);
+    pub(super) fn clear(&mut self, location: &Location) -> Option<FuseNodeId> {
+        let dir = self.by_location.remove(location)?;
+        self.by_directory.remove(&dir);
         Some(dir)
     }
 
     /// Records that a LOOKUP is about to report `dir` as `name` in `parent`. Returns the old location to invalidate
     /// first.
-    pub(super) fn found(&mut self, dir: NodeId, parent: NodeId, name: &[u8]) -> Option<Location> {
-        let before = self.of.get(&dir);
-        if before.is_some_and(|(before, called)| *before == parent && called == name) {
+    pub(super) fn note_lookup(&mut self, dir: FuseNodeId, parent: FuseNodeId, name: &[u8]) -> Option<Location> {
+        let before = self.by_directory.get(&dir);
+        if before.is_some_and(|(before, old_name)| *before == parent && old_name == name) {
             return None;
         }
         // The kernel may have another inode there by now.
-        let before = before.cloned().filter(|before| self.at.get(before) == Some(&dir));
+        let before = before.cloned().filter(|before| self.by_location.get(before) == Some(&dir));
         if let Some(before) = &before {
             self.clear(before);
         }
@@ -53,14 +53,14 @@ impl Locations {
     }
 
     /// Records that a READDIRPLUS is about to report `dir`. That does not replace a known location.
-    pub(super) fn listed(&mut self, dir: NodeId, parent: NodeId, name: &[u8]) {
-        if !self.of.contains_key(&dir) {
+    pub(super) fn note_readdirplus(&mut self, dir: FuseNodeId, parent: FuseNodeId, name: &[u8]) {
+        if !self.by_directory.contains_key(&dir) {
             self.put(dir, (parent, name.to_vec()));
         }
     }
 
     /// Records that a local process has renamed an entry, or exchanged two.
-    pub(super) fn renamed(&mut self, source: Location, target: Location, is_exchange: bool) {
+    pub(super) fn note_rename(&mut self, source: Location, target: Location, is_exchange: bool) {
         let (moved, replaced) = (self.clear(&source), self.clear(&target));
         if let Some(dir) = replaced.filter(|_| is_exchange) {
             self.put(dir, source);
@@ -71,9 +71,10 @@ impl Locations {
     }
 
     /// Removes `node`, whose last reference the kernel has dropped or is about to drop. Returns its location.
-    pub(super) fn forget(&mut self, node: NodeId) -> Option<Location> {
-        let location = self.of.remove(&node).filter(|location| self.at.get(location) == Some(&node))?;
-        self.at.remove(&location);
+    pub(super) fn forget(&mut self, node: FuseNodeId) -> Option<Location> {
+        let location =
+            self.by_directory.remove(&node).filter(|location| self.by_location.get(location) == Some(&node))?;
+        self.by_location.remove(&location);
         Some(location)
     }
 }
@@ -84,25 +85,25 @@ mod tests {
 
     #[test]
     fn only_the_location_that_a_directory_has_left_is_invalidated() {
-        let (mut locations, node) = (Locations::default(), NodeId);
+        let (mut locations, node) = (Locations::default(), FuseNodeId);
         let at = |parent, name: &str| (node(parent), name.as_bytes().to_vec());
-        assert_eq!(locations.found(node(10), node(1), b"a"), None);
-        assert_eq!(locations.found(node(10), node(1), b"a"), None, "unchanged");
-        assert_eq!(locations.found(node(10), node(2), b"a"), Some(at(1, "a")), "a peer has moved it");
-        locations.renamed(at(2, "a"), at(3, "b"), false);
-        assert_eq!(locations.found(node(10), node(3), b"b"), None, "the kernel has moved it itself");
-        assert_eq!(locations.found(node(11), node(3), b"b"), None);
-        assert_eq!(locations.found(node(10), node(4), b"b"), None, "another directory is there now");
-        locations.renamed(at(3, "b"), at(4, "b"), true);
-        assert_eq!(locations.found(node(10), node(3), b"b"), None);
+        assert_eq!(locations.note_lookup(node(10), node(1), b"a"), None);
+        assert_eq!(locations.note_lookup(node(10), node(1), b"a"), None, "unchanged");
+        assert_eq!(locations.note_lookup(node(10), node(2), b"a"), Some(at(1, "a")), "a peer has moved it");
+        locations.note_rename(at(2, "a"), at(3, "b"), false);
+        assert_eq!(locations.note_lookup(node(10), node(3), b"b"), None, "the kernel has moved it itself");
+        assert_eq!(locations.note_lookup(node(11), node(3), b"b"), None);
+        assert_eq!(locations.note_lookup(node(10), node(4), b"b"), None, "another directory is there now");
+        locations.note_rename(at(3, "b"), at(4, "b"), true);
+        assert_eq!(locations.note_lookup(node(10), node(3), b"b"), None);
         locations.clear(&at(4, "b"));
-        assert_eq!(locations.found(node(11), node(5), b"c"), None);
+        assert_eq!(locations.note_lookup(node(11), node(5), b"c"), None);
         locations.forget(node(11));
-        locations.listed(node(11), node(6), b"d");
-        locations.listed(node(11), node(7), b"e");
-        assert_eq!(locations.found(node(11), node(7), b"e"), Some(at(6, "d")));
+        locations.note_readdirplus(node(11), node(6), b"d");
+        locations.note_readdirplus(node(11), node(7), b"e");
+        assert_eq!(locations.note_lookup(node(11), node(7), b"e"), Some(at(6, "d")));
         locations.forget(node(10));
         locations.forget(node(11));
-        assert!(locations.of.is_empty() && locations.at.is_empty());
+        assert!(locations.by_directory.is_empty() && locations.by_location.is_empty());
     }
 }

@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-use crate::coherence::grant::CONTENDED;
-use crate::coherence::timeouts::Time;
-use crate::kernel::NodeId;
+use crate::coherence::glock_history::CONTENDED;
+use crate::coherence::timeouts::CacheTime;
+use crate::kernel::FuseNodeId;
 
 /// Old entries are dropped whenever the number of threads reaches a multiple of this.
 const SWEEP_EVERY: usize = 4096;
@@ -19,31 +19,31 @@ const SWEEP_EVERY: usize = 4096;
 pub(super) struct Lookups {
     pub(super) by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
     /// The threads that have begun no path walk since the daemon refused their lookup, with its directory and time.
-    pub(super) failed: HashMap<u32, (NodeId, Time)>,
+    pub(super) failed: HashMap<u32, (FuseNodeId, CacheTime)>,
     pub(super) hasher: RandomState,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lookup {
     /// The inode that was found; 0 if the thread holds none from this lookup.
-    pub(super) node: NodeId,
+    pub(super) node: FuseNodeId,
     /// A hash of directory and name.
-    pub(super) name: u64,
-    pub(super) at: Time,
+    pub(super) name_hash: u64,
+    pub(super) at: CacheTime,
     /// The number of lookups that a repetition may still make. A repetition uses no cached dentry.
-    pub(super) repeated: u8,
+    pub(super) repeats_left: u8,
     /// The system call is known to be a rename.
     pub(super) is_rename: bool,
 }
 
 impl Lookups {
     /// The lookup of `thread` that precedes a lookup of `name`. A last lookup of `name` itself is skipped.
-    pub(super) fn before(&self, thread: u32, name: (NodeId, &[u8])) -> Option<Lookup> {
+    pub(super) fn previous(&self, thread: u32, name: (FuseNodeId, &[u8])) -> Option<Lookup> {
         let (last, earlier) = self.by_thread.get(&thread)?;
-        if last.name == self.hasher.hash_one(name) && !mutant!(ForgetOldName) { *earlier } else { Some(*last) }
+        if last.name_hash == self.hasher.hash_one(name) && !mutant!(ForgetOldName) { *earlier } else { Some(*last) }
     }
 
-    pub(super) fn awaits_walk(&self, directory: NodeId, now: Time) -> bool {
+    pub(super) fn awaits_walk(&self, directory: FuseNodeId, now: CacheTime) -> bool {
         self.failed.values().any(|(node, at)| *node == directory && now < *at + CONTENDED)
     }
 
@@ -53,9 +53,9 @@ impl Lookups {
     pub(super) fn note_walk(&mut self, thread: u32) {
         self.failed.remove(&thread);
         if let Some((last, earlier)) = self.by_thread.get_mut(&thread)
-            && (last.repeated > 0 || earlier.is_some_and(|it| it.repeated > 0))
+            && (last.repeats_left > 0 || earlier.is_some_and(|it| it.repeats_left > 0))
         {
-            last.node = NodeId(0);
+            last.node = FuseNodeId(0);
             *earlier = Some(*last);
         }
     }

@@ -20,9 +20,9 @@ mod blockage;
 mod changes;
 mod checks;
 mod directory;
-mod listings;
 mod locations;
 mod lookups;
+mod readdir;
 mod records;
 mod relocation;
 mod renames;
@@ -31,5 +31,5 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub(super) use renames::Verdict;
-pub(super) use state::{DentryState, InodeDentries, Name, Relocations};
+pub(super) use renames::LookupDecision;
+pub(super) use state::{DentryKey, DentryState, InodeDentries, Relocations};

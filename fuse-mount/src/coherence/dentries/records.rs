@@ -6,13 +6,13 @@ use std::time::Duration;
 use fs_core::attr::{Attr, FileKind};
 
 use super::blockage::NEGATIVE_MAX;
-use super::directory::{Directory, Record};
-use super::state::Name;
+use super::directory::{CachedDirectory, DentryRecord};
+use super::state::DentryKey;
 use crate::coherence::Coherence;
-use crate::coherence::grant::Ticket;
-use crate::coherence::table::{Inode, Table};
-use crate::coherence::timeouts::Time;
-use crate::kernel::{NodeId, requester};
+use crate::coherence::glock_history::Ticket;
+use crate::coherence::table::{CacheTable, CachedInode};
+use crate::coherence::timeouts::CacheTime;
+use crate::kernel::{FuseNodeId, requester};
 
 /// A directory that a local process changed more recently than this is not worth caching.
 pub(super) const QUIET_MIN: Duration = Duration::from_millis(50);
@@ -20,35 +20,35 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// Each multiple of this many records adds `SWEEP_EVERY` to the interval between sweeps.
 const SWEEP_RECORDS: usize = 1 << 16;
 
-impl Table {
-    pub(super) fn directory(&self, node: NodeId) -> Option<&Directory> {
+impl CacheTable {
+    pub(super) fn directory(&self, node: FuseNodeId) -> Option<&CachedDirectory> {
         self.inodes.get(&node)?.dentries.directory.as_deref()
     }
 
-    pub(super) fn directory_mut(&mut self, node: NodeId) -> Option<&mut Directory> {
+    pub(super) fn directory_mut(&mut self, node: FuseNodeId) -> Option<&mut CachedDirectory> {
         self.inodes.get_mut(&node)?.dentries.directory.as_deref_mut()
     }
 
     /// Returns the directory's record, and creates it if necessary. A request refers only to inodes that the kernel
     /// holds.
-    pub(super) fn named_directory(&mut self, node: NodeId) -> &mut Directory {
+    pub(super) fn track_directory(&mut self, node: FuseNodeId) -> &mut CachedDirectory {
         self.track(node).dentries.directory.get_or_insert_default()
     }
 
     /// Returns and records the timeout, at most `limit`, for a directory entry that was read after `ticket` was taken.
     pub(super) fn grant_dentry(
         &mut self,
-        (parent, name): (NodeId, &[u8]),
-        target: Option<(NodeId, &Attr)>,
+        (parent, name): (FuseNodeId, &[u8]),
+        target: Option<(FuseNodeId, &Attr)>,
         (ticket, thread): (Ticket, u32),
         limit: Duration,
-        now: Time,
+        now: CacheTime,
     ) -> Duration {
         self.sweep(now);
         let is_evicted =
             self.directory(parent).and_then(|it| it.records.get(name)).is_some_and(|it| self.is_evicted(it));
-        let inode = self.inodes.get_mut(&parent).map(Box::as_mut).filter(|inode| inode.grant.is_held_since(ticket));
-        let Some(Inode { grant, dentries, .. }) =
+        let inode = self.inodes.get_mut(&parent).map(Box::as_mut).filter(|inode| inode.glock.is_held_since(ticket));
+        let Some(CachedInode { glock, dentries, .. }) =
             inode.filter(|_| !limit.is_zero() && self.dentries.records < self.dentries.records_max)
         else {
             return Duration::ZERO;
@@ -61,25 +61,33 @@ impl Table {
         // peers change, except for subdirectories and symlinks, which paths lead through. They are short in a directory
         // that changes locally if the daemon cannot see the thread (`thread` is 0). The same holds for a negative
         // dentry in a directory that only grows, where a missing entry is about to be created.
-        let ignores_changes = thread != 0 && (target.is_some() || !directory.removed.is_empty());
+        let ignores_changes = thread != 0 && (target.is_some() || !directory.last_unlinked.is_empty());
         let quiet = if ignores_changes { Duration::MAX } else { directory.quiet_for(now) };
         let is_path = target.is_some_and(|(_, attr)| matches!(attr.kind, FileKind::Directory | FileKind::Symlink));
         let timeout = match quiet {
             quiet if is_path && directory.paths_contended_until.is_none_or(|until| until <= now) => {
                 limit.min(quiet.max(QUIET_MIN))
             }
-            quiet if !is_path && quiet >= QUIET_MIN && !grant.is_contended(now) => limit.min(quiet),
+            quiet if !is_path && quiet >= QUIET_MIN && !glock.is_contended(now) => limit.min(quiet),
             _ => return Duration::ZERO,
         };
         let held_since = target.is_some_and(|(_, attr)| !attr.is_passing).then_some(ticket);
         let (node, expiry) = (target.map(|(node, _)| node), now + timeout);
-        let record =
-            Record { target: node, is_path, held_since, expiry, stored: None, is_inherited: false, is_refuted: false };
-        let is_same =
-            |old: &Record| old.target == node && target.is_none_or(|(_, it)| old.is_same_file(it.kind, it.generation));
+        let record = DentryRecord {
+            target: node,
+            is_path,
+            held_since,
+            expiry,
+            stored: None,
+            is_inherited: false,
+            has_zero_timeout: false,
+        };
+        let is_same = |old: &DentryRecord| {
+            old.target == node && target.is_none_or(|(_, it)| old.is_same_file(it.kind, it.generation))
+        };
         match directory.records.get_mut(name) {
             Some(old) if is_same(old) => {
-                *old = Record { expiry: expiry.max(old.expiry), stored: old.stored.take(), ..record }
+                *old = DentryRecord { expiry: expiry.max(old.expiry), stored: old.stored.take(), ..record }
             }
             // The kernel keeps the old dentry until it has processed this reply, so the barrier needs the old record.
             Some(old) if old.is_live(now) && !is_evicted && (old.target != node || old.is_inherited) => {
@@ -96,11 +104,11 @@ impl Table {
     }
 
     /// Whether the kernel has evicted the target, and with it the dentry.
-    fn is_evicted(&self, record: &Record) -> bool {
+    fn is_evicted(&self, record: &DentryRecord) -> bool {
         !record.is_inherited && record.target.is_some_and(|target| !self.inodes.contains_key(&target))
     }
 
-    pub(super) fn note_dentry(&mut self, parent: NodeId, target: Option<NodeId>) {
+    pub(super) fn note_dentry(&mut self, parent: FuseNodeId, target: Option<FuseNodeId>) {
         self.dentries.with_records.insert(parent);
         if let Some(inode) = target.and_then(|target| self.inodes.get_mut(&target)) {
             inode.dentries.parent = Some(parent);
@@ -108,7 +116,7 @@ impl Table {
     }
 
     /// Drops the records of expired and evicted dentries, if a sweep is due.
-    fn sweep(&mut self, now: Time) {
+    fn sweep(&mut self, now: CacheTime) {
         if now
             < self.dentries.swept + SWEEP_EVERY * u32::try_from(1 + self.dentries.records / SWEEP_RECORDS).unwrap_or(1)
         {
@@ -125,7 +133,7 @@ impl Table {
             records.shrink_to(records.len() + records.len() / 8);
             let count = records.len();
             self.dentries.records += count;
-            let directory = self.named_directory(*node);
+            let directory = self.track_directory(*node);
             directory.negatives = records.values().filter(|record| record.target.is_none()).count();
             directory.records = records;
             count > 0
@@ -139,8 +147,8 @@ impl Coherence {
     /// negative dentry.
     pub(in super::super) fn dentry_timeout(
         &self,
-        name: Name<'_>,
-        target: Option<(NodeId, &Attr)>,
+        name: DentryKey<'_>,
+        target: Option<(FuseNodeId, &Attr)>,
         ticket: Ticket,
     ) -> Duration {
         let Some(cache) = self.shared().filter(|_| !matches!(name.1, b"." | b"..")) else {

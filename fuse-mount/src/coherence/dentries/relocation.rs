@@ -7,27 +7,27 @@ use fs_core::attr::FileKind;
 use futures_util::future::OptionFuture;
 
 use super::locations::Location;
-use super::state::{DentryState, Name};
+use super::state::{DentryKey, DentryState};
 use crate::coherence::cache::KernelCache;
-use crate::coherence::table::Table;
-use crate::kernel::{Entry, NodeId};
+use crate::coherence::table::CacheTable;
+use crate::kernel::{Entry, FuseNodeId};
 
 /// How long a lookup waits for the invalidation of a moved directory's old location.
 const RELOCATION_WAIT: Duration = Duration::from_millis(100);
 /// Lookups do not wait for such an invalidation once it has been blocked for this long.
 const RELOCATION_STUCK: Duration = Duration::from_secs(1);
 
-impl Table {
+impl CacheTable {
     /// Records that a READDIRPLUS is about to report the directory `node`.
-    pub(in super::super) fn note_listed(&mut self, node: NodeId, parent: NodeId, name: &[u8]) {
-        self.dentries.locations.listed(node, parent, name);
+    pub(in super::super) fn note_readdirplus(&mut self, node: FuseNodeId, parent: FuseNodeId, name: &[u8]) {
+        self.dentries.locations.note_readdirplus(node, parent, name);
     }
 }
 
 impl KernelCache {
-    pub(in super::super) async fn locate(&self, (parent, name): Name<'_>, entry: &Entry) {
+    pub(in super::super) async fn update_location(&self, (parent, name): DentryKey<'_>, entry: &Entry) {
         if entry.attr.kind == FileKind::Directory && !matches!(name, b"." | b"..") {
-            let old = self.table.lock().dentries.locations.found(entry.node, parent, name);
+            let old = self.table.lock().dentries.locations.note_lookup(entry.node, parent, name);
             OptionFuture::from(old.map(|old| self.invalidate_location(old))).await;
         }
     }
@@ -59,9 +59,9 @@ impl KernelCache {
     pub(crate) fn prune(self: &Arc<Self>, number: u64) {
         let Some(kernel) = self.kernel() else { return };
         let mut table = self.table.lock();
-        let Some(location) = table.dentries.locations.forget(NodeId(number)) else {
+        let Some(location) = table.dentries.locations.forget(FuseNodeId(number)) else {
             drop(table);
-            return kernel.prune(vec![NodeId(number)]);
+            return kernel.prune(vec![FuseNodeId(number)]);
         };
         table.dentries.deleted.push_back(location);
         if table.dentries.deleted.len() == 1 {
@@ -78,7 +78,7 @@ impl KernelCache {
             let DentryState { deleted, locations, .. } = &mut self.table.lock().dentries;
             deleted.pop_front();
             // A new directory of the same name has replaced the dentry, and may be in use.
-            while deleted.front().is_some_and(|location| locations.is_taken(location)) {
+            while deleted.front().is_some_and(|location| locations.is_occupied(location)) {
                 deleted.pop_front();
             }
             next = deleted.front().cloned();

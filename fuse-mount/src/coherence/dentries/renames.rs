@@ -15,21 +15,21 @@ use std::hash::BuildHasher;
 use fs_core::attr::{Attr, FileKind};
 use futures_util::future::OptionFuture;
 
-use super::directory::Check;
+use super::directory::CheckState;
 use super::lookups::Lookup;
-use super::state::Name;
+use super::state::DentryKey;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::grant::CONTENDED;
-use crate::coherence::table::Table;
-use crate::coherence::timeouts::{GRACE, Time};
-use crate::kernel::{NodeId, requester};
+use crate::coherence::glock_history::CONTENDED;
+use crate::coherence::table::CacheTable;
+use crate::coherence::timeouts::{CacheTime, GRACE};
+use crate::kernel::{FuseNodeId, requester};
 
 /// A system call that began under the previous daemon sends its next request within this many sequence numbers.
 const FIRST_REQUESTS: u64 = 1024;
 
 /// The reply to a lookup that has found an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum Verdict {
+pub(in super::super) enum LookupDecision {
     /// Return the inode.
     Show,
     /// Fail with ESTALE, so that the kernel repeats the system call.
@@ -38,52 +38,56 @@ pub(in super::super) enum Verdict {
     Hide,
 }
 
-impl Table {
+impl CacheTable {
     /// Whether `thread`, which has found the file `node`, may hold it under another name.
-    fn may_hold_old_name(&self, thread: u32, name: (NodeId, &[u8]), node: NodeId, now: Time) -> bool {
-        let last = self.dentries.lookups.before(thread, name);
-        last.is_some_and(|last| last.node == node && last.name != self.dentries.lookups.hasher.hash_one(name))
-            || last.is_none_or(|last| last.repeated == 0 || now >= last.at + CONTENDED)
+    fn may_hold_old_name(&self, thread: u32, name: (FuseNodeId, &[u8]), node: FuseNodeId, now: CacheTime) -> bool {
+        let last = self.dentries.lookups.previous(thread, name);
+        last.is_some_and(|last| last.node == node && last.name_hash != self.dentries.lookups.hasher.hash_one(name))
+            || last.is_none_or(|last| last.repeats_left == 0 || now >= last.at + CONTENDED)
                 && self.has_other_dentry(name, node, now)
     }
 
     /// Whether an earlier daemon may have served the previous lookup of the thread that sends request `sequence`.
-    fn may_continue_call(&self, thread: u32, name: (NodeId, &[u8]), sequence: u64) -> bool {
+    fn may_continue_call(&self, thread: u32, name: (FuseNodeId, &[u8]), sequence: u64) -> bool {
         let inherited = self.pages.last_inherited();
-        inherited > 0 && sequence <= inherited + FIRST_REQUESTS && self.dentries.lookups.before(thread, name).is_none()
+        inherited > 0
+            && sequence <= inherited + FIRST_REQUESTS
+            && self.dentries.lookups.previous(thread, name).is_none()
     }
 
-    fn repeats_rename(&self, thread: u32, name: (NodeId, &[u8])) -> bool {
-        self.dentries.lookups.before(thread, name).is_some_and(|last| last.is_rename && last.repeated > 0)
+    fn repeats_rename(&self, thread: u32, name: (FuseNodeId, &[u8])) -> bool {
+        self.dentries.lookups.previous(thread, name).is_some_and(|last| last.is_rename && last.repeats_left > 0)
     }
 
     /// Decides the reply to a lookup, and records the lookup. `is_moved`: the thread may hold the file under its old
     /// name. Unless the result is `Show`, the directory's attributes must be invalidated.
-    fn judge_lookup(
+    fn decide_lookup(
         &mut self,
         (thread, is_rename): (u32, Option<bool>),
-        name: (NodeId, &[u8]),
-        (node, kind, is_moved): (NodeId, FileKind, bool),
-        now: Time,
-    ) -> Verdict {
-        let last = self.dentries.lookups.before(thread, name);
-        let left = last.map_or(0, |last| last.repeated);
-        let (verdict, node, repeated) = match is_rename {
-            Some(false) => (Verdict::Show, node, 0),
-            Some(true) if is_moved && self.repeats_rename(thread, name) => (Verdict::Hide, node, 0),
-            _ if is_moved => (Verdict::Repeat, NodeId(0), 2),
+        name: (FuseNodeId, &[u8]),
+        (node, kind, is_moved): (FuseNodeId, FileKind, bool),
+        now: CacheTime,
+    ) -> LookupDecision {
+        let last = self.dentries.lookups.previous(thread, name);
+        let left = last.map_or(0, |last| last.repeats_left);
+        let (decision, node, repeats_left) = match is_rename {
+            Some(false) => (LookupDecision::Show, node, 0),
+            Some(true) if is_moved && self.repeats_rename(thread, name) => (LookupDecision::Hide, node, 0),
+            _ if is_moved => (LookupDecision::Repeat, FuseNodeId(0), 2),
             // A directory or symlink may be only a component of the path, so it does not count.
-            _ if left == 2 && matches!(kind, FileKind::Directory | FileKind::Symlink) => (Verdict::Show, node, left),
-            _ => (Verdict::Show, node, left.saturating_sub(1)),
+            _ if left == 2 && matches!(kind, FileKind::Directory | FileKind::Symlink) => {
+                (LookupDecision::Show, node, left)
+            }
+            _ => (LookupDecision::Show, node, left.saturating_sub(1)),
         };
-        if verdict != Verdict::Show {
+        if decision != LookupDecision::Show {
             self.dentries.lookups.failed.retain(|_, (_, at)| now < *at + CONTENDED);
             self.dentries.lookups.failed.insert(thread, (name.0, now));
         }
         let name = self.dentries.lookups.hasher.hash_one(name);
-        let lookup = Lookup { node, name, at: now, repeated, is_rename: is_rename == Some(true) };
+        let lookup = Lookup { node, name_hash: name, at: now, repeats_left, is_rename: is_rename == Some(true) };
         self.dentries.lookups.record(thread, lookup, if is_rename == Some(false) { Some(lookup) } else { last });
-        verdict
+        decision
     }
 
     /// See [`Lookups::note_walk`](super::lookups::Lookups::note_walk).
@@ -92,10 +96,10 @@ impl Table {
     }
 
     /// Whether a directory that a peer may have changed has another dentry of `node` with a timeout.
-    fn has_other_dentry(&self, name: (NodeId, &[u8]), node: NodeId, now: Time) -> bool {
-        let inode = self.inodes.get(&node).filter(|inode| inode.grant.is_contended(now));
+    fn has_other_dentry(&self, name: (FuseNodeId, &[u8]), node: FuseNodeId, now: CacheTime) -> bool {
+        let inode = self.inodes.get(&node).filter(|inode| inode.glock.is_contended(now));
         let Some(parent) = inode.and_then(|inode| inode.dentries.parent) else { return false };
-        self.directory(parent).filter(|directory| directory.check == Check::Unchecked).is_some_and(|directory| {
+        self.directory(parent).filter(|directory| directory.check == CheckState::Unchecked).is_some_and(|directory| {
             let mut records = directory.records.iter();
             records
                 .any(|(other, record)| record.target == Some(node) && record.is_live(now) && (parent, &**other) != name)
@@ -105,29 +109,36 @@ impl Table {
     /// Whether a rename may move the entry of `node`. It may not if the kernel has a valid dentry of another file
     /// there: the kernel would show that file under the new name to the lookups that wait for the directory. After the
     /// refusal, the kernel repeats the call.
-    pub(in super::super) fn may_move(&mut self, thread: u32, name: (NodeId, &[u8]), node: NodeId, now: Time) -> bool {
-        let mut taken = self.directory(name.0).into_iter().flat_map(|directory| &directory.taken);
-        let is_outdated = taken.any(|(other, it)| **other == *name.1 && !it.is_refuted && it.target != Some(node));
+    pub(in super::super) fn may_move(
+        &mut self,
+        thread: u32,
+        name: (FuseNodeId, &[u8]),
+        node: FuseNodeId,
+        now: CacheTime,
+    ) -> bool {
+        let mut taken = self.directory(name.0).into_iter().flat_map(|directory| &directory.changing);
+        let is_outdated =
+            taken.any(|(other, it)| **other == *name.1 && !it.has_zero_timeout && it.target != Some(node));
         if is_outdated && thread != 0 {
             let name = self.dentries.lookups.hasher.hash_one(name);
-            let lookup = Lookup { node: NodeId(0), name, at: now, repeated: 2, is_rename: true };
+            let lookup = Lookup { node: FuseNodeId(0), name_hash: name, at: now, repeats_left: 2, is_rename: true };
             self.dentries.lookups.record(thread, lookup, Some(lookup));
         }
         !is_outdated
     }
 
     /// Records that a LOOKUP of this name has got a timeout of zero.
-    pub(in super::super) fn refute(&mut self, (parent, name): (NodeId, &[u8])) {
+    pub(in super::super) fn note_zero_timeout(&mut self, (parent, name): (FuseNodeId, &[u8])) {
         if let Some(record) = self.directory_mut(parent).and_then(|directory| directory.records.get_mut(name)) {
-            record.is_refuted = true;
+            record.has_zero_timeout = true;
         }
     }
 
     /// Records a lookup that has found nothing.
-    pub(in super::super) fn note_missing(&mut self, thread: u32, name: (NodeId, &[u8]), now: Time) {
-        if let Some(earlier) = self.dentries.lookups.before(thread, name) {
+    pub(in super::super) fn note_missing(&mut self, thread: u32, name: (FuseNodeId, &[u8]), now: CacheTime) {
+        if let Some(earlier) = self.dentries.lookups.previous(thread, name) {
             let name = self.dentries.lookups.hasher.hash_one(name);
-            let lookup = Lookup { node: NodeId(0), name, at: now, repeated: 0, is_rename: false };
+            let lookup = Lookup { node: FuseNodeId(0), name_hash: name, at: now, repeats_left: 0, is_rename: false };
             self.dentries.lookups.record(thread, lookup, Some(earlier));
         }
     }
@@ -142,26 +153,31 @@ impl Table {
 impl KernelCache {
     /// Decides the reply to a LOOKUP that started at `began` and has found `attr`. In a suspicious case it inspects the
     /// thread to see whether that is in a rename.
-    pub(in super::super) async fn judge_lookup(&self, name: Name<'_>, attr: &Attr, began: Time) -> Verdict {
-        let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
+    pub(in super::super) async fn decide_lookup(
+        &self,
+        name: DentryKey<'_>,
+        attr: &Attr,
+        began: CacheTime,
+    ) -> LookupDecision {
+        let (thread, node) = (requester::thread(), FuseNodeId(attr.ino.get()));
         let is_file = attr.kind != FileKind::Directory && name.1 != b".";
-        let (is_repetition, is_moved, is_doubtful) = {
+        let (is_repetition, is_moved, is_ambiguous) = {
             let (table, now) = (self.table.lock(), self.now());
             let is_repetition = table.repeats_rename(thread, name);
             if thread == 0 || !is_file && !is_repetition || mutant!(IgnoreOldName) {
-                return Verdict::Show;
+                return LookupDecision::Show;
             }
             let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
             // The old name may be another hard link. Also, the record of a dentry may have expired during a slow
             // lookup.
-            let is_doubtful = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
+            let is_ambiguous = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
                 || now >= began + GRACE / 2
                 || table.may_continue_call(thread, name, requester::intent().sequence);
-            (is_repetition, has_old_name && attr.nlink == 1, is_doubtful && !is_repetition)
+            (is_repetition, has_old_name && attr.nlink == 1, is_ambiguous && !is_repetition)
         };
-        let kernel = self.kernel().filter(|_| is_moved || is_doubtful || is_repetition);
+        let kernel = self.kernel().filter(|_| is_moved || is_ambiguous || is_repetition);
         let is_rename = OptionFuture::from(kernel.map(|kernel| kernel.is_in_rename(thread))).await.flatten();
-        let is_moved = is_moved || is_doubtful && is_rename.is_some();
-        self.table.lock().judge_lookup((thread, is_rename), name, (node, attr.kind, is_moved), self.now())
+        let is_moved = is_moved || is_ambiguous && is_rename.is_some();
+        self.table.lock().decide_lookup((thread, is_rename), name, (node, attr.kind, is_moved), self.now())
     }
 }

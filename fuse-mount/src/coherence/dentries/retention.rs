@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use fs_core::attr::{Attr, FileKind};
 
-use super::directory::{Check, Record, Records, TRACKED, Unapplied};
-use crate::coherence::table::Table;
-use crate::coherence::timeouts::{TIMEOUT_LONG, TIMEOUT_MAX, Time};
-use crate::kernel::NodeId;
+use super::directory::{CheckState, DentryRecord, DentryRecords, TRACKED, UnappliedChange};
+use crate::coherence::table::CacheTable;
+use crate::coherence::timeouts::{CacheTime, TIMEOUT_LONG, TIMEOUT_MAX};
+use crate::kernel::FuseNodeId;
 use crate::takeover::{DentryStore, Ledger, StoredDentry};
 
 /// Limits the dentries with a long timeout in one directory, and so the work of each barrier.
 const PER_DIRECTORY_MAX: usize = 4096;
 
-impl Table {
+impl CacheTable {
     /// Loads the dentries of earlier daemons, and allows long timeouts.
-    pub(in super::super) fn open_store(&mut self, ledger: &Arc<Ledger>, now: Time) {
+    pub(in super::super) fn open_store(&mut self, ledger: &Arc<Ledger>, now: CacheTime) {
         let (store, dentries) = DentryStore::open(ledger);
         self.dentries.retention.store = Some(store);
         for dentry in dentries.into_iter().filter(|_| !mutant!(LoseInheritedDentries)) {
@@ -30,20 +30,20 @@ impl Table {
                 (self.dentries.retention.inherited.entry(dentry.parent()).or_default(), dentry.name().into());
             // The previous daemon exited during a rename, so the kernel may have either target.
             if records.contains_key(&name) {
-                dentry.doubt();
+                dentry.mark_stale();
             }
             let (target, expiry) = (dentry.target().map(|(node, _)| node), now + TRACKED + TIMEOUT_MAX);
             let stored = Some(Arc::new(dentry));
             records.insert(
                 name,
-                Record {
+                DentryRecord {
                     target,
                     is_path: false,
                     held_since: None,
                     expiry,
                     stored,
                     is_inherited: true,
-                    is_refuted: false,
+                    has_zero_timeout: false,
                 },
             );
         }
@@ -55,21 +55,21 @@ impl Table {
 
     /// Moves the inherited dentries of a directory into its records, and marks it unchecked so that its barrier
     /// compares them.
-    pub(in super::super) fn adopt_dentries(&mut self, node: NodeId, now: Time) {
+    pub(in super::super) fn adopt_dentries(&mut self, node: FuseNodeId, now: CacheTime) {
         let Some(records) = self.dentries.retention.inherited.remove(&node) else { return };
         self.dentries.records += records.len();
         self.dentries.with_records.insert(node);
-        let directory = self.named_directory(node);
+        let directory = self.track_directory(node);
         directory.inherited_files = records.values().filter_map(|record| record.target).collect();
         directory.inherited_files.sort_unstable();
         records.into_iter().for_each(|(name, record)| _ = directory.records.entry(name).or_insert(record));
-        directory.check = Check::Unchecked;
-        directory.unapplied.get_or_insert(Unapplied { thread: 0, expiry: now + TIMEOUT_MAX });
+        directory.check = CheckState::Unchecked;
+        directory.unapplied.get_or_insert(UnappliedChange { thread: 0, expiry: now + TIMEOUT_MAX });
     }
 
     /// The files whose attributes the kernel may have taken from an earlier daemon's reply after the guardian's
     /// invalidation. `is_final`: the kernel has applied all such replies, so the list is cleared.
-    pub(super) fn inherited_files(&mut self, node: NodeId, is_final: bool) -> Vec<NodeId> {
+    pub(super) fn inherited_files(&mut self, node: FuseNodeId, is_final: bool) -> Vec<FuseNodeId> {
         let files = self.directory_mut(node).map(|directory| &mut directory.inherited_files);
         files.map_or(Vec::new(), |files| if is_final { std::mem::take(files) } else { files.clone() })
     }
@@ -77,10 +77,10 @@ impl Table {
     /// Extends the timeout that `grant_dentry` has just returned to a long one, if that is allowed.
     pub(super) fn retain_dentry(
         &mut self,
-        (parent, name): (NodeId, &[u8]),
+        (parent, name): (FuseNodeId, &[u8]),
         target: Option<&Attr>,
         thread: u32,
-        now: Time,
+        now: CacheTime,
     ) -> Option<Duration> {
         let directory = self.inodes.get_mut(&parent)?.dentries.directory.as_mut()?;
         let is_busy = directory.quiet_for(now) < TIMEOUT_MAX;
@@ -88,10 +88,10 @@ impl Table {
             return None;
         }
         let store = self.dentries.retention.store.as_ref()?;
-        let has_room =
+        let has_capacity =
             directory.records.len() <= PER_DIRECTORY_MAX && store.count() < self.dentries.records_max / 4 * 3;
         let record = directory.records.get_mut(name)?;
-        if record.stored.is_none() && has_room {
+        if record.stored.is_none() && has_capacity {
             record.stored = store.insert((parent, name), record.target.zip(target.map(|attr| attr.generation)));
         }
         record.stored.as_ref()?;
@@ -102,7 +102,7 @@ impl Table {
     pub(in super::super) fn stored_dentries(&self) -> Option<Vec<Arc<StoredDentry>>> {
         self.dentries.retention.store.as_ref().filter(|store| store.count() > 0)?;
         let own = self.dentries.with_records.iter().filter_map(|node| Some(&self.directory(*node)?.records));
-        let records = own.chain(self.dentries.retention.inherited.values()).flat_map(Records::values);
+        let records = own.chain(self.dentries.retention.inherited.values()).flat_map(DentryRecords::values);
         Some(records.filter_map(|record| record.stored.clone()).collect())
     }
 

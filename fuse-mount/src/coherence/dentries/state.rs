@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::directory::{Check, Directory, Records};
+use super::directory::{CachedDirectory, CheckState, DentryRecords};
 use super::locations::{Location, Locations};
 use super::lookups::Lookups;
-use crate::coherence::timeouts::Time;
-use crate::kernel::NodeId;
+use crate::coherence::timeouts::CacheTime;
+use crate::kernel::FuseNodeId;
 use crate::takeover::DentryStore;
 
 /// A directory and a name in it.
-pub(crate) type Name<'a> = (NodeId, &'a [u8]);
+pub(crate) type DentryKey<'a> = (FuseNodeId, &'a [u8]);
 
 #[derive(Debug, Default)]
 pub(crate) struct DentryState {
@@ -27,8 +27,8 @@ pub(crate) struct DentryState {
     /// The dentries of deleted directories that a task is invalidating, the current one first.
     pub(super) deleted: VecDeque<Location>,
     /// The directories that a sweep visits.
-    pub(super) with_records: HashSet<NodeId>,
-    pub(super) swept: Time,
+    pub(super) with_records: HashSet<FuseNodeId>,
+    pub(super) swept: CacheTime,
 }
 
 impl DentryState {
@@ -44,7 +44,7 @@ impl DentryState {
         self.retention.store.is_some()
     }
 
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget(&mut self, node: FuseNodeId) {
         self.locations.forget(node);
     }
 }
@@ -53,15 +53,15 @@ impl DentryState {
 pub(super) struct Retention {
     pub(super) store: Option<Arc<DentryStore>>,
     /// The dentries from earlier daemons, for each directory that no request has referred to since.
-    pub(super) inherited: HashMap<NodeId, Records>,
+    pub(super) inherited: HashMap<FuseNodeId, DentryRecords>,
 }
 
 /// The dentry state of an inode: its children if it is a directory, and its parent.
 #[derive(Debug, Default)]
 pub(crate) struct InodeDentries {
-    pub(super) directory: Option<Box<Directory>>,
+    pub(super) directory: Option<Box<CachedDirectory>>,
     /// The directory of the last dentry that got a timeout.
-    pub(super) parent: Option<NodeId>,
+    pub(super) parent: Option<FuseNodeId>,
 }
 
 impl InodeDentries {
@@ -71,17 +71,17 @@ impl InodeDentries {
     }
 
     /// Records that a peer may change the inode.
-    pub(crate) fn lose(&mut self, now: Time) {
+    pub(crate) fn note_glock_loss(&mut self, now: CacheTime) {
         if let Some(directory) = &mut self.directory {
-            directory.lose(now);
+            directory.note_glock_loss(now);
         }
     }
 
     pub(crate) fn are_absent_or_unchecked(&self) -> bool {
-        self.directory.as_ref().is_none_or(|it| it.records.is_empty() || it.check == Check::Unchecked)
+        self.directory.as_ref().is_none_or(|it| it.records.is_empty() || it.check == CheckState::Unchecked)
     }
 }
 
 /// The number of moved directories whose old location is being invalidated, and when the last invalidation began.
 #[derive(Default)]
-pub(crate) struct Relocations(pub(super) Arc<watch::Sender<(usize, Time)>>);
+pub(crate) struct Relocations(pub(super) Arc<watch::Sender<(usize, CacheTime)>>);

@@ -7,17 +7,17 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, FileKind, Timestamp};
 
 use super::blockage::NEGATIVE_MAX;
-use super::changes::HeldName;
-use super::checks::Step;
-use super::directory::ListingUse;
-use crate::coherence::grant::{CONTENDED, Ticket};
-use crate::coherence::table::Table;
-use crate::coherence::timeouts::{TIMEOUT_MAX, Time};
-use crate::kernel::NodeId;
+use super::changes::ChangingEntry;
+use super::checks::BarrierStep;
+use super::directory::ReaddirCacheUse;
+use crate::coherence::glock_history::{CONTENDED, Ticket};
+use crate::coherence::table::CacheTable;
+use crate::coherence::timeouts::{CacheTime, TIMEOUT_MAX};
+use crate::kernel::FuseNodeId;
 
-const DIR: NodeId = NodeId(10);
-const OTHER_DIR: NodeId = NodeId(11);
-const FILE: NodeId = NodeId(12);
+const DIR: FuseNodeId = FuseNodeId(10);
+const OTHER_DIR: FuseNodeId = FuseNodeId(11);
+const FILE: FuseNodeId = FuseNodeId(12);
 const THREAD: u32 = 7;
 
 fn attr(kind: FileKind) -> Attr {
@@ -42,52 +42,54 @@ fn attr(kind: FileKind) -> Attr {
 }
 
 struct Mount {
-    table: Table,
-    now: Time,
+    table: CacheTable,
+    now: CacheTime,
 }
 
 impl Mount {
     fn new() -> Self {
-        let now = Time::ZERO;
-        let mut table = Table::new();
+        let now = CacheTime::ZERO;
+        let mut table = CacheTable::new();
         [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| table.track(node).lookups += 1);
         Self { table, now }
     }
 
-    fn demote(&mut self, node: NodeId) {
+    fn demote(&mut self, node: FuseNodeId) {
         self.table.begin_demotion(node, self.now);
         self.table.complete_demotion(node, false, self.now);
         self.table.end_demotion(node, self.now);
     }
 
-    fn caches_attributes(&mut self, node: NodeId, kind: FileKind, ticket: Ticket) -> bool {
+    fn caches_attributes(&mut self, node: FuseNodeId, kind: FileKind, ticket: Ticket) -> bool {
         !self.table.grant_attributes((node, &attr(kind)), ticket, TIMEOUT_MAX, self.now).is_zero()
     }
 
-    fn caches_dentry(&mut self, name: &str, target: Option<(NodeId, FileKind)>, ticket: Ticket) -> bool {
+    fn caches_dentry(&mut self, name: &str, target: Option<(FuseNodeId, FileKind)>, ticket: Ticket) -> bool {
         let attr = attr(target.map_or(FileKind::Regular, |(_, kind)| kind));
         let target = target.map(|(node, _)| (node, &attr));
         !self.table.grant_dentry((DIR, name.as_bytes()), target, (ticket, THREAD), TIMEOUT_MAX, self.now).is_zero()
     }
 
-    fn look_up(&mut self, name: &str, target: Option<(NodeId, FileKind)>) -> bool {
+    fn look_up(&mut self, name: &str, target: Option<(FuseNodeId, FileKind)>) -> bool {
         self.caches_dentry(name, target, self.table.clock)
     }
 
-    fn suspects(&mut self, node: NodeId) -> Vec<String> {
-        let Some(Step::Compare(suspects)) = self.table.next_step(node, THREAD, self.now) else { panic!("no step") };
+    fn suspects(&mut self, node: FuseNodeId) -> Vec<String> {
+        let Some(BarrierStep::Compare(suspects)) = self.table.next_step(node, THREAD, self.now) else {
+            panic!("no step")
+        };
         let mut names: Vec<_> = suspects.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect();
         names.sort();
         names
     }
 }
 
-fn held(parent: NodeId, name: &str) -> HeldName<'_> {
-    HeldName { parent, name: name.as_bytes(), record: None }
+fn entry(parent: FuseNodeId, name: &str) -> ChangingEntry<'_> {
+    ChangingEntry { parent, name: name.as_bytes(), record: None }
 }
 
-const A_FILE: Option<(NodeId, FileKind)> = Some((FILE, FileKind::Regular));
-const A_DIR: Option<(NodeId, FileKind)> = Some((OTHER_DIR, FileKind::Directory));
+const A_FILE: Option<(FuseNodeId, FileKind)> = Some((FILE, FileKind::Regular));
+const A_DIR: Option<(FuseNodeId, FileKind)> = Some((OTHER_DIR, FileKind::Directory));
 
 #[test]
 fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
@@ -117,7 +119,7 @@ fn a_long_timeout_that_a_stalled_thread_starts_late_is_still_checked() {
 
 #[test]
 fn a_demotion_counts_for_an_inode_that_the_kernel_does_not_know_yet() {
-    let (mut mount, new) = (Mount::new(), NodeId(99));
+    let (mut mount, new) = (Mount::new(), FuseNodeId(99));
     let ticket = mount.table.clock;
     mount.demote(new);
     mount.table.track(new).lookups += 1;
@@ -132,13 +134,13 @@ fn contention_suspends_the_caching_of_files_and_negative_dentries() {
     for is_cached in [false, true] {
         assert_eq!(mount.caches_attributes(FILE, FileKind::Regular, mount.table.clock), is_cached);
         assert_eq!([mount.look_up("file", A_FILE), mount.look_up("missing", None)], [is_cached; 2]);
-        assert_eq!(mount.table.open_listing(DIR, mount.now) == ListingUse::Cached, is_cached);
+        assert_eq!(mount.table.open_readdir_cache(DIR, mount.now) == ReaddirCacheUse::Cached, is_cached);
         mount.now += CONTENDED;
     }
 }
 
 #[test]
-fn the_barrier_compares_negative_dentries_and_those_whose_glock_was_lost() {
+fn the_barrier_compares_negative_dentries_and_those_with_a_lost_glock() {
     let mut mount = Mount::new();
     assert!(mount.look_up("file", A_FILE) && mount.look_up("dir", A_DIR) && mount.look_up("missing", None));
     mount.demote(DIR);
@@ -167,7 +169,7 @@ fn a_directory_is_checked_only_if_its_glock_was_held_throughout_the_barrier() {
 #[test]
 fn a_lookup_that_overlaps_a_local_change_gets_no_timeout() {
     let mut mount = Mount::new();
-    let (before, mut names) = (mount.table.clock, [held(DIR, "dir")]);
+    let (before, mut names) = (mount.table.clock, [entry(DIR, "dir")]);
     let began = mount.table.begin_change(&mut names, THREAD, mount.now);
     assert!(!mount.look_up("dir", A_DIR));
     mount.table.end_change(&names, began, mount.now);
@@ -178,11 +180,11 @@ fn a_lookup_that_overlaps_a_local_change_gets_no_timeout() {
 fn a_peer_that_reads_a_local_change_makes_other_threads_wait_until_the_kernel_has_applied_it() {
     let mut mount = Mount::new();
     assert!(mount.look_up("file", A_FILE));
-    let mut names = [held(DIR, "file")];
+    let mut names = [entry(DIR, "file")];
     let began = mount.table.begin_change(&mut names, THREAD, mount.now);
-    mount.table.end_change(&[held(DIR, "file")], began, mount.now);
+    mount.table.end_change(&[entry(DIR, "file")], began, mount.now);
     assert!(mount.table.complete_demotion(DIR, true, mount.now));
-    assert!(matches!(mount.table.next_step(DIR, THREAD + 1, mount.now), Some(Step::AwaitChange(_))));
+    assert!(matches!(mount.table.next_step(DIR, THREAD + 1, mount.now), Some(BarrierStep::AwaitChange(_))));
     assert_eq!(mount.suspects(DIR), [""; 0]);
 }
 
@@ -192,7 +194,7 @@ fn a_dentry_that_is_renamed_out_of_an_unchecked_directory_is_checked_in_the_targ
     assert!(mount.look_up("old", A_FILE));
     mount.demote(DIR);
     mount.demote(FILE);
-    let mut names = [held(DIR, "old"), held(OTHER_DIR, "new")];
+    let mut names = [entry(DIR, "old"), entry(OTHER_DIR, "new")];
     let began = mount.table.begin_change(&mut names, THREAD, mount.now);
     names[1].record = names[0].record.take();
     assert_eq!(mount.table.end_change(&names, began, mount.now), [OTHER_DIR]);
@@ -210,17 +212,17 @@ fn an_acl_that_is_read_during_a_demotion_is_invalidated_again() {
 }
 
 #[test]
-fn a_new_listing_starts_only_when_the_users_of_the_old_one_are_gone() {
+fn the_readdir_cache_is_refilled_only_after_its_old_users_have_closed() {
     let mut mount = Mount::new();
-    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Cached);
+    assert_eq!(mount.table.open_readdir_cache(DIR, mount.now), ReaddirCacheUse::Cached);
     mount.demote(DIR);
     mount.now += CONTENDED;
-    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Uncached);
-    mount.table.close_listing(DIR);
-    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::AfterClearing);
-    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Uncached);
-    mount.table.listing_cleared(DIR, mount.now);
-    assert_eq!(mount.table.open_listing(DIR, mount.now), ListingUse::Cached);
+    assert_eq!(mount.table.open_readdir_cache(DIR, mount.now), ReaddirCacheUse::Uncached);
+    mount.table.close_readdir_cache(DIR);
+    assert_eq!(mount.table.open_readdir_cache(DIR, mount.now), ReaddirCacheUse::AfterClearing);
+    assert_eq!(mount.table.open_readdir_cache(DIR, mount.now), ReaddirCacheUse::Uncached);
+    mount.table.note_readdir_cache_cleared(DIR, mount.now);
+    assert_eq!(mount.table.open_readdir_cache(DIR, mount.now), ReaddirCacheUse::Cached);
 }
 
 #[test]
@@ -238,11 +240,11 @@ fn records_and_inodes_do_not_accumulate() {
 }
 
 #[test]
-fn a_missed_invalidation_makes_the_barrier_wait_for_the_reply_that_names_the_inode() {
+fn a_missed_invalidation_makes_the_barrier_wait_for_the_unapplied_reply() {
     let mut mount = Mount::new();
     assert!(mount.look_up("file", Some((FILE, FileKind::Regular))));
-    assert_eq!(mount.table.miss_invalidation(FILE, mount.now), [DIR]);
-    assert!(matches!(mount.table.next_step(DIR, THREAD, mount.now), Some(Step::AwaitChange(_))));
+    assert_eq!(mount.table.note_missed_invalidation(FILE, mount.now), [DIR]);
+    assert!(matches!(mount.table.next_step(DIR, THREAD, mount.now), Some(BarrierStep::AwaitChange(_))));
     mount.table.forget(FILE, 1);
     assert!(!mount.table.attributes.has_missed());
 }

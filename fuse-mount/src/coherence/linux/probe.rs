@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use support::proc;
 use tokio::sync::Semaphore;
 
-use crate::caller::{self, Transfer};
+use crate::caller::{self, DataRequest};
 use crate::coherence::cache::POLL;
-use crate::coherence::kernel::{self, Action, Destination, Failure, Finding, Probe};
-use crate::proxy::{self, Kind};
+use crate::coherence::kernel::{self, Action, AttributeSnapshot, Destination, MountProbe, ProbeError};
+use crate::proxy::{self, CallKind};
 use crate::system::mountinfo::{self, FsId};
 
 /// Limits the concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
@@ -33,7 +33,7 @@ const FILEID_INO64_GEN: i32 = 0x81;
 
 /// The inode and action of a probe, as sent to the proxy.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Call {
+struct ProbeTarget {
     fs: (u32, u32),
     /// The kernel's node ID.
     node: u64,
@@ -44,62 +44,69 @@ struct Call {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Request {
-    Inode(Call),
-    Lookup(Call, Vec<u8>),
-    Buffer(Transfer),
-    Source(Transfer),
+enum ProbeRequest {
+    Inode(ProbeTarget),
+    Lookup(ProbeTarget, Vec<u8>),
+    Buffer(DataRequest),
+    Source(DataRequest),
 }
 
 /// Size, user, group, mode and ctime; or the error number of the probe's request.
-type Outcome = Result<(u64, u32, u32, u16, (i64, u32)), i32>;
+type ProbeResult = Result<(u64, u32, u32, u16, (i64, u32)), i32>;
 
 /// In the proxy: the mount point at which the mount was last found.
-static POINT: Mutex<PathBuf> = Mutex::new(PathBuf::new());
+static MOUNT_POINT: Mutex<PathBuf> = Mutex::new(PathBuf::new());
 
 /// Limits the concurrent probes.
 #[derive(Debug)]
-pub(super) struct Probes(Arc<Semaphore>);
+pub(super) struct ProbeRunner(Arc<Semaphore>);
 
-impl Default for Probes {
+impl Default for ProbeRunner {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(RUNNING_MAX)))
     }
 }
 
-impl Probes {
+impl ProbeRunner {
     /// Runs `probe` in the proxy. `node` is the kernel's node ID of the inode.
-    pub(super) fn run(&self, fs: Option<FsId>, node: u64, probe: Arc<Probe>) -> kernel::Call<Result<Finding, Failure>> {
+    pub(super) fn run(
+        &self,
+        fs: Option<FsId>,
+        node: u64,
+        probe: Arc<MountProbe>,
+    ) -> kernel::KernelCall<Result<AttributeSnapshot, ProbeError>> {
         let permit = Arc::clone(&self.0).acquire_owned();
         Box::pin(async move {
-            let fs = fs.ok_or_else(|| Failure::Unreachable(io::ErrorKind::NotConnected.into()))?;
-            let Probe { ino, generation, requester, action, .. } = *probe;
-            let call = Call { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
+            let fs = fs.ok_or_else(|| ProbeError::Unreachable(io::ErrorKind::NotConnected.into()))?;
+            let MountProbe { ino, generation, requester, action, .. } = *probe;
+            let call = ProbeTarget { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
             let permit = permit.await;
             let relay = tokio::task::spawn_blocking(move || (relay(call, &probe), permit).0);
-            relay.await.map_err(|error| Failure::Unreachable(error.into()))?
+            relay.await.map_err(|error| ProbeError::Unreachable(error.into()))?
         })
     }
 }
 
-fn ask<T: serde::de::DeserializeOwned>(request: &Request, observe: impl FnMut(u32, bool)) -> io::Result<T> {
-    let reply = proxy::call_observed(Kind::Probe, &[&serde_json::to_vec(request)?], observe);
+fn call_proxy<T: serde::de::DeserializeOwned>(request: &ProbeRequest, observe: impl FnMut(u32, bool)) -> io::Result<T> {
+    let reply = proxy::call_observed(CallKind::Probe, &[&serde_json::to_vec(request)?], observe);
     Ok(serde_json::from_slice(&reply.unwrap_or_else(|| Err(io::Error::other("the daemon has no proxy process")))?)?)
 }
 
-fn relay(call: Call, probe: &Probe) -> Result<Finding, Failure> {
+fn relay(call: ProbeTarget, probe: &MountProbe) -> Result<AttributeSnapshot, ProbeError> {
     let observe = |thread, begins| probe.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
-    let outcome: Outcome = ask(&Request::Inode(call), observe).map_err(Failure::Unreachable)?;
-    let (size, uid, gid, mode, (sec, nsec)) = outcome.map_err(|errno| Failure::Request(crate::kernel::Errno(errno)))?;
+    let outcome: ProbeResult = call_proxy(&ProbeRequest::Inode(call), observe).map_err(ProbeError::Unreachable)?;
+    let (size, uid, gid, mode, (sec, nsec)) =
+        outcome.map_err(|errno| ProbeError::Request(crate::kernel::Errno(errno)))?;
     let (owner, ctime) = (Ownership { uid, gid }, Timestamp { sec, nsec });
-    Ok(Finding { size, owner, permissions: u32::from(mode) & 0o7777, ctime })
+    Ok(AttributeSnapshot { size, owner, permissions: u32::from(mode) & 0o7777, ctime })
 }
 
 /// See [`kernel::Kernel::force_lookup`]. Blocks.
-pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<Probe>) -> bool {
-    let Probe { ino, generation, requester, action, .. } = **probe;
-    let call = Call { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
-    let (request, relayed) = (Request::Lookup(call, probe.name.clone().unwrap_or_default().into()), Arc::clone(probe));
+pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<MountProbe>) -> bool {
+    let MountProbe { ino, generation, requester, action, .. } = **probe;
+    let call = ProbeTarget { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
+    let (request, relayed) =
+        (ProbeRequest::Lookup(call, probe.name.clone().unwrap_or_default().into()), Arc::clone(probe));
     let observe = move |thread, begins| {
         if begins {
             relayed.checks.store(0, Ordering::SeqCst);
@@ -107,7 +114,7 @@ pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<Probe>) -> bool {
         relayed.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
     };
     // The lookup can block for long, so it must not occupy a pool thread that an invalidation needs.
-    let Ok(relay) = std::thread::Builder::new().spawn(move || ask(&request, observe).unwrap_or(false)) else {
+    let Ok(relay) = std::thread::Builder::new().spawn(move || call_proxy(&request, observe).unwrap_or(false)) else {
         return false;
     };
     let began = Instant::now();
@@ -124,7 +131,7 @@ pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<Probe>) -> bool {
 }
 
 /// The proxy's side of a forced lookup. Returns whether the lookup has failed with ESTALE, as the daemon intends.
-fn look_up(target: Call, name: &[u8]) -> io::Result<bool> {
+fn look_up(target: ProbeTarget, name: &[u8]) -> io::Result<bool> {
     let mount = open_mount(FsId { major: target.fs.0, minor: target.fs.1 })?;
     // Opening by handle checks the permissions of the mount's root, which the daemon would mistake for the lookup's
     // check.
@@ -135,9 +142,9 @@ fn look_up(target: Call, name: &[u8]) -> io::Result<bool> {
 }
 
 /// Has the proxy find the parts of a READ's buffer that are shared mappings of this mount. Blocks.
-pub(super) fn find_buffer(read: Transfer) -> Vec<Destination> {
+pub(super) fn find_buffer(read: DataRequest) -> Vec<Destination> {
     static WARNING: Once = Once::new();
-    let found: Option<Vec<_>> = ask(&Request::Buffer(read), |_, _| {}).ok().flatten();
+    let found: Option<Vec<_>> = call_proxy(&ProbeRequest::Buffer(read), |_, _| {}).ok().flatten();
     if found.as_ref().is_none_or(|parts| !parts.is_empty()) {
         WARNING.call_once(|| {
             tracing::warn!(
@@ -151,8 +158,8 @@ pub(super) fn find_buffer(read: Transfer) -> Vec<Destination> {
 }
 
 /// Has the proxy copy the data of a WRITE from the caller's buffer. Blocks.
-pub(super) fn copy_buffer(write: Transfer) -> Option<Vec<u8>> {
-    ask(&Request::Source(write), |_, _| {}).ok()?
+pub(super) fn copy_buffer(write: DataRequest) -> Option<Vec<u8>> {
+    call_proxy(&ProbeRequest::Source(write), |_, _| {}).ok()?
 }
 
 /// The proxy's side of a probe, on a thread with its own working directory. Holds no reference to the mount on return.
@@ -161,15 +168,15 @@ pub(super) fn copy_buffer(write: Transfer) -> Option<Vec<u8>> {
 /// The inode cannot be opened.
 pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
     let target = match serde_json::from_slice(request)? {
-        Request::Inode(target) => target,
-        Request::Lookup(target, name) => return Ok(serde_json::to_vec(&look_up(target, &name)?)?),
-        Request::Buffer(read) => return Ok(serde_json::to_vec(&read.destinations())?),
-        Request::Source(write) => return Ok(serde_json::to_vec(&write.source())?),
+        ProbeRequest::Inode(target) => target,
+        ProbeRequest::Lookup(target, name) => return Ok(serde_json::to_vec(&look_up(target, &name)?)?),
+        ProbeRequest::Buffer(read) => return Ok(serde_json::to_vec(&read.destinations())?),
+        ProbeRequest::Source(write) => return Ok(serde_json::to_vec(&write.source())?),
     };
     let fs = FsId { major: target.fs.0, minor: target.fs.1 };
     let by_handle = open_mount(fs).and_then(|mount| open_by_handle(&mount, target));
-    let inode = by_handle.or_else(|error| open_like_requester(fs, target).ok_or(error))?;
-    let outcome: Outcome = act(&inode, target.action)
+    let inode = by_handle.or_else(|error| open_through_requester(fs, target).ok_or(error))?;
+    let outcome: ProbeResult = run_action(&inode, target.action)
         .and_then(|()| stat(&inode, AtFlags::STATX_DONT_SYNC))
         .map(|stat| {
             (stat.stx_size, stat.stx_uid, stat.stx_gid, stat.stx_mode, (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec))
@@ -183,18 +190,18 @@ fn open_mount(fs: FsId) -> io::Result<OwnedFd> {
         let mount = open_path(point).ok()?;
         stat(&mount, AtFlags::STATX_DONT_SYNC).is_ok_and(|stat| fs_of(&stat) == fs).then_some(mount)
     };
-    let last = POINT.lock().clone();
+    let last = MOUNT_POINT.lock().clone();
     if let Some(mount) = open(&last) {
         return Ok(mount);
     }
     let mut mounts = mountinfo::read()?.into_iter().filter(|mount| mount.fs == fs);
     let found = mounts.find_map(|mount| Some((open(&mount.point)?, mount.point)));
     let (mount, point) = found.ok_or_else(|| io::Error::other("the mount is detached or covered"))?;
-    *POINT.lock() = point;
+    *MOUNT_POINT.lock() = point;
     Ok(mount)
 }
 
-fn act(inode: &OwnedFd, action: Action) -> io::Result<()> {
+fn run_action(inode: &OwnedFd, action: Action) -> io::Result<()> {
     match action {
         Action::Nothing => {}
         Action::Refresh => drop(stat(inode, AtFlags::STATX_FORCE_SYNC)?),
@@ -224,7 +231,7 @@ fn open_path(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-fn open_by_handle(mount: &OwnedFd, target: Call) -> io::Result<OwnedFd> {
+fn open_by_handle(mount: &OwnedFd, target: ProbeTarget) -> io::Result<OwnedFd> {
     #[repr(C)]
     struct Handle {
         len_bytes: u32,
@@ -249,7 +256,7 @@ fn open_by_handle(mount: &OwnedFd, target: Call) -> io::Result<OwnedFd> {
 }
 
 /// Finds the inode among the requester's descriptors. This needs neither a visible mount nor `CAP_DAC_READ_SEARCH`.
-fn open_like_requester(fs: FsId, target: Call) -> Option<OwnedFd> {
+fn open_through_requester(fs: FsId, target: ProbeTarget) -> Option<OwnedFd> {
     let is_target = |stat: Statx| fs_of(&stat) == fs && stat.stx_ino == target.ino;
     let links = proc::open_files(target.requester).ok()?.into_iter();
     links

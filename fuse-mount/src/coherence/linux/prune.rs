@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::kernel::{NodeId, Notifier};
+use crate::kernel::{FuseNodeId, Notifier};
 use crate::system::mountinfo::FsId;
-use crate::system::own_mount::Call;
+use crate::system::own_mount::MountCall;
 
 /// Before Linux 6.18 the daemon can only evict all unused inodes, which is costly. It does so at most this often.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ struct Pauses {
 
 impl Pauses {
     /// Whether this inode justifies evicting all unused inodes now.
-    fn are_over(&mut self, number: u64, now: Instant) -> bool {
+    fn try_evict_all(&mut self, number: u64, now: Instant) -> bool {
         if self.last.is_some_and(|last| now < last + PAUSE_MIN) {
             return false;
         }
@@ -51,11 +51,11 @@ impl Pauses {
 impl Pruner {
     /// Asks the kernel to evict `node`. A kernel without the PRUNE notification evicts all unused inodes instead.
     /// Blocks.
-    pub(super) fn prune(&self, notifier: &Notifier, fs: Option<FsId>, node: NodeId) {
+    pub(super) fn prune(&self, notifier: &Notifier, fs: Option<FsId>, node: FuseNodeId) {
         let pruned = match notifier.prune(&[node]) {
             Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
-                let fs = fs.filter(|_| self.0.lock().are_over(node.0, Instant::now()));
-                fs.map_or(Ok(()), |fs| Call::ForgetUnused.on(fs))
+                let fs = fs.filter(|_| self.0.lock().try_evict_all(node.0, Instant::now()));
+                fs.map_or(Ok(()), |fs| MountCall::ForgetUnused.run_on(fs))
             }
             pruned => pruned,
         };
@@ -72,9 +72,9 @@ mod tests {
     #[test]
     fn an_inode_in_use_triggers_evictions_ever_more_rarely() {
         let (mut pauses, start) = (Pauses::default(), Instant::now());
-        let times = (0..3600).filter(|second| pauses.are_over(7, start + Duration::from_secs(*second))).count();
+        let times = (0..3600).filter(|second| pauses.try_evict_all(7, start + Duration::from_secs(*second))).count();
         assert!((8..=14).contains(&times), "{times}");
-        assert!(pauses.are_over(8, start + Duration::from_secs(7200)));
-        assert!(!pauses.are_over(9, start + Duration::from_secs(7200)));
+        assert!(pauses.try_evict_all(8, start + Duration::from_secs(7200)));
+        assert!(!pauses.try_evict_all(9, start + Duration::from_secs(7200)));
     }
 }

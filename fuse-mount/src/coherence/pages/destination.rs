@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Destination;
-use crate::kernel::{NodeId, requester};
+use crate::kernel::{FuseNodeId, requester};
 
 /// Limits the set of undisturbed threads. Further threads count as disturbed.
 const THREADS_MAX: usize = 4096;
@@ -31,9 +31,9 @@ impl Drop for Disturbance<'_> {
 }
 
 /// Counts the reply to an undisturbed READ until it is sent.
-struct Reply(Arc<KernelCache>);
+struct PendingReadReply(Arc<KernelCache>);
 
-impl Drop for Reply {
+impl Drop for PendingReadReply {
     fn drop(&mut self) {
         let reads = &mut self.0.table.lock().pages.direct_reads;
         reads.replies -= 1;
@@ -45,7 +45,7 @@ impl Drop for Reply {
 
 impl KernelCache {
     /// Begins a disturbance. `None` if no mapping can dirty the cached pages of `node`.
-    pub(super) fn disturb(&self, node: NodeId) -> Option<Disturbance<'_>> {
+    pub(super) fn disturb(&self, node: FuseNodeId) -> Option<Disturbance<'_>> {
         let mut table = self.table.lock();
         table.file(node).filter(|file| file.is_writable && file.mappers > 0)?;
         let reads = &mut table.pages.direct_reads;
@@ -60,7 +60,7 @@ impl KernelCache {
     /// the daemon cannot see its thread.
     pub(super) async fn destinations(
         self: &Arc<Self>,
-        node: NodeId,
+        node: FuseNodeId,
         offset: u64,
         len: usize,
     ) -> Option<Vec<Destination>> {
@@ -75,14 +75,14 @@ impl KernelCache {
             is_undisturbed
         };
         if is_undisturbed {
-            requester::keep_until_reply(Box::new(Reply(Arc::clone(self))));
+            requester::keep_until_reply(Box::new(PendingReadReply(Arc::clone(self))));
             return None;
         }
         self.while_serving(kernel.read_destination(thread, node, offset, len)).await
     }
 
     /// Whether a direct READ goes to a mapping whose pages were dropped before this daemon took over.
-    pub(super) async fn has_lost_buffer(&self, node: NodeId, offset: u64, len: usize) -> bool {
+    pub(super) async fn has_lost_buffer(&self, node: FuseNodeId, offset: u64, len: usize) -> bool {
         let is_inherited =
             (1..=self.table.lock().pages.direct_reads.last_inherited).contains(&requester::intent().sequence);
         let Some(kernel) = self.kernel().filter(|_| is_inherited) else { return false };

@@ -4,31 +4,31 @@ use std::ops::Range;
 
 use tokio::sync::oneshot;
 
-use super::ranges::{ALL, Ranges, overlap, pages_of};
-use super::reading::Reading;
-use crate::kernel::NodeId;
+use super::ranges::{ALL, RangeSuperset, overlap, pages_of};
+use super::reading::AdmittedRead;
+use crate::kernel::FuseNodeId;
 
 const FOLIO_MAX_BYTES: u64 = 2 << 20;
 
 /// A READ that waits for the end of a page invalidation, a write-through or a freeze. The kernel has its pages locked.
 #[derive(Debug)]
-pub(super) struct Parked {
+pub(super) struct ParkedRead {
     pub(super) range: Range<u64>,
     pub(super) thread: u32,
-    pub(super) admit: oneshot::Sender<Reading>,
+    pub(super) admit: oneshot::Sender<AdmittedRead>,
 }
 
 /// The pages that READs have filled since the last write-through.
 #[derive(Debug, Default)]
 pub(super) struct Refills {
-    pub(super) ranges: Ranges,
+    pub(super) ranges: RangeSuperset,
     /// The thread that sent all those READs; 0 if there were several.
     pub(super) thread: u32,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct File {
-    pub(super) cached: Ranges,
+pub(crate) struct CachedFile {
+    pub(super) cached: RangeSuperset,
     /// The range that the kernel is invalidating right now. It is not in `cached`.
     pub(super) invalidating: Option<Range<u64>>,
     /// A mapping may dirty the cached pages, so this node holds the glock exclusively.
@@ -42,28 +42,28 @@ pub(crate) struct File {
     /// Background invalidations (`invalidate_tail`) that must end before the kernel learns the file's size.
     pub(super) stale_tails: usize,
     /// The pages of a failed write-through that may be dirty until those invalidations have ended.
-    pub(super) unsaved: Ranges,
+    pub(super) unsaved: RangeSuperset,
     /// The READs that are being served.
     pub(super) reading: Vec<Range<u64>>,
-    pub(super) parked: Vec<Parked>,
+    pub(super) parked: Vec<ParkedRead>,
     /// The live `PageInvalidation`s. New READs are parked while there is one.
-    pub(super) recalls: usize,
+    pub(super) invalidations: usize,
     /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
     pub(super) invalidators: usize,
     pub(super) refills: Refills,
     /// The pages that READs may have brought up to date while the file had a writer.
-    pub(super) filled: Ranges,
+    pub(super) filled: RangeSuperset,
     /// The offset from which the kernel may zero data in cached pages, and the number of tasks that will invalidate
     /// those pages.
     pub(super) zeroable: Option<u64>,
     pub(super) exposures: usize,
     /// The parts of folios that the kernel zeroes when it applies a smaller size.
-    pub(super) cuts: Ranges,
+    pub(super) zeroed_parts: RangeSuperset,
     /// The pages of a write-through that is being executed. No READ of them is admitted.
     pub(super) writing: Option<Range<u64>>,
 }
 
-impl File {
+impl CachedFile {
     pub(crate) const fn has_pages(&self) -> bool {
         !self.cached.is_empty() || self.invalidating.is_some()
     }
@@ -76,11 +76,12 @@ impl File {
         !self.has_pages()
             && self.reading.is_empty()
             && self.parked.is_empty()
-            && self.opens + self.writers + self.stale_tails + self.recalls + self.invalidators + self.exposures == 0
+            && self.opens + self.writers + self.stale_tails + self.invalidations + self.invalidators + self.exposures
+                == 0
     }
 
     /// Asserts the record's invariants after a change.
-    pub(super) fn check(&self, NodeId(inode): NodeId) {
+    pub(super) fn check(&self, FuseNodeId(inode): FuseNodeId) {
         // A demotion to shared keeps read-only pages, and the writer's mapping could then change them without a
         // request.
         invariant!(
@@ -91,7 +92,7 @@ impl File {
     }
 
     pub(super) const fn admits_reads(&self, is_frozen: bool) -> bool {
-        self.recalls == 0 && !(is_frozen && self.mappers > 0)
+        self.invalidations == 0 && !(is_frozen && self.mappers > 0)
     }
 
     /// The part of the folio around `size` that lies beyond it. A folio of several pages is filled by one READ.
@@ -106,20 +107,20 @@ impl File {
     pub(crate) fn note_shrinking(&mut self, size: u64) {
         let rest = self.rest_of_folio(size);
         if self.mappers > 0 && !rest.is_empty() {
-            self.cuts.insert(rest);
+            self.zeroed_parts.insert(rest);
         }
     }
 
     pub(super) fn end_stale_tail(&mut self) {
         self.stale_tails -= 1;
         if self.stale_tails == 0 {
-            self.unsaved = Ranges::default();
+            self.unsaved = RangeSuperset::default();
         }
     }
 
     /// Records that the kernel has evicted the inode.
     pub(crate) fn evict(&mut self) {
-        self.cached = Ranges::default();
+        self.cached = RangeSuperset::default();
         self.is_writable &= self.has_pages();
     }
 
@@ -127,7 +128,7 @@ impl File {
         self.cached.overlaps(range) || self.invalidating.as_ref().is_some_and(|other| overlap(other, range))
     }
 
-    pub(super) fn cache(&mut self, range: Range<u64>) {
+    pub(super) fn note_cached(&mut self, range: Range<u64>) {
         self.cached.insert(range);
         self.is_writable |= self.writers > 0;
     }
@@ -145,7 +146,7 @@ impl File {
 
     /// Selects the next part of `range` to invalidate. Parts with a READ in flight come last, because the kernel waits
     /// for that READ, and the READ may wait for the disk.
-    pub(super) fn begin_invalidation(&mut self, range: &Range<u64>) -> Option<Range<u64>> {
+    pub(super) fn begin_notification(&mut self, range: &Range<u64>) -> Option<Range<u64>> {
         let unrequested = self.cached.within(range).find_map(|part| self.unrequested(part));
         let part = unrequested.or_else(|| self.cached.within(range).next())?;
         self.cached.remove(&part);
@@ -165,7 +166,7 @@ impl File {
     }
 
     /// Ends `begin_notification`. Unless `is_done`, it was abandoned, and the kernel may still have the pages.
-    pub(super) fn end_invalidation(&mut self, is_done: bool) {
+    pub(super) fn end_notification(&mut self, is_done: bool) {
         if let Some(range) = self.invalidating.take().filter(|_| !is_done) {
             self.cached.insert(range);
         }
@@ -178,12 +179,12 @@ mod tests {
 
     #[test]
     fn a_range_counts_as_cached_until_its_invalidation_is_done() {
-        let mut file = File::default();
-        file.cache(0..30);
+        let mut file = CachedFile::default();
+        file.note_cached(0..30);
         for is_done in [false, true] {
-            assert_eq!(file.begin_invalidation(&(5..8)), Some(5..8));
+            assert_eq!(file.begin_notification(&(5..8)), Some(5..8));
             assert!(file.has_cached(&(6..7)));
-            file.end_invalidation(is_done);
+            file.end_notification(is_done);
             assert_eq!(file.has_cached(&(5..8)), !is_done);
         }
         assert!(file.has_cached(&(4..5)) && file.has_cached(&(8..9)));
@@ -191,12 +192,12 @@ mod tests {
 
     #[test]
     fn pages_with_a_read_in_flight_are_invalidated_last() {
-        let mut file = File { reading: vec![10..20, 20..25], ..File::default() };
-        file.cache(0..50);
+        let mut file = CachedFile { reading: vec![10..20, 20..25], ..CachedFile::default() };
+        file.note_cached(0..50);
         for range in [0..10, 25..50, 10..25] {
-            assert_eq!(file.begin_invalidation(&ALL), Some(range));
-            file.end_invalidation(true);
+            assert_eq!(file.begin_notification(&ALL), Some(range));
+            file.end_notification(true);
         }
-        assert_eq!(file.begin_invalidation(&ALL), None);
+        assert_eq!(file.begin_notification(&ALL), None);
     }
 }

@@ -17,9 +17,9 @@
 
 mod destination;
 mod file;
+mod invalidation;
 mod ranges;
 mod reading;
-mod recall;
 mod requests;
 mod state;
 #[cfg(test)]
@@ -34,15 +34,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 
-use super::attributes::Timeout;
+use super::attributes::AttributeTimeout;
 use super::cache::KernelCache;
 use super::probes::unless_killed;
-use super::table::{Inode, Table};
-use crate::kernel::{Errno, NodeId, requester};
-pub(super) use file::File;
+use super::table::{CacheTable, CachedInode};
+use crate::kernel::{Errno, FuseNodeId, requester};
+pub(super) use file::CachedFile;
+pub(super) use invalidation::PageInvalidation;
 pub(crate) use ranges::ALL;
-use ranges::{Ranges, pages_of};
-pub(super) use recall::Recall;
+use ranges::{RangeSuperset, pages_of};
 pub(super) use state::PageState;
 
 /// An invalidation that takes longer is waiting for a parked READ, or writing back many pages. In the second case
@@ -50,42 +50,42 @@ pub(super) use state::PageState;
 const STUCK_AFTER: Duration = Duration::from_millis(2);
 /// The longest time that a GETATTR yields to an invalidation, or a write to READs.
 const YIELD_MAX: Duration = Duration::from_millis(50);
-const COLLECTED_AT_ONCE: usize = 8;
+const WRITEBACK_CONCURRENCY: usize = 8;
 
-impl Table {
-    fn file(&self, node: NodeId) -> Option<&File> {
+impl CacheTable {
+    fn file(&self, node: FuseNodeId) -> Option<&CachedFile> {
         self.inodes.get(&node)?.file.as_deref()
     }
 
     /// Runs `work` on the file's record, which is created if necessary. Its second argument says whether the volume is
     /// frozen.
-    fn with_file<T>(&mut self, node: NodeId, work: impl FnOnce(&mut File, bool) -> T) -> T {
+    fn with_file<T>(&mut self, node: FuseNodeId, work: impl FnOnce(&mut CachedFile, bool) -> T) -> T {
         let is_frozen = self.pages.is_frozen;
         let file = self.track(node).file.get_or_insert_default();
         let result = work(file, is_frozen);
         file.is_writable &= file.has_pages();
         file.check(node);
-        self.tidy(node);
+        self.drop_unused(node);
         result
     }
 }
 
 impl KernelCache {
-    fn with<T>(&self, node: NodeId, work: impl FnOnce(&mut File) -> T) -> T {
+    fn with_file<T>(&self, node: FuseNodeId, work: impl FnOnce(&mut CachedFile) -> T) -> T {
         self.table.lock().with_file(node, |file, _| work(file))
     }
 
     /// Changes the file's record, and wakes the tasks that may wait for that.
-    fn update_file(&self, node: NodeId, change: impl FnOnce(&mut File)) {
-        self.with(node, change);
+    fn update_file(&self, node: FuseNodeId, change: impl FnOnce(&mut CachedFile)) {
+        self.with_file(node, change);
         self.changed.notify_waiters();
     }
 
-    fn holds(&self, node: NodeId, condition: impl FnOnce(&File) -> bool) -> bool {
+    fn file_matches(&self, node: FuseNodeId, condition: impl FnOnce(&CachedFile) -> bool) -> bool {
         self.table.lock().file(node).is_some_and(condition)
     }
 
-    async fn wait_until(&self, condition: impl Fn(&Table) -> bool) {
+    async fn wait_until(&self, condition: impl Fn(&CacheTable) -> bool) {
         loop {
             let changed = self.changed.notified();
             if condition(&self.table.lock()) {
@@ -95,86 +95,88 @@ impl KernelCache {
         }
     }
 
-    async fn wait_while(&self, node: NodeId, condition: impl Fn(&File) -> bool) {
+    async fn wait_while(&self, node: FuseNodeId, condition: impl Fn(&CachedFile) -> bool) {
         self.wait_until(|table| !table.file(node).is_some_and(&condition)).await;
     }
 
     /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`KernelCache::thaw`].
     pub(crate) async fn freeze(self: &Arc<Self>) {
         self.table.lock().pages.is_frozen = true;
-        let may_write = |inode: &Inode| inode.file.as_ref().is_some_and(|file| file.opens > 0 || file.is_writable);
+        let may_write =
+            |inode: &CachedInode| inode.file.as_ref().is_some_and(|file| file.opens > 0 || file.is_writable);
         let nodes = self.table.lock().select(may_write);
-        let recalls: Vec<Recall> = nodes.into_iter().map(|node| self.recall(node, ALL, true)).collect();
-        join_all(recalls.iter().map(Recall::invalidate_after_reads)).await;
+        let invalidations: Vec<PageInvalidation> =
+            nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, true)).collect();
+        join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
     }
 
     pub(crate) fn thaw(&self) {
         self.table.lock().pages.is_frozen = false;
         let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| !file.parked.is_empty()));
         // Dropping a parked READ's sender makes it try again.
-        nodes.into_iter().for_each(|node| drop(self.with(node, |file| std::mem::take(&mut file.parked))));
+        nodes.into_iter().for_each(|node| drop(self.with_file(node, |file| std::mem::take(&mut file.parked))));
     }
 
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
-    pub(crate) fn cache_pages(&self, node: NodeId, range: Range<u64>) {
-        self.with(node, |file| file.cache(range));
+    pub(crate) fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
+        self.with_file(node, |file| file.note_cached(range));
     }
 
     /// Whether the kernel may have a page of `range`.
-    pub(crate) fn has_cached(&self, node: NodeId, range: &Range<u64>) -> bool {
-        self.holds(node, |file| file.has_cached(range))
+    pub(crate) fn has_cached(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
+        self.file_matches(node, |file| file.has_cached(range))
     }
 
-    pub(super) fn is_open(&self, node: NodeId) -> bool {
+    pub(super) fn is_open(&self, node: FuseNodeId) -> bool {
         self.table.lock().inodes.get(&node).is_some_and(|inode| inode.is_open())
     }
 
-    pub(super) fn has_writers(&self, node: NodeId) -> bool {
-        self.holds(node, |file| file.writers > 0)
+    pub(super) fn has_writers(&self, node: FuseNodeId) -> bool {
+        self.file_matches(node, |file| file.writers > 0)
     }
 
     /// Records that the kernel is writing back a mapping.
-    fn note_writeback(&self, node: NodeId) {
-        self.with(node, |file| file.has_writeback = true);
+    fn note_writeback(&self, node: FuseNodeId) {
+        self.with_file(node, |file| file.has_writeback = true);
         drop(self.disturb(node));
     }
 
-    fn has_writeback(&self, node: NodeId) -> bool {
-        self.holds(node, |file| file.has_writeback)
+    fn has_writeback(&self, node: FuseNodeId) -> bool {
+        self.file_matches(node, |file| file.has_writeback)
     }
 
     /// Has the kernel write back the pages of `range` that a mapping may have dirtied, so that a direct read sees them.
-    async fn collect_stores(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
-        if self.holds(node, |file| file.is_writable && file.mappers > 0 && file.has_cached(range)) {
-            let mut recall = self.recall(node, pages_of(range), true);
-            recall.passes_inode_lock = true;
-            recall.invalidate().await;
+    async fn write_back_mappings(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
+        if self.file_matches(node, |file| file.is_writable && file.mappers > 0 && file.has_cached(range)) {
+            let mut invalidation = self.begin_invalidation(node, pages_of(range), true);
+            invalidation.passes_inode_lock = true;
+            invalidation.invalidate().await;
         }
     }
 
     /// As `write_back_mappings`, for all files.
-    pub(crate) async fn collect_all_stores(self: &Arc<Self>) {
+    pub(crate) async fn write_back_all_mappings(self: &Arc<Self>) {
         let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0));
-        let collect = |node| self.collect_stores(node, &ALL);
-        futures_util::stream::iter(nodes).for_each_concurrent(COLLECTED_AT_ONCE, collect).await;
+        let write_back = |node| self.write_back_mappings(node, &ALL);
+        futures_util::stream::iter(nodes).for_each_concurrent(WRITEBACK_CONCURRENCY, write_back).await;
     }
 
     /// Counts a new open file description, and ends a long timeout of the file's attributes.
-    pub(super) fn open(&self, node: NodeId) {
+    pub(super) fn open(&self, node: FuseNodeId) {
         let mut table = self.table.lock();
         table.with_file(node, |file, _| file.opens += 1);
-        table.track(node).held.iter_mut().for_each(|held| held.size.returned(requester::thread()));
+        table.track(node).attributes.iter_mut().for_each(|cached| cached.size.note_new_call(requester::thread()));
         let is_retained = table.note_open(node) && !mutant!(RetainOpenFile);
         drop(table);
         if is_retained && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
-            self.table.lock().timeout(node).into_iter().for_each(Timeout::end_retention);
+            self.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::end_retention);
         }
     }
 
     /// Counts that file description as a writer, after invalidating read-only pages. On return, READs take the glock
     /// exclusively.
-    pub(super) async fn add_writer(self: &Arc<Self>, node: NodeId, can_map: bool) {
-        let add = |file: &mut File, is_frozen: bool| {
+    pub(super) async fn add_writer(self: &Arc<Self>, node: FuseNodeId, can_map: bool) {
+        let add = |file: &mut CachedFile, is_frozen: bool| {
             let may_keep_pages = file.is_writable && !(can_map && is_frozen) || mutant!(KeepReadOnlyPages);
             let is_ready = (may_keep_pages || !file.has_pages()) && (file.writers > 0 || file.reading.is_empty());
             file.writers += usize::from(is_ready);
@@ -183,111 +185,116 @@ impl KernelCache {
         };
         let add = || self.table.lock().with_file(node, add);
         if !add() {
-            let recall = self.exclude(node, ALL).await;
+            let invalidation = self.exclude(node, ALL).await;
             while !add() {
-                recall.invalidate_after_reads().await;
+                invalidation.invalidate_after_reads().await;
             }
         }
     }
 
-    pub(super) fn close(&self, node: NodeId, is_writer: bool, can_map: bool) {
+    pub(super) fn close(&self, node: FuseNodeId, is_writer: bool, can_map: bool) {
         let mut table = self.table.lock();
         table.with_file(node, |file, _| {
             file.opens = file.opens.saturating_sub(1);
             file.writers = file.writers.saturating_sub(usize::from(is_writer));
             file.mappers = file.mappers.saturating_sub(usize::from(can_map));
             if file.mappers == 0 {
-                file.cuts = Ranges::default();
+                file.zeroed_parts = RangeSuperset::default();
             }
         });
         if table.with_file(node, |file, _| file.mappers == 0) {
             table.pages.direct_reads.exposed.remove(&node);
         }
         if let Some(inode) = table.inodes.get_mut(&node).filter(|inode| !inode.is_open()) {
-            inode.held.iter_mut().for_each(|held| held.size.closed());
+            inode.attributes.iter_mut().for_each(|cached| cached.size.note_last_close());
         }
     }
 
     /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
-    async fn exclude(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Recall {
-        let recall = self.recall(node, pages_of(&range), false);
-        recall.invalidate_after_reads().await;
-        recall
+    async fn exclude(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) -> PageInvalidation {
+        let invalidation = self.begin_invalidation(node, pages_of(&range), false);
+        invalidation.invalidate_after_reads().await;
+        invalidation
     }
 
     /// Invalidates the file's *stale tail*, from `offset` on, in the background. Until that ends,
     /// [`KernelCache::await_tail`] keeps the kernel from refreshing the file's attributes.
-    pub(super) fn invalidate_tail(self: &Arc<Self>, node: NodeId, offset: u64) {
-        self.begin_tail(node, offset, false);
+    pub(super) fn invalidate_tail(self: &Arc<Self>, node: FuseNodeId, offset: u64) {
+        self.spawn_tail_invalidation(node, offset, false);
     }
 
-    fn begin_tail(self: &Arc<Self>, node: NodeId, offset: u64, passes_inode_lock: bool) {
-        self.with(node, |file| file.stale_tails += 1);
+    fn spawn_tail_invalidation(self: &Arc<Self>, node: FuseNodeId, offset: u64, passes_inode_lock: bool) {
+        self.with_file(node, |file| file.stale_tails += 1);
         let cache = Arc::clone(self);
         self.clock.spawn(async move {
-            let mut recall = cache.recall(node, pages_of(&(offset..ALL.end)), false);
-            recall.passes_inode_lock = passes_inode_lock;
-            recall.invalidate_after_reads().await;
-            drop(recall);
-            cache.update_file(node, File::end_stale_tail);
+            let mut invalidation = cache.begin_invalidation(node, pages_of(&(offset..ALL.end)), false);
+            invalidation.passes_inode_lock = passes_inode_lock;
+            invalidation.invalidate_after_reads().await;
+            drop(invalidation);
+            cache.update_file(node, CachedFile::end_stale_tail);
         });
     }
 
     /// Invalidates the last page after a truncation to `size`. The kernel does not truncate its pages if its outdated
     /// `i_size` already equals `size`, so that page would keep the data that a peer had appended. If the page is dirty,
     /// its invalidation ends only after the reply.
-    async fn drop_cut_page(self: &Arc<Self>, node: NodeId, size: u64) {
+    async fn drop_truncated_page(self: &Arc<Self>, node: FuseNodeId, size: u64) {
         let page = pages_of(&(size..size));
-        if self.note_cut(node, size) && !page.is_empty() && self.has_cached(node, &page) {
-            self.begin_tail(node, size, true);
+        if self.note_truncation(node, size) && !page.is_empty() && self.has_cached(node, &page) {
+            self.spawn_tail_invalidation(node, size, true);
             self.clock.timeout(YIELD_MAX, self.await_tail(node)).await;
         }
     }
 
-    fn has_stale_tail(&self, node: NodeId) -> bool {
-        self.holds(node, |file| file.stale_tails > 0)
+    fn has_stale_tail(&self, node: FuseNodeId) -> bool {
+        self.file_matches(node, |file| file.stale_tails > 0)
     }
 
     /// Waits for [`KernelCache::invalidate_tail`].
     ///
     /// # Errors
     /// The requester was killed.
-    pub(super) async fn await_tail(&self, node: NodeId) -> Result<(), Errno> {
+    pub(super) async fn await_tail(&self, node: FuseNodeId) -> Result<(), Errno> {
         unless_killed(self.wait_while(node, |file| file.stale_tails > 0).map(Ok)).await
     }
 
     /// Delays a GETATTR while pages are being invalidated. Otherwise cached readers could refill them indefinitely.
-    pub(super) async fn yield_to_invalidation(&self, node: NodeId) {
-        let is_invalidating = |file: &File| file.invalidators > 0;
-        if self.holds(node, is_invalidating) {
+    pub(super) async fn yield_to_invalidation(&self, node: FuseNodeId) {
+        let is_invalidating = |file: &CachedFile| file.invalidators > 0;
+        if self.file_matches(node, is_invalidating) {
             self.clock.timeout(YIELD_MAX, self.wait_while(node, is_invalidating)).await;
         }
     }
 
     /// Delays a write while READs are parked. Otherwise overlapping asynchronous writes could park them indefinitely.
-    async fn yield_to_reads(&self, node: NodeId) {
-        let has_parked = |file: &File| !file.parked.is_empty();
-        if self.holds(node, has_parked) {
+    async fn yield_to_reads(&self, node: FuseNodeId) {
+        let has_parked = |file: &CachedFile| !file.parked.is_empty();
+        if self.file_matches(node, has_parked) {
             self.clock.timeout(YIELD_MAX, self.wait_while(node, has_parked)).await;
         }
     }
 
     /// Begins to invalidate `range`, or only writable pages if `keeps_readable`. New READs are parked from now on.
-    pub(super) fn recall(self: &Arc<Self>, node: NodeId, range: Range<u64>, keeps_readable: bool) -> Recall {
-        self.with(node, |file| file.recalls += 1);
-        Recall { cache: Arc::clone(self), node, range, keeps_readable, passes_inode_lock: false }
+    pub(super) fn begin_invalidation(
+        self: &Arc<Self>,
+        node: FuseNodeId,
+        range: Range<u64>,
+        keeps_readable: bool,
+    ) -> PageInvalidation {
+        self.with_file(node, |file| file.invalidations += 1);
+        PageInvalidation { cache: Arc::clone(self), node, range, keeps_readable, passes_inode_lock: false }
     }
 
     /// Begins to invalidate the pages of each open file, because this node has no lease. OPEN waits for the lease.
-    pub(crate) fn recall_open_files(self: &Arc<Self>) -> Vec<Recall> {
-        let nodes = self.table.lock().select(Inode::is_open);
-        nodes.into_iter().map(|node| self.recall(node, ALL, false)).collect()
+    pub(crate) fn begin_invalidating_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
+        let nodes = self.table.lock().select(CachedInode::is_open);
+        nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, false)).collect()
     }
 
     /// Writes back and invalidates the pages of all open files. They stay uncached until the result is dropped.
-    pub(crate) async fn recall_pages(self: &Arc<Self>) -> Vec<Recall> {
-        let recalls = self.recall_open_files();
-        join_all(recalls.iter().map(Recall::invalidate_after_reads)).await;
-        recalls
+    pub(crate) async fn invalidate_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
+        let invalidations = self.begin_invalidating_open_files();
+        join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
+        invalidations
     }
 }

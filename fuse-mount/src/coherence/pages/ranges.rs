@@ -19,9 +19,9 @@ pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
 
 /// A set of byte ranges that may also cover bytes that were never inserted.
 #[derive(Debug, Default)]
-pub(super) struct Ranges(Vec<Range<u64>>);
+pub(super) struct RangeSuperset(Vec<Range<u64>>);
 
-impl Ranges {
+impl RangeSuperset {
     pub(super) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn ranges_stay_a_bounded_superset() {
-        let mut ranges = Ranges::default();
+        let mut ranges = RangeSuperset::default();
         [0..10, 20..30, 10..20, 50..60].into_iter().for_each(|range| ranges.insert(range));
         assert_eq!(ranges.0, [0..30, 50..60]);
         (0..2000).for_each(|number| ranges.insert(number * 10..number * 10 + 1));

@@ -7,22 +7,22 @@ use std::sync::Arc;
 use fs_core::interrupt;
 use tokio::sync::oneshot;
 
-use super::file::{File, Parked};
+use super::file::{CachedFile, ParkedRead};
 use super::ranges::overlap;
 use crate::coherence::cache::KernelCache;
-use crate::kernel::{Errno, NodeId, requester};
+use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// A READ for the page cache that is being served.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct AdmittedRead {
     pub(super) cache: Arc<KernelCache>,
-    pub(super) node: NodeId,
+    pub(super) node: FuseNodeId,
     pub(super) range: Range<u64>,
     /// A mapping may dirty the pages.
     pub(super) is_writable: bool,
 }
 
-impl Drop for Reading {
+impl Drop for AdmittedRead {
     fn drop(&mut self) {
         self.cache.update_file(self.node, |file| {
             if let Some(index) = file.reading.iter().position(|range| *range == self.range) {
@@ -37,9 +37,15 @@ impl Drop for Reading {
 }
 
 impl KernelCache {
-    pub(super) fn admit(self: &Arc<Self>, node: NodeId, file: &mut File, range: Range<u64>, thread: u32) -> Reading {
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        node: FuseNodeId,
+        file: &mut CachedFile,
+        range: Range<u64>,
+        thread: u32,
+    ) -> AdmittedRead {
         file.admit(range.clone(), thread);
-        Reading { cache: Arc::clone(self), node, range, is_writable: file.writers > 0 }
+        AdmittedRead { cache: Arc::clone(self), node, range, is_writable: file.writers > 0 }
     }
 
     /// Returns when a READ for the page cache may be served.
@@ -47,8 +53,12 @@ impl KernelCache {
     /// # Errors
     /// `EINTR` if the requester was killed, or if the reply could overwrite [stores to a
     /// mapping](KernelCache::save_stores).
-    pub(super) async fn begin_read(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Result<Reading, Errno> {
-        if self.holds(node, |file| file.unsaved.overlaps(&range)) {
+    pub(super) async fn begin_read(
+        self: &Arc<Self>,
+        node: FuseNodeId,
+        range: Range<u64>,
+    ) -> Result<AdmittedRead, Errno> {
+        if self.file_matches(node, |file| file.unsaved.overlaps(&range)) {
             return Err(Errno::INTR);
         }
         let thread = requester::thread();
@@ -61,7 +71,7 @@ impl KernelCache {
                     return Ok(self.admit(node, file, range.clone(), thread));
                 }
                 let (admit, admitted) = oneshot::channel();
-                file.parked.push(Parked { range: range.clone(), thread, admit });
+                file.parked.push(ParkedRead { range: range.clone(), thread, admit });
                 Err(admitted)
             });
             let admitted = match admitted {
@@ -71,25 +81,25 @@ impl KernelCache {
             tokio::select! {
                 biased;
                 admitted = admitted => if let Ok(reading) = admitted { return Ok(reading) },
-                () = interrupt::came() => return Err(Errno::INTR),
+                () = interrupt::wait_for_interrupt() => return Err(Errno::INTR),
             }
         }
     }
 
     /// Admits the parked READs that overlap `range`, except those of pages that a write-through is writing.
-    pub(super) fn admit_parked(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
-        let mut of_killed = Vec::new();
-        self.with(node, |file| {
+    pub(super) fn admit_parked(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
+        let mut undelivered = Vec::new();
+        self.with_file(node, |file| {
             for parked in std::mem::take(&mut file.parked) {
                 let is_written = file.writing.as_ref().is_some_and(|writing| overlap(writing, &parked.range));
                 if overlap(&parked.range, range) && !is_written {
-                    of_killed.extend(parked.admit.send(self.admit(node, file, parked.range, parked.thread)).err());
+                    undelivered.extend(parked.admit.send(self.admit(node, file, parked.range, parked.thread)).err());
                 } else {
                     file.parked.push(parked);
                 }
             }
         });
         // Dropping an `AdmittedRead` locks the table, so it must happen outside the closure.
-        drop(of_killed);
+        drop(undelivered);
     }
 }

@@ -11,14 +11,14 @@ use fs_core::attr::{Caller, WriteFlags};
 use fs_core::fs::ReadData;
 use fs_core::ops::data::ReadKind;
 
+use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
-use super::recall::Recall;
-use crate::coherence::attributes::{Effect, Updating};
-use crate::coherence::cache::{KernelCache, Mode};
-use crate::coherence::generations::Mappings;
+use crate::coherence::attributes::{SizeEffect, UpdateGuard};
+use crate::coherence::cache::{CacheMode, KernelCache};
+use crate::coherence::generations::MmapSupport;
 use crate::coherence::kernel::Destination;
-use crate::coherence::{Coherence, Policy};
-use crate::kernel::{Errno, NodeId, Process, Reader, requester};
+use crate::coherence::{CachePolicy, Coherence};
+use crate::kernel::{Errno, FuseNodeId, Process, Reader, requester};
 
 fn unless_direct(kind: ReadKind) -> ReadKind {
     if requester::intent().is_direct { ReadKind::Direct } else { kind }
@@ -27,10 +27,10 @@ fn unless_direct(kind: ReadKind) -> ReadKind {
 /// A change of a file's content that bypasses the page cache. Drop it just before the reply.
 pub(crate) struct Overwrite<'a> {
     coherence: &'a Coherence,
-    node: NodeId,
+    node: FuseNodeId,
     privileges_dropped: u64,
-    recall: Option<Recall>,
-    updating: Option<Updating<'a>>,
+    invalidation: Option<PageInvalidation>,
+    update: Option<UpdateGuard<'a>>,
 }
 
 impl Drop for Overwrite<'_> {
@@ -46,7 +46,7 @@ impl Drop for Overwrite<'_> {
 impl Coherence {
     /// Waits for the background invalidation of the file's stale tail. Await this before a reply that carries a file's
     /// size, except in the request that set the size: the kernel holds back writeback during that one.
-    pub(crate) async fn await_tail(&self, node: NodeId) -> Result<(), Errno> {
+    pub(crate) async fn await_tail(&self, node: FuseNodeId) -> Result<(), Errno> {
         match self.shared() {
             Some(cache) => cache.await_tail(node).await,
             None => Ok(()),
@@ -54,9 +54,9 @@ impl Coherence {
     }
 
     /// Await this between a truncation and its reply.
-    pub(crate) async fn truncated(&self, node: NodeId, size: u64) {
+    pub(crate) async fn after_truncation(&self, node: FuseNodeId, size: u64) {
         if let Some(cache) = self.shared() {
-            cache.drop_cut_page(node, size).await;
+            cache.drop_truncated_page(node, size).await;
         }
     }
 
@@ -69,15 +69,15 @@ impl Coherence {
         if reader == Reader::Process {
             return self.read_directly(cache, ino, range, len).await;
         }
-        let reading = cache.begin_read(NodeId(ino.get()), range).await?;
+        let reading = cache.begin_read(FuseNodeId(ino.get()), range).await?;
         let data = self.fs.read_pages(ino, offset, len, reading.is_writable).await?;
         let end = offset.saturating_add(data.len() as u64);
-        cache.note_read(NodeId(ino.get()), end);
+        cache.note_read(FuseNodeId(ino.get()), end);
         if (data.len() as u64) < u64::from(len) {
             cache.short_read(&self.fs, ino, end).await?;
         }
         if reading.is_writable {
-            cache.writable_read(&self.fs, ino, (offset, &data), self.may_write_through()).await?;
+            cache.prepare_writable_read(&self.fs, ino, (offset, &data), self.may_write_through()).await?;
         }
         Ok(data)
     }
@@ -89,11 +89,12 @@ impl Coherence {
         range: Range<u64>,
         len: u32,
     ) -> Result<ReadData, Errno> {
-        let node = NodeId(ino.get());
+        let node = FuseNodeId(ino.get());
         // A kernel that can map a direct open writes the range back itself.
-        if cache.kernel().is_some_and(|it| Mappings::of(it.protocol()) != Mappings::Direct) && !mutant!(ReadPastStores)
+        if cache.kernel().is_some_and(|it| MmapSupport::of(it.protocol()) != MmapSupport::Direct)
+            && !mutant!(ReadPastStores)
         {
-            cache.collect_stores(node, &range).await;
+            cache.write_back_mappings(node, &range).await;
         }
         let data = self.fs.read_as(ino, range.start, len, unless_direct(ReadKind::Uncached)).await?;
         // The mapped file may have lost changes or be stale. Only a new page fault detects that, so the caller must
@@ -108,7 +109,8 @@ impl Coherence {
                 continue;
             };
             self.fs.until_thawed().await;
-            let _recall = cache.exclude(NodeId(ino.get()), offset..offset.saturating_add(part.len() as u64)).await;
+            let _invalidation =
+                cache.exclude(FuseNodeId(ino.get()), offset..offset.saturating_add(part.len() as u64)).await;
             // The ledger has no record of this change, so a crash must not lose it.
             self.fs.write_back(ino, offset, part.to_vec(), WriteFlags { sync: true, ..WriteFlags::default() }).await?;
         }
@@ -117,46 +119,51 @@ impl Coherence {
     }
 
     /// Has the kernel write back all dirty mappings, and waits for that. sync(2) may only have started the writeback.
-    pub(crate) async fn collect_all_stores(&self) {
+    pub(crate) async fn write_back_all_mappings(&self) {
         match (&self.policy, self.kernel.get()) {
-            (Policy::Shared(cache), _) => cache.collect_all_stores().await,
-            (Policy::Unshared(unshared), Some(kernel)) => unshared.collect_all_stores(&**kernel).await,
-            (Policy::Unshared(_), None) => {}
+            (CachePolicy::Shared(cache), _) => cache.write_back_all_mappings().await,
+            (CachePolicy::Unshared(unshared), Some(kernel)) => unshared.write_back_all_mappings(&**kernel).await,
+            (CachePolicy::Unshared(_), None) => {}
         }
     }
 
     /// Whether a mapping has changed the file. msync(2) arrives as fdatasync(2), and must make the new mtime durable.
-    pub(crate) fn has_writeback(&self, node: NodeId) -> bool {
+    pub(crate) fn has_writeback(&self, node: FuseNodeId) -> bool {
         match &self.policy {
-            Policy::Unshared(unshared) => unshared.written_back.lock().contains(&node),
-            Policy::Shared(cache) => cache.has_writeback(node) && !mutant!(LoseMappedMtime),
+            CachePolicy::Unshared(unshared) => unshared.written_back.lock().contains(&node),
+            CachePolicy::Shared(cache) => cache.has_writeback(node) && !mutant!(LoseMappedMtime),
         }
     }
 
     /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
-    pub(crate) async fn exclude_pages(&self, node: NodeId, range: Range<u64>) -> Option<Recall> {
+    pub(crate) async fn exclude_pages(&self, node: FuseNodeId, range: Range<u64>) -> Option<PageInvalidation> {
         let cache = self.shared().filter(|_| !mutant!(KeepOverwrittenPages))?;
         Some(cache.exclude(node, range).await)
     }
 
     /// Begins a request that may extend the file to `end`, and that changes `excluded` without going through the page
     /// cache.
-    pub(crate) async fn overwrite(&self, node: NodeId, end: u64, excluded: Option<Range<u64>>) -> Overwrite<'_> {
-        let mut updating = None;
+    pub(crate) async fn begin_overwrite(
+        &self,
+        node: FuseNodeId,
+        end: u64,
+        excluded: Option<Range<u64>>,
+    ) -> Overwrite<'_> {
+        let mut update = None;
         if let Some(cache) = self.shared() {
             cache.yield_to_barrier(node).await;
-            updating = Some(cache.update(node, Effect::AtLeast(end)));
+            update = Some(cache.begin_update(node, SizeEffect::AtLeast(end)));
         }
-        let mut recall = None;
+        let mut invalidation = None;
         if let Some(range) = excluded {
             // An invalidation that began now would park the file's READs until the thaw.
             self.fs.until_thawed().await;
             if let Some(cache) = self.shared() {
                 cache.yield_to_reads(node).await;
             }
-            recall = self.exclude_pages(node, range).await;
+            invalidation = self.exclude_pages(node, range).await;
         }
-        Overwrite { coherence: self, node, privileges_dropped: self.fs.privileges_dropped(), recall, updating }
+        Overwrite { coherence: self, node, privileges_dropped: self.fs.privileges_dropped(), invalidation, update }
     }
 
     /// Serves WRITE.
@@ -169,7 +176,7 @@ impl Coherence {
     ) -> Result<u32, Errno> {
         // Without peers the kernel knows the end of the file, and may send the parts of one append concurrently.
         let flags = WriteFlags { append: flags.append && self.mode.is_shared(), ..flags };
-        let (node, end) = (NodeId(ino.get()), offset.saturating_add(data.len() as u64));
+        let (node, end) = (FuseNodeId(ino.get()), offset.saturating_add(data.len() as u64));
         if flags.from_cache {
             return self.write_back(ino, offset..end, data, flags).await;
         }
@@ -177,7 +184,7 @@ impl Coherence {
         let flags = WriteFlags { sync: flags.sync && !is_data_sync, ..flags };
         let cached = self.shared().filter(|_| requester::intent().is_write_through);
         let excluded = cached.is_none().then_some(if flags.append { ALL } else { offset..end });
-        let mut overwrite = self.overwrite(node, end, excluded).await;
+        let mut guard = self.begin_overwrite(node, end, excluded).await;
         let written = match cached {
             Some(cache) if !mutant!(LoseWrittenPages) => {
                 self.write_through(cache, ino, (offset, data), flags, process.caller).await
@@ -194,24 +201,26 @@ impl Coherence {
             cache.discard_unwritten(node, &unwritten);
         }
         // An asynchronous write holds no inode lock, so a write-through may have cached the range again.
-        if let Some(recall) = &overwrite.recall {
-            recall.invalidate_after_reads().await;
+        if let Some(invalidation) = &guard.invalidation {
+            invalidation.invalidate_after_reads().await;
         }
         match (&written, &self.policy, self.kernel.get()) {
             // The kernel counts from the offset that it sent, also for an append.
             (Ok(len), ..) if offset.saturating_add((*len).into()) == end => {
-                overwrite.updating.take().into_iter().for_each(|updating| updating.succeeded(Effect::AtLeast(end)));
+                guard.update.take().into_iter().for_each(|update| update.succeeded(SizeEffect::AtLeast(end)));
             }
             // The kernel turns a short asynchronous write into EIO.
             _ if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),
-            (Err(_), Policy::Unshared(unshared), Some(kernel)) => unshared.write_failed(&**kernel, node, offset..end),
+            (Err(_), CachePolicy::Unshared(unshared), Some(kernel)) => {
+                unshared.write_failed(&**kernel, node, offset..end)
+            }
             _ => {}
         }
         written
     }
 
     /// Drops the pages of a write-through that is about to fail without having been executed.
-    pub(crate) fn write_refused(&self, node: NodeId, range: &Range<u64>) {
+    pub(crate) fn on_write_refused(&self, node: FuseNodeId, range: &Range<u64>) {
         if let Some(cache) = self.shared() {
             cache.discard_unwritten(node, range);
         }
@@ -225,20 +234,20 @@ impl Coherence {
         flags: WriteFlags,
         caller: Caller,
     ) -> Result<u32, Errno> {
-        let node = NodeId(ino.get());
+        let node = FuseNodeId(ino.get());
         let beyond_size = cache.cached_beyond_size(node, &(offset..offset.saturating_add(data.len() as u64))).await?;
-        let mut through = cache.begin_write_through(node, offset, &data, beyond_size.as_ref()).await;
+        let mut write = cache.begin_write_through(node, offset, &data, beyond_size.as_ref()).await;
         let was_zeroed = cache.restore_zeroed(node, offset, &mut data, beyond_size, flags.append).await?;
         // If O_APPEND was set after the open, the kernel's `i_size` may be outdated.
         if flags.append || was_zeroed {
-            through.doubt();
+            write.mark_suspect();
         }
         Ok(self.fs.write_through(ino, offset, data, flags, caller).await?)
     }
 
     fn may_write_through(&self) -> bool {
-        let mappings = self.kernel.get().map(|kernel| Mappings::of(kernel.protocol()));
-        self.caches_read_write && self.mode == Mode::Cached || mappings == Some(Mappings::WriteThrough)
+        let mappings = self.kernel.get().map(|kernel| MmapSupport::of(kernel.protocol()));
+        self.caches_read_write && self.mode == CacheMode::Cached || mappings == Some(MmapSupport::WriteThrough)
     }
 
     /// Serves the writeback of a mapping.
@@ -249,10 +258,10 @@ impl Coherence {
         mut data: Vec<u8>,
         flags: WriteFlags,
     ) -> Result<u32, Errno> {
-        let node = NodeId(ino.get());
+        let node = FuseNodeId(ino.get());
         let cache = match &self.policy {
-            Policy::Shared(cache) => cache,
-            Policy::Unshared(unshared) => {
+            CachePolicy::Shared(cache) => cache,
+            CachePolicy::Unshared(unshared) => {
                 unshared.written_back.lock().insert(node);
                 return Ok(self.fs.write_back(ino, range.start, data, flags).await?.len);
             }

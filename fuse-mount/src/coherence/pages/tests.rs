@@ -6,18 +6,18 @@ use std::pin::pin;
 use futures_util::poll;
 
 use super::*;
-use crate::coherence::{Linux, Mode, Uptime};
+use crate::coherence::{CacheMode, Linux, Uptime};
 use crate::kernel::Notifier;
 
 const PAGE: u64 = 1 << 16;
-const FILE: NodeId = NodeId(7);
+const FILE: FuseNodeId = FuseNodeId(7);
 
 fn pages() -> Arc<KernelCache> {
     Arc::new(KernelCache::new(Arc::new(Uptime(tokio::runtime::Handle::current(), std::time::Instant::now()))))
 }
 
 fn connect_to(cache: &KernelCache, kernel: std::io::PipeWriter) {
-    cache.connect(Arc::new(Linux::new(Notifier::over(kernel.into()), Arc::default())), 2, Mode::Cached);
+    cache.connect(Arc::new(Linux::new(Notifier::from_fd(kernel.into()), Arc::default())), 2, CacheMode::Cached);
 }
 
 /// Connects a kernel whose notifications succeed at once, and can be read from the result.
@@ -51,7 +51,7 @@ fn blocked() -> (Arc<KernelCache>, PipeReader) {
 }
 
 #[tokio::test]
-async fn a_hand_over_ends_the_wait_for_the_kernel() {
+async fn a_daemon_handover_ends_the_wait_for_the_kernel() {
     let (pages, _reader) = blocked();
     let mut excluded = pin!(pages.exclude(FILE, ALL));
     assert!(poll!(&mut excluded).is_pending());
@@ -62,25 +62,25 @@ async fn a_hand_over_ends_the_wait_for_the_kernel() {
 #[tokio::test]
 async fn a_cancelled_invalidation_leaves_the_pages_to_the_next_one() {
     let (pages, reader) = blocked();
-    let recall = pages.recall(FILE, ALL, false);
-    assert!(poll!(pin!(recall.invalidate())).is_pending());
-    assert!(!recall.is_complete());
+    let invalidation = pages.begin_invalidation(FILE, ALL, false);
+    assert!(poll!(pin!(invalidation.invalidate())).is_pending());
+    assert!(!invalidation.is_complete());
     drop(reader);
-    recall.invalidate().await;
-    assert!(recall.is_complete());
+    invalidation.invalidate().await;
+    assert!(invalidation.is_complete());
 }
 
 #[tokio::test]
-async fn a_recall_parks_new_reads_and_notices_earlier_ones() {
+async fn an_invalidation_parks_new_reads_and_notices_earlier_ones() {
     let pages = pages();
     let reading = pages.begin_read(FILE, 0..10).await.unwrap();
-    let recall = pages.recall(FILE, ALL, false);
-    recall.invalidate().await;
+    let invalidation = pages.begin_invalidation(FILE, ALL, false);
+    invalidation.invalidate().await;
     pages.cache_pages(FILE, 0..10);
     drop(reading);
-    assert!(!recall.is_complete());
-    recall.invalidate().await;
-    assert!(recall.is_complete());
+    assert!(!invalidation.is_complete());
+    invalidation.invalidate().await;
+    assert!(invalidation.is_complete());
     let mut next = pin!(pages.begin_read(FILE, 5..15));
     assert!(poll!(&mut next).is_pending());
     pages.admit_parked(FILE, &(20..30));
@@ -89,7 +89,7 @@ async fn a_recall_parks_new_reads_and_notices_earlier_ones() {
     drop(next.await.unwrap());
     let mut next = pin!(pages.begin_read(FILE, 5..15));
     assert!(poll!(&mut next).is_pending());
-    drop(recall);
+    drop(invalidation);
     drop(next.await.unwrap());
     assert_eq!(pages.table.lock().inodes.len(), 1, "only the root is left");
 }
@@ -115,9 +115,9 @@ async fn overlapping_writes_let_a_parked_read_pass() {
 async fn the_pages_of_a_parked_read_need_no_invalidation() {
     let pages = pages();
     pages.cache_pages(FILE, 0..10);
-    let recall = pages.recall(FILE, ALL, false);
+    let invalidation = pages.begin_invalidation(FILE, ALL, false);
     assert!(poll!(pin!(pages.begin_read(FILE, 0..10))).is_pending());
-    assert!(recall.is_complete());
+    assert!(invalidation.is_complete());
 }
 
 #[tokio::test]
@@ -134,8 +134,8 @@ async fn a_frozen_volume_caches_no_writable_pages() {
     assert!(!pages.has_cached(FILE, &ALL));
     let mut writable = pin!(pages.begin_read(FILE, 0..10));
     assert!(poll!(&mut writable).is_pending());
-    pages.add_writer(NodeId(8), false).await;
-    drop(pages.begin_read(NodeId(8), 0..10).await.unwrap());
+    pages.add_writer(FuseNodeId(8), false).await;
+    drop(pages.begin_read(FuseNodeId(8), 0..10).await.unwrap());
     pages.thaw();
     assert!(writable.await.unwrap().is_writable);
 }
@@ -153,14 +153,14 @@ async fn the_first_writer_invalidates_the_read_only_pages() {
     assert!(!pages.has_cached(FILE, &ALL));
     assert!(pages.begin_read(FILE, 0..10).await.unwrap().is_writable);
     pages.cache_pages(FILE, 0..10);
-    let sharing = pages.recall(FILE, ALL, true);
+    let sharing = pages.begin_invalidation(FILE, ALL, true);
     assert!(!sharing.is_complete());
     sharing.invalidate().await;
     drop(sharing);
     pages.close(FILE, true, true);
     pages.cache_pages(FILE, 0..10);
-    assert!(pages.recall(FILE, ALL, true).is_complete(), "read-only pages survive a demotion to shared");
-    assert!(!pages.recall(FILE, ALL, false).is_complete());
+    assert!(pages.begin_invalidation(FILE, ALL, true).is_complete(), "read-only pages survive a demotion to shared");
+    assert!(!pages.begin_invalidation(FILE, ALL, false).is_complete());
 }
 
 #[tokio::test]

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use fs_core::attr::Timestamp;
 
-use super::file::{File, Refills};
+use super::file::{CachedFile, Refills};
+use super::invalidation::{Invalidator, PageInvalidation};
 use super::ranges::{overlap, pages_of};
-use super::recall::{Invalidator, Recall};
 use super::{STUCK_AFTER, YIELD_MAX};
-use crate::coherence::attributes::Held;
+use crate::coherence::attributes::CachedAttributes;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::generations::Mappings;
-use crate::kernel::{NodeId, requester};
+use crate::coherence::generations::MmapSupport;
+use crate::kernel::{FuseNodeId, requester};
 
 /// Reading this much again costs about as much as one GETATTR.
 const BYTES_PER_REPEAT: u64 = 64 << 10;
@@ -27,14 +27,14 @@ const REPEATS_MAX: u64 = 4096;
 /// A write-through whose pages hold its data or are absent. No READ refills them until this is dropped.
 #[derive(Debug)]
 pub(super) struct WriteThrough {
-    recall: Recall,
+    invalidation: PageInvalidation,
     /// The offset of the first page that may be wrong, or whose invalidation may still be in progress. The file is
     /// invalidated from there when the write ends.
-    doubtful: Option<u64>,
+    suspect_from: Option<u64>,
 }
 
 /// What a write-through has to do next.
-enum Next {
+enum WriteThroughStep {
     AwaitReads,
     Invalidate(Range<u64>),
     Execute,
@@ -46,31 +46,31 @@ impl KernelCache {
     /// The kernel sends GETATTR before the first read after a write, and drops all pages if the mtime has changed. So
     /// that request gets the previous mtime and no timeout, until the GETATTRs since the last write have cost as much
     /// as reading the pages again.
-    pub(in super::super) fn mtime_of_pages(&self, node: NodeId) -> Option<Timestamp> {
-        if !requester::intent().is_for_size || !self.holds(node, |file| file.is_writable) {
+    pub(in super::super) fn mtime_of_pages(&self, node: FuseNodeId) -> Option<Timestamp> {
+        if !requester::intent().is_for_size || !self.file_matches(node, |file| file.is_writable) {
             return None;
         }
-        self.with_held(node, Held::repeat_mtime)?
+        self.with_attributes(node, CachedAttributes::repeat_mtime)?
     }
 
     /// Drops the pages of a failed write-through, whether or not the glock covers them. Some kernels would keep
     /// showing its data. Cached reads wait for that in their GETATTR.
-    pub(in super::super) fn discard_unwritten(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
+    pub(in super::super) fn discard_unwritten(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
         if range.is_empty() || mutant!(RereadFailedWrite) {
             return;
         }
-        self.with(node, |file| file.stale_tails += 1);
-        let (recall, mut stuck_after) = (self.recall(node, pages_of(range), false), STUCK_AFTER);
+        self.with_file(node, |file| file.stale_tails += 1);
+        let (invalidation, mut stuck_after) = (self.begin_invalidation(node, pages_of(range), false), STUCK_AFTER);
         self.clock.spawn(async move {
-            recall.notify(recall.range.clone(), &mut stuck_after).await;
-            recall.cache.update_file(node, File::end_stale_tail);
+            invalidation.notify(invalidation.range.clone(), &mut stuck_after).await;
+            invalidation.cache.update_file(node, CachedFile::end_stale_tail);
         });
     }
 
     /// Returns when `data` may be written at `offset`. The pages of `beyond_size` are invalidated like refilled ones.
     pub(super) async fn begin_write_through(
         self: &Arc<Self>,
-        node: NodeId,
+        node: FuseNodeId,
         offset: u64,
         data: &[u8],
         beyond_size: Option<&Range<u64>>,
@@ -79,15 +79,18 @@ impl KernelCache {
             self.clock.sleep(STUCK_AFTER * 100).await;
         }
         let end = offset.saturating_add(data.len() as u64);
-        self.with_held(node, |held| held.set_mtime_repeats((held.read_end() / BYTES_PER_REPEAT).min(REPEATS_MAX)));
+        self.with_attributes(node, |cached| {
+            cached.set_mtime_repeats((cached.read_end() / BYTES_PER_REPEAT).min(REPEATS_MAX))
+        });
         let pages = pages_of(&(offset..end));
         let last = pages_of(&(end.saturating_sub(1)..end));
-        let mut write = WriteThrough { recall: self.recall(node, pages.clone(), false), doubtful: None };
-        let is_reading = |file: &File| file.reading.iter().any(|read| overlap(read, &pages));
+        let mut write =
+            WriteThrough { invalidation: self.begin_invalidation(node, pages.clone(), false), suspect_from: None };
+        let is_reading = |file: &CachedFile| file.reading.iter().any(|read| overlap(read, &pages));
         let (thread, mut stuck_after, mut invalidator) = (requester::thread(), STUCK_AFTER, None);
         let mut zeroable = beyond_size.map(pages_of);
         loop {
-            let next = self.with(node, |file| {
+            let next = self.with_file(node, |file| {
                 // The writer's own READs precede its copy.
                 if thread != 0 && file.refills.thread == thread || mutant!(KeepRefilledPages) {
                     file.refills = Refills::default();
@@ -100,36 +103,36 @@ impl KernelCache {
                 }
                 let refilled = refills.within(&(pages.start..last.start)).chain(refills.within(&last)).next();
                 match refilled {
-                    _ if is_reading => Next::AwaitReads,
+                    _ if is_reading => WriteThroughStep::AwaitReads,
                     Some(range) => {
                         refills.remove(&range);
                         file.filled.remove(&range);
-                        Next::Invalidate(range)
+                        WriteThroughStep::Invalidate(range)
                     }
                     None => {
                         file.writing = Some(pages.clone());
-                        Next::Execute
+                        WriteThroughStep::Execute
                     }
                 }
             });
             let range = match next {
-                Next::Execute => return write,
-                Next::AwaitReads => {
+                WriteThroughStep::Execute => return write,
+                WriteThroughStep::AwaitReads => {
                     self.wait_while(node, is_reading).await;
                     continue;
                 }
-                Next::Invalidate(range) => range,
+                WriteThroughStep::Invalidate(range) => range,
             };
             invalidator.get_or_insert_with(|| Invalidator::new(self, node));
             let index = |at: u64| usize::try_from(at.clamp(offset, end) - offset).unwrap_or(usize::MAX);
             let part = data.get(index(range.start)..index(range.end)).unwrap_or_default();
             // The locked folio can also contain earlier pages.
-            let patience = if overlap(&range, &last) { STUCK_AFTER } else { YIELD_MAX };
+            let poll_interval = if overlap(&range, &last) { STUCK_AFTER } else { YIELD_MAX };
             tokio::select! {
                 biased;
-                () = write.recall.notify(range.clone(), &mut stuck_after) => {}
-                () = self.until_no_old_data(node, offset.max(range.start), part, patience) => {
-                    write.doubtful = Some(write.doubtful.unwrap_or(u64::MAX).min(range.start));
+                () = write.invalidation.notify(range.clone(), &mut stuck_after) => {}
+                () = self.until_no_old_data(node, offset.max(range.start), part, poll_interval) => {
+                    write.suspect_from = Some(write.suspect_from.unwrap_or(u64::MAX).min(range.start));
                 }
             }
         }
@@ -138,10 +141,10 @@ impl KernelCache {
     /// Saves the stores to mappings of `range` before its write-through fails. The kernel then reads those pages again,
     /// even if they are dirty, so they are written back first. That can block, for example on a page that the writer
     /// holds. READs of the pages that the kernel still has then fail until the writeback has ended.
-    pub(super) async fn save_stores(self: &Arc<Self>, node: NodeId, range: Range<u64>) {
+    pub(super) async fn save_stores(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) {
         let pages = pages_of(&range);
-        let may_be_dirty = |file: &File| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
-        if range.is_empty() || !self.holds(node, may_be_dirty) || mutant!(RereadFailedWrite) {
+        let may_be_dirty = |file: &CachedFile| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
+        if range.is_empty() || !self.file_matches(node, may_be_dirty) || mutant!(RereadFailedWrite) {
             return;
         }
         self.invalidate_tail(node, range.start);
@@ -149,7 +152,7 @@ impl KernelCache {
         let Some(kernel) = self.kernel() else { return };
         for start in pages.step_by(rustix::param::page_size()).take_while(|_| self.has_stale_tail(node)) {
             if !kernel.retrieve(node, start..start + 1).await.is_empty() {
-                self.with(node, |file| {
+                self.with_file(node, |file| {
                     if file.stale_tails > 0 {
                         file.unsaved.insert(pages_of(&(start..start + 1)));
                     }
@@ -160,18 +163,18 @@ impl KernelCache {
 
     /// Whether this node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through
     /// that still waits for the glock, so this first waits for such a write.
-    pub(super) async fn covers_writeback(&self, node: NodeId, range: &Range<u64>) -> bool {
+    pub(super) async fn covers_writeback(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
         let is_early =
-            |file: &File| !file.has_cached(range) && file.writing.as_ref().is_some_and(|w| overlap(w, range));
+            |file: &CachedFile| !file.has_cached(range) && file.writing.as_ref().is_some_and(|w| overlap(w, range));
         self.wait_while(node, is_early).await;
         self.has_cached(node, range)
     }
 
     /// Whether the kernel has the pages of a writeback that the glock does not cover. No READ has filled them, so they
     /// belong to a write-through of whole pages, which waits for this writeback before it sends its request.
-    pub(super) async fn precedes_write_through(&self, node: NodeId, range: &Range<u64>) -> bool {
+    pub(super) async fn precedes_write_through(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
         let kernel = self.kernel().filter(|_| !mutant!(RefuseEarlyWriteback));
-        let Some(kernel) = kernel.filter(|it| Mappings::of(it.protocol()) != Mappings::ReadOnly) else {
+        let Some(kernel) = kernel.filter(|it| MmapSupport::of(it.protocol()) != MmapSupport::ReadOnly) else {
             return false;
         };
         kernel.retrieve(node, range.clone()).await.len() as u64 == range.end - range.start
@@ -179,7 +182,7 @@ impl KernelCache {
 
     /// Returns when neither the page at `offset` nor a writeback of it contradicts `data`. The kernel returns the page
     /// without locking it, but only up to `i_size`; it writes back no further either.
-    async fn until_no_old_data(&self, node: NodeId, offset: u64, data: &[u8], interval: Duration) {
+    async fn until_no_old_data(&self, node: FuseNodeId, offset: u64, data: &[u8], interval: Duration) {
         let (Some(kernel), range) = (self.kernel(), offset..offset + data.len() as u64) else { return };
         loop {
             self.clock.sleep(interval).await;
@@ -197,19 +200,21 @@ impl KernelCache {
 impl WriteThrough {
     /// Has all pages from the start of this write invalidated when it ends. The kernel may have cached the data at an
     /// offset other than the one it was written to, or zeroed some of it.
-    pub(in super::super) const fn doubt(&mut self) {
-        self.doubtful = Some(self.recall.range.start);
+    pub(in super::super) const fn mark_suspect(&mut self) {
+        self.suspect_from = Some(self.invalidation.range.start);
     }
 }
 
 impl Drop for WriteThrough {
     fn drop(&mut self) {
-        let Recall { cache, node, range, .. } = &self.recall;
+        let PageInvalidation { cache, node, range, .. } = &self.invalidation;
         cache.update_file(*node, |file| (file.writing, file.refills) = (None, Refills::default()));
         // A freeze that began meanwhile has missed these pages.
         let is_frozen = cache.table.lock().pages.is_frozen;
-        let zeroable = cache.with(*node, |file| file.zeroable);
-        if let Some(offset) = [is_frozen.then_some(range.start), self.doubtful, zeroable].into_iter().flatten().min() {
+        let zeroable = cache.with_file(*node, |file| file.zeroable);
+        if let Some(offset) =
+            [is_frozen.then_some(range.start), self.suspect_from, zeroable].into_iter().flatten().min()
+        {
             cache.invalidate_tail(*node, offset);
         }
     }

@@ -18,7 +18,7 @@ use super::ranges::pages_of;
 use super::{STUCK_AFTER, YIELD_MAX};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
-use crate::kernel::{Errno, NodeId, requester};
+use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// Compares `data`, which begins at a page boundary, with the `stored` bytes from index `zeroable` on. In each page
 /// where a zero has replaced a stored byte, that whole part is reset to the stored bytes. Returns false if there is
@@ -43,19 +43,19 @@ impl KernelCache {
     ///
     /// # Errors
     /// As [`KernelCache::delay_read`].
-    pub(super) async fn writable_read(
+    pub(super) async fn prepare_writable_read(
         self: &Arc<Self>,
         fs: &Fs,
         ino: InodeNo,
         (offset, data): (u64, &[u8]),
         may_write_through: bool,
     ) -> Result<(), Errno> {
-        let node = NodeId(ino.get());
-        let below = |end| self.with_held(node, |held| held.size.below(end)).unwrap_or_default();
-        if self.with_held(node, |held| held.size.exact()) == Some(None)
+        let node = FuseNodeId(ino.get());
+        let below = |end| self.with_attributes(node, |cached| cached.size.sizes_below(end)).unwrap_or_default();
+        if self.with_attributes(node, |cached| cached.size.exact()) == Some(None)
             && let Some((found, _)) = self.probe(node, Action::Nothing).await?
         {
-            self.with_held(node, |held| held.size.note_former(found.size));
+            self.with_attributes(node, |cached| cached.size.note_former(found.size));
         }
         if below(offset + data.len() as u64).is_empty() || mutant!(KeepStaleTail) {
             return Ok(());
@@ -67,12 +67,14 @@ impl KernelCache {
         }
         // Do not wait during the invalidation of a stale tail, which withholds the size until these pages are dropped
         // again.
-        self.hold_read(fs, ino, end, |i_size, size| i_size < size && !self.has_stale_tail(node)).await?;
-        let version = self.with_held(node, |held| held.size.version()).unwrap_or(0);
+        self.delay_read(fs, ino, end, |i_size, size| i_size < size && !self.has_stale_tail(node)).await?;
+        let version = self.with_attributes(node, |cached| cached.size.version()).unwrap_or(0);
         let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
-        let passed = self.clock.timeout(YIELD_MAX, self.pass_resize(node, may_write_through, found.size));
+        let passed = self.clock.timeout(YIELD_MAX, self.await_resize(node, may_write_through, found.size));
         match if found.size < end { Some(found.size) } else { passed.await.transpose()? } {
-            Some(size) if size >= end => _ = self.with_held(node, |held| held.size.drop_former(version, size)),
+            Some(size) if size >= end => {
+                _ = self.with_attributes(node, |cached| cached.size.drop_former(version, size))
+            }
             size => {
                 sizes.extend(size.into_iter().chain(below(end)));
                 self.expose(node, sizes);
@@ -82,8 +84,8 @@ impl KernelCache {
     }
 
     /// Waits until no call acts on an `i_size` from before `size`, and returns the current one.
-    async fn pass_resize(&self, node: NodeId, may_write_through: bool, size: u64) -> Result<u64, Errno> {
-        let pending = || self.with_held(node, |held| held.size.pending()).flatten();
+    async fn await_resize(&self, node: FuseNodeId, may_write_through: bool, size: u64) -> Result<u64, Errno> {
+        let pending = || self.with_attributes(node, |cached| cached.size.pending()).flatten();
         let update = pending();
         // Only a write-through zeroes pages before it has sent a request.
         if update.is_none() && !may_write_through {
@@ -99,26 +101,26 @@ impl KernelCache {
             biased;
             () = is_served => self.probe(node, Action::Nothing).await?,
             found = self.probe(node, Action::PassInodeLock) => found?.inspect(|_| {
-                self.with_held(node, |held| update.map(|(id, _)| held.size.unlocked(id)));
+                self.with_attributes(node, |cached| update.map(|(id, _)| cached.size.note_inode_unlocked(id)));
             }),
         };
         Ok(found.map_or(size, |(found, _)| found.size))
     }
 
     /// Marks the pages from the smallest of `sizes` on as exposed, and invalidates them once the inode lock is free.
-    fn expose(self: &Arc<Self>, node: NodeId, sizes: Vec<u64>) {
+    fn expose(self: &Arc<Self>, node: FuseNodeId, sizes: Vec<u64>) {
         let Some(first) = sizes.iter().min().copied().filter(|_| !mutant!(TrustExposedPages)) else { return };
         tracing::debug!(inode = node.0, ?sizes, "the kernel may zero cached data");
-        self.with(node, |file| {
+        self.with_file(node, |file| {
             file.exposures += 1;
             file.zeroable = Some(file.zeroable.map_or(first, |earlier| earlier.min(first)));
         });
         let cache = Arc::clone(self);
         self.clock.spawn(async move {
             cache.probe(node, Action::PassInodeLock).await.ok();
-            cache.begin_tail(node, first, true);
+            cache.spawn_tail_invalidation(node, first, true);
             cache.wait_while(node, |file| file.stale_tails > 0).await;
-            cache.with(node, |file| {
+            cache.with_file(node, |file| {
                 file.exposures -= 1;
                 if file.exposures == 0 {
                     file.zeroable = None;
@@ -138,7 +140,7 @@ impl KernelCache {
         offset: u64,
         data: &mut [u8],
     ) -> Result<bool, Errno> {
-        let zeroable = self.with(NodeId(ino.get()), |file| file.zeroable);
+        let zeroable = self.with_file(FuseNodeId(ino.get()), |file| file.zeroable);
         let Some(zeroable) = zeroable.filter(|first| *first < offset + data.len() as u64) else { return Ok(true) };
         let stored = fs.read_pages(ino, offset, u32::try_from(data.len()).unwrap_or(u32::MAX), true).await?;
         let index = usize::try_from(zeroable.saturating_sub(offset)).unwrap_or(usize::MAX);
@@ -156,9 +158,9 @@ impl KernelCache {
 
     /// Records that a writeback ends at `end`. If that is `i_size`, zeroes in a write to the rest of that folio may
     /// come from the kernel.
-    pub(super) fn note_zeroed_tail(&self, node: NodeId, end: u64) {
+    pub(super) fn note_zeroed_tail(&self, node: FuseNodeId, end: u64) {
         if !pages_of(&(end..end)).is_empty() {
-            self.with(node, |file| file.note_shrinking(end));
+            self.with_file(node, |file| file.note_shrinking(end));
         }
     }
 
@@ -168,15 +170,15 @@ impl KernelCache {
     /// That of the probe.
     pub(super) async fn cached_beyond_size(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         write: &Range<u64>,
     ) -> Result<Option<Range<u64>>, Errno> {
-        let size = match self.with_held(node, |held| (held.size.exact(), held.read_end())) {
+        let size = match self.with_attributes(node, |cached| (cached.size.exact(), cached.read_end())) {
             Some((Some(size), _)) => size,
             Some((None, read_end)) => self.probe(node, Action::Nothing).await?.map_or(read_end, |it| it.0.size),
             None => return Ok(None),
         };
-        Ok(self.with(node, |file| {
+        Ok(self.with_file(node, |file| {
             let (rest, page) = (file.rest_of_folio(size), pages_of(&(size..size)));
             let part = rest.start.max(write.start)..rest.end.min(write.end);
             if !part.is_empty() && file.reading.is_empty() && !file.has_cached(&rest) {
@@ -195,7 +197,7 @@ impl KernelCache {
     /// `EINTR`, once, if the buffer cannot be read.
     pub(super) async fn restore_zeroed(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         offset: u64,
         data: &mut [u8],
         beyond_size: Option<Range<u64>>,
@@ -204,14 +206,15 @@ impl KernelCache {
         let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(false) };
         let (range, mut was_zeroed) = (offset..offset.saturating_add(data.len() as u64), false);
         let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
-        let cuts = self.with(node, |file| file.cuts.within(&range).map(|cut| (cut, true)).collect::<Vec<_>>());
+        let zeroed_parts = self
+            .with_file(node, |file| file.zeroed_parts.within(&range).map(|zeroed| (zeroed, true)).collect::<Vec<_>>());
         let exposed = beyond_size.map(|part| (part, false));
-        for (cut, is_truncated) in cuts.into_iter().chain(exposed) {
-            let Some(part) = data.get_mut(index(cut.start)..index(cut.end)).filter(|it| it.contains(&0)) else {
+        for (zeroed, is_truncated) in zeroed_parts.into_iter().chain(exposed) {
+            let Some(part) = data.get_mut(index(zeroed.start)..index(zeroed.end)).filter(|it| it.contains(&0)) else {
                 continue;
             };
             // The arguments of an append call do not give its file offset, so its buffer cannot be matched.
-            let read = || self.while_serving(kernel.write_source(requester::thread(), node, cut.clone()));
+            let read = || self.while_serving(kernel.write_source(requester::thread(), node, zeroed.clone()));
             let source = if is_append { None } else { read().await.ok_or(Errno::IO)? };
             if let Some(source) = source.filter(|source| source.len() == part.len()) {
                 for (byte, copied) in part.iter_mut().zip(source).filter(|(byte, copied)| **byte == 0 && *copied != 0) {
@@ -222,7 +225,7 @@ impl KernelCache {
                     inode = node.0,
                     "a truncation or a writeback may have zeroed a write; it fails with EINTR"
                 );
-                self.with(node, |file| file.cuts.remove(&range));
+                self.with_file(node, |file| file.zeroed_parts.remove(&range));
                 return Err(Errno::INTR);
             }
         }
@@ -235,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_zero_in_place_of_data_beyond_the_former_size_is_reported() {
+    fn any_zero_over_data_beyond_the_former_size_is_reported() {
         // Three pages of 100 bytes. The former size is 150.
         for (zeroes, kept) in [(0..150, 0..0), (150..151, 150..200), (140..160, 150..200), (299..300, 200..300)] {
             let mut data = [2; 300];

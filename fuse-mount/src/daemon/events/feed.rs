@@ -17,7 +17,7 @@ use crate::system::secret_option;
 const VALUE_BYTES_MAX: usize = 512;
 const QUEUE_BYTES: usize = 64 << 10;
 
-pub(super) struct Feed {
+pub(super) struct EventFeed {
     /// The variables that are the same for every event.
     facts: Vec<(&'static str, String)>,
     /// Orders the runners of successive daemons.
@@ -27,7 +27,7 @@ pub(super) struct Feed {
     dropped: u64,
 }
 
-impl Feed {
+impl EventFeed {
     pub(super) const fn new(facts: Vec<(&'static str, String)>, lock_file: PathBuf) -> Self {
         Self { facts, lock_file, pipe: None, dropped: 0 }
     }

@@ -9,12 +9,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use node::runtime::Neighbourhood;
+use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::AbortHandle;
 
-use self::feed::Feed;
+use self::feed::EventFeed;
 use super::roster;
 
 const RUN_DIRECTORY: &str = "/run/lunfs";
@@ -22,39 +22,40 @@ const RUN_DIRECTORY: &str = "/run/lunfs";
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 10;
 
 /// The tasks that follow the events of a mount.
-pub(super) struct Events {
-    nodes: Neighbourhood,
-    pub(super) roster: Arc<roster::Keeper>,
-    feed: Arc<Mutex<Feed>>,
+pub(super) struct EventTasks {
+    cluster: ClusterHandle,
+    pub(super) roster: Arc<roster::RosterKeeper>,
+    feed: Arc<Mutex<EventFeed>>,
     /// The file that passes unwritten events to the next daemon.
     unwritten: PathBuf,
     tasks: [AbortHandle; 2],
 }
 
-impl Events {
-    pub(super) fn start(runtime: &Runtime, nodes: Neighbourhood, mount: &Path, volume: [u8; 16]) -> Self {
-        let ((name, _), volume) = (nodes.identity(), uuid::Uuid::from_bytes(volume).to_string());
+impl EventTasks {
+    pub(super) fn start(runtime: &Runtime, cluster: ClusterHandle, mount: &Path, volume: [u8; 16]) -> Self {
+        let ((name, _), volume) = (cluster.identity(), uuid::Uuid::from_bytes(volume).to_string());
         let hex: String = name.bytes().map(|byte| format!("{byte:02x}")).collect();
         let file = |extension| Path::new(RUN_DIRECTORY).join(format!("{volume}-{hex}.{extension}"));
         let unwritten = file("events");
         if let Ok(stored) = std::fs::File::open(&unwritten) {
             let mut lines = String::new();
             stored.take(UNWRITTEN_BYTES_MAX).read_to_string(&mut lines).ok();
-            nodes.inherit_events(&lines);
+            cluster.inherit_events(&lines);
             std::fs::remove_file(&unwritten).ok();
         }
         let facts = [("MOUNT", mount.to_string_lossy().into_owned()), ("VOLUME", volume.clone()), ("NODE", name)];
-        let feed = Arc::new(Mutex::new(Feed::new(facts.into(), file("notify"))));
-        let roster = roster::Keeper::new(nodes.clone());
-        let follow = follow(nodes.clone(), Arc::clone(&roster), Arc::clone(&feed));
-        let tasks = [runtime.spawn(follow).abort_handle(), runtime.spawn(Arc::clone(&roster).run()).abort_handle()];
-        Self { nodes, roster, feed, unwritten, tasks }
+        let feed = Arc::new(Mutex::new(EventFeed::new(facts.into(), file("notify"))));
+        let roster = roster::RosterKeeper::new(cluster.clone());
+        let forward_events = forward_events(cluster.clone(), Arc::clone(&roster), Arc::clone(&feed));
+        let tasks =
+            [runtime.spawn(forward_events).abort_handle(), runtime.spawn(Arc::clone(&roster).run()).abort_handle()];
+        Self { cluster, roster, feed, unwritten, tasks }
     }
 
     /// Writes the last events to the event log, or saves them for the next daemon. Call it when the services have
     /// stopped.
     pub(super) async fn flush(&self) {
-        let Some(lines) = self.nodes.close_events().await else { return };
+        let Some(lines) = self.cluster.close_events().await else { return };
         let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.unwritten);
         if let Err(error) = file.and_then(|mut file| file.write_all(lines.as_bytes())) {
             tracing::warn!(%error, "cannot keep the last events for the next daemon; 'lunfs events' will lack them");
@@ -69,22 +70,22 @@ impl Events {
         }
         // Waits for a delivery in progress, unless the host's root filesystem hangs.
         if let Some(mut feed) = self.feed.try_lock_for(std::time::Duration::from_secs(1)) {
-            feed.deliver(self.nodes.take_notices());
+            feed.deliver(self.cluster.take_notices());
             feed.close();
         }
     }
 }
 
-async fn follow(nodes: Neighbourhood, roster: Arc<roster::Keeper>, feed: Arc<Mutex<Feed>>) {
+async fn forward_events(cluster: ClusterHandle, roster: Arc<roster::RosterKeeper>, feed: Arc<Mutex<EventFeed>>) {
     loop {
         roster.wake();
-        let (source, feed) = (nodes.clone(), Arc::clone(&feed));
+        let (source, feed) = (cluster.clone(), Arc::clone(&feed));
         let deliver = move || {
             // The events are taken while the feed is locked, which keeps them in order.
             let mut feed = feed.lock();
             feed.deliver(source.take_notices());
         };
         tokio::task::spawn_blocking(deliver).await.ok();
-        nodes.until_notices().await;
+        cluster.until_notices().await;
     }
 }

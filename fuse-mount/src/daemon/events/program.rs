@@ -46,7 +46,7 @@ pub fn run_for_each_event(lock_file: &Path) -> io::Result<()> {
     let limit = seconds.map_or(TIME_LIMIT, Duration::from_secs);
     for line in io::stdin().lock().lines() {
         let Ok(variables) = serde_json::from_str::<BTreeMap<String, String>>(&line?) else { continue };
-        let Err(error) = vetted(&path()).and_then(|program| run(&program, &variables, limit)) else { continue };
+        let Err(error) = trusted_path(&path()).and_then(|program| run(&program, &variables, limit)) else { continue };
         let event = variables.get("LUNFS_MESSAGE");
         tracing::warn!(program = %path().display(), event, %error, "the event program failed");
         if error.kind() == io::ErrorKind::TimedOut && has_daemon_exited() {
@@ -74,17 +74,17 @@ fn has_daemon_exited() -> bool {
 }
 
 /// Returns the program's canonical path, if no user but root and no other node can change the program.
-fn vetted(path: &Path) -> io::Result<PathBuf> {
+fn trusted_path(path: &Path) -> io::Result<PathBuf> {
     let program = path.canonicalize()?;
     if mountinfo::read()?.iter().any(|mount| mount.is_ours() && program.starts_with(&mount.point)) {
         return Err(io::Error::other("it is on a lunfs volume; copy it to this host"));
     }
     for part in program.ancestors().chain(path.parent()) {
-        let found = std::fs::metadata(part)?;
+        let metadata = std::fs::metadata(part)?;
         // In a sticky directory further up, other users cannot replace root's entries.
-        let is_sticky = found.is_dir() && found.mode() & 0o1000 != 0;
+        let is_sticky = metadata.is_dir() && metadata.mode() & 0o1000 != 0;
         let is_protected = is_sticky && Some(part) != path.parent() && Some(part) != program.parent();
-        if found.uid() != 0 || found.mode() & 0o022 != 0 && !is_protected {
+        if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 && !is_protected {
             let part = part.display();
             return Err(io::Error::other(format!(
                 "users other than root can change {part}; make root the owner and run chmod go-w"

@@ -19,16 +19,16 @@ use fs_core::error::one_line;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::OptionFuture;
-use mounts::faults::table::{Record, Table};
+use mounts::faults::table::{FaultTable, Record};
 use mounts::faults::{corruption, now_s, shortened};
-use node::runtime::Neighbourhood;
+use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use self::own::Own;
+use self::own::OwnFaults;
 use crate::control::faults::{Cleared, Corruption, Faults, Report};
 use crate::takeover::Tracker;
 
@@ -41,51 +41,51 @@ const CLEAR_MAX: Duration = Duration::from_secs(20);
 const REQUESTS_MAX: usize = 64;
 
 /// The parts of a daemon from which its faults are collected.
-pub(super) struct Sources {
+pub(super) struct FaultSources {
     pub(super) fs: Arc<Fs>,
     /// Accessed through the lease gate.
     pub(super) device: Arc<dyn BlockDevice>,
-    pub(super) nodes: Option<Neighbourhood>,
+    pub(super) cluster: Option<ClusterHandle>,
     pub(super) tracker: Option<Arc<Tracker>>,
 }
 
 /// The handle of the task that publishes the faults.
 #[derive(Clone)]
-pub(crate) struct Keeper {
+pub(crate) struct FaultPublisher {
     shared: Arc<Shared>,
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<FaultRequest>,
     task: AbortHandle,
 }
 
 struct Shared {
-    sources: Sources,
+    sources: FaultSources,
     mounted_on: String,
-    own: Mutex<Own>,
+    own: Mutex<OwnFaults>,
     /// The faults that were last read from the disk, without this mount's record.
     others: Mutex<Faults>,
 }
 
-enum Request {
+enum FaultRequest {
     Read(oneshot::Sender<()>),
     Clear(oneshot::Sender<Cleared>),
     /// Publishes the latest faults and ends the task.
     End(oneshot::Sender<()>),
 }
 
-impl Keeper {
-    pub(super) fn start(runtime: &Runtime, sources: Sources, mounted_on: &Path) -> Self {
-        let (area, mounted_on) = (sources.nodes.as_ref().map(Neighbourhood::area), mounted_on.to_string_lossy());
+impl FaultPublisher {
+    pub(super) fn start(runtime: &Runtime, sources: FaultSources, mounted_on: &Path) -> Self {
+        let (area, mounted_on) = (sources.cluster.as_ref().map(ClusterHandle::area), mounted_on.to_string_lossy());
         let (own, others) = (Mutex::default(), Mutex::default());
         let shared = Arc::new(Shared { sources, mounted_on: shortened(&mounted_on), own, others });
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
-        let task = Task { shared: Arc::clone(&shared), area, published: None, logged: Report::default() };
+        let task = FaultTask { shared: Arc::clone(&shared), area, published: None, logged: Report::default() };
         Self { shared, requests, task: runtime.spawn(task.run(received)).abort_handle() }
     }
 
     /// The faults of all nodes.
     pub(super) async fn faults(&self) -> Faults {
-        let has_lease = self.shared.sources.nodes.as_ref().is_none_or(Neighbourhood::has_lease);
-        let is_current = has_lease && self.ask(READ_MAX, Request::Read).await.is_some();
+        let has_lease = self.shared.sources.cluster.as_ref().is_none_or(ClusterHandle::has_lease);
+        let is_current = has_lease && self.send_request(READ_MAX, FaultRequest::Read).await.is_some();
         let mut faults = self.shared.faults();
         if !is_current {
             faults.unknown = Some("the disk does not respond, or this node has no lease".to_owned());
@@ -101,18 +101,18 @@ impl Keeper {
 
     /// Clears the faults in the table and those of this mount. `None`: the disk does not respond.
     pub(super) async fn clear(&self) -> Option<Cleared> {
-        self.ask(CLEAR_MAX, Request::Clear).await
+        self.send_request(CLEAR_MAX, FaultRequest::Clear).await
     }
 
     /// Publishes the latest faults if the node can still write, and ends the task.
     pub(super) async fn end(&self) {
-        if !self.shared.gather().is_empty() && self.shared.sources.fs.withdrawn().is_none() {
-            self.ask(READ_MAX, Request::End).await;
+        if !self.shared.current_report().is_empty() && self.shared.sources.fs.withdrawn().is_none() {
+            self.send_request(READ_MAX, FaultRequest::End).await;
         }
         self.task.abort();
     }
 
-    async fn ask<T>(&self, limit: Duration, request: fn(oneshot::Sender<T>) -> Request) -> Option<T> {
+    async fn send_request<T>(&self, limit: Duration, request: fn(oneshot::Sender<T>) -> FaultRequest) -> Option<T> {
         let (reply, replied) = oneshot::channel();
         let exchange = async {
             self.requests.send(request(reply)).await.ok()?;
@@ -124,7 +124,7 @@ impl Keeper {
 
 impl Shared {
     /// The current report of this mount.
-    fn gather(&self) -> Report {
+    fn current_report(&self) -> Report {
         let report = {
             let mut own = self.own.lock();
             own.set_loss(self.sources.tracker.as_ref().and_then(|tracker| tracker.loss()));
@@ -132,31 +132,31 @@ impl Shared {
             own.set_unreadable(fs.unreadable_blocks(), |number| fs.path_of_lock(Name { kind: Kind::Inode, number }));
             own.report()
         };
-        if report.is_empty() { report } else { self.identified(report) }
+        if report.is_empty() { report } else { self.with_identity(report) }
     }
 
-    fn identified(&self, report: Report) -> Report {
-        let (node, id) = self.sources.nodes.as_ref().map(Neighbourhood::identity).unwrap_or_default();
+    fn with_identity(&self, report: Report) -> Report {
+        let (node, id) = self.sources.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
         Report { node, id, mounted_on: self.mounted_on.clone(), is_local: true, ..report }
     }
 
     fn faults(&self) -> Faults {
         let mut faults = self.others.lock().clone();
         faults.reports.sort_by(|a, b| a.node.cmp(&b.node));
-        faults.reports.splice(..0, Some(self.gather()).filter(|own| !own.is_empty()));
+        faults.reports.splice(..0, Some(self.current_report()).filter(|own| !own.is_empty()));
         faults
     }
 
-    fn live(&self) -> Vec<String> {
-        self.sources.nodes.as_ref().map(Neighbourhood::member_ids).unwrap_or_default()
+    fn member_ids(&self) -> Vec<String> {
+        self.sources.cluster.as_ref().map(ClusterHandle::member_ids).unwrap_or_default()
     }
 
     fn log_event(&self, predicate: &str) {
-        self.sources.nodes.iter().for_each(|nodes| nodes.log_event(predicate));
+        self.sources.cluster.iter().for_each(|cluster| cluster.log_event(predicate));
     }
 
     async fn flush_events(&self) {
-        OptionFuture::from(self.sources.nodes.as_ref().map(Neighbourhood::flush_events)).await;
+        OptionFuture::from(self.sources.cluster.as_ref().map(ClusterHandle::flush_events)).await;
     }
 
     /// Forgets the faults of this mount. That also ends the refusal of changes after a loss.
@@ -165,7 +165,7 @@ impl Shared {
             tokio::task::spawn_blocking(move || tracker.clear_loss()).await.ok();
         }
         self.sources.fs.clear_unreadable_blocks();
-        *self.own.lock() = Own::default();
+        *self.own.lock() = OwnFaults::default();
     }
 }
 
@@ -176,7 +176,7 @@ struct Published {
     report: Report,
 }
 
-struct Task {
+struct FaultTask {
     shared: Arc<Shared>,
     area: Option<Area>,
     published: Option<Published>,
@@ -184,30 +184,30 @@ struct Task {
     logged: Report,
 }
 
-impl Task {
-    async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
+impl FaultTask {
+    async fn run(mut self, mut requests: mpsc::Receiver<FaultRequest>) {
         self.synchronize().await;
         let mut synchronized = Instant::now();
         loop {
             match timeout(POLL, requests.recv()).await {
-                Ok(Some(Request::Read(reply))) if !reply.is_closed() => {
+                Ok(Some(FaultRequest::Read(reply))) if !reply.is_closed() => {
                     self.read().await;
                     reply.send(()).ok();
                 }
-                Ok(Some(Request::Clear(reply))) => {
+                Ok(Some(FaultRequest::Clear(reply))) => {
                     self.synchronize().await;
                     // A closed channel means that the command has timed out, and the operator has seen it fail.
                     if !reply.is_closed() {
                         reply.send(self.clear().await).ok();
                     }
                 }
-                Ok(Some(Request::End(_reply))) => {
+                Ok(Some(FaultRequest::End(_reply))) => {
                     self.synchronize().await;
                     return self.shared.flush_events().await;
                 }
                 Ok(None) => return,
-                Ok(Some(Request::Read(_))) | Err(_) => {
-                    let report = self.shared.gather();
+                Ok(Some(FaultRequest::Read(_))) | Err(_) => {
+                    let report = self.shared.current_report();
                     let is_due = synchronized.elapsed() >= VERIFY_EVERY || report != self.logged;
                     if !is_due || report.is_empty() && self.published.is_none() {
                         continue;
@@ -240,7 +240,7 @@ impl Task {
         let area = self.area.as_ref()?;
         let Err(AreaError::Header(_)) = area.keys().await else { return None };
         Some(Corruption {
-            node: self.shared.identified(Report::default()).node,
+            node: self.shared.with_identity(Report::default()).node,
             time_s: now_s(),
             block: area.extent().offset_bytes / u64::from(self.shared.sources.fs.known_statfs().block_size_bytes),
             problem: "the cluster area has been overwritten, so no node can mount or replace its daemon".to_owned(),
@@ -250,44 +250,45 @@ impl Task {
 
     /// Brings the table and the event log up to date with this mount's faults.
     async fn synchronize(&mut self) {
-        let failure = self.exchange().await.err();
+        let failure = self.sync_table().await.err();
         self.shared.others.lock().unknown = failure.map(|error| one_line(&error));
-        let report = self.shared.gather();
+        let report = self.shared.current_report();
         own::events(&self.logged, &report).iter().for_each(|event| self.shared.log_event(event));
         self.logged = report;
     }
 
-    async fn exchange(&mut self) -> Result<(), DeviceError> {
+    async fn sync_table(&mut self) -> Result<(), DeviceError> {
         let Some(area) = self.area.clone() else { return Ok(()) };
-        let (mut table, live) = (Table::read(&area).await?, self.shared.live());
-        self.follow(&table, &live).await;
+        let (mut table, member_ids) = (FaultTable::read(&area).await?, self.shared.member_ids());
+        self.check_own_record(&table, &member_ids).await;
         let written = self.publish(&area, &mut table).await;
         let own = self.published.as_ref().map(|published| published.index);
-        let others = table.reports(&live).filter(|(index, _)| Some(*index) != own).map(|(_, report)| report);
-        self.shared.others.lock().reports = others.collect();
+        let other_reports =
+            table.reports(&member_ids).filter(|(index, _)| Some(*index) != own).map(|(_, report)| report);
+        self.shared.others.lock().reports = other_reports.collect();
         written
     }
 
     /// Detects that this mount's record was cleared or overwritten. Without a record, takes over that of an earlier
     /// daemon on this mount point.
-    async fn follow(&mut self, table: &Table, live: &[String]) {
+    async fn check_own_record(&mut self, table: &FaultTable, member_ids: &[String]) {
         match self.published.take() {
             Some(published) if table.serial(published.index) != published.serial => {}
             Some(published) if table.is_free(published.index) => {
                 // A peer has cleared the record. If the report has changed since, the operator has not seen it, so it
                 // stays.
-                if self.shared.gather() == published.report && !published.report.is_refusing() {
+                if self.shared.current_report() == published.report && !published.report.is_refusing() {
                     self.shared.reset().await;
                 }
             }
             Some(published) => self.published = Some(published),
             None => {
-                let own = self.shared.identified(Report::default());
+                let own = self.shared.with_identity(Report::default());
                 let is_earlier = |report: &Report| {
                     (&report.node, &report.mounted_on) == (&own.node, &own.mounted_on)
-                        && (report.id == own.id || !live.contains(&report.id))
+                        && (report.id == own.id || !member_ids.contains(&report.id))
                 };
-                if let Some((index, report)) = table.reports(live).find(|(_, report)| is_earlier(report)) {
+                if let Some((index, report)) = table.reports(member_ids).find(|(_, report)| is_earlier(report)) {
                     self.shared.own.lock().inherit(report.clone());
                     self.logged = report.clone();
                     self.published = Some(Published { index, serial: table.serial(index), report });
@@ -296,8 +297,8 @@ impl Task {
         }
     }
 
-    async fn publish(&mut self, area: &Area, table: &mut Table) -> Result<(), DeviceError> {
-        let (report, serial) = (self.shared.gather(), RandomState::new().hash_one(()));
+    async fn publish(&mut self, area: &Area, table: &mut FaultTable) -> Result<(), DeviceError> {
+        let (report, serial) = (self.shared.current_report(), RandomState::new().hash_one(()));
         let index = match &self.published {
             Some(published) if published.report == report => None,
             Some(published) => Some(published.index),
@@ -314,7 +315,7 @@ impl Task {
 
     async fn clear(&mut self) -> Cleared {
         let mut cleared = Faults::default();
-        cleared.reports.extend(Some(self.shared.gather()).filter(|own| !own.is_empty()));
+        cleared.reports.extend(Some(self.shared.current_report()).filter(|own| !own.is_empty()));
         self.shared.reset().await;
         let result = self.clear_table(&mut cleared.reports).await;
         if !cleared.reports.is_empty() {
@@ -334,7 +335,7 @@ impl Task {
 
     async fn clear_table(&mut self, cleared: &mut Vec<Report>) -> Result<(), DeviceError> {
         let Some(area) = self.area.clone() else { return Ok(()) };
-        self.exchange().await?;
-        Table::read(&area).await?.clear(&area, &self.shared.live(), cleared).await
+        self.sync_table().await?;
+        FaultTable::read(&area).await?.clear(&area, &self.shared.member_ids(), cleared).await
     }
 }

@@ -12,7 +12,7 @@ use crate::control::loss::Loss;
 const LISTED_MAX: usize = 100;
 
 #[derive(Debug, Default)]
-pub(super) struct Own {
+pub(super) struct OwnFaults {
     /// The loss that the tracker last reported.
     loss: Option<Loss>,
     unreadable: BTreeMap<u64, UnreadableBlock>,
@@ -21,7 +21,7 @@ pub(super) struct Own {
     earlier: Report,
 }
 
-impl Own {
+impl OwnFaults {
     pub(super) fn set_loss(&mut self, mut loss: Option<Loss>) {
         loss.iter_mut().flat_map(|loss| &mut loss.files).for_each(|file| file.path = shortened(&file.path));
         self.loss = loss;

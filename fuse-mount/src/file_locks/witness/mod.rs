@@ -24,12 +24,12 @@ use node::runtime::member::Member;
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 
-use super::node_locks::{Glimpse, NodeLocks, resource_of};
-use crate::kernel::{Errno, Lock, LockKind, NodeId};
-use history::{CLAIMS_MAX, Claim, Claims, History, UNUSED};
+use super::signalling::{Glimpse, SignallingLocks, resource_of};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
+use history::{LockUse, LockUses, NO_LATER_USE, QUERY_USES_MAX, UseHistory};
 
 const WITNESS: Class = Class(20);
-const QUESTION: Class = Class(21);
+const QUERY: Class = Class(21);
 
 /// A node that has just joined holds its `WITNESS` lock within this time, unless it is of an older release.
 const APPEAR_MAX: Duration = Duration::from_secs(2);
@@ -38,7 +38,7 @@ const FETCH_MAX: Duration = Duration::from_secs(5);
 
 /// The membership in an epoch in which this node held its file locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Census {
+pub(crate) struct MembershipSnapshot {
     pub(crate) epoch: u64,
     /// The number of incarnations that the cluster has admitted.
     pub(crate) admissions: u64,
@@ -50,16 +50,16 @@ pub(crate) struct Witness {
     member: Member,
     gate: Arc<Gate>,
     clock: Arc<dyn Clock>,
-    locks: NodeLocks,
-    history: Mutex<History>,
+    locks: SignallingLocks,
+    history: Mutex<UseHistory>,
 }
 
 /// An F_GETLK in flight.
-struct Test<'a>(&'a Witness, Claim);
+struct PendingGetlk<'a>(&'a Witness, LockUse);
 
-impl Drop for Test<'_> {
+impl Drop for PendingGetlk<'_> {
     fn drop(&mut self) {
-        let tests = &mut self.0.history.lock().tests;
+        let tests = &mut self.0.history.lock().pending_tests;
         if let Some(index) = tests.iter().position(|test| *test == self.1) {
             tests.swap_remove(index);
         }
@@ -68,7 +68,7 @@ impl Drop for Test<'_> {
 
 impl Witness {
     pub(super) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Self {
-        Self { locks: NodeLocks::new(member.clone()), member, gate, clock, history: Mutex::default() }
+        Self { locks: SignallingLocks::new(member.clone()), member, gate, clock, history: Mutex::default() }
     }
 
     /// See [`SignallingLocks::on_event`].
@@ -81,61 +81,63 @@ impl Witness {
     }
 
     /// Records the use of a lock. Called before the program learns that it has the lock.
-    pub(crate) fn granted(&self, node: NodeId, lock: Lock) {
+    pub(crate) fn record_use(&self, node: FuseNodeId, lock: AdvisoryLock) {
         if lock.kind == LockKind::Unlock {
             return;
         }
-        let epoch = self.member.look(|node| node.membership().epoch().number);
-        self.history.lock().add(epoch, Claim::of(node, lock));
+        let epoch = self.member.inspect(|node| node.membership().epoch().number);
+        self.history.lock().add(epoch, LockUse::of(node, lock));
     }
 
     /// Runs an F_GETLK. A free range counts as a use, because programs such as QEMU exclude each other by tests.
     pub(crate) async fn test(
         &self,
-        (node, lock): (NodeId, Lock),
-        test: impl Future<Output = Result<Option<Lock>, Errno>>,
-    ) -> Result<Option<Lock>, Errno> {
-        let running = Test(self, Claim::of(node, lock));
-        self.history.lock().tests.push(running.1);
-        let found = test.await?;
-        if found.is_none() {
-            self.granted(node, lock);
+        (node, lock): (FuseNodeId, AdvisoryLock),
+        test: impl Future<Output = Result<Option<AdvisoryLock>, Errno>>,
+    ) -> Result<Option<AdvisoryLock>, Errno> {
+        let running = PendingGetlk(self, LockUse::of(node, lock));
+        self.history.lock().pending_tests.push(running.1);
+        let conflict = test.await?;
+        if conflict.is_none() {
+            self.record_use(node, lock);
         }
-        Ok(found)
+        Ok(conflict)
     }
 
     /// Replies to the queries of peers, until the node leaves.
-    pub(crate) async fn testify(self: Arc<Self>) -> Option<()> {
+    pub(crate) async fn serve_queries(self: Arc<Self>) -> Option<()> {
         loop {
-            let me = self.locks.me()?;
-            let mut held = self.locks.acquire(resource_of(WITNESS, me), Mode::Exclusive, false).await?;
+            let local_node = self.locks.local_node()?;
+            let mut guard = self.locks.acquire(resource_of(WITNESS, local_node), Mode::Exclusive, false).await?;
             loop {
                 let glimpse = tokio::select! {
                     biased;
-                    () = self.locks.renamed(me, &*self.clock) => break,
-                    glimpse = held.next_glimpse() => glimpse?,
+                    () = self.locks.until_new_incarnation(local_node, &*self.clock) => break,
+                    glimpse = guard.next_glimpse() => glimpse?,
                 };
-                self.clock.spawn(Arc::clone(&self).answer(glimpse));
+                self.clock.spawn(Arc::clone(&self).serve_query(glimpse));
             }
         }
     }
 
-    async fn answer(self: Arc<Self>, glimpse: Glimpse) {
-        let question = self.clock.timeout(FETCH_MAX, self.locks.glimpse(resource_of(QUESTION, glimpse.asker))).await;
-        let answer = question.flatten().and_then(|question| self.history.lock().answer(&question));
-        self.locks.show(glimpse, answer);
+    async fn serve_query(self: Arc<Self>, glimpse: Glimpse) {
+        let query = self.clock.timeout(FETCH_MAX, self.locks.glimpse(resource_of(QUERY, glimpse.requester))).await;
+        let reply = query.flatten().and_then(|query| self.history.lock().reply_to(&query));
+        self.locks.reply_to_glimpse(glimpse, reply);
     }
 
     /// The current membership and the peers. `None`: this node is not a member, or has no valid lease.
-    pub(crate) fn census(&self) -> Option<(Census, Vec<dlm::NodeId>)> {
-        let found = self.member.look(|node| {
-            let (epoch, me) = (node.membership().epoch(), node.membership().member()?);
+    pub(crate) fn membership_snapshot(&self) -> Option<(MembershipSnapshot, Vec<dlm::NodeId>)> {
+        let snapshot = self.member.inspect(|node| {
+            let (epoch, local_node) = (node.membership().epoch(), node.membership().member()?);
             let peers: Vec<_> =
-                epoch.members.iter().filter(|peer| **peer != me).map(|it| node::lock_node(*it)).collect();
+                epoch.members.iter().filter(|peer| **peer != local_node).map(|it| node::lock_node(*it)).collect();
             let admissions = super::grace::admissions(epoch);
-            epoch.has(me).then_some((Census { epoch: epoch.number, admissions, peers: peers.len() as u64 }, peers))
+            epoch
+                .has(local_node)
+                .then_some((MembershipSnapshot { epoch: epoch.number, admissions, peers: peers.len() as u64 }, peers))
         });
-        found.filter(|_| !self.gate.rest().is_zero())
+        snapshot.filter(|_| !self.gate.remaining().is_zero())
     }
 
     /// The files on which a peer may have used a lock that conflicts with `locks` after the epoch of `before`. This
@@ -145,57 +147,62 @@ impl Witness {
     /// The reason why that cannot be known.
     pub(crate) async fn contested(
         &self,
-        before: Census,
-        locks: impl Iterator<Item = (NodeId, Lock)>,
-    ) -> Result<HashSet<NodeId>, &'static str> {
+        before: MembershipSnapshot,
+        locks: impl Iterator<Item = (FuseNodeId, AdvisoryLock)>,
+    ) -> Result<HashSet<FuseNodeId>, &'static str> {
         const LEFT: &str = "this node is no longer a member";
-        self.gate.in_force().await.map_err(|_| LEFT)?;
-        let ((now, peers), me) = self.census().zip(self.locks.me()).ok_or(LEFT)?;
+        self.gate.wait_for_lease().await.map_err(|_| LEFT)?;
+        let ((now, peers), local_node) = self.membership_snapshot().zip(self.locks.local_node()).ok_or(LEFT)?;
         // Each admission since, except this daemon's own, must have added a peer. Otherwise a node has left, and its
         // history is gone.
         if now.admissions.checked_sub(before.admissions + 1) != Some(now.peers.wrapping_sub(before.peers)) {
             return Err("a node that may have used them has failed or left");
         }
-        let mut claims = Claims::default();
-        locks.for_each(|(node, lock)| claims.add(Claim::of(node, lock)));
-        let (claims, question) = (claims.into_vec(), Mutex::new(Vec::new()));
-        let mut held = self.locks.acquire(resource_of(QUESTION, me), Mode::Exclusive, false).await.ok_or(LEFT)?;
-        let show = async {
-            while let Some(glimpse) = held.next_glimpse().await {
-                let question = question.lock().clone();
-                self.locks.show(glimpse, Some(question));
+        let mut uses = LockUses::default();
+        locks.for_each(|(node, lock)| uses.add(LockUse::of(node, lock)));
+        let (uses, query) = (uses.into_vec(), Mutex::new(Vec::new()));
+        let mut guard = self.locks.acquire(resource_of(QUERY, local_node), Mode::Exclusive, false).await.ok_or(LEFT)?;
+        let serve_fetches = async {
+            while let Some(glimpse) = guard.next_glimpse().await {
+                let query = query.lock().clone();
+                self.locks.reply_to_glimpse(glimpse, Some(query));
             }
         };
-        let ask = async {
+        let query_peers = async {
             let (mut peers, mut contested) = (peers, HashSet::new());
             // Each peer is asked at least once. Its reply proves that it has observed grace periods since it joined.
-            for claims in claims.chunks(CLAIMS_MAX).chain(claims.is_empty().then_some(&[][..])) {
-                let asked = history::question(before.epoch, claims);
-                question.lock().clone_from(&asked);
-                let verdicts = try_join_all(peers.iter().map(|peer| self.ask(*peer, &asked))).await?;
+            for uses in uses.chunks(QUERY_USES_MAX).chain(uses.is_empty().then_some(&[][..])) {
+                let encoded = history::encode_query(before.epoch, uses);
+                query.lock().clone_from(&encoded);
+                let verdicts = try_join_all(peers.iter().map(|peer| self.query_peer(*peer, &encoded))).await?;
                 let conflicts: u8 = verdicts.iter().fold(0, |all, verdict| all | verdict);
-                for (bit, lock_use) in claims.iter().enumerate() {
+                for (bit, lock_use) in uses.iter().enumerate() {
                     if conflicts & (1 << bit) != 0 {
                         contested.insert(lock_use.node());
                     }
                 }
                 // A peer that has used no lock at all needs no further query.
-                peers = peers.into_iter().zip(verdicts).filter(|(_, it)| *it != UNUSED).map(|(peer, _)| peer).collect();
+                peers = peers
+                    .into_iter()
+                    .zip(verdicts)
+                    .filter(|(_, it)| *it != NO_LATER_USE)
+                    .map(|(peer, _)| peer)
+                    .collect();
             }
             Ok(contested)
         };
         tokio::select! {
             biased;
-            contested = ask => contested,
-            () = show => Err(LEFT),
+            contested = query_peers => contested,
+            () = serve_fetches => Err(LEFT),
         }
     }
 
-    async fn ask(&self, peer: dlm::NodeId, question: &[u8]) -> Result<u8, &'static str> {
+    async fn query_peer(&self, peer: dlm::NodeId, query: &[u8]) -> Result<u8, &'static str> {
         let began = self.clock.now();
         while Duration::from_micros(self.clock.now().since(began).0) < APPEAR_MAX {
-            let answer = self.locks.glimpse(resource_of(WITNESS, peer)).await;
-            if let Some([verdict]) = answer.as_ref().and_then(|answer| answer.strip_prefix(question)) {
+            let reply = self.locks.glimpse(resource_of(WITNESS, peer)).await;
+            if let Some([verdict]) = reply.as_ref().and_then(|reply| reply.strip_prefix(query)) {
                 return Ok(*verdict);
             }
             self.clock.sleep(RETRY_AFTER).await;

@@ -3,11 +3,11 @@
 use fs_core::attr::{Attr, Caller, Capabilities, FileKind, NewTime, SetXattr};
 use fuser::{FileAttr, FileType, INodeNo, Request, TimeOrNow};
 
-use super::super::ioctl::{Asker, Ioctl};
-use super::super::{Errno, NodeId, Process, capabilities, groups, linux};
+use super::super::ioctl::{Ioctl, IoctlCaller};
+use super::super::{Errno, FuseNodeId, Process, capabilities, groups, linux};
 use super::time;
 
-impl From<INodeNo> for NodeId {
+impl From<INodeNo> for FuseNodeId {
     fn from(ino: INodeNo) -> Self {
         Self(ino.0)
     }
@@ -29,15 +29,15 @@ pub(super) fn process(request: &Request) -> Process {
 
 /// The caller of a request that creates an inode. Without ACLs the kernel has applied the umask already, and applying
 /// it twice is harmless.
-pub(super) fn maker(request: &Request, umask: u32) -> Caller {
+pub(super) fn creator(request: &Request, umask: u32) -> Caller {
     Caller { umask, ..caller(request) }
 }
 
 /// The caller of an ioctl. Its capabilities are read only for a privileged ioctl.
-pub(super) fn asker(request: &Request, wanted: &Ioctl) -> Asker {
+pub(super) fn ioctl_caller(request: &Request, ioctl: &Ioctl) -> IoctlCaller {
     let capabilities =
-        if wanted.is_privileged() { capabilities::of(request.pid(), request.uid()) } else { Capabilities::default() };
-    Asker { process: process(request), capabilities }
+        if ioctl.is_privileged() { capabilities::of(request.pid(), request.uid()) } else { Capabilities::default() };
+    IoctlCaller { process: process(request), capabilities }
 }
 
 /// The options of a SETXATTR. The kernel reports whether to clear the setgid bit only in the extended request, which
@@ -73,15 +73,15 @@ pub(super) fn file_attr(attr: &Attr, ino: u64) -> FileAttr {
 
 /// Placeholder attributes for a negative entry.
 pub(super) fn no_attr() -> FileAttr {
-    let never = std::time::SystemTime::UNIX_EPOCH;
+    let epoch = std::time::SystemTime::UNIX_EPOCH;
     FileAttr {
         ino: INodeNo(0),
         size: 0,
         blocks: 0,
-        atime: never,
-        mtime: never,
-        ctime: never,
-        crtime: never,
+        atime: epoch,
+        mtime: epoch,
+        ctime: epoch,
+        crtime: epoch,
         kind: FileType::RegularFile,
         perm: 0,
         nlink: 0,

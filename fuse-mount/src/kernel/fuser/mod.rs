@@ -6,12 +6,12 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use super::TransportOptions;
-use super::drive::Driver;
-use super::native::{Channel, Notifier, Retrievals};
+use super::drive::OperationDriver;
+use super::native::{FuseChannel, Notifier, Retrievals};
 use super::service::Service;
 
-mod answer;
 mod convert;
+mod reply;
 mod time;
 mod transport;
 
@@ -28,7 +28,12 @@ impl<S: Service> FuserSession<S> {
     ///
     /// # Errors
     /// Those of reading from or writing to `/dev/fuse`.
-    pub(super) fn open(fuse: OwnedFd, service: Arc<S>, driver: Driver, options: TransportOptions) -> io::Result<Self> {
+    pub(super) fn open(
+        fuse: OwnedFd,
+        service: Arc<S>,
+        driver: OperationDriver,
+        options: TransportOptions,
+    ) -> io::Result<Self> {
         // fuser supports only some notifications, and hides their errors.
         let notifications = fuse.try_clone()?;
         let transport = FuserTransport::new(service, driver, options);
@@ -42,7 +47,7 @@ impl<S: Service> FuserSession<S> {
 
     /// A sender of notifications on this connection.
     pub(super) fn notifier(&self) -> Option<Notifier> {
-        let channel = Channel::new(self.notifications.try_clone().ok()?);
+        let channel = FuseChannel::new(self.notifications.try_clone().ok()?);
         Some(Notifier::new(Arc::new(channel), Arc::<Retrievals>::default()))
     }
 

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn times_leave_as_they_are() {
+    fn timestamps_are_sent_unchanged() {
         for (sec, nsec) in TIMES {
             assert_eq!(sent(to_send(Timestamp { sec, nsec })), (sec, nsec), "{sec} {nsec}");
         }

@@ -18,18 +18,18 @@ use fuser::{
     ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
-use super::super::drive::Driver;
+use super::super::drive::OperationDriver;
 use super::super::interruption::Interruption;
 use super::super::ioctl::Ioctl;
 use super::super::service::Service;
-use super::super::{Errno, Found, Reader, TransportOptions, linux};
-use super::answer::{open_flags, send_attributes, send_entry, send_nothing, send_sized};
+use super::super::{Errno, LookupResult, Reader, TransportOptions, linux};
 use super::convert;
+use super::reply::{open_flags, send_attributes, send_empty, send_entry, send_sized};
 
 /// This transport uses no file handles; the node ID identifies the file.
 const NO_HANDLE: FileHandle = FileHandle(0);
 /// The number of entries to look up for one READDIRPLUS reply. fuser does not reveal the size of its buffer.
-const LISTED_MAX: usize = 128;
+const READDIRPLUS_ENTRIES_MAX: usize = 128;
 
 /// The capabilities that are requested if the kernel offers them. These are omitted on purpose:
 /// * `WRITEBACK_CACHE`: the kernel would own sizes and times.
@@ -55,12 +55,12 @@ const WANTED_FOR_ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FU
 
 pub(super) struct FuserTransport<S> {
     service: Arc<S>,
-    driver: Driver,
+    driver: OperationDriver,
     options: TransportOptions,
 }
 
 impl<S: Service> FuserTransport<S> {
-    pub(super) fn new(service: Arc<S>, driver: Driver, options: TransportOptions) -> Self {
+    pub(super) fn new(service: Arc<S>, driver: OperationDriver, options: TransportOptions) -> Self {
         Self { service, driver, options }
     }
 
@@ -91,9 +91,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let name = name.as_bytes().to_vec();
         self.drive(|service| async move {
             match service.lookup(parent.into(), &name).await {
-                Ok(Found::Entry(entry)) => send_entry(reply, Ok(entry)),
+                Ok(LookupResult::Entry(entry)) => send_entry(reply, Ok(entry)),
                 // Inode 0 makes a negative dentry with the timeout `valid`.
-                Ok(Found::Nothing { valid }) => reply.entry(&valid, &convert::no_attr(), Generation(0)),
+                Ok(LookupResult::Nothing { valid }) => reply.entry(&valid, &convert::no_attr(), Generation(0)),
                 Err(errno) => reply.error(errno.into()),
             }
         });
@@ -161,7 +161,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::maker(request, umask));
+        let (name, caller) = (name.as_bytes().to_vec(), convert::creator(request, umask));
         let rdev = linux::device_parts(rdev);
         self.drive(|service| async move {
             send_entry(reply, service.mknod(parent.into(), &name, mode, rdev, caller).await);
@@ -169,7 +169,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::maker(request, umask));
+        let (name, caller) = (name.as_bytes().to_vec(), convert::creator(request, umask));
         self.drive(|service| async move {
             send_entry(reply, service.mkdir(parent.into(), &name, mode, caller).await);
         });
@@ -177,12 +177,12 @@ impl<S: Service> Filesystem for FuserTransport<S> {
 
     fn unlink(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move { send_nothing(reply, service.unlink(parent.into(), &name).await) });
+        self.drive(|service| async move { send_empty(reply, service.unlink(parent.into(), &name).await) });
     }
 
     fn rmdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move { send_nothing(reply, service.rmdir(parent.into(), &name).await) });
+        self.drive(|service| async move { send_empty(reply, service.rmdir(parent.into(), &name).await) });
     }
 
     fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
@@ -211,7 +211,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let caller = convert::caller(request);
         self.drive(|service| async move {
             let (source, target) = ((parent.into(), &*name), (new_parent.into(), &*new_name));
-            send_nothing(reply, service.rename(source, target, mode, caller).await);
+            send_empty(reply, service.rename(source, target, mode, caller).await);
         });
     }
 
@@ -242,7 +242,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::maker(request, umask));
+        let (name, caller) = (name.as_bytes().to_vec(), convert::creator(request, umask));
         let (exclusive, flags) = (linux::is_exclusive(flags.cast_unsigned()), linux::open_flags(flags.cast_unsigned()));
         self.drive(|service| async move {
             match service.create(parent.into(), &name, mode, exclusive, flags, caller).await {
@@ -309,7 +309,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn fsync(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
-        self.drive(|service| async move { send_nothing(reply, service.fsync(ino.into()).await) });
+        self.drive(|service| async move { send_empty(reply, service.fsync(ino.into()).await) });
     }
 
     fn readdir(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, after: u64, mut reply: ReplyDirectory) {
@@ -337,7 +337,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     ) {
         self.drive(|service| async move {
             let listed = service
-                .readdirplus(ino.into(), after, LISTED_MAX, &mut |name, entry| {
+                .readdirplus(ino.into(), after, READDIRPLUS_ENTRIES_MAX, &mut |name, entry| {
                     let attr = convert::file_attr(&entry.attr, entry.attr.ino.get());
                     let generation = Generation(entry.attr.generation);
                     let text = OsStr::from_bytes(&name.name);
@@ -352,7 +352,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn fsyncdir(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
-        self.drive(|service| async move { send_nothing(reply, service.fsync(ino.into()).await) });
+        self.drive(|service| async move { send_empty(reply, service.fsync(ino.into()).await) });
     }
 
     fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -410,7 +410,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             Err(errno) => return reply.error(errno.into()),
         };
         self.drive(|service| async move {
-            send_nothing(reply, service.setxattr(ino.into(), &name, &value, &how, process).await);
+            send_empty(reply, service.setxattr(ino.into(), &name, &value, &how, process).await);
         });
     }
 
@@ -426,7 +426,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (name, process) = (name.as_bytes().to_vec(), convert::process(request));
-        self.drive(|service| async move { send_nothing(reply, service.removexattr(ino.into(), &name, process).await) });
+        self.drive(|service| async move { send_empty(reply, service.removexattr(ino.into(), &name, process).await) });
     }
 
     fn fallocate(
@@ -446,7 +446,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         };
         self.drive(|service| async move {
             let never = Interruption::never();
-            send_nothing(reply, service.fallocate(ino.into(), offset, length, how, caller, never).await);
+            send_empty(reply, service.fallocate(ino.into(), offset, length, how, caller, never).await);
         });
     }
 
@@ -461,14 +461,14 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         out_size: u32,
         reply: ReplyIoctl,
     ) {
-        let wanted = match Ioctl::parse(command, data) {
-            Ok(wanted) => wanted,
+        let ioctl = match Ioctl::parse(command, data) {
+            Ok(ioctl) => ioctl,
             Err(errno) => return reply.error(errno.into()),
         };
-        let asker = convert::asker(request, &wanted);
+        let caller = convert::ioctl_caller(request, &ioctl);
         self.drive(|service| async move {
-            match service.ioctl(ino.into(), wanted, asker, Interruption::never()).await {
-                Ok(answer) => reply.ioctl(0, &answer.bytes(usize::try_from(out_size).unwrap_or(usize::MAX))),
+            match service.ioctl(ino.into(), ioctl, caller, Interruption::never()).await {
+                Ok(output) => reply.ioctl(0, &output.bytes(usize::try_from(out_size).unwrap_or(usize::MAX))),
                 Err(errno) => reply.error(errno.into()),
             }
         });

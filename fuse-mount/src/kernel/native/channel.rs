@@ -13,7 +13,7 @@ use rustix::ioctl::{Opcode, Setter, opcode};
 use zerocopy::IntoBytes;
 
 use super::abi::READ_BUFFER_MIN_BYTES;
-use super::abi::answers::OutHeader;
+use super::abi::replies::OutHeader;
 use super::abi::requests::{InHeader, WriteIn};
 
 /// Attaches a new descriptor to the connection of another one.
@@ -24,21 +24,21 @@ const HEAD_BYTES: usize = size_of::<InHeader>() + size_of::<WriteIn>();
 
 /// WRITE data of at least this size keeps the buffer in which it arrived. For less, a copy is cheaper than a new
 /// buffer.
-const HAND_OVER_FROM_BYTES: usize = 128 << 10;
+const ZERO_COPY_MIN_BYTES: usize = 128 << 10;
 
 /// The maximum number of parts of a reply: the header and two others.
 const PARTS_MAX: usize = 3;
 
 /// A descriptor of `/dev/fuse`. A reply must be written to the descriptor from which its request was read.
 #[derive(Debug)]
-pub(crate) struct Channel {
+pub(crate) struct FuseChannel {
     fuse: OwnedFd,
     /// In a simulation, it gets the replies instead of `fuse`.
-    model: Option<Box<dyn Replies>>,
+    model: Option<Box<dyn ReplySink>>,
 }
 
 /// Receives the replies in a simulation, as a model of the kernel.
-pub trait Replies: std::fmt::Debug + Send + Sync {
+pub trait ReplySink: std::fmt::Debug + Send + Sync {
     /// Returns whether the kernel waits for the request.
     fn reply(&self, unique: u64, errno: i32, body: Vec<u8>) -> bool;
 }
@@ -53,12 +53,12 @@ pub(crate) enum Received {
     End,
 }
 
-impl Channel {
+impl FuseChannel {
     pub(crate) fn new(fuse: OwnedFd) -> Self {
         Self { fuse, model: None }
     }
 
-    pub(crate) fn to_model(model: Box<dyn Replies>) -> io::Result<Self> {
+    pub(crate) fn to_model(model: Box<dyn ReplySink>) -> io::Result<Self> {
         Ok(Self { fuse: std::fs::File::open("/dev/null")?.into(), model: Some(model) })
     }
 
@@ -123,7 +123,7 @@ impl Channel {
     }
 }
 
-impl AsFd for Channel {
+impl AsFd for FuseChannel {
     fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
         self.fuse.as_fd()
     }
@@ -159,7 +159,7 @@ impl Buffer {
     }
 
     /// All bytes of the request.
-    pub(crate) fn whole(&self) -> Vec<u8> {
+    pub(crate) fn to_vec(&self) -> Vec<u8> {
         [self.head(), &self.rest].concat()
     }
 
@@ -219,12 +219,12 @@ impl Buffer {
 
     /// The memory that the result of [`Buffer::take_data`] will occupy, in bytes.
     pub(super) fn data_capacity(&self) -> usize {
-        if self.rest.len() < HAND_OVER_FROM_BYTES { self.rest.len() } else { self.rest.capacity() }
+        if self.rest.len() < ZERO_COPY_MIN_BYTES { self.rest.len() } else { self.rest.capacity() }
     }
 
     /// The data of a WRITE.
     pub(super) fn take_data(&mut self) -> Vec<u8> {
-        if self.rest.len() < HAND_OVER_FROM_BYTES {
+        if self.rest.len() < ZERO_COPY_MIN_BYTES {
             self.rest.as_slice().to_vec()
         } else {
             std::mem::take(&mut self.rest)
@@ -240,7 +240,7 @@ mod tests {
         use std::io::Write;
         let (reader, mut writer) = io::pipe().unwrap();
         writer.write_all(message).unwrap();
-        Channel::new(reader.into()).receive(buffer).unwrap().unwrap()
+        FuseChannel::new(reader.into()).receive(buffer).unwrap().unwrap()
     }
 
     fn message(len: usize) -> Vec<u8> {
@@ -266,28 +266,28 @@ mod tests {
         for len in [40, 81, 495, 496, 497, 5000, 43, 80 + 8192] {
             let (reader, mut writer) = io::pipe().unwrap();
             writer.write_all(&message(len)).unwrap();
-            Channel::new(reader.into()).receive_into(&mut buffer, &slot).unwrap();
-            assert_eq!(Buffer::of(&buffer.whole()).whole(), message(len));
+            FuseChannel::new(reader.into()).receive_into(&mut buffer, &slot).unwrap();
+            assert_eq!(Buffer::of(&buffer.to_vec()).to_vec(), message(len));
             assert_eq!(slot[1].load(Ordering::Relaxed).to_ne_bytes(), message(len)[8..16]);
         }
     }
 
     #[test]
-    fn data_is_handed_over_in_its_own_buffer_if_it_is_large() {
+    fn large_write_data_is_taken_without_a_copy() {
         let mut buffer = Buffer::new(1 << 20);
-        for len in [0, 10, HAND_OVER_FROM_BYTES, 10, 65_000] {
+        for len in [0, 10, ZERO_COPY_MIN_BYTES, 10, 65_000] {
             // A pipe takes 64 KiB at a time.
             buffer.rest = message(len);
-            let place = buffer.rest.as_ptr();
+            let address = buffer.rest.as_ptr();
             let data = buffer.take_data();
             assert_eq!(data, message(len));
-            assert_eq!(len > 0 && data.as_ptr() == place, len >= HAND_OVER_FROM_BYTES);
+            assert_eq!(len > 0 && data.as_ptr() == address, len >= ZERO_COPY_MIN_BYTES);
             assert_eq!(through_a_pipe(&message(1000), &mut buffer), 1000);
             assert_eq!(buffer.body(), &message(1000)[40..]);
         }
     }
     #[test]
-    fn a_connection_that_is_aborted_has_ended_and_not_failed() {
+    fn aborted_connection_ends_without_an_error() {
         use std::path::Path;
 
         use rustix::mount::UnmountFlags;
@@ -309,16 +309,16 @@ mod tests {
         let source = Source { kind: FsType::Fuse, device: Path::new("aborted"), block_bytes: 512 };
         syscall::mount(&fuse, source, &target, &Options::default()).unwrap();
         let fs = syscall::mounted_at(&target).unwrap().fs;
-        let channel = Channel::new(fuse);
+        let channel = FuseChannel::new(fuse);
         let mut buffer = Buffer::new(4096);
 
         // Without `ABORT_ERROR` the kernel returns ECONNABORTED only if the abort races with a read.
         let len = channel.receive(&mut buffer).unwrap().unwrap();
         let unique = decode::header(buffer.head(), len).unwrap().unique;
         let flags = u32::try_from(init::ABORT_ERROR).unwrap();
-        let mut answer = [0; 16];
-        answer[..6].copy_from_slice(&[7, 31, 0, flags, 0, 4096]);
-        channel.send(unique, 0, &[answer.as_bytes()]).unwrap();
+        let mut init_out = [0; 16];
+        init_out[..6].copy_from_slice(&[7, 31, 0, flags, 0, 4096]);
+        channel.send(unique, 0, &[init_out.as_bytes()]).unwrap();
         connection::abort(fs).unwrap();
         assert_eq!(buffer.read_from(&channel.fuse, &[]).unwrap_err(), Errno::CONNABORTED);
         let ended = channel.receive(&mut buffer);

@@ -7,8 +7,8 @@
 use fs_core::attr::{NewTime, SetAttr, Timestamp};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
 
-use super::super::lock::{Lock, LockKind};
-use super::super::{NodeId, Protocol};
+use super::super::lock::{AdvisoryLock, LockKind};
+use super::super::{FuseNodeId, FuseProtocol};
 use super::abi::flags::{fsync, getattr, lock, open_request, read, release, setattr, setxattr, write};
 use super::abi::opcode::Opcode;
 use super::abi::requests::{
@@ -16,20 +16,20 @@ use super::abi::requests::{
     GetattrIn, GetxattrIn, InHeader, InterruptIn, IoctlIn, LinkIn, LkIn, LseekIn, MkdirIn, MknodIn, NotifyRetrieveIn,
     OpenIn, ReadIn, ReleaseIn, Rename2In, RenameIn, SetattrIn, SetxattrExtIn, SetxattrIn, WriteIn,
 };
-use super::request::{CopyFileRange, Header, Readdir, Request, Setattr, Write};
+use super::request::{CopyFileRange, FuseRequest, Readdir, RequestHeader, Setattr, WriteRequest};
 
 /// The results of INIT that affect the layout or the meaning of requests.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Forms {
+pub(crate) struct Negotiated {
     /// SETXATTR has the extended layout.
     pub(super) setxattr_ext: bool,
-    pub(super) protocol: Protocol,
+    pub(super) protocol: FuseProtocol,
 }
 
-impl Forms {
+impl Negotiated {
     /// The encoding in which the ledger passes this to the next daemon.
     pub(crate) fn to_word(self) -> u64 {
-        let Protocol { minor, maps_direct_opens, orders_writeback } = self.protocol;
+        let FuseProtocol { minor, maps_direct_opens, orders_writeback } = self.protocol;
         let flags = [self.setxattr_ext, maps_direct_opens, orders_writeback];
         flags.into_iter().zip(32..).fold(minor.into(), |word, (is_set, bit)| word | u64::from(is_set) << bit)
     }
@@ -37,21 +37,21 @@ impl Forms {
     pub(crate) fn from_word(word: u64) -> Self {
         let [setxattr_ext, maps_direct_opens, orders_writeback] = [32, 33, 34].map(|bit| word >> bit & 1 != 0);
         let minor = u32::try_from(word & u64::from(u32::MAX)).unwrap_or(0);
-        Self { setxattr_ext, protocol: Protocol { minor, maps_direct_opens, orders_writeback } }
+        Self { setxattr_ext, protocol: FuseProtocol { minor, maps_direct_opens, orders_writeback } }
     }
 }
 
 /// A request's header is invalid, so no later request can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("FUSE request length mismatch: read {arrived} bytes, but the header says {said}")]
-pub(super) struct Unusable {
+#[error("FUSE request length mismatch: read {arrived} bytes, but the header says {declared}")]
+pub(super) struct InvalidHeader {
     arrived: usize,
-    said: usize,
+    declared: usize,
 }
 
 /// The reason why a request cannot be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum DecodeError {
     /// It is too short, or its fields are inconsistent.
     Malformed,
     /// Its opcode is unknown, or does not apply to this filesystem.
@@ -62,10 +62,10 @@ pub(super) enum Refused {
 ///
 /// # Errors
 /// [`InvalidHeader`]
-pub(super) fn header(head: &[u8], len_bytes: usize) -> Result<Header, Unusable> {
-    let (raw, _) = InHeader::read_from_prefix(head).map_err(|_| Unusable { arrived: len_bytes, said: 0 })?;
-    let said = usize::try_from(raw.len).unwrap_or(usize::MAX);
-    if said == len_bytes { Ok(raw.into()) } else { Err(Unusable { arrived: len_bytes, said }) }
+pub(super) fn header(head: &[u8], len_bytes: usize) -> Result<RequestHeader, InvalidHeader> {
+    let (raw, _) = InHeader::read_from_prefix(head).map_err(|_| InvalidHeader { arrived: len_bytes, declared: 0 })?;
+    let declared = usize::try_from(raw.len).unwrap_or(usize::MAX);
+    if declared == len_bytes { Ok(raw.into()) } else { Err(InvalidHeader { arrived: len_bytes, declared }) }
 }
 
 /// Decodes the arguments of a request. For WRITE, `body` ends before the data, which has `data_len_bytes`. For all
@@ -73,132 +73,141 @@ pub(super) fn header(head: &[u8], len_bytes: usize) -> Result<Header, Unusable> 
 ///
 /// # Errors
 /// [`DecodeError`]
-pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms: Forms) -> Result<Request, Refused> {
-    let take = &mut Arguments { rest: body };
+pub(super) fn request(
+    header: &RequestHeader,
+    body: &[u8],
+    data_len_bytes: usize,
+    negotiated: Negotiated,
+) -> Result<FuseRequest, DecodeError> {
+    let arguments = &mut Arguments { rest: body };
     Ok(match header.opcode {
-        Opcode::LOOKUP => Request::Lookup { name: take.name()? },
-        Opcode::FORGET => Request::Forget(vec![(header.node, take.take::<ForgetIn>()?.nlookup)]),
-        Opcode::BATCH_FORGET => Request::Forget(take.batch()?),
+        Opcode::LOOKUP => FuseRequest::Lookup { name: arguments.name()? },
+        Opcode::FORGET => FuseRequest::Forget(vec![(header.node, arguments.take::<ForgetIn>()?.nlookup)]),
+        Opcode::BATCH_FORGET => FuseRequest::Forget(arguments.batch()?),
         Opcode::GETATTR => {
-            let raw: GetattrIn = take.take()?;
-            Request::Getattr { handle: given(raw.getattr_flags, getattr::FH, raw.fh) }
+            let raw: GetattrIn = arguments.take()?;
+            FuseRequest::Getattr { handle: if_flagged(raw.getattr_flags, getattr::FH, raw.fh) }
         }
-        Opcode::SETATTR => Request::Setattr(setattr(&take.take()?)),
-        Opcode::READLINK => Request::Readlink,
-        Opcode::SYMLINK => Request::Symlink { name: take.name()?, target: take.name()? },
+        Opcode::SETATTR => FuseRequest::Setattr(setattr(&arguments.take()?)),
+        Opcode::READLINK => FuseRequest::Readlink,
+        Opcode::SYMLINK => FuseRequest::Symlink { name: arguments.name()?, target: arguments.name()? },
         Opcode::MKNOD => {
-            let MknodIn { mode, rdev, umask, .. } = take.take()?;
-            Request::Mknod { name: take.name()?, mode, rdev, umask }
+            let MknodIn { mode, rdev, umask, .. } = arguments.take()?;
+            FuseRequest::Mknod { name: arguments.name()?, mode, rdev, umask }
         }
         Opcode::MKDIR => {
-            let MkdirIn { mode, umask } = take.take()?;
-            Request::Mkdir { name: take.name()?, mode, umask }
+            let MkdirIn { mode, umask } = arguments.take()?;
+            FuseRequest::Mkdir { name: arguments.name()?, mode, umask }
         }
-        Opcode::UNLINK => Request::Unlink { name: take.name()? },
-        Opcode::RMDIR => Request::Rmdir { name: take.name()? },
-        Opcode::RENAME => take.rename(|take| Ok((take.take::<RenameIn>()?.newdir, 0)))?,
-        Opcode::RENAME2 => take.rename(|take| take.take().map(|raw: Rename2In| (raw.newdir, raw.flags)))?,
-        Opcode::LINK => Request::Link { source: NodeId(take.take::<LinkIn>()?.oldnodeid), name: take.name()? },
+        Opcode::UNLINK => FuseRequest::Unlink { name: arguments.name()? },
+        Opcode::RMDIR => FuseRequest::Rmdir { name: arguments.name()? },
+        Opcode::RENAME => arguments.rename(|arguments| Ok((arguments.take::<RenameIn>()?.newdir, 0)))?,
+        Opcode::RENAME2 => {
+            arguments.rename(|arguments| arguments.take().map(|raw: Rename2In| (raw.newdir, raw.flags)))?
+        }
+        Opcode::LINK => {
+            FuseRequest::Link { source: FuseNodeId(arguments.take::<LinkIn>()?.oldnodeid), name: arguments.name()? }
+        }
         Opcode::OPEN => {
-            let raw: OpenIn = take.take()?;
-            Request::Open { flags: raw.flags, kill_suidgid: raw.open_flags & open_request::KILL_SUIDGID != 0 }
+            let raw: OpenIn = arguments.take()?;
+            FuseRequest::Open { flags: raw.flags, kill_suidgid: raw.open_flags & open_request::KILL_SUIDGID != 0 }
         }
         Opcode::READ => {
-            let raw: ReadIn = take.take()?;
-            let owner = given(raw.read_flags, read::LOCKOWNER, raw.lock_owner);
+            let raw: ReadIn = arguments.take()?;
+            let owner = if_flagged(raw.read_flags, read::LOCKOWNER, raw.lock_owner);
             let ReadIn { fh: handle, offset: offset_bytes, size: len_bytes, flags, .. } = raw;
-            Request::Read { handle, offset_bytes, len_bytes, owner, flags }
+            FuseRequest::Read { handle, offset_bytes, len_bytes, owner, flags }
         }
-        Opcode::WRITE => Request::Write(take.write(data_len_bytes)?),
-        Opcode::STATFS => Request::Statfs,
+        Opcode::WRITE => FuseRequest::Write(arguments.write(data_len_bytes)?),
+        Opcode::STATFS => FuseRequest::Statfs,
         Opcode::RELEASE | Opcode::RELEASEDIR => {
-            let raw: ReleaseIn = take.take()?;
-            Request::Release {
+            let raw: ReleaseIn = arguments.take()?;
+            FuseRequest::Release {
                 handle: raw.fh,
                 flags: raw.flags,
                 flush: raw.release_flags & release::FLUSH != 0,
-                flock_unlock: given(raw.release_flags, release::FLOCK_UNLOCK, raw.lock_owner),
+                flock_unlock: if_flagged(raw.release_flags, release::FLOCK_UNLOCK, raw.lock_owner),
             }
         }
         Opcode::FSYNC | Opcode::FSYNCDIR => {
-            let raw: FsyncIn = take.take()?;
-            Request::Fsync { handle: raw.fh, data_only: raw.fsync_flags & fsync::FDATASYNC != 0 }
+            let raw: FsyncIn = arguments.take()?;
+            FuseRequest::Fsync { handle: raw.fh, data_only: raw.fsync_flags & fsync::FDATASYNC != 0 }
         }
-        Opcode::SETXATTR => take.setxattr(forms)?,
+        Opcode::SETXATTR => arguments.setxattr(negotiated)?,
         Opcode::GETXATTR => {
-            let size_bytes = take.take::<GetxattrIn>()?.size;
-            Request::Getxattr { name: take.name()?, size_bytes }
+            let size_bytes = arguments.take::<GetxattrIn>()?.size;
+            FuseRequest::Getxattr { name: arguments.name()?, size_bytes }
         }
-        Opcode::LISTXATTR => Request::Listxattr { size_bytes: take.take::<GetxattrIn>()?.size },
-        Opcode::REMOVEXATTR => Request::Removexattr { name: take.name()? },
+        Opcode::LISTXATTR => FuseRequest::Listxattr { size_bytes: arguments.take::<GetxattrIn>()?.size },
+        Opcode::REMOVEXATTR => FuseRequest::Removexattr { name: arguments.name()? },
         Opcode::FLUSH => {
-            let raw: FlushIn = take.take()?;
-            Request::Flush { handle: raw.fh, owner: raw.lock_owner }
+            let raw: FlushIn = arguments.take()?;
+            FuseRequest::Flush { handle: raw.fh, owner: raw.lock_owner }
         }
-        Opcode::OPENDIR => Request::Opendir { flags: take.take::<OpenIn>()?.flags },
-        Opcode::READDIR => Request::Readdir(take.readdir()?),
-        Opcode::READDIRPLUS => Request::Readdirplus(take.readdir()?),
+        Opcode::OPENDIR => FuseRequest::Opendir { flags: arguments.take::<OpenIn>()?.flags },
+        Opcode::READDIR => FuseRequest::Readdir(arguments.readdir()?),
+        Opcode::READDIRPLUS => FuseRequest::Readdirplus(arguments.readdir()?),
         Opcode::GETLK => {
-            let (handle, lock) = take.lock()?;
-            Request::Getlk { handle, lock }
+            let (handle, lock) = arguments.lock()?;
+            FuseRequest::Getlk { handle, lock }
         }
         Opcode::SETLK | Opcode::SETLKW => {
-            let (handle, lock) = take.lock()?;
-            Request::Setlk { handle, lock, wait: header.opcode == Opcode::SETLKW }
+            let (handle, lock) = arguments.lock()?;
+            FuseRequest::Setlk { handle, lock, wait: header.opcode == Opcode::SETLKW }
         }
-        Opcode::ACCESS => Request::Access,
+        Opcode::ACCESS => FuseRequest::Access,
         Opcode::CREATE => {
-            let CreateIn { flags, mode, umask, open_flags } = take.take()?;
+            let CreateIn { flags, mode, umask, open_flags } = arguments.take()?;
             let kill_suidgid = open_flags & open_request::KILL_SUIDGID != 0;
-            Request::Create { name: take.name()?, mode, umask, flags, kill_suidgid }
+            FuseRequest::Create { name: arguments.name()?, mode, umask, flags, kill_suidgid }
         }
         Opcode::TMPFILE => {
-            let CreateIn { flags, mode, umask, .. } = take.take()?;
+            let CreateIn { flags, mode, umask, .. } = arguments.take()?;
             // The name is a placeholder.
-            take.name()?;
-            Request::Tmpfile { mode, umask, flags }
+            arguments.name()?;
+            FuseRequest::Tmpfile { mode, umask, flags }
         }
-        Opcode::INTERRUPT => Request::Interrupt { of: take.take::<InterruptIn>()?.unique },
+        Opcode::INTERRUPT => FuseRequest::Interrupt { of: arguments.take::<InterruptIn>()?.unique },
         Opcode::BMAP => {
-            let raw: BmapIn = take.take()?;
-            Request::Bmap { block: raw.block, block_size_bytes: raw.blocksize }
+            let raw: BmapIn = arguments.take()?;
+            FuseRequest::Bmap { block: raw.block, block_size_bytes: raw.blocksize }
         }
-        Opcode::DESTROY => Request::Destroy,
+        Opcode::DESTROY => FuseRequest::Destroy,
         Opcode::IOCTL => {
-            let IoctlIn { fh, flags, cmd, arg, in_size, out_size } = take.take()?;
-            let data = take.bytes(in_size)?.to_vec();
-            Request::Ioctl { handle: fh, flags, command: cmd, argument: arg, data, out_size_bytes: out_size }
+            let IoctlIn { fh, flags, cmd, arg, in_size, out_size } = arguments.take()?;
+            let data = arguments.bytes(in_size)?.to_vec();
+            FuseRequest::Ioctl { handle: fh, flags, command: cmd, argument: arg, data, out_size_bytes: out_size }
         }
-        Opcode::POLL => Request::Poll,
+        Opcode::POLL => FuseRequest::Poll,
         Opcode::NOTIFY_REPLY => {
-            let raw: NotifyRetrieveIn = take.take()?;
-            Request::NotifyReply { offset_bytes: raw.offset, data: take.bytes(raw.size)?.to_vec() }
+            let raw: NotifyRetrieveIn = arguments.take()?;
+            FuseRequest::NotifyReply { offset_bytes: raw.offset, data: arguments.bytes(raw.size)?.to_vec() }
         }
         Opcode::FALLOCATE => {
-            let FallocateIn { fh, offset, length, mode, .. } = take.take()?;
-            Request::Fallocate { handle: fh, offset_bytes: offset, len_bytes: length, mode }
+            let FallocateIn { fh, offset, length, mode, .. } = arguments.take()?;
+            FuseRequest::Fallocate { handle: fh, offset_bytes: offset, len_bytes: length, mode }
         }
         Opcode::LSEEK => {
-            let LseekIn { fh, offset, whence, .. } = take.take()?;
-            Request::Lseek { handle: fh, offset_bytes: offset, whence }
+            let LseekIn { fh, offset, whence, .. } = arguments.take()?;
+            FuseRequest::Lseek { handle: fh, offset_bytes: offset, whence }
         }
         Opcode::COPY_FILE_RANGE | Opcode::COPY_FILE_RANGE_64 => {
-            let raw: CopyFileRangeIn = take.take()?;
-            Request::CopyFileRange(CopyFileRange {
+            let raw: CopyFileRangeIn = arguments.take()?;
+            FuseRequest::CopyFileRange(CopyFileRange {
                 source_handle: raw.fh_in,
                 source_offset_bytes: raw.off_in,
-                target: NodeId(raw.nodeid_out),
+                target: FuseNodeId(raw.nodeid_out),
                 target_handle: raw.fh_out,
                 target_offset_bytes: raw.off_out,
                 len_bytes: raw.len,
                 flags: raw.flags,
             })
         }
-        Opcode::SYNCFS => Request::Syncfs,
-        Opcode::STATX => Request::Statx,
+        Opcode::SYNCFS => FuseRequest::Syncfs,
+        Opcode::STATX => FuseRequest::Statx,
         // `init.rs` reads the only INIT. SETUPMAPPING and REMOVEMAPPING need a DAX device, and CUSE is not a
         // filesystem.
-        _ => return Err(Refused::Unknown),
+        _ => return Err(DecodeError::Unknown),
     })
 }
 
@@ -208,62 +217,65 @@ struct Arguments<'a> {
 }
 
 impl<'a> Arguments<'a> {
-    fn take<T: FromBytes + KnownLayout + Immutable>(&mut self) -> Result<T, Refused> {
-        let (value, rest) = T::read_from_prefix(self.rest).map_err(|_| Refused::Malformed)?;
+    fn take<T: FromBytes + KnownLayout + Immutable>(&mut self) -> Result<T, DecodeError> {
+        let (value, rest) = T::read_from_prefix(self.rest).map_err(|_| DecodeError::Malformed)?;
         self.rest = rest;
         Ok(value)
     }
 
-    fn bytes(&mut self, len: u32) -> Result<&'a [u8], Refused> {
-        let len = usize::try_from(len).map_err(|_| Refused::Malformed)?;
-        let (bytes, rest) = self.rest.split_at_checked(len).ok_or(Refused::Malformed)?;
+    fn bytes(&mut self, len: u32) -> Result<&'a [u8], DecodeError> {
+        let len = usize::try_from(len).map_err(|_| DecodeError::Malformed)?;
+        let (bytes, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Malformed)?;
         self.rest = rest;
         Ok(bytes)
     }
 
     /// Takes a NUL-terminated string.
-    fn name(&mut self) -> Result<Vec<u8>, Refused> {
-        let end = self.rest.iter().position(|byte| *byte == 0).ok_or(Refused::Malformed)?;
-        let (name, rest) = self.rest.split_at_checked(end).ok_or(Refused::Malformed)?;
+    fn name(&mut self) -> Result<Vec<u8>, DecodeError> {
+        let end = self.rest.iter().position(|byte| *byte == 0).ok_or(DecodeError::Malformed)?;
+        let (name, rest) = self.rest.split_at_checked(end).ok_or(DecodeError::Malformed)?;
         self.rest = rest.get(1..).unwrap_or_default();
         Ok(name.to_vec())
     }
 
     /// Takes the pairs of a BATCH_FORGET. The count is checked against the input before anything is allocated.
-    fn batch(&mut self) -> Result<Vec<(NodeId, u64)>, Refused> {
+    fn batch(&mut self) -> Result<Vec<(FuseNodeId, u64)>, DecodeError> {
         let count = self.take::<BatchForgetIn>()?.count;
-        let len = count.checked_mul(16).ok_or(Refused::Malformed)?;
+        let len = count.checked_mul(16).ok_or(DecodeError::Malformed)?;
         let mut pairs = Self { rest: self.bytes(len)? };
         let mut forgotten = Vec::with_capacity(pairs.rest.len() / 16);
         while let Ok(ForgetOne { nodeid, nlookup }) = pairs.take() {
-            forgotten.push((NodeId(nodeid), nlookup));
+            forgotten.push((FuseNodeId(nodeid), nlookup));
         }
         Ok(forgotten)
     }
 
-    fn rename(&mut self, to: impl FnOnce(&mut Self) -> Result<(u64, u32), Refused>) -> Result<Request, Refused> {
+    fn rename(
+        &mut self,
+        to: impl FnOnce(&mut Self) -> Result<(u64, u32), DecodeError>,
+    ) -> Result<FuseRequest, DecodeError> {
         let (newdir, flags) = to(self)?;
         let (name, new_name) = (self.name()?, self.name()?);
-        Ok(Request::Rename { name, new_parent: NodeId(newdir), new_name, flags })
+        Ok(FuseRequest::Rename { name, new_parent: FuseNodeId(newdir), new_name, flags })
     }
 
-    fn write(&mut self, data_len_bytes: usize) -> Result<Write, Refused> {
+    fn write(&mut self, data_len_bytes: usize) -> Result<WriteRequest, DecodeError> {
         let raw: WriteIn = self.take()?;
         if usize::try_from(raw.size).ok() != Some(data_len_bytes) {
-            return Err(Refused::Malformed);
+            return Err(DecodeError::Malformed);
         }
-        Ok(Write {
+        Ok(WriteRequest {
             handle: raw.fh,
             offset_bytes: raw.offset,
             len_bytes: raw.size,
             write_flags: raw.write_flags,
-            owner: given(raw.write_flags, write::LOCKOWNER, raw.lock_owner),
+            owner: if_flagged(raw.write_flags, write::LOCKOWNER, raw.lock_owner),
             flags: raw.flags,
         })
     }
 
-    fn setxattr(&mut self, forms: Forms) -> Result<Request, Refused> {
-        let (size, flags, kill_sgid) = if forms.setxattr_ext {
+    fn setxattr(&mut self, negotiated: Negotiated) -> Result<FuseRequest, DecodeError> {
+        let (size, flags, kill_sgid) = if negotiated.setxattr_ext {
             let raw: SetxattrExtIn = self.take()?;
             (raw.size, raw.flags, Some(raw.setxattr_flags & setxattr::ACL_KILL_SGID != 0))
         } else {
@@ -271,15 +283,15 @@ impl<'a> Arguments<'a> {
             (raw.size, raw.flags, None)
         };
         let (name, value) = (self.name()?, self.bytes(size)?.to_vec());
-        Ok(Request::Setxattr { name, value, flags, kill_sgid })
+        Ok(FuseRequest::Setxattr { name, value, flags, kill_sgid })
     }
 
-    fn readdir(&mut self) -> Result<Readdir, Refused> {
+    fn readdir(&mut self) -> Result<Readdir, DecodeError> {
         let raw: ReadIn = self.take()?;
         Ok(Readdir { handle: raw.fh, after: raw.offset, len_bytes: raw.size })
     }
 
-    fn lock(&mut self) -> Result<(u64, Lock), Refused> {
+    fn lock(&mut self) -> Result<(u64, AdvisoryLock), DecodeError> {
         /// `F_RDLCK`, `F_WRLCK` and `F_UNLCK`.
         const SHARED: u32 = 0;
         const EXCLUSIVE: u32 = 1;
@@ -289,14 +301,14 @@ impl<'a> Arguments<'a> {
             SHARED => LockKind::Shared,
             EXCLUSIVE => LockKind::Exclusive,
             UNLOCK => LockKind::Unlock,
-            _ => return Err(Refused::Malformed),
+            _ => return Err(DecodeError::Malformed),
         };
-        Ok((fh, Lock { owner, start, end, kind, pid, flock: lk_flags & lock::FLOCK != 0 }))
+        Ok((fh, AdvisoryLock { owner, start, end, kind, pid, flock: lk_flags & lock::FLOCK != 0 }))
     }
 }
 
 /// `value`, if `flags` marks it as valid.
-fn given(flags: u32, flag: u32, value: u64) -> Option<u64> {
+fn if_flagged(flags: u32, flag: u32, value: u64) -> Option<u64> {
     (flags & flag != 0).then_some(value)
 }
 
@@ -318,8 +330,8 @@ fn setattr(raw: &SetattrIn) -> Setattr {
     };
     Setattr {
         change,
-        handle: given(raw.valid, setattr::FH, raw.fh),
-        lock_owner: given(raw.valid, setattr::LOCKOWNER, raw.lock_owner),
+        handle: if_flagged(raw.valid, setattr::FH, raw.fh),
+        lock_owner: if_flagged(raw.valid, setattr::LOCKOWNER, raw.lock_owner),
     }
 }
 

@@ -42,19 +42,19 @@ fn message(opcode: Opcode, body: &Bytes, extensions_len: u16) -> Vec<u8> {
 }
 
 /// Decodes `message` as a reading thread would.
-fn decode(message: &[u8], forms: Forms) -> Option<Result<Request, Refused>> {
+fn decode(message: &[u8], negotiated: Negotiated) -> Option<Result<FuseRequest, DecodeError>> {
     let header = header(&message[..message.len().min(80)], message.len()).ok()?;
     let body = message.get(40..).unwrap_or_default();
     Some(if header.opcode == Opcode::WRITE {
         let (body, data) = body.split_at(body.len().min(40));
-        request(&header, body, data.len(), forms)
+        request(&header, body, data.len(), negotiated)
     } else {
-        request(&header, body, 0, forms)
+        request(&header, body, 0, negotiated)
     })
 }
 
-fn decoded(opcode: Opcode, body: &Bytes) -> Request {
-    decode(&message(opcode, body, 0), Forms::default()).unwrap().unwrap()
+fn decoded(opcode: Opcode, body: &Bytes) -> FuseRequest {
+    decode(&message(opcode, body, 0), Negotiated::default()).unwrap().unwrap()
 }
 
 fn lock_body(kind: u32, flags: u32) -> Bytes {
@@ -135,44 +135,47 @@ fn every_kind_of_request_has_a_sample_or_a_reason() {
         assert!(sampled != UNSERVED.contains(opcode), "{}", opcode.name());
     }
     for opcode in UNSERVED.into_iter().chain([Opcode(0), Opcode(7), Opcode(54), Opcode(u32::MAX)]) {
-        assert_eq!(decode(&message(opcode, &bytes().zeroes(100), 0), Forms::default()), Some(Err(Refused::Unknown)));
+        assert_eq!(
+            decode(&message(opcode, &bytes().zeroes(100), 0), Negotiated::default()),
+            Some(Err(DecodeError::Unknown))
+        );
     }
 }
 
 #[test]
-fn headers_say_who_asks_for_what() {
+fn header_has_opcode_inode_and_caller() {
     let message = message(Opcode::STATFS, &bytes(), 0);
     let header = header(&message, message.len()).unwrap();
-    assert_eq!((header.opcode, header.unique, header.node, header.pid), (Opcode::STATFS, 0x22, NodeId(9), 77));
+    assert_eq!((header.opcode, header.unique, header.node, header.pid), (Opcode::STATFS, 0x22, FuseNodeId(9), 77));
     assert_eq!((header.caller.uid, header.caller.gid), (1000, 100));
 }
 
 #[test]
-fn each_sample_means_what_it_says() {
-    let lock = |kind, flock| Lock { owner: 0xabc, start: 10, end: 19, kind, pid: 77, flock };
+fn each_sample_decodes_to_the_expected_request() {
+    let lock = |kind, flock| AdvisoryLock { owner: 0xabc, start: 10, end: 19, kind, pid: 77, flock };
     let (name, value) = (|| b"user.a".to_vec(), || b"value".to_vec());
     let readdir = Readdir { handle: 5, after: 4096, len_bytes: 8192 };
     for (opcode, body) in samples() {
         let found = decoded(opcode, &body);
-        let wanted = match opcode {
-            Opcode::LOOKUP => Request::Lookup { name: b"name".to_vec() },
-            Opcode::FORGET => Request::Forget(vec![(NodeId(9), 3)]),
-            Opcode::GETATTR => Request::Getattr { handle: Some(5) },
-            Opcode::SYMLINK => Request::Symlink { name: b"name".to_vec(), target: b"target".to_vec() },
+        let expected = match opcode {
+            Opcode::LOOKUP => FuseRequest::Lookup { name: b"name".to_vec() },
+            Opcode::FORGET => FuseRequest::Forget(vec![(FuseNodeId(9), 3)]),
+            Opcode::GETATTR => FuseRequest::Getattr { handle: Some(5) },
+            Opcode::SYMLINK => FuseRequest::Symlink { name: b"name".to_vec(), target: b"target".to_vec() },
             Opcode::RENAME => {
                 let (name, new_name) = (b"old".to_vec(), b"new".to_vec());
-                Request::Rename { name, new_parent: NodeId(10), new_name, flags: 0 }
+                FuseRequest::Rename { name, new_parent: FuseNodeId(10), new_name, flags: 0 }
             }
             Opcode::RENAME2 => {
                 let (name, new_name) = (b"old".to_vec(), b"new".to_vec());
-                Request::Rename { name, new_parent: NodeId(10), new_name, flags: 2 }
+                FuseRequest::Rename { name, new_parent: FuseNodeId(10), new_name, flags: 2 }
             }
-            Opcode::LINK => Request::Link { source: NodeId(12), name: b"name".to_vec() },
-            Opcode::OPEN => Request::Open { flags: 0o1002, kill_suidgid: true },
+            Opcode::LINK => FuseRequest::Link { source: FuseNodeId(12), name: b"name".to_vec() },
+            Opcode::OPEN => FuseRequest::Open { flags: 0o1002, kill_suidgid: true },
             Opcode::READ => {
-                Request::Read { handle: 5, offset_bytes: 4096, len_bytes: 8192, owner: Some(0xabc), flags: 2 }
+                FuseRequest::Read { handle: 5, offset_bytes: 4096, len_bytes: 8192, owner: Some(0xabc), flags: 2 }
             }
-            Opcode::WRITE => Request::Write(Write {
+            Opcode::WRITE => FuseRequest::Write(WriteRequest {
                 handle: 5,
                 offset_bytes: 4096,
                 len_bytes: 4,
@@ -180,31 +183,31 @@ fn each_sample_means_what_it_says() {
                 owner: None,
                 flags: 0o2001,
             }),
-            Opcode::RELEASE => Request::Release { handle: 5, flags: 2, flush: true, flock_unlock: Some(0xabc) },
-            Opcode::RELEASEDIR => Request::Release { handle: 5, flags: 0, flush: false, flock_unlock: None },
-            Opcode::FSYNC => Request::Fsync { handle: 5, data_only: true },
-            Opcode::FSYNCDIR => Request::Fsync { handle: 5, data_only: false },
-            Opcode::SETXATTR => Request::Setxattr { name: name(), value: value(), flags: 1, kill_sgid: None },
-            Opcode::GETXATTR => Request::Getxattr { name: name(), size_bytes: 100 },
-            Opcode::LISTXATTR => Request::Listxattr { size_bytes: 100 },
-            Opcode::REMOVEXATTR => Request::Removexattr { name: name() },
-            Opcode::READDIR => Request::Readdir(readdir),
-            Opcode::READDIRPLUS => Request::Readdirplus(readdir),
-            Opcode::GETLK => Request::Getlk { handle: 5, lock: lock(LockKind::Exclusive, false) },
-            Opcode::SETLK => Request::Setlk { handle: 5, lock: lock(LockKind::Unlock, true), wait: false },
-            Opcode::SETLKW => Request::Setlk { handle: 5, lock: lock(LockKind::Shared, false), wait: true },
-            Opcode::CREATE => Request::Create {
+            Opcode::RELEASE => FuseRequest::Release { handle: 5, flags: 2, flush: true, flock_unlock: Some(0xabc) },
+            Opcode::RELEASEDIR => FuseRequest::Release { handle: 5, flags: 0, flush: false, flock_unlock: None },
+            Opcode::FSYNC => FuseRequest::Fsync { handle: 5, data_only: true },
+            Opcode::FSYNCDIR => FuseRequest::Fsync { handle: 5, data_only: false },
+            Opcode::SETXATTR => FuseRequest::Setxattr { name: name(), value: value(), flags: 1, kill_sgid: None },
+            Opcode::GETXATTR => FuseRequest::Getxattr { name: name(), size_bytes: 100 },
+            Opcode::LISTXATTR => FuseRequest::Listxattr { size_bytes: 100 },
+            Opcode::REMOVEXATTR => FuseRequest::Removexattr { name: name() },
+            Opcode::READDIR => FuseRequest::Readdir(readdir),
+            Opcode::READDIRPLUS => FuseRequest::Readdirplus(readdir),
+            Opcode::GETLK => FuseRequest::Getlk { handle: 5, lock: lock(LockKind::Exclusive, false) },
+            Opcode::SETLK => FuseRequest::Setlk { handle: 5, lock: lock(LockKind::Unlock, true), wait: false },
+            Opcode::SETLKW => FuseRequest::Setlk { handle: 5, lock: lock(LockKind::Shared, false), wait: true },
+            Opcode::CREATE => FuseRequest::Create {
                 name: b"name".to_vec(),
                 mode: 0o100_644,
                 umask: 0o22,
                 flags: 0o301,
                 kill_suidgid: true,
             },
-            Opcode::INTERRUPT => Request::Interrupt { of: 0x20 },
-            Opcode::NOTIFY_REPLY => Request::NotifyReply { offset_bytes: 4096, data: b"ab".to_vec() },
-            Opcode::BATCH_FORGET => Request::Forget(vec![(NodeId(7), 1), (NodeId(8), 2)]),
-            Opcode::LSEEK => Request::Lseek { handle: 5, offset_bytes: -1, whence: 4 },
-            Opcode::IOCTL => Request::Ioctl {
+            Opcode::INTERRUPT => FuseRequest::Interrupt { of: 0x20 },
+            Opcode::NOTIFY_REPLY => FuseRequest::NotifyReply { offset_bytes: 4096, data: b"ab".to_vec() },
+            Opcode::BATCH_FORGET => FuseRequest::Forget(vec![(FuseNodeId(7), 1), (FuseNodeId(8), 2)]),
+            Opcode::LSEEK => FuseRequest::Lseek { handle: 5, offset_bytes: -1, whence: 4 },
+            Opcode::IOCTL => FuseRequest::Ioctl {
                 handle: 5,
                 flags: 16,
                 command: 0x6601,
@@ -212,11 +215,11 @@ fn each_sample_means_what_it_says() {
                 data: b"abc".to_vec(),
                 out_size_bytes: 8,
             },
-            Opcode::STATX => Request::Statx,
+            Opcode::STATX => FuseRequest::Statx,
             // The others differ only in their numbers.
             _ => continue,
         };
-        assert_eq!(found, wanted, "{}", opcode.name());
+        assert_eq!(found, expected, "{}", opcode.name());
     }
 }
 
@@ -226,18 +229,18 @@ fn times_are_signed_and_exact() {
         let valid = setattr::ATIME | setattr::MTIME;
         let body = bytes().u32(valid).zeroes(4 + 3 * 8).u64(sec.cast_unsigned()).u64(sec.cast_unsigned()).u64(0);
         let body = body.u32(nsec).u32(nsec).u32(0).zeroes(20);
-        let Request::Setattr(found) = decoded(Opcode::SETATTR, &body) else { panic!("SETATTR") };
+        let FuseRequest::Setattr(found) = decoded(Opcode::SETATTR, &body) else { panic!("SETATTR") };
         let at = Some(NewTime::At(Timestamp { sec, nsec }));
         assert_eq!(found.change, SetAttr { atime: at, mtime: at, ..SetAttr::default() });
     }
 }
 
 #[test]
-fn setattr_sets_what_its_bits_say() {
+fn setattr_decodes_only_the_flagged_fields() {
     let fields = |valid| bytes().u32(valid).u32(0).u64(5).u64(1234).u64(0xabc).zeroes(24 + 12);
     let with = |valid| fields(valid).u32(0o104_755).u32(0).u32(12).u32(34).u32(0);
     let of = |valid| match decoded(Opcode::SETATTR, &with(valid)) {
-        Request::Setattr(found) => found,
+        FuseRequest::Setattr(found) => found,
         other => panic!("{other:?}"),
     };
     assert_eq!(of(0).change, SetAttr::default());
@@ -254,32 +257,33 @@ fn setattr_sets_what_its_bits_say() {
 }
 
 #[test]
-fn extended_attributes_come_in_two_forms() {
+fn extended_setxattr_layout_is_decoded() {
     let body = bytes().u32(5).u32(2).u32(1).u32(0).raw(b"user.a\0value");
-    let found = decode(&message(Opcode::SETXATTR, &body, 0), Forms { setxattr_ext: true, ..Forms::default() })
-        .unwrap()
-        .unwrap();
-    let wanted =
-        Request::Setxattr { name: b"user.a".to_vec(), value: b"value".to_vec(), flags: 2, kill_sgid: Some(true) };
-    assert_eq!(found, wanted);
+    let found =
+        decode(&message(Opcode::SETXATTR, &body, 0), Negotiated { setxattr_ext: true, ..Negotiated::default() })
+            .unwrap()
+            .unwrap();
+    let expected =
+        FuseRequest::Setxattr { name: b"user.a".to_vec(), value: b"value".to_vec(), flags: 2, kill_sgid: Some(true) };
+    assert_eq!(found, expected);
 }
 
 #[test]
-fn a_header_that_cannot_be_right_ends_the_session() {
+fn header_with_a_wrong_length_is_invalid() {
     let good = message(Opcode::LOOKUP, &bytes().raw(b"name\0"), 0);
     for len in 0..good.len() {
-        assert_eq!(decode(&good[..len], Forms::default()), None, "{len} bytes");
+        assert_eq!(decode(&good[..len], Negotiated::default()), None, "{len} bytes");
     }
-    assert_eq!(decode(&[good.clone(), vec![0]].concat(), Forms::default()), None);
+    assert_eq!(decode(&[good.clone(), vec![0]].concat(), Negotiated::default()), None);
 }
 
 #[test]
-fn a_request_that_is_cut_off_is_refused_or_means_the_same() {
+fn truncated_request_is_rejected_or_decodes_the_same() {
     for (opcode, body) in samples() {
         let whole = decoded(opcode, &body);
         for len in 0..body.0.len() {
-            match decode(&message(opcode, &Bytes(body.0[..len].to_vec()), 0), Forms::default()).unwrap() {
-                Err(refused) => assert_eq!(refused, Refused::Malformed, "{} with {len} bytes", opcode.name()),
+            match decode(&message(opcode, &Bytes(body.0[..len].to_vec()), 0), Negotiated::default()).unwrap() {
+                Err(refused) => assert_eq!(refused, DecodeError::Malformed, "{} with {len} bytes", opcode.name()),
                 Ok(found) => assert_eq!(found, whole, "{} with {len} bytes", opcode.name()),
             }
         }
@@ -287,17 +291,20 @@ fn a_request_that_is_cut_off_is_refused_or_means_the_same() {
 }
 
 #[test]
-fn announced_counts_are_not_believed() {
+fn count_beyond_the_message_is_rejected() {
     let batch = bytes().u32(u32::MAX).u32(0).zeroes(64);
-    assert_eq!(decode(&message(Opcode::BATCH_FORGET, &batch, 0), Forms::default()), Some(Err(Refused::Malformed)));
+    assert_eq!(
+        decode(&message(Opcode::BATCH_FORGET, &batch, 0), Negotiated::default()),
+        Some(Err(DecodeError::Malformed))
+    );
     let value = bytes().u32(u32::MAX).u32(0).raw(b"user.a\0value");
-    assert_eq!(decode(&message(Opcode::SETXATTR, &value, 0), Forms::default()), Some(Err(Refused::Malformed)));
+    assert_eq!(decode(&message(Opcode::SETXATTR, &value, 0), Negotiated::default()), Some(Err(DecodeError::Malformed)));
     let write = bytes().u64(5).u64(0).u32(1000).u32(0).u64(0).u64(0).raw(b"short");
-    assert_eq!(decode(&message(Opcode::WRITE, &write, 0), Forms::default()), Some(Err(Refused::Malformed)));
+    assert_eq!(decode(&message(Opcode::WRITE, &write, 0), Negotiated::default()), Some(Err(DecodeError::Malformed)));
 }
 
 #[test]
-fn whatever_arrives_is_a_request_or_an_error() {
+fn random_input_yields_a_request_or_an_error() {
     let seed = std::env::var("LUNFS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(7);
     let mut random = Rng::new(seed);
     println!("LUNFS_SEED={seed}");
@@ -311,15 +318,15 @@ fn whatever_arrives_is_a_request_or_an_error() {
             message.resize_with(len, || u8::try_from(random.index(256)).unwrap());
         }
         for _ in 0..random.index(6) {
-            let place = random.index(message.len());
-            message[place] = if random.index(3) == 0 { 0xff } else { u8::try_from(random.index(256)).unwrap() };
+            let index = random.index(message.len());
+            message[index] = if random.index(3) == 0 { 0xff } else { u8::try_from(random.index(256)).unwrap() };
         }
         message.truncate(40 + random.index(message.len() - 39));
         if random.index(8) != 0 {
             let len = u32::try_from(message.len()).unwrap();
             message[..4].copy_from_slice(&len.to_ne_bytes());
         }
-        match decode(&message, Forms { setxattr_ext: random.index(2) == 0, ..Forms::default() }) {
+        match decode(&message, Negotiated { setxattr_ext: random.index(2) == 0, ..Negotiated::default() }) {
             Some(Ok(_)) => served += 1,
             _ => refused += 1,
         }

@@ -5,14 +5,14 @@ use std::io;
 use support::proc;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::super::{Errno, Protocol, Service, TransportOptions};
-use super::abi::answers::InitOut;
+use super::super::{Errno, FuseProtocol, Service, TransportOptions};
 use super::abi::flags::init;
 use super::abi::opcode::Opcode;
+use super::abi::replies::InitOut;
 use super::abi::requests::{InitExtIn, InitIn};
 use super::abi::{MAJOR, MINOR, MINOR_OLDEST};
-use super::channel::{Buffer, Channel};
-use super::decode::{self, Forms};
+use super::channel::{Buffer, FuseChannel};
+use super::decode::{self, Negotiated};
 
 /// The capabilities that are requested if the kernel offers them. docs/internals/filesystem.md gives the reasons.
 const WANTED: u64 = init::ASYNC_READ
@@ -36,7 +36,7 @@ const ACLS: u64 = init::POSIX_ACL | init::DONT_MASK | init::SETXATTR_EXT;
 
 /// Only for single-node mode. The kernel would keep symlinks without a timeout. After a peer's append it would also keep
 /// the zeroes with which it has filled the last page.
-const ALONE: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
+const SINGLE_NODE_ONLY: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
 
 /// From this version on (Linux 6.16), a mapped page stays under writeback until its WRITE has a reply. Older kernels
 /// send a copy, so an invalidation can return before the WRITE arrives: see [`super::late_writes`].
@@ -68,11 +68,11 @@ struct Offer {
 
 /// The daemon's decision about an INIT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Response {
+enum InitResponse {
     /// The version and the capabilities are settled.
-    Agreed { answer: InitOut, flags: u64 },
+    Agreed { reply: InitOut, flags: u64 },
     /// The kernel has a newer major version, and is to repeat INIT with the daemon's.
-    AskAgain(InitOut),
+    Retry(InitOut),
     /// There is no common version.
     TooOld,
 }
@@ -89,13 +89,13 @@ pub(super) fn optional(service: &impl Service) -> u64 {
 ///
 /// # Errors
 /// Those of reading and writing; `Unsupported` if the kernel is too old; `InvalidData` if it sends no valid INIT.
-pub(super) fn agree(
-    channel: &Channel,
+pub(super) fn negotiate(
+    channel: &FuseChannel,
     buffer: &mut Buffer,
     options: &TransportOptions,
     optional: u64,
-) -> io::Result<Forms> {
-    let unexpected = |what| io::Error::new(io::ErrorKind::InvalidData, what);
+) -> io::Result<Negotiated> {
+    let unexpected = |message| io::Error::new(io::ErrorKind::InvalidData, message);
     for _ in 0..ATTEMPTS_MAX {
         let Some(len) = channel.receive(buffer)? else {
             return Err(io::Error::new(io::ErrorKind::NotConnected, "unmounted before the FUSE handshake"));
@@ -110,8 +110,8 @@ pub(super) fn agree(
             return Err(unexpected("the kernel's FUSE_INIT request is truncated"));
         };
         match respond(&offer, options, optional) {
-            Response::AskAgain(answer) => channel.send(header.unique, 0, &[answer.as_bytes()])?,
-            Response::TooOld => {
+            InitResponse::Retry(reply) => channel.send(header.unique, 0, &[reply.as_bytes()])?,
+            InitResponse::TooOld => {
                 channel.send(header.unique, -Errno::PROTO.0, &[])?;
                 let Offer { major, minor, .. } = offer;
                 let text = format!(
@@ -120,16 +120,16 @@ pub(super) fn agree(
                 );
                 return Err(io::Error::new(io::ErrorKind::Unsupported, text));
             }
-            Response::Agreed { answer, flags } => {
-                channel.send(header.unique, 0, &[answer.as_bytes()])?;
+            InitResponse::Agreed { reply, flags } => {
+                channel.send(header.unique, 0, &[reply.as_bytes()])?;
                 tracing::debug!(
-                    version = format!("{MAJOR}.{}", answer.minor),
+                    version = format!("{MAJOR}.{}", reply.minor),
                     missing = ?init::names(wanted(options, optional, offer.minor) & !offer.flags),
                     "connected to the kernel"
                 );
-                return Ok(Forms {
+                return Ok(Negotiated {
                     setxattr_ext: flags & init::SETXATTR_EXT != 0,
-                    protocol: Protocol {
+                    protocol: FuseProtocol {
                         minor: offer.minor,
                         maps_direct_opens: flags & init::DIRECT_IO_ALLOW_MMAP != 0,
                         orders_writeback: true,
@@ -150,8 +150,8 @@ pub(super) fn waits_for_pages(minor: u32) -> bool {
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
     let maps = minor >= MINOR_MAPS_DIRECT;
     let always = match options.shared {
-        true if maps => WANTED & !ALONE,
-        true => WANTED & !ALONE & !init::DIRECT_IO_ALLOW_MMAP,
+        true if maps => WANTED & !SINGLE_NODE_ONLY,
+        true => WANTED & !SINGLE_NODE_ONLY & !init::DIRECT_IO_ALLOW_MMAP,
         false => WANTED,
     };
     always | if options.acl { ACLS } else { 0 } | optional
@@ -169,15 +169,15 @@ fn offer(body: &[u8]) -> Option<Offer> {
     Some(Offer { major: raw.major, minor: raw.minor, max_readahead: raw.max_readahead, flags })
 }
 
-fn respond(offer: &Offer, options: &TransportOptions, optional: u64) -> Response {
+fn respond(offer: &Offer, options: &TransportOptions, optional: u64) -> InitResponse {
     if offer.major > MAJOR {
-        return Response::AskAgain(answer(offer, options, MINOR, 0));
+        return InitResponse::Retry(init_out(offer, options, MINOR, 0));
     }
     if offer.major < MAJOR || offer.minor < MINOR_OLDEST {
-        return Response::TooOld;
+        return InitResponse::TooOld;
     }
     let flags = offer.flags & wanted(options, optional, offer.minor);
-    Response::Agreed { answer: answer(offer, options, offer.minor.min(MINOR), flags), flags }
+    InitResponse::Agreed { reply: init_out(offer, options, offer.minor.min(MINOR), flags), flags }
 }
 
 fn has_default_timeout() -> bool {
@@ -190,7 +190,7 @@ fn max_pages(write_max_bytes: u32) -> u16 {
     u16::try_from(write_max_bytes / PAGE_MIN_BYTES + 2 * SEGMENTS_MAX).unwrap_or(u16::MAX)
 }
 
-fn answer(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> InitOut {
+fn init_out(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> InitOut {
     InitOut {
         major: MAJOR,
         minor,

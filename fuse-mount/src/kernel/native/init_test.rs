@@ -10,24 +10,24 @@ fn offer_of(major: u32, minor: u32, flags: u64) -> Offer {
 
 fn agreed(offer: &Offer, has_locks: bool) -> (InitOut, u64) {
     match respond(offer, &options(), if has_locks { LOCKS } else { 0 }) {
-        Response::Agreed { answer, flags } => (answer, flags),
+        InitResponse::Agreed { reply, flags } => (reply, flags),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_current_kernel_is_asked_for_what_it_offers() {
-    let (answer, flags) = agreed(&offer_of(7, 45, u64::MAX), false);
-    assert_eq!((answer.major, answer.minor), (7, 45));
+fn current_kernel_negotiates_all_wanted_capabilities() {
+    let (reply, flags) = agreed(&offer_of(7, 45, u64::MAX), false);
+    assert_eq!((reply.major, reply.minor), (7, 45));
     assert_eq!(flags, WANTED | ACLS);
-    assert_eq!(u64::from(answer.flags) | u64::from(answer.flags2) << 32, flags);
-    assert_eq!((answer.max_write, answer.time_gran), (1 << 20, 1));
-    assert_eq!(answer.max_pages, 2304, "any writev(2) of 1 MiB fits, at any page size");
-    assert_eq!((answer.max_background, answer.congestion_threshold, answer.max_readahead), (100, 75, 131_072));
+    assert_eq!(u64::from(reply.flags) | u64::from(reply.flags2) << 32, flags);
+    assert_eq!((reply.max_write, reply.time_gran), (1 << 20, 1));
+    assert_eq!(reply.max_pages, 2304, "any writev(2) of 1 MiB fits, at any page size");
+    assert_eq!((reply.max_background, reply.congestion_threshold, reply.max_readahead), (100, 75, 131_072));
 }
 
 #[test]
-fn what_would_be_wrong_is_never_asked_for() {
+fn unsafe_capabilities_are_never_requested() {
     let (_, flags) = agreed(&offer_of(7, 45, u64::MAX), true);
     let never = init::WRITEBACK_CACHE
         | init::ATOMIC_O_TRUNC
@@ -42,34 +42,34 @@ fn what_would_be_wrong_is_never_asked_for() {
 }
 
 #[test]
-fn where_others_write_pages_are_mapped_only_if_what_is_left_of_them_can_be_waited_for() {
+fn shared_mount_maps_direct_opens_only_from_fuse_7_41() {
     let shared = TransportOptions { shared: true, ..options() };
     let maps = |options, minor| wanted(options, LOCKS, minor) & init::DIRECT_IO_ALLOW_MMAP != 0;
     assert!(maps(&shared, 41) && !maps(&shared, 40) && maps(&options(), 40));
 }
 
 #[test]
-fn what_is_not_offered_is_not_asked_for() {
-    let (answer, flags) = agreed(&offer_of(7, 31, init::ASYNC_READ | init::WRITEBACK_CACHE), false);
-    assert_eq!((answer.minor, flags, answer.flags2), (31, init::ASYNC_READ, 0));
-    let (answer, _) = agreed(&offer_of(7, 99, 0), false);
-    assert_eq!(answer.minor, MINOR, "a newer kernel falls back");
+fn only_offered_capabilities_are_requested() {
+    let (reply, flags) = agreed(&offer_of(7, 31, init::ASYNC_READ | init::WRITEBACK_CACHE), false);
+    assert_eq!((reply.minor, flags, reply.flags2), (31, init::ASYNC_READ, 0));
+    let (reply, _) = agreed(&offer_of(7, 99, 0), false);
+    assert_eq!(reply.minor, MINOR, "a newer kernel falls back");
 }
 
 #[test]
-fn other_versions_are_asked_again_or_refused() {
-    let answer = match respond(&offer_of(8, 0, u64::MAX), &options(), 0) {
-        Response::AskAgain(answer) => answer,
+fn newer_major_version_is_retried_and_old_versions_are_refused() {
+    let reply = match respond(&offer_of(8, 0, u64::MAX), &options(), 0) {
+        InitResponse::Retry(reply) => reply,
         other => panic!("{other:?}"),
     };
-    assert_eq!((answer.major, answer.flags), (7, 0));
+    assert_eq!((reply.major, reply.flags), (7, 0));
     for (major, minor) in [(7, 30), (7, 0), (6, 99), (0, 0)] {
-        assert_eq!(respond(&offer_of(major, minor, u64::MAX), &options(), 0), Response::TooOld);
+        assert_eq!(respond(&offer_of(major, minor, u64::MAX), &options(), 0), InitResponse::TooOld);
     }
 }
 
 #[test]
-fn init_has_been_growing_and_is_read_in_each_length() {
+fn short_and_extended_init_are_both_decoded() {
     let words = |words: &[u32]| words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<u8>>();
     let ext = u32::try_from(init::EXT).unwrap();
     assert_eq!(offer(&words(&[7, 31, 5, 1])), Some(Offer { major: 7, minor: 31, max_readahead: 5, flags: 1 }));

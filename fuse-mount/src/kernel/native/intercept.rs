@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use super::channel::Buffer;
-use super::decode::Forms;
-use super::request::{Header, Request};
-use super::serve::Next;
-use super::stoppable::Stoppable;
-use crate::kernel::{Entry, Errno, NodeId};
+use super::decode::Negotiated;
+use super::request::{FuseRequest, RequestHeader};
+use super::serve::SessionFlow;
+use super::stoppable::StoppableThreads;
+use crate::kernel::{Entry, Errno, FuseNodeId};
 
 /// The interceptor's record of one request. The transport only passes it back.
 pub(crate) type Receipt = &'static [AtomicU64];
@@ -21,11 +21,11 @@ pub(crate) type Receipt = &'static [AtomicU64];
 /// Sees each request before the service does.
 pub(crate) trait Interceptor: Debug + Send + Sync {
     /// The result of INIT. Calls `negotiate` unless an earlier daemon has done so.
-    fn forms(&self, negotiate: &mut dyn FnMut() -> io::Result<Forms>) -> io::Result<Forms>;
+    fn negotiated(&self, negotiate: &mut dyn FnMut() -> io::Result<Negotiated>) -> io::Result<Negotiated>;
     /// The threads that read requests.
-    fn readers(&self) -> &Stoppable;
+    fn readers(&self) -> &StoppableThreads;
     /// Executes the deferred requests. Called before the first read, and after a pause.
-    fn replay(self: Arc<Self>, session: Arc<dyn Executor>) -> Next;
+    fn replay(self: Arc<Self>, session: Arc<dyn RequestExecutor>) -> SessionFlow;
     /// Blocks until the requests that a pause has deferred have been started.
     fn await_replay(&self);
     /// Allocates a record for the next request. Also returns the memory into which the kernel writes the start of that
@@ -34,20 +34,24 @@ pub(crate) trait Interceptor: Debug + Send + Sync {
     /// Whether the interceptor defers the request that has just been read.
     fn defers(&self, receipt: Receipt, buffer: &Buffer) -> bool;
     /// Checks a request that needs a reply, and translates its node IDs for the service.
-    fn begin(self: Arc<Self>, receipt: Receipt, header: &mut Header, request: Option<&mut Request>)
-    -> Box<dyn Pending>;
+    fn begin(
+        self: Arc<Self>,
+        receipt: Receipt,
+        header: &mut RequestHeader,
+        request: Option<&mut FuseRequest>,
+    ) -> Box<dyn InterceptedRequest>;
     /// Frees the record of a request that is not passed to `begin`.
     fn end(&self, receipt: Receipt);
     /// Handles a FORGET. Returns the node ID and the count to pass on to the service, if any.
-    fn forget(&self, id: NodeId, count: u64) -> Option<(NodeId, u64)>;
+    fn forget(&self, id: FuseNodeId, count: u64) -> Option<(FuseNodeId, u64)>;
     /// Records an INTERRUPT. Returns whether the interrupted request is deferred.
     fn interrupt(&self, unique: u64) -> bool;
     /// The kernel's node ID of the file that the service knows as `node`. `None`: the kernel does not know it.
-    fn id_of(&self, node: NodeId) -> Option<NodeId>;
+    fn id_of(&self, node: FuseNodeId) -> Option<FuseNodeId>;
 }
 
 /// An intercepted request, from its admission to its reply.
-pub(crate) trait Pending: Debug + Send + Sync {
+pub(crate) trait InterceptedRequest: Debug + Send + Sync {
     /// Waits until the service may execute the request. On an error, the request fails with that error.
     fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>>;
     /// Marks the request as having changed nothing so far. The returned function must be called when the request begins
@@ -57,10 +61,10 @@ pub(crate) trait Pending: Debug + Send + Sync {
     /// `listed` is its name in a READDIRPLUS.
     fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry;
     /// Limits the timeout that the reply gives to attributes or to a negative entry.
-    fn limit(&self, timeout: Duration) -> Duration;
+    fn limit_timeout(&self, timeout: Duration) -> Duration;
     /// Records an open file description of `created`, or else of the request's inode. Returns its handle, which is
     /// never 0.
-    fn open(&self, created: Option<NodeId>, handle: u64) -> u64;
+    fn open(&self, created: Option<FuseNodeId>, handle: u64) -> u64;
     /// Whether the data of a READ may be sent to the kernel.
     fn may_deliver(&self) -> BoxFuture<'_, bool>;
     /// Calls `send` with the error number of the reply, unless the request is left to the next process.
@@ -70,9 +74,9 @@ pub(crate) trait Pending: Debug + Send + Sync {
 pub(crate) type OnChange = Box<dyn Fn() + Send + Sync>;
 
 /// The part of a session that an interceptor uses to execute deferred requests.
-pub(crate) trait Executor: Send + Sync {
+pub(crate) trait RequestExecutor: Send + Sync {
     /// Executes a deferred request.
-    fn repeat(&self, receipt: Receipt, unique: u64, bytes: &[u8], is_interrupted: bool) -> Next;
+    fn execute_deferred(&self, receipt: Receipt, unique: u64, bytes: &[u8], is_interrupted: bool) -> SessionFlow;
     /// Runs a task that the end of the session waits for.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }

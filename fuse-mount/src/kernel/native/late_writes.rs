@@ -16,21 +16,21 @@ use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::super::NodeId;
+use super::super::FuseNodeId;
 
 /// The writeback requests in flight, by file.
 #[derive(Debug, Default)]
 pub(super) struct LateWrites {
-    files: Mutex<HashMap<NodeId, File>>,
+    files: Mutex<HashMap<FuseNodeId, FileWritebacks>>,
     ended: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct File {
-    under_way: Vec<Range<u64>>,
-    waiting: usize,
+struct FileWritebacks {
+    in_flight: Vec<Range<u64>>,
+    waiters: usize,
     /// The ranges of the requests that have arrived while a thread waits.
-    come: Vec<Range<u64>>,
+    arrived: Vec<Range<u64>>,
 }
 
 fn overlap(copies: &[Range<u64>], range: &Range<u64>) -> bool {
@@ -41,18 +41,18 @@ fn overlap(copies: &[Range<u64>], range: &Range<u64>) -> bool {
 #[derive(Debug)]
 pub(super) struct LateWrite {
     all: Arc<LateWrites>,
-    node: NodeId,
+    node: FuseNodeId,
     range: Range<u64>,
 }
 
 impl LateWrites {
     /// Registers a writeback request that has arrived.
-    pub(super) fn begin(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> LateWrite {
+    pub(super) fn begin(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) -> LateWrite {
         let mut files = self.files.lock();
         let file = files.entry(node).or_default();
-        file.under_way.push(range.clone());
-        if file.waiting > 0 {
-            file.come.push(range.clone());
+        file.in_flight.push(range.clone());
+        if file.waiters > 0 {
+            file.arrived.push(range.clone());
         }
         drop(files);
         LateWrite { all: Arc::clone(self), node, range }
@@ -60,33 +60,34 @@ impl LateWrites {
 
     /// Blocks until no writeback to `range` of the file is queued or in flight. `drain` must return when all requests
     /// that the kernel had queued have arrived, or return false if no more can arrive.
-    pub(super) fn wait(&self, node: NodeId, range: &Range<u64>, pass: impl Fn() -> bool) {
+    pub(super) fn wait(&self, node: FuseNodeId, range: &Range<u64>, drain: impl Fn() -> bool) {
         let mut files = self.files.lock();
-        files.entry(node).or_default().waiting += 1;
-        let is_under_way =
-            |files: &mut HashMap<_, File>| files.get(&node).is_some_and(|file| overlap(&file.under_way, range));
-        let come = |files: &HashMap<NodeId, File>, since: usize| {
-            let come = files.get(&node).map_or(&[][..], |file| &file.come);
-            (come.len(), overlap(come.get(since..).unwrap_or_default(), range))
+        files.entry(node).or_default().waiters += 1;
+        let is_in_flight = |files: &mut HashMap<_, FileWritebacks>| {
+            files.get(&node).is_some_and(|file| overlap(&file.in_flight, range))
+        };
+        let arrived = |files: &HashMap<FuseNodeId, FileWritebacks>, since: usize| {
+            let arrived = files.get(&node).map_or(&[][..], |file| &file.arrived);
+            (arrived.len(), overlap(arrived.get(since..).unwrap_or_default(), range))
         };
         loop {
-            self.ended.wait_while(&mut files, is_under_way);
-            let (before, _) = come(&files, 0);
-            let has_passed = MutexGuard::unlocked(&mut files, &pass);
-            if !has_passed || !come(&files, before).1 {
+            self.ended.wait_while(&mut files, is_in_flight);
+            let (before, _) = arrived(&files, 0);
+            let has_drained = MutexGuard::unlocked(&mut files, &drain);
+            if !has_drained || !arrived(&files, before).1 {
                 break;
             }
         }
-        change(&mut files, node, |file| file.waiting -= 1);
+        change(&mut files, node, |file| file.waiters -= 1);
     }
 }
 
-fn change(files: &mut HashMap<NodeId, File>, node: NodeId, change: impl FnOnce(&mut File)) {
+fn change(files: &mut HashMap<FuseNodeId, FileWritebacks>, node: FuseNodeId, change: impl FnOnce(&mut FileWritebacks)) {
     let Some(file) = files.get_mut(&node) else { return };
     change(file);
-    if file.waiting == 0 {
-        file.come.clear();
-        if file.under_way.is_empty() {
+    if file.waiters == 0 {
+        file.arrived.clear();
+        if file.in_flight.is_empty() {
             files.remove(&node);
         }
     }
@@ -95,8 +96,8 @@ fn change(files: &mut HashMap<NodeId, File>, node: NodeId, change: impl FnOnce(&
 impl Drop for LateWrite {
     fn drop(&mut self) {
         change(&mut self.all.files.lock(), self.node, |file| {
-            if let Some(this) = file.under_way.iter().position(|copy| *copy == self.range) {
-                file.under_way.swap_remove(this);
+            if let Some(this) = file.in_flight.iter().position(|copy| *copy == self.range) {
+                file.in_flight.swap_remove(this);
             }
         });
         self.all.ended.notify_all();
@@ -110,10 +111,10 @@ mod tests {
 
     use super::*;
 
-    const NODE: NodeId = NodeId(7);
+    const NODE: FuseNodeId = FuseNodeId(7);
 
     #[test]
-    fn who_waits_sees_the_end_of_what_was_sent_and_of_what_follows_from_that() {
+    fn wait_covers_writeback_in_flight_and_the_writeback_that_follows() {
         let all = Arc::new(LateWrites::default());
         let first = all.begin(NODE, 10..20);
         let (marks, marked) = mpsc::channel();
@@ -135,11 +136,11 @@ mod tests {
         assert!(marked.recv_timeout(Duration::from_millis(20)).is_err(), "the next one is not answered");
         drop(next);
         marked.recv().unwrap();
-        drop((all.begin(NodeId(8), 10..20), all.begin(NODE, 11..20)));
+        drop((all.begin(FuseNodeId(8), 10..20), all.begin(NODE, 11..20)));
         pass.send(true).unwrap();
         waits.join().unwrap();
         assert!(all.files.lock().is_empty());
-        let _another = all.begin(NodeId(8), 10..20);
-        all.wait(NodeId(8), &(20..30), || false);
+        let _another = all.begin(FuseNodeId(8), 10..20);
+        all.wait(FuseNodeId(8), &(20..30), || false);
     }
 }

@@ -22,12 +22,11 @@ use std::sync::mpsc::{self, Receiver};
 use block::{aio, plug};
 
 use super::TransportOptions;
-use super::drive::Driver;
-use super::interruption::UnderWay;
+use super::drive::OperationDriver;
+use super::interruption::InFlightRequests;
 use super::service::Service;
 
 pub(crate) mod abi;
-mod answer;
 mod channel;
 mod decode;
 mod init;
@@ -35,34 +34,35 @@ pub(crate) mod intercept;
 mod late_writes;
 mod notify;
 mod polling;
+mod read_token;
 mod readers;
+mod reply;
 mod request;
 mod serve;
 mod sources;
 mod spill;
 mod stepped;
 mod stoppable;
-mod turns;
 mod writes;
 
 pub(crate) use abi::opcode::Opcode;
-use answer::Reply;
-pub use channel::Replies;
-pub(crate) use channel::{Buffer, Channel, Received};
-pub(crate) use decode::Forms;
+pub use channel::ReplySink;
+pub(crate) use channel::{Buffer, FuseChannel, Received};
+pub(crate) use decode::Negotiated;
 use intercept::Interceptor;
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
+use read_token::ReadToken;
 use readers::Readers;
+use reply::FuseReply;
 #[cfg(test)]
-pub(crate) use request::Write;
-pub(crate) use request::{Header, Request, Setattr};
-pub(crate) use serve::Next;
+pub(crate) use request::WriteRequest;
+pub(crate) use request::{FuseRequest, RequestHeader, Setattr};
+pub(crate) use serve::SessionFlow;
 use serve::Shared;
-use sources::Sources;
-pub(crate) use stepped::Stepped;
-pub(crate) use stoppable::Stoppable;
-use turns::Turns;
+use sources::WorkSelector;
+pub(crate) use stepped::SteppedTransport;
+pub(crate) use stoppable::StoppableThreads;
 
 /// The start of the name of each thread that reads requests.
 pub(crate) const READER_NAME: &str = "lunfs-fuse-";
@@ -80,26 +80,26 @@ pub(super) struct NativeSession<S> {
 }
 
 /// The state with which the threads of a session share the reading of requests.
-struct Intake {
-    turns: Turns<Sources>,
+struct ReaderPool {
+    token: ReadToken<WorkSelector>,
     /// The number of threads that a backlog does not wake.
     spare: usize,
 }
 
 /// The reason why a reading thread has ended.
 #[derive(Debug)]
-enum End {
+enum ReaderExit {
     /// The filesystem has been unmounted, or the connection belongs to the next process.
     Unmounted,
     /// An unmount is in progress, and the kernel waits for this reply to DESTROY.
-    Destroy(Box<Reply>),
+    Destroy(Box<FuseReply>),
 }
 
 /// The reply to DESTROY, if the kernel has sent that. Dropping this sends the reply, which completes the unmount.
 #[derive(Debug)]
-pub(super) struct Waiting(Option<Box<Reply>>);
+pub(super) struct PendingDestroy(Option<Box<FuseReply>>);
 
-impl Drop for Waiting {
+impl Drop for PendingDestroy {
     fn drop(&mut self) {
         if let Some(reply) = self.0.take() {
             reply.ok();
@@ -116,33 +116,34 @@ impl<S: Service> NativeSession<S> {
     pub(super) fn open(
         fuse: OwnedFd,
         service: Arc<S>,
-        driver: Driver,
+        driver: OperationDriver,
         options: TransportOptions,
         interceptor: Option<Arc<dyn Interceptor>>,
     ) -> io::Result<Self> {
-        let first = Arc::new(Channel::new(fuse));
+        let first = Arc::new(FuseChannel::new(fuse));
         let mut buffer = Buffer::new(options.write_max_bytes);
-        let mut negotiate = || init::agree(&first, &mut buffer, &options, init::optional(&*service));
-        let forms = if let Some(interceptor) = &interceptor { interceptor.forms(&mut negotiate) } else { negotiate() }?;
+        let mut negotiate = || init::negotiate(&first, &mut buffer, &options, init::optional(&*service));
+        let negotiated =
+            if let Some(interceptor) = &interceptor { interceptor.negotiated(&mut negotiate) } else { negotiate() }?;
         let shared = Shared {
             service,
             driver,
-            requests: Arc::new(UnderWay::default()),
+            requests: Arc::new(InFlightRequests::default()),
             retrievals: Arc::default(),
-            late: (options.shared && !init::waits_for_pages(forms.protocol.minor)).then(Arc::default),
+            late: (options.shared && !init::waits_for_pages(negotiated.protocol.minor)).then(Arc::default),
             readers: options.shared.then(Arc::default),
             writes: Arc::default(),
             appends: options.shared,
             interceptor,
             channels: vec![first],
-            forms,
+            negotiated,
             data_max_bytes: options.write_max_bytes,
         };
         Ok(Self { shared, options })
     }
 
     /// The requests in flight.
-    pub(super) fn under_way(&self) -> Arc<UnderWay> {
+    pub(super) fn in_flight(&self) -> Arc<InFlightRequests> {
         Arc::clone(&self.shared.requests)
     }
 
@@ -151,32 +152,36 @@ impl<S: Service> NativeSession<S> {
         let first = self.shared.channels.first()?;
         let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
         let notifier = notifier.with_aliases(self.shared.interceptor.as_ref());
-        Some(notifier.with_order(self.shared.forms.protocol, self.shared.readers.clone(), self.shared.late.clone()))
+        Some(notifier.with_order(
+            self.shared.negotiated.protocol,
+            self.shared.readers.clone(),
+            self.shared.late.clone(),
+        ))
     }
 
     /// Serves requests until the filesystem is unmounted, or DESTROY arrives.
     ///
     /// # Errors
     /// Those of reading from `/dev/fuse`; `InvalidData` for an invalid request header.
-    pub(super) fn run(self) -> io::Result<Waiting> {
+    pub(super) fn run(self) -> io::Result<PendingDestroy> {
         let Self { mut shared, options } = self;
         shared.open_channels(options.threads);
         let shared = Arc::new(shared);
         let (ended, ends) = mpsc::channel();
-        if let Next::Destroy(reply) = shared.replay() {
-            return Ok(Waiting(Some(reply)));
+        if let SessionFlow::Destroy(reply) = shared.replay() {
+            return Ok(PendingDestroy(Some(reply)));
         }
-        let untracked = Stoppable::default();
+        let untracked = StoppableThreads::default();
         let threads = shared.interceptor.as_ref().map_or(&untracked, |it| it.readers());
         let (count, processors) = (options.threads.max(1), std::thread::available_parallelism().map_or(1, usize::from));
         // The processes that make the requests need CPUs too.
         let spare = count.saturating_sub((processors / 2).max(1));
-        let intake = Arc::new(Intake { turns: Turns::new(Sources::new(processors)), spare });
+        let pool = Arc::new(ReaderPool { token: ReadToken::new(WorkSelector::new(processors)), spare });
         for number in 0..count {
-            let (shared, intake, ended) = (Arc::clone(&shared), Arc::clone(&intake), ended.clone());
+            let (shared, pool, ended) = (Arc::clone(&shared), Arc::clone(&pool), ended.clone());
             threads.spawn(format!("{READER_NAME}{number}"), move |is_stopping| {
                 // The receiver is gone if another thread has ended the session.
-                ended.send(read_requests(&shared, &intake, number, is_stopping)).ok();
+                ended.send(read_requests(&shared, &pool, number, is_stopping)).ok();
             })?;
         }
         drop(ended);
@@ -187,8 +192,8 @@ impl<S: Service> NativeSession<S> {
 }
 
 impl<S: Service> Shared<S> {
-    fn replay(self: &Arc<Self>) -> Next {
-        self.interceptor.clone().map_or(Next::Continue, |it| it.replay(Arc::<Self>::clone(self)))
+    fn replay(self: &Arc<Self>) -> SessionFlow {
+        self.interceptor.clone().map_or(SessionFlow::Continue, |it| it.replay(Arc::<Self>::clone(self)))
     }
 
     /// Opens a channel for each thread. This must not happen before the session runs. When a daemon is killed, the
@@ -209,47 +214,49 @@ impl<S: Service> Shared<S> {
 }
 
 /// Waits for the end of the session. DESTROY or an error in one thread ends it; an unmount ends every thread.
-fn first_end(ends: &Receiver<io::Result<End>>) -> io::Result<Waiting> {
+fn first_end(ends: &Receiver<io::Result<ReaderExit>>) -> io::Result<PendingDestroy> {
     for end in ends {
         match end? {
-            End::Unmounted => {}
-            End::Destroy(reply) => return Ok(Waiting(Some(reply))),
+            ReaderExit::Unmounted => {}
+            ReaderExit::Destroy(reply) => return Ok(PendingDestroy(Some(reply))),
         }
     }
-    Ok(Waiting(None))
+    Ok(PendingDestroy(None))
 }
 
 fn read_requests<S: Service>(
     shared: &Shared<S>,
-    intake: &Intake,
+    pool: &ReaderPool,
     number: usize,
     is_stopping: &AtomicBool,
-) -> io::Result<End> {
-    let Some(channel) = shared.channels.get(number).or(shared.channels.first()) else { return Ok(End::Unmounted) };
+) -> io::Result<ReaderExit> {
+    let Some(channel) = shared.channels.get(number).or(shared.channels.first()) else {
+        return Ok(ReaderExit::Unmounted);
+    };
     let (mut buffer, interceptor) = (Buffer::new(shared.data_max_bytes), shared.interceptor.as_deref());
     let reading = shared.readers.as_deref().map(Readers::reader);
     let mut unused = None;
-    aio::attend();
+    aio::register_thread();
     loop {
         reading.iter().for_each(|reading| reading.pause());
-        let mut turn = intake.turns.try_take().unwrap_or_else(|| {
+        let mut token = pool.token.try_take().unwrap_or_else(|| {
             aio::submit();
-            intake.turns.take()
+            pool.token.take()
         });
         shared.writes.throttle();
-        let Some(sources) = turn.value().filter(|_| !is_stopping.load(Ordering::SeqCst)) else { break };
+        let Some(sources) = token.value().filter(|_| !is_stopping.load(Ordering::SeqCst)) else { break };
         let slot = unused.take().or_else(|| interceptor.map(Interceptor::reserve));
         let read = || {
             let received = channel.receive_into(&mut buffer, slot.map_or(&[], |(_, memory)| memory));
-            reading.iter().for_each(|reading| reading.has_read());
+            reading.iter().for_each(|reading| reading.record_read());
             received
         };
         let Some(received) = sources.next(channel, read) else {
             unused = slot;
             // A task that resumes on this thread may wait for a request that is still unread, so release the token
             // first.
-            turn.expect_return();
-            drop(turn);
+            token.expect_return();
+            drop(token);
             aio::run();
             continue;
         };
@@ -258,25 +265,25 @@ fn read_requests<S: Service>(
             Received::End => break,
             Received::Nothing => {
                 unused = slot;
-                turn.expect_return();
+                token.expect_return();
                 continue;
             }
         };
         let has_backlog = sources.polling.backlog() > 0;
-        let needs_help = sources.polling.backlog() >= BACKLOG_MIN && turn.sleeping() > intake.spare;
+        let needs_help = sources.polling.backlog() >= BACKLOG_MIN && token.sleeping() > pool.spare;
         if len < LARGE_BYTES && !needs_help {
-            turn.expect_return();
+            token.expect_return();
         }
         let receipt = slot.map(|(receipt, _)| receipt);
         if interceptor.zip(receipt).is_some_and(|(interceptor, receipt)| interceptor.defers(receipt, &buffer)) {
             continue;
         }
-        let serve = || shared.serve(channel, (&mut buffer, len), receipt, Some(turn));
+        let serve = || shared.serve(channel, (&mut buffer, len), receipt, Some(token));
         let next = if has_backlog { plug::hold(serve) } else { serve() };
         match next.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))? {
-            Next::Continue => {}
-            Next::Destroy(reply) => return Ok(End::Destroy(reply)),
+            SessionFlow::Continue => {}
+            SessionFlow::Destroy(reply) => return Ok(ReaderExit::Destroy(reply)),
         }
     }
-    Ok(End::Unmounted)
+    Ok(ReaderExit::Unmounted)
 }

@@ -16,22 +16,22 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use zerocopy::IntoBytes;
 
-use super::super::{NodeId, Protocol};
-use super::abi::answers::{
+use super::super::{FuseNodeId, FuseProtocol};
+use super::abi::flags::{inval_entry, notify};
+use super::abi::replies::{
     NotifyDeleteOut, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyPruneOut, NotifyRetrieveOut, NotifyStoreOut,
 };
-use super::abi::flags::{inval_entry, notify};
-use super::channel::Channel;
+use super::channel::FuseChannel;
 use super::intercept::Interceptor;
 use super::late_writes::LateWrites;
 use super::readers::Readers;
-use crate::proxy::{self, Kind};
+use crate::proxy::{self, CallKind};
 
 /// The request ID in the header of a notification.
 const NO_REQUEST: u64 = 0;
 
 /// The maximum number of inodes that are invalidated concurrently.
-const FORGOTTEN_AT_ONCE: usize = 256;
+const INVALIDATION_THREADS_MAX: usize = 256;
 
 /// Data that was retrieved from the page cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,18 +70,18 @@ impl Retrievals {
 /// or under a lock that a handler may need.
 #[derive(Debug, Clone)]
 pub struct Notifier {
-    channel: Arc<Channel>,
+    channel: Arc<FuseChannel>,
     retrievals: Arc<Retrievals>,
     readers: Option<Arc<Readers>>,
     late: Option<Arc<LateWrites>>,
-    protocol: Protocol,
+    protocol: FuseProtocol,
     aliases: Option<Weak<dyn Interceptor>>,
 }
 
 #[allow(clippy::missing_errors_doc)] // All return the kernel's error. Their comments explain the meaningful ones.
 impl Notifier {
-    pub(crate) fn new(channel: Arc<Channel>, retrievals: Arc<Retrievals>) -> Self {
-        Self { channel, retrievals, readers: None, late: None, protocol: Protocol::default(), aliases: None }
+    pub(crate) fn new(channel: Arc<FuseChannel>, retrievals: Arc<Retrievals>) -> Self {
+        Self { channel, retrievals, readers: None, late: None, protocol: FuseProtocol::default(), aliases: None }
     }
 
     /// Makes the notifier translate the service's node IDs into the kernel's.
@@ -90,7 +90,7 @@ impl Notifier {
     }
 
     /// The kernel's ID of `node`. ENOENT if it knows another file by that number.
-    pub(crate) fn id_of(&self, node: NodeId) -> io::Result<u64> {
+    pub(crate) fn id_of(&self, node: FuseNodeId) -> io::Result<u64> {
         let id = self.aliases.as_ref().and_then(Weak::upgrade).map_or(Some(node), |aliases| aliases.id_of(node));
         Ok(id.ok_or(rustix::io::Errno::NOENT)?.0)
     }
@@ -103,7 +103,7 @@ impl Notifier {
     /// Lets the notifier wait for queued requests, and for the `late` writes of a kernel that has those.
     pub(super) fn with_order(
         self,
-        protocol: Protocol,
+        protocol: FuseProtocol,
         readers: Option<Arc<Readers>>,
         late: Option<Arc<LateWrites>>,
     ) -> Self {
@@ -111,17 +111,17 @@ impl Notifier {
     }
 
     /// The features that the native transport has negotiated.
-    pub(crate) const fn protocol(&self) -> Protocol {
+    pub(crate) const fn protocol(&self) -> FuseProtocol {
         self.protocol
     }
 
     /// A notifier for a connection that another process serves.
-    pub(crate) fn over(fuse: OwnedFd) -> Self {
-        Self::new(Arc::new(Channel::new(fuse)), Arc::default())
+    pub(crate) fn from_fd(fuse: OwnedFd) -> Self {
+        Self::new(Arc::new(FuseChannel::new(fuse)), Arc::default())
     }
 
     /// Whether the connection has been unmounted or aborted. No request is pending then.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_disconnected(&self) -> bool {
         let mut fds = [PollFd::new(&*self.channel, PollFlags::empty())];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         rustix::event::poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::ERR)
@@ -145,7 +145,7 @@ impl Notifier {
 
     /// Sends a notification that takes a page or inode lock, which a request may hold.
     fn send_locking(&self, kind: i32, parts: &[&[u8]]) -> io::Result<()> {
-        self.counted(|| match proxy::call(Kind::Notification, &[&[kind.as_bytes()], parts].concat()) {
+        self.counted(|| match proxy::call(CallKind::Notification, &[&[kind.as_bytes()], parts].concat()) {
             Some(sent) => sent.map(drop),
             None => self.channel.send(NO_REQUEST, kind, parts),
         })
@@ -154,7 +154,7 @@ impl Notifier {
     /// The proxy's side of a notification.
     pub(crate) fn execute(fuse: OwnedFd, request: &[u8]) -> io::Result<()> {
         let (kind, body) = request.split_first_chunk().ok_or(io::ErrorKind::InvalidData)?;
-        Channel::new(fuse).send(NO_REQUEST, i32::from_ne_bytes(*kind), &[body])
+        FuseChannel::new(fuse).send(NO_REQUEST, i32::from_ne_bytes(*kind), &[body])
     }
 
     fn counted(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -168,7 +168,7 @@ impl Notifier {
     /// dirty mapped pages. Waits for every request in flight that has locked one of the pages.
     ///
     /// ENOENT: the kernel does not have the inode, perhaps because the reply to its LOOKUP is still in flight.
-    pub fn invalidate_pages(&self, node: NodeId, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
+    pub fn invalidate_pages(&self, node: FuseNodeId, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         let number = |value| i64::try_from(value).map_err(|_| io::ErrorKind::InvalidInput);
         let (off, len) = (number(offset_bytes)?, number(len_bytes)?);
         self.send_locking(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
@@ -180,38 +180,38 @@ impl Notifier {
     }
 
     /// Blocks until no writeback of an invalidated range is queued or in flight.
-    pub(crate) fn wait_for_late_writes(&self, node: NodeId, range: &Range<u64>) {
+    pub(crate) fn wait_for_late_writes(&self, node: FuseNodeId, range: &Range<u64>) {
         let Some(late) = &self.late else { return };
         late.wait(node, range, || self.wait_for_queued(node));
     }
 
     /// Returns when the handler of every request that the kernel had queued has started. `node` is any regular file:
     /// the kernel's reply about it marks the end of the queue. False if the kernel does not know that file.
-    pub(crate) fn wait_for_queued(&self, node: NodeId) -> bool {
-        let has_passed = self.retrieve(node, 0, 0).is_ok_and(|mark| mark.recv().is_ok());
-        self.readers.iter().for_each(|readers| readers.until_all_have_told());
-        has_passed
+    pub(crate) fn wait_for_queued(&self, node: FuseNodeId) -> bool {
+        let has_drained = self.retrieve(node, 0, 0).is_ok_and(|mark| mark.recv().is_ok());
+        self.readers.iter().for_each(|readers| readers.wait_until_all_dispatched());
+        has_drained
     }
 
     /// Starts to invalidate the attributes and all pages of `nodes`. The receiver gets one message for each inode, and
     /// is closed after the last. Inodes that wait for a request in flight delay the others only if there are
     /// [`INVALIDATION_THREADS_MAX`] of them.
-    pub(crate) fn forget(&self, nodes: Vec<NodeId>) -> Receiver<()> {
-        let (forgotten, all) = channel();
-        let threads = nodes.len().min(FORGOTTEN_AT_ONCE);
+    pub(crate) fn start_invalidating(&self, nodes: Vec<FuseNodeId>) -> Receiver<()> {
+        let (invalidated, all) = channel();
+        let threads = nodes.len().min(INVALIDATION_THREADS_MAX);
         let (kernel, nodes) = (self.clone(), Arc::new(Mutex::new(nodes)));
-        let forget = move || {
+        let invalidate = move || {
             loop {
                 let Some(node) = nodes.lock().pop() else { return };
                 // An error means that the kernel has evicted the inode.
                 kernel.invalidate_pages(node, 0, 0).ok();
-                forgotten.send(()).ok();
+                invalidated.send(()).ok();
             }
         };
         for _ in 0..threads {
-            if std::thread::Builder::new().spawn(forget.clone()).is_err() {
+            if std::thread::Builder::new().spawn(invalidate.clone()).is_err() {
                 // No further thread can be started, so this one does the work.
-                forget();
+                invalidate();
                 break;
             }
         }
@@ -219,30 +219,30 @@ impl Notifier {
     }
 
     /// Invalidates only the attributes. Waits for nothing but an unmount. ENOENT: the kernel does not have the inode.
-    pub fn invalidate_attributes(&self, node: NodeId) -> io::Result<()> {
+    pub fn invalidate_attributes(&self, node: FuseNodeId) -> io::Result<()> {
         self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off: -1, len: 0 }.as_bytes()])
     }
 
     /// Drops a dentry, and detaches the mounts below it. Waits for requests in flight in that directory.
     ///
     /// ENOENT: the kernel has not cached the directory or the dentry.
-    pub fn invalidate_entry(&self, parent: NodeId, name: &[u8]) -> io::Result<()> {
+    pub fn invalidate_entry(&self, parent: FuseNodeId, name: &[u8]) -> io::Result<()> {
         self.entry(parent, name, 0)
     }
 
     /// Makes the kernel revalidate a dentry at its next use. Open files and mounts below it are not affected.
-    pub fn expire_entry(&self, parent: NodeId, name: &[u8]) -> io::Result<()> {
+    pub fn expire_entry(&self, parent: FuseNodeId, name: &[u8]) -> io::Result<()> {
         self.entry(parent, name, inval_entry::EXPIRE_ONLY)
     }
 
-    fn entry(&self, parent: NodeId, name: &[u8], flags: u32) -> io::Result<()> {
+    fn entry(&self, parent: FuseNodeId, name: &[u8], flags: u32) -> io::Result<()> {
         let message = NotifyInvalEntryOut { parent: self.id_of(parent)?, namelen: len(name)?, flags };
         self.send_locking(notify::INVAL_ENTRY, &[&joined(message.as_bytes(), name)])
     }
 
     /// Reports that an entry has been removed, which also notifies the watchers of the directory. ENOENT: the kernel
     /// has not cached the dentry. EBUSY: it is a mount point. ENOTEMPTY: the kernel has dentries below it.
-    pub fn delete(&self, parent: NodeId, child: NodeId, name: &[u8]) -> io::Result<()> {
+    pub fn delete(&self, parent: FuseNodeId, child: FuseNodeId, name: &[u8]) -> io::Result<()> {
         let message =
             NotifyDeleteOut { parent: self.id_of(parent)?, child: self.id_of(child)?, namelen: len(name)?, padding: 0 };
         self.send_locking(notify::DELETE, &[&joined(message.as_bytes(), name)])
@@ -250,14 +250,14 @@ impl Notifier {
 
     /// Stores data in the page cache. Data beyond EOF becomes visible once the file is that long, because the kernel
     /// asks for the size.
-    pub fn store(&self, node: NodeId, offset_bytes: u64, data: &[u8]) -> io::Result<()> {
+    pub fn store(&self, node: FuseNodeId, offset_bytes: u64, data: &[u8]) -> io::Result<()> {
         let message = NotifyStoreOut { nodeid: self.id_of(node)?, offset: offset_bytes, size: len(data)?, padding: 0 };
         self.send_locking(notify::STORE, &[message.as_bytes(), data])
     }
 
     /// Requests data from the page cache. The receiver gets it later, or is closed when the session ends. Only the
     /// native transport can receive it.
-    pub fn retrieve(&self, node: NodeId, offset_bytes: u64, len_bytes: u32) -> io::Result<Receiver<Pages>> {
+    pub fn retrieve(&self, node: FuseNodeId, offset_bytes: u64, len_bytes: u32) -> io::Result<Receiver<Pages>> {
         let nodeid = self.id_of(node)?;
         let unique = self.retrievals.last.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         let (sender, receiver) = channel();
@@ -287,7 +287,7 @@ impl Notifier {
     /// Makes the kernel evict those of `nodes` that are unused. FORGET requests follow.
     ///
     /// EINVAL: the kernel's FUSE version is older than 7.45.
-    pub fn prune(&self, nodes: &[NodeId]) -> io::Result<()> {
+    pub fn prune(&self, nodes: &[FuseNodeId]) -> io::Result<()> {
         let count = u32::try_from(nodes.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
         let message = NotifyPruneOut { count, padding: 0, spare: 0 };
         let numbers: Vec<u64> = nodes.iter().map(|node| self.id_of(*node).unwrap_or(0)).collect();
@@ -315,7 +315,7 @@ mod tests {
     /// A notifier that writes to a pipe.
     fn notifier() -> (Notifier, io::PipeReader) {
         let (reader, writer) = io::pipe().unwrap();
-        let channel = Arc::new(Channel::new(writer.into()));
+        let channel = Arc::new(FuseChannel::new(writer.into()));
         (Notifier::new(channel, Arc::default()), reader)
     }
 
@@ -343,9 +343,9 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn each_kind_looks_as_the_header_of_the_kernel_says() {
+    fn notifications_match_the_kernel_layout() {
         let (notifier, mut reader) = notifier();
-        let (node, parent) = (NodeId(7), NodeId::ROOT);
+        let (node, parent) = (FuseNodeId(7), FuseNodeId::ROOT);
         notifier.invalidate_pages(node, 4096, 0).unwrap();
         assert_eq!(next(&mut reader), (2, bytes(&[7, 4096, 0], b"")));
         notifier.invalidate_attributes(node).unwrap();
@@ -362,20 +362,20 @@ mod tests {
         assert_eq!(next(&mut reader), (7, Vec::new()));
         notifier.expire_all_entries().unwrap();
         assert_eq!(next(&mut reader), (8, Vec::new()));
-        notifier.prune(&[node, NodeId(9)]).unwrap();
+        notifier.prune(&[node, FuseNodeId(9)]).unwrap();
         assert_eq!(next(&mut reader), (9, bytes(&[2, 0, 7, 9], b"")));
         assert!(notifier.invalidate_pages(node, u64::MAX, 0).is_err());
     }
 
     #[test]
-    fn retrieved_pages_reach_who_asked_for_them_and_nobody_waits_after_the_end() {
+    fn retrieval_gets_its_pages_or_fails_at_session_end() {
         let (notifier, mut reader) = notifier();
-        let first = notifier.retrieve(NodeId(7), 0, 10).unwrap();
-        let second = notifier.retrieve(NodeId(7), 0, 10).unwrap();
+        let first = notifier.retrieve(FuseNodeId(7), 0, 10).unwrap();
+        let second = notifier.retrieve(FuseNodeId(7), 0, 10).unwrap();
         next(&mut reader);
-        let (kind, asked) = next(&mut reader);
-        assert_eq!((kind, asked.len()), (5, 32));
-        let unique = u64::from_ne_bytes(asked[0..8].try_into().unwrap());
+        let (kind, body) = next(&mut reader);
+        assert_eq!((kind, body.len()), (5, 32));
+        let unique = u64::from_ne_bytes(body[0..8].try_into().unwrap());
         let pages = Pages { offset_bytes: 0, data: vec![1, 2] };
         notifier.retrievals.arrived(unique, pages.clone());
         notifier.retrievals.arrived(unique, pages.clone());

@@ -45,31 +45,31 @@ impl Polling {
         self.backlog = 0;
         let began = Instant::now();
         let mut now = began;
-        while self.pays(now) && now - began < POLL_MAX {
+        while self.should_poll(now) && now - began < POLL_MAX {
             std::thread::yield_now();
             let before = std::mem::replace(&mut now, Instant::now());
-            self.yielded(now - before, now);
+            self.record_yield(now - before, now);
             if is_ready() {
-                self.count(now - began);
+                self.record_gap(now - began);
                 return read();
             }
         }
         let request = read();
-        self.count(began.elapsed());
+        self.record_gap(began.elapsed());
         request
     }
 
-    fn pays(&self, now: Instant) -> bool {
+    fn should_poll(&self, now: Instant) -> bool {
         self.is_enabled && self.points > MISS && self.paused_until.is_none_or(|until| now >= until)
     }
 
-    fn yielded(&mut self, lost: Duration, now: Instant) {
+    fn record_yield(&mut self, lost: Duration, now: Instant) {
         if lost >= PREEMPTED {
             self.paused_until = Some(now + lost.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX));
         }
     }
 
-    fn count(&mut self, gap: Duration) {
+    fn record_gap(&mut self, gap: Duration) {
         self.points =
             if gap <= POLL_MAX { (self.points + 1).min(POINTS_MAX) } else { self.points.saturating_sub(MISS) };
     }
@@ -81,26 +81,26 @@ mod tests {
 
     fn after(processors: usize, gaps: impl IntoIterator<Item = u64>) -> Polling {
         let mut polling = Polling::new(processors);
-        gaps.into_iter().for_each(|gap| polling.count(Duration::from_micros(gap)));
+        gaps.into_iter().for_each(|gap| polling.record_gap(Duration::from_micros(gap)));
         polling
     }
 
     #[test]
     fn only_a_close_sequence_of_requests_is_polled_for() {
         let (now, close) = (Instant::now(), || std::iter::repeat_n(40, 100));
-        assert!(after(2, close()).pays(now) && after(2, close().chain([5000])).pays(now));
-        assert!(!after(1, close()).pays(now) && !after(2, []).pays(now));
-        assert!(!after(2, close().chain([5000; 3])).pays(now));
-        assert!(!after(2, [5000, 40, 40, 40].repeat(100)).pays(now), "most of the polling would be in vain");
+        assert!(after(2, close()).should_poll(now) && after(2, close().chain([5000])).should_poll(now));
+        assert!(!after(1, close()).should_poll(now) && !after(2, []).should_poll(now));
+        assert!(!after(2, close().chain([5000; 3])).should_poll(now));
+        assert!(!after(2, [5000, 40, 40, 40].repeat(100)).should_poll(now), "most of the polling would be in vain");
     }
 
     #[test]
     fn polling_pauses_while_other_threads_need_the_cpu() {
         let (now, mut polling) = (Instant::now(), after(2, [40; 100]));
-        polling.yielded(Duration::from_micros(30), now);
-        assert!(polling.pays(now));
-        polling.yielded(Duration::from_secs(3), now);
-        assert!(!polling.pays(now) && polling.pays(now + PAUSE_MAX));
+        polling.record_yield(Duration::from_micros(30), now);
+        assert!(polling.should_poll(now));
+        polling.record_yield(Duration::from_secs(3), now);
+        assert!(!polling.should_poll(now) && polling.should_poll(now + PAUSE_MAX));
     }
 
     #[test]

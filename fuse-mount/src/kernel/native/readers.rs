@@ -11,32 +11,32 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 /// How often a thread that holds a request is checked.
-const PAUSE: Duration = Duration::from_micros(50);
+const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// The reading threads of a session.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
-    readers: Mutex<Vec<Arc<Reader>>>,
+    readers: Mutex<Vec<Arc<ReaderProgress>>>,
 }
 
 impl Readers {
     /// Registers the calling thread as a reader until the guard is dropped.
-    pub(super) fn reader(&self) -> Reading<'_> {
-        let reader = Arc::new(Reader { rounds: AtomicU64::new(0), is_paused: AtomicBool::new(true) });
+    pub(super) fn reader(&self) -> ReaderGuard<'_> {
+        let reader = Arc::new(ReaderProgress { rounds: AtomicU64::new(0), is_paused: AtomicBool::new(true) });
         self.readers.lock().push(Arc::clone(&reader));
-        Reading { all: self, reader }
+        ReaderGuard { all: self, reader }
     }
 
     /// Blocks until each request that precedes one that has arrived has been dispatched.
-    pub(super) fn until_all_have_told(&self) {
+    pub(super) fn wait_until_all_dispatched(&self) {
         let readers = self.readers.lock().clone();
-        readers.iter().for_each(|reader| reader.until_told());
+        readers.iter().for_each(|reader| reader.wait_until_dispatched());
     }
 }
 
 /// The progress of one reading thread.
 #[derive(Debug)]
-struct Reader {
+struct ReaderProgress {
     /// The number of requests that it has read.
     rounds: AtomicU64,
     /// The thread holds no undispatched request, except perhaps the latest.
@@ -44,14 +44,14 @@ struct Reader {
 }
 
 /// The guard through which a reading thread reports its progress.
-pub(super) struct Reading<'a> {
+pub(super) struct ReaderGuard<'a> {
     all: &'a Readers,
-    reader: Arc<Reader>,
+    reader: Arc<ReaderProgress>,
 }
 
-impl Reading<'_> {
+impl ReaderGuard<'_> {
     /// Records that the thread has read a request. It must still hold the read token.
-    pub(super) fn has_read(&self) {
+    pub(super) fn record_read(&self) {
         self.reader.rounds.fetch_add(1, Ordering::SeqCst);
         self.reader.is_paused.store(false, Ordering::SeqCst);
     }
@@ -62,19 +62,19 @@ impl Reading<'_> {
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReaderGuard<'_> {
     fn drop(&mut self) {
         self.pause();
         self.all.readers.lock().retain(|reader| !Arc::ptr_eq(reader, &self.reader));
     }
 }
 
-impl Reader {
-    fn until_told(&self) {
+impl ReaderProgress {
+    fn wait_until_dispatched(&self) {
         let rounds = self.rounds.load(Ordering::SeqCst);
-        let has_told = || self.is_paused.load(Ordering::SeqCst) || self.rounds.load(Ordering::SeqCst) != rounds;
-        while !has_told() {
-            std::thread::sleep(PAUSE);
+        let has_dispatched = || self.is_paused.load(Ordering::SeqCst) || self.rounds.load(Ordering::SeqCst) != rounds;
+        while !has_dispatched() {
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -87,10 +87,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_has_told_what_it_has_read_when_it_reads_again() {
+    fn wait_ends_when_the_reader_has_dispatched_its_request() {
         let all = Arc::new(Readers::default());
         let (mut requests, mut kernel) = std::io::pipe().unwrap();
-        let (told, tell) = mpsc::channel::<()>();
+        let (dispatch, may_dispatch) = mpsc::channel::<()>();
         let (has_read, read) = mpsc::channel();
         let reads = std::thread::spawn({
             let all = Arc::clone(&all);
@@ -102,9 +102,9 @@ mod tests {
                     if requests.read_vectored(&mut [IoSliceMut::new(&mut buffer)]).unwrap() == 0 {
                         return;
                     }
-                    thread.has_read();
+                    thread.record_read();
                     has_read.send(()).unwrap();
-                    tell.recv().unwrap();
+                    may_dispatch.recv().unwrap();
                 }
             }
         });
@@ -112,13 +112,13 @@ mod tests {
         read.recv().unwrap();
         let waits = std::thread::spawn({
             let all = Arc::clone(&all);
-            move || all.until_all_have_told()
+            move || all.wait_until_all_dispatched()
         });
         std::thread::sleep(Duration::from_millis(20));
         assert!(!waits.is_finished(), "it has a request that nobody knows");
-        told.send(()).unwrap();
+        dispatch.send(()).unwrap();
         waits.join().unwrap();
-        all.until_all_have_told();
+        all.wait_until_all_dispatched();
         drop(kernel);
         reads.join().unwrap();
         assert!(all.readers.lock().is_empty());

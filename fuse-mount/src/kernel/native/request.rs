@@ -3,28 +3,28 @@
 
 use fs_core::attr::{Caller, SetAttr};
 
-use super::super::lock::Lock;
-use super::super::{NodeId, Process};
+use super::super::lock::AdvisoryLock;
+use super::super::{FuseNodeId, Process};
 use super::abi::opcode::Opcode;
 use super::abi::requests::InHeader;
 
 /// The fields that every request has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct RequestHeader {
     pub(crate) opcode: Opcode,
     /// The ID of the request, which its reply repeats.
     pub(crate) unique: u64,
     /// The inode, or the parent directory if the request names an entry.
-    pub(crate) node: NodeId,
+    pub(crate) node: FuseNodeId,
     pub(crate) caller: Caller,
     /// The requesting thread; 0 for a request of the kernel itself.
     pub(crate) pid: u32,
 }
 
-impl Header {
+impl RequestHeader {
     /// The caller of a request that creates an inode. Without ACLs the kernel has applied the umask already, and
     /// applying it twice is harmless.
-    pub(crate) fn maker(&self, umask: u32) -> Caller {
+    pub(crate) fn creator(&self, umask: u32) -> Caller {
         Caller { umask, ..self.caller }
     }
 
@@ -33,12 +33,12 @@ impl Header {
     }
 }
 
-impl From<InHeader> for Header {
+impl From<InHeader> for RequestHeader {
     fn from(raw: InHeader) -> Self {
         Self {
             opcode: Opcode(raw.opcode),
             unique: raw.unique,
-            node: NodeId(raw.nodeid),
+            node: FuseNodeId(raw.nodeid),
             caller: Caller { uid: raw.uid, gid: raw.gid, umask: 0 },
             pid: raw.pid,
         }
@@ -47,12 +47,12 @@ impl From<InHeader> for Header {
 
 /// The arguments of a request. The variants are in the order of their opcodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum FuseRequest {
     Lookup {
         name: Vec<u8>,
     },
     /// FORGET and BATCH_FORGET: inodes, each with the number of references that the kernel drops.
-    Forget(Vec<(NodeId, u64)>),
+    Forget(Vec<(FuseNodeId, u64)>),
     Getattr {
         handle: Option<u64>,
     },
@@ -82,12 +82,12 @@ pub(crate) enum Request {
     /// RENAME and RENAME2.
     Rename {
         name: Vec<u8>,
-        new_parent: NodeId,
+        new_parent: FuseNodeId,
         new_name: Vec<u8>,
         flags: u32,
     },
     Link {
-        source: NodeId,
+        source: FuseNodeId,
         name: Vec<u8>,
     },
     Open {
@@ -102,7 +102,7 @@ pub(crate) enum Request {
         flags: u32,
     },
     /// The data stays in the request's buffer.
-    Write(Write),
+    Write(WriteRequest),
     Statfs,
     /// RELEASE and RELEASEDIR.
     Release {
@@ -144,12 +144,12 @@ pub(crate) enum Request {
     Readdirplus(Readdir),
     Getlk {
         handle: u64,
-        lock: Lock,
+        lock: AdvisoryLock,
     },
     /// SETLK, and SETLKW if it waits.
     Setlk {
         handle: u64,
-        lock: Lock,
+        lock: AdvisoryLock,
         wait: bool,
     },
     Access,
@@ -213,7 +213,7 @@ pub(crate) struct Setattr {
 
 /// WRITE, without its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Write {
+pub(crate) struct WriteRequest {
     pub(crate) handle: u64,
     pub(crate) offset_bytes: u64,
     pub(crate) len_bytes: u32,
@@ -239,7 +239,7 @@ pub(crate) struct Readdir {
 pub(crate) struct CopyFileRange {
     pub(crate) source_handle: u64,
     pub(crate) source_offset_bytes: u64,
-    pub(crate) target: NodeId,
+    pub(crate) target: FuseNodeId,
     pub(crate) target_handle: u64,
     pub(crate) target_offset_bytes: u64,
     pub(crate) len_bytes: u64,

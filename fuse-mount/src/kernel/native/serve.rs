@@ -7,34 +7,34 @@ use fs_core::interrupt::{Interrupt, interruptible_by};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};
 
-use super::super::drive::Driver;
-use super::super::interruption::{Interruption, UnderWay, Wish};
-use super::super::ioctl::{Asker, Ioctl};
-use super::super::patience::Waiting;
+use super::super::drive::OperationDriver;
+use super::super::interruption::{InFlightRequests, Interruption, RequestSummary};
+use super::super::ioctl::{Ioctl, IoctlCaller};
 use super::super::requester::Intent;
 use super::super::service::Service;
-use super::super::{Entry, Errno, Found, READ_MAX_BYTES, Reader, capabilities, groups, linux, requester};
+use super::super::signals::FatalSignal;
+use super::super::{Entry, Errno, LookupResult, READ_MAX_BYTES, Reader, capabilities, groups, linux, requester};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;
-use super::answer::{Listing, Reply};
-use super::channel::{Buffer, Channel};
-use super::decode::{self, Forms, Refused, Unusable};
-use super::intercept::{Executor, Interceptor, OnChange, Receipt};
+use super::channel::{Buffer, FuseChannel};
+use super::decode::{self, DecodeError, InvalidHeader, Negotiated};
+use super::intercept::{Interceptor, OnChange, Receipt, RequestExecutor};
 use super::late_writes::LateWrites;
 use super::notify::{Pages, Retrievals};
+use super::read_token::ReadTokenGuard;
 use super::readers::Readers;
-use super::request::{CopyFileRange, Header, Readdir, Request, Write};
-use super::sources::Sources;
-use super::turns::Turn;
-use super::writes::{Part, Position, Running, Writes};
+use super::reply::{DirentBuffer, FuseReply};
+use super::request::{CopyFileRange, FuseRequest, Readdir, RequestHeader, WriteRequest};
+use super::sources::WorkSelector;
+use super::writes::{RunningWrite, WritePart, WritePosition, Writes};
 
 /// The state that all threads of a session share.
 #[derive(Debug)]
 pub(super) struct Shared<S> {
     pub(super) service: Arc<S>,
-    pub(super) driver: Driver,
-    pub(super) requests: Arc<UnderWay>,
+    pub(super) driver: OperationDriver,
+    pub(super) requests: Arc<InFlightRequests>,
     pub(super) retrievals: Arc<Retrievals>,
     /// Present on a shared mount if an invalidation can return before its writeback has arrived.
     pub(super) late: Option<Arc<LateWrites>>,
@@ -44,23 +44,23 @@ pub(super) struct Shared<S> {
     /// The service chooses the offset of an append.
     pub(super) appends: bool,
     pub(super) interceptor: Option<Arc<dyn Interceptor>>,
-    pub(super) channels: Vec<Arc<Channel>>,
-    pub(super) forms: Forms,
+    pub(super) channels: Vec<Arc<FuseChannel>>,
+    pub(super) negotiated: Negotiated,
     /// The negotiated limit on the data of a reply, in bytes. It bounds READDIR and, with `READ_MAX_BYTES`, READ.
     pub(super) data_max_bytes: u32,
 }
 
 /// Whether the session continues after a request.
 #[derive(Debug)]
-pub(crate) enum Next {
+pub(crate) enum SessionFlow {
     Continue,
     /// The session ends. The kernel waits for this reply before it completes the unmount.
-    Destroy(Box<Reply>),
+    Destroy(Box<FuseReply>),
 }
 
-impl<S: Service> Executor for Shared<S> {
-    fn repeat(&self, receipt: Receipt, unique: u64, bytes: &[u8], is_interrupted: bool) -> Next {
-        let Some(channel) = self.channels.first() else { return Next::Continue };
+impl<S: Service> RequestExecutor for Shared<S> {
+    fn execute_deferred(&self, receipt: Receipt, unique: u64, bytes: &[u8], is_interrupted: bool) -> SessionFlow {
+        let Some(channel) = self.channels.first() else { return SessionFlow::Continue };
         let served = self.serve(channel, (&mut Buffer::of(bytes), bytes.len()), Some(receipt), None);
         if served.is_err() {
             channel.send(unique, -Errno::IO.0, &[]).ok();
@@ -69,7 +69,7 @@ impl<S: Service> Executor for Shared<S> {
         if is_interrupted {
             self.requests.interrupt(unique);
         }
-        served.unwrap_or(Next::Continue)
+        served.unwrap_or(SessionFlow::Continue)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -84,93 +84,93 @@ impl<S: Service> Shared<S> {
     /// [`InvalidHeader`]
     pub(super) fn serve(
         &self,
-        channel: &Arc<Channel>,
+        channel: &Arc<FuseChannel>,
         (buffer, len): (&mut Buffer, usize),
         receipt: Option<Receipt>,
-        turn: Option<Turn<'_, Sources>>,
-    ) -> Result<Next, Unusable> {
+        token: Option<ReadTokenGuard<'_, WorkSelector>>,
+    ) -> Result<SessionFlow, InvalidHeader> {
         let mut header = decode::header(buffer.head(), len)?;
         let mut decoded = if header.opcode == Opcode::WRITE {
             let data_len = buffer.data_len();
-            decode::request(&header, buffer.body_of_write(), data_len, self.forms)
+            decode::request(&header, buffer.body_of_write(), data_len, self.negotiated)
         } else {
-            decode::request(&header, buffer.body(), 0, self.forms)
+            decode::request(&header, buffer.body(), 0, self.negotiated)
         };
         let running = match &decoded {
-            Ok(Request::Write(write)) => Some(self.begin_write(&header, write, buffer, turn.is_some())),
-            Ok(Request::Setattr(_)) => {
+            Ok(FuseRequest::Write(write)) => Some(self.begin_write(&header, write, buffer, token.is_some())),
+            Ok(FuseRequest::Setattr(_)) => {
                 self.writes.end_call(header.node);
                 None
             }
             _ => None,
         };
-        drop(turn);
+        drop(token);
         let interceptor = self.interceptor.as_ref().zip(receipt);
-        if header.opcode.is_unanswered() || header.opcode == Opcode::INTERRUPT {
-            self.note(&header, decoded);
+        if header.opcode.has_no_reply() || header.opcode == Opcode::INTERRUPT {
+            self.handle_without_reply(&header, decoded);
             interceptor.into_iter().for_each(|(interceptor, receipt)| interceptor.end(receipt));
-            return Ok(Next::Continue);
+            return Ok(SessionFlow::Continue);
         }
         if let Ok(request) = &decoded {
             header.caller = self.caller(&header, request);
         }
         let tracked =
             interceptor.map(|(it, receipt)| Arc::clone(it).begin(receipt, &mut header, decoded.as_mut().ok()));
-        let wish = Wish { call: header.opcode.name(), node: header.node, pid: header.pid };
-        let reply = Reply::new(channel, &self.requests, header.unique, wish).tracking(tracked);
+        let summary = RequestSummary { call: header.opcode.name(), node: header.node, pid: header.pid };
+        let reply = FuseReply::new(channel, &self.requests, header.unique, summary).tracking(tracked);
         match (decoded, running) {
-            (Ok(Request::Destroy), _) => return Ok(Next::Destroy(Box::new(reply))),
-            (Ok(Request::Write(write)), Some(running)) => {
+            (Ok(FuseRequest::Destroy), _) => return Ok(SessionFlow::Destroy(Box::new(reply))),
+            (Ok(FuseRequest::Write(write)), Some(running)) => {
                 self.write(&header, write, buffer.take_data(), running, reply)
             }
-            (Ok(request), _) => self.answer(header, request, reply),
+            (Ok(request), _) => self.start_request(header, request, reply),
             (Err(refused), _) => {
                 tracing::debug!(opcode = header.opcode.name(), ?refused, "FUSE request rejected");
                 reply.error(match refused {
-                    Refused::Malformed => Errno::INVAL,
-                    Refused::Unknown => Errno::NOSYS,
+                    DecodeError::Malformed => Errno::INVAL,
+                    DecodeError::Unknown => Errno::NOSYS,
                 });
             }
         }
-        Ok(Next::Continue)
+        Ok(SessionFlow::Continue)
     }
 
     /// The credentials of a request. Where the kernel omits them, they are read from /proc only for the requests that
     /// depend on them: that takes as long as a whole request.
-    fn caller(&self, header: &Header, request: &Request) -> Caller {
+    fn caller(&self, header: &RequestHeader, request: &FuseRequest) -> Caller {
         let caller = header.caller;
         if caller.uid != requester::UNKNOWN_ID {
             return caller;
         }
         let is_needed = match request {
             // The kernel sets this flag unless the writer has CAP_FSETID.
-            Request::Write(write) if write.write_flags & (write::KILL_SUIDGID | write::CACHE) != 0 => false,
-            Request::Write(_) if !self.service.enforces_quotas() => return Caller { uid: 0, gid: 0, ..caller },
-            Request::Setattr(setattr) => setattr.change.size_bytes.is_some() || self.service.enforces_quotas(),
-            Request::Link { .. } | Request::Rename { .. } => self.service.enforces_quotas(),
-            Request::Write(_)
-            | Request::Setxattr { .. }
-            | Request::Removexattr { .. }
-            | Request::Listxattr { .. }
-            | Request::Ioctl { .. }
-            | Request::Fallocate { .. }
-            | Request::CopyFileRange(_) => true,
+            FuseRequest::Write(write) if write.write_flags & (write::KILL_SUIDGID | write::CACHE) != 0 => false,
+            FuseRequest::Write(_) if !self.service.enforces_quotas() => return Caller { uid: 0, gid: 0, ..caller },
+            FuseRequest::Setattr(setattr) => setattr.change.size_bytes.is_some() || self.service.enforces_quotas(),
+            FuseRequest::Link { .. } | FuseRequest::Rename { .. } => self.service.enforces_quotas(),
+            FuseRequest::Write(_)
+            | FuseRequest::Setxattr { .. }
+            | FuseRequest::Removexattr { .. }
+            | FuseRequest::Listxattr { .. }
+            | FuseRequest::Ioctl { .. }
+            | FuseRequest::Fallocate { .. }
+            | FuseRequest::CopyFileRange(_) => true,
             _ => false,
         };
         if is_needed { requester::identify(caller, header.pid) } else { caller }
     }
 
     /// Handles a message that gets no regular reply: FORGET, INTERRUPT or NOTIFY_REPLY.
-    fn note(&self, header: &Header, decoded: Result<Request, Refused>) {
+    fn handle_without_reply(&self, header: &RequestHeader, decoded: Result<FuseRequest, DecodeError>) {
         match decoded {
-            Ok(Request::Forget(forgotten)) => {
+            Ok(FuseRequest::Forget(forgotten)) => {
                 for (node, count) in forgotten {
                     let own = self.interceptor.as_ref().map_or(Some((node, count)), |it| it.forget(node, count));
                     own.into_iter().for_each(|(node, count)| self.service.forget(node, count));
                 }
             }
-            Ok(Request::Interrupt { of }) => self.interrupt(of),
-            Ok(Request::NotifyReply { offset_bytes, data }) => {
+            Ok(FuseRequest::Interrupt { of }) => self.interrupt(of),
+            Ok(FuseRequest::NotifyReply { offset_bytes, data }) => {
                 self.retrievals.arrived(header.unique, Pages { offset_bytes, data });
             }
             other => tracing::debug!(opcode = header.opcode.name(), ?other, "FUSE message ignored"),
@@ -190,15 +190,21 @@ impl<S: Service> Shared<S> {
     }
 
     /// `is_new`: the request comes from the kernel, and was not deferred.
-    fn begin_write(&self, header: &Header, request: &Write, buffer: &Buffer, is_new: bool) -> Running {
+    fn begin_write(
+        &self,
+        header: &RequestHeader,
+        request: &WriteRequest,
+        buffer: &Buffer,
+        is_new: bool,
+    ) -> RunningWrite {
         let flags = linux::write_flags(request.flags, request.write_flags & write::CACHE != 0, false);
         let is_append = self.appends && !flags.from_cache && flags.append;
         if let Some(interceptor) = self.interceptor.as_ref().filter(|_| is_append && is_new) {
             // Earlier parts may have been deferred.
             interceptor.await_replay();
         }
-        self.writes.begin(Part {
-            start: Position { node: header.node, pid: header.pid, offset_bytes: request.offset_bytes },
+        self.writes.begin(WritePart {
+            start: WritePosition { node: header.node, pid: header.pid, offset_bytes: request.offset_bytes },
             unique: header.unique,
             len_bytes: buffer.data_len(),
             memory_bytes: buffer.data_capacity(),
@@ -207,7 +213,14 @@ impl<S: Service> Shared<S> {
         })
     }
 
-    fn write(&self, header: &Header, request: Write, data: Vec<u8>, mut running: Running, reply: Reply) {
+    fn write(
+        &self,
+        header: &RequestHeader,
+        request: WriteRequest,
+        data: Vec<u8>,
+        mut running: RunningWrite,
+        reply: FuseReply,
+    ) {
         let (service, node, process) = (Arc::clone(&self.service), header.node, header.process());
         let set = |flag| request.write_flags & flag != 0;
         let flags = linux::write_flags(request.flags, set(write::CACHE), set(write::KILL_SUIDGID));
@@ -227,45 +240,51 @@ impl<S: Service> Shared<S> {
                 Err(errno) => Err(errno),
             };
             running.end(written);
-            reply.result(written, Reply::written);
+            reply.result(written, FuseReply::written);
             drop(late);
         });
         self.drive(header, intent, on_change, operation);
     }
 
-    fn answer(&self, header: Header, request: Request, reply: Reply) {
+    fn start_request(&self, header: RequestHeader, request: FuseRequest, reply: FuseReply) {
         let service = Arc::clone(&self.service);
         let interruption = Interruption::of(&self.requests, header.unique, header.pid);
         let data_max_bytes = self.data_max_bytes;
         let intent = match request {
-            Request::Open { flags, .. }
-            | Request::Create { flags, .. }
-            | Request::Read { flags, .. }
-            | Request::Tmpfile { flags, .. } => Intent::of_open(flags),
-            Request::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
+            FuseRequest::Open { flags, .. }
+            | FuseRequest::Create { flags, .. }
+            | FuseRequest::Read { flags, .. }
+            | FuseRequest::Tmpfile { flags, .. } => Intent::of_open(flags),
+            FuseRequest::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
         let on_change = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             match request {
-                Request::Readdir(_) | Request::Readdirplus(_) => {
-                    list(&*service, &header, &request, data_max_bytes, reply).await
+                FuseRequest::Readdir(_) | FuseRequest::Readdirplus(_) => {
+                    read_directory(&*service, &header, &request, data_max_bytes, reply).await
                 }
-                Request::Read { len_bytes, .. } if len_bytes > data_max_bytes.max(READ_MAX_BYTES) => {
+                FuseRequest::Read { len_bytes, .. } if len_bytes > data_max_bytes.max(READ_MAX_BYTES) => {
                     reply.error(Errno::INVAL)
                 }
-                request => answer(&*service, &header, request, interruption, reply).await,
+                request => call_service(&*service, &header, request, interruption, reply).await,
             }
         });
         self.drive(&header, intent, on_change, operation);
     }
 
     /// Starts an operation. If the service may wait for long, a fatal signal to the process interrupts those waits.
-    fn drive(&self, header: &Header, intent: Intent, on_change: Option<OnChange>, operation: BoxFuture<'static, ()>) {
+    fn drive(
+        &self,
+        header: &RequestHeader,
+        intent: Intent,
+        on_change: Option<OnChange>,
+        operation: BoxFuture<'static, ()>,
+    ) {
         let operation = if self.service.may_wait() {
-            let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
-            Either::Left(interruptible_by(Progress { waiting, on_change }, operation))
+            let fatal_signal = FatalSignal(Interruption::of(&self.requests, header.unique, header.pid));
+            Either::Left(interruptible_by(RequestInterrupt { fatal_signal, on_change }, operation))
         } else {
             Either::Right(operation)
         };
@@ -274,14 +293,14 @@ impl<S: Service> Shared<S> {
 }
 
 /// The `Interrupt` of a request. It also reports to the interceptor when the request begins to change the volume.
-struct Progress {
-    waiting: Waiting,
+struct RequestInterrupt {
+    fatal_signal: FatalSignal,
     on_change: Option<OnChange>,
 }
 
-impl Interrupt for Progress {
+impl Interrupt for RequestInterrupt {
     fn came(&self) -> BoxFuture<'_, ()> {
-        self.waiting.came()
+        self.fatal_signal.came()
     }
 
     fn on_change(&self) {
@@ -290,55 +309,72 @@ impl Interrupt for Progress {
 }
 
 /// Serves READDIR and READDIRPLUS. The service adds entries to the reply until it is full.
-async fn list<S: Service>(service: &S, header: &Header, request: &Request, len_max: u32, reply: Reply) {
-    let listing = |request: &Readdir| Listing::new(usize::try_from(request.len_bytes.min(len_max)).unwrap_or(0));
+async fn read_directory<S: Service>(
+    service: &S,
+    header: &RequestHeader,
+    request: &FuseRequest,
+    len_max: u32,
+    reply: FuseReply,
+) {
+    let dirents = |request: &Readdir| DirentBuffer::new(usize::try_from(request.len_bytes.min(len_max)).unwrap_or(0));
     match request {
-        Request::Readdir(request) => {
-            let mut listing = listing(request);
-            let listed = service.readdir(header.node, request.after, &mut |entry| listing.add(entry)).await;
-            reply.result(listed, |reply, ()| reply.bytes(listing.bytes()));
+        FuseRequest::Readdir(request) => {
+            let mut dirents = dirents(request);
+            let listed = service.readdir(header.node, request.after, &mut |entry| dirents.add(entry)).await;
+            reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
         }
-        Request::Readdirplus(request) => {
-            let mut listing = listing(request);
-            let count_max = listing.count_max();
+        FuseRequest::Readdirplus(request) => {
+            let mut dirents = dirents(request);
+            let count_max = dirents.count_max();
             let mut add = |name: &fs_core::attr::DirEntry, entry: &_| {
-                listing.has_room_for(name) && listing.add_with_attributes(name, &reply.bind(entry, Some(&name.name)))
+                dirents.has_space_for(name) && dirents.add_with_attributes(name, &reply.bind(entry, Some(&name.name)))
             };
             let listed = service.readdirplus(header.node, request.after, count_max, &mut add).await;
-            reply.result(listed, |reply, ()| reply.bytes(listing.bytes()));
+            reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
         }
         _ => reply.error(Errno::NOSYS),
     }
 }
 
-async fn answer<S: Service>(service: &S, header: &Header, request: Request, interruption: Interruption, reply: Reply) {
-    let &Header { node, caller, .. } = header;
+async fn call_service<S: Service>(
+    service: &S,
+    header: &RequestHeader,
+    request: FuseRequest,
+    interruption: Interruption,
+    reply: FuseReply,
+) {
+    let &RequestHeader { node, caller, .. } = header;
     match request {
-        Request::Lookup { name } => reply.result(service.lookup(node, &name).await, |reply, found| match found {
-            Found::Entry(entry) => reply.entry(&entry),
-            Found::Nothing { valid } => reply.no_entry(valid),
+        FuseRequest::Lookup { name } => reply.result(service.lookup(node, &name).await, |reply, found| match found {
+            LookupResult::Entry(entry) => reply.entry(&entry),
+            LookupResult::Nothing { valid } => reply.no_entry(valid),
         }),
-        Request::Getattr { .. } => reply.result(service.getattr(node).await, |reply, found| reply.attributes(&found)),
-        Request::Setattr(request) => {
+        FuseRequest::Getattr { .. } => {
+            reply.result(service.getattr(node).await, |reply, found| reply.attributes(&found))
+        }
+        FuseRequest::Setattr(request) => {
             let changed = service.setattr(node, &request.change, header.process()).await;
             reply.result(changed, |reply, found| reply.attributes(&found));
         }
-        Request::Readlink => reply.result(service.readlink(node).await, |reply, target| reply.bytes(&target)),
-        Request::Symlink { .. } | Request::Mknod { .. } | Request::Mkdir { .. } | Request::Link { .. } => {
-            reply.result(make(service, header, request).await, |reply, entry| reply.entry(&entry));
+        FuseRequest::Readlink => reply.result(service.readlink(node).await, |reply, target| reply.bytes(&target)),
+        FuseRequest::Symlink { .. }
+        | FuseRequest::Mknod { .. }
+        | FuseRequest::Mkdir { .. }
+        | FuseRequest::Link { .. } => {
+            reply.result(create_entry(service, header, request).await, |reply, entry| reply.entry(&entry));
         }
-        Request::Create { name, mode, umask, flags, .. } => {
+        FuseRequest::Create { name, mode, umask, flags, .. } => {
             let (exclusive, flags) = (linux::is_exclusive(flags), linux::open_flags(flags));
-            let created = service.create(node, &name, mode, exclusive, flags, header.maker(umask)).await;
+            let created = service.create(node, &name, mode, exclusive, flags, header.creator(umask)).await;
             reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened));
         }
-        Request::Tmpfile { mode, umask, flags, .. } => {
-            let created = service.tmpfile(node, mode, linux::open_flags(flags), header.maker(umask)).await;
+        FuseRequest::Tmpfile { mode, umask, flags, .. } => {
+            let created = service.tmpfile(node, mode, linux::open_flags(flags), header.creator(umask)).await;
             reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened));
         }
-        Request::Unlink { name } => reply.empty(service.unlink(node, &name).await),
-        Request::Rmdir { name } => reply.empty(service.rmdir(node, &name).await),
-        Request::Rename { name, new_parent, new_name, flags } => {
+        FuseRequest::Unlink { name } => reply.empty(service.unlink(node, &name).await),
+        FuseRequest::Rmdir { name } => reply.empty(service.rmdir(node, &name).await),
+        FuseRequest::Rename { name, new_parent, new_name, flags } => {
             match linux::rename_mode(flags & !linux::RENAME_WHITEOUT) {
                 Ok(mode) if flags & linux::RENAME_WHITEOUT != 0 => {
                     reply.empty(
@@ -349,14 +385,14 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
                 Err(errno) => reply.error(errno),
             }
         }
-        Request::Open { flags, .. } => {
+        FuseRequest::Open { flags, .. } => {
             let flags = linux::open_flags(flags);
             // FLUSH releases file locks and reports lost writes.
             let needs_flush = flags.write || service.has_locks() || !reply.is_tracked();
             reply.result(service.open(node, flags, caller).await, |reply, opened| reply.opened(opened, needs_flush));
         }
-        Request::Opendir { .. } => reply.opened_directory(service.opendir(node).await),
-        Request::Read { offset_bytes, len_bytes, owner, .. } => {
+        FuseRequest::Opendir { .. } => reply.opened_directory(service.opendir(node).await),
+        FuseRequest::Read { offset_bytes, len_bytes, owner, .. } => {
             // Only a direct read names a lock owner; a read for the page cache has none.
             let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };
             match service.read(node, offset_bytes, len_bytes, reader).await {
@@ -364,62 +400,64 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
                 Err(errno) => reply.error(errno),
             }
         }
-        Request::Statfs => reply.result(service.statfs_of(node).await, |reply, statfs| reply.statfs(&statfs)),
-        Request::Release { handle, flock_unlock, .. } => {
+        FuseRequest::Statfs => reply.result(service.statfs_of(node).await, |reply, statfs| reply.statfs(&statfs)),
+        FuseRequest::Release { handle, flock_unlock, .. } => {
             service.released(node, handle, flock_unlock).await;
             reply.ok();
         }
-        Request::Flush { owner, .. } if service.has_locks() => {
+        FuseRequest::Flush { owner, .. } if service.has_locks() => {
             service.closed(node, owner).await;
             reply.ok();
         }
-        Request::Fsync { data_only: true, .. } => reply.empty(service.fdatasync(node).await),
-        Request::Fsync { .. } => reply.empty(service.fsync(node).await),
-        Request::Syncfs => reply.empty(service.syncfs().await),
-        Request::Lseek { offset_bytes, whence, .. } => match linux::seek_target(whence) {
-            Ok(target) => reply.result(service.seek(node, offset_bytes, target).await, Reply::offset),
+        FuseRequest::Fsync { data_only: true, .. } => reply.empty(service.fdatasync(node).await),
+        FuseRequest::Fsync { .. } => reply.empty(service.fsync(node).await),
+        FuseRequest::Syncfs => reply.empty(service.syncfs().await),
+        FuseRequest::Lseek { offset_bytes, whence, .. } => match linux::seek_target(whence) {
+            Ok(target) => reply.result(service.seek(node, offset_bytes, target).await, FuseReply::offset),
             Err(errno) => reply.error(errno),
         },
-        Request::Bmap { block, block_size_bytes } => {
+        FuseRequest::Bmap { block, block_size_bytes } => {
             let size = u64::from(block_size_bytes).max(1);
-            let place = service.bmap(node, block.saturating_mul(size)).await;
-            reply.result(place, |reply, place| reply.block(place.map_or(0, |place| place / size)));
+            let device_offset = service.bmap(node, block.saturating_mul(size)).await;
+            reply.result(device_offset, |reply, device_offset| {
+                reply.block(device_offset.map_or(0, |device_offset| device_offset / size))
+            });
         }
-        Request::Setxattr { name, value, flags, kill_sgid } => match set_xattr(header, &name, flags, kill_sgid) {
+        FuseRequest::Setxattr { name, value, flags, kill_sgid } => match set_xattr(header, &name, flags, kill_sgid) {
             Ok(how) => reply.empty(service.setxattr(node, &name, &value, &how, header.process()).await),
             Err(errno) => reply.error(errno),
         },
-        Request::Getxattr { name, size_bytes } => {
+        FuseRequest::Getxattr { name, size_bytes } => {
             let value = service.getxattr(node, &name).await;
             reply.result(value, |reply, value| reply.xattr(&value, size_bytes));
         }
-        Request::Listxattr { size_bytes } => {
+        FuseRequest::Listxattr { size_bytes } => {
             let names = service.listxattr(node, caller).await;
             reply.result(names, |reply, names| reply.xattr(&names, size_bytes));
         }
-        Request::Removexattr { name } => reply.empty(service.removexattr(node, &name, header.process()).await),
-        Request::Getlk { lock, .. } => {
+        FuseRequest::Removexattr { name } => reply.empty(service.removexattr(node, &name, header.process()).await),
+        FuseRequest::Getlk { lock, .. } => {
             reply.result(service.getlk(node, lock).await, |reply, found| reply.lock(found, lock));
         }
-        Request::Setlk { handle, lock, wait } => {
+        FuseRequest::Setlk { handle, lock, wait } => {
             reply.empty(service.setlk(node, handle, lock, wait.then_some(interruption)).await);
         }
-        Request::Ioctl { command, data, out_size_bytes, .. } => match Ioctl::parse(command, &data) {
+        FuseRequest::Ioctl { command, data, out_size_bytes, .. } => match Ioctl::parse(command, &data) {
             Ok(request) => {
-                let asker = asker(header, &request);
-                let answered = service.ioctl(node, request, asker, interruption).await;
+                let ioctl_caller = identify_ioctl_caller(header, &request);
+                let result = service.ioctl(node, request, ioctl_caller, interruption).await;
                 let len_max = usize::try_from(out_size_bytes).unwrap_or(usize::MAX);
-                reply.result(answered, |reply, answer| reply.ioctl(&answer.bytes(len_max)));
+                reply.result(result, |reply, output| reply.ioctl(&output.bytes(len_max)));
             }
             Err(errno) => reply.error(errno),
         },
-        Request::Fallocate { offset_bytes, len_bytes, mode, .. } => match linux::allocation(mode) {
+        FuseRequest::Fallocate { offset_bytes, len_bytes, mode, .. } => match linux::allocation(mode) {
             Ok(how) => {
                 reply.empty(service.fallocate(node, offset_bytes, len_bytes, how, caller, interruption).await);
             }
             Err(errno) => reply.error(errno),
         },
-        Request::CopyFileRange(request) => {
+        FuseRequest::CopyFileRange(request) => {
             let copied = copy(service, header, &request, interruption).await;
             reply.result(copied, |reply, copied| match header.opcode {
                 Opcode::COPY_FILE_RANGE_64 => reply.copied(copied),
@@ -428,27 +466,29 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
         }
         // After the first ENOSYS, the kernel handles these itself or reports them as unsupported. STATX could add only
         // a birth time to GETATTR, and the format has none. Without file locks, FLUSH has no work.
-        Request::Flush { .. } | Request::Access | Request::Poll | Request::Statx => reply.error(Errno::NOSYS),
+        FuseRequest::Flush { .. } | FuseRequest::Access | FuseRequest::Poll | FuseRequest::Statx => {
+            reply.error(Errno::NOSYS)
+        }
         // The callers of this function have handled these.
-        Request::Forget(_)
-        | Request::Write(_)
-        | Request::Readdir(_)
-        | Request::Readdirplus(_)
-        | Request::Interrupt { .. }
-        | Request::Destroy
-        | Request::NotifyReply { .. } => reply.error(Errno::NOSYS),
+        FuseRequest::Forget(_)
+        | FuseRequest::Write(_)
+        | FuseRequest::Readdir(_)
+        | FuseRequest::Readdirplus(_)
+        | FuseRequest::Interrupt { .. }
+        | FuseRequest::Destroy
+        | FuseRequest::NotifyReply { .. } => reply.error(Errno::NOSYS),
     }
 }
 
-fn asker(header: &Header, request: &Ioctl) -> Asker {
+fn identify_ioctl_caller(header: &RequestHeader, request: &Ioctl) -> IoctlCaller {
     let capabilities =
         if request.is_privileged() { capabilities::of(header.pid, header.caller.uid) } else { Capabilities::default() };
-    Asker { process: header.process(), capabilities }
+    IoctlCaller { process: header.process(), capabilities }
 }
 
 async fn copy<S: Service>(
     service: &S,
-    header: &Header,
+    header: &RequestHeader,
     request: &CopyFileRange,
     interruption: Interruption,
 ) -> Result<u64, Errno> {
@@ -463,7 +503,7 @@ async fn copy<S: Service>(
 }
 
 /// The options of a SETXATTR. `kill_sgid` is the kernel's decision about the setgid bit, if the request has one.
-fn set_xattr(header: &Header, name: &[u8], flags: u32, kill_sgid: Option<bool>) -> Result<SetXattr, Errno> {
+fn set_xattr(header: &RequestHeader, name: &[u8], flags: u32, kill_sgid: Option<bool>) -> Result<SetXattr, Errno> {
     let setgid = match kill_sgid {
         Some(true) => Setgid::Clear,
         Some(false) => Setgid::Keep,
@@ -473,15 +513,15 @@ fn set_xattr(header: &Header, name: &[u8], flags: u32, kill_sgid: Option<bool>) 
 }
 
 /// Serves SYMLINK, MKNOD, MKDIR and LINK, which create a directory entry.
-async fn make<S: Service>(service: &S, header: &Header, request: Request) -> Result<Entry, Errno> {
-    let &Header { node: parent, caller, .. } = header;
+async fn create_entry<S: Service>(service: &S, header: &RequestHeader, request: FuseRequest) -> Result<Entry, Errno> {
+    let &RequestHeader { node: parent, caller, .. } = header;
     match request {
-        Request::Symlink { name, target, .. } => service.symlink(parent, &name, &target, caller).await,
-        Request::Mknod { name, mode, rdev, umask, .. } => {
-            service.mknod(parent, &name, mode, linux::device_parts(rdev), header.maker(umask)).await
+        FuseRequest::Symlink { name, target, .. } => service.symlink(parent, &name, &target, caller).await,
+        FuseRequest::Mknod { name, mode, rdev, umask, .. } => {
+            service.mknod(parent, &name, mode, linux::device_parts(rdev), header.creator(umask)).await
         }
-        Request::Mkdir { name, mode, umask, .. } => service.mkdir(parent, &name, mode, header.maker(umask)).await,
-        Request::Link { source, name } => service.link(source, parent, &name, caller).await,
+        FuseRequest::Mkdir { name, mode, umask, .. } => service.mkdir(parent, &name, mode, header.creator(umask)).await,
+        FuseRequest::Link { source, name } => service.link(source, parent, &name, caller).await,
         _ => Err(Errno::NOSYS),
     }
 }

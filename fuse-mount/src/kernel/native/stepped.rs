@@ -6,20 +6,20 @@ use std::time::Duration;
 use node::runtime::platform::Clock;
 
 use super::intercept::{Interceptor, Receipt};
-use super::{Buffer, Channel, Driver, Forms, Shared};
-use crate::kernel::{Protocol, Service, TransportOptions};
+use super::{Buffer, FuseChannel, Negotiated, OperationDriver, Shared};
+use crate::kernel::{FuseProtocol, Service, TransportOptions};
 
-pub(crate) struct Stepped<S>(Arc<Shared<S>>);
+pub(crate) struct SteppedTransport<S>(Arc<Shared<S>>);
 
-impl<S: Service> Stepped<S> {
+impl<S: Service> SteppedTransport<S> {
     pub(crate) fn new(
         (service, interceptor): (Arc<S>, Arc<dyn Interceptor>),
-        (channel, protocol): (Channel, Protocol),
+        (channel, protocol): (FuseChannel, FuseProtocol),
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self(Arc::new(Shared {
             service,
-            driver: Driver::simulated(clock),
+            driver: OperationDriver::simulated(clock),
             requests: Arc::default(),
             retrievals: Arc::default(),
             late: None,
@@ -28,7 +28,7 @@ impl<S: Service> Stepped<S> {
             appends: true,
             interceptor: Some(interceptor),
             channels: vec![Arc::new(channel)],
-            forms: Forms { setxattr_ext: true, protocol },
+            negotiated: Negotiated { setxattr_ext: true, protocol },
             data_max_bytes: TransportOptions::default().write_max_bytes,
         }))
     }

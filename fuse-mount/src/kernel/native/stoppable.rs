@@ -20,12 +20,12 @@ const REPEAT_AFTER: Duration = Duration::from_micros(200);
 
 /// A group of threads that are stopped together.
 #[derive(Debug, Default)]
-pub(crate) struct Stoppable {
+pub(crate) struct StoppableThreads {
     is_stopping: Arc<AtomicBool>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl Stoppable {
+impl StoppableThreads {
     /// Starts a thread. `work` must check its stop flag before each read, and after EINTR.
     pub(crate) fn spawn(&self, name: String, work: impl FnOnce(&AtomicBool) + Send + 'static) -> io::Result<()> {
         let is_stopping = Arc::clone(&self.is_stopping);
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_blocked_reader_stops() {
         let (mut reader, _writer) = io::pipe().unwrap();
-        let (group, (ended, has_ended)) = (Stoppable::default(), std::sync::mpsc::channel());
+        let (group, (ended, has_ended)) = (StoppableThreads::default(), std::sync::mpsc::channel());
         let read = move |is_stopping: &AtomicBool| {
             while !is_stopping.load(Ordering::SeqCst) {
                 assert_eq!(reader.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::Interrupted);

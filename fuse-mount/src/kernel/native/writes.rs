@@ -9,7 +9,7 @@ use fs_core::types::fast::HashMap;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::super::{Errno, NodeId};
+use super::super::{Errno, FuseNodeId};
 use super::spill::{Data, Spill};
 
 /// While running WRITEs hold more memory than this, the daemon reads no request.
@@ -43,38 +43,38 @@ impl Default for Writes {
 struct State {
     /// The memory of the writes that are neither stalled nor parked, and their number for each file.
     memory_bytes: usize,
-    counted: HashMap<NodeId, usize>,
+    counted: HashMap<FuseNodeId, usize>,
     /// The number of stalls so far. A write that began before the last one has stalled.
     stalls: u64,
-    stalled: HashMap<NodeId, (usize, Arc<Stall>)>,
+    stalled: HashMap<FuseNodeId, (usize, Arc<StalledWrites>)>,
     /// The request ID and the outcome of each file's last append.
-    appends: HashMap<NodeId, (u64, oneshot::Receiver<Outcome>)>,
+    appends: HashMap<FuseNodeId, (u64, oneshot::Receiver<WriteOutcome>)>,
     /// For each failed direct append, the position at which its next part would start, and the error for that part.
-    failed_appends: VecDeque<(Position, Errno)>,
+    failed_appends: VecDeque<(WritePosition, Errno)>,
 }
 
 /// The stalled writes of one file.
 #[derive(Debug)]
-struct Stall {
+struct StalledWrites {
     /// Has no permits, and is closed when the stalled writes have ended.
     end: Semaphore,
     spill: Spill,
 }
 
-type Outcome = Result<(), Errno>;
+type WriteOutcome = Result<(), Errno>;
 
 /// The thread, file and offset of a write. The offset is the kernel's, even for an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Position {
-    pub(super) node: NodeId,
+pub(super) struct WritePosition {
+    pub(super) node: FuseNodeId,
     pub(super) pid: u32,
     pub(super) offset_bytes: u64,
 }
 
 /// One WRITE request, which may be a part of a larger system call.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Part {
-    pub(super) start: Position,
+pub(super) struct WritePart {
+    pub(super) start: WritePosition,
     pub(super) unique: u64,
     pub(super) len_bytes: usize,
     pub(super) memory_bytes: usize,
@@ -85,40 +85,40 @@ pub(super) struct Part {
 
 /// A running WRITE. Drop it before its reply.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningWrite {
     writes: Arc<Writes>,
-    part: Part,
-    memory: Memory,
+    part: WritePart,
+    memory: WriteMemory,
     append: Option<Append>,
-    outcome: Outcome,
+    outcome: WriteOutcome,
 }
 
 #[derive(Debug)]
-enum Memory {
+enum WriteMemory {
     Counted { stalls: u64 },
-    Parked(Arc<Stall>),
+    Parked(Arc<StalledWrites>),
     Resumed { _permit: Option<OwnedSemaphorePermit> },
 }
 
 #[derive(Debug)]
 struct Append {
-    previous: Option<oneshot::Receiver<Outcome>>,
+    previous: Option<oneshot::Receiver<WriteOutcome>>,
     /// The outcome of the previous part, if that had ended when this one arrived.
-    inherited: Outcome,
-    ended: oneshot::Sender<Outcome>,
+    inherited: WriteOutcome,
+    ended: oneshot::Sender<WriteOutcome>,
 }
 
 impl Writes {
     /// Registers a WRITE. The kernel locks the inode for an append, so concurrent appends are parts of one call. They
     /// must be registered in the kernel's order.
-    pub(super) fn begin(self: &Arc<Self>, part: Part) -> Running {
+    pub(super) fn begin(self: &Arc<Self>, part: WritePart) -> RunningWrite {
         let (mut state, node) = (self.state.lock(), part.start.node);
         let memory = if let Some((_, stall)) = state.stalled.get(&node).filter(|_| part.is_direct) {
-            Memory::Parked(Arc::clone(stall))
+            WriteMemory::Parked(Arc::clone(stall))
         } else {
             state.memory_bytes += part.memory_bytes;
             *state.counted.entry(node).or_default() += 1;
-            Memory::Counted { stalls: state.stalls }
+            WriteMemory::Counted { stalls: state.stalls }
         };
         let append = part.is_append.then(|| {
             let (ended, outcome) = oneshot::channel();
@@ -128,12 +128,12 @@ impl Writes {
             state.failed_appends.retain(|(next, _)| next.node != node);
             Append { previous, inherited, ended }
         });
-        Running { writes: Arc::clone(self), part, memory, append, outcome: Err(Errno::IO) }
+        RunningWrite { writes: Arc::clone(self), part, memory, append, outcome: Err(Errno::IO) }
     }
 
     /// Forgets the file's failed append when a SETATTR arrives. That needs the inode lock, so the call is over; the
     /// kernel ends a failed asynchronous append with one.
-    pub(super) fn end_call(&self, node: NodeId) {
+    pub(super) fn end_call(&self, node: FuseNodeId) {
         self.state.lock().failed_appends.retain(|(next, _)| next.node != node);
     }
 
@@ -151,11 +151,11 @@ impl Writes {
 impl State {
     fn stall(&mut self) {
         (self.stalls, self.memory_bytes) = (self.stalls + 1, 0);
-        let new = || (0, Arc::new(Stall { end: Semaphore::new(0), spill: Spill::default() }));
+        let new = || (0, Arc::new(StalledWrites { end: Semaphore::new(0), spill: Spill::default() }));
         self.counted.drain().for_each(|(node, count)| self.stalled.entry(node).or_insert_with(new).0 += count);
     }
 
-    fn uncount(&mut self, part: &Part, stalls: u64) {
+    fn uncount(&mut self, part: &WritePart, stalls: u64) {
         let node = part.start.node;
         if stalls == self.stalls {
             self.memory_bytes -= part.memory_bytes;
@@ -175,12 +175,12 @@ impl State {
     }
 }
 
-impl Running {
+impl RunningWrite {
     /// Stores the write's data until [`RunningWrite::admit`].
     pub(super) fn hold(&self, data: Vec<u8>) -> Data {
         match &self.memory {
-            Memory::Parked(stall) => stall.spill.store(data),
-            Memory::Counted { .. } | Memory::Resumed { .. } => Data::InMemory(data),
+            WriteMemory::Parked(stall) => stall.spill.store(data),
+            WriteMemory::Counted { .. } | WriteMemory::Resumed { .. } => Data::InMemory(data),
         }
     }
 
@@ -195,7 +195,7 @@ impl Running {
                 previous.await.unwrap_or(Err(Errno::IO))?;
             }
         }
-        if let Memory::Parked(stall) = &self.memory {
+        if let WriteMemory::Parked(stall) = &self.memory {
             let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX).min(RESUMED_MAX_BYTES);
             let resume = async {
                 stall.end.acquire().await.ok();
@@ -204,9 +204,9 @@ impl Running {
             let permit = tokio::select! {
                 biased;
                 permit = resume => permit,
-                () = fs_core::interrupt::came() => return Err(Errno::INTR),
+                () = fs_core::interrupt::wait_for_interrupt() => return Err(Errno::INTR),
             };
-            self.memory = Memory::Resumed { _permit: permit };
+            self.memory = WriteMemory::Resumed { _permit: permit };
         }
         data.load().map_err(|error| {
             tracing::error!(%error, inode = self.part.start.node.0, "cannot read a blocked write back from its temporary file");
@@ -221,10 +221,10 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningWrite {
     fn drop(&mut self) {
-        let (mut state, Part { start, unique, len_bytes, is_direct, .. }) = (self.writes.state.lock(), self.part);
-        if let Memory::Counted { stalls } = self.memory {
+        let (mut state, WritePart { start, unique, len_bytes, is_direct, .. }) = (self.writes.state.lock(), self.part);
+        if let WriteMemory::Counted { stalls } = self.memory {
             state.uncount(&self.part, stalls);
             self.writes.ended.notify_all();
         }
@@ -239,7 +239,7 @@ impl Drop for Running {
                 state.failed_appends.pop_front();
             }
             let offset_bytes = start.offset_bytes.saturating_add(len_bytes as u64);
-            state.failed_appends.push_back((Position { offset_bytes, ..start }, errno));
+            state.failed_appends.push_back((WritePosition { offset_bytes, ..start }, errno));
         }
     }
 }
@@ -255,12 +255,12 @@ mod tests {
     const NOSPC: Errno = Errno(libc::ENOSPC);
 
     /// One byte of a direct append.
-    const fn part(node: u64, offset_bytes: u64) -> Part {
-        let start = Position { node: NodeId(node), pid: 1, offset_bytes };
-        Part { start, unique: offset_bytes, len_bytes: 1, memory_bytes: 1, is_direct: true, is_append: true }
+    const fn part(node: u64, offset_bytes: u64) -> WritePart {
+        let start = WritePosition { node: FuseNodeId(node), pid: 1, offset_bytes };
+        WritePart { start, unique: offset_bytes, len_bytes: 1, memory_bytes: 1, is_direct: true, is_append: true }
     }
 
-    fn admit(running: &mut Running) -> Option<Outcome> {
+    fn admit(running: &mut RunningWrite) -> Option<WriteOutcome> {
         running.admit(Data::InMemory(vec![0])).now_or_never().map(|admitted| admitted.map(drop))
     }
 
@@ -288,14 +288,14 @@ mod tests {
         let mut late = writes.begin(part(7, 1));
         assert_eq!(admit(&mut late), Some(Err(NOSPC)));
         late.end(Err(NOSPC));
-        writes.end_call(NodeId(7));
+        writes.end_call(FuseNodeId(7));
         assert_eq!(admit(&mut writes.begin(part(7, 2))), Some(Ok(())));
     }
 
     #[test]
     fn reading_pauses_until_the_writes_stall_and_later_writes_to_their_file_are_parked() {
         let writes = Arc::new(Writes::default());
-        let large = |node| Part { memory_bytes: MEMORY_MAX_BYTES + 1, is_append: false, ..part(node, 0) };
+        let large = |node| WritePart { memory_bytes: MEMORY_MAX_BYTES + 1, is_append: false, ..part(node, 0) };
         let (stalled, began) = (writes.begin(large(7)), Instant::now());
         writes.throttle();
         assert!(began.elapsed() >= STALLED_AFTER);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::{Ledger, Record, Table};
-use crate::kernel::NodeId;
+use super::{Ledger, LedgerRecord, LedgerTable};
+use crate::kernel::FuseNodeId;
 
 /// The words of a record. The target of a negative dentry is 0.
 const PARENT: usize = 0;
@@ -24,8 +24,8 @@ pub(crate) struct DentryStore {
 #[derive(Debug)]
 pub(crate) struct StoredDentry {
     store: Arc<DentryStore>,
-    table: Table,
-    record: Record,
+    table: LedgerTable,
+    record: LedgerRecord,
 }
 
 impl DentryStore {
@@ -33,7 +33,7 @@ impl DentryStore {
     pub(crate) fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
         let store = Arc::new(Self { ledger: Arc::clone(ledger), is_closed: RwLock::new(false) });
         let mut dentries = Vec::new();
-        for table in [Table::Dentries, Table::WideDentries] {
+        for table in [LedgerTable::Dentries, LedgerTable::WideDentries] {
             let load = |record| StoredDentry { store: Arc::clone(&store), table, record };
             dentries.extend(ledger.records(table).into_iter().map(load));
         }
@@ -53,16 +53,16 @@ impl DentryStore {
     /// store is closed.
     pub(crate) fn insert(
         self: &Arc<Self>,
-        (parent, name): (NodeId, &[u8]),
-        target: Option<(NodeId, u64)>,
+        (parent, name): (FuseNodeId, &[u8]),
+        target: Option<(FuseNodeId, u64)>,
     ) -> Option<Arc<StoredDentry>> {
         let is_closed = self.is_closed.read();
         if *is_closed {
             return None;
         }
-        let fits = name.len() <= (Table::Dentries.words() - NAME - 1) * 8;
-        let table = if fits { Table::Dentries } else { Table::WideDentries };
-        let (record, (node, generation)) = (self.ledger.allocate(table), target.unwrap_or((NodeId(0), 0)));
+        let fits = name.len() <= (LedgerTable::Dentries.words() - NAME - 1) * 8;
+        let table = if fits { LedgerTable::Dentries } else { LedgerTable::WideDentries };
+        let (record, (node, generation)) = (self.ledger.allocate(table), target.unwrap_or((FuseNodeId(0), 0)));
         record.set_bytes(NAME, name);
         record.set(GENERATION, generation);
         record.set(TARGET, node.0);
@@ -72,8 +72,8 @@ impl DentryStore {
 }
 
 impl StoredDentry {
-    pub(crate) fn parent(&self) -> NodeId {
-        NodeId(self.record.get(PARENT))
+    pub(crate) fn parent(&self) -> FuseNodeId {
+        FuseNodeId(self.record.get(PARENT))
     }
 
     pub(crate) fn name(&self) -> Vec<u8> {
@@ -81,17 +81,17 @@ impl StoredDentry {
     }
 
     /// The inode and its generation; `None` for a negative dentry.
-    pub(crate) fn target(&self) -> Option<(NodeId, u64)> {
-        Some((NodeId(self.record.get(TARGET)), self.record.get(GENERATION))).filter(|(node, _)| node.0 != 0)
+    pub(crate) fn target(&self) -> Option<(FuseNodeId, u64)> {
+        Some((FuseNodeId(self.record.get(TARGET)), self.record.get(GENERATION))).filter(|(node, _)| node.0 != 0)
     }
 
     /// Sets a target that no directory entry has, so that a later comparison finds the dentry stale.
-    pub(crate) fn doubt(&self) {
+    pub(crate) fn mark_stale(&self) {
         self.record.set(TARGET, u64::MAX);
     }
 
     /// Records another dentry with the same target.
-    pub(crate) fn copy_to(&self, name: (NodeId, &[u8])) -> Option<Arc<Self>> {
+    pub(crate) fn copy_to(&self, name: (FuseNodeId, &[u8])) -> Option<Arc<Self>> {
         self.store.insert(name, self.target())
     }
 }

@@ -31,7 +31,7 @@ use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags};
 
 pub(crate) use dentries::{DentryStore, StoredDentry};
-pub(super) use requests::{Slot, state};
+pub(super) use requests::{RequestSlot, state};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNK_WORDS: usize = CHUNK_BYTES / 8;
@@ -41,7 +41,7 @@ const DESCRIPTION_MAX_BYTES: usize = 64 << 10;
 
 /// The words of the header. Their order is part of the layout.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Field {
+pub(crate) enum HeaderField {
     Version,
     /// The PID of the daemon that serves the connection.
     Owner,
@@ -52,9 +52,9 @@ pub(crate) enum Field {
     /// When the last short dentry or attribute timeout expires, on the clock of leases.
     CacheExpiry,
     /// Nonzero: changes were lost, and no SYNCFS has reported that yet.
-    OwesSyncError,
+    SyncErrorPending,
     /// The results of INIT; 0 before the handshake.
-    Forms,
+    Negotiated,
     /// The position and length of the restart note in the spill file; 0 unless the daemon has exited for a restart.
     NoteAt,
     NoteBytes,
@@ -66,7 +66,7 @@ pub(crate) enum Field {
     /// When the latest loss was found, in seconds since 1970; 0 if none is on record.
     LostAt,
     /// The incarnation that has found the latest loss.
-    LostBefore,
+    LossIncarnation,
     /// The number of lost files that are no longer listed.
     LostUnlisted,
     /// Nonzero while programs are refused after a loss; `tracker/losses.rs` defines the values.
@@ -74,7 +74,7 @@ pub(crate) enum Field {
     /// Release 0.2.0 exempts the control groups above this ID from a refusal, unless it is 0.
     NewestGroup,
     /// Nonzero: the disk may have lost its cache, so even completed writes count as lost unless they were flushed.
-    IsDiskInDoubt,
+    DiskCacheMayBeLost,
     /// The last epoch in which the node certainly held its file locks; 0 while the next fields change.
     Epoch,
     /// The number of incarnations that the cluster had admitted by that epoch, and of its other members.
@@ -90,7 +90,7 @@ pub(crate) enum Field {
 
 /// The kinds of records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Table {
+pub(super) enum LedgerTable {
     Inodes,
     Handles,
     Requests,
@@ -102,7 +102,7 @@ pub(super) enum Table {
     WideDentries,
 }
 
-impl Table {
+impl LedgerTable {
     const ALL: [Self; 8] = [
         Self::Inodes,
         Self::Handles,
@@ -141,9 +141,9 @@ impl Table {
 
 /// A range of words in shared memory. The mappings last as long as the process.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Record(&'static [AtomicU64]);
+pub(super) struct LedgerRecord(&'static [AtomicU64]);
 
-impl Record {
+impl LedgerRecord {
     pub(super) fn get(self, word: usize) -> u64 {
         self.0.get(word).map_or(0, |word| word.load(Ordering::Acquire))
     }
@@ -171,9 +171,9 @@ impl Record {
     /// Stores a length in `word`, and `bytes` in the rest of the record. If they do not fit, `...` replaces their
     /// start.
     pub(super) fn set_bytes(self, word: usize, bytes: &[u8]) {
-        let room = self.0.len().saturating_sub(word + 1) * 8;
-        if bytes.len() > room {
-            return self.set_bytes(word, &[b"...", &bytes[bytes.len() - room + 3..]].concat());
+        let capacity = self.0.len().saturating_sub(word + 1) * 8;
+        if bytes.len() > capacity {
+            return self.set_bytes(word, &[b"...", &bytes[bytes.len() - capacity + 3..]].concat());
         }
         for (index, chunk) in bytes.chunks(8).enumerate() {
             let mut value = [0; 8];
@@ -189,7 +189,7 @@ impl Record {
     }
 
     /// Splits a chunk into records. The first record's space holds the table's tag instead.
-    fn split(self, table: Table) -> impl DoubleEndedIterator<Item = Self> {
+    fn split(self, table: LedgerTable) -> impl DoubleEndedIterator<Item = Self> {
         self.0.chunks_exact(table.words()).skip(1).map(Self)
     }
 }
@@ -200,15 +200,15 @@ pub(crate) struct Ledger {
     file: File,
     /// Requests that do not fit into a slot, and the restart note.
     spill: File,
-    header: Record,
+    header: LedgerRecord,
     pools: Mutex<Pools>,
 }
 
 #[derive(Debug, Default)]
 struct Pools {
     /// All chunks except the header.
-    chunks: Vec<Record>,
-    free: [Vec<Record>; Table::ALL.len()],
+    chunks: Vec<LedgerRecord>,
+    free: [Vec<LedgerRecord>; LedgerTable::ALL.len()],
 }
 
 impl Ledger {
@@ -226,9 +226,9 @@ impl Ledger {
         let create = |name| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
         let (file, spill) = (create("lunfs-ledger")?, create("lunfs-spill")?);
         let ledger = Self { header: append_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
-        ledger.set(Field::Version, VERSION);
-        ledger.set(Field::ExtendedUntil, 1);
-        ledger.set(Field::Owner, std::process::id().into());
+        ledger.set(HeaderField::Version, VERSION);
+        ledger.set(HeaderField::ExtendedUntil, 1);
+        ledger.set(HeaderField::Owner, std::process::id().into());
         Ok(ledger)
     }
 
@@ -238,7 +238,7 @@ impl Ledger {
     /// Those of mmap(2); `Unsupported` for another version.
     pub(crate) fn open([file, spill]: [File; 2]) -> io::Result<Self> {
         let ledger = Self { header: map_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
-        match ledger.get(Field::Version) {
+        match ledger.get(HeaderField::Version) {
             VERSION => Ok(ledger),
             other => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -268,8 +268,9 @@ impl Ledger {
     pub(crate) fn reload(&self) -> io::Result<()> {
         self.map_new_chunks()?;
         let mut pools = self.pools.lock();
-        pools.free = Table::ALL.map(|table| {
-            let mut free: Vec<Record> = pools.records(table).filter(|record| record.get(table.key()) == 0).collect();
+        pools.free = LedgerTable::ALL.map(|table| {
+            let mut free: Vec<LedgerRecord> =
+                pools.records(table).filter(|record| record.get(table.key()) == 0).collect();
             free.reverse();
             free
         });
@@ -278,29 +279,29 @@ impl Ledger {
 
     /// Empties a ledger that is no longer in use.
     pub(super) fn reset(&self) {
-        for table in Table::ALL {
+        for table in LedgerTable::ALL {
             self.records(table).into_iter().for_each(|record| record.set(table.key(), 0));
         }
-        (Field::Incarnation as usize..=Field::Durable as usize).for_each(|field| self.header.set(field, 0));
-        self.set(Field::ExtendedUntil, 1);
+        (HeaderField::Incarnation as usize..=HeaderField::Durable as usize).for_each(|field| self.header.set(field, 0));
+        self.set(HeaderField::ExtendedUntil, 1);
     }
 
     /// Whether the previous daemon has maintained the [`Ledger::EXTENSION`].
     pub(crate) fn is_extended(&self) -> bool {
-        self.get(Field::ExtendedUntil) > self.get(Field::Incarnation)
+        self.get(HeaderField::ExtendedUntil) > self.get(HeaderField::Incarnation)
     }
 
     /// Makes this process the next daemon. Discards the extension if an older release has not maintained it.
     pub(crate) fn begin_incarnation(&self) {
         if !self.is_extended() {
-            for table in [Table::Locks, Table::Subjects, Table::Processes] {
+            for table in [LedgerTable::Locks, LedgerTable::Subjects, LedgerTable::Processes] {
                 self.records(table).into_iter().for_each(|record| self.free(table, record));
             }
-            (Field::LostAt as usize..=Field::Peers as usize).for_each(|field| self.header.set(field, 0));
+            (HeaderField::LostAt as usize..=HeaderField::Peers as usize).for_each(|field| self.header.set(field, 0));
         }
-        let incarnation = self.get(Field::Incarnation) + 1;
-        self.set(Field::ExtendedUntil, incarnation + 1);
-        self.set(Field::Incarnation, incarnation);
+        let incarnation = self.get(HeaderField::Incarnation) + 1;
+        self.set(HeaderField::ExtendedUntil, incarnation + 1);
+        self.set(HeaderField::Incarnation, incarnation);
     }
 
     /// Descriptors for [`Ledger::open`] that the next child process inherits.
@@ -313,26 +314,26 @@ impl Ledger {
         Ok([reopen(&self.file)?, reopen(&self.spill)?])
     }
 
-    pub(crate) fn get(&self, field: Field) -> u64 {
+    pub(crate) fn get(&self, field: HeaderField) -> u64 {
         self.header.get(field as usize)
     }
 
-    pub(crate) fn set(&self, field: Field, value: u64) {
+    pub(crate) fn set(&self, field: HeaderField, value: u64) {
         self.header.set(field as usize, value);
     }
 
     /// Whether every record is in shared memory, so that another process can continue the connection.
     pub(crate) fn is_complete(&self) -> bool {
-        self.get(Field::IsIncomplete) == 0
+        self.get(HeaderField::IsIncomplete) == 0
     }
 
     /// The mount's record of its durable state, by which the next daemon checks the continuity of the disk.
     pub(crate) fn durable(&self) -> Option<Durable> {
-        Durable::from_words(std::array::from_fn(|word| self.header.get(Field::Durable as usize + word)))
+        Durable::from_words(std::array::from_fn(|word| self.header.get(HeaderField::Durable as usize + word)))
     }
 
     pub(crate) fn set_durable(&self, durable: Durable) {
-        let (words, first) = (durable.to_words(), Field::Durable as usize);
+        let (words, first) = (durable.to_words(), HeaderField::Durable as usize);
         // Words 0 and 3 are the keys of two groups, and word 0 covers both. A key is cleared while its group changes,
         // and written last.
         for (key, fixed) in [(0, 0..2), (3, 3..5)] {
@@ -344,7 +345,7 @@ impl Ledger {
     }
 
     /// Raises a field to at least `value`.
-    pub(crate) fn raise(&self, field: Field, value: u64) {
+    pub(crate) fn raise(&self, field: HeaderField, value: u64) {
         if let Some(word) = self.header.0.get(field as usize) {
             word.fetch_max(value, Ordering::AcqRel);
         }
@@ -354,19 +355,19 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of write(2); `InvalidInput` for more than 64 KiB.
-    pub(crate) fn describe(&self, description: &[u8]) -> io::Result<()> {
+    pub(crate) fn set_description(&self, description: &[u8]) -> io::Result<()> {
         if description.len() > DESCRIPTION_MAX_BYTES {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         self.file.write_all_at(description, DESCRIPTION_AT)?;
-        self.set(Field::DescriptionBytes, description.len() as u64);
+        self.set(HeaderField::DescriptionBytes, description.len() as u64);
         Ok(())
     }
 
     /// # Errors
     /// Those of read(2).
     pub(crate) fn description(&self) -> io::Result<Vec<u8>> {
-        read(&self.file, DESCRIPTION_AT, self.get(Field::DescriptionBytes))
+        read(&self.file, DESCRIPTION_AT, self.get(HeaderField::DescriptionBytes))
     }
 
     /// Leaves the restart note for the next daemon. Its presence also states that every change is on the disk.
@@ -374,34 +375,36 @@ impl Ledger {
     /// # Errors
     /// Those of write(2).
     pub(crate) fn leave_note(&self, note: &[u8]) -> io::Result<()> {
-        self.set(Field::NoteAt, self.spill(note)?);
-        self.set(Field::NoteBytes, note.len() as u64);
+        self.set(HeaderField::NoteAt, self.spill(note)?);
+        self.set(HeaderField::NoteBytes, note.len() as u64);
         Ok(())
     }
 
     /// The note of the previous daemon, if it has exited for a restart.
     pub(crate) fn note(&self) -> Option<Vec<u8>> {
-        read(&self.spill, self.get(Field::NoteAt), self.get(Field::NoteBytes)).ok().filter(|note| !note.is_empty())
+        read(&self.spill, self.get(HeaderField::NoteAt), self.get(HeaderField::NoteBytes))
+            .ok()
+            .filter(|note| !note.is_empty())
     }
 
     /// Appends to the spill file, and returns the position.
     fn spill(&self, bytes: &[u8]) -> io::Result<u64> {
-        let at = self.header.add(Field::SpilledBytes as usize, bytes.len() as u64);
+        let at = self.header.add(HeaderField::SpilledBytes as usize, bytes.len() as u64);
         self.spill.write_all_at(bytes, at)?;
         Ok(at)
     }
 
     /// Empties the spill file, once no request is deferred.
     pub(super) fn clear_spill(&self) {
-        self.set(Field::NoteBytes, 0);
+        self.set(HeaderField::NoteBytes, 0);
         if self.spill.set_len(0).is_ok() {
-            self.set(Field::SpilledBytes, 0);
+            self.set(HeaderField::SpilledBytes, 0);
         }
     }
 
     /// Returns an unused record, whose key is 0. If no shared memory is available, the record is in private memory and
     /// the ledger becomes incomplete.
-    pub(super) fn allocate(&self, table: Table) -> Record {
+    pub(super) fn allocate(&self, table: LedgerTable) -> LedgerRecord {
         let mut pools = self.pools.lock();
         loop {
             if let Some(record) = pools.free[table as usize].pop() {
@@ -410,8 +413,8 @@ impl Ledger {
             let chunk = append_chunk(&self.file, pools.chunks.len() + 1).inspect(|chunk| pools.chunks.push(*chunk));
             let chunk = chunk.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot record the state of the mount; if the daemon exits, open files will fail");
-                self.set(Field::IsIncomplete, 1);
-                Record(Vec::leak((0..CHUNK_WORDS).map(|_| AtomicU64::new(0)).collect()))
+                self.set(HeaderField::IsIncomplete, 1);
+                LedgerRecord(Vec::leak((0..CHUNK_WORDS).map(|_| AtomicU64::new(0)).collect()))
             });
             chunk.set(0, table.tag());
             pools.free[table as usize].extend(chunk.split(table).rev());
@@ -419,31 +422,31 @@ impl Ledger {
     }
 
     /// Adds a record to a table whose key is the first of `words`.
-    pub(super) fn insert(&self, table: Table, words: &[u64]) -> Record {
+    pub(super) fn insert(&self, table: LedgerTable, words: &[u64]) -> LedgerRecord {
         let record = self.allocate(table);
         words.iter().enumerate().rev().for_each(|(word, value)| record.set(word, *value));
         record
     }
 
-    pub(super) fn free(&self, table: Table, record: Record) {
+    pub(super) fn free(&self, table: LedgerTable, record: LedgerRecord) {
         record.set(table.key(), 0);
         self.pools.lock().free[table as usize].push(record);
     }
 
-    pub(super) fn free_all(&self, table: Table, records: impl IntoIterator<Item = Record>) {
+    pub(super) fn free_all(&self, table: LedgerTable, records: impl IntoIterator<Item = LedgerRecord>) {
         for record in records {
             self.free(table, record);
         }
     }
 
     /// The records that are in use.
-    pub(super) fn records(&self, table: Table) -> Vec<Record> {
+    pub(super) fn records(&self, table: LedgerTable) -> Vec<LedgerRecord> {
         self.pools.lock().records(table).filter(|record| record.get(table.key()) != 0).collect()
     }
 }
 
 impl Pools {
-    fn records(&self, table: Table) -> impl Iterator<Item = Record> {
+    fn records(&self, table: LedgerTable) -> impl Iterator<Item = LedgerRecord> {
         self.chunks.iter().filter(move |chunk| chunk.get(0) == table.tag()).flat_map(move |chunk| chunk.split(table))
     }
 }
@@ -457,7 +460,7 @@ fn read(file: &File, at: u64, len: u64) -> io::Result<Vec<u8>> {
     file.read_exact_at(&mut bytes, at).map(|()| bytes)
 }
 
-fn append_chunk(file: &File, index: usize) -> io::Result<Record> {
+fn append_chunk(file: &File, index: usize) -> io::Result<LedgerRecord> {
     let end = ((index + 1) * CHUNK_BYTES) as u64;
     // Exceeding the limit would raise SIGXFSZ.
     if rustix::process::getrlimit(rustix::process::Resource::Fsize).current.is_some_and(|limit| limit < end) {
@@ -467,7 +470,7 @@ fn append_chunk(file: &File, index: usize) -> io::Result<Record> {
     map_chunk(file, index)
 }
 
-fn map_chunk(file: &File, index: usize) -> io::Result<Record> {
+fn map_chunk(file: &File, index: usize) -> io::Result<LedgerRecord> {
     let offset = (index * CHUNK_BYTES) as u64;
     if file.metadata()?.len() < offset + CHUNK_BYTES as u64 {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -477,7 +480,7 @@ fn map_chunk(file: &File, index: usize) -> io::Result<Record> {
     // accessed only atomically or by the kernel.
     unsafe {
         let start = rustix::mm::mmap(std::ptr::null_mut(), CHUNK_BYTES, protection, MapFlags::SHARED, file, offset)?;
-        Ok(Record(std::slice::from_raw_parts(start.cast(), CHUNK_WORDS)))
+        Ok(LedgerRecord(std::slice::from_raw_parts(start.cast(), CHUNK_WORDS)))
     }
 }
 
@@ -498,19 +501,19 @@ mod tests {
     #[test]
     fn the_next_process_finds_the_records_in_use_and_reuses_the_others() {
         let first = Ledger::create().unwrap();
-        let records: Vec<Record> = (1..=20_000).map(|_| first.allocate(Table::Inodes)).collect();
+        let records: Vec<LedgerRecord> = (1..=20_000).map(|_| first.allocate(LedgerTable::Inodes)).collect();
         records.iter().zip(1..).for_each(|(record, key)| record.set(0, key));
-        records.iter().step_by(2).for_each(|record| first.free(Table::Inodes, *record));
-        first.allocate(Table::Handles).set(0, 7);
-        first.describe(b"mount").unwrap();
+        records.iter().step_by(2).for_each(|record| first.free(LedgerTable::Inodes, *record));
+        first.allocate(LedgerTable::Handles).set(0, 7);
+        first.set_description(b"mount").unwrap();
 
         let next = first.inherited();
         let keys = |table| next.records(table).iter().map(|record| record.get(0)).collect::<Vec<_>>();
-        assert_eq!(keys(Table::Inodes), (2..=20_000).step_by(2).collect::<Vec<_>>());
-        assert_eq!(keys(Table::Handles), [7]);
+        assert_eq!(keys(LedgerTable::Inodes), (2..=20_000).step_by(2).collect::<Vec<_>>());
+        assert_eq!(keys(LedgerTable::Handles), [7]);
         assert_eq!((next.description().unwrap(), next.note()), (b"mount".to_vec(), None));
         let size = next.file.metadata().unwrap().len();
-        assert!((0..10_000).all(|_| next.allocate(Table::Inodes).get(0) == 0));
+        assert!((0..10_000).all(|_| next.allocate(LedgerTable::Inodes).get(0) == 0));
         assert_eq!(next.file.metadata().unwrap().len(), size);
     }
 
@@ -529,11 +532,11 @@ mod tests {
     #[test]
     fn another_version_or_a_short_file_is_refused() {
         let ledger = Ledger::create().unwrap();
-        ledger.set(Field::Version, VERSION + 1);
+        ledger.set(HeaderField::Version, VERSION + 1);
         let opened = Ledger::open(ledger.for_child().unwrap().map(File::from));
         assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::Unsupported);
         assert!(Ledger::open([tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap()]).is_err());
-        ledger.set(Field::NoteBytes, u64::MAX);
+        ledger.set(HeaderField::NoteBytes, u64::MAX);
         assert_eq!(ledger.note(), None);
     }
 }

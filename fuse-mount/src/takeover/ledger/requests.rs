@@ -6,8 +6,8 @@
 use std::io;
 use std::sync::atomic::AtomicU64;
 
-use super::{Ledger, Record, Table};
-use crate::kernel::NodeId;
+use super::{Ledger, LedgerRecord, LedgerTable};
+use crate::kernel::FuseNodeId;
 use crate::kernel::native::Opcode;
 use crate::kernel::native::abi::requests::{BatchForgetIn, InHeader};
 use crate::kernel::native::intercept::Receipt;
@@ -27,7 +27,7 @@ pub(in super::super) mod state {
     /// The request has not been executed, and is stored in full.
     pub(in super::super::super) const DEFERRED: u64 = 1;
     /// The kernel has its reply. The next daemon still has to execute the request.
-    pub(in super::super::super) const ANSWERED: u64 = 2;
+    pub(in super::super::super) const REPLIED: u64 = 2;
     /// The kernel got an error for a writeback or a direct write. The next daemon has to revoke the affected handles.
     pub(in super::super::super) const FAILED: u64 = 4;
     /// The requester has received a signal.
@@ -40,11 +40,11 @@ pub(in super::super) mod state {
 
 /// The record of one request.
 #[derive(Debug, Clone, Copy)]
-pub(in super::super) struct Slot(Record);
+pub(in super::super) struct RequestSlot(LedgerRecord);
 
-impl Slot {
+impl RequestSlot {
     pub(in super::super) const fn of(receipt: Receipt) -> Self {
-        Self(Record(receipt))
+        Self(LedgerRecord(receipt))
     }
 
     pub(in super::super) const fn receipt(self) -> Receipt {
@@ -69,8 +69,8 @@ impl Slot {
         self.0.get(UNIQUE)
     }
 
-    pub(in super::super) fn node(self) -> NodeId {
-        NodeId(self.0.get(NODE))
+    pub(in super::super) fn node(self) -> FuseNodeId {
+        FuseNodeId(self.0.get(NODE))
     }
 
     pub(in super::super) fn pid(self) -> u32 {
@@ -108,23 +108,23 @@ impl Slot {
 
 impl Ledger {
     /// Allocates a slot for the next request.
-    pub(in super::super) fn slot(&self) -> Slot {
-        let record = self.allocate(Table::Requests);
+    pub(in super::super) fn slot(&self) -> RequestSlot {
+        let record = self.allocate(LedgerTable::Requests);
         record.set(STATE, 0);
         record.set(SPILLED, 0);
-        Slot(record)
+        RequestSlot(record)
     }
 
     /// Frees the slot of a request that is complete.
-    pub(in super::super) fn finish(&self, slot: Slot) {
-        self.free(Table::Requests, slot.0);
+    pub(in super::super) fn finish(&self, slot: RequestSlot) {
+        self.free(LedgerTable::Requests, slot.0);
     }
 
     /// Marks a request as deferred. If it does not fit into its slot, the bytes from `whole` go to the spill file.
     ///
     /// # Errors
     /// Those of write(2).
-    pub(in super::super) fn defer(&self, slot: Slot, whole: impl FnOnce() -> Vec<u8>) -> io::Result<()> {
+    pub(in super::super) fn defer(&self, slot: RequestSlot, whole: impl FnOnce() -> Vec<u8>) -> io::Result<()> {
         if !slot.is_complete() {
             slot.0.set(SPILLED, self.spill(&whole())? + 1);
         }
@@ -136,7 +136,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of read(2).
-    pub(in super::super) fn load(&self, slot: Slot) -> io::Result<Vec<u8>> {
+    pub(in super::super) fn load(&self, slot: RequestSlot) -> io::Result<Vec<u8>> {
         match slot.0.get(SPILLED).checked_sub(1) {
             Some(at) => super::read(&self.spill, at, slot.len_bytes() as u64),
             None => {
@@ -147,7 +147,7 @@ impl Ledger {
     }
 
     /// The node IDs in a deferred FORGET or BATCH_FORGET, each with the number of references that the kernel drops.
-    pub(in super::super) fn forgets(&self, slot: Slot) -> Vec<[u64; 2]> {
+    pub(in super::super) fn forgets(&self, slot: RequestSlot) -> Vec<[u64; 2]> {
         match slot.opcode() {
             Opcode::FORGET => vec![[slot.node().0, slot.argument(0)]],
             Opcode::BATCH_FORGET => {
@@ -160,8 +160,8 @@ impl Ledger {
     }
 
     /// All requests, in the order in which the kernel has issued them.
-    pub(in super::super) fn requests(&self) -> Vec<Slot> {
-        let mut slots: Vec<Slot> = self.records(Table::Requests).into_iter().map(Slot).collect();
+    pub(in super::super) fn requests(&self) -> Vec<RequestSlot> {
+        let mut slots: Vec<RequestSlot> = self.records(LedgerTable::Requests).into_iter().map(RequestSlot).collect();
         slots.sort_by_cached_key(|slot| slot.unique());
         slots
     }
@@ -175,8 +175,8 @@ impl Ledger {
     pub(in super::super) fn interrupt(&self, unique: u64) -> bool {
         // Under the lock, so that the slot is not reused meanwhile.
         let pools = self.pools.lock();
-        let is_request = |slot: &Slot| slot.unique() == unique && slot.opcode() != Opcode::NOTIFY_REPLY;
-        let Some(slot) = pools.records(Table::Requests).map(Slot).find(is_request) else { return false };
+        let is_request = |slot: &RequestSlot| slot.unique() == unique && slot.opcode() != Opcode::NOTIFY_REPLY;
+        let Some(slot) = pools.records(LedgerTable::Requests).map(RequestSlot).find(is_request) else { return false };
         slot.mark(state::INTERRUPTED, true);
         slot.has(state::DEFERRED)
     }

@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
-use crate::kernel::NodeId;
+use crate::kernel::FuseNodeId;
 use crate::programs::{Author, ProgramId};
-use crate::takeover::ledger::{Ledger, Record, Table};
+use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
 /// The words of a record. `SUBJECT` is a node ID, or a handle for the role `MAPPER`.
 const PID: usize = 0;
@@ -33,15 +33,15 @@ pub(super) fn pid_in(word: u64) -> u32 {
     u32::try_from(word % (1 << PID_BITS)).unwrap_or(0)
 }
 
-pub(super) fn record(ledger: &Ledger, id: ProgramId, is_service: bool, role: u64, subject: u64) -> Record {
+pub(super) fn record(ledger: &Ledger, id: ProgramId, is_service: bool, role: u64, subject: u64) -> LedgerRecord {
     let (pid, detail) = match id {
         ProgramId::Process(pid) => (pid, ANY_TIME),
         ProgramId::Group(id) => (GROUP, id),
     };
-    ledger.insert(Table::Processes, &[pid.into(), role + u64::from(is_service) * IS_SERVICE, detail, subject])
+    ledger.insert(LedgerTable::Processes, &[pid.into(), role + u64::from(is_service) * IS_SERVICE, detail, subject])
 }
 
-pub(super) fn record_all(ledger: &Ledger, author: &Author, role: u64, subject: u64) -> Vec<Record> {
+pub(super) fn record_all(ledger: &Ledger, author: &Author, role: u64, subject: u64) -> Vec<LedgerRecord> {
     // A mapper is recorded by its control group alone if it has one: an open file can outlive its opener's PID by
     // months.
     let group = author.program.iter().find(|id| role == MAPPER && matches!(id, ProgramId::Group(_)));
@@ -49,7 +49,7 @@ pub(super) fn record_all(ledger: &Ledger, author: &Author, role: u64, subject: u
     ids.iter().map(|id| record(ledger, *id, author.is_service, role, subject)).collect()
 }
 
-pub(super) fn read(record: Record) -> Author {
+pub(super) fn read(record: LedgerRecord) -> Author {
     let pid = pid_in(record.get(PID));
     let ancestors = ANCESTORS.map(|(word, shift)| pid_in(record.get(word) >> shift));
     let program = match pid {
@@ -60,23 +60,23 @@ pub(super) fn read(record: Record) -> Author {
 }
 
 /// The records with `role`, each with its `SUBJECT` word.
-pub(super) fn with_role(ledger: &Ledger, role: u64) -> impl Iterator<Item = (u64, Record)> {
-    let records = ledger.records(Table::Processes).into_iter();
+pub(super) fn with_role(ledger: &Ledger, role: u64) -> impl Iterator<Item = (u64, LedgerRecord)> {
+    let records = ledger.records(LedgerTable::Processes).into_iter();
     records.filter(move |it| it.get(ROLE) % IS_SERVICE == role).map(|it| (it.get(SUBJECT), it))
 }
 
 /// Resolves the authors of the previous daemon's changes. Those of the `lost` inodes get the role `LOST`, and the other
 /// records are freed.
-pub(super) fn settle(ledger: &Ledger, lost: &HashSet<NodeId>) {
+pub(super) fn settle(ledger: &Ledger, lost: &HashSet<FuseNodeId>) {
     for (id, record) in with_role(ledger, AUTHOR) {
-        if lost.contains(&NodeId(id)) {
+        if lost.contains(&FuseNodeId(id)) {
             record.set(ROLE, record.get(ROLE) & !AUTHOR | LOST);
         } else {
-            ledger.free(Table::Processes, record);
+            ledger.free(LedgerTable::Processes, record);
         }
     }
 }
 
 pub(super) fn forget_lost(ledger: &Ledger) {
-    ledger.free_all(Table::Processes, with_role(ledger, LOST).map(|(_, record)| record));
+    ledger.free_all(LedgerTable::Processes, with_role(ledger, LOST).map(|(_, record)| record));
 }

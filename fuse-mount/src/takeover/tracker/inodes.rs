@@ -11,18 +11,18 @@ use fs_core::types::fast::{HashMap, make_room, shrink};
 
 use super::authors;
 use super::changes::Changes;
-use super::locks::{self, Locks};
+use super::locks::{self, RecordedLocks};
 use super::losses::Losses;
-use super::subject::{PENDING, Subject};
-use crate::kernel::{Errno, Lock, LockKind, NodeId};
+use super::subject::{LossSubject, PENDING};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
-use crate::takeover::ledger::{Field, Ledger, Record, Slot, Table, state};
-use crate::takeover::{DIRECTORY_LOCK, Granted, Inherited, Unsynced};
+use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable, RequestSlot, state};
+use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState};
 
-mod barred;
 mod directory_locks;
 mod inheritance;
 pub(super) mod inventory;
+mod refused_handles;
 mod sync_errors;
 
 /// The bits of a node ID that hold the inode number. No disk has more blocks.
@@ -47,14 +47,14 @@ const LINKABLE: u64 = 4;
 /// Inode flag: its file is gone.
 const STALE: u64 = 8;
 /// Inode or handle flag: changes were lost, and the next fsync reports that.
-const OWES_ERROR: u64 = 16;
+const ERROR_PENDING: u64 = 16;
 /// Inode flag: it is a directory.
 const IS_DIRECTORY: u64 = 32;
 /// Inode flag: a guardian has failed a write whose data is in the page cache.
 const UNWRITTEN: u64 = 64;
 /// Inode flag, with `ERROR_PENDING`: a program that made the lost changes was running at the loss, and so learns of it
 /// without an fsync.
-const AUTHOR_KNOWS: u64 = 128;
+const AUTHOR_INFORMED: u64 = 128;
 /// Handle flag: it is open for writing.
 const WRITABLE: u64 = 1;
 /// Handle flag: it may hold a file lock.
@@ -75,16 +75,16 @@ const LOST_LOCK: u64 = 256;
 const TESTED: u64 = 512;
 
 /// Removes the tag of an alias. The result is the node ID by which the service knows the inode.
-pub(super) const fn untagged(id: NodeId) -> NodeId {
-    NodeId(id.0 & ((1 << NUMBER_BITS) - 1))
+pub(super) const fn untagged(id: FuseNodeId) -> FuseNodeId {
+    FuseNodeId(id.0 & ((1 << NUMBER_BITS) - 1))
 }
 
 /// Serialises the attempts to adopt one inherited inode.
 pub(super) type Adoption = Arc<tokio::sync::Mutex<()>>;
 
 #[derive(Debug)]
-struct Inode {
-    record: Record,
+struct TrackedInode {
+    record: LedgerRecord,
     /// The kernel's references that the service does not know of.
     inherited: u64,
     is_adopted: bool,
@@ -97,8 +97,8 @@ struct Inode {
     revoked: usize,
 }
 
-impl Inode {
-    fn new(record: Record) -> Self {
+impl TrackedInode {
+    fn new(record: LedgerRecord) -> Self {
         let (adoption, handles) = (None, Vec::new());
         Self { record, inherited: 0, is_adopted: true, adoption, changing: 0, created_in: 0, handles, revoked: 0 }
     }
@@ -110,14 +110,14 @@ impl Inode {
 
 #[derive(Debug)]
 struct Handle {
-    record: Record,
+    record: LedgerRecord,
     /// The IDs of the program that can map the file through it.
-    mapper: Vec<Record>,
+    mapper: Vec<LedgerRecord>,
 }
 
 /// A handle whose OPEN or CREATE reply is about to be sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Opening(Record);
+pub(super) struct Opening(LedgerRecord);
 
 impl Opening {
     pub(super) fn confirm(self) {
@@ -130,32 +130,32 @@ impl Handle {
         self.record.get(FLAGS) & flags != 0
     }
 
-    fn node(&self) -> NodeId {
-        NodeId(self.record.get(NODE))
+    fn node(&self) -> FuseNodeId {
+        FuseNodeId(self.record.get(NODE))
     }
 }
 
 /// Whether a process may have the inode open without a handle.
-fn may_be_open_unseen(ledger: &Ledger, inode: Record) -> bool {
-    ledger.get(Field::OmitsOpens) != 0
+fn may_be_open_unseen(ledger: &Ledger, inode: LedgerRecord) -> bool {
+    ledger.get(HeaderField::OmitsOpens) != 0
         && inode.get(LOOKUPS) > 0
         && inode.get(FLAGS) & IS_DIRECTORY == 0
-        && inode.get(ID) != NodeId::ROOT.0
+        && inode.get(ID) != FuseNodeId::ROOT.0
 }
 
 /// The node IDs in a ledger: those of all inodes that the kernel references, and in ascending order those with an open
 /// file.
-pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
-    let mut open: BTreeSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
-    let inodes = ledger.records(Table::Inodes);
+pub(crate) fn listed_inodes(ledger: &Ledger) -> (Vec<FuseNodeId>, Vec<FuseNodeId>) {
+    let mut open: BTreeSet<u64> = ledger.records(LedgerTable::Handles).iter().map(|record| record.get(NODE)).collect();
+    let inodes = ledger.records(LedgerTable::Inodes);
     open.extend(inodes.iter().filter(|it| may_be_open_unseen(ledger, **it)).map(|it| it.get(ID)));
-    let all = inodes.into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| NodeId(it.get(ID)));
-    (all.collect(), open.into_iter().map(NodeId).collect())
+    let all = inodes.into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| FuseNodeId(it.get(ID)));
+    (all.collect(), open.into_iter().map(FuseNodeId).collect())
 }
 
 impl Ledger {
     /// The listed inodes that the kernel has evicted, according to the deferred requests.
-    pub(crate) fn forgotten(&self) -> HashSet<NodeId> {
+    pub(crate) fn forgotten(&self) -> HashSet<FuseNodeId> {
         let mut counts = HashMap::<u64, u64>::default();
         for slot in self.requests().into_iter().filter(|slot| slot.has(state::DEFERRED)) {
             for [id, count] in self.forgets(slot) {
@@ -163,66 +163,74 @@ impl Ledger {
                 *sum = sum.saturating_add(count);
             }
         }
-        let is_forgotten = |it: &Record| counts.get(&it.get(ID)).is_some_and(|count| *count >= it.get(LOOKUPS));
-        self.records(Table::Inodes).into_iter().filter(is_forgotten).map(|it| NodeId(it.get(ID))).collect()
+        let is_forgotten = |it: &LedgerRecord| counts.get(&it.get(ID)).is_some_and(|count| *count >= it.get(LOOKUPS));
+        self.records(LedgerTable::Inodes).into_iter().filter(is_forgotten).map(|it| FuseNodeId(it.get(ID))).collect()
     }
 
     /// The inodes that have a handle which may hold a file lock.
-    pub(in super::super) fn locked(&self) -> impl Iterator<Item = NodeId> {
-        self.records(Table::Handles).into_iter().filter(|it| it.get(FLAGS) & LOCKED != 0).map(|it| NodeId(it.get(NODE)))
+    pub(in super::super) fn locked(&self) -> impl Iterator<Item = FuseNodeId> {
+        self.records(LedgerTable::Handles)
+            .into_iter()
+            .filter(|it| it.get(FLAGS) & LOCKED != 0)
+            .map(|it| FuseNodeId(it.get(NODE)))
     }
 
     /// The recorded file locks, except those of files that have lost changes: other nodes must be able to recover such
     /// a file. `is_synced`: the daemon has written all changes.
-    pub(crate) fn granted(&self, is_synced: bool) -> Vec<Granted> {
+    pub(crate) fn granted(&self, is_synced: bool) -> Vec<GrantedLock> {
         let gone = if is_synced { STALE } else { STALE | NEW };
-        let inodes = self.records(Table::Inodes).into_iter().filter(|it| it.get(FLAGS) & gone == 0);
+        let inodes = self.records(LedgerTable::Inodes).into_iter().filter(|it| it.get(FLAGS) & gone == 0);
         let generations: HashMap<u64, u64> = inodes.map(|it| (it.get(ID), it.get(GENERATION))).collect();
-        let generation = |id: NodeId| generations.get(&id.0).copied();
-        let pending = Subject::all(self).filter(|it| !is_synced && it.has(PENDING)).map(Subject::node);
+        let generation = |id: FuseNodeId| generations.get(&id.0).copied();
+        let pending = LossSubject::all(self).filter(|it| !is_synced && it.has(PENDING)).map(LossSubject::node);
         let failed = self.requests().into_iter().filter(|slot| slot.has(state::FAILED) && slot.is_writeback());
-        let lost: HashSet<NodeId> = pending.chain(failed.map(Slot::node)).collect();
+        let lost: HashSet<FuseNodeId> = pending.chain(failed.map(RequestSlot::node)).collect();
         let all = locks::recorded(self).filter(|(id, handle, _)| *handle == DIRECTORY_LOCK || !lost.contains(id));
-        all.map(|(id, handle, lock)| Granted { node: untagged(id), handle, lock, generation: generation(id) }).collect()
+        all.map(|(id, handle, lock)| GrantedLock { node: untagged(id), handle, lock, generation: generation(id) })
+            .collect()
     }
 }
 
 /// Whether a ledger records changes that may not be on the disk, or a loss that no SYNCFS has reported.
 pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
-    ledger.get(Field::OwesSyncError) != 0
-        || ledger.records(Table::Inodes).iter().any(|it| it.get(FLAGS) & UNSYNCED != 0)
+    ledger.get(HeaderField::SyncErrorPending) != 0
+        || ledger.records(LedgerTable::Inodes).iter().any(|it| it.get(FLAGS) & UNSYNCED != 0)
 }
 
 /// Makes the next daemon drop the cached pages of a file.
-pub(in super::super) fn mark_unwritten(ledger: &Ledger, id: NodeId) {
-    ledger.records(Table::Inodes).iter().filter(|it| it.get(ID) == id.0).for_each(|it| it.mark(FLAGS, UNWRITTEN, true));
+pub(in super::super) fn mark_unwritten(ledger: &Ledger, id: FuseNodeId) {
+    ledger
+        .records(LedgerTable::Inodes)
+        .iter()
+        .filter(|it| it.get(ID) == id.0)
+        .for_each(|it| it.mark(FLAGS, UNWRITTEN, true));
 }
 
 #[derive(Debug)]
 pub(super) struct Inodes {
     ledger: Arc<Ledger>,
-    inodes: HashMap<NodeId, Box<Inode>>,
+    inodes: HashMap<FuseNodeId, Box<TrackedInode>>,
     handles: HashMap<u64, Handle>,
     /// The node ID of each existing file that has an alias.
-    aliases: HashMap<NodeId, NodeId>,
-    unsynced: HashSet<NodeId>,
+    aliases: HashMap<FuseNodeId, FuseNodeId>,
+    unsynced: HashSet<FuseNodeId>,
     /// The handles with [`LOST_LOCK`].
     lost_locks: HashSet<u64>,
-    locks: Locks,
+    locks: RecordedLocks,
     sync_errors: sync_errors::SyncErrors,
     pub(super) changes: Changes,
     pub(super) losses: Losses,
 }
 
 impl Inodes {
-    fn mark(&self, id: NodeId, flags: u64, is_set: bool) {
+    fn mark(&self, id: FuseNodeId, flags: u64, is_set: bool) {
         if let Some(inode) = self.inodes.get(&id) {
             inode.record.mark(FLAGS, flags, is_set);
         }
     }
 
     /// Revokes the inode's handles that have one of `flags`.
-    fn revoke(&mut self, id: NodeId, flags: u64) {
+    fn revoke(&mut self, id: FuseNodeId, flags: u64) {
         let affected = self.handles_of(id).filter(|handle| handle.has(flags)).map(|handle| handle.record.get(ID));
         affected.collect::<Vec<_>>().into_iter().for_each(|number| self.revoke_handle(number));
     }
@@ -234,12 +242,12 @@ impl Inodes {
         }
     }
 
-    fn handles_of(&self, id: NodeId) -> impl Iterator<Item = &Handle> {
+    fn handles_of(&self, id: FuseNodeId) -> impl Iterator<Item = &Handle> {
         self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles).filter_map(|handle| self.handles.get(handle))
     }
 
     /// The programs that may have stored to a mapping of the file. A writeback request does not identify them.
-    pub(super) fn mappers(&self, id: NodeId) -> Vec<Author> {
+    pub(super) fn mappers(&self, id: FuseNodeId) -> Vec<Author> {
         self.handles_of(id).flat_map(|handle| &handle.mapper).copied().map(authors::read).collect()
     }
 
@@ -248,23 +256,23 @@ impl Inodes {
         (self.handles.len(), self.handles.values().filter(|handle| handle.has(REVOKED)).count())
     }
 
-    fn is_open(&self, inode: &Inode) -> bool {
+    fn is_open(&self, inode: &TrackedInode) -> bool {
         !inode.handles.is_empty() || may_be_open_unseen(&self.ledger, inode.record)
     }
 
     /// The inodes that are open.
-    pub(super) fn open_inodes(&self) -> Vec<NodeId> {
+    pub(super) fn open_inodes(&self) -> Vec<FuseNodeId> {
         self.inodes.iter().filter(|(_, inode)| self.is_open(inode)).map(|(id, _)| *id).collect()
     }
 
     /// The node ID by which the kernel knows, or would know, the existing file `node`. `None`: it knows another file
     /// by that number.
-    pub(super) fn id_of(&self, node: NodeId) -> Option<NodeId> {
+    pub(super) fn id_of(&self, node: FuseNodeId) -> Option<FuseNodeId> {
         self.aliases.get(&node).copied().or_else(|| (!self.is_stale(node)).then_some(node))
     }
 
     /// Counts a reply that names the file `node`, and returns its node ID. A new inode gets `wanted` if that is free.
-    pub(super) fn bind(&mut self, node: NodeId, generation: u64, wanted: Option<NodeId>) -> NodeId {
+    pub(super) fn bind(&mut self, node: FuseNodeId, generation: u64, wanted: Option<FuseNodeId>) -> FuseNodeId {
         let known = self.aliases.get(&node).copied().unwrap_or(node);
         if let Some(inode) = self.inodes.get(&known).filter(|inode| !inode.has(STALE)) {
             if inode.record.get(GENERATION) == generation {
@@ -274,15 +282,15 @@ impl Inodes {
             self.mark_stale(known);
         }
         self.remove_if_forgotten(known);
-        let tagged = (0..=u64::MAX >> NUMBER_BITS).map(|tag| NodeId(node.0 | tag << NUMBER_BITS));
+        let tagged = (0..=u64::MAX >> NUMBER_BITS).map(|tag| FuseNodeId(node.0 | tag << NUMBER_BITS));
         // If all tags are taken, the kernel notices the new generation and fails the old inode.
         let id = wanted.into_iter().chain(tagged).find(|id| !self.inodes.contains_key(id)).unwrap_or(node);
-        let record = self.ledger.allocate(Table::Inodes);
+        let record = self.ledger.allocate(LedgerTable::Inodes);
         [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)]
             .into_iter()
             .for_each(|(w, v)| record.set(w, v));
-        if let Some(old) = make_room(&mut self.inodes).insert(id, Box::new(Inode::new(record))) {
-            self.ledger.free(Table::Inodes, old.record);
+        if let Some(old) = make_room(&mut self.inodes).insert(id, Box::new(TrackedInode::new(record))) {
+            self.ledger.free(LedgerTable::Inodes, old.record);
         }
         if id != node {
             self.aliases.insert(node, id);
@@ -290,47 +298,47 @@ impl Inodes {
         id
     }
 
-    fn mark_stale(&mut self, id: NodeId) {
+    fn mark_stale(&mut self, id: FuseNodeId) {
         self.mark(id, STALE, true);
         self.remove_alias(id);
     }
 
-    fn remove_alias(&mut self, id: NodeId) {
+    fn remove_alias(&mut self, id: FuseNodeId) {
         if self.aliases.get(&untagged(id)) == Some(&id) {
             self.aliases.remove(&untagged(id));
         }
     }
 
-    pub(super) fn is_stale(&self, id: NodeId) -> bool {
+    pub(super) fn is_stale(&self, id: FuseNodeId) -> bool {
         self.inodes.get(&id).is_some_and(|inode| inode.has(STALE))
     }
 
     /// Handles a FORGET. Returns how many of the dropped references belong to the service.
-    pub(super) fn forget(&mut self, id: NodeId, count: u64) -> u64 {
-        let Some(inode) = self.inodes.get_mut(&id).filter(|_| id != NodeId::ROOT) else { return 0 };
+    pub(super) fn forget(&mut self, id: FuseNodeId, count: u64) -> u64 {
+        let Some(inode) = self.inodes.get_mut(&id).filter(|_| id != FuseNodeId::ROOT) else { return 0 };
         let (inherited, lookups) = (inode.inherited.min(count), inode.record.get(LOOKUPS).saturating_sub(count));
         inode.inherited -= inherited;
         inode.record.set(LOOKUPS, lookups);
         // The record stays until the changes are on the disk, or an fsync has reported their loss.
-        if !inode.has(UNSYNCED | OWES_ERROR) {
+        if !inode.has(UNSYNCED | ERROR_PENDING) {
             self.remove_if_forgotten(id);
         }
         count - inherited
     }
 
-    fn remove_if_forgotten(&mut self, id: NodeId) {
+    fn remove_if_forgotten(&mut self, id: FuseNodeId) {
         let is_forgotten = self.inodes.get(&id).is_some_and(|inode| inode.record.get(LOOKUPS) == 0);
         if is_forgotten && let Some(inode) = self.inodes.remove(&id) {
-            self.ledger.free(Table::Inodes, inode.record);
+            self.ledger.free(LedgerTable::Inodes, inode.record);
             shrink(&mut self.inodes);
             self.unsynced.remove(&id);
-            self.changes.review(id, Unsynced::default(), false);
+            self.changes.review(id, UnsyncedState::default(), false);
             self.remove_alias(id);
         }
     }
 
     /// Checks that a request may use the inode. Returns the lock for its adoption if that is still to be done.
-    pub(super) fn check_inode(&mut self, id: NodeId) -> Result<Option<Adoption>, Errno> {
+    pub(super) fn check_inode(&mut self, id: FuseNodeId) -> Result<Option<Adoption>, Errno> {
         match self.inodes.get_mut(&id) {
             Some(inode) if inode.has(STALE) => Err(Errno::STALE),
             Some(inode) if !inode.is_adopted => Ok(Some(Arc::clone(inode.adoption.get_or_insert_default()))),
@@ -339,11 +347,11 @@ impl Inodes {
     }
 
     /// The facts that the service needs to adopt the inode. `None`: it has been adopted, or is unknown.
-    pub(super) fn inherited(&self, id: NodeId, is_inherited: impl Fn(u64) -> bool) -> Option<Inherited> {
+    pub(super) fn inherited(&self, id: FuseNodeId, is_inherited: impl Fn(u64) -> bool) -> Option<InheritedInode> {
         let inode = self.inodes.get(&id).filter(|inode| !inode.is_adopted)?;
         let (generation, is_linkable) = (inode.record.get(GENERATION), inode.has(LINKABLE));
         let handles = inode.handles.iter().copied().filter(|handle| is_inherited(*handle)).collect();
-        Some(Inherited {
+        Some(InheritedInode {
             node: untagged(id),
             generation,
             handles,
@@ -355,7 +363,7 @@ impl Inodes {
 
     /// Records an adoption, in which the service has taken one reference or found that the file is gone. Returns
     /// whether the service must drop that reference, because the kernel has forgotten the inherited ones meanwhile.
-    pub(super) fn adopted(&mut self, id: NodeId, exists: bool) -> bool {
+    pub(super) fn adopted(&mut self, id: FuseNodeId, exists: bool) -> bool {
         if !exists {
             self.mark_stale(id);
             return false;
@@ -369,19 +377,19 @@ impl Inodes {
 
     /// Whether the inode's attributes must get no timeout. Each cached read then causes a request, which fails for a
     /// revoked handle or a lost file.
-    pub(super) fn is_uncached(&self, id: NodeId) -> bool {
+    pub(super) fn is_uncached(&self, id: FuseNodeId) -> bool {
         self.inodes.get(&id).is_some_and(|inode| inode.revoked > 0) || self.is_lost(id)
     }
 
     /// Whether the refusal covers the file.
-    pub(super) fn is_lost(&self, id: NodeId) -> bool {
-        let is_lost = |inode: &Inode| self.losses.has_file(untagged(id), inode.record.get(GENERATION));
+    pub(super) fn is_lost(&self, id: FuseNodeId) -> bool {
+        let is_lost = |inode: &TrackedInode| self.losses.has_file(untagged(id), inode.record.get(GENERATION));
         self.losses.is_refusing() && self.inodes.get(&id).map(Box::as_ref).is_some_and(is_lost)
     }
 
     /// Whether any daemon of this mount has found a loss.
     pub(super) fn has_lost(&self) -> bool {
-        self.ledger.get(Field::LostBefore) != 0
+        self.ledger.get(HeaderField::LossIncarnation) != 0
     }
 
     /// Records whether the last direct write of a handle was refused. Returns the previous state.
@@ -393,12 +401,12 @@ impl Inodes {
         !is_refused
     }
 
-    pub(super) fn set_directory(&self, id: NodeId) {
+    pub(super) fn set_directory(&self, id: FuseNodeId) {
         self.mark(id, IS_DIRECTORY, true);
     }
 
-    pub(super) fn is_directory(&self, id: NodeId) -> bool {
-        id == NodeId::ROOT || self.inodes.get(&id).is_some_and(|inode| inode.has(IS_DIRECTORY))
+    pub(super) fn is_directory(&self, id: FuseNodeId) -> bool {
+        id == FuseNodeId::ROOT || self.inodes.get(&id).is_some_and(|inode| inode.has(IS_DIRECTORY))
     }
 
     pub(super) fn is_revoked(&self, handle: u64) -> bool {
@@ -406,7 +414,7 @@ impl Inodes {
     }
 
     /// Records that a request begins to change the inode. Returns whether it is the first unsynced inode.
-    pub(super) fn begin_change(&mut self, id: NodeId) -> bool {
+    pub(super) fn begin_change(&mut self, id: FuseNodeId) -> bool {
         let Some(inode) = self.inodes.get_mut(&id) else { return false };
         inode.changing += 1;
         if inode.has(UNSYNCED) {
@@ -416,12 +424,12 @@ impl Inodes {
         self.unsynced.insert(id) && self.unsynced.len() == 1
     }
 
-    pub(super) fn end_change(&mut self, id: NodeId) {
+    pub(super) fn end_change(&mut self, id: FuseNodeId) {
         self.inodes.entry(id).and_modify(|inode| inode.changing = inode.changing.saturating_sub(1));
     }
 
     /// Records that `transaction` creates the inode; 0 if the creation is durable already.
-    pub(super) fn created(&mut self, id: NodeId, transaction: u64, is_linkable: bool) {
+    pub(super) fn created(&mut self, id: FuseNodeId, transaction: u64, is_linkable: bool) {
         self.mark(id, LINKABLE, is_linkable);
         if let Some(inode) = self.inodes.get_mut(&id).filter(|_| transaction != 0) {
             inode.created_in = transaction;
@@ -430,12 +438,12 @@ impl Inodes {
         }
     }
 
-    pub(super) fn linked(&self, id: NodeId) {
+    pub(super) fn linked(&self, id: FuseNodeId) {
         self.mark(id, LINKABLE, false);
     }
 
     /// The inodes that may have changes which are not on the disk.
-    pub(super) fn unsynced(&self) -> Vec<NodeId> {
+    pub(super) fn unsynced(&self) -> Vec<FuseNodeId> {
         self.unsynced.iter().copied().collect()
     }
 
@@ -445,29 +453,29 @@ impl Inodes {
 
     /// Gets the state of an unsynced inode from `query`, and removes the records of the changes that have reached the
     /// disk.
-    pub(super) fn review(&mut self, id: NodeId, ask: impl FnOnce(NodeId) -> Unsynced) {
+    pub(super) fn review(&mut self, id: FuseNodeId, query: impl FnOnce(FuseNodeId) -> UnsyncedState) {
         let Some(inode) = self.inodes.get(&id).filter(|inode| inode.has(UNSYNCED)) else { return };
-        let found = ask(untagged(id));
-        self.changes.review(id, found, !inode.handles.is_empty());
-        if found.durable >= inode.created_in {
+        let state = query(untagged(id));
+        self.changes.review(id, state, !inode.handles.is_empty());
+        if state.durable >= inode.created_in {
             inode.record.mark(FLAGS, NEW, false);
         }
-        if inode.changing == 0 && found.transaction == 0 && !found.has_data {
+        if inode.changing == 0 && state.transaction == 0 && !state.has_data {
             inode.record.mark(FLAGS, UNSYNCED | NEW, false);
-            let owes_error = inode.has(OWES_ERROR);
+            let has_pending_error = inode.has(ERROR_PENDING);
             self.unsynced.remove(&id);
-            if !owes_error {
+            if !has_pending_error {
                 self.remove_if_forgotten(id);
             }
         }
     }
 
-    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool, mapper: Option<&Author>) -> Opening {
+    pub(super) fn open(&mut self, id: FuseNodeId, handle: u64, is_writable: bool, mapper: Option<&Author>) -> Opening {
         let flags = if is_writable { WRITABLE | UNCONFIRMED } else { UNCONFIRMED };
         let process = mapper.map_or(0, |it| authors::ANY_TIME << authors::PID_BITS | u64::from(it.pid));
         let mapper =
             mapper.map(|it| authors::record_all(&self.ledger, it, authors::MAPPER, handle)).unwrap_or_default();
-        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0, process]);
+        let record = self.ledger.insert(LedgerTable::Handles, &[handle, flags, id.0, process]);
         self.insert_handle(Handle { record, mapper });
         Opening(record)
     }
@@ -499,35 +507,38 @@ impl Inodes {
             }
         }
         self.lost_locks.remove(&number);
-        self.ledger.free(Table::Handles, handle.record);
-        self.ledger.free_all(Table::Processes, handle.mapper);
+        self.ledger.free(LedgerTable::Handles, handle.record);
+        self.ledger.free_all(LedgerTable::Processes, handle.mapper);
         true
     }
 
     /// Records a lock that has been granted, or an unlock.
-    pub(super) fn lock(&mut self, number: u64, lock: Lock) {
+    pub(super) fn lock(&mut self, number: u64, lock: AdvisoryLock) {
         let Some(id) = self.handles.get(&number).map(Handle::node) else { return };
         self.locks.set(id, number, lock).into_iter().chain([number]).for_each(|number| self.mark_locked(number));
     }
 
     /// Prepares for a lock request. flock(2) releases a shared lock before it waits for an exclusive one.
-    pub(super) fn begin_lock(&mut self, number: u64, lock: Lock) {
-        let is_converted = |held: Lock| held.flock && held.kind == LockKind::Shared;
+    pub(super) fn begin_lock(&mut self, number: u64, lock: AdvisoryLock) {
+        let is_converted = |held: AdvisoryLock| held.flock && held.kind == LockKind::Shared;
         if lock.flock && lock.kind == LockKind::Exclusive && self.locks.through(number).any(is_converted) {
-            self.lock(number, Lock { kind: LockKind::Unlock, ..lock });
+            self.lock(number, AdvisoryLock { kind: LockKind::Unlock, ..lock });
         }
     }
 
     /// Handles a FLUSH, which releases the owner's byte-range locks.
     pub(super) fn flush(&mut self, number: u64, owner: u64) {
-        self.lock(number, Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false });
+        self.lock(
+            number,
+            AdvisoryLock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false },
+        );
     }
 
-    pub(super) fn locked_files(&self) -> BTreeSet<NodeId> {
+    pub(super) fn locked_files(&self) -> BTreeSet<FuseNodeId> {
         self.locks.files()
     }
 
-    pub(super) fn has_locks(&self, id: NodeId) -> bool {
+    pub(super) fn has_locks(&self, id: FuseNodeId) -> bool {
         self.locks.handles(id).next().is_some()
     }
 
@@ -544,7 +555,7 @@ impl Inodes {
 
     /// Revokes the handles that hold a lock of the file, and returns them. It also revokes the writable ones, because a
     /// process may write through another handle than the one that it has locked.
-    fn revoke_holders(&mut self, id: NodeId) -> HashSet<u64> {
+    fn revoke_holders(&mut self, id: FuseNodeId) -> HashSet<u64> {
         let holders: HashSet<u64> = self.locks.handles(id).collect();
         holders.iter().for_each(|number| self.revoke_handle(*number));
         self.revoke(id, WRITABLE | LOCKED);
@@ -553,7 +564,7 @@ impl Inodes {
 
     /// Revokes the handles that hold a lock of the file. Removes their shared locks, and returns those with their
     /// handles.
-    pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<(u64, Lock)> {
+    pub(super) fn end_shared_locks(&mut self, id: FuseNodeId) -> Vec<(u64, AdvisoryLock)> {
         let holders = self.revoke_holders(id);
         // A handle with one lock belongs to an idle process. Further locks protect work in progress.
         self.revoke_dependants(&holders.iter().copied().filter(|it| self.locks.through(*it).count() > 1).collect());
@@ -562,7 +573,7 @@ impl Inodes {
         // A simulation needs a fixed order.
         shared.sort_by_key(|(number, _)| *number);
         for (number, lock) in &shared {
-            self.lock(*number, Lock { kind: LockKind::Unlock, ..*lock });
+            self.lock(*number, AdvisoryLock { kind: LockKind::Unlock, ..*lock });
         }
         shared
     }
@@ -574,7 +585,7 @@ impl Inodes {
         self.locks.handles_of_owners(handles).into_iter().for_each(|number| self.revoke_handle(number));
     }
 
-    fn end_locks(&mut self, id: NodeId) {
+    fn end_locks(&mut self, id: FuseNodeId) {
         self.revoke_holders(id).into_iter().for_each(|number| self.locks.remove(number));
         self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
     }

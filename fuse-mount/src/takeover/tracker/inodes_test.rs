@@ -1,9 +1,10 @@
 use super::*;
 
-const FILE: NodeId = NodeId(100);
-const SYNCED: Unsynced =
-    Unsynced { transaction: 0, content: 0, has_data: false, durable: 9, syncs_begun: 0, syncs_done: 0 };
-const LOCK: Lock = Lock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
+const FILE: FuseNodeId = FuseNodeId(100);
+const SYNCED: UnsyncedState =
+    UnsyncedState { transaction: 0, content: 0, has_data: false, durable: 9, syncs_begun: 0, syncs_done: 0 };
+const LOCK: AdvisoryLock =
+    AdvisoryLock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
 const READER: u64 = 8;
 const WRITER: u64 = 16;
 
@@ -52,7 +53,7 @@ fn synced_changes_revoke_nothing() {
 fn lost_changes_revoke_writers_for_good_and_fail_one_fsync_of_readers() {
     let mut inodes = with_open_file();
     change(&mut inodes);
-    inodes.review(FILE, |_| Unsynced { transaction: 10, ..SYNCED });
+    inodes.review(FILE, |_| UnsyncedState { transaction: 10, ..SYNCED });
     let mut next = crash(&crash(&inodes));
     assert!(next.is_revoked(WRITER) && !next.is_revoked(READER) && next.is_lost(FILE));
     assert!(next.take_error(FILE, READER, 1) && !next.take_error(FILE, READER, 1));
@@ -63,25 +64,25 @@ fn lost_changes_revoke_writers_for_good_and_fail_one_fsync_of_readers() {
 }
 
 #[test]
-fn a_change_that_was_not_acknowledged_is_no_loss_unless_the_disk_is_in_doubt() {
-    for is_disk_in_doubt in [false, true] {
+fn unacknowledged_change_is_no_loss_unless_the_disk_cache_may_be_lost() {
+    for may_have_lost_disk_cache in [false, true] {
         let mut inodes = with_open_file();
         change(&mut inodes);
         inodes.begin_change(FILE);
-        inodes.review(FILE, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
-        inodes.ledger.set(Field::IsDiskInDoubt, is_disk_in_doubt.into());
-        assert_eq!(crash(&inodes).is_lost(FILE), is_disk_in_doubt);
+        inodes.review(FILE, |_| UnsyncedState { transaction: 11, durable: 10, ..SYNCED });
+        inodes.ledger.set(HeaderField::DiskCacheMayBeLost, may_have_lost_disk_cache.into());
+        assert_eq!(crash(&inodes).is_lost(FILE), may_have_lost_disk_cache);
     }
 }
 
 #[test]
 fn only_uncommitted_entries_of_a_directory_are_lost() {
-    let (mut inodes, dir) = (with_open_file(), NodeId::ROOT);
+    let (mut inodes, dir) = (with_open_file(), FuseNodeId::ROOT);
     let long = "d".repeat(300);
     inodes.begin_change(dir);
     inodes.changes.acknowledge_entry(dir, b"early", 10, || b"/".to_vec());
     inodes.changes.acknowledge_entry(dir, b"late", 11, || long.clone().into_bytes());
-    inodes.review(dir, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
+    inodes.review(dir, |_| UnsyncedState { transaction: 11, durable: 10, ..SYNCED });
     let mut next = crash(&inodes);
     assert!(next.losses.has_entry(dir, b"late") && !next.losses.has_entry(dir, b"early") && !next.is_lost(dir));
     assert_eq!(lost_paths(&mut next), [format!("...{}/late", &long[..216])]);
@@ -90,7 +91,8 @@ fn only_uncommitted_entries_of_a_directory_are_lost() {
 #[test]
 fn the_report_counts_the_files_that_it_no_longer_lists() {
     let mut inodes = with_open_file();
-    (0..80).for_each(|n| inodes.changes.acknowledge_entry(NodeId::ROOT, &[b'0' + n % 10, b'a' + n / 10], 1, Vec::new));
+    (0..80)
+        .for_each(|n| inodes.changes.acknowledge_entry(FuseNodeId::ROOT, &[b'0' + n % 10, b'a' + n / 10], 1, Vec::new));
     let mut next = crash(&inodes);
     next.losses.end_refusal();
     let loss = crash(&next).losses.report().unwrap();
@@ -98,19 +100,19 @@ fn the_report_counts_the_files_that_it_no_longer_lists() {
 }
 
 #[test]
-fn a_handle_whose_reply_may_not_have_been_sent_keeps_no_refusal_in_force() {
+fn unconfirmed_handle_keeps_no_refusal_in_force() {
     let mut inodes = with_open_file();
     change(&mut inodes);
-    assert!(!crash(&inodes).has_old_handles());
+    assert!(!crash(&inodes).has_handles_before_loss());
     inodes.open(FILE, 24, false, None).confirm();
-    assert!(crash(&inodes).has_old_handles());
+    assert!(crash(&inodes).has_handles_before_loss());
 }
 
 #[test]
 fn records_that_an_older_release_has_not_maintained_are_discarded() {
     let mut inodes = with_open_file();
     inodes.lock(READER, LOCK);
-    inodes.ledger.set(Field::Incarnation, 1);
+    inodes.ledger.set(HeaderField::Incarnation, 1);
     assert!(successor(&inodes, true).ledger.granted(true).is_empty());
 }
 
@@ -132,11 +134,11 @@ fn the_loss_is_reported_after_the_kernel_has_evicted_the_inode() {
 fn only_a_lock_that_is_still_held_revokes_handles() {
     let mut inodes = with_open_file();
     inodes.lock(READER, LOCK);
-    inodes.lock(WRITER, Lock { kind: LockKind::Unlock, start: 0, ..LOCK });
+    inodes.lock(WRITER, AdvisoryLock { kind: LockKind::Unlock, start: 0, ..LOCK });
     let mut next = crash(&inodes);
     assert_eq!(next.count_handles(), (2, 0));
     next.lock(READER, LOCK);
-    next.lock(READER, Lock { kind: LockKind::Unlock, end: 18, ..LOCK });
+    next.lock(READER, AdvisoryLock { kind: LockKind::Unlock, end: 18, ..LOCK });
 
     let mut restarted = successor(&next, true);
     restarted.settle_locks(&[(READER, LOCK)], true);
@@ -164,7 +166,7 @@ fn an_uncommitted_creation_is_stale_even_if_the_generation_recurs() {
     for (durable, is_stale) in [(4, true), (5, false)] {
         let mut inodes = with_open_file();
         inodes.created(FILE, 5, false);
-        inodes.review(FILE, |_| Unsynced { transaction: 6, content: 6, has_data: true, durable, ..SYNCED });
+        inodes.review(FILE, |_| UnsyncedState { transaction: 6, content: 6, has_data: true, durable, ..SYNCED });
         assert_eq!(crash(&inodes).bind(FILE, 1, None) != FILE, is_stale);
     }
 }
@@ -178,5 +180,5 @@ fn the_service_gets_back_exactly_the_references_that_it_has_taken() {
     assert_eq!(next.inherited(FILE, |handle| handle == READER).unwrap().handles, [READER]);
     assert!(!next.adopted(FILE, true) && next.inherited(FILE, |_| true).is_none());
     assert_eq!((next.forget(FILE, 1), next.forget(FILE, 2)), (0, 2));
-    assert_eq!(listed(&next.ledger).0, [NodeId::ROOT]);
+    assert_eq!(listed_inodes(&next.ledger).0, [FuseNodeId::ROOT]);
 }

@@ -4,36 +4,36 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::request::Tracked;
-use super::{Intake, Tracker, untagged};
-use crate::kernel::NodeId;
-use crate::kernel::native::intercept::{Executor, Interceptor, Pending, Receipt};
-use crate::kernel::native::{Buffer, Forms, Header, Next, Opcode, Request, Stoppable};
-use crate::takeover::ledger::{Field, Slot, state};
+use super::request::TrackedRequest;
+use super::{IntakeMode, Tracker, untagged};
+use crate::kernel::FuseNodeId;
+use crate::kernel::native::intercept::{InterceptedRequest, Interceptor, Receipt, RequestExecutor};
+use crate::kernel::native::{Buffer, FuseRequest, Negotiated, Opcode, RequestHeader, SessionFlow, StoppableThreads};
+use crate::takeover::ledger::{HeaderField, RequestSlot, state};
 use crate::takeover::suspects;
 
 impl Interceptor for Tracker {
-    fn forms(&self, negotiate: &mut dyn FnMut() -> io::Result<Forms>) -> io::Result<Forms> {
-        match self.ledger.get(Field::Forms) {
-            0 => negotiate().inspect(|forms| self.ledger.set(Field::Forms, forms.to_word())),
-            word => Ok(Forms::from_word(word)),
+    fn negotiated(&self, negotiate: &mut dyn FnMut() -> io::Result<Negotiated>) -> io::Result<Negotiated> {
+        match self.ledger.get(HeaderField::Negotiated) {
+            0 => negotiate().inspect(|forms| self.ledger.set(HeaderField::Negotiated, forms.to_word())),
+            word => Ok(Negotiated::from_word(word)),
         }
     }
 
-    fn readers(&self) -> &Stoppable {
+    fn readers(&self) -> &StoppableThreads {
         &self.readers
     }
 
-    fn replay(self: Arc<Self>, session: Arc<dyn Executor>) -> Next {
+    fn replay(self: Arc<Self>, session: Arc<dyn RequestExecutor>) -> SessionFlow {
         self.session.get_or_init(|| Arc::downgrade(&session));
         let (suspected, others): (Vec<_>, _) =
             self.take_deferred().into_iter().partition(|(slot, _)| suspects::is_suspect(*slot));
-        let (executor, mut next) = (Arc::clone(&session), Next::Continue);
-        let repeat = move |slot: Slot, bytes: &[u8]| {
-            executor.repeat(slot.receipt(), slot.unique(), bytes, slot.has(state::INTERRUPTED))
+        let (executor, mut next) = (Arc::clone(&session), SessionFlow::Continue);
+        let repeat = move |slot: RequestSlot, bytes: &[u8]| {
+            executor.execute_deferred(slot.receipt(), slot.unique(), bytes, slot.has(state::INTERRUPTED))
         };
         for (slot, bytes) in others {
-            if let destroy @ Next::Destroy(_) = repeat(slot, &bytes) {
+            if let destroy @ SessionFlow::Destroy(_) = repeat(slot, &bytes) {
                 next = destroy;
             }
         }
@@ -55,7 +55,7 @@ impl Interceptor for Tracker {
     }
 
     fn defers(&self, receipt: Receipt, buffer: &Buffer) -> bool {
-        let (slot, intake) = (Slot::of(receipt), self.intake.read_recursive());
+        let (slot, intake) = (RequestSlot::of(receipt), self.intake.read_recursive());
         let is_needed = || match slot.opcode() {
             Opcode::FORGET | Opcode::BATCH_FORGET | Opcode::DESTROY => true,
             Opcode::READ if slot.locks_pages() => true,
@@ -63,34 +63,39 @@ impl Interceptor for Tracker {
         };
         let defers = match *intake {
             _ if matches!(slot.opcode(), Opcode::INTERRUPT | Opcode::NOTIFY_REPLY) => false,
-            Intake::Serving => self.service.is_superseded() && !slot.is_writeback(),
-            Intake::Paused => !is_needed(),
-            Intake::Closed => true,
+            IntakeMode::Serving => self.service.is_superseded() && !slot.is_writeback(),
+            IntakeMode::Paused => !is_needed(),
+            IntakeMode::Closed => true,
         };
-        if defers && self.ledger.defer(slot, || buffer.whole()).is_ok() {
+        if defers && self.ledger.defer(slot, || buffer.to_vec()).is_ok() {
             return true;
         }
         self.count(slot);
         false
     }
 
-    fn begin(self: Arc<Self>, slot: Receipt, header: &mut Header, request: Option<&mut Request>) -> Box<dyn Pending> {
-        Box::new(Tracked::begin(&self, Slot::of(slot), header, request))
+    fn begin(
+        self: Arc<Self>,
+        slot: Receipt,
+        header: &mut RequestHeader,
+        request: Option<&mut FuseRequest>,
+    ) -> Box<dyn InterceptedRequest> {
+        Box::new(TrackedRequest::begin(&self, RequestSlot::of(slot), header, request))
     }
 
     fn end(&self, receipt: Receipt) {
-        self.finish(Slot::of(receipt));
+        self.finish(RequestSlot::of(receipt));
     }
 
     fn interrupt(&self, unique: u64) -> bool {
         self.ledger.interrupt(unique)
     }
 
-    fn id_of(&self, node: NodeId) -> Option<NodeId> {
+    fn id_of(&self, node: FuseNodeId) -> Option<FuseNodeId> {
         if self.has_aliases.load(Ordering::Relaxed) { self.inodes.lock().id_of(node) } else { Some(node) }
     }
 
-    fn forget(&self, id: NodeId, count: u64) -> Option<(NodeId, u64)> {
+    fn forget(&self, id: FuseNodeId, count: u64) -> Option<(FuseNodeId, u64)> {
         self.update(|inodes| (untagged(id), inodes.forget(id, count))).filter(|(_, count)| *count > 0)
     }
 }

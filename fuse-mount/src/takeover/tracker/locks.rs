@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use crate::kernel::{Lock, LockKind, NodeId};
+use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 use crate::takeover::DIRECTORY_LOCK;
-use crate::takeover::ledger::{Ledger, Record, Table};
+use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
 /// The words of a record.
 const HANDLE: usize = 0;
@@ -22,8 +22,8 @@ const PID: usize = 6;
 const EXCLUSIVE: u64 = 1;
 const FLOCK: u64 = 2;
 
-fn lock_of(record: Record) -> Lock {
-    Lock {
+fn lock_of(record: LedgerRecord) -> AdvisoryLock {
+    AdvisoryLock {
         owner: record.get(OWNER),
         start: record.get(START),
         end: record.get(END),
@@ -34,66 +34,66 @@ fn lock_of(record: Record) -> Lock {
 }
 
 /// The locks in a ledger, each with its inode and handle.
-pub(super) fn recorded(ledger: &Ledger) -> impl Iterator<Item = (NodeId, u64, Lock)> {
-    ledger.records(Table::Locks).into_iter().map(|it| (NodeId(it.get(NODE)), it.get(HANDLE), lock_of(it)))
+pub(super) fn recorded(ledger: &Ledger) -> impl Iterator<Item = (FuseNodeId, u64, AdvisoryLock)> {
+    ledger.records(LedgerTable::Locks).into_iter().map(|it| (FuseNodeId(it.get(NODE)), it.get(HANDLE), lock_of(it)))
 }
 
 /// The records of directory locks, each with its inode and holder. [`RecordedLocks`] does not load them.
-pub(super) fn of_directories(ledger: &Ledger) -> impl Iterator<Item = (Record, NodeId, u64)> {
-    let records = ledger.records(Table::Locks).into_iter().filter(|it| it.get(HANDLE) == DIRECTORY_LOCK);
-    records.map(|it| (it, NodeId(it.get(NODE)), it.get(OWNER)))
+pub(super) fn of_directories(ledger: &Ledger) -> impl Iterator<Item = (LedgerRecord, FuseNodeId, u64)> {
+    let records = ledger.records(LedgerTable::Locks).into_iter().filter(|it| it.get(HANDLE) == DIRECTORY_LOCK);
+    records.map(|it| (it, FuseNodeId(it.get(NODE)), it.get(OWNER)))
 }
 
-pub(super) fn record(ledger: &Ledger, id: NodeId, handle: u64, lock: Lock) -> Record {
+pub(super) fn record(ledger: &Ledger, id: FuseNodeId, handle: u64, lock: AdvisoryLock) -> LedgerRecord {
     let flags = u64::from(lock.kind == LockKind::Exclusive) * EXCLUSIVE + u64::from(lock.flock) * FLOCK;
-    ledger.insert(Table::Locks, &[handle, id.0, lock.owner, lock.start, lock.end, flags, lock.pid.into()])
+    ledger.insert(LedgerTable::Locks, &[handle, id.0, lock.owner, lock.start, lock.end, flags, lock.pid.into()])
 }
 
 /// The inode, whether the lock is one of flock(2), its holder, and its last byte. A holder's ranges are disjoint.
-type Key = (NodeId, bool, u64, u64);
-const KEY_MIN: Key = (NodeId(0), false, 0, 0);
+type RecordedLockKey = (FuseNodeId, bool, u64, u64);
+const KEY_MIN: RecordedLockKey = (FuseNodeId(0), false, 0, 0);
 
-const fn key(id: NodeId, handle: u64, lock: Lock, end: u64) -> Key {
+const fn key(id: FuseNodeId, handle: u64, lock: AdvisoryLock, end: u64) -> RecordedLockKey {
     // The kernel reuses the owner of a flock(2) lock before it has sent the RELEASE that ends that lock.
     (id, lock.flock, if lock.flock { handle } else { lock.owner }, end)
 }
 
 #[derive(Debug)]
-pub(super) struct Locks {
+pub(super) struct RecordedLocks {
     ledger: Arc<Ledger>,
-    records: BTreeMap<Key, Record>,
-    by_handle: BTreeSet<(u64, Key)>,
+    records: BTreeMap<RecordedLockKey, LedgerRecord>,
+    by_handle: BTreeSet<(u64, RecordedLockKey)>,
 }
 
-impl Locks {
+impl RecordedLocks {
     pub(super) fn load(ledger: Arc<Ledger>) -> Self {
-        let mut found = ledger.records(Table::Locks);
+        let mut found = ledger.records(LedgerTable::Locks);
         found.retain(|record| record.get(HANDLE) != DIRECTORY_LOCK);
         let mut locks = Self { ledger, records: BTreeMap::new(), by_handle: BTreeSet::new() };
         // A crash during a change leaves records that overlap. The exclusive one counts until the request is repeated.
         found.sort_by_key(|record| record.get(FLAGS) & EXCLUSIVE);
         for record in found {
-            locks.set(NodeId(record.get(NODE)), record.get(HANDLE), lock_of(record));
-            locks.ledger.free(Table::Locks, record);
+            locks.set(FuseNodeId(record.get(NODE)), record.get(HANDLE), lock_of(record));
+            locks.ledger.free(LedgerTable::Locks, record);
         }
         locks
     }
 
-    pub(super) fn files(&self) -> BTreeSet<NodeId> {
+    pub(super) fn files(&self) -> BTreeSet<FuseNodeId> {
         self.records.keys().map(|key| key.0).collect()
     }
 
     /// The handles through which an inode is locked, with repetitions.
-    pub(super) fn handles(&self, id: NodeId) -> impl Iterator<Item = u64> {
+    pub(super) fn handles(&self, id: FuseNodeId) -> impl Iterator<Item = u64> {
         self.records.range((id, false, 0, 0)..=(id, true, u64::MAX, u64::MAX)).map(|(_, record)| record.get(HANDLE))
     }
 
-    fn keys_through(&self, handle: u64) -> impl Iterator<Item = Key> {
+    fn keys_through(&self, handle: u64) -> impl Iterator<Item = RecordedLockKey> {
         self.by_handle.range((handle, KEY_MIN)..).take_while(move |it| it.0 == handle).map(|it| it.1)
     }
 
     /// The locks that were taken through a handle.
-    pub(super) fn through(&self, handle: u64) -> impl Iterator<Item = Lock> {
+    pub(super) fn through(&self, handle: u64) -> impl Iterator<Item = AdvisoryLock> {
         self.keys_through(handle).filter_map(|key| self.records.get(&key)).copied().map(lock_of)
     }
 
@@ -107,7 +107,7 @@ impl Locks {
 
     /// Replaces what the owner holds in the range of `lock`, which may be an unlock. Returns the handles
     /// that may have lost a lock.
-    pub(super) fn set(&mut self, id: NodeId, handle: u64, mut lock: Lock) -> Vec<u64> {
+    pub(super) fn set(&mut self, id: FuseNodeId, handle: u64, mut lock: AdvisoryLock) -> Vec<u64> {
         if lock.flock {
             (lock.start, lock.end) = (0, u64::MAX);
         }
@@ -126,17 +126,17 @@ impl Locks {
                 continue;
             }
             if held.start < start {
-                self.add(id, record.get(HANDLE), Lock { end: start - 1, ..held });
+                self.add(id, record.get(HANDLE), AdvisoryLock { end: start - 1, ..held });
             }
             if held.end > end {
-                self.add(id, record.get(HANDLE), Lock { start: end + 1, ..held });
+                self.add(id, record.get(HANDLE), AdvisoryLock { start: end + 1, ..held });
             }
         }
         if lock.kind != LockKind::Unlock {
             self.add(id, handle, lock);
         }
         // Free the old records last, so that a crash cannot lose the rest of a range.
-        replaced.into_iter().for_each(|record| self.ledger.free(Table::Locks, record));
+        replaced.into_iter().for_each(|record| self.ledger.free(LedgerTable::Locks, record));
         handles
     }
 
@@ -144,16 +144,16 @@ impl Locks {
     pub(super) fn remove(&mut self, handle: u64) {
         self.extract(self.keys_through(handle).collect())
             .into_iter()
-            .for_each(|record| self.ledger.free(Table::Locks, record));
+            .for_each(|record| self.ledger.free(LedgerTable::Locks, record));
     }
 
-    fn extract(&mut self, keys: Vec<Key>) -> Vec<Record> {
+    fn extract(&mut self, keys: Vec<RecordedLockKey>) -> Vec<LedgerRecord> {
         let remove =
             |key| self.records.remove(&key).inspect(|record| _ = self.by_handle.remove(&(record.get(HANDLE), key)));
         keys.into_iter().filter_map(remove).collect()
     }
 
-    fn add(&mut self, id: NodeId, handle: u64, lock: Lock) {
+    fn add(&mut self, id: FuseNodeId, handle: u64, lock: AdvisoryLock) {
         let key = key(id, handle, lock, lock.end);
         self.by_handle.insert((handle, key));
         self.records.insert(key, record(&self.ledger, id, handle, lock));
@@ -174,25 +174,25 @@ mod tests {
             requests in prop::collection::vec((0_usize..2, 0_usize..12, 0_usize..12, 0_usize..3), 1..30),
         ) {
             let ledger = Arc::new(Ledger::create().unwrap());
-            let (mut locks, mut bytes) = (Locks::load(Arc::clone(&ledger)), [[LockKind::Unlock; 12]; 2]);
+            let (mut locks, mut bytes) = (RecordedLocks::load(Arc::clone(&ledger)), [[LockKind::Unlock; 12]; 2]);
             for (owner, a, b, kind) in requests {
                 let (start, end) = (a.min(b), a.max(b));
                 let kind = [LockKind::Shared, LockKind::Exclusive, LockKind::Unlock][kind];
                 bytes[owner][start..=end].fill(kind);
                 let [owner, start, end] = [owner, start, end].map(|it| it as u64);
-                locks.set(NodeId(9), 8, Lock { owner, start, end, kind, pid: 1, flock: false });
+                locks.set(FuseNodeId(9), 8, AdvisoryLock { owner, start, end, kind, pid: 1, flock: false });
             }
             let mut expected = Vec::new();
             for (owner, bytes) in (0..).zip(bytes) {
                 let mut start = 0;
                 for run in bytes.chunk_by(|a, b| a == b) {
                     let end = start + run.len() as u64 - 1;
-                    expected.push(Lock { owner, start, end, kind: run[0], pid: 1, flock: false });
+                    expected.push(AdvisoryLock { owner, start, end, kind: run[0], pid: 1, flock: false });
                     start = end + 1;
                 }
             }
             expected.retain(|lock| lock.kind != LockKind::Unlock);
-            let mut found: Vec<Lock> = recorded(&ledger).map(|(_, _, lock)| lock).collect();
+            let mut found: Vec<AdvisoryLock> = recorded(&ledger).map(|(_, _, lock)| lock).collect();
             found.sort_by_key(|lock| (lock.owner, lock.start));
             prop_assert_eq!(found, expected);
         }

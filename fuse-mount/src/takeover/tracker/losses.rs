@@ -6,9 +6,9 @@ use std::time::SystemTime;
 
 use control::loss::{Loss, LostFile};
 
-use super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, Subject, hash};
-use crate::kernel::NodeId;
-use crate::takeover::ledger::{Field, Ledger};
+use super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, LossSubject, hash};
+use crate::kernel::FuseNodeId;
+use crate::takeover::ledger::{HeaderField, Ledger};
 
 /// Value of [`HeaderField::Refusal`]: the refused programs have yet to be found.
 pub(super) const SEARCHING: u64 = 1;
@@ -19,9 +19,9 @@ pub(super) const FOUND: u64 = 2;
 pub(super) struct Losses {
     ledger: Arc<Ledger>,
     /// By inode number, detail, and whether the subject is an entry.
-    subjects: HashMap<(NodeId, u64, bool), Subject>,
+    subjects: HashMap<(FuseNodeId, u64, bool), LossSubject>,
     /// The directories that contain a lost entry of the current refusal.
-    listings: HashSet<NodeId>,
+    directories: HashSet<FuseNodeId>,
     /// An earlier daemon has left a loss on record.
     is_inherited: bool,
     /// The record of the loss is removed when the refusal ends.
@@ -30,7 +30,7 @@ pub(super) struct Losses {
     listed: Option<(Vec<LostFile>, usize)>,
 }
 
-fn path_of(subject: Subject) -> String {
+fn path_of(subject: LossSubject) -> String {
     match subject.path() {
         path if path.is_empty() => format!("inode {}", subject.node().0),
         path => String::from_utf8_lossy(&path).into_owned(),
@@ -39,48 +39,49 @@ fn path_of(subject: Subject) -> String {
 
 impl Losses {
     pub(super) fn load(ledger: Arc<Ledger>) -> Self {
-        let lost = Subject::all(&ledger).filter(|subject| subject.has(LOST_CHANGES | LOST_LOCKS));
+        let lost = LossSubject::all(&ledger).filter(|subject| subject.has(LOST_CHANGES | LOST_LOCKS));
         let subjects: HashMap<_, _> = lost.map(|it| ((it.node(), it.detail(), it.has(ENTRY)), it)).collect();
-        let listings = subjects.values().filter(|it| it.has(ENTRY) && it.has(ENFORCED)).map(|it| it.node()).collect();
+        let directories =
+            subjects.values().filter(|it| it.has(ENTRY) && it.has(ENFORCED)).map(|it| it.node()).collect();
         Self {
-            is_inherited: ledger.get(Field::LostAt) != 0,
+            is_inherited: ledger.get(HeaderField::LostAt) != 0,
             is_transient: false,
             ledger,
             subjects,
-            listings,
+            directories,
             listed: None,
         }
     }
 
     /// Records a loss of the current refusal. `node` has no tag, and `flags` are those of a [`LossSubject`].
-    pub(super) fn add(&mut self, node: NodeId, detail: u64, flags: u64, path: &[u8]) {
+    pub(super) fn add(&mut self, node: FuseNodeId, detail: u64, flags: u64, path: &[u8]) {
         let is_entry = flags & ENTRY != 0;
-        let new = || Subject::new(&self.ledger, node, flags, detail, path);
+        let new = || LossSubject::new(&self.ledger, node, flags, detail, path);
         self.subjects.entry((node, detail, is_entry)).or_insert_with(new).mark(flags, true);
-        self.listings.extend(is_entry.then_some(node));
+        self.directories.extend(is_entry.then_some(node));
         (self.listed, self.is_transient) = (None, false);
     }
 
     pub(super) fn begin_refusal(&self) {
-        self.ledger.set(Field::LostAt, SystemTime::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs().max(1)));
-        self.ledger.set(Field::LostBefore, self.ledger.get(Field::Incarnation));
-        self.ledger.set(Field::Refusal, SEARCHING);
+        self.ledger.set(HeaderField::LostAt, SystemTime::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs().max(1)));
+        self.ledger.set(HeaderField::LossIncarnation, self.ledger.get(HeaderField::Incarnation));
+        self.ledger.set(HeaderField::Refusal, SEARCHING);
     }
 
     pub(super) fn is_refusing(&self) -> bool {
-        self.ledger.get(Field::Refusal) != 0
+        self.ledger.get(HeaderField::Refusal) != 0
     }
 
-    pub(super) fn has_file(&self, node: NodeId, generation: u64) -> bool {
+    pub(super) fn has_file(&self, node: FuseNodeId, generation: u64) -> bool {
         self.subjects.get(&(node, generation, false)).is_some_and(|subject| subject.has(ENFORCED))
     }
 
-    pub(super) fn has_entry(&self, dir: NodeId, name: &[u8]) -> bool {
+    pub(super) fn has_entry(&self, dir: FuseNodeId, name: &[u8]) -> bool {
         self.subjects.get(&(dir, hash(name), true)).is_some_and(|subject| subject.has(ENFORCED))
     }
 
-    pub(super) fn has_listing(&self, dir: NodeId) -> bool {
-        self.listings.contains(&dir)
+    pub(super) fn has_entry_in(&self, dir: FuseNodeId) -> bool {
+        self.directories.contains(&dir)
     }
 
     /// The first lost files, and the number of all. Those of the current refusal come first.
@@ -99,16 +100,16 @@ impl Losses {
 
     /// The loss on record, without the refused processes.
     pub(super) fn report(&mut self) -> Option<Loss> {
-        let time_s = Some(self.ledger.get(Field::LostAt)).filter(|time| *time != 0)?;
+        let time_s = Some(self.ledger.get(HeaderField::LostAt)).filter(|time| *time != 0)?;
         let (files, count) = self.listed.take().unwrap_or_else(|| self.list());
         self.listed = Some((files.clone(), count));
-        let file_count = count.saturating_add(usize::try_from(self.ledger.get(Field::LostUnlisted)).unwrap_or(0));
+        let file_count = count.saturating_add(usize::try_from(self.ledger.get(HeaderField::LostUnlisted)).unwrap_or(0));
         Some(Loss { time_s, is_refusing: self.is_refusing(), files, file_count, ..Loss::default() })
     }
 
     /// Makes the loss transient if it is new and concerns only `nodes`, which only services have changed. Services
     /// recover as after a power cut, so their losses need no operator.
-    pub(super) fn excuse(&mut self, nodes: &HashSet<NodeId>) {
+    pub(super) fn mark_transient(&mut self, nodes: &HashSet<FuseNodeId>) {
         self.is_transient =
             !self.is_inherited && !nodes.is_empty() && self.subjects.values().all(|it| nodes.contains(&it.node()));
     }
@@ -118,19 +119,21 @@ impl Losses {
         if self.is_transient {
             return self.clear();
         }
-        self.ledger.set(Field::Refusal, 0);
+        self.ledger.set(HeaderField::Refusal, 0);
         let Some(loss) = self.report() else { return };
-        self.ledger.set(Field::LostUnlisted, (loss.file_count - loss.files.len()) as u64);
+        self.ledger.set(HeaderField::LostUnlisted, (loss.file_count - loss.files.len()) as u64);
         let listed: HashSet<String> = loss.files.into_iter().map(|file| file.path).collect();
         self.subjects.values().for_each(|subject| subject.mark(ENFORCED, false));
         let unlisted = self.subjects.extract_if(|_, subject| !listed.contains(&path_of(*subject)));
         unlisted.for_each(|(_, subject)| subject.free(&self.ledger));
-        (self.listings, self.listed) = Default::default();
+        (self.directories, self.listed) = Default::default();
     }
 
     pub(super) fn clear(&mut self) {
-        [Field::Refusal, Field::LostAt, Field::LostUnlisted].into_iter().for_each(|field| self.ledger.set(field, 0));
+        [HeaderField::Refusal, HeaderField::LostAt, HeaderField::LostUnlisted]
+            .into_iter()
+            .for_each(|field| self.ledger.set(field, 0));
         self.subjects.drain().for_each(|(_, subject)| subject.free(&self.ledger));
-        (self.listings, self.listed) = Default::default();
+        (self.directories, self.listed) = Default::default();
     }
 }

@@ -19,7 +19,7 @@ use futures_util::future::{BoxFuture, join_all};
 
 use super::Tracker;
 use super::inodes::{Inodes, untagged};
-use crate::kernel::{Lock, LockKind, NodeId};
+use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 
 /// How long a decision waits for `/proc`, which may in turn wait for a READ of the file.
 const DECIDE_MAX: Duration = Duration::from_secs(3);
@@ -29,7 +29,7 @@ const MASTER_MAX: Duration = Duration::from_secs(1);
 const WINDOW_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Doubt {
+enum MappingStatus {
     /// A node has failed after this epoch, and may have held the glock.
     Unexamined(u64),
     /// The file may have lost stores, and no process had it mapped.
@@ -38,8 +38,8 @@ enum Doubt {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Doubts {
-    files: HashMap<NodeId, Doubt>,
+pub(super) struct MappingRecovery {
+    files: HashMap<FuseNodeId, MappingStatus>,
     /// The last epoch before the recovery window.
     epoch: u64,
     /// The end of the recovery window; [`Duration::MAX`] until the recovery is complete.
@@ -48,7 +48,7 @@ pub(super) struct Doubts {
     failures: u64,
 }
 
-impl Doubts {
+impl MappingRecovery {
     /// The state of a daemon whose predecessor has failed after `epoch`, and has just been recovered.
     pub(super) fn of_successor(epoch: u64, now: Duration) -> Self {
         Self { epoch, until: now + WINDOW_AFTER_RECOVERY, ..Self::default() }
@@ -59,22 +59,22 @@ impl Tracker {
     /// Handles the failure of a peer after `epoch`, before any of its glocks is granted to another node.
     pub(crate) fn on_peer_failed(self: &Arc<Self>, epoch: u64) {
         let locked = self.inodes.lock().locked_files();
-        let mut doubts = self.doubts.lock();
-        if self.now() >= doubts.until {
-            doubts.epoch = epoch;
+        let mut recovery = self.mapping_recovery.lock();
+        if self.now() >= recovery.until {
+            recovery.epoch = epoch;
         }
-        doubts.until = Duration::MAX;
-        doubts.failures += 1;
-        doubts.files.retain(|id, _| locked.contains(id));
+        recovery.until = Duration::MAX;
+        recovery.failures += 1;
+        recovery.files.retain(|id, _| locked.contains(id));
         let mut files = Vec::new();
         for id in locked.into_iter().filter(|id| !self.service.holds_glock(untagged(*id))) {
-            let since = match doubts.files.get(&id) {
-                Some(Doubt::Revoked) => continue,
-                Some(Doubt::Unexamined(earlier)) => *earlier,
-                Some(Doubt::Unmapped) => 0,
+            let since = match recovery.files.get(&id) {
+                Some(MappingStatus::Revoked) => continue,
+                Some(MappingStatus::Unexamined(earlier)) => *earlier,
+                Some(MappingStatus::Unmapped) => 0,
                 None => epoch,
             };
-            doubts.files.insert(id, Doubt::Unexamined(since));
+            recovery.files.insert(id, MappingStatus::Unexamined(since));
             files.push((id, since));
         }
         if !files.is_empty() {
@@ -85,32 +85,32 @@ impl Tracker {
 
     /// Starts the last part of the recovery window, once all failed nodes have been recovered.
     pub(crate) fn on_peers_recovered(&self) {
-        let mut doubts = self.doubts.lock();
-        doubts.until = doubts.until.min(self.now() + WINDOW_AFTER_RECOVERY);
+        let mut recovery = self.mapping_recovery.lock();
+        recovery.until = recovery.until.min(self.now() + WINDOW_AFTER_RECOVERY);
     }
 
     /// Revokes those of `files` that are mapped, unless their glock has been intact since the given epoch.
-    async fn examine(self: &Arc<Self>, files: Vec<(NodeId, u64)>) {
+    async fn examine(self: &Arc<Self>, files: Vec<(FuseNodeId, u64)>) {
         let Some((peers, _)) = self.peers.get() else { return };
-        let failures = self.doubts.lock().failures;
-        let ask = async |(id, epoch): (NodeId, u64)| {
+        let failures = self.mapping_recovery.lock().failures;
+        let query_master = async |(id, epoch): (FuseNodeId, u64)| {
             let since = self.host.clock.timeout(MASTER_MAX, peers.intact_since(untagged(id))).await.flatten();
             (id, since.is_some_and(|since| since <= epoch))
         };
-        let verdicts = join_all(files.into_iter().map(ask)).await;
-        let damaged = verdicts.iter().filter(|(_, is_intact)| !is_intact).map(|(id, _)| *id).collect();
-        self.revoke_if_mapped(damaged, None).await;
-        let mut doubts = self.doubts.lock();
-        for (id, is_intact) in verdicts {
-            if doubts.failures == failures && matches!(doubts.files.get(&id), Some(Doubt::Unexamined(_))) {
-                doubts.files.remove(&id);
-                doubts.files.extend((!is_intact).then_some((id, Doubt::Unmapped)));
+        let results = join_all(files.into_iter().map(query_master)).await;
+        let possibly_lost = results.iter().filter(|(_, is_intact)| !is_intact).map(|(id, _)| *id).collect();
+        self.revoke_if_mapped(possibly_lost, None).await;
+        let mut recovery = self.mapping_recovery.lock();
+        for (id, is_intact) in results {
+            if recovery.failures == failures && matches!(recovery.files.get(&id), Some(MappingStatus::Unexamined(_))) {
+                recovery.files.remove(&id);
+                recovery.files.extend((!is_intact).then_some((id, MappingStatus::Unmapped)));
             }
         }
     }
 
     /// Revokes the `files` that `thread`, or else any process, has mapped.
-    async fn revoke_if_mapped(self: &Arc<Self>, files: Vec<NodeId>, thread: Option<u32>) {
+    async fn revoke_if_mapped(self: &Arc<Self>, files: Vec<FuseNodeId>, thread: Option<u32>) {
         let Some((_, device)) = self.peers.get().filter(|_| !files.is_empty()) else { return };
         let device = *device;
         let mapped = self.inspect(move |tracker| {
@@ -125,10 +125,10 @@ impl Tracker {
         }
     }
 
-    fn revoke_mapped(&self, id: NodeId) {
+    fn revoke_mapped(&self, id: FuseNodeId) {
         let revoke = |inodes: &mut Inodes| {
-            let mut doubts = self.doubts.lock();
-            *doubts.files.get_mut(&id).filter(|doubt| **doubt != Doubt::Revoked)? = Doubt::Revoked;
+            let mut recovery = self.mapping_recovery.lock();
+            *recovery.files.get_mut(&id).filter(|status| **status != MappingStatus::Revoked)? = MappingStatus::Revoked;
             Some(inodes.end_shared_locks(id))
         };
         let Some(locks) = self.update(revoke).flatten() else { return };
@@ -143,34 +143,36 @@ impl Tracker {
     }
 
     /// Whether a shared lock must be denied, because it would keep the revoked memory in use.
-    pub(super) fn denies_lock(&self, id: NodeId, lock: Lock) -> bool {
-        let doubts = self.doubts.lock();
-        lock.kind == LockKind::Shared && doubts.files.get(&id) == Some(&Doubt::Revoked) && self.now() < doubts.until
+    pub(super) fn denies_lock(&self, id: FuseNodeId, lock: AdvisoryLock) -> bool {
+        let recovery = self.mapping_recovery.lock();
+        lock.kind == LockKind::Shared
+            && recovery.files.get(&id) == Some(&MappingStatus::Revoked)
+            && self.now() < recovery.until
     }
 
     /// Releases a file lock. `inodes` must not be locked.
-    fn unlock(&self, id: NodeId, handle: u64, lock: Lock) {
+    fn unlock(&self, id: FuseNodeId, handle: u64, lock: AdvisoryLock) {
         if let Some((peers, _)) = self.peers.get() {
             peers.unlock(untagged(id), handle, lock);
         }
     }
 
     /// Records a lock that the service has granted. Returns false if the lock is denied, and has been released again.
-    pub(super) fn accept_lock(&self, id: NodeId, handle: u64, lock: Lock) -> bool {
+    pub(super) fn accept_lock(&self, id: FuseNodeId, handle: u64, lock: AdvisoryLock) -> bool {
         let mut inodes = self.inodes.lock();
         if self.denies_lock(id, lock) {
-            inodes.lock(handle, Lock { kind: LockKind::Unlock, ..lock });
+            inodes.lock(handle, AdvisoryLock { kind: LockKind::Unlock, ..lock });
             drop(inodes);
             self.unlock(id, handle, lock);
             return false;
         }
         inodes.changes.locate(id, || self.service.path(untagged(id)));
-        let mut doubts = self.doubts.lock();
-        if !inodes.has_locks(id) || doubts.files.get(&id) == Some(&Doubt::Revoked) {
-            doubts.files.remove(&id);
-            if lock.kind == LockKind::Shared && inodes.has_tested(handle) && self.now() < doubts.until {
-                let doubt = Doubt::Unexamined(doubts.epoch);
-                doubts.files.insert(id, doubt);
+        let mut recovery = self.mapping_recovery.lock();
+        if !inodes.has_locks(id) || recovery.files.get(&id) == Some(&MappingStatus::Revoked) {
+            recovery.files.remove(&id);
+            if lock.kind == LockKind::Shared && inodes.has_tested(handle) && self.now() < recovery.until {
+                let status = MappingStatus::Unexamined(recovery.epoch);
+                recovery.files.insert(id, status);
             }
         }
         inodes.lock(handle, lock);
@@ -178,11 +180,11 @@ impl Tracker {
     }
 
     /// Whether the reply to a thread's READ may bring pages into the kernel.
-    pub(super) async fn may_fill_pages(self: &Arc<Self>, id: NodeId, handle: u64, thread: u32) -> bool {
-        let doubt = self.doubts.lock().files.get(&id).copied();
-        let decision: Option<BoxFuture<'_, ()>> = match doubt {
-            Some(Doubt::Unexamined(epoch)) => Some(Box::pin(self.examine(vec![(id, epoch)]))),
-            Some(Doubt::Unmapped) if self.inodes.lock().has_locks(id) => {
+    pub(super) async fn may_fill_pages(self: &Arc<Self>, id: FuseNodeId, handle: u64, thread: u32) -> bool {
+        let status = self.mapping_recovery.lock().files.get(&id).copied();
+        let decision: Option<BoxFuture<'_, ()>> = match status {
+            Some(MappingStatus::Unexamined(epoch)) => Some(Box::pin(self.examine(vec![(id, epoch)]))),
+            Some(MappingStatus::Unmapped) if self.inodes.lock().has_locks(id) => {
                 Some(Box::pin(self.revoke_if_mapped(vec![id], Some(thread))))
             }
             _ => None,

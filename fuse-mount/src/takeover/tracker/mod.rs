@@ -3,6 +3,7 @@
 
 mod authors;
 mod changes;
+mod footprint;
 mod inodes;
 mod intercept;
 mod locks;
@@ -14,7 +15,6 @@ mod refusal_test;
 mod refused;
 mod request;
 mod subject;
-mod usage;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -25,18 +25,18 @@ use futures_util::StreamExt;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
-use super::ledger::{Field, Ledger, Slot, state};
-use crate::kernel::native::intercept::{Executor, Interceptor};
-use crate::kernel::native::{Opcode, Stoppable};
-use crate::kernel::{Errno, Lock, NodeId};
-use crate::programs::processes::Device;
-use crate::programs::{Authors, Recent};
-use crate::takeover::{Host, Peers, Successor};
+use super::ledger::{HeaderField, Ledger, RequestSlot, state};
+use crate::kernel::native::intercept::{Interceptor, RequestExecutor};
+use crate::kernel::native::{Opcode, StoppableThreads};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
+use crate::programs::processes::DeviceNumber;
+use crate::programs::{Authors, ThreadCache};
+use crate::takeover::{SurvivorLocks, TrackedService, TrackerHost};
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
-pub(crate) use inodes::{inventory::Inventory, listed};
-use mappings::Doubts;
-use refused::Refused;
+pub(crate) use inodes::{inventory::Inventory, listed_inodes};
+use mappings::MappingRecovery;
+use refused::RefusedPrograms;
 
 /// A handle has the incarnation of its daemon in the bits from this one on, so handles of different daemons differ.
 const INCARNATION_SHIFT: u32 = 43;
@@ -54,7 +54,7 @@ const fn incarnation_of(handle: u64) -> u64 {
 
 /// How the tracker treats new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Intake {
+enum IntakeMode {
     Serving,
     /// Requests are deferred, except those that an invalidation or a running request may wait for.
     Paused,
@@ -65,19 +65,19 @@ enum Intake {
 /// Maintains the ledger in the daemon.
 pub(crate) struct Tracker {
     pub(super) ledger: Arc<Ledger>,
-    service: Arc<dyn Successor>,
-    pub(crate) host: Host,
+    service: Arc<dyn TrackedService>,
+    pub(crate) host: TrackerHost,
     inodes: Mutex<Inodes>,
     /// Read-locked while a request changes the ledger or replies.
-    intake: RwLock<Intake>,
+    intake: RwLock<IntakeMode>,
     /// The number of running requests that a pause waits for.
     running: AtomicUsize,
     directories: AtomicU64,
     /// Signalled when an inode becomes unsynced.
     changed: Notify,
-    readers: Stoppable,
+    readers: StoppableThreads,
     /// Executes the deferred requests.
-    session: OnceLock<Weak<dyn Executor>>,
+    session: OnceLock<Weak<dyn RequestExecutor>>,
     /// Held from the end of a pause until the deferred requests have been started.
     resuming: Mutex<()>,
     /// Whether some file may have an alias or share its number with a stale inode.
@@ -85,15 +85,15 @@ pub(crate) struct Tracker {
     /// No acknowledged change depends on the cache of the disk.
     is_synchronous: AtomicBool,
     /// The files that a failed peer may have left inconsistent. Locked after `inodes`.
-    doubts: Mutex<Doubts>,
+    mapping_recovery: Mutex<MappingRecovery>,
     /// Set if the node has peers, with the device of the mount.
-    pub(crate) peers: OnceLock<(Box<dyn Peers>, Device)>,
+    pub(crate) peers: OnceLock<(Box<dyn SurvivorLocks>, DeviceNumber)>,
     authors: Authors,
-    refused: Refused,
+    refused: RefusedPrograms,
     /// The inodes with a lost change that this daemon has found, and whose authors are not among the refused processes.
-    unanswered: OnceLock<BTreeSet<NodeId>>,
+    unattributed: OnceLock<BTreeSet<FuseNodeId>>,
     /// The threads that were not refused at some [`RefusedPrograms::version`].
-    permitted: Recent<u64>,
+    permitted: ThreadCache<u64>,
     refusal_ended: watch::Sender<()>,
 }
 
@@ -105,17 +105,23 @@ impl std::fmt::Debug for Tracker {
 
 impl Tracker {
     /// The tracker of a new connection.
-    pub(crate) fn new(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host) -> Self {
+    pub(crate) fn new(ledger: Arc<Ledger>, service: Arc<dyn TrackedService>, host: TrackerHost) -> Self {
         Self::load(ledger, service, host, true)
     }
 
     /// Continues a connection that no other process reads. `is_synced`: the previous daemon has written all changes.
     /// [`Tracker::settle_locks`] must follow.
-    pub(crate) fn inherit(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host, is_synced: bool) -> Self {
+    pub(crate) fn inherit(
+        ledger: Arc<Ledger>,
+        service: Arc<dyn TrackedService>,
+        host: TrackerHost,
+        is_synced: bool,
+    ) -> Self {
         let tracker = Self::load(ledger, service, host, is_synced);
         tracker.has_aliases.store(true, Ordering::Relaxed);
         if !is_synced {
-            *tracker.doubts.lock() = Doubts::of_successor(tracker.ledger.get(Field::Epoch), tracker.now());
+            *tracker.mapping_recovery.lock() =
+                MappingRecovery::of_successor(tracker.ledger.get(HeaderField::Epoch), tracker.now());
         }
         for slot in tracker.ledger.requests() {
             if slot.has(state::FAILED) {
@@ -142,34 +148,34 @@ impl Tracker {
         tracker
     }
 
-    fn load(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host, is_synced: bool) -> Self {
+    fn load(ledger: Arc<Ledger>, service: Arc<dyn TrackedService>, host: TrackerHost, is_synced: bool) -> Self {
         Self {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
             directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
             authors: Authors::default(),
-            refused: Refused::load(Arc::clone(&ledger), Arc::clone(&host.processes)),
+            refused: RefusedPrograms::load(Arc::clone(&ledger), Arc::clone(&host.processes)),
             host,
             ledger,
             service,
-            intake: RwLock::new(Intake::Serving),
+            intake: RwLock::new(IntakeMode::Serving),
             running: AtomicUsize::new(0),
             changed: Notify::new(),
-            readers: Stoppable::default(),
+            readers: StoppableThreads::default(),
             session: OnceLock::new(),
             resuming: Mutex::new(()),
             has_aliases: AtomicBool::new(false),
             is_synchronous: AtomicBool::new(false),
-            doubts: Mutex::default(),
+            mapping_recovery: Mutex::default(),
             peers: OnceLock::new(),
-            unanswered: OnceLock::new(),
-            permitted: Recent::default(),
+            unattributed: OnceLock::new(),
+            permitted: ThreadCache::default(),
             refusal_ended: watch::Sender::default(),
         }
     }
 
     /// The service's handles must be greater than this, by less than 2^43.
     pub(crate) fn first_handle(ledger: &Ledger) -> u64 {
-        (ledger.get(Field::Incarnation) << INCARNATION_SHIFT) & !DIRECTORY
+        (ledger.get(HeaderField::Incarnation) << INCARNATION_SHIFT) & !DIRECTORY
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -183,14 +189,14 @@ impl Tracker {
     /// Returns whether changes were lost since the previous call. Call it after a sync.
     pub(crate) fn take_sync_error(&self) -> bool {
         self.review_all();
-        let is_owed = self.ledger.get(Field::OwesSyncError) != 0;
-        self.ledger.set(Field::OwesSyncError, 0);
-        is_owed
+        let is_pending = self.ledger.get(HeaderField::SyncErrorPending) != 0;
+        self.ledger.set(HeaderField::SyncErrorPending, 0);
+        is_pending
     }
 
     /// Records the loss of all file locks except `restored`, which are given with their handles. `is_recorded`: the
     /// ledger has them already. Returns the number of files that have lost locks.
-    pub(crate) fn settle_locks(&self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
+    pub(crate) fn settle_locks(&self, restored: &[(u64, AdvisoryLock)], is_recorded: bool) -> usize {
         self.inodes.lock().settle_locks(restored, is_recorded)
     }
 
@@ -212,11 +218,11 @@ impl Tracker {
         futures_util::stream::iter(open).for_each_concurrent(ADOPTED_AT_ONCE, adopt).await;
     }
 
-    async fn adopt(&self, id: NodeId, adoption: Adoption) -> Result<(), Errno> {
-        let _turn = tokio::select! {
+    async fn adopt(&self, id: FuseNodeId, adoption: Adoption) -> Result<(), Errno> {
+        let _guard = tokio::select! {
             biased;
-            turn = adoption.lock() => turn,
-            () = fs_core::interrupt::came() => return Err(Errno::INTR),
+            guard = adoption.lock() => guard,
+            () = fs_core::interrupt::wait_for_interrupt() => return Err(Errno::INTR),
         };
         let inherited = {
             let mut inodes = self.inodes.lock();
@@ -236,7 +242,7 @@ impl Tracker {
     /// Changes the tables, unless the ledger belongs to the next process.
     fn update<T>(&self, change: impl FnOnce(&mut Inodes) -> T) -> Option<T> {
         let intake = self.intake.read_recursive();
-        (*intake != Intake::Closed).then(|| change(&mut self.inodes.lock()))
+        (*intake != IntakeMode::Closed).then(|| change(&mut self.inodes.lock()))
     }
 
     /// Follows the journal, so that a crash revokes only descriptions that may have lost changes. Never returns.
@@ -245,7 +251,7 @@ impl Tracker {
             if !self.review_all() {
                 self.changed.notified().await;
             }
-            self.host.clock.timeout(REVIEW_EVERY, self.service.progress()).await;
+            self.host.clock.timeout(REVIEW_EVERY, self.service.wait_for_progress()).await;
         }
     }
 
@@ -258,11 +264,11 @@ impl Tracker {
 
     /// Reviews after an fsync of `id`. Its commit has also covered other inodes, which are reviewed too if they are
     /// few.
-    fn review_synced(&self, id: NodeId) {
+    fn review_synced(&self, id: FuseNodeId) {
         if self.inodes.lock().count_unsynced() <= REVIEWED_AT_ONCE { _ = self.review_all() } else { self.review(&[id]) }
     }
 
-    fn review(&self, ids: &[NodeId]) {
+    fn review(&self, ids: &[FuseNodeId]) {
         // The failed changes of a superseded daemon leave no trace in the journal, and would appear to be on the disk.
         if self.service.is_superseded() {
             return;
@@ -271,20 +277,20 @@ impl Tracker {
     }
 
     /// Whether a pause waits for the request. The next daemon can repeat the others.
-    fn is_awaited(slot: Slot) -> bool {
+    fn is_awaited(slot: RequestSlot) -> bool {
         let opcode = slot.opcode();
         let is_reading_pages = opcode == Opcode::READ && slot.locks_pages();
-        !(opcode.is_unanswered() || matches!(opcode, Opcode::SETLKW | Opcode::INTERRUPT) || is_reading_pages)
+        !(opcode.has_no_reply() || matches!(opcode, Opcode::SETLKW | Opcode::INTERRUPT) || is_reading_pages)
     }
 
-    fn count(&self, slot: Slot) {
+    fn count(&self, slot: RequestSlot) {
         if Self::is_awaited(slot) {
             self.running.fetch_add(1, Ordering::SeqCst);
         }
     }
 
     /// Frees the slot of a request that is complete.
-    fn finish(&self, slot: Slot) {
+    fn finish(&self, slot: RequestSlot) {
         let is_awaited = Self::is_awaited(slot);
         self.ledger.finish(slot);
         if is_awaited {
@@ -293,9 +299,9 @@ impl Tracker {
     }
 
     /// Marks the deferred requests as running, and returns them with their bytes.
-    fn take_deferred(&self) -> Vec<(Slot, Vec<u8>)> {
+    fn take_deferred(&self) -> Vec<(RequestSlot, Vec<u8>)> {
         let deferred = self.ledger.requests().into_iter().filter(|slot| slot.has(state::DEFERRED));
-        let take = |slot: Slot| {
+        let take = |slot: RequestSlot| {
             // Without its bytes the request fails as malformed.
             let bytes = self.ledger.load(slot).unwrap_or_default();
             self.count(slot);
@@ -310,8 +316,8 @@ impl Tracker {
     /// Defers new requests until [`Tracker::resume`] or [`Tracker::close`].
     pub(crate) fn pause(&self) {
         let mut intake = self.intake.write();
-        if *intake == Intake::Serving {
-            *intake = Intake::Paused;
+        if *intake == IntakeMode::Serving {
+            *intake = IntakeMode::Paused;
         }
     }
 
@@ -324,8 +330,8 @@ impl Tracker {
     pub(crate) fn resume(self: &Arc<Self>) {
         let _resuming = self.resuming.lock();
         let mut intake = self.intake.write();
-        if *intake == Intake::Paused {
-            *intake = Intake::Serving;
+        if *intake == IntakeMode::Paused {
+            *intake = IntakeMode::Serving;
             drop(intake);
             if let Some(session) = self.session.get().and_then(Weak::upgrade) {
                 Arc::clone(self).replay(session);
@@ -334,9 +340,9 @@ impl Tracker {
     }
 
     /// Records whether the disk may have lost its cache.
-    pub(crate) fn doubt_disk(&self, is_in_doubt: bool) {
-        let is_in_doubt = is_in_doubt && !self.is_synchronous.load(Ordering::SeqCst);
-        self.update(|_| self.ledger.set(Field::IsDiskInDoubt, is_in_doubt.into()));
+    pub(crate) fn set_disk_cache_may_be_lost(&self, may_be_lost: bool) {
+        let may_be_lost = may_be_lost && !self.is_synchronous.load(Ordering::SeqCst);
+        self.update(|_| self.ledger.set(HeaderField::DiskCacheMayBeLost, may_be_lost.into()));
     }
 
     /// Records whether each change is durable when it completes, as the node reports by `on_synchronous`.
@@ -350,18 +356,18 @@ impl Tracker {
         let mut intake = self.intake.write();
         // The disk may be the cause of a withdrawal or an eviction, and may have lost its cache. A restart flushes
         // everything, so the next daemon then ignores this field.
-        if std::mem::replace(&mut *intake, Intake::Closed) != Intake::Closed {
-            self.ledger.set(Field::IsDiskInDoubt, (!self.is_synchronous.load(Ordering::SeqCst)).into());
+        if std::mem::replace(&mut *intake, IntakeMode::Closed) != IntakeMode::Closed {
+            self.ledger.set(HeaderField::DiskCacheMayBeLost, (!self.is_synchronous.load(Ordering::SeqCst)).into());
             self.ledger.requests().into_iter().for_each(|slot| slot.mark(state::ABANDONED, true));
         }
         // Notify the service under the lock. Otherwise a request could end without its reply, and the service would
         // assume that the reply was sent.
-        self.service.handed_over();
+        self.service.on_connection_left();
         drop(intake);
         self.readers.stop();
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        *self.intake.read_recursive() == Intake::Closed
+        *self.intake.read_recursive() == IntakeMode::Closed
     }
 }

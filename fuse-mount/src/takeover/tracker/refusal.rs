@@ -11,11 +11,11 @@ use tokio::sync::oneshot;
 
 use super::inodes::{Inodes, untagged};
 use super::losses::{FOUND, SEARCHING};
-use super::{Intake, Tracker, authors};
-use crate::kernel::NodeId;
-use crate::programs::processes::Device;
+use super::{IntakeMode, Tracker, authors};
+use crate::kernel::FuseNodeId;
+use crate::programs::processes::DeviceNumber;
 use crate::programs::{Author, ProgramId};
-use crate::takeover::ledger::Field;
+use crate::takeover::ledger::HeaderField;
 
 /// How long requests wait for `/proc`. Afterwards they are refused.
 const SEARCH_MAX: Duration = Duration::from_secs(3);
@@ -44,13 +44,13 @@ impl Tracker {
 
     /// Whether [`Tracker::enforce`] or [`Tracker::end_refusal`] has to be called before the first request.
     pub(crate) fn has_new_loss(&self) -> bool {
-        self.ledger.get(Field::Refusal) == SEARCHING
+        self.ledger.get(HeaderField::Refusal) == SEARCHING
     }
 
     /// Finds the programs that have lost changes or locks on `device`, and refuses them. Blocks for at most
     /// `SEARCH_MAX`, after which the search continues in the background.
-    pub(crate) fn enforce(self: &Arc<Self>, device: Device) {
-        self.ledger.set(Field::NewestGroup, 0);
+    pub(crate) fn enforce(self: &Arc<Self>, device: DeviceNumber) {
+        self.ledger.set(HeaderField::NewestGroup, 0);
         let (tracker, (done, is_done)) = (Arc::clone(self), mpsc::channel());
         let search = move || {
             tracker.search(device);
@@ -62,37 +62,37 @@ impl Tracker {
         is_done.recv_timeout(SEARCH_MAX).ok();
     }
 
-    fn search(&self, device: Device) {
+    fn search(&self, device: DeviceNumber) {
         let lost = authors::with_role(&self.ledger, authors::LOST);
-        let lost: Vec<(NodeId, Author)> = lost.map(|(id, record)| (NodeId(id), authors::read(record))).collect();
+        let lost: Vec<(FuseNodeId, Author)> =
+            lost.map(|(id, record)| (FuseNodeId(id), authors::read(record))).collect();
         for (_, author) in &lost {
             self.refused.add(&author.program);
         }
         // A new mount has no record of the dead mount's losses, so any user of that mount may have held a lock.
-        let is_unknown = self.ledger.get(Field::Incarnation) == 0;
+        let is_unknown = self.ledger.get(HeaderField::Incarnation) == 0;
         let open = self.inodes.lock().open_since_loss();
-        let is_of_node = self.inodes.lock().refuses_all([None; 2]);
-        let files = self.refused.search(device, |inode| is_unknown || open.contains(&inode), is_of_node);
+        let refuses_all = self.inodes.lock().refuses_all([None; 2]);
+        let files = self.refused.search(device, |inode| is_unknown || open.contains(&inode), refuses_all);
         if is_unknown && self.refused.has_members() {
             self.refused.add(&[ProgramId::ALL]);
         }
-        let inodes_of = |is_meant: &dyn Fn(&Author) -> bool| -> BTreeSet<NodeId> {
-            lost.iter().filter(|(_, author)| is_meant(author)).map(|(id, _)| *id).collect()
+        let inodes_of = |predicate: &dyn Fn(&Author) -> bool| -> BTreeSet<FuseNodeId> {
+            lost.iter().filter(|(_, author)| predicate(author)).map(|(id, _)| *id).collect()
         };
-        let answered =
-            inodes_of(&|it| it.program.iter().any(|name| !name.is_stand_in() && self.refused.contains(name)));
-        let informed = inodes_of(&|it| it.is_service || it.program.iter().any(|name| self.refused.contains(name)));
+        let attributed = inodes_of(&|it| it.program.iter().any(|id| !id.is_placeholder() && self.refused.contains(id)));
+        let informed = inodes_of(&|it| it.is_service || it.program.iter().any(|id| self.refused.contains(id)));
         let all = inodes_of(&|_| true);
         if !is_unknown {
-            self.unanswered.set(all.difference(&answered).copied().map(untagged).collect()).ok();
+            self.unattributed.set(all.difference(&attributed).copied().map(untagged).collect()).ok();
         }
         let is_of_services = lost.iter().all(|(_, author)| author.is_service) && !self.refused.has_members();
-        let has_unseen = self.refused.contains(&ProgramId::UNSEEN);
+        let has_invisible = self.refused.contains(&ProgramId::INVISIBLE);
         self.update(|inodes| {
             if inodes.losses.is_refusing() {
-                inodes.bar(|inode| has_unseen || files.writable.contains(&inode), &files.mapped);
-                inodes.losses.excuse(&all.into_iter().filter(|_| is_of_services).map(untagged).collect());
-                self.ledger.set(Field::Refusal, FOUND);
+                inodes.record_refused_files(|inode| has_invisible || files.writable.contains(&inode), &files.mapped);
+                inodes.losses.mark_transient(&all.into_iter().filter(|_| is_of_services).map(untagged).collect());
+                self.ledger.set(HeaderField::Refusal, FOUND);
                 authors::forget_lost(&self.ledger);
             }
             inodes.note_informed(Some(informed));
@@ -111,7 +111,7 @@ impl Tracker {
     }
 
     pub(crate) fn is_refusing(&self) -> bool {
-        self.ledger.get(Field::Refusal) != 0
+        self.ledger.get(HeaderField::Refusal) != 0
     }
 
     /// The loss on record for this mount, with the refused processes.
@@ -124,8 +124,8 @@ impl Tracker {
     }
 
     /// The refused processes, and the inodes with a lost change whose authors are not among them.
-    pub(crate) fn affected(&self) -> Option<(Vec<u32>, BTreeSet<NodeId>)> {
-        Some((self.refused.members().iter().map(|it| it.pid).collect(), self.unanswered.get()?.clone()))
+    pub(crate) fn affected(&self) -> Option<(Vec<u32>, BTreeSet<FuseNodeId>)> {
+        Some((self.refused.members().iter().map(|it| it.pid).collect(), self.unattributed.get()?.clone()))
     }
 
     /// Ends the refusal and forgets the loss, which it returns. Revoked descriptors stay revoked.
@@ -135,7 +135,7 @@ impl Tracker {
             self.lift(inodes);
             inodes.losses.clear();
             inodes.note_informed(None);
-            self.ledger.set(Field::OwesSyncError, 0);
+            self.ledger.set(HeaderField::SyncErrorPending, 0);
         })?;
         tracing::warn!(files = loss.file_count, processes = loss.process_count, "an operator has cleared the loss");
         Some(loss)
@@ -157,22 +157,22 @@ impl Tracker {
     /// Ends the refusal if no process that it concerns is left. Blocks.
     pub(super) fn refresh_refusal(&self) {
         self.refused.refresh();
-        if self.ledger.get(Field::Refusal) != FOUND || self.refused.has_members() {
+        if self.ledger.get(HeaderField::Refusal) != FOUND || self.refused.has_members() {
             return;
         }
         let intake = self.intake.read_recursive();
         let mut inodes = self.inodes.lock();
         // Kernel threads, and processes that /proc does not show, are visible only by their open handles.
         let is_used = !inodes.open_since_loss().is_empty()
-            || self.refused.contains(&ProgramId::UNSEEN) && inodes.has_old_handles();
-        if *intake != Intake::Closed && self.is_refusing() && !is_used {
+            || self.refused.contains(&ProgramId::INVISIBLE) && inodes.has_handles_before_loss();
+        if *intake != IntakeMode::Closed && self.is_refusing() && !is_used {
             self.lift(&mut inodes);
             tracing::info!("the programs that lost changes or locks have exited");
         }
     }
 
     /// Whether the refusal covers a thread's request for `files`.
-    pub(crate) async fn refuses(self: &Arc<Self>, thread: u32, files: [Option<NodeId>; 2]) -> bool {
+    pub(crate) async fn refuses(self: &Arc<Self>, thread: u32, files: [Option<FuseNodeId>; 2]) -> bool {
         if !self.is_refusing() {
             return false;
         }

@@ -9,19 +9,19 @@ use fs_core::attr::{FileKind, SetAttr};
 use fs_core::types::fast::boxed;
 use futures_util::future::BoxFuture;
 
+use super::footprint::RequestFootprint;
 use super::inodes::{Adoption, Inodes, Opening, untagged};
-use super::usage::Usage;
-use super::{Intake, Tracker};
+use super::{IntakeMode, Tracker};
 use crate::caller::is_in_sync;
-use crate::kernel::native::intercept::{OnChange, Pending};
-use crate::kernel::native::{Header, Opcode, Request, Setattr};
-use crate::kernel::{Entry, Errno, Lock, LockKind, NodeId};
+use crate::kernel::native::intercept::{InterceptedRequest, OnChange};
+use crate::kernel::native::{FuseRequest, Opcode, RequestHeader, Setattr};
+use crate::kernel::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
-use crate::takeover::ledger::{Field, Slot, state};
+use crate::takeover::ledger::{HeaderField, RequestSlot, state};
 
 /// What the ledger records if the request succeeds.
 #[derive(Debug, Clone, Copy)]
-enum Effect {
+enum LedgerEffect {
     None,
     /// A LOOKUP of `.`, for a file handle. The kernel accepts only the node ID that it has sent.
     ByHandle,
@@ -31,7 +31,7 @@ enum Effect {
     },
     Locks {
         handle: u64,
-        lock: Lock,
+        lock: AdvisoryLock,
     },
     /// An unlock or a FLUSH.
     Unlocks {
@@ -47,23 +47,23 @@ enum Effect {
 /// The programs for which a request may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Clearance {
-    Anyone,
+    AllPrograms,
     /// During a refusal, only programs that have lost nothing.
-    Exempt,
+    UnrefusedPrograms,
     /// No program: this is the writeback of a file that a refused program may have mapped.
-    Nobody,
+    NoProgram,
 }
 
 /// A request of a connection that has a ledger.
 #[derive(Debug)]
-pub(super) struct Tracked {
+pub(super) struct TrackedRequest {
     tracker: Arc<Tracker>,
-    slot: Slot,
+    slot: RequestSlot,
     opcode: Opcode,
-    usage: Usage,
-    effect: Effect,
+    footprint: RequestFootprint,
+    effect: LedgerEffect,
     /// The inodes that must be adopted first, or the error with which the request fails.
-    admission: Result<Vec<(NodeId, Adoption)>, Errno>,
+    admission: Result<Vec<(FuseNodeId, Adoption)>, Errno>,
     /// The handle of a RELEASE.
     released: Option<u64>,
     /// The reply must not let the kernel cache attributes, or the directory's entries.
@@ -77,34 +77,33 @@ pub(super) struct Tracked {
     looked_up: Option<Vec<u8>>,
 }
 
-impl Tracked {
+impl TrackedRequest {
     /// Checks a request against the ledger, and translates its node IDs for the service.
     pub(super) fn begin(
         tracker: &Arc<Tracker>,
-        slot: Slot,
-        header: &mut Header,
-        request: Option<&mut Request>,
+        slot: RequestSlot,
+        header: &mut RequestHeader,
+        request: Option<&mut FuseRequest>,
     ) -> Self {
         let mut tracked = Self {
             tracker: Arc::clone(tracker),
             slot,
             opcode: header.opcode,
-            usage: Usage::default(),
-            effect: Effect::None,
+            footprint: RequestFootprint::default(),
+            effect: LedgerEffect::None,
             admission: Err(Errno::IO),
             released: None,
             is_uncached: false,
-            clearance: Clearance::Anyone,
+            clearance: Clearance::AllPrograms,
             is_refused: false,
             author: Author::default(),
             opening: OnceLock::new(),
             looked_up: None,
         };
         if let Some(request) = request {
-            tracked.usage = Usage::extract(header, request);
-            let can_map =
-                matches!(request, Request::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
-            let is_writer = can_map || tracked.usage.changes[0].is_some() && !slot.is_writeback();
+            tracked.footprint = RequestFootprint::extract(header, request);
+            let can_map = matches!(request, FuseRequest::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
+            let is_writer = can_map || tracked.footprint.changes[0].is_some() && !slot.is_writeback();
             if is_writer || header.opcode == Opcode::FSYNCDIR {
                 tracked.author = tracker.authors.of(&*tracker.host.processes, header.pid, tracker.now());
             }
@@ -118,8 +117,8 @@ impl Tracked {
         tracked
     }
 
-    fn id(&self) -> NodeId {
-        self.usage.nodes[0].unwrap_or(NodeId::ROOT)
+    fn id(&self) -> FuseNodeId {
+        self.footprint.nodes[0].unwrap_or(FuseNodeId::ROOT)
     }
 
     /// The error for a lock that [`Tracker::denies_lock`]. SQLite retries after EAGAIN.
@@ -127,26 +126,29 @@ impl Tracked {
         if self.opcode == Opcode::SETLKW { Errno::IO } else { Errno::AGAIN }
     }
 
-    fn check(&mut self, inodes: &mut Inodes, request: &Request) -> Result<Vec<(NodeId, Adoption)>, Errno> {
-        let (id, changes) = (self.id(), std::mem::take(&mut self.usage.changes));
+    fn check(&mut self, inodes: &mut Inodes, request: &FuseRequest) -> Result<Vec<(FuseNodeId, Adoption)>, Errno> {
+        let (id, changes) = (self.id(), std::mem::take(&mut self.footprint.changes));
         self.is_uncached = match request {
-            Request::Lookup { .. } => inodes.losses.has_listing(untagged(id)),
+            FuseRequest::Lookup { .. } => inodes.losses.has_entry_in(untagged(id)),
             _ => inodes.is_uncached(id),
         };
         match *request {
-            Request::Lookup { ref name } if name == b"." => self.effect = Effect::ByHandle,
-            Request::Lookup { ref name } if inodes.has_unreported_entries() => self.looked_up = Some(name.clone()),
-            Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
+            FuseRequest::Lookup { ref name } if name == b"." => self.effect = LedgerEffect::ByHandle,
+            FuseRequest::Lookup { ref name } if inodes.has_unreported_entries() => self.looked_up = Some(name.clone()),
+            FuseRequest::Open { flags, .. }
+            | FuseRequest::Create { flags, .. }
+            | FuseRequest::Tmpfile { flags, .. } => {
                 let mode = flags.cast_signed() & libc::O_ACCMODE;
-                self.effect = Effect::Opens { is_writable: mode != libc::O_RDONLY, can_map: mode == libc::O_RDWR };
+                self.effect =
+                    LedgerEffect::Opens { is_writable: mode != libc::O_RDONLY, can_map: mode == libc::O_RDWR };
             }
             // A revoked handle can still release the locks that it has kept.
-            Request::Setlk { handle, lock: lock @ Lock { kind: LockKind::Unlock, .. }, .. } => {
+            FuseRequest::Setlk { handle, lock: lock @ AdvisoryLock { kind: LockKind::Unlock, .. }, .. } => {
                 inodes.lock(handle, lock);
-                self.effect = Effect::Unlocks { handle };
+                self.effect = LedgerEffect::Unlocks { handle };
                 return inodes.check_inode(id).map(|_| Vec::new());
             }
-            Request::Setlk { handle, lock, .. } => {
+            FuseRequest::Setlk { handle, lock, .. } => {
                 if lock.kind == LockKind::Exclusive {
                     inodes.note_test(handle);
                 }
@@ -154,44 +156,46 @@ impl Tracked {
                     return Err(self.denial());
                 }
                 inodes.begin_lock(handle, lock);
-                self.effect = Effect::Locks { handle, lock };
+                self.effect = LedgerEffect::Locks { handle, lock };
             }
-            Request::Getlk { handle, .. } => inodes.note_test(handle),
+            FuseRequest::Getlk { handle, .. } => inodes.note_test(handle),
             // After a failed direct write the kernel truncates the file to its cached size, which may be stale.
-            Request::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
+            FuseRequest::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
                 return Err(Errno::IO);
             }
-            Request::Setattr(Setattr {
+            FuseRequest::Setattr(Setattr {
                 change: SetAttr { permissions: None, uid: None, gid: None, size_bytes: None, .. },
                 ..
-            }) => self.effect = Effect::Touches,
-            Request::Setattr(Setattr { change: SetAttr { size_bytes: Some(0), .. }, .. }) => {
-                self.effect = Effect::Empties
+            }) => self.effect = LedgerEffect::Touches,
+            FuseRequest::Setattr(Setattr { change: SetAttr { size_bytes: Some(0), .. }, .. }) => {
+                self.effect = LedgerEffect::Empties
             }
-            Request::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
-            Request::Release { handle, .. } => self.released = Some(handle),
-            Request::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid) => return Err(Errno::IO),
-            Request::Fsync { .. } | Request::Syncfs => self.effect = Effect::Syncs,
-            Request::Flush { handle, owner } => {
+            FuseRequest::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
+            FuseRequest::Release { handle, .. } => self.released = Some(handle),
+            FuseRequest::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid) => {
+                return Err(Errno::IO);
+            }
+            FuseRequest::Fsync { .. } | FuseRequest::Syncfs => self.effect = LedgerEffect::Syncs,
+            FuseRequest::Flush { handle, owner } => {
                 inodes.flush(handle, owner);
-                self.effect = Effect::Unlocks { handle };
+                self.effect = LedgerEffect::Unlocks { handle };
                 // An exiting process must not wait for an adoption.
                 return inodes.check_inode(id).map(|_| Vec::new());
             }
             _ => {}
         }
-        if self.usage.handles.iter().flatten().any(|handle| inodes.is_revoked(*handle)) {
+        if self.footprint.handles.iter().flatten().any(|handle| inodes.is_revoked(*handle)) {
             return Err(Errno::IO);
         }
         let mut adoptions = Vec::new();
-        for id in self.usage.nodes.into_iter().flatten() {
+        for id in self.footprint.nodes.into_iter().flatten() {
             adoptions.extend(inodes.check_inode(id)?.map(|adoption| (id, adoption)));
         }
-        self.usage.changes = changes;
+        self.footprint.changes = changes;
         if inodes.losses.is_refusing() {
             self.clearance = self.clearance(inodes, request);
             // The kernel drops the page, so the mapping would return to its previous content without an error.
-            if self.clearance == Clearance::Nobody {
+            if self.clearance == Clearance::NoProgram {
                 inodes.lose_stores(id);
                 for mapper in inodes.mappers(id) {
                     self.tracker.refused.add(&mapper.program);
@@ -207,44 +211,50 @@ impl Tracked {
     }
 
     /// The programs for which the request may run during a refusal.
-    fn clearance(&self, inodes: &Inodes, request: &Request) -> Clearance {
+    fn clearance(&self, inodes: &Inodes, request: &FuseRequest) -> Clearance {
         let (id, dir) = (self.id(), untagged(self.id()));
         // Since the loss, only a process that is not refused can have opened a lost file, or any file for writing.
-        let is_opened_by_exempt = self.usage.handles[0].is_some_and(|handle| !inodes.is_old(handle));
+        let is_opened_after_loss = self.footprint.handles[0].is_some_and(|handle| !inodes.predates_loss(handle));
         let is_covered = match request {
-            Request::Release { .. } | Request::Statfs | Request::Destroy => {
-                return Clearance::Anyone;
+            FuseRequest::Release { .. } | FuseRequest::Statfs | FuseRequest::Destroy => {
+                return Clearance::AllPrograms;
             }
             // The page may have been dirtied through any mapping of the file.
-            Request::Write(_) if self.slot.is_writeback() => {
-                return if inodes.has_barred_writer(id) { Clearance::Nobody } else { Clearance::Anyone };
+            FuseRequest::Write(_) if self.slot.is_writeback() => {
+                return if inodes.has_refused_writer(id) { Clearance::NoProgram } else { Clearance::AllPrograms };
             }
-            Request::Read { .. } if is_opened_by_exempt => return Clearance::Anyone,
+            FuseRequest::Read { .. } if is_opened_after_loss => return Clearance::AllPrograms,
             // Kernel threads write for a loop device that an unrefused process has attached.
-            Request::Write(_) | Request::Fallocate { .. } if is_opened_by_exempt && self.author.is_stand_in() => {
-                return Clearance::Anyone;
+            FuseRequest::Write(_) | FuseRequest::Fallocate { .. }
+                if is_opened_after_loss && self.author.is_placeholder() =>
+            {
+                return Clearance::AllPrograms;
             }
-            Request::Syncfs => true,
-            Request::Lookup { name } => inodes.losses.has_entry(dir, name),
-            Request::Opendir { .. } | Request::Readdir(_) | Request::Readdirplus(_) | Request::Fsync { .. } => {
-                inodes.losses.has_listing(dir)
+            FuseRequest::Syncfs => true,
+            FuseRequest::Lookup { name } => inodes.losses.has_entry(dir, name),
+            FuseRequest::Opendir { .. }
+            | FuseRequest::Readdir(_)
+            | FuseRequest::Readdirplus(_)
+            | FuseRequest::Fsync { .. } => inodes.losses.has_entry_in(dir),
+            _ => {
+                self.footprint.changes[0].is_some()
+                    || matches!(self.effect, LedgerEffect::Opens { is_writable: true, .. })
             }
-            _ => self.usage.changes[0].is_some() || matches!(self.effect, Effect::Opens { is_writable: true, .. }),
         };
-        if is_covered || self.usage.nodes.into_iter().flatten().any(|id| inodes.is_lost(id)) {
-            Clearance::Exempt
+        if is_covered || self.footprint.nodes.into_iter().flatten().any(|id| inodes.is_lost(id)) {
+            Clearance::UnrefusedPrograms
         } else {
-            Clearance::Anyone
+            Clearance::AllPrograms
         }
     }
 
-    async fn clear(&mut self) -> Result<(), Errno> {
+    async fn check_clearance(&mut self) -> Result<(), Errno> {
         let (tracker, thread) = (&self.tracker, self.slot.pid());
         let is_cleared = match self.clearance {
-            Clearance::Anyone => true,
-            Clearance::Exempt if tracker.host.processes.is_own(thread) => true,
-            Clearance::Exempt => !tracker.refuses(thread, self.usage.nodes).await,
-            Clearance::Nobody => false,
+            Clearance::AllPrograms => true,
+            Clearance::UnrefusedPrograms if tracker.host.processes.is_own(thread) => true,
+            Clearance::UnrefusedPrograms => !tracker.refuses(thread, self.footprint.nodes).await,
+            Clearance::NoProgram => false,
         };
         // A refused SYNCFS still runs, so that the changes of other programs are synced before it fails.
         if is_cleared || self.opcode == Opcode::SYNCFS {
@@ -252,7 +262,7 @@ impl Tracked {
             return Ok(());
         }
         if self.slot.is_direct_write() {
-            self.tracker.update(|inodes| self.usage.handles[0].map(|handle| inodes.set_refused(handle, true)));
+            self.tracker.update(|inodes| self.footprint.handles[0].map(|handle| inodes.set_refused(handle, true)));
         }
         Err(Errno::IO)
     }
@@ -265,13 +275,13 @@ impl Tracked {
         let admission = std::mem::replace(&mut self.admission, Ok(Vec::new()));
         let admitted = async {
             let adoptions = admission?;
-            self.clear().await?;
+            self.check_clearance().await?;
             for (id, adoption) in adoptions {
                 let adopted = self.tracker.adopt(id, adoption).await;
                 if self.opcode == Opcode::WRITE && adopted.is_err_and(|errno| errno != Errno::STALE) {
                     // The kernel may truncate the file after a failed direct write, and the service does not expect
                     // that.
-                    self.tracker.update(|inodes| self.usage.handles[0].map(|handle| inodes.revoke_handle(handle)));
+                    self.tracker.update(|inodes| self.footprint.handles[0].map(|handle| inodes.revoke_handle(handle)));
                 }
                 adopted?;
             }
@@ -292,28 +302,29 @@ impl Tracked {
         }
     }
 
-    fn path(&self, id: NodeId) -> Vec<u8> {
+    fn path(&self, id: FuseNodeId) -> Vec<u8> {
         self.tracker.service.path(untagged(id))
     }
 
     /// Records the changes of a request that has succeeded, unless they are on the disk already.
     fn acknowledge(&self, inodes: &mut Inodes) {
-        for (id, entry) in self.usage.changes.into_iter().zip(&self.usage.entries) {
+        for (id, entry) in self.footprint.changes.into_iter().zip(&self.footprint.entries) {
             // The source of a link keeps its content.
             let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
             entry.iter().for_each(|name| inodes.resolve_entry(id, name, None));
-            let (found, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
-            let is_listing =
-                (matches!(self.effect, Effect::Touches) || self.opcode == Opcode::IOCTL) && inodes.is_directory(id);
+            let (unsynced, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
+            let changes_directory_itself = (matches!(self.effect, LedgerEffect::Touches)
+                || self.opcode == Opcode::IOCTL)
+                && inodes.is_directory(id);
             // An overwrite in place loses at most its timestamps, as after fdatasync(2).
-            let transaction = if self.opcode == Opcode::WRITE { found.content } else { found.transaction };
+            let transaction = if self.opcode == Opcode::WRITE { unsynced.content } else { unsynced.transaction };
             // A completed write is still lost if the disk loses its cache, so it has an author too.
             let mappers = if self.slot.is_writeback() { inodes.mappers(id) } else { Vec::new() };
             for author in mappers.iter().chain([&self.author]) {
-                inodes.changes.add_author(id, author, found);
+                inodes.changes.add_author(id, author, unsynced);
             }
-            match entry.as_deref().or(is_listing.then_some(b"")) {
-                _ if transaction == 0 && !found.has_data => {}
+            match entry.as_deref().or(changes_directory_itself.then_some(b"")) {
+                _ if transaction == 0 && !unsynced.has_data => {}
                 Some(name) => inodes.changes.acknowledge_entry(id, name, transaction, path),
                 None => inodes.changes.acknowledge(id, transaction, path),
             }
@@ -321,7 +332,7 @@ impl Tracked {
     }
 }
 
-impl Pending for Tracked {
+impl InterceptedRequest for TrackedRequest {
     fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>> {
         boxed(|| self.await_admission())
     }
@@ -336,7 +347,7 @@ impl Pending for Tracked {
     fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
         let is_creation =
             matches!(self.opcode, Opcode::CREATE | Opcode::MKDIR | Opcode::MKNOD | Opcode::SYMLINK | Opcode::TMPFILE);
-        let wanted = matches!(self.effect, Effect::ByHandle).then_some(self.id());
+        let wanted = matches!(self.effect, LedgerEffect::ByHandle).then_some(self.id());
         let bind = |inodes: &mut Inodes| {
             let id = inodes.bind(entry.node, entry.attr.generation, wanted);
             if id != entry.node {
@@ -356,20 +367,20 @@ impl Pending for Tracked {
                 inodes.linked(id);
             }
             let attr_valid = if inodes.is_uncached(id) { Duration::ZERO } else { entry.attr_valid };
-            let valid = if inodes.losses.has_listing(untagged(self.id())) { Duration::ZERO } else { entry.valid };
+            let valid = if inodes.losses.has_entry_in(untagged(self.id())) { Duration::ZERO } else { entry.valid };
             Entry { node: id, attr_valid, valid, ..*entry }
         };
         (entry.node.0 != 0).then(|| self.tracker.update(bind)).flatten().unwrap_or(*entry)
     }
 
-    fn limit(&self, timeout: Duration) -> Duration {
+    fn limit_timeout(&self, timeout: Duration) -> Duration {
         if self.is_uncached { Duration::ZERO } else { timeout }
     }
 
-    fn open(&self, created: Option<NodeId>, handle: u64) -> u64 {
+    fn open(&self, created: Option<FuseNodeId>, handle: u64) -> u64 {
         let handle = if handle == 0 { self.tracker.directories.fetch_add(8, Ordering::Relaxed) } else { handle };
-        let is_writable = matches!(self.effect, Effect::Opens { is_writable: true, .. });
-        let mapper = matches!(self.effect, Effect::Opens { can_map: true, .. }).then_some(&self.author);
+        let is_writable = matches!(self.effect, LedgerEffect::Opens { is_writable: true, .. });
+        let mapper = matches!(self.effect, LedgerEffect::Opens { can_map: true, .. }).then_some(&self.author);
         let id = created.unwrap_or(self.id());
         self.tracker.update(|inodes| {
             if is_writable {
@@ -393,35 +404,35 @@ impl Pending for Tracked {
         // the page cache itself, because it has to know of the pages.
         let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages() || self.slot.has(state::UNAPPLIED);
         let is_left = || errno == Errno::IO.0 && may_leave() && tracker.service.is_superseded();
-        if *intake == Intake::Closed || is_left() {
+        if *intake == IntakeMode::Closed || is_left() {
             return;
         }
         match self.effect {
-            Effect::Unlocks { handle } if tracker.inodes.lock().is_revoked(handle) => errno = Errno::IO.0,
+            LedgerEffect::Unlocks { handle } if tracker.inodes.lock().is_revoked(handle) => errno = Errno::IO.0,
             // After ENOSYS the kernel sends no further FLUSH, and close(2) could not report lost writes.
-            Effect::Unlocks { .. } if self.opcode == Opcode::FLUSH => {
-                errno = if tracker.ledger.get(Field::OmitsOpens) == 0 { 0 } else { Errno::NOSYS.0 };
+            LedgerEffect::Unlocks { .. } if self.opcode == Opcode::FLUSH => {
+                errno = if tracker.ledger.get(HeaderField::OmitsOpens) == 0 { 0 } else { Errno::NOSYS.0 };
             }
-            Effect::Locks { handle, lock } if errno == 0 && !tracker.accept_lock(self.id(), handle, lock) => {
+            LedgerEffect::Locks { handle, lock } if errno == 0 && !tracker.accept_lock(self.id(), handle, lock) => {
                 errno = self.denial().0;
             }
-            Effect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
-            Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
+            LedgerEffect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
+            LedgerEffect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
                 errno = if tracker.take_sync_error() || self.is_refused { Errno::IO.0 } else { 0 };
                 // sync(2) discards the error, so keep it for the next syncfs(2).
                 if errno != 0 && is_in_sync(self.slot.pid()) {
-                    tracker.ledger.set(Field::OwesSyncError, 1);
+                    tracker.ledger.set(HeaderField::SyncErrorPending, 1);
                 }
             }
-            Effect::Syncs if errno == 0 => tracker.review_synced(self.id()),
+            LedgerEffect::Syncs if errno == 0 => tracker.review_synced(self.id()),
             _ => {}
         }
-        if self.usage.changes[0].is_some() {
+        if self.footprint.changes[0].is_some() {
             let mut inodes = tracker.inodes.lock();
             if errno == 0 {
                 self.acknowledge(&mut inodes);
             }
-            self.usage.changes.into_iter().flatten().for_each(|id| inodes.end_change(id));
+            self.footprint.changes.into_iter().flatten().for_each(|id| inodes.end_change(id));
         }
         send(errno);
         if let Some(opening) = self.opening.get() {

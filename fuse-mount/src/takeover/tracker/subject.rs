@@ -1,8 +1,8 @@
 //! Defines the ledger's record of a *subject*: a file or directory entry whose changes or locks could be lost, or have
 //! been.
 
-use crate::kernel::NodeId;
-use crate::takeover::ledger::{Ledger, Record, Table};
+use crate::kernel::FuseNodeId;
+use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
 /// The words of a record.
 const NODE: usize = 0;
@@ -23,20 +23,20 @@ pub(super) const ENFORCED: u64 = 16;
 pub(super) const UNREPORTED: u64 = 32;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Subject(Record);
+pub(super) struct LossSubject(LedgerRecord);
 
 /// FNV-1a, which is the same in every release. A collision only widens a refusal.
 pub(super) fn hash(name: &[u8]) -> u64 {
     name.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-impl Subject {
+impl LossSubject {
     pub(super) fn all(ledger: &Ledger) -> impl Iterator<Item = Self> {
-        ledger.records(Table::Subjects).into_iter().map(Self)
+        ledger.records(LedgerTable::Subjects).into_iter().map(Self)
     }
 
-    pub(super) fn new(ledger: &Ledger, node: NodeId, flags: u64, detail: u64, path: &[u8]) -> Self {
-        let record = ledger.allocate(Table::Subjects);
+    pub(super) fn new(ledger: &Ledger, node: FuseNodeId, flags: u64, detail: u64, path: &[u8]) -> Self {
+        let record = ledger.allocate(LedgerTable::Subjects);
         record.set_bytes(PATH, path);
         [(FLAGS, flags), (DETAIL, detail), (NODE, node.0)]
             .into_iter()
@@ -45,11 +45,11 @@ impl Subject {
     }
 
     pub(super) fn free(self, ledger: &Ledger) {
-        ledger.free(Table::Subjects, self.0);
+        ledger.free(LedgerTable::Subjects, self.0);
     }
 
-    pub(super) fn node(self) -> NodeId {
-        NodeId(self.0.get(NODE))
+    pub(super) fn node(self) -> FuseNodeId {
+        FuseNodeId(self.0.get(NODE))
     }
 
     pub(super) fn detail(self) -> u64 {

@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use block::device::DeviceError;
-use cluster::area::lineage::{History, Mark};
+use cluster::area::lineage::{DiskLineage, Mark};
 use cluster::area::{Area, Seal};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::UdpSocket;
 
-use crate::engine::hint::HINT_BYTES;
+use crate::engine::datagram::DATAGRAM_BYTES;
 use crate::linux::{ports, random};
 use crate::runtime::member::marks::Challenge;
 
@@ -21,17 +21,17 @@ const TIMEOUT: Duration = Duration::from_millis(150);
 const ADDRESSES_MAX: usize = 256;
 
 /// The writable mounts that have replied.
-pub(super) enum Found {
+pub(super) enum RunningMounts {
     None,
     OnThisDisk,
     OnAnotherDisk(IpAddr),
 }
 
-pub(super) async fn ask(area: &Area) -> Result<Found, DeviceError> {
+pub(super) async fn find_running_mounts(area: &Area) -> Result<RunningMounts, DeviceError> {
     let survey = area.survey().await?;
-    let beats = survey.slots.iter().filter_map(|slot| Some(&slot.beat.record.as_ref().ok()?.person));
-    let claims = survey.claims.iter().filter_map(|claim| Some(&claim.record.as_ref().ok()?.person));
-    let recorded = Vec::from_iter(beats.chain(claims).flat_map(|person| &person.addresses));
+    let occupants = survey.slots.iter().filter_map(|slot| Some(&slot.beat.record.as_ref().ok()?.person));
+    let joining = survey.claims.iter().filter_map(|request| Some(&request.record.as_ref().ok()?.person));
+    let recorded = Vec::from_iter(occupants.chain(joining).flat_map(|descriptor| &descriptor.addresses));
     let hosts: BTreeSet<IpAddr> = recorded.iter().map(|address| address.ip().to_canonical()).collect();
     let ask_host = async |host: IpAddr| {
         let used = recorded.iter().filter(|address| address.ip().to_canonical() == host).map(|address| address.port());
@@ -40,13 +40,13 @@ pub(super) async fn ask(area: &Area) -> Result<Found, DeviceError> {
         Some((host, mark_of(host, ports, &area.header().seal).await?))
     };
     let mut replies: FuturesUnordered<_> = hosts.into_iter().take(ADDRESSES_MAX).map(ask_host).collect();
-    let mut found = Found::None;
+    let mut found = RunningMounts::None;
     while let Some(reply) = replies.next().await {
         let Some((host, mark)) = reply else { continue };
-        if History::read(area).await?.holds(mark) {
-            return Ok(Found::OnThisDisk);
+        if DiskLineage::read(area).await?.holds(mark) {
+            return Ok(RunningMounts::OnThisDisk);
         }
-        found = Found::OnAnotherDisk(host);
+        found = RunningMounts::OnAnotherDisk(host);
     }
     Ok(found)
 }
@@ -58,7 +58,7 @@ async fn mark_of(host: IpAddr, mut ports: BTreeSet<u16>, seal: &Seal) -> Option<
     ports.retain(|port| !is_closed_here(SocketAddr::new(host, *port), &request));
     // Not connected: a host with several addresses may reply from another one.
     let any = if host.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let (socket, mut reply) = (UdpSocket::bind((any, 0)).await.ok()?, [0; HINT_BYTES + 1]);
+    let (socket, mut reply) = (UdpSocket::bind((any, 0)).await.ok()?, [0; DATAGRAM_BYTES + 1]);
     for _ in 0..ATTEMPTS {
         let attempt = async {
             let mut is_sent = false;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError};
 use cluster::area::Area;
-use cluster::area::lineage::History;
+use cluster::area::lineage::DiskLineage;
 
 use super::{find_area, progress};
 use crate::error::{MountError, ROLLED_BACK};
@@ -47,12 +47,12 @@ pub async fn holds(path: &Path, durable: Durable) -> bool {
 /// write.
 pub async fn latest(path: PathBuf) -> PathBuf {
     let Some((_, area)) = open(&path).await else { return path };
-    let (twins, mut latest) = (with_uuid(area.header().seal.cluster, &path), (path, area));
-    for twin in twins {
-        if compare(&latest.1, &twin).await == Some(Relation::Newer)
-            && let Some((_, area)) = open(&twin).await
+    let (copies, mut latest) = (with_uuid(area.header().seal.cluster, &path), (path, area));
+    for copy in copies {
+        if compare(&latest.1, &copy).await == Some(Relation::Newer)
+            && let Some((_, area)) = open(&copy).await
         {
-            latest = (twin, area);
+            latest = (copy, area);
         }
     }
     latest.0
@@ -62,7 +62,8 @@ pub async fn latest(path: PathBuf) -> PathBuf {
 /// reinitialized one of the areas, which erases its history.
 pub async fn compare(area: &Area, other: &Path) -> Option<Relation> {
     let (_, other) = open(other).await.filter(|(_, other)| other.header().seal.key == area.header().seal.key)?;
-    let (before, theirs, after) = (History::read(area).await, History::read(&other).await, History::read(area).await);
+    let (before, theirs, after) =
+        (DiskLineage::read(area).await, DiskLineage::read(&other).await, DiskLineage::read(area).await);
     let theirs = theirs.ok()?;
     Some(match (after.ok()?.includes(&theirs), theirs.includes(&before.ok()?)) {
         (true, true) => Relation::Equal,
@@ -74,7 +75,11 @@ pub async fn compare(area: &Area, other: &Path) -> Option<Relation> {
 
 /// A host that has mounted the volume on a disk with later changes than that of `area`.
 pub async fn host_of_original(area: &Area) -> Option<IpAddr> {
-    if let Ok(members::Found::OnAnotherDisk(host)) = members::ask(area).await { Some(host) } else { None }
+    if let Ok(members::RunningMounts::OnAnotherDisk(host)) = members::find_running_mounts(area).await {
+        Some(host)
+    } else {
+        None
+    }
 }
 
 /// Only warns: reading a snapshot is legitimate, but a mount by label may have chosen it by accident.
@@ -87,14 +92,14 @@ async fn warn_if_outdated(area: &Area, path: &Path) {
 
 /// Checks that a mount does not use an outdated copy of its volume.
 #[non_exhaustive]
-pub struct Check<'a> {
+pub struct CopyCheck<'a> {
     path: &'a Path,
     area: Area,
     /// The other devices with this UUID.
-    twins: Vec<PathBuf>,
+    copies: Vec<PathBuf>,
 }
 
-impl<'a> Check<'a> {
+impl<'a> CopyCheck<'a> {
     /// Checks `device`, which was opened from `path`, before the first write. `durable` is that of the mount's previous
     /// daemon. [`CopyCheck::after_joining`] must follow.
     ///
@@ -114,7 +119,7 @@ impl<'a> Check<'a> {
         }
         let area = match find_area(device).await {
             Ok(area) => area,
-            Err(error) => return super::joining::unknown(error).map_or(Ok(None), Err),
+            Err(error) => return super::joining::as_unknown_area(error).map_or(Ok(None), Err),
         };
         let unreadable = |error: DeviceError| MountError::UnknownArea(error.into());
         if let Some(durable) = durable
@@ -125,22 +130,22 @@ impl<'a> Check<'a> {
         if !is_writable {
             return Ok(None);
         }
-        let mut check = Self { path, area, twins: Vec::new() };
-        match members::ask(&check.area).await.map_err(unreadable)? {
-            members::Found::OnThisDisk => return Ok(None),
-            members::Found::OnAnotherDisk(host) => {
+        let mut check = Self { path, area, copies: Vec::new() };
+        match members::find_running_mounts(&check.area).await.map_err(unreadable)? {
+            members::RunningMounts::OnThisDisk => return Ok(None),
+            members::RunningMounts::OnAnotherDisk(host) => {
                 return Err(
                     check.outdated(format_args!("the host {host} has mounted the volume on a disk with later changes"))
                 );
             }
-            members::Found::None => {}
+            members::RunningMounts::None => {}
         }
         // The path of an image file is unambiguous, and a replacement daemon has already chosen the [`latest`] device.
         if durable.is_none() && !path.is_file() {
             let (uuid, own) = (check.area.header().seal.cluster, path.to_owned());
-            check.twins = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await.unwrap_or_default();
+            check.copies = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await.unwrap_or_default();
         }
-        check.older_twins().await?;
+        check.older_copies().await?;
         Ok(Some(check))
     }
 
@@ -149,28 +154,28 @@ impl<'a> Check<'a> {
     /// # Errors
     /// A copy has changes that this device lacks.
     pub async fn after_joining(&self) -> Result<(), MountError> {
-        for twin in self.older_twins().await? {
-            let (twin, path) = (twin.display(), self.path.display());
-            progress::warn(&format!("mounting {path}, but {twin} has the same UUID; {SEPARATE}"));
+        for copy in self.older_copies().await? {
+            let (copy, path) = (copy.display(), self.path.display());
+            progress::warn(&format!("mounting {path}, but {copy} has the same UUID; {SEPARATE}"));
         }
         Ok(())
     }
 
-    async fn older_twins(&self) -> Result<Vec<&Path>, MountError> {
+    async fn older_copies(&self) -> Result<Vec<&Path>, MountError> {
         let mut older = Vec::new();
-        for twin in &self.twins {
-            match compare(&self.area, twin).await {
+        for copy in &self.copies {
+            match compare(&self.area, copy).await {
                 None | Some(Relation::Equal) => {}
-                Some(Relation::Older) => older.push(twin.as_path()),
+                Some(Relation::Older) => older.push(copy.as_path()),
                 Some(Relation::Newer) => {
-                    return Err(self.outdated(format_args!("{} has the same UUID and later changes", twin.display())));
+                    return Err(self.outdated(format_args!("{} has the same UUID and later changes", copy.display())));
                 }
                 Some(Relation::Diverged) => {
                     return Err(MountError::failed(format!(
                         "{} and {} have the same UUID, and each has changes that the other lacks. Decide which is the \
                          original; then {SEPARATE}",
                         self.path.display(),
-                        twin.display()
+                        copy.display()
                     )));
                 }
             }

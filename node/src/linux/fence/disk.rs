@@ -15,15 +15,15 @@ const RESERVED_PARTITION: &str = "PARTNAME=Microsoft reserved partition";
 
 /// The command set for the disk's reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum DiskProtocol {
     Scsi,
     Nvme,
 }
 
 /// The SCSI or NVMe disk below a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Disk {
-    pub(super) kind: Kind,
+pub(super) struct BackingDisk {
+    pub(super) kind: DiskProtocol,
     /// The sysfs directory of each path. It has the name of the device.
     pub(super) paths: Vec<PathBuf>,
     /// The sysfs directory of the multipath device, which outlasts its paths.
@@ -32,7 +32,7 @@ pub(super) struct Disk {
     pub(super) other_use: Option<String>,
 }
 
-impl Disk {
+impl BackingDisk {
     /// The disk below a block device, or the reason why there is none that could be reserved.
     pub(super) fn below(device: &Path) -> Result<Self, String> {
         Self::in_sysfs(&sysfs_directory(device)?)
@@ -58,17 +58,17 @@ impl Disk {
     }
 
     fn in_sysfs(device: &Path) -> Result<Self, String> {
-        let mut stack = Stack::default();
+        let mut stack = StackWalk::default();
         stack.descend(device, DEPTH_MAX);
-        let Stack { paths, multipath, other_use } = stack;
+        let StackWalk { paths, multipath, other_use } = stack;
         if paths.iter().any(|path| is_drbd(path)) {
             return Err(
                 "the volume is on DRBD, and a reservation on the local disk cannot fence another node".to_owned()
             );
         }
         let kind_of = |path: &PathBuf| match path.file_name()?.to_str()? {
-            name if name.starts_with("sd") => Some(Kind::Scsi),
-            name if name.starts_with("nvme") => Some(Kind::Nvme),
+            name if name.starts_with("sd") => Some(DiskProtocol::Scsi),
+            name if name.starts_with("nvme") => Some(DiskProtocol::Nvme),
             _ => None,
         };
         let paths: Vec<PathBuf> = paths.into_iter().collect();
@@ -123,13 +123,13 @@ pub(super) fn redetect_write_cache(path: &Path) {
 
 /// The findings of a walk from a device down to its disks.
 #[derive(Default)]
-struct Stack {
+struct StackWalk {
     paths: BTreeSet<PathBuf>,
     multipath: Option<PathBuf>,
     other_use: Option<String>,
 }
 
-impl Stack {
+impl StackWalk {
     fn descend(&mut self, device: &Path, depth: usize) {
         if let Some(disk) = device.parent().filter(|_| is_partition(device)) {
             self.note_siblings(device, partitions(disk).into_iter());
@@ -260,8 +260,8 @@ mod tests {
             }
         }
 
-        fn find(&self, name: &str) -> Result<Disk, String> {
-            Disk::in_sysfs(&self.path(name))
+        fn find(&self, name: &str) -> Result<BackingDisk, String> {
+            BackingDisk::in_sysfs(&self.path(name))
         }
 
         fn other_use(&self, name: &str) -> Option<String> {
@@ -299,12 +299,12 @@ mod tests {
         sysfs.stack("dm-3", "LVM-2", GIB, &["dm-0", "sdc"]);
         sysfs.stack("dm-4", "LVM-3", GIB, &["sda", "vda"]);
         for (device, kind, paths) in [
-            ("sda", Kind::Scsi, &["sda"][..]),
-            ("nvme0n1", Kind::Nvme, &["nvme0n1"]),
-            ("sdc/sdc1", Kind::Scsi, &["sdc"]),
-            ("dm-0", Kind::Scsi, &["sda", "sdb"]),
-            ("dm-1", Kind::Scsi, &["sda", "sdb"]),
-            ("dm-2", Kind::Scsi, &["sdc"]),
+            ("sda", DiskProtocol::Scsi, &["sda"][..]),
+            ("nvme0n1", DiskProtocol::Nvme, &["nvme0n1"]),
+            ("sdc/sdc1", DiskProtocol::Scsi, &["sdc"]),
+            ("dm-0", DiskProtocol::Scsi, &["sda", "sdb"]),
+            ("dm-1", DiskProtocol::Scsi, &["sda", "sdb"]),
+            ("dm-2", DiskProtocol::Scsi, &["sdc"]),
         ] {
             let disk = sysfs.find(device).unwrap();
             assert_eq!((disk.kind, disk.paths), (kind, paths.iter().map(|name| sysfs.path(name)).collect()));
@@ -312,7 +312,7 @@ mod tests {
         for none in ["dm-3", "dm-4", "vda"] {
             assert!(sysfs.find(none).is_err(), "{none}");
         }
-        assert!(Disk::below(Path::new("/proc/self/exe")).is_err());
+        assert!(BackingDisk::below(Path::new("/proc/self/exe")).is_err());
     }
 
     #[test]

@@ -8,24 +8,24 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use block::device::DeviceError;
-use cluster::area::beat::Beat;
+use cluster::area::heartbeat::Heartbeat;
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::area::policy::TestRequest;
 use cluster::area::ring::Event;
-use cluster::engine::standing::{Part, Standing};
-use cluster::epoch::{Epoch, Proof};
+use cluster::engine::standing::{MembershipRole, PeerStatus};
+use cluster::epoch::{Epoch, FencingConfirmation};
 use cluster::id::{NodeId, Nonce, SlotNo};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::watch;
 
-use super::FencedMember;
+use super::FencingMember;
 use crate::linux::clock::now;
 use crate::linux::reachability;
 use crate::runtime::member::address;
+use crate::status::ErrorReply;
 use crate::status::FenceTest;
-use crate::status::Refusal;
 
 /// Longest simulated hang without a watchdog: eviction, and two actions of a slow agent.
 const HANG_MAX: Duration = Duration::from_secs(900);
@@ -46,15 +46,15 @@ pub(in crate::linux) struct Drill {
     /// The last request that this node obeyed.
     obeyed: Mutex<Option<TestRequest>>,
     /// The test that this node runs.
-    running: Mutex<Option<Observed>>,
+    running: Mutex<Option<TestProgress>>,
 }
 
 /// What the tester has seen of its victim.
 #[derive(Debug, Clone)]
-struct Observed {
+struct TestProgress {
     victim: NodeId,
     evicted_at: Option<Instant>,
-    fenced: Option<(Proof, Instant)>,
+    fenced: Option<(FencingConfirmation, Instant)>,
     failures: Vec<String>,
 }
 
@@ -77,14 +77,14 @@ impl Drill {
         let Some(observed) = running.as_mut().filter(|observed| !epoch.has(observed.victim)) else { return };
         observed.evicted_at.get_or_insert_with(Instant::now);
         let victim = epoch.victims.iter().find(|victim| victim.node == observed.victim);
-        if let Some((proof, _)) = victim.and_then(|victim| victim.fenced) {
-            observed.fenced.get_or_insert((proof, Instant::now()));
+        if let Some((confirmation, _)) = victim.and_then(|victim| victim.fenced) {
+            observed.fenced.get_or_insert((confirmation, Instant::now()));
         }
     }
 
     /// Records the first failures of fencing methods during a test.
     pub(super) fn note_failure(&self, error: &str) {
-        if let Some(Observed { failures, .. }) = self.running.lock().as_mut()
+        if let Some(TestProgress { failures, .. }) = self.running.lock().as_mut()
             && failures.len() < 4
             && !failures.iter().any(|known| known == error)
         {
@@ -93,48 +93,51 @@ impl Drill {
     }
 }
 
-fn refusal(errno: Errno, message: String) -> Refusal {
-    Refusal { errno: errno.raw_os_error(), message }
+fn refusal(errno: Errno, message: String) -> ErrorReply {
+    ErrorReply { errno: errno.raw_os_error(), message }
 }
 
-fn disk_failed(error: &DeviceError) -> Refusal {
+fn disk_failed(error: &DeviceError) -> ErrorReply {
     refusal(Errno::IO, format!("cannot access the cluster area: {error}"))
 }
 
 /// The name of a fencing method, or `None` for a confirmation that no method gave.
-const fn method_of(proof: Proof) -> Option<&'static str> {
-    match proof {
-        Proof::Reservation => Some(super::RESERVATION),
-        Proof::Agent => Some(super::AGENT),
-        Proof::Exited => Some("same host"),
-        Proof::Watchdog => Some(super::WATCHDOG),
-        Proof::Silence => Some("silence"),
-        Proof::NewBoot => Some("reboot"),
-        Proof::Confirmed | Proof::Drained | Proof::DrainedInDoubt | Proof::NeverStarted => None,
+const fn method_of(confirmation: FencingConfirmation) -> Option<&'static str> {
+    match confirmation {
+        FencingConfirmation::Reservation => Some(super::RESERVATION),
+        FencingConfirmation::Agent => Some(super::AGENT),
+        FencingConfirmation::Exited => Some("same host"),
+        FencingConfirmation::Watchdog => Some(super::WATCHDOG),
+        FencingConfirmation::Silence => Some("silence"),
+        FencingConfirmation::NewBoot => Some("reboot"),
+        FencingConfirmation::Confirmed
+        | FencingConfirmation::Drained
+        | FencingConfirmation::DrainedInDoubt
+        | FencingConfirmation::NeverStarted => None,
     }
 }
 
-impl FencedMember {
+impl FencingMember {
     /// Simulates a hang for as long as a request for this incarnation is on the disk.
     pub(super) async fn obey_test_request(&self) {
-        let (ladder, nonce) = (&self.ladder, self.look(|node| node.membership().nonce()));
-        let Some(request) = ladder.setup.lock().stored.test.filter(|request| request.victim == nonce) else { return };
-        if ladder.drill.obeyed.lock().replace(request) == Some(request) {
+        let (fencer, nonce) = (&self.fencer, self.inspect(|node| node.membership().nonce()));
+        let Some(request) = fencer.setup.lock().stored.test.filter(|request| request.victim == nonce) else { return };
+        if fencer.drill.obeyed.lock().replace(request) == Some(request) {
             return;
         }
         tracing::warn!("lunfs fence test was run against this node; simulating a hang until it is fenced");
-        ladder.drill.is_hanging.send_replace(true);
+        fencer.drill.is_hanging.send_replace(true);
         let withdrawn = self.until_test_ends(request);
         tokio::time::timeout(LIMIT_MAX.min(Duration::from_secs(request.limit_s.into())), withdrawn).await.ok();
-        ladder.drill.is_hanging.send_replace(false);
+        fencer.drill.is_hanging.send_replace(false);
         tracing::warn!("fencing test is over; resuming");
     }
 
     /// Waits until the request is withdrawn, or its node has written no heartbeat for `dead_after`.
     async fn until_test_ends(&self, request: TestRequest) {
-        let dead_after = Duration::from_millis(self.look(|node| node.membership().dead_after()).as_ms().into());
+        let dead_after = Duration::from_millis(self.inspect(|node| node.membership().dead_after()).as_ms().into());
         let (mut sequence, mut seen_at) = (None, Instant::now());
-        while let Some(stored) = self.ladder.area.policy().await.ok().filter(|stored| stored.test == Some(request)) {
+        while let Some(stored) = self.fencer.area.policy().await.ok().filter(|stored| stored.test == Some(request)) {
             if let Some((slot, nonce)) = stored.tester {
                 let (read_at, latest) = (Instant::now(), self.heartbeat_sequence(slot, nonce).await);
                 if latest > sequence {
@@ -148,40 +151,42 @@ impl FencedMember {
     }
 
     async fn heartbeat_sequence(&self, slot: SlotNo, nonce: Nonce) -> Option<u64> {
-        let (area, place) = (&self.ladder.area, self.ladder.area.header().layout.slot(slot));
-        let beat = Beat::decode(&area.header().seal, place, &area.read_range(place, SECTOR_BYTES).await.ok()?).ok()?;
-        (beat.nonce == nonce).then_some(beat.sequence)
+        let (area, offset) = (&self.fencer.area, self.fencer.area.header().layout.slot(slot));
+        let heartbeat =
+            Heartbeat::decode(&area.header().seal, offset, &area.read_range(offset, SECTOR_BYTES).await.ok()?).ok()?;
+        (heartbeat.nonce == nonce).then_some(heartbeat.sequence)
     }
 
     /// Has the member with this name or ID simulate a hang, and waits until it is fenced and recovered.
-    pub(crate) async fn test_fencing(&self, name: &str) -> Result<FenceTest, Refusal> {
+    pub(crate) async fn test_fencing(&self, name: &str) -> Result<FenceTest, ErrorReply> {
         self.refresh_fencing(false).await.map_err(|error| disk_failed(&error))?;
         let victim = self.choose_victim(name)?;
-        let running = &self.ladder.drill.running;
+        let running = &self.fencer.drill.running;
         {
             let mut running = running.lock();
             if running.is_some() {
                 return Err(refusal(Errno::BUSY, "another fencing test is running; wait for its end".to_owned()));
             }
-            *running = Some(Observed { victim: victim.node, evicted_at: None, fenced: None, failures: Vec::new() });
+            *running = Some(TestProgress { victim: victim.node, evicted_at: None, fenced: None, failures: Vec::new() });
         }
         let result = self.run_test(&victim).await;
         *running.lock() = None;
         result
     }
 
-    fn choose_victim(&self, name: &str) -> Result<Standing, Refusal> {
-        let (standings, nonce) = self.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+    fn choose_victim(&self, name: &str) -> Result<PeerStatus, ErrorReply> {
+        let (statuses, nonce) =
+            self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
         let invalid = |problem: &str| refusal(Errno::INVAL, format!("{}: {problem}", name.escape_debug()));
-        let called: Vec<&Standing> =
-            standings.iter().filter(|it| it.person.name == name || it.node.to_string() == name).collect();
-        let victim = match called.as_slice() {
+        let matching: Vec<&PeerStatus> =
+            statuses.iter().filter(|it| it.person.name == name || it.node.to_string() == name).collect();
+        let victim = match matching.as_slice() {
             [victim] => *victim,
             [] => return Err(invalid("no such node; see lunfs status")),
             _ => return Err(invalid("several nodes have this name; give the ID that lunfs status shows")),
         };
-        let is_healthy = |it: &Standing| it.part == Part::Member && !it.is_frozen && it.is_heard;
-        let own = standings.iter().find(|it| it.node.nonce == nonce).filter(|_| standings.iter().all(is_healthy));
+        let is_healthy = |it: &PeerStatus| it.part == MembershipRole::Member && !it.is_frozen && it.is_heard;
+        let own = statuses.iter().find(|it| it.node.nonce == nonce).filter(|_| statuses.iter().all(is_healthy));
         let own =
             own.ok_or_else(|| invalid("not tested, because a node has failed or is unreachable; see lunfs status"))?;
         if victim.node == own.node {
@@ -193,14 +198,14 @@ impl FencedMember {
         Ok(victim.clone())
     }
 
-    async fn run_test(&self, victim: &Standing) -> Result<FenceTest, Refusal> {
-        let (area, name) = (&self.ladder.area, &victim.person.name);
+    async fn run_test(&self, victim: &PeerStatus) -> Result<FenceTest, ErrorReply> {
+        let (area, name) = (&self.fencer.area, &victim.person.name);
         let limit = HANG_MAX + Duration::from_micros(victim.person.watchdog.0);
         let limit_s = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
         let request = TestRequest { victim: victim.node.nonce, id: crate::linux::random(), limit_s };
-        let first_epoch = self.look(|node| node.membership().epoch().number);
+        let first_epoch = self.inspect(|node| node.membership().epoch().number);
         tracing::warn!(node = %name, "fencing test started");
-        let requested = area.set_test_request_by(self.look(|node| node.membership().member()), Some(request)).await;
+        let requested = area.set_test_request_by(self.inspect(|node| node.membership().member()), Some(request)).await;
         let waited = match requested {
             Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node)).await,
             Err(ref error) => Ok(Err(format!("cannot write the request: {error}"))),
@@ -210,18 +215,21 @@ impl FencedMember {
         let outcome = async {
             let stopped_at =
                 waited.map_err(|_| failed("timed out; the node resumes"))?.map_err(|reason| failed(&reason))?;
-            let observed = self.ladder.drill.running.lock().clone().ok_or_else(|| failed("it was cancelled"))?;
+            let observed = self.fencer.drill.running.lock().clone().ok_or_else(|| failed("it was cancelled"))?;
             let fenced = match observed.fenced {
-                None => self.logged_proof(victim, first_epoch).await.map(|proof| (proof, recovered_at)),
+                None => {
+                    self.logged_confirmation(victim, first_epoch).await.map(|confirmation| (confirmation, recovered_at))
+                }
                 fenced => fenced,
             };
-            let (proof, fenced_at) = fenced.ok_or_else(|| failed("it left the cluster; see lunfs events"))?;
-            let method = method_of(proof).ok_or_else(|| failed(&format!("no method fenced it; {proof}")))?;
-            if matches!(proof, Proof::Agent | Proof::Watchdog)
+            let (confirmation, fenced_at) = fenced.ok_or_else(|| failed("it left the cluster; see lunfs events"))?;
+            let method =
+                method_of(confirmation).ok_or_else(|| failed(&format!("no method fenced it; {confirmation}")))?;
+            if matches!(confirmation, FencingConfirmation::Agent | FencingConfirmation::Watchdog)
                 && self.is_running(victim).await.map_err(|error| disk_failed(&error))?
             {
                 return Err(failed(&format!(
-                    "it counted as fenced ({proof}) but is still running. A real failure could corrupt the volume; \
+                    "it counted as fenced ({confirmation}) but is still running. A real failure could corrupt the volume; \
                      correct the configuration of the {method}"
                 )));
             }
@@ -251,18 +259,18 @@ impl FencedMember {
         let (started, mut stopped_at) = (Instant::now(), None);
         let response_limit = (self.policy_interval() + self.lease()) * 3;
         loop {
-            let standings = self.look(|node| node.membership().standings(now()));
-            let Some(standing) = standings.into_iter().find(|standing| standing.node == victim) else {
+            let statuses = self.inspect(|node| node.membership().peer_statuses(now()));
+            let Some(status) = statuses.into_iter().find(|status| status.node == victim) else {
                 return Ok(stopped_at.unwrap_or(started));
             };
-            let silent = Duration::from_micros(standing.silent.0);
-            if silent >= self.lease() / 2 {
-                stopped_at = stopped_at.or_else(|| Instant::now().checked_sub(silent));
-            } else if standing.part == Part::Member {
+            let heartbeat_age = Duration::from_micros(status.silent.0);
+            if heartbeat_age >= self.lease() / 2 {
+                stopped_at = stopped_at.or_else(|| Instant::now().checked_sub(heartbeat_age));
+            } else if status.part == MembershipRole::Member {
                 stopped_at = None;
             }
-            if standing.part == (Part::Evicted { is_blocked: true }) {
-                let failures = self.ladder.drill.running.lock().as_ref().map(|observed| observed.failures.join("; "));
+            if status.part == (MembershipRole::Evicted { is_blocked: true }) {
+                let failures = self.fencer.drill.running.lock().as_ref().map(|observed| observed.failures.join("; "));
                 return Err(format!("no method could fence it, so it resumes. {}", failures.unwrap_or_default()));
             }
             if stopped_at.is_none() && started.elapsed() > response_limit {
@@ -276,17 +284,18 @@ impl FencedMember {
     ///
     /// A victim replies to probes for as long as it hangs. Once it resumes, it may write no further heartbeat, so
     /// the disk is only a second source: it covers a firewall that drops the probes, and a daemon that was restarted.
-    async fn is_running(&self, victim: &Standing) -> Result<bool, DeviceError> {
-        let (key, before) = (&self.keys().current(&self.ladder.area.header().seal), self.beats_of_boot(victim).await?);
+    async fn is_running(&self, victim: &PeerStatus) -> Result<bool, DeviceError> {
+        let (key, before) =
+            (&self.keys().current(&self.fencer.area.header().seal), self.heartbeats_of_boot(victim).await?);
         let ping = |at| reachability::ping(key, victim.node.nonce, address(at));
         if join_all(victim.person.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
             return Ok(true);
         }
-        self.ladder.area.set_test_request(None).await?;
+        self.fencer.area.set_test_request(None).await?;
         let started = Instant::now();
         while started.elapsed() < self.lease() + SETTLE {
             tokio::time::sleep(self.lease() / 5).await;
-            if !self.beats_of_boot(victim).await?.is_subset(&before) {
+            if !self.heartbeats_of_boot(victim).await?.is_subset(&before) {
                 return Ok(true);
             }
         }
@@ -294,23 +303,25 @@ impl FencedMember {
     }
 
     /// The nonce and sequence number of each heartbeat from the victim's machine, unless that has rebooted.
-    async fn beats_of_boot(&self, victim: &Standing) -> Result<BTreeSet<(Nonce, u64)>, DeviceError> {
-        let beats = self.ladder.area.beats().await?.into_iter();
-        let own =
-            beats.filter(|beat| beat.nonce == victim.node.nonce || beat.person.host.same_boot(&victim.person.host));
-        Ok(own.map(|beat| (beat.nonce, beat.sequence)).collect())
+    async fn heartbeats_of_boot(&self, victim: &PeerStatus) -> Result<BTreeSet<(Nonce, u64)>, DeviceError> {
+        let heartbeats = self.fencer.area.active_heartbeats().await?.into_iter();
+        let own = heartbeats.filter(|heartbeat| {
+            heartbeat.nonce == victim.node.nonce || heartbeat.person.host.same_boot(&victim.person.host)
+        });
+        Ok(own.map(|heartbeat| (heartbeat.nonce, heartbeat.sequence)).collect())
     }
 
     /// The confirmation from the event log, for a tester that skipped the epoch that recorded it. Without an entry,
     /// the test fails.
-    async fn logged_proof(&self, victim: &Standing, first_epoch: u64) -> Option<Proof> {
+    async fn logged_confirmation(&self, victim: &PeerStatus, first_epoch: u64) -> Option<FencingConfirmation> {
         tokio::time::sleep(self.lease() + SETTLE).await;
-        let events = self.ladder.area.events().await.ok()?;
+        let events = self.fencer.area.events().await.ok()?;
         let name = &victim.person.name;
-        let is_logged = |proof: &Proof| {
-            let texts = [name.clone(), format!("{name} ({})", victim.node)].map(|node| Event::fenced(&node, *proof));
+        let is_logged = |confirmation: &FencingConfirmation| {
+            let texts =
+                [name.clone(), format!("{name} ({})", victim.node)].map(|node| Event::fenced(&node, *confirmation));
             events.iter().any(|event| event.epoch > first_epoch && texts.contains(&event.text))
         };
-        Proof::ALL.into_iter().find(is_logged)
+        FencingConfirmation::ALL.into_iter().find(is_logged)
     }
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::aio::Veto;
-use cluster::area::person::Host;
-use cluster::engine::io::{self as membership, Rung};
+use cluster::area::descriptor::HostProcess;
+use cluster::engine::io::{self as membership, FenceMethodKind};
 use cluster::epoch::Epoch;
 use cluster::fence::Target;
 use cluster::id::{NodeId, Nonce};
@@ -16,27 +16,27 @@ use futures_util::future::BoxFuture;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::{Finding, Ladder, follow, reserve};
+use super::{FenceMethodStatus, HostFencer, follow, reserve};
 use crate::engine::io::Input;
 use crate::linux::clock::now;
-use crate::linux::under_way::Notes;
+use crate::linux::in_flight::Notes;
 use crate::linux::{address_space, boot, supervisors};
 use crate::runtime::member::Member;
 use crate::runtime::platform::{Duty, Fencer};
 
 /// The interval at which the state of a victim is polled.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_secs(1);
 /// The longest cache timeout of release 0.1.0, whose guardian invalidates only pages.
-const OLD_TIMEOUT: Duration = Duration::from_millis(200);
+const OLD_CACHE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A member together with the fencing methods of this host.
 #[derive(Clone)]
-pub(in crate::linux) struct FencedMember {
+pub(in crate::linux) struct FencingMember {
     member: Member,
-    pub(super) ladder: Arc<Ladder>,
+    pub(super) fencer: Arc<HostFencer>,
 }
 
-impl std::ops::Deref for FencedMember {
+impl std::ops::Deref for FencingMember {
     type Target = Member;
 
     fn deref(&self) -> &Member {
@@ -44,25 +44,25 @@ impl std::ops::Deref for FencedMember {
     }
 }
 
-impl FencedMember {
+impl FencingMember {
     /// `None`: the member has another fencer.
     pub(super) fn of(member: &Member) -> Option<Self> {
         let fencer: Arc<dyn Any + Send + Sync> = member.fencer();
-        Some(Self { member: member.clone(), ladder: fencer.downcast().ok()? })
+        Some(Self { member: member.clone(), fencer: fencer.downcast().ok()? })
     }
 
     /// Waits while the victim's machine may be booting, so that it can report its reboot before an agent powers it off.
     /// Returns whether the victim still needs fencing.
-    async fn is_due(&self, victim: NodeId) -> bool {
-        let may_be_booting = !self.look(|node| node.membership().has_seen_alive(victim));
-        while may_be_booting && self.others_come_within().is_some() && self.is_unproven(victim) {
-            tokio::time::sleep(LOOK_AGAIN).await;
+    async fn wait_out_boot_grace(&self, victim: NodeId) -> bool {
+        let may_be_booting = !self.inspect(|node| node.membership().has_seen_alive(victim));
+        while may_be_booting && self.boot_grace().is_some() && self.is_unfenced(victim) {
+            tokio::time::sleep(POLL).await;
         }
-        self.is_unproven(victim)
+        self.is_unfenced(victim)
     }
 
-    fn is_unproven(&self, victim: NodeId) -> bool {
-        self.look(|node| {
+    fn is_unfenced(&self, victim: NodeId) -> bool {
+        self.inspect(|node| {
             node.membership()
                 .epoch()
                 .victim(victim.slot)
@@ -73,54 +73,54 @@ impl FencedMember {
     /// Powers on the machine of a victim that an agent has powered off. It first waits until an epoch records the
     /// fencing, and then for a lease, so that no other node powers it off again.
     async fn switch_on(self, target: Target) {
-        while self.is_unproven(target.node) {
-            tokio::time::sleep(LOOK_AGAIN).await;
+        while self.is_unfenced(target.node) {
+            tokio::time::sleep(POLL).await;
         }
-        let lease = self.look(|node| node.membership().epoch().lease);
+        let lease = self.inspect(|node| node.membership().epoch().lease);
         tokio::time::sleep(Duration::from_millis(lease.as_ms().into())).await;
-        self.ladder.clone().switch_on(target).await;
+        self.fencer.clone().switch_on(target).await;
     }
 
     /// Performs a duty of the membership engine. Blocks.
     fn perform(&self, duty: Duty) {
-        let ladder = &self.ladder;
-        match (duty, ladder.watchdog()) {
+        let fencer = &self.fencer;
+        match (duty, fencer.watchdog()) {
             (Duty::PetWatchdog, Some(watchdog)) => {
                 // Checked right before petting, because this process may have been stopped since the request.
-                if !self.look(|node| node.membership().may_pet(now())) {
+                if !self.inspect(|node| node.membership().may_pet(now())) {
                     return;
                 }
                 if let Err(error) = watchdog.pet() {
                     tracing::error!(%error, "cannot arm the watchdog; leaving the cluster");
                     // No write is in flight: the watchdog was not armed, so the lease gate is closed.
-                    self.tell(Input::Membership(membership::Input::Leave { clean: false }));
+                    self.handle_input(Input::Membership(membership::Input::Leave { clean: false }));
                 }
             }
-            (Duty::DisarmWatchdog, _) if ladder.drill.is_hanging() => {}
+            (Duty::DisarmWatchdog, _) if fencer.drill.is_hanging() => {}
             (Duty::DisarmWatchdog, Some(watchdog)) => {
                 watchdog.disarm().unwrap_or_else(
                     |error| tracing::error!(%error, "cannot disarm the watchdog; it will reset this host"),
                 );
             }
-            (Duty::GiveUpDisk { is_clean }, _) => ladder.reserver.leave(is_clean),
+            (Duty::GiveUpDisk { is_clean }, _) => fencer.reserver.leave(is_clean),
             (Duty::PetWatchdog | Duty::DisarmWatchdog, None) => {}
         }
     }
 }
 
-impl Ladder {
+impl HostFencer {
     /// Starts the tasks that keep the methods of `member` up to date.
     pub(in crate::linux) fn maintain(self: Arc<Self>, member: &Member) {
-        let member = FencedMember { member: member.clone(), ladder: self };
-        if member.ladder.has_disk() {
+        let member = FencingMember { member: member.clone(), fencer: self };
+        if member.fencer.has_disk() {
             tokio::spawn(reserve::watch(member.clone()));
         }
         tokio::spawn(follow::follow_policy(member));
     }
 }
 
-impl Fencer for Ladder {
-    fn host(&self) -> Host {
+impl Fencer for HostFencer {
+    fn host(&self) -> HostProcess {
         self.same_host.own
     }
 
@@ -129,26 +129,27 @@ impl Fencer for Ladder {
     }
 
     fn register(self: Arc<Self>, member: Member, nonce: Nonce) -> BoxFuture<'static, ()> {
-        Box::pin(async move { FencedMember { member, ladder: self }.equip(nonce).await })
+        Box::pin(async move { FencingMember { member, fencer: self }.set_up_incarnation(nonce).await })
     }
 
-    fn fence(self: Arc<Self>, member: Member, rung: Rung, target: Target) -> BoxFuture<'static, bool> {
+    fn fence(self: Arc<Self>, member: Member, method: FenceMethodKind, target: Target) -> BoxFuture<'static, bool> {
         Box::pin(async move {
-            let member = FencedMember { member, ladder: Arc::clone(&self) };
-            if rung == Rung::Agent && !member.is_due(target.node).await {
+            let member = FencingMember { member, fencer: Arc::clone(&self) };
+            if method == FenceMethodKind::Agent && !member.wait_out_boot_grace(target.node).await {
                 return false;
             }
-            let is_fenced = self.apply(rung, target.clone(), member.look(|node| node.membership().member())).await;
-            match rung {
-                Rung::SameHost if is_fenced => wait_for_remains(&target.person.host).await,
-                Rung::Agent if is_fenced => drop(tokio::spawn(member.switch_on(target))),
+            let is_fenced =
+                self.run_method(method, target.clone(), member.inspect(|node| node.membership().member())).await;
+            match method {
+                FenceMethodKind::SameHost if is_fenced => wait_for_remains(&target.person.host).await,
+                FenceMethodKind::Agent if is_fenced => drop(tokio::spawn(member.switch_on(target))),
                 _ => {}
             }
             is_fenced
         })
     }
 
-    fn has_exited(self: Arc<Self>, process: Host) -> BoxFuture<'static, Option<bool>> {
+    fn has_exited(self: Arc<Self>, process: HostProcess) -> BoxFuture<'static, Option<bool>> {
         Box::pin(async move {
             let has_exited =
                 tokio::task::spawn_blocking(move || self.same_host.has_exited(&process)).await.ok()?.ok()?;
@@ -159,16 +160,16 @@ impl Fencer for Ladder {
         })
     }
 
-    fn wait_for_exit(self: Arc<Self>, process: Host) -> BoxFuture<'static, io::Result<bool>> {
+    fn wait_for_exit(self: Arc<Self>, process: HostProcess) -> BoxFuture<'static, io::Result<bool>> {
         Box::pin(async move {
-            let in_doubt = exit(self, process).await?;
+            let may_have_writes = wait_for_daemon_exit(self, process).await?;
             wait_for_remains(&process).await;
-            Ok(in_doubt)
+            Ok(may_have_writes)
         })
     }
 
     fn perform(self: Arc<Self>, member: Member, duty: Duty) -> BoxFuture<'static, ()> {
-        let member = FencedMember { member, ladder: self };
+        let member = FencingMember { member, fencer: self };
         Box::pin(async move { drop(tokio::task::spawn_blocking(move || member.perform(duty)).await) })
     }
 
@@ -177,7 +178,7 @@ impl Fencer for Ladder {
     }
 
     fn boot_grace(&self) -> Option<Duration> {
-        boot::OTHERS_COME_WITHIN.checked_sub(self.began.elapsed()).filter(|_| boot::is_recent())
+        boot::PEER_BOOT_GRACE.checked_sub(self.began.elapsed()).filter(|_| boot::is_recent())
     }
 
     fn boot_wait(&self) -> Option<Duration> {
@@ -196,23 +197,23 @@ impl Fencer for Ladder {
         self.drill.note_epoch(epoch);
     }
 
-    fn findings(&self) -> Vec<Finding> {
+    fn findings(&self) -> Vec<FenceMethodStatus> {
         Self::findings(self)
     }
 }
 
 /// Waits for the AIO writes and the service supervisors of a daemon, which can outlive its exit.
-async fn wait_for_remains(daemon: &Host) {
+async fn wait_for_remains(daemon: &HostProcess) {
     address_space::wait_for_end(daemon).await;
     supervisors::wait_for_exit(daemon).await;
 }
 
 /// Waits for the exit of the daemon `host`. Returns whether one of its writes may still reach the disk.
-async fn exit(ladder: Arc<Ladder>, host: Host) -> io::Result<bool> {
+async fn wait_for_daemon_exit(fencer: Arc<HostFencer>, host: HostProcess) -> io::Result<bool> {
     let found = tokio::task::spawn_blocking(move || {
         // In this order: if the process is found afterwards, the notes do not belong to another process with its PID.
         let notes = Notes::of(host.pid);
-        let process = ladder.same_host.open(&host).map_err(io::Error::other)?;
+        let process = fencer.same_host.open(&host).map_err(io::Error::other)?;
         let veto = || (!address_space::is_registered(&host)).then(Veto::impose);
         Ok::<_, io::Error>(process.map(|process| (process, notes, veto())))
     });
@@ -220,7 +221,7 @@ async fn exit(ladder: Arc<Ladder>, host: Host) -> io::Result<bool> {
     // SAFETY: `process` owns its descriptor, and nothing replaces or closes that before the registration ends.
     let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }?;
     process.readable().await?.retain_ready();
-    tokio::time::sleep(OLD_TIMEOUT).await;
+    tokio::time::sleep(OLD_CACHE_TIMEOUT).await;
     // A note also stays set if no guardian has invalidated the kernel's caches. The wait for writes then outlasts their
     // timeouts.
     let guarded = tokio::task::spawn_blocking(move || {

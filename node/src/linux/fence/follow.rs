@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use block::device::DeviceError;
-use cluster::area::beat::Beat;
+use cluster::area::descriptor::Fences;
+use cluster::area::heartbeat::Heartbeat;
 use cluster::area::layout::SECTOR_BYTES;
-use cluster::area::person::Fences;
 use cluster::area::policy::Policy;
-use cluster::area::register::Record;
+use cluster::area::register::RegisterRecord;
 use cluster::engine::io::Piece;
 use cluster::engine::stall::StallInput;
 use cluster::id::{Nonce, Span};
 
-use super::in_words;
-use super::setup::{Choice, Probe, Sources};
-use super::timer::{Armed, Bounds, IS_GUEST};
+use super::describe_error;
+use super::setup::{AgentProbe, Choice, SetupSources};
+use super::watchdog_timer::{IS_GUEST, TestedWatchdog, TimeoutBounds};
 use crate::engine::io::Input;
-use crate::linux::fence::FencedMember;
+use crate::linux::fence::FencingMember;
 
 /// The policy is read every two leases, but at least this often.
 const POLL_MAX: Duration = Duration::from_secs(5);
@@ -31,14 +31,14 @@ const PROBE_AFTER_FAILURE: Duration = Duration::from_secs(30);
 const RETRACT_POLL: Duration = Duration::from_millis(100);
 
 /// Follows the policy until this node has left the cluster.
-pub(in crate::linux) async fn follow_policy(member: FencedMember) {
+pub(in crate::linux) async fn follow_policy(member: FencingMember) {
     let (mut logged, mut probing) = (Vec::new(), tokio::task::JoinSet::new());
     loop {
         tokio::time::sleep(member.policy_interval()).await;
-        if member.is_over() {
+        if member.has_left() {
             return;
         }
-        if member.look(|node| node.membership().member().is_none()) {
+        if member.inspect(|node| node.membership().member().is_none()) {
             continue;
         }
         // The heartbeat reports a failing disk.
@@ -58,29 +58,29 @@ pub(in crate::linux) async fn follow_policy(member: FencedMember) {
     }
 }
 
-impl FencedMember {
+impl FencingMember {
     pub(super) fn policy_interval(&self) -> Duration {
         POLL_MAX.min(Duration::from_millis(self.bounds().lease.as_ms().into()) * 2)
     }
 
-    pub(super) fn bounds(&self) -> Bounds {
-        self.look(|node| Bounds::new(node.membership().epoch().lease, node.membership().dead_after()))
+    pub(super) fn bounds(&self) -> TimeoutBounds {
+        self.inspect(|node| TimeoutBounds::new(node.membership().epoch().lease, node.membership().dead_after()))
     }
 
     /// Sets up the fencing methods of a new incarnation, before it joins.
-    pub(in crate::linux) async fn equip(&self, nonce: Nonce) {
-        let ladder = &self.ladder;
-        let _turn = ladder.turn.lock().await;
+    pub(in crate::linux) async fn set_up_incarnation(&self, nonce: Nonce) {
+        let fencer = &self.fencer;
+        let _updating = fencer.update_lock.lock().await;
         if let Err(error) = self.load(false).await {
             tracing::warn!(%error, "cannot read the fencing policy; using the last known one");
         }
-        if ladder.watchdog().is_none() {
+        if fencer.watchdog().is_none() {
             // The lease gate is closed, and the first lease arms the watchdog.
             let armed = self.try_watchdog().await;
-            *ladder.watchdog.lock() = armed;
+            *fencer.watchdog.lock() = armed;
         }
-        if let Some(equipped) = ladder.equip(nonce).await {
-            self.tell(Input::Membership(equipped));
+        if let Some(input) = fencer.set_up_incarnation(nonce).await {
+            self.handle_input(Input::Membership(input));
         }
         self.announce();
     }
@@ -88,21 +88,21 @@ impl FencedMember {
     /// Stores `policy` on the volume and applies it to this node.
     pub(crate) async fn set_fencing_policy(&self, policy: Policy) -> Result<(), DeviceError> {
         {
-            let _turn = self.ladder.turn.lock().await;
-            self.ladder.area.set_policy(policy).await?;
+            let _updating = self.fencer.update_lock.lock().await;
+            self.fencer.area.set_policy(policy).await?;
         }
         self.refresh_fencing(true).await
     }
 
     /// Applies the current policy and file. `is_forced` checks and probes the agent even if nothing has changed.
     pub(super) async fn refresh_fencing(&self, is_forced: bool) -> Result<(), DeviceError> {
-        let ladder = &self.ladder;
-        let _turn = ladder.turn.lock().await;
+        let fencer = &self.fencer;
+        let _updating = fencer.update_lock.lock().await;
         self.load(is_forced).await?;
         self.announce();
         let bounds = self.bounds();
-        let choice = ladder.setup.lock().watchdog_choice.clone();
-        if let Some(armed) = ladder.watchdog() {
+        let choice = fencer.setup.lock().watchdog_choice.clone();
+        if let Some(armed) = fencer.watchdog() {
             match choice {
                 Choice::Chosen(choice) if armed.matches(&choice, bounds) => return Ok(()),
                 Choice::Invalid(_) => return Ok(()),
@@ -116,15 +116,16 @@ impl FencedMember {
     }
 
     async fn load(&self, is_forced: bool) -> Result<(), DeviceError> {
-        let (stored, ladder) = (self.ladder.area.policy().await?, Arc::clone(&self.ladder));
+        let (stored, fencer) = (self.fencer.area.policy().await?, Arc::clone(&self.fencer));
         let load = move || {
-            let (options, old) = (&ladder.options, ladder.setup.lock().clone());
+            let (options, old) = (&fencer.options, fencer.setup.lock().clone());
             if old.stored.policy != stored.policy {
                 tracing::info!(methods = super::methods::words(stored.policy).join(" "), "fencing policy changed");
             }
-            let sources = Sources { options, volume: ladder.area.header().seal.cluster, is_mount: ladder.is_mount };
+            let sources =
+                SetupSources { options, volume: fencer.area.header().seal.cluster, is_mount: fencer.is_mount };
             let mut new = old.updated(stored, &sources, is_forced);
-            let mut setup = ladder.setup.lock();
+            let mut setup = fencer.setup.lock();
             // A background probe may have finished meanwhile.
             if new.agent.as_ref().zip(setup.agent.as_ref()).is_some_and(|(new, old)| Arc::ptr_eq(new, old)) {
                 new.agent_probe = setup.agent_probe.take();
@@ -135,67 +136,67 @@ impl FencedMember {
         Ok(())
     }
 
-    fn methods_with(&self, watchdog: Option<&Armed>) -> StallInput {
-        let ladder = &self.ladder;
+    fn methods_with(&self, watchdog: Option<&TestedWatchdog>) -> StallInput {
+        let fencer = &self.fencer;
         StallInput::FencingChanged {
-            has_agent: ladder.agent().is_some(),
-            trusts_silence: ladder.trusts_silence(),
-            watchdog: watchdog.map_or(Span(0), Armed::fires_within),
+            has_agent: fencer.agent().is_some(),
+            trusts_silence: fencer.trusts_silence(),
+            watchdog: watchdog.map_or(Span(0), TestedWatchdog::fires_within),
         }
     }
 
     /// Passes the current methods to the membership engine.
     fn announce(&self) {
-        let choice = self.ladder.setup.lock().watchdog_choice.clone();
+        let choice = self.fencer.setup.lock().watchdog_choice.clone();
         if let Choice::Chosen(choice) = choice {
             self.announce_fences(Fences::UNSAFE_WATCHDOG, choice.risk().is_some());
         }
-        let relies_on_watchdog = self.ladder.agent().is_some_and(|agent| agent.relies_on_watchdog());
+        let relies_on_watchdog = self.fencer.agent().is_some_and(|agent| agent.relies_on_watchdog());
         self.announce_fences(Fences::UNSAFE_AGENT, relies_on_watchdog && *IS_GUEST);
-        self.tell_stall(self.methods_with(self.ladder.watchdog().as_deref()));
+        self.handle_stall(self.methods_with(self.fencer.watchdog().as_deref()));
     }
 
     /// Tests the chosen watchdog. Returns it, not armed, if there is one and it works.
-    async fn try_watchdog(&self) -> Option<Arc<Armed>> {
-        let (setup, bounds) = (&self.ladder.setup, self.bounds());
+    async fn try_watchdog(&self) -> Option<Arc<TestedWatchdog>> {
+        let (setup, bounds) = (&self.fencer.setup, self.bounds());
         let Choice::Chosen(choice) = setup.lock().watchdog_choice.clone() else { return None };
-        let tried = tokio::task::spawn_blocking(move || Armed::try_out(choice, bounds)).await.ok()?;
-        setup.lock().watchdog_refusal = tried.as_ref().err().map(in_words);
+        let tried = tokio::task::spawn_blocking(move || TestedWatchdog::try_out(choice, bounds)).await.ok()?;
+        setup.lock().watchdog_refusal = tried.as_ref().err().map(describe_error);
         tried.ok().map(Arc::new)
     }
 
     /// Arms a watchdog while the lease gate may be open, and then announces it.
-    async fn introduce_watchdog(&self, armed: Arc<Armed>) {
+    async fn introduce_watchdog(&self, armed: Arc<TestedWatchdog>) {
         let member = self.clone();
         let introduce = move || {
-            armed.pet().map_err(|error| in_words(&error))?;
+            armed.pet().map_err(|error| describe_error(&error))?;
             let input = member.methods_with(Some(&armed));
             // A node without a lease would neither pet nor disarm it.
             let is_in_use =
-                member.tell_stall_if_leased(input, || *member.ladder.watchdog.lock() = Some(Arc::clone(&armed)));
+                member.handle_stall_if_leased(input, || *member.fencer.watchdog.lock() = Some(Arc::clone(&armed)));
             if is_in_use {
                 tracing::info!(timeout_ms = armed.fires_within().as_ms(), "watchdog armed");
                 return Ok(());
             }
-            armed.disarm().map_err(|error| in_words(&error))?;
+            armed.disarm().map_err(|error| describe_error(&error))?;
             Err("watchdog: not armed until this node has a lease".to_owned())
         };
         if let Ok(introduced) = tokio::task::spawn_blocking(introduce).await {
-            self.ladder.setup.lock().watchdog_refusal = introduced.err();
+            self.fencer.setup.lock().watchdog_refusal = introduced.err();
         }
     }
 
     /// Stops announcing the watchdog, waits until the disk shows that, and disarms it.
-    async fn retract_watchdog(&self, armed: Arc<Armed>) {
-        self.tell_stall(self.methods_with(None));
+    async fn retract_watchdog(&self, armed: Arc<TestedWatchdog>) {
+        self.handle_stall(self.methods_with(None));
         let started = Instant::now();
         while self.announces_watchdog().await {
             tokio::time::sleep(RETRACT_POLL).await;
         }
-        *self.ladder.watchdog.lock() = None;
+        *self.fencer.watchdog.lock() = None;
         match tokio::task::spawn_blocking(move || armed.disarm()).await {
             Ok(Err(error)) => {
-                tracing::error!(error = %in_words(&error), "cannot disarm the watchdog; it will reset this host")
+                tracing::error!(error = %describe_error(&error), "cannot disarm the watchdog; it will reset this host")
             }
             _ => tracing::info!(elapsed_ms = started.elapsed().as_millis(), "watchdog disarmed"),
         }
@@ -203,22 +204,24 @@ impl FencedMember {
 
     /// Whether peers may still count on the watchdog.
     async fn announces_watchdog(&self) -> bool {
-        let Some(node) = self.look(|node| node.membership().member()) else {
+        let Some(node) = self.inspect(|node| node.membership().member()) else {
             // An evicted node needs it until its writes have drained, which disarms it.
-            return self.ladder.watchdog().is_some_and(|armed| armed.is_armed());
+            return self.fencer.watchdog().is_some_and(|armed| armed.is_armed());
         };
-        let Ok(slots) = self.ladder.area.read(&[Piece::Slot(node.slot)]).await else { return true };
-        let (header, slot) = (self.ladder.area.header(), slots.concat());
-        let place = header.layout.slot(node.slot);
+        let Ok(slots) = self.fencer.area.read(&[Piece::Slot(node.slot)]).await else { return true };
+        let (header, slot) = (self.fencer.area.header(), slots.concat());
+        let offset = header.layout.slot(node.slot);
         let sector = usize::try_from(SECTOR_BYTES).ok().and_then(|len| slot.get(..len)).unwrap_or_default();
-        let beat = Beat::decode(&header.seal, place, sector).map(|beat| (beat.nonce, beat.person.watchdog));
-        let register = Record::of_slot(&header.seal, place, &slot).map(|record| (record.nonce, record.person.watchdog));
-        [beat, register] != [Ok((node.nonce, Span(0))); 2]
+        let heartbeat = Heartbeat::decode(&header.seal, offset, sector)
+            .map(|heartbeat| (heartbeat.nonce, heartbeat.person.watchdog));
+        let register =
+            RegisterRecord::of_slot(&header.seal, offset, &slot).map(|record| (record.nonce, record.person.watchdog));
+        [heartbeat, register] != [Ok((node.nonce, Span(0))); 2]
     }
 
     /// Probes the fence agent if the interval since the last probe has passed. Blocks.
     fn probe_agent_if_due(&self) {
-        let setup = &self.ladder.setup;
+        let setup = &self.fencer.setup;
         let (agent, last) = {
             let setup = setup.lock();
             (setup.agent.clone(), setup.agent_probe.clone())
@@ -227,7 +230,7 @@ impl FencedMember {
         if last.at.elapsed() < if last.failure.is_some() { PROBE_AFTER_FAILURE } else { PROBE_AFTER_SUCCESS } {
             return;
         }
-        let probe = Probe::of(&agent, Duration::MAX);
+        let probe = AgentProbe::of(&agent, Duration::MAX);
         let mut setup = setup.lock();
         if setup.agent.as_ref().is_some_and(|current| Arc::ptr_eq(current, &agent)) {
             setup.agent_probe = Some(probe);

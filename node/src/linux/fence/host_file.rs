@@ -13,8 +13,8 @@ use std::time::Duration;
 use cluster::fence::agent::{AgentFence, AgentSet, Options};
 use toml_edit::{DocumentMut, Item, TableLike, Value};
 
-use super::setting::{AGENT_TIMEOUT, Timer};
-pub use super::timer::WatchdogChoice;
+use super::options::{AGENT_TIMEOUT, Timer};
+pub use super::watchdog_timer::WatchdogChoice;
 
 const DIRECTORY: &str = "/etc/lunfs/fence";
 /// Replaces [`DIRECTORY`].
@@ -281,7 +281,7 @@ ipport = 623
     }
 
     #[test]
-    fn a_mistake_is_named_by_key_or_line() {
+    fn an_error_names_the_key_or_line() {
         for (old, new, message) in [
             ("timeout", "timout", "unknown key watchdog.timout"),
             ("120", "0", "watchdog.timeout must be 1 to 3600"),

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, FileType, FlockOperation, StatxFlags, flock};
 use support::proc;
 
-use super::disk::Disk;
+use super::disk::BackingDisk;
 
 /// Holds the files that only root can open.
 pub(super) const RUN_DIRECTORY: &str = "/run/lunfs";
@@ -21,7 +21,7 @@ const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
 
 /// The sysfs directories to lock. The multipath device comes in addition to the first path, which is all that release
 /// 0.1.0 locks, because that path may be gone when the next node starts.
-fn directories(disk: &Disk) -> impl Iterator<Item = &PathBuf> {
+fn directories(disk: &BackingDisk) -> impl Iterator<Item = &PathBuf> {
     disk.multipath.iter().chain(disk.paths.first())
 }
 
@@ -38,11 +38,11 @@ fn try_exclusive(file: &File) -> bool {
 
 /// The lock of the one node on this host that registers with the disk.
 #[derive(Debug)]
-pub(super) struct Owner(Vec<File>);
+pub(super) struct RegistrationLock(Vec<File>);
 
-impl Owner {
+impl RegistrationLock {
     /// `None`: another node of this host holds the lock.
-    pub(super) fn lock(disk: &Disk) -> io::Result<Option<Self>> {
+    pub(super) fn lock(disk: &BackingDisk) -> io::Result<Option<Self>> {
         let sees_all = proc::namespace("self", "pid").is_ok_and(|it| it == INITIAL_PID_NAMESPACE);
         Self::lock_in(Path::new(RUN_DIRECTORY), disk, |directory| {
             !sees_all
@@ -50,7 +50,7 @@ impl Owner {
         })
     }
 
-    fn lock_in(run: &Path, disk: &Disk, may_be_daemon: impl Fn(&Path) -> bool) -> io::Result<Option<Self>> {
+    fn lock_in(run: &Path, disk: &BackingDisk, may_be_daemon: impl Fn(&Path) -> bool) -> io::Result<Option<Self>> {
         let mut files = Vec::new();
         for directory in directories(disk) {
             let private = private_file(run, directory, "registration").ok();
@@ -117,21 +117,21 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Whether a descriptor in /proc gives access to a block device on `disk`.
-fn is_open_disk(fd: &Path, disk: &Disk) -> bool {
+fn is_open_disk(fd: &Path, disk: &BackingDisk) -> bool {
     // The link of an `O_PATH` descriptor, which needs no permission, has no mode. A FUSE server might never reply.
     fs::symlink_metadata(fd).is_ok_and(|link| link.mode() & 0o600 != 0)
         && rustix::fs::statx(CWD, fd, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)
             .is_ok_and(|stat| FileType::from_raw_mode(stat.stx_mode.into()) == FileType::BlockDevice)
-        && Disk::below(fd).is_ok_and(|other| other.paths.iter().any(|path| disk.paths.contains(path)))
+        && BackingDisk::below(fd).is_ok_and(|other| other.paths.iter().any(|path| disk.paths.contains(path)))
 }
 
 /// A shared lock that each node of this host holds while it uses the disk. It tells a leaving node whether it is the
 /// last.
 #[derive(Debug)]
-pub(super) struct Users(Vec<File>);
+pub(super) struct UsageLock(Vec<File>);
 
-impl Users {
-    pub(super) fn join(run: &Path, disk: &Disk) -> io::Result<Self> {
+impl UsageLock {
+    pub(super) fn join(run: &Path, disk: &BackingDisk) -> io::Result<Self> {
         let mut files = Vec::new();
         for directory in directories(disk) {
             files.extend(private_file(run, directory, "users"));
@@ -152,13 +152,13 @@ mod tests {
     use std::os::fd::AsRawFd;
     use std::os::unix::fs::symlink;
 
-    use super::super::disk::Kind;
+    use super::super::disk::DiskProtocol;
     use super::*;
 
     /// A disk whose sysfs directory is below `root`.
-    fn disk_in(root: &Path) -> Disk {
+    fn disk_in(root: &Path) -> BackingDisk {
         fs::create_dir_all(root.join("sda/queue")).unwrap();
-        Disk { kind: Kind::Scsi, paths: vec![root.join("sda")], multipath: None, other_use: None }
+        BackingDisk { kind: DiskProtocol::Scsi, paths: vec![root.join("sda")], multipath: None, other_use: None }
     }
 
     fn locked(path: &Path) -> Option<File> {
@@ -171,10 +171,10 @@ mod tests {
     }
 
     #[test]
-    fn a_user_who_locks_the_directory_does_not_prevent_registration() {
+    fn user_lock_on_the_directory_does_not_prevent_registration() {
         let root = tempfile::tempdir().unwrap();
         let (disk, run) = (disk_in(root.path()), root.path().join("run"));
-        let lock = || Owner::lock_in(&run, &disk, |_| false).unwrap();
+        let lock = || RegistrationLock::lock_in(&run, &disk, |_| false).unwrap();
         let user = locked(&disk.paths[0]).unwrap();
         let owner = lock().expect("no node holds the lock");
         assert!(lock().is_none(), "only one node registers");
@@ -190,12 +190,12 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = disk_in(root.path());
         let older = locked(&disk.paths[0]).unwrap();
-        assert!(Owner::lock_in(&root.path().join("run"), &disk, |_| true).unwrap().is_none());
+        assert!(RegistrationLock::lock_in(&root.path().join("run"), &disk, |_| true).unwrap().is_none());
         // Without the private file, nothing else would exclude a second node.
         let unusable = Path::new("/dev/null/run");
-        assert!(Owner::lock_in(unusable, &disk, |_| false).unwrap().is_none());
+        assert!(RegistrationLock::lock_in(unusable, &disk, |_| false).unwrap().is_none());
         unlock(&older);
-        let _owner = Owner::lock_in(unusable, &disk, |_| true).unwrap().unwrap();
+        let _owner = RegistrationLock::lock_in(unusable, &disk, |_| true).unwrap().unwrap();
         assert!(locked(&disk.paths[0]).is_none());
     }
 
@@ -232,12 +232,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_joined_under_a_users_lock_keeps_the_registration_in_place() {
+    fn node_that_joined_while_a_user_held_the_lock_still_counts() {
         let root = tempfile::tempdir().unwrap();
         let (disk, run) = (disk_in(root.path()), root.path().join("run"));
         let user = locked(&disk.paths[0].join("queue")).unwrap();
-        let _first = Users::join(&run, &disk);
+        let _first = UsageLock::join(&run, &disk);
         unlock(&user);
-        assert!(!Users::join(&run, &disk).unwrap().is_last());
+        assert!(!UsageLock::join(&run, &disk).unwrap().is_last());
     }
 }

@@ -1,6 +1,6 @@
 //! Parses and prints the method names of `lunfs fence`, and words the warnings about unsafe methods.
 
-use cluster::area::person::{Fences, Person};
+use cluster::area::descriptor::{Fences, NodeDescriptor};
 use cluster::area::policy::{Policy, Reserve};
 use cluster::id::Span;
 
@@ -14,7 +14,7 @@ pub const IS_UNSAFE: &str = "is unsafe";
 /// The warning about a node that announces a watchdog which may not stop its writes.
 #[doc(hidden)]
 #[must_use]
-pub fn watchdog_warning(node: &Person) -> Option<String> {
+pub fn watchdog_warning(node: &NodeDescriptor) -> Option<String> {
     (node.watchdog > Span(0) && node.fences.has(Fences::UNSAFE_WATCHDOG)).then(|| {
         format!(
             "The watchdog of node {} {IS_UNSAFE}: it is virtual or softdog, so the node can write after a takeover.",
@@ -26,7 +26,7 @@ pub fn watchdog_warning(node: &Person) -> Option<String> {
 /// The warning about a virtual machine whose agent relies on a watchdog.
 #[doc(hidden)]
 #[must_use]
-pub fn agent_warning(node: &Person) -> Option<String> {
+pub fn agent_warning(node: &NodeDescriptor) -> Option<String> {
     node.fences.has(Fences::UNSAFE_AGENT).then(|| {
         format!(
             "The fence agent of node {} {IS_UNSAFE}: fence_sbd relies on a watchdog, which stops while a virtual \

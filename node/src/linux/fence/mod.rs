@@ -19,36 +19,39 @@ mod follow;
 pub mod host_file;
 mod host_lock;
 pub mod methods;
-mod neighbour;
+mod options;
 mod registration;
 mod report;
 pub(super) mod reserve;
-mod setting;
+mod same_disk;
 mod setup;
-mod timer;
+mod watchdog_timer;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use cluster::area::Area;
-use cluster::area::person::Fences;
+use cluster::area::descriptor::Fences;
 use cluster::area::policy::Reserve;
-use cluster::engine::io::{Input, Rung};
+use cluster::engine::io::{FenceMethodKind, Input};
 use cluster::fence::agent::CheckedAgents;
 use cluster::fence::same_host::SameHostFence;
 use cluster::fence::{FenceError, FenceMethod, Target};
 use cluster::id::{NodeId, Nonce, Span};
 use parking_lot::Mutex;
 
-use crate::linux::under_way::Notes;
-pub use crate::runtime::platform::Finding;
+use crate::linux::in_flight::Notes;
+pub use crate::runtime::platform::FenceMethodStatus;
 use drill::Drill;
-use fencer::FencedMember;
+use fencer::FencingMember;
+pub use options::{FencingOptions, Method, Timer};
 use reserve::{ReserveMode, Reserver};
-pub use setting::{Fencing, Method, Timer};
-pub(crate) use setup::Setup;
-use timer::Armed;
+pub(crate) use setup::FenceSetup;
+use watchdog_timer::TestedWatchdog;
+
+#[doc(hidden)]
+pub use crate::compat::linux_fence::*;
 
 const RESERVATION: &str = "reservation";
 const AGENT: &str = "fence agent";
@@ -59,15 +62,15 @@ fn unusable(method: &'static str, reason: impl Into<String>) -> FenceError {
 }
 
 /// Formats an error with its cause.
-fn in_words(error: &FenceError) -> String {
+fn describe_error(error: &FenceError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
 }
 
 /// The fencing methods of this node, and their state.
-pub(super) struct Ladder {
+pub(super) struct HostFencer {
     area: Area,
     /// The mount options.
-    options: Fencing,
+    options: FencingOptions,
     is_mount: bool,
     /// When the node began to join.
     began: Instant,
@@ -75,26 +78,26 @@ pub(super) struct Ladder {
     name: String,
     same_host: SameHostFence,
     reserver: Arc<Reserver>,
-    setup: Mutex<Setup>,
+    setup: Mutex<FenceSetup>,
     /// Held while `setup` or `watchdog` is being changed.
-    turn: tokio::sync::Mutex<()>,
+    update_lock: tokio::sync::Mutex<()>,
     /// The watchdog that peers may rely on.
-    watchdog: Mutex<Option<Arc<Armed>>>,
+    watchdog: Mutex<Option<Arc<TestedWatchdog>>>,
     drill: Drill,
     /// The state of the methods that are probed once per incarnation.
-    findings: Mutex<Vec<Finding>>,
+    findings: Mutex<Vec<FenceMethodStatus>>,
     /// The victims whose machines were on until the agent ran.
     powered_off: Mutex<BTreeSet<NodeId>>,
     /// The fencing failures logged so far. Fencing is retried indefinitely, and each reason is logged once.
     failures: Mutex<BTreeSet<String>>,
 }
 
-impl Ladder {
+impl HostFencer {
     /// `setup` is present for a mount; see [`FencingOptions::prepare`].
     pub(super) fn new(
         area: Area,
-        options: Fencing,
-        setup: Option<Setup>,
+        options: FencingOptions,
+        setup: Option<FenceSetup>,
         name: String,
         same_host: SameHostFence,
     ) -> Self {
@@ -103,7 +106,7 @@ impl Ladder {
             is_mount: setup.is_some(),
             began: Instant::now(),
             setup: Mutex::new(setup.unwrap_or_default()),
-            turn: tokio::sync::Mutex::default(),
+            update_lock: tokio::sync::Mutex::default(),
             watchdog: Mutex::default(),
             drill: Drill::default(),
             findings: Mutex::default(),
@@ -120,7 +123,7 @@ impl Ladder {
         matches!(self.options.method, Method::Lease) || self.setup.lock().stored.policy.silence
     }
 
-    pub(super) fn watchdog(&self) -> Option<Arc<Armed>> {
+    pub(super) fn watchdog(&self) -> Option<Arc<TestedWatchdog>> {
         self.watchdog.lock().clone()
     }
 
@@ -137,7 +140,7 @@ impl Ladder {
         &self.reserver
     }
 
-    pub(super) fn findings(&self) -> Vec<Finding> {
+    pub(super) fn findings(&self) -> Vec<FenceMethodStatus> {
         let mut findings = self.findings.lock().clone();
         // Reservations can stop working after the probe.
         if let Some(fault) = self.reserver.fault()
@@ -147,13 +150,13 @@ impl Ladder {
         }
         findings.extend(self.setup.lock().findings());
         if self.trusts_silence() {
-            findings.push(Finding { rung: "silence", answer: Ok(()) });
+            findings.push(FenceMethodStatus { rung: "silence", answer: Ok(()) });
         }
         findings
     }
 
     /// Registers a new incarnation with the disk and probes the other methods.
-    async fn equip(self: &Arc<Self>, nonce: Nonce) -> Option<Input> {
+    async fn set_up_incarnation(self: &Arc<Self>, nonce: Nonce) -> Option<Input> {
         let mode = match (&self.options.method, self.setup.lock().stored.policy.reserve) {
             (Method::ScsiPr, _) => ReserveMode::Scsi,
             (Method::Nvme, _) => ReserveMode::Nvme,
@@ -162,20 +165,20 @@ impl Ladder {
             (_, Reserve::Scsi) => ReserveMode::Scsi,
             (_, Reserve::Nvme) => ReserveMode::Nvme,
         };
-        let (registered, ladder) = (self.reserver.register(nonce, mode).await, Arc::clone(self));
-        tokio::task::spawn_blocking(move || ladder.probe(registered)).await.ok()
+        let (registered, fencer) = (self.reserver.register(nonce, mode).await, Arc::clone(self));
+        tokio::task::spawn_blocking(move || fencer.probe(registered)).await.ok()
     }
 
     fn probe(&self, registered: Result<(), FenceError>) -> Input {
         let (mut fences, mut findings) = (Fences::default(), Vec::new());
-        let mut found = |rung, answer: Result<(), FenceError>, fence| {
-            if answer.is_ok() {
+        let mut record = |method, result: Result<(), FenceError>, fence| {
+            if result.is_ok() {
                 fences = fences.with(fence);
             }
-            findings.push(Finding { rung, answer: answer.map_err(|error| in_words(&error)) });
+            findings.push(FenceMethodStatus { rung: method, answer: result.map_err(|error| describe_error(&error)) });
         };
-        found(RESERVATION, registered, Fences::RESERVATION);
-        found("same host", self.same_host.clone().probe(), Fences::SAME_HOST);
+        record(RESERVATION, registered, Fences::RESERVATION);
+        record("same host", self.same_host.clone().probe(), Fences::SAME_HOST);
         let has_agent = self.agent().is_some();
         let fences = if has_agent { fences.with(Fences::AGENT) } else { fences };
         let watchdog = self.watchdog().map_or(Span(0), |armed| armed.fires_within());
@@ -200,7 +203,7 @@ impl Ladder {
     /// Kills the daemon of a same-host peer, unless it has already exited.
     fn kill(&self, target: &Target, own: Option<NodeId>) -> Result<(), FenceError> {
         let host = &target.person.host;
-        if !self.same_host.has_exited(host)? && neighbour::uses_another_disk(host.pid, &self.area, target.node, own) {
+        if !self.same_host.has_exited(host)? && same_disk::uses_another_disk(host.pid, &self.area, target.node, own) {
             let reason = "the node's process is running on another disk, so this volume is a copy".to_owned();
             return Err(FenceError::Unusable { method: "same host", reason });
         }
@@ -211,32 +214,33 @@ impl Ladder {
     }
 
     /// Runs one fencing method against `target`, and returns whether it confirmed the fencing. `own` is this node.
-    async fn apply(self: Arc<Self>, rung: Rung, target: Target, own: Option<NodeId>) -> bool {
-        let (who, started) = (format!("{} ({})", target.person.name, target.node), Instant::now());
-        let answer = match rung {
-            Rung::Reservation => self.reserver.fence(target).await,
-            Rung::Agent | Rung::SameHost => {
-                let ladder = Arc::clone(&self);
-                let fence =
-                    move || if rung == Rung::Agent { ladder.power_off(&target) } else { ladder.kill(&target, own) };
+    async fn run_method(self: Arc<Self>, method: FenceMethodKind, target: Target, own: Option<NodeId>) -> bool {
+        let (victim, started) = (format!("{} ({})", target.person.name, target.node), Instant::now());
+        let result = match method {
+            FenceMethodKind::Reservation => self.reserver.fence(target).await,
+            FenceMethodKind::Agent | FenceMethodKind::SameHost => {
+                let fencer = Arc::clone(&self);
+                let fence = move || {
+                    if method == FenceMethodKind::Agent { fencer.power_off(&target) } else { fencer.kill(&target, own) }
+                };
                 let done = tokio::task::spawn_blocking(fence).await;
                 done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))
             }
         };
         let took = started.elapsed().as_millis();
-        match &answer {
-            Ok(()) => tracing::info!(node = %who, method = %rung, elapsed_ms = took, "node fenced"),
+        match &result {
+            Ok(()) => tracing::info!(node = %victim, method = %method, elapsed_ms = took, "node fenced"),
             Err(error) => {
-                let error = in_words(error);
+                let error = describe_error(error);
                 self.drill.note_failure(&error);
                 // An agent's output differs in each attempt; the text before it does not.
                 let kind = error.split_once("): ").map_or(error.as_str(), |(kind, _)| kind);
-                if self.failures.lock().insert(format!("{who} {rung} {kind}")) {
-                    tracing::warn!(node = %who, method = %rung, %error, "fencing failed; see lunfs status");
+                if self.failures.lock().insert(format!("{victim} {method} {kind}")) {
+                    tracing::warn!(node = %victim, method = %method, %error, "fencing failed; see lunfs status");
                 }
             }
         }
-        answer.is_ok()
+        result.is_ok()
     }
 
     /// Powers on a machine that an agent has powered off, if it was on before.
@@ -249,7 +253,8 @@ impl Ladder {
                  suspended guest, discard that state before starting it: resuming it can corrupt the volume"
             );
         }
-        let done = tokio::task::spawn_blocking(move || agent.switch_on(&target).map_err(|error| in_words(&error)));
+        let done =
+            tokio::task::spawn_blocking(move || agent.switch_on(&target).map_err(|error| describe_error(&error)));
         if let Ok(Err(why)) = done.await {
             tracing::warn!(error = %why, "cannot power a fenced node back on; power it on manually");
         }

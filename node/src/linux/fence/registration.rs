@@ -13,8 +13,8 @@ use cluster::fence::nvme::{Nvme, NvmeDevice};
 use cluster::fence::reservation::{ReservationFence, Reservations};
 use cluster::fence::scsi::{Scsi, SgDevice};
 
-use super::disk::{self, Disk, Kind};
-use super::host_lock::Owner;
+use super::disk::{self, BackingDisk, DiskProtocol};
+use super::host_lock::RegistrationLock;
 
 const NAME: &str = "reservation";
 
@@ -24,7 +24,7 @@ pub(super) type PathToDisk = Box<dyn Reservations + Send>;
 pub(super) type PathId = (PathBuf, u64);
 
 /// Finds and opens the paths to a disk.
-pub(super) trait Paths: Send {
+pub(super) trait PathSource: Send {
     /// The paths that work now.
     fn list(&self) -> Vec<PathId>;
 
@@ -40,13 +40,13 @@ pub(super) trait Paths: Send {
 /// The paths below a block device of this host.
 struct KernelPaths {
     device: PathBuf,
-    kind: Kind,
-    owner: Owner,
+    kind: DiskProtocol,
+    lock: RegistrationLock,
 }
 
-impl Paths for KernelPaths {
+impl PathSource for KernelPaths {
     fn list(&self) -> Vec<PathId> {
-        let paths = Disk::below(&self.device).map(|disk| disk.working_paths()).unwrap_or_default();
+        let paths = BackingDisk::below(&self.device).map(|disk| disk.working_paths()).unwrap_or_default();
         paths.into_iter().filter_map(|path| path.metadata().ok().map(|metadata| (path, metadata.ino()))).collect()
     }
 
@@ -54,43 +54,43 @@ impl Paths for KernelPaths {
         let device = Path::new("/dev").join(path.file_name().unwrap_or_default());
         let device = File::options().read(true).write(true).open(device)?;
         Ok(match self.kind {
-            Kind::Scsi => Box::new(Scsi(SgDevice(device))) as PathToDisk,
-            Kind::Nvme => Box::new(Nvme(NvmeDevice(device))),
+            DiskProtocol::Scsi => Box::new(Scsi(SgDevice(device))) as PathToDisk,
+            DiskProtocol::Nvme => Box::new(Nvme(NvmeDevice(device))),
         })
     }
 
     fn redetect_write_cache(&self, path: &Path) {
-        if self.kind == Kind::Scsi {
+        if self.kind == DiskProtocol::Scsi {
             disk::redetect_write_cache(path);
         }
     }
 
     fn complete_lock(&self) {
-        self.owner.complete();
+        self.lock.complete();
     }
 }
 
 /// A disk that may support reservations. This node is the one of its machine that registers there.
-pub(super) struct Registration {
+pub(super) struct DiskRegistration {
     pub(super) fence: ReservationFence<PathToDisk>,
-    source: Box<dyn Paths>,
+    source: Box<dyn PathSource>,
     /// The paths of `fence`, in its order.
     open: Vec<PathId>,
     /// Whether `open` has changed since the registration of each path was verified.
     pub(super) has_new_paths: bool,
 }
 
-impl Registration {
+impl DiskRegistration {
     /// Opens `disk`, which is below `device`, and changes nothing there.
-    pub(super) fn open(device: &Path, disk: &Disk) -> Result<Self, FenceError> {
+    pub(super) fn open(device: &Path, disk: &BackingDisk) -> Result<Self, FenceError> {
         let failed = |source| FenceError::Io { method: NAME, doing: "cannot inspect the disk", source };
         let reason = "another node on this host is registered with the disk, and this node shares its registration";
-        let owner = Owner::lock(disk).map_err(failed)?;
-        let owner = owner.ok_or_else(|| FenceError::Unusable { method: NAME, reason: reason.to_owned() })?;
-        Ok(Self::over(Box::new(KernelPaths { device: device.to_owned(), kind: disk.kind, owner })))
+        let lock = RegistrationLock::lock(disk).map_err(failed)?;
+        let lock = lock.ok_or_else(|| FenceError::Unusable { method: NAME, reason: reason.to_owned() })?;
+        Ok(Self::over(Box::new(KernelPaths { device: device.to_owned(), kind: disk.kind, lock })))
     }
 
-    pub(super) fn over(source: Box<dyn Paths>) -> Self {
+    pub(super) fn over(source: Box<dyn PathSource>) -> Self {
         Self { fence: ReservationFence::new(Vec::new(), 0), source, open: Vec::new(), has_new_paths: false }
     }
 

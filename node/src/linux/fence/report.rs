@@ -3,14 +3,14 @@
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-use cluster::area::person::{Fences, Person};
-use cluster::engine::standing::{Part, Standing};
+use cluster::area::descriptor::{Fences, NodeDescriptor};
+use cluster::engine::standing::{MembershipRole, PeerStatus};
 use cluster::id::Span;
 
 use super::setup::Choice;
 use super::{AGENT, RESERVATION, WATCHDOG, host_file, methods};
 use crate::linux::clock::now;
-use crate::linux::fence::FencedMember;
+use crate::linux::fence::FencingMember;
 use crate::status::Fencing;
 use crate::status::{Coverage, FenceReport};
 
@@ -25,27 +25,27 @@ fn may_be_shared(device: &Path) -> bool {
     !["loop", "ram", "zram"].iter().any(|local| name.starts_with(local))
 }
 
-impl FencedMember {
+impl FencingMember {
     /// The methods by which `fencer` can fence `victim` from another machine. One of the two is this node.
-    fn methods_between(&self, fencer: &Person, victim: &Person) -> Vec<&'static str> {
-        let ladder = &self.ladder;
-        let findings = ladder.findings();
+    fn methods_between(&self, fencer: &NodeDescriptor, victim: &NodeDescriptor) -> Vec<&'static str> {
+        let host_fencer = &self.fencer;
+        let findings = host_fencer.findings();
         let reserves = findings.iter().any(|finding| finding.rung == RESERVATION && finding.answer.is_ok());
         let both = |fence| fencer.fences.has(fence) && victim.fences.has(fence);
         // The configuration of a peer's agent is unknown, so that of this node stands in for it.
-        let is_covered = ladder.agent().is_some_and(|agent| agent.covers(&victim.name));
+        let is_covered = host_fencer.agent().is_some_and(|agent| agent.covers(&victim.name));
         let is_distinct = fencer.name != victim.name || fencer.host == victim.host;
         let methods = [
             (RESERVATION, reserves && both(Fences::RESERVATION)),
             (AGENT, is_covered && is_distinct && both(Fences::AGENT)),
             (WATCHDOG, victim.watchdog > Span(0)),
-            ("silence", ladder.trusts_silence()),
+            ("silence", host_fencer.trusts_silence()),
         ];
         methods.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect()
     }
 
     /// The methods by which this node can fence a peer.
-    pub(super) fn methods_against(&self, own: &Person, peer: &Person) -> Vec<&'static str> {
+    pub(super) fn methods_against(&self, own: &NodeDescriptor, peer: &NodeDescriptor) -> Vec<&'static str> {
         let mut methods = self.methods_between(own, peer);
         if own.host.same_boot(&peer.host) {
             methods.retain(|method| ![RESERVATION, AGENT].contains(method));
@@ -58,7 +58,7 @@ impl FencedMember {
 
     /// The methods by which other machines can fence this node. Without `remote` peers, this node stands in for future
     /// ones.
-    fn methods_against_self(&self, own: &Person, remote: &[&Person]) -> Vec<&'static str> {
+    fn methods_against_self(&self, own: &NodeDescriptor, remote: &[&NodeDescriptor]) -> Vec<&'static str> {
         let mut methods = Vec::new();
         for fencer in if remote.is_empty() { std::slice::from_ref(&own) } else { remote } {
             let new: Vec<_> =
@@ -69,32 +69,32 @@ impl FencedMember {
     }
 
     /// The fencing state of this node. `volume` is the volume's name in suggested commands.
-    pub(crate) fn fence_report(&self, place: &str) -> FenceReport {
-        let ladder = &self.ladder;
-        let findings = ladder.findings();
-        let setup = ladder.setup.lock().clone();
-        let (nodes, mut problems) = self.coverage(place);
+    pub(crate) fn fence_report(&self, volume: &str) -> FenceReport {
+        let host_fencer = &self.fencer;
+        let findings = host_fencer.findings();
+        let setup = host_fencer.setup.lock().clone();
+        let (nodes, mut problems) = self.coverage(volume);
         let configured = findings.iter().filter(|finding| [AGENT, WATCHDOG].contains(&finding.rung));
         let broken = configured.filter_map(|finding| finding.answer.as_ref().err());
         problems.extend(broken.map(|reason| format!("A fencing method does not work on this node: {reason}")));
         problems.extend(setup.stored.corruption.map(|flaw| {
             format!(
-                "The fencing policy is corrupt ({flaw}), so the default applies. Run: lunfs fence set {place} METHOD..."
+                "The fencing policy is corrupt ({flaw}), so the default applies. Run: lunfs fence set {volume} METHOD..."
             )
         }));
-        problems.extend(ladder.reserver.lost_flushes());
-        if ladder.drill.is_hanging() {
+        problems.extend(host_fencer.reserver.lost_flushes());
+        if host_fencer.drill.is_hanging() {
             problems.push("This node simulates a hang for lunfs fence test. It resumes when the test ends.".to_owned());
         }
         let mut warnings = match &setup.watchdog_choice {
             Choice::Chosen(choice) => choice.warnings(self.bounds()),
             _ => Vec::new(),
         };
-        let (members, own) = self.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+        let (members, own) = self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
         let peers = members.iter().filter(|member| member.node.nonce != own);
         warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.person)));
         warnings.extend(members.iter().filter_map(|member| methods::agent_warning(&member.person)));
-        warnings.extend(ladder.trusts_silence().then(|| methods::SILENCE_WARNING.to_owned()));
+        warnings.extend(host_fencer.trusts_silence().then(|| methods::SILENCE_WARNING.to_owned()));
         if setup.agent.is_some_and(|agent| !agent.has_metadata()) {
             warnings.push(
                 "The fence agent has no metadata. Verify that it powers off the machine that plug names.".to_owned(),
@@ -102,7 +102,7 @@ impl FencedMember {
         }
         FenceReport {
             policy: methods::words(setup.stored.policy),
-            host_file: host_file::path_of(self.ladder.area.header().seal.cluster),
+            host_file: host_file::path_of(self.fencer.area.header().seal.cluster),
             methods: findings
                 .into_iter()
                 .map(|it| Fencing { method: it.rung.to_owned(), problem: it.answer.err() })
@@ -110,22 +110,25 @@ impl FencedMember {
             nodes,
             problems,
             warnings,
-            dead_after_ms: Some(self.look(|node| node.membership().dead_after()).as_ms()),
+            dead_after_ms: Some(self.inspect(|node| node.membership().dead_after()).as_ms()),
         }
     }
 
     /// The methods against each member, and a problem if a failure would need an operator.
-    fn coverage(&self, place: &str) -> (Vec<Coverage>, Vec<String>) {
-        let (mut members, nonce) = self.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+    fn coverage(&self, volume: &str) -> (Vec<Coverage>, Vec<String>) {
+        let (mut members, nonce) =
+            self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
         // The descriptor of a node that has just joined may be unknown.
-        members
-            .retain(|member| matches!(member.part, Part::Member | Part::Leaving) && member.person != Person::default());
+        members.retain(|member| {
+            matches!(member.part, MembershipRole::Member | MembershipRole::Leaving)
+                && member.person != NodeDescriptor::default()
+        });
         let Some(own) = members.iter().find(|member| member.node.nonce == nonce).map(|member| &member.person) else {
             return (Vec::new(), Vec::new());
         };
         let peers = members.iter().filter(|member| member.node.nonce != nonce).map(|member| &member.person);
-        let remote: Vec<&Person> = peers.filter(|peer| !own.host.same_boot(&peer.host)).collect();
-        let cover = |member: &Standing| {
+        let remote: Vec<&NodeDescriptor> = peers.filter(|peer| !own.host.same_boot(&peer.host)).collect();
+        let cover = |member: &PeerStatus| {
             let is_local = member.node.nonce == nonce;
             let methods = if is_local {
                 self.methods_against_self(own, &remote)
@@ -141,7 +144,7 @@ impl FencedMember {
         };
         let nodes: Vec<Coverage> = members.iter().map(cover).collect();
         let is_first =
-            members.len() == 1 && !own.is_sole && self.ladder.options.device.as_deref().is_some_and(may_be_shared);
+            members.len() == 1 && !own.is_sole && self.fencer.options.device.as_deref().is_some_and(may_be_shared);
         let exposed: Vec<&str> =
             nodes.iter().filter(|node| node.methods.is_empty()).map(|node| node.name.as_str()).collect();
         if exposed.is_empty() || remote.is_empty() && !is_first {
@@ -150,7 +153,7 @@ impl FencedMember {
         let single = if is_first { " If no other machine will mount the volume, mount it with -o single." } else { "" };
         let problem = format!(
             "No fencing method covers {}. If such a node fails, other machines cannot take over until it returns or an \
-             operator runs lunfs evict.{single} On every node, run: lunfs fence set {place} agent=FILE (or, on \
+             operator runs lunfs evict.{single} On every node, run: lunfs fence set {volume} agent=FILE (or, on \
              a physical machine, watchdog=/dev/watchdog; see lunfs fence set --help)",
             exposed.join(", ")
         );

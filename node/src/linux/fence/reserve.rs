@@ -3,8 +3,8 @@
 //! A node's key is the nonce of its incarnation. A node reserves a disk only if that excludes no member. It registers
 //! with a disk that is already reserved whatever its options say, because it could not write otherwise.
 
+mod registers;
 mod retry;
-mod roster;
 #[cfg(test)]
 mod tests;
 mod upkeep;
@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use block::device::DeviceError;
 use cluster::area::Area;
-use cluster::area::beat::Beat;
-use cluster::area::person::{Host, Person};
+use cluster::area::descriptor::{HostProcess, NodeDescriptor};
+use cluster::area::heartbeat::Heartbeat;
 use cluster::fence::reservation::{Preempted, without_registration};
 use cluster::fence::same_host::SameHostFence;
 use cluster::fence::{FenceError, Target};
@@ -25,18 +25,18 @@ use cluster::id::Nonce;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::disk::{Disk, Kind};
-use super::host_lock::{RUN_DIRECTORY, Users};
-use super::in_words;
-use super::registration::Registration;
+use super::describe_error;
+use super::disk::{BackingDisk, DiskProtocol};
+use super::host_lock::{RUN_DIRECTORY, UsageLock};
+use super::registration::DiskRegistration;
 use crate::linux::twins::TwinWatch;
-use roster::Roster;
+use registers::SlotRegisters;
 
 pub(in crate::linux) use retry::ConflictRetry;
 pub(in crate::linux) use upkeep::watch;
 
 /// Delay before a failed registration is retried.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether a node reserves a disk that has no reservation yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,14 +69,14 @@ fn shared_initiator(peer: &str) -> FenceError {
 /// This node's use of the disk's persistent reservations.
 pub(in crate::linux) struct Reserver {
     area: Area,
-    host: Host,
+    host: HostProcess,
     twins: TwinWatch,
     /// The disk below the volume, or why there is none.
-    disk: Result<Disk, String>,
+    disk: Result<BackingDisk, String>,
     /// The device that holds the volume.
     device: Option<PathBuf>,
-    users: Option<Users>,
-    registration: Mutex<Option<Registration>>,
+    users: Option<UsageLock>,
+    registration: Mutex<Option<DiskRegistration>>,
     /// The key that this node has registered; 0: none.
     key: AtomicU64,
     /// Held while this node registers.
@@ -90,20 +90,20 @@ pub(in crate::linux) struct Reserver {
     /// How often paths were registered after joining.
     repairs: AtomicU64,
     fault: Mutex<Option<String>>,
-    is_over: AtomicBool,
+    has_left: AtomicBool,
     runtime: Handle,
 }
 
 impl Reserver {
     /// `host` is this process. Changes nothing on the disk. Must be called within a runtime.
-    pub(in crate::linux) fn new(area: Area, device: Option<PathBuf>, host: Host) -> Self {
+    pub(in crate::linux) fn new(area: Area, device: Option<PathBuf>, host: HostProcess) -> Self {
         let no_device = || Err("the volume has no backing device".to_owned());
-        let disk = device.as_ref().map_or_else(no_device, |device| Disk::below(device));
+        let disk = device.as_ref().map_or_else(no_device, |device| BackingDisk::below(device));
         Self {
             twins: TwinWatch::new(area.clone(), host),
             area,
             host,
-            users: disk.as_ref().ok().and_then(|disk| Users::join(RUN_DIRECTORY.as_ref(), disk).ok()),
+            users: disk.as_ref().ok().and_then(|disk| UsageLock::join(RUN_DIRECTORY.as_ref(), disk).ok()),
             disk,
             device,
             registration: Mutex::default(),
@@ -114,7 +114,7 @@ impl Reserver {
             is_barred: AtomicBool::new(false),
             repairs: AtomicU64::new(0),
             fault: Mutex::default(),
-            is_over: AtomicBool::new(false),
+            has_left: AtomicBool::new(false),
             runtime: Handle::current(),
         }
     }
@@ -146,13 +146,14 @@ impl Reserver {
     /// the reservation again. `Ok` confirms that no write of the victim can reach the disk any more.
     pub(in crate::linux) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
         let victim = target.node.nonce.0;
-        if self.at_disk(move |registration| registration.fence.preempt(victim)).await? == Preempted::Aborted {
+        if self.with_registration(move |registration| registration.fence.preempt(victim)).await? == Preempted::Aborted {
             return Ok(());
         }
         let preempted = tokio::time::Instant::now();
-        let lease = Roster::read(&self.area).await.map_err(unreadable)?.lease().unwrap_or(self.area.header().lease);
+        let lease =
+            SlotRegisters::read(&self.area).await.map_err(unreadable)?.lease().unwrap_or(self.area.header().lease);
         tokio::time::sleep_until(preempted + Duration::from_micros(lease.times().drain().0)).await;
-        self.at_disk(move |registration| registration.fence.confirm(victim)).await
+        self.with_registration(move |registration| registration.fence.confirm(victim)).await
     }
 
     /// Registers the key of a new incarnation. `Ok`: other nodes can fence this one by reservation, and it can fence
@@ -164,55 +165,55 @@ impl Reserver {
     ) -> Result<(), FenceError> {
         let _registering = self.registering.lock().await;
         *self.fault.lock() = None;
-        let answer = self.register_key(nonce.0, mode).await;
+        let result = self.register_key(nonce.0, mode).await;
         // Also without a reservation: the disk may have had one when this host booted.
-        let redetected = self.at_disk(|registration| {
+        let redetected = self.with_registration(|registration| {
             registration.redetect_write_cache(|_| true);
             Ok(())
         });
         redetected.await.ok();
         // The previous incarnation has no write in flight.
         self.is_barred.store(false, Ordering::Relaxed);
-        answer
+        result
     }
 
     async fn register_key(self: &Arc<Self>, key: u64, mode: ReserveMode) -> Result<(), FenceError> {
         loop {
-            let is_reserved = self.at_disk(|registration| registration.fence.is_reserved()).await?;
+            let is_reserved = self.with_registration(|registration| registration.fence.is_reserved()).await?;
             let dead = self.previous_boots().await?;
             let reserves = !is_reserved && self.may_reserve(mode, &dead).await?;
-            let roster = Roster::read(&self.area).await.map_err(unreadable)?;
-            self.refuse_shared_initiator(&roster, &dead).await?;
+            let registers = SlotRegisters::read(&self.area).await.map_err(unreadable)?;
+            self.refuse_shared_initiator(&registers, &dead).await?;
             let reserver = Arc::clone(self);
-            let answer = self.at_disk(move |Registration { fence, .. }| {
+            let result = self.with_registration(move |DiskRegistration { fence, .. }| {
                 let own = reserver.host;
                 let processes = SameHostFence { own, executable: PathBuf::new(), timeout: Duration::ZERO };
-                let mut earlier = roster.earlier_mounts(&own, |host| processes.has_exited(host).unwrap_or(false));
+                let mut earlier = registers.earlier_mounts(&own, |host| processes.has_exited(host).unwrap_or(false));
                 earlier.extend(&dead);
-                let answer = fence
-                    .note_earlier_keys(&earlier, &roster.peers(&own, &dead))
+                let result = fence
+                    .record_earlier_keys(&earlier, &registers.peers(&own, &dead))
                     .and_then(|()| fence.register(key))
                     .and_then(|()| if reserves { fence.reserve() } else { Ok(()) });
                 // Another node may have reserved the disk meanwhile, or one of the other paths.
                 let keeps_key =
-                    answer.is_ok() || fence.has_separate_paths() || !matches!(fence.is_reserved(), Ok(false));
+                    result.is_ok() || fence.has_separate_paths() || !matches!(fence.is_reserved(), Ok(false));
                 if !keeps_key {
-                    fence.give_up().ok();
+                    fence.unregister().ok();
                 }
                 reserver.key.store(if keeps_key { fence.key() } else { 0 }, Ordering::Relaxed);
-                answer
+                result
             });
-            match answer.await {
+            match result.await {
                 // On a reserved disk, an unregistered node could not even write a join request.
-                Err(error @ FenceError::Io { .. }) if is_reserved && !self.is_over.load(Ordering::Relaxed) => {
-                    tracing::warn!(error = %in_words(&error), "cannot register with the reserved disk; retrying");
-                    tokio::time::sleep(ASK_AGAIN).await;
+                Err(error @ FenceError::Io { .. }) if is_reserved && !self.has_left.load(Ordering::Relaxed) => {
+                    tracing::warn!(error = %describe_error(&error), "cannot register with the reserved disk; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Ok(()) if !is_reserved && !reserves => {
                     self.set_fault(Some(unusable("the disk is not reserved until all other nodes have registered")));
                     return Ok(());
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
@@ -221,28 +222,32 @@ impl Reserver {
     /// be the one with which it writes.
     async fn previous_boots(&self) -> Result<Vec<u64>, FenceError> {
         // In this order, so that the watch covers each of the keys.
-        let keys = Roster::read(&self.area).await.map_err(unreadable)?.other_boots(&self.host);
+        let keys = SlotRegisters::read(&self.area).await.map_err(unreadable)?.other_boots(&self.host);
         let has_twin = !keys.is_empty() && !self.twins.running().await.map_err(unreadable)?.is_empty();
         Ok(if has_twin { Vec::new() } else { keys })
     }
 
     /// Fails if a peer shares this node's initiator. Registering would replace that peer's key, and it could then write
     /// after it was fenced.
-    async fn refuse_shared_initiator(self: &Arc<Self>, roster: &Roster, dead: &[u64]) -> Result<(), FenceError> {
-        let peers = roster.peers(&self.host, dead);
-        match self.at_disk(move |registration| Ok(registration.fence.shared_initiator(&peers))).await? {
+    async fn refuse_shared_initiator(
+        self: &Arc<Self>,
+        registers: &SlotRegisters,
+        dead: &[u64],
+    ) -> Result<(), FenceError> {
+        let peers = registers.peers(&self.host, dead);
+        match self.with_registration(move |registration| Ok(registration.fence.shared_initiator(&peers))).await? {
             Some(peer) => {
                 self.key.store(0, Ordering::Relaxed);
-                Err(shared_initiator(&roster.name(peer)))
+                Err(shared_initiator(&registers.name(peer)))
             }
             None => Ok(()),
         }
     }
 
     /// Runs `work` with the registration and the disk's current paths, on a thread that may block.
-    async fn at_disk<T: Send + 'static>(
+    async fn with_registration<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&mut Registration) -> Result<T, FenceError> + Send + 'static,
+        work: impl FnOnce(&mut DiskRegistration) -> Result<T, FenceError> + Send + 'static,
     ) -> Result<T, FenceError> {
         let reserver = Arc::clone(self);
         let done = self.runtime.spawn_blocking(move || {
@@ -250,7 +255,7 @@ impl Reserver {
             let mut registration = reserver.registration.lock();
             let registration = match &mut *registration {
                 Some(open) => open,
-                none => none.insert(Registration::open(&reserver.device.clone().unwrap_or_default(), disk)?),
+                none => none.insert(DiskRegistration::open(&reserver.device.clone().unwrap_or_default(), disk)?),
             };
             registration.refresh()?;
             work(registration)
@@ -268,43 +273,47 @@ impl Reserver {
         let disk = self.disk.as_ref().map_err(|reason| unusable(reason.clone()))?;
         match (mode, disk.kind, &disk.other_use) {
             (ReserveMode::Auto, kind, Some(other_use)) => {
-                let method = if kind == Kind::Scsi { "scsi-pr" } else { "nvme" };
+                let method = if kind == DiskProtocol::Scsi { "scsi-pr" } else { "nvme" };
                 return Err(unusable(format!(
                     "{other_use}, and a reservation would block other users of the disk (fence={method} reserves it anyway)"
                 )));
             }
-            (ReserveMode::Auto, ..) | (ReserveMode::Scsi, Kind::Scsi, _) | (ReserveMode::Nvme, Kind::Nvme, _) => {}
+            (ReserveMode::Auto, ..)
+            | (ReserveMode::Scsi, DiskProtocol::Scsi, _)
+            | (ReserveMode::Nvme, DiskProtocol::Nvme, _) => {}
             _ => return Err(unusable("not selected by the fencing policy or the fence= option")),
         }
         // A node that is joining now is not seen. It registers when its writes are refused.
-        let peers = Roster::read(&self.area).await.map_err(unreadable)?.peers(&self.host, dead);
+        let peers = SlotRegisters::read(&self.area).await.map_err(unreadable)?.peers(&self.host, dead);
         // Missing heartbeats prove nothing, because a member may be stalled.
-        Ok(!self.unregistered().await?.iter().any(|beat| peers.contains(&beat.nonce.0)))
+        Ok(!self.unregistered().await?.iter().any(|heartbeat| peers.contains(&heartbeat.nonce.0)))
     }
 
     /// The last heartbeats of nodes on other machines that have no registration.
-    async fn unregistered(self: &Arc<Self>) -> Result<Vec<Beat>, FenceError> {
-        let mut beats = self.area.beats().await.map_err(unreadable)?;
-        let keys = self.at_disk(|registration| registration.fence.keys()).await?;
-        let nodes: Vec<(u64, Person)> = beats.iter().map(|beat| (beat.nonce.0, beat.person.clone())).collect();
+    async fn unregistered(self: &Arc<Self>) -> Result<Vec<Heartbeat>, FenceError> {
+        let mut heartbeats = self.area.active_heartbeats().await.map_err(unreadable)?;
+        let keys = self.with_registration(|registration| registration.fence.keys()).await?;
+        let nodes: Vec<(u64, NodeDescriptor)> =
+            heartbeats.iter().map(|heartbeat| (heartbeat.nonce.0, heartbeat.person.clone())).collect();
         let blocked = without_registration(&nodes, &keys);
-        beats.retain(|beat| blocked.contains(&beat.nonce.0) && !beat.person.host.same_boot(&self.host));
-        Ok(beats)
+        heartbeats
+            .retain(|heartbeat| blocked.contains(&heartbeat.nonce.0) && !heartbeat.person.host.same_boot(&self.host));
+        Ok(heartbeats)
     }
 
     /// Ends the use of the disk after this node has left. Removes the registration if this is the host's last node and
     /// `is_clean`: no peer has to fence it any more. Blocks.
     pub(in crate::linux) fn leave(&self, is_clean: bool) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.has_left.store(true, Ordering::Relaxed);
         let is_registered = self.key.swap(0, Ordering::Relaxed) != 0;
         // Other nodes of this machine write with the same registration.
-        if !is_clean || !is_registered || !self.users.as_ref().is_some_and(Users::is_last) {
+        if !is_clean || !is_registered || !self.users.as_ref().is_some_and(UsageLock::is_last) {
             return;
         }
         if let Some(registration) = self.registration.lock().as_mut()
-            && let Err(error) = registration.refresh().and_then(|()| registration.fence.give_up())
+            && let Err(error) = registration.refresh().and_then(|()| registration.fence.unregister())
         {
-            tracing::warn!(error = %in_words(&error), "cannot remove this host's registration from the disk");
+            tracing::warn!(error = %describe_error(&error), "cannot remove this host's registration from the disk");
         }
     }
 }

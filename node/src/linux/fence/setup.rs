@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use cluster::area::Area;
 use cluster::area::policy::Stored;
-use cluster::fence::agent::{AgentSet, CheckedAgents, Rejection};
+use cluster::fence::agent::{AgentRejection, AgentSet, CheckedAgents};
 use cluster::times::DeadAfter;
 
 use super::host_file::{self, HostConfig, HostFile};
-use super::timer::{Armed, Bounds, WatchdogChoice};
-use super::{AGENT, Fencing, Finding, Method, WATCHDOG, in_words};
+use super::watchdog_timer::{TestedWatchdog, TimeoutBounds, WatchdogChoice};
+use super::{AGENT, FenceMethodStatus, FencingOptions, Method, WATCHDOG, describe_error};
 use crate::error::MountError;
 
 /// A mount or `lunfs fence set` waits this long for the first probe. A slower one is repeated in the background.
@@ -43,15 +43,15 @@ impl<T> Choice<T> {
 
 /// The outcome of the last probe of the agent.
 #[derive(Debug, Clone)]
-pub(super) struct Probe {
+pub(super) struct AgentProbe {
     pub(super) at: Instant,
     pub(super) failure: Option<String>,
 }
 
-impl Probe {
+impl AgentProbe {
     /// Probes the agent for at most `limit`. Blocks.
     pub(super) fn of(agent: &CheckedAgents, limit: Duration) -> Self {
-        let failure = agent.probe(limit).err().map(|error| in_words(&error));
+        let failure = agent.probe(limit).err().map(|error| describe_error(&error));
         Self { at: Instant::now(), failure }
     }
 }
@@ -67,23 +67,23 @@ struct AgentRefusal {
 
 /// The fencing methods that a node is configured to use.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Setup {
+pub(crate) struct FenceSetup {
     pub(super) stored: Stored,
     agent_choice: Choice<AgentSet>,
     /// The last configuration that passed its checks. An error in the file does not cost a mounted node its agent.
     pub(super) agent: Option<Arc<CheckedAgents>>,
     /// When and why `agent_choice` failed its checks.
     agent_refusal: Option<AgentRefusal>,
-    pub(super) agent_probe: Option<Probe>,
+    pub(super) agent_probe: Option<AgentProbe>,
     pub(super) watchdog_choice: Choice<WatchdogChoice>,
     /// Why the chosen watchdog is not in use.
     pub(super) watchdog_refusal: Option<String>,
 }
 
-impl Setup {
+impl FenceSetup {
     /// The setup for `stored`. Reads the host's file, and runs the agent if its configuration has changed or
     /// `is_forced`. Blocks.
-    pub(super) fn updated(mut self, stored: Stored, sources: &Sources<'_>, is_forced: bool) -> Self {
+    pub(super) fn updated(mut self, stored: Stored, sources: &SetupSources<'_>, is_forced: bool) -> Self {
         let (agent, watchdog) = sources.choices(&stored);
         let is_due = self.agent_refusal.as_ref().is_some_and(|refusal| refusal.at.elapsed() >= RECHECK);
         if is_forced || is_due || agent != self.agent_choice {
@@ -99,12 +99,12 @@ impl Setup {
             Choice::Invalid(_) => {}
             Choice::Chosen(set) => match set.examine() {
                 Ok(agent) => {
-                    self.agent_probe = Some(Probe::of(&agent, FIRST_PROBE_TIMEOUT));
+                    self.agent_probe = Some(AgentProbe::of(&agent, FIRST_PROBE_TIMEOUT));
                     self.agent = Some(Arc::new(agent));
                 }
                 Err(refusal) => {
-                    let fails_mount = !matches!(refusal, Rejection::Ineffective(_));
-                    let reason = in_words(&refusal.into_error());
+                    let fails_mount = !matches!(refusal, AgentRejection::Ineffective(_));
+                    let reason = describe_error(&refusal.into_error());
                     self.agent_refusal = Some(AgentRefusal { at: Instant::now(), reason, fails_mount });
                 }
             },
@@ -113,7 +113,7 @@ impl Setup {
     }
 
     /// The state of the agent and the watchdog, if the options or the policy name them.
-    pub(super) fn findings(&self) -> Vec<Finding> {
+    pub(super) fn findings(&self) -> Vec<FenceMethodStatus> {
         let agent = (self.agent_choice.problem(AGENT))
             .or_else(|| Some(self.agent_refusal.clone()?.reason))
             .or_else(|| self.agent_probe.clone()?.failure);
@@ -121,31 +121,33 @@ impl Setup {
         [(AGENT, self.agent_choice != Choice::Off, agent), (WATCHDOG, self.watchdog_choice != Choice::Off, watchdog)]
             .into_iter()
             .filter(|(_, is_named, _)| *is_named)
-            .map(|(rung, _, problem)| Finding { rung, answer: problem.map_or(Ok(()), Err) })
+            .map(|(method, _, problem)| FenceMethodStatus { rung: method, answer: problem.map_or(Ok(()), Err) })
             .collect()
     }
 
     /// Returns an error in the local configuration, if there is one. Arms and disarms the watchdog once. Blocks.
-    fn mistake(&self, bounds: Bounds) -> Option<String> {
+    fn configuration_error(&self, bounds: TimeoutBounds) -> Option<String> {
         match (&self.agent_choice, &self.agent_refusal, &self.watchdog_choice) {
             (Choice::Invalid(reason), ..)
             | (.., Choice::Invalid(reason))
             | (_, Some(AgentRefusal { reason, fails_mount: true, .. }), _) => Some(reason.clone()),
-            (.., Choice::Chosen(choice)) => Armed::try_out(choice.clone(), bounds).err().map(|error| in_words(&error)),
+            (.., Choice::Chosen(choice)) => {
+                TestedWatchdog::try_out(choice.clone(), bounds).err().map(|error| describe_error(&error))
+            }
             _ => None,
         }
     }
 }
 
 /// The local inputs of a setup.
-pub(super) struct Sources<'a> {
-    pub(super) options: &'a Fencing,
+pub(super) struct SetupSources<'a> {
+    pub(super) options: &'a FencingOptions,
     pub(super) volume: [u8; 16],
     /// Only mounts use the host's fencing file. Commands that join for a moment, such as fsck, do not.
     pub(super) is_mount: bool,
 }
 
-impl Sources<'_> {
+impl SetupSources<'_> {
     /// A mount option takes precedence over the file. The policy only enables what the file configures.
     fn choices(&self, stored: &Stored) -> (Choice<AgentSet>, Choice<WatchdogChoice>) {
         let agent = match &self.options.method {
@@ -177,20 +179,20 @@ impl Sources<'_> {
     }
 }
 
-impl Fencing {
+impl FencingOptions {
     /// Reads the volume's policy and the host's fencing file, and checks the agent and the watchdog. A mount calls
     /// it before joining.
     ///
     /// # Errors
     /// The local configuration is wrong. A method that only the policy names, an ineffective agent or an unreachable
     /// fence device is no error.
-    pub(crate) async fn prepare(&self, area: &Area) -> Result<Setup, MountError> {
+    pub(crate) async fn prepare(&self, area: &Area) -> Result<FenceSetup, MountError> {
         let stored = area.policy().await.map_err(|error| MountError::Area(error.into()))?;
         let (options, header) = (self.clone(), area.header().clone());
         let prepared = tokio::task::spawn_blocking(move || {
-            let sources = Sources { options: &options, volume: header.seal.cluster, is_mount: true };
-            let setup = Setup::default().updated(stored, &sources, false);
-            setup.mistake(Bounds::new(header.lease, DeadAfter::DEFAULT)).map_or(Ok(setup), Err)
+            let sources = SetupSources { options: &options, volume: header.seal.cluster, is_mount: true };
+            let setup = FenceSetup::default().updated(stored, &sources, false);
+            setup.configuration_error(TimeoutBounds::new(header.lease, DeadAfter::DEFAULT)).map_or(Ok(setup), Err)
         });
         let prepared = prepared.await.unwrap_or_else(|_| Err("internal error: the check panicked".to_owned()));
         prepared.map_err(|reason| MountError::failed(format!("fencing is misconfigured: {reason}")))

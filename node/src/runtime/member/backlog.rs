@@ -29,7 +29,7 @@ const OVERHEAD_BYTES: usize = 64;
 pub(super) struct Overflow;
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct PeerBacklog {
     messages: VecDeque<Bytes>,
     bytes: usize,
     /// The bytes that the node's current step has added, and the most that any one step has added.
@@ -37,7 +37,7 @@ struct Waiting {
     burst_bytes_max: usize,
 }
 
-impl Waiting {
+impl PeerBacklog {
     fn push(&mut self, message: Bytes) -> Result<(), Overflow> {
         let cost = message.len().saturating_add(OVERHEAD_BYTES);
         self.burst_bytes = self.burst_bytes.saturating_add(cost);
@@ -61,7 +61,7 @@ impl Waiting {
 /// The waiting messages, by receiver. Each queue has a task that waits for space in the stream.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    waiting: BTreeMap<NodeId, Waiting>,
+    waiting: BTreeMap<NodeId, PeerBacklog>,
     is_long: watch::Sender<bool>,
 }
 
@@ -71,7 +71,7 @@ impl Backlog {
         self.is_long.subscribe()
     }
 
-    fn measure(&self) {
+    fn update_is_long(&self) {
         let is_long = self.waiting.values().any(|waiting| waiting.bytes > LONG_BYTES);
         self.is_long.send_if_modified(|was_long| std::mem::replace(was_long, is_long) != is_long);
     }
@@ -86,16 +86,16 @@ impl Backlog {
     ) -> Result<(), Overflow> {
         if let Some(waiting) = self.waiting.get_mut(&to) {
             waiting.push(message)?;
-            self.measure();
+            self.update_is_long();
             return Ok(());
         }
         match mesh.send(transport_node(to), message.clone()) {
             Ok(()) => {}
             Err(SendError::Full) => {
-                let mut waiting = Waiting::default();
+                let mut waiting = PeerBacklog::default();
                 waiting.push(message)?;
                 self.waiting.insert(to, waiting);
-                member.clock().spawn(send_rest(member.clone(), Arc::clone(mesh), to));
+                member.clock().spawn(send_backlog(member.clone(), Arc::clone(mesh), to));
             }
             // The peer is gone, and the next epoch will omit it.
             Err(error) => tracing::debug!(node = %to, %error, "dropped message to peer"),
@@ -109,20 +109,20 @@ impl Backlog {
     }
 
     /// Discards the messages for one peer.
-    pub(super) fn forget(&mut self, to: NodeId) {
+    pub(super) fn discard(&mut self, to: NodeId) {
         self.waiting.remove(&to);
-        self.measure();
+        self.update_is_long();
     }
 
     /// Discards all messages.
     pub(super) fn clear(&mut self) {
         self.waiting.clear();
-        self.measure();
+        self.update_is_long();
     }
 }
 
 /// Sends the backlog of `to` as its stream gets space.
-async fn send_rest(member: Member, mesh: Arc<dyn Mesh>, to: NodeId) {
+async fn send_backlog(member: Member, mesh: Arc<dyn Mesh>, to: NodeId) {
     loop {
         let first = member
             .0
@@ -150,14 +150,14 @@ async fn send_rest(member: Member, mesh: Arc<dyn Mesh>, to: NodeId) {
             waiting.pop();
         }
         if waiting.messages.is_empty() {
-            state.streams.backlog.forget(to);
+            state.streams.backlog.discard(to);
             return;
         }
-        state.streams.backlog.measure();
+        state.streams.backlog.update_is_long();
     }
     // The stream has ended. If this incarnation has ended too, its backlog was discarded then.
     let mut state = member.0.state.lock();
     if state.streams.is_current(mesh.node()) {
-        state.streams.backlog.forget(to);
+        state.streams.backlog.discard(to);
     }
 }

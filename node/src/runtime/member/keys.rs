@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::area::Seal;
-use cluster::area::keys::Keys;
+use cluster::area::keys::KeyState;
 use cluster::id::Nonce;
 use transport::secure::PreSharedKey;
 
 use super::{Member, State};
-use crate::engine::hint;
+use crate::engine::datagram;
 
 const STEP_REQUEST: u8 = 32;
 const STEP_REPLY: u8 = 33;
@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_secs(1);
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
 pub(super) struct Keyring {
-    stored: Keys,
+    stored: KeyState,
     pub(super) current: [u8; 32],
     other: Option<[u8; 32]>,
     /// The steps that members have reported.
@@ -29,7 +29,7 @@ pub(super) struct Keyring {
 }
 
 impl Keyring {
-    pub(super) fn new(stored: Keys, seal: &Seal) -> Self {
+    pub(super) fn new(stored: KeyState, seal: &Seal) -> Self {
         Self { stored, current: stored.current(seal), other: stored.other(seal), reported: BTreeMap::new() }
     }
 
@@ -45,12 +45,12 @@ impl State {
 }
 
 impl Member {
-    pub(crate) fn keys(&self) -> Keys {
+    pub(crate) fn keys(&self) -> KeyState {
         self.0.state.lock().keys.stored
     }
 
     /// Uses `keys` from now on, unless they are outdated.
-    pub(crate) fn use_keys(&self, keys: Keys) {
+    pub(crate) fn use_keys(&self, keys: KeyState) {
         let mut state = self.0.state.lock();
         if keys.step() > state.keys.stored.step() {
             state.keys = Keyring::new(keys, &self.0.area.header().seal);
@@ -64,10 +64,10 @@ impl Member {
         let mut is_current = false;
         loop {
             let is_prompted = self.clock().timeout(POLL, self.0.keys_outdated.notified()).await.is_some();
-            if self.is_over() {
+            if self.has_left() {
                 return;
             }
-            let is_member = self.look(|node| node.membership().member().is_some());
+            let is_member = self.inspect(|node| node.membership().member().is_some());
             if is_prompted || !is_current || !is_member || self.keys().is_rotating() {
                 // The heartbeat reports a failing disk.
                 is_current = self.0.area.keys().await.map(|keys| self.use_keys(keys)).is_ok() && is_member;
@@ -89,15 +89,17 @@ impl Member {
 
     fn send_step(&self, state: &State, to: Nonce, kind: u8) {
         let numbers = [state.node.membership().nonce().0, to.0, state.keys.stored.step()];
-        self.0.network.send(&hint::seal(&state.keys.current, numbers, kind), &state.addresses_of(to));
+        self.0.network.send(&datagram::seal(&state.keys.current, numbers, kind), &state.addresses_of(to));
     }
 
     /// Handles a datagram that reports a rotation step. Returns whether `bytes` are one.
     pub(super) fn receive_step(&self, key: &[u8; 32], bytes: &[u8]) -> bool {
-        let Some(([from, to, step], kind @ (STEP_REQUEST | STEP_REPLY))) = hint::open(key, bytes) else { return false };
+        let Some(([from, to, step], kind @ (STEP_REQUEST | STEP_REPLY))) = datagram::open(key, bytes) else {
+            return false;
+        };
         let (mut state, from) = (self.0.state.lock(), Nonce(from));
         let membership = state.node.membership();
-        if Nonce(to) == membership.nonce() && membership.epoch().member_called(from).is_some() {
+        if Nonce(to) == membership.nonce() && membership.epoch().member_by_nonce(from).is_some() {
             state.keys.reported.insert(from, step);
             if step > state.keys.stored.step() {
                 self.0.keys_outdated.notify_one();

@@ -14,11 +14,11 @@
 //! * The node gets the result of a disk request when the request has ended, however long that takes. None is abandoned.
 
 mod backlog;
-pub(crate) mod hints;
+pub(crate) mod datagrams;
+mod events;
 mod keys;
 pub(crate) mod marks;
-mod neighbours;
-mod news;
+mod same_host_peers;
 mod serve;
 mod stall;
 mod streams;
@@ -29,8 +29,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::area::Area;
-use cluster::area::keys::Keys;
-use cluster::area::person::{Fences, Person, Protocols};
+use cluster::area::descriptor::{Fences, NodeDescriptor, Protocols};
+use cluster::area::keys::KeyState;
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
 use cluster::engine::stall::StallInput;
@@ -41,15 +41,15 @@ use futures_util::future::AbortHandle;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::Host;
-use super::platform::{Clock, Duty, Fencer, Finding, Network, Platform};
+use super::Frontend;
+use super::platform::{Clock, Duty, FenceMethodStatus, Fencer, Network, Platform};
 use crate::engine::Node;
 use crate::engine::io::{Input, Output};
-use hints::Hints;
+use datagrams::DatagramState;
+use events::EventQueue;
 use keys::Keyring;
-use neighbours::Neighbours;
-use news::Queue;
-use streams::Streams;
+use same_host_peers::SameHostPeers;
+use streams::PeerStreams;
 
 /// The fixed configuration of a member.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ pub trait Client: Send + Sync + 'static {
     /// Handles an event that the member does not handle itself: an event of the lock manager, a change of the
     /// membership, or a journal to recover. Calls come in order, one at a time. It may call the member, and must not
     /// block.
-    fn hear(&self, member: &Member, news: Output);
+    fn hear(&self, member: &Member, event: Output);
 
     /// A read or a write of the cluster area has failed. May call the member, and must not block.
     #[doc(hidden)]
@@ -79,7 +79,7 @@ pub trait Client: Send + Sync + 'static {
 
     /// The mount or command that this node serves.
     #[doc(hidden)]
-    fn host(&self) -> Option<&dyn Host> {
+    fn frontend(&self) -> Option<&dyn Frontend> {
         None
     }
 
@@ -118,40 +118,40 @@ struct Shared {
     /// The disk may have newer keys.
     keys_outdated: Notify,
     /// The backlog of unsent messages for some peer is long.
-    is_behind: watch::Receiver<bool>,
+    has_long_backlog: watch::Receiver<bool>,
     service_deadline: watch::Sender<Tick>,
     state: Mutex<State>,
 }
 
 struct State {
     node: Node,
-    streams: Streams,
-    neighbours: Neighbours,
-    hints: Hints,
+    streams: PeerStreams,
+    same_host_peers: SameHostPeers,
+    datagrams: DatagramState,
     keys: Keyring,
-    queue: Queue,
+    queue: EventQueue,
     /// The last lock ID that was assigned.
-    lock_last: u64,
+    last_lock_id: u64,
     /// When [`run_timer`] wakes up next.
     alarm: Option<Tick>,
     /// The time in the last `LeaseUntil` that was queued for the client.
     gate_until: Tick,
     /// The client's lease gate is closed, and none of its writes is in flight.
-    is_quiet: bool,
+    is_drained: bool,
     /// The client has input `Leave`, so its gate will not open again.
     is_leaving: bool,
     /// The Paxos register writes that are in flight, or have failed and may still reach the disk.
     register_writes: u32,
     /// The node has left the cluster.
-    is_over: bool,
+    has_left: bool,
 }
 
 impl State {
     /// Disarms the watchdog if the node has no lease and no write in flight, because there is then nothing to guard.
-    fn rest(&mut self) {
-        if self.is_quiet && self.register_writes == 0 && !self.node.membership().has_lease() {
-            self.is_quiet = false;
-            self.queue.first_do(Duty::DisarmWatchdog);
+    fn disarm_watchdog_if_drained(&mut self) {
+        if self.is_drained && self.register_writes == 0 && !self.node.membership().has_lease() {
+            self.is_drained = false;
+            self.queue.push_duty(Duty::DisarmWatchdog);
         }
     }
 }
@@ -179,7 +179,7 @@ impl Member {
             seal: header.seal.clone(),
             layout: header.layout,
             lease: header.lease,
-            person: Person {
+            person: NodeDescriptor {
                 name: settings.name,
                 addresses: settings.addresses.iter().map(|address| published(*address, network.port())).collect(),
                 host: fencer.host(),
@@ -194,29 +194,29 @@ impl Member {
             trusts_silence: fencer.trusts_silence(),
             unix_at_zero: clock.unix_at_zero(),
         };
-        let (streams, keys) = (Streams::default(), Keyring::new(Keys::default(), &header.seal));
+        let (streams, keys) = (PeerStreams::default(), Keyring::new(KeyState::default(), &header.seal));
         let shared = Arc::new(Shared {
             area: settings.area,
             client,
             deadline: Notify::new(),
             notices: Notify::new(),
             keys_outdated: Notify::new(),
-            is_behind: streams.backlog.is_long(),
+            has_long_backlog: streams.backlog.is_long(),
             service_deadline: watch::Sender::new(Tick(0)),
             state: Mutex::new(State {
                 node: Node::new(config, clock.now()),
                 streams,
-                neighbours: Neighbours::default(),
-                hints: Hints::default(),
+                same_host_peers: SameHostPeers::default(),
+                datagrams: DatagramState::default(),
                 keys,
-                queue: Queue::default(),
-                lock_last: 0,
+                queue: EventQueue::default(),
+                last_lock_id: 0,
                 alarm: None,
                 gate_until: Tick(0),
-                is_quiet: false,
+                is_drained: false,
                 is_leaving: false,
                 register_writes: 0,
-                is_over: false,
+                has_left: false,
             }),
             clock,
             network,
@@ -224,11 +224,11 @@ impl Member {
         });
         let member = Self(shared);
         member.0.state.lock().node.enable_steady_reads();
-        let inherited = member.0.client.host().and_then(Host::durable).map(|durable| durable.heartbeat);
+        let inherited = member.0.client.frontend().and_then(Frontend::durable).map(|durable| durable.heartbeat);
         member.0.state.lock().node.verify_continuity(inherited, member.is_writer());
-        member.tell_stall(StallInput::Enable);
-        let receiver = member.clock().spawn_abortable(hints::receive(member.clone()));
-        member.clock().spawn(keep_time(member.clone(), receiver));
+        member.handle_stall(StallInput::Enable);
+        let receiver = member.clock().spawn_abortable(datagrams::receive(member.clone()));
+        member.clock().spawn(run_timer(member.clone(), receiver));
         member
     }
 
@@ -239,7 +239,7 @@ impl Member {
     }
 
     fn is_writer(&self) -> bool {
-        self.0.client.host().is_some_and(Host::is_writable)
+        self.0.client.frontend().is_some_and(Frontend::is_writable)
     }
 
     pub(crate) fn clock(&self) -> &dyn Clock {
@@ -255,23 +255,23 @@ impl Member {
     }
 
     /// Whether the node has left.
-    pub(crate) fn is_over(&self) -> bool {
-        self.0.state.lock().is_over
+    pub(crate) fn has_left(&self) -> bool {
+        self.0.state.lock().has_left
     }
 
     /// How long a write that has failed may still reach the disk.
     pub(crate) fn drain_time(&self) -> Duration {
-        Duration::from_millis(self.look(|node| node.membership().epoch().lease).times().drain().as_ms())
+        Duration::from_millis(self.inspect(|node| node.membership().epoch().lease).times().drain().as_ms())
     }
 
     /// Passes an event of the fencer to the client.
     pub(crate) fn report(&self, event: Output) {
-        self.with(|state| state.queue.tell(event));
+        self.update(|state| state.queue.push_event(event));
     }
 
     /// If the node has a lease, calls `prepare` and handles `input` in one step. Returns whether it had.
-    pub(crate) fn tell_stall_if_leased(&self, input: StallInput, prepare: impl FnOnce()) -> bool {
-        self.with(|state| {
+    pub(crate) fn handle_stall_if_leased(&self, input: StallInput, prepare: impl FnOnce()) -> bool {
+        self.update(|state| {
             let has_lease = state.node.membership().has_lease();
             if has_lease {
                 prepare();
@@ -282,9 +282,9 @@ impl Member {
     }
 
     /// Ready when no peer has a long backlog of unsent messages.
-    pub async fn room(&self) {
+    pub async fn wait_for_backlog(&self) {
         // An error means that the backlog was dropped, so there is nothing to wait for.
-        self.0.is_behind.clone().wait_for(|is_behind| !is_behind).await.ok();
+        self.0.has_long_backlog.clone().wait_for(|has_long_backlog| !has_long_backlog).await.ok();
     }
 
     /// Passes a local request for an existing lock to [`Node::lock`]. The client may get the reply before this returns.
@@ -292,11 +292,11 @@ impl Member {
     /// # Errors
     /// [`Misuse`].
     pub fn lock(&self, input: dlm::Input) -> Result<(), Misuse> {
-        self.with(|state| state.node.lock(input))
+        self.update(|state| state.node.lock(input))
     }
 
     pub(crate) fn lock_with_payload(&self, input: dlm::Input, payload: Option<Payload>) -> Result<(), Misuse> {
-        self.with(|state| state.node.lock_with_payload(input, payload))
+        self.update(|state| state.node.lock_with_payload(input, payload))
     }
 
     pub(crate) fn take_payload(&self, lock: LockId) -> Option<Payload> {
@@ -308,10 +308,10 @@ impl Member {
     ///
     /// # Errors
     /// [`Misuse`].
-    pub fn new_lock(&self, ask: impl FnOnce(LockId) -> dlm::Input) -> Result<(), Misuse> {
-        self.with(|state| {
-            state.lock_last += 1;
-            let input = ask(LockId(state.lock_last));
+    pub fn new_lock(&self, build: impl FnOnce(LockId) -> dlm::Input) -> Result<(), Misuse> {
+        self.update(|state| {
+            state.last_lock_id += 1;
+            let input = build(LockId(state.last_lock_id));
             state.node.lock(input)
         })
     }
@@ -320,28 +320,28 @@ impl Member {
     ///
     /// # Errors
     /// [`Misuse`].
-    pub fn new_glimpse(&self, ask: impl FnOnce(GlimpseId) -> dlm::Input) -> Result<(), Misuse> {
-        self.new_lock(|LockId(number)| ask(GlimpseId(number)))
+    pub fn new_glimpse(&self, build: impl FnOnce(GlimpseId) -> dlm::Input) -> Result<(), Misuse> {
+        self.new_lock(|LockId(number)| build(GlimpseId(number)))
     }
 
     /// Passes an [`Input`] to the node. `Leave` and `Drained` are deferred until the client's services have stopped.
-    pub fn tell(&self, input: Input) {
+    pub fn handle_input(&self, input: Input) {
         if matches!(input, Input::Membership(membership::Input::Leave { .. } | membership::Input::Drained))
             && let Some(services) = self.0.client.services().filter(|services| !services.close()).cloned()
         {
             let member = self.clone();
             self.clock().spawn(async move {
                 services.idle().await;
-                member.tell(input);
+                member.handle_input(input);
             });
             return;
         }
-        self.with(|state| {
+        self.update(|state| {
             // The client inputs these two only when none of its writes is in flight.
             state.is_leaving |= matches!(input, Input::Membership(membership::Input::Leave { .. }));
-            state.is_quiet |= state.is_leaving || matches!(input, Input::Membership(membership::Input::Drained));
+            state.is_drained |= state.is_leaving || matches!(input, Input::Membership(membership::Input::Drained));
             state.node.handle(input, self.now());
-            self.follow_stall(state);
+            self.process_stall_outputs(state);
         });
     }
 
@@ -349,19 +349,19 @@ impl Member {
     /// event `Frozen`, when every write has completed and [`drain`](cluster::times::Times::drain) has passed since the
     /// last failed one. Without this call, the watchdog resets the machine unless the lease is renewed soon. `until` is
     /// from the last `LeaseUntil` that the client has handled; a newer one voids the call.
-    pub fn rest(&self, until: Tick) {
-        self.with(|state| state.is_quiet |= state.gate_until == until);
+    pub fn report_drained(&self, until: Tick) {
+        self.update(|state| state.is_drained |= state.gate_until == until);
     }
 
     /// The availability of each fencing method, for `lunfs status`.
     #[must_use]
-    pub fn fencing(&self) -> Vec<Finding> {
+    pub fn fencing(&self) -> Vec<FenceMethodStatus> {
         self.0.fencer.findings()
     }
 
     /// If this machine has just booted: how much longer to wait for peers that may be booting too.
     #[must_use]
-    pub fn others_come_within(&self) -> Option<Duration> {
+    pub fn boot_grace(&self) -> Option<Duration> {
         self.0.fencer.boot_grace()
     }
 
@@ -391,7 +391,7 @@ impl Member {
     /// Writes the waiting events without waiting for the next heartbeat.
     pub(crate) fn hurry_events(&self) {
         self.with_recorder(|engine, _| engine.hurry_events());
-        self.tell(Input::Membership(membership::Input::DeadlinePassed));
+        self.handle_input(Input::Membership(membership::Input::DeadlinePassed));
     }
 
     pub(crate) async fn until_notices(&self) {
@@ -414,67 +414,67 @@ impl Member {
     }
 
     /// Calls a function with read access to the node, under its mutex.
-    pub fn look<T>(&self, look: impl FnOnce(&Node) -> T) -> T {
-        look(&self.0.state.lock().node)
+    pub fn inspect<T>(&self, inspect: impl FnOnce(&Node) -> T) -> T {
+        inspect(&self.0.state.lock().node)
     }
 
     /// Runs `act` under the mutex, carries out the node's outputs, and then delivers the queued events without the
     /// mutex.
-    fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    fn update<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         let result = {
             let mut state = self.0.state.lock();
             let result = act(&mut state);
-            self.obey(&mut state);
+            self.process_outputs(&mut state);
             let next = state.node.next_deadline();
             if state.alarm.is_none_or(|alarm| next.is_none_or(|next| next < alarm)) {
                 self.0.deadline.notify_one();
             }
             result
         };
-        self.tell_client();
+        self.deliver_events();
         result
     }
 
     /// Carries out all pending outputs of the node.
-    fn obey(&self, state: &mut State) {
+    fn process_outputs(&self, state: &mut State) {
         while let Some(output) = state.node.poll_output() {
             match output {
                 Output::Membership(output) => self.serve(state, output),
                 Output::Send { to, bytes } => state.streams.send(self, to, Bytes::from(bytes)),
                 Output::Peers(peers) => {
                     state.streams.set_peers(peers, self.now());
-                    state.neighbours.watch(self, state.node.membership());
+                    state.same_host_peers.watch(self, state.node.membership());
                 }
-                Output::Nonsense { peer, what } => {
-                    tracing::error!(node = %peer, reason = %what, "protocol violation; disconnecting peer");
-                    state.streams.blame(peer, what.to_string());
-                    state.queue.tell(Output::Nonsense { peer, what });
+                Output::Nonsense { peer, what: violation } => {
+                    tracing::error!(node = %peer, reason = %violation, "protocol violation; disconnecting peer");
+                    state.streams.blame(peer, violation.to_string());
+                    state.queue.push_event(Output::Nonsense { peer, what: violation });
                 }
-                news => state.queue.tell(news),
+                event => state.queue.push_event(event),
             }
         }
         state.streams.backlog.end_burst();
         if let Some(read) = state.node.poll_steady_read() {
             self.read_steadily(read);
         }
-        state.rest();
+        state.disarm_watchdog_if_drained();
         self.announce_notices(state);
     }
 }
 
 /// Tells the node when its deadlines have passed, until it has left. The task holds a handle of its own, so heartbeats
 /// continue after all others are dropped; otherwise peers would evict the node.
-async fn keep_time(member: Member, receiver: AbortHandle) {
+async fn run_timer(member: Member, receiver: AbortHandle) {
     loop {
         let deadline = {
             let mut state = member.0.state.lock();
-            state.alarm = state.node.next_deadline().filter(|_| !state.is_over);
+            state.alarm = state.node.next_deadline().filter(|_| !state.has_left);
             state.alarm
         };
         let Some(deadline) = deadline else { return receiver.abort() };
         let wait = Duration::from_micros(deadline.since(member.now()).0);
         if wait.is_zero() {
-            member.tell(Input::Membership(membership::Input::DeadlinePassed));
+            member.handle_input(Input::Membership(membership::Input::DeadlinePassed));
             continue;
         }
         member.clock().timeout(wait, member.0.deadline.notified()).await;

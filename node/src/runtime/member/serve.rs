@@ -13,33 +13,33 @@ use crate::engine::io::{Input, Output};
 use crate::runtime::platform::Duty;
 
 /// The interval between checks of a process that has not exited yet.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const EXIT_POLL: Duration = Duration::from_secs(1);
 
 impl Member {
     /// Carries out one request of the membership, or queues one of its events for the client.
     pub(super) fn serve(&self, state: &mut State, output: membership::Output) {
         match output {
-            membership::Output::Register { nonce } => self.later(async move |member| {
+            membership::Output::Register { nonce } => self.spawn_request(async move |member| {
                 member.fencer().register(member, nonce).await;
                 Some(membership::Input::Registered)
             }),
-            membership::Output::Write { token, place, bytes } => {
+            membership::Output::Write { token, place: offset, bytes } => {
                 // Heartbeats and join requests take one sector, so a longer write is a Paxos register. Only those are
                 // counted, because the protocol tolerates a late heartbeat.
                 let is_register = u64::try_from(bytes.len()).is_ok_and(|len| len > SECTOR_BYTES);
                 state.register_writes += u32::from(is_register);
-                self.later(async move |member| {
+                self.spawn_request(async move |member| {
                     member.0.fencer.resumed().await;
-                    let result = member.0.area.write(place, &bytes).await;
+                    let result = member.0.area.write(offset, &bytes).await;
                     let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot write the cluster area"));
                     let result = failed.map_err(|_| member.area_failed());
                     if is_register {
-                        member.clock().spawn(member.clone().register_written(result.is_ok()));
+                        member.clock().spawn(member.clone().end_register_write(result.is_ok()));
                     }
                     Some(membership::Input::Written { token, result })
                 });
             }
-            membership::Output::Read { token, pieces } => self.later(async move |member| {
+            membership::Output::Read { token, pieces } => self.spawn_request(async move |member| {
                 member.0.fencer.resumed().await;
                 let result = member.0.area.read(&pieces).await;
                 let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
@@ -48,28 +48,31 @@ impl Member {
             membership::Output::Send { .. } if self.0.fencer.is_hanging() => {}
             membership::Output::Send { to, message } => {
                 let from = state.node.membership().nonce();
-                let datagram = state.hints.next(&state.keys.current, from, to, message);
+                let datagram = state.datagrams.next(&state.keys.current, from, to, message);
                 self.0.network.send(&datagram, &state.addresses_of(to));
             }
-            membership::Output::Fence { victim, rung, person } => self.later(async move |member| {
-                let proven = member.fencer().fence(member, rung, Target { node: victim, person }).await;
-                Some(membership::Input::Fenced { victim, rung, proven })
-            }),
-            membership::Output::AskGone { node, person } => self.later(async move |member| {
+            membership::Output::Fence { victim, rung: method, person: descriptor } => {
+                self.spawn_request(async move |member| {
+                    let proven =
+                        member.fencer().fence(member, method, Target { node: victim, person: descriptor }).await;
+                    Some(membership::Input::Fenced { victim, rung: method, proven })
+                })
+            }
+            membership::Output::AskGone { node, person: descriptor } => self.spawn_request(async move |member| {
                 // The process may be exiting just now, or may exit once its last write has reached the disk.
-                while !member.is_over() {
-                    if member.fencer().has_exited(person.host).await? {
+                while !member.has_left() {
+                    if member.fencer().has_exited(descriptor.host).await? {
                         return Some(membership::Input::Gone { node });
                     }
-                    member.clock().sleep(LOOK_AGAIN).await;
+                    member.clock().sleep(EXIT_POLL).await;
                 }
                 None
             }),
-            membership::Output::PetWatchdog => state.queue.first_do(Duty::PetWatchdog),
+            membership::Output::PetWatchdog => state.queue.push_duty(Duty::PetWatchdog),
             membership::Output::LeaseUntil { until } => {
                 state.gate_until = until;
-                state.is_quiet &= state.is_leaving;
-                state.queue.tell(Output::Membership(membership::Output::LeaseUntil { until }));
+                state.is_drained &= state.is_leaving;
+                state.queue.push_event(Output::Membership(membership::Output::LeaseUntil { until }));
             }
             membership::Output::Joined { node, epoch } => {
                 match self.connect(node, state.keys.current) {
@@ -80,39 +83,39 @@ impl Member {
                     Err(error) => {
                         tracing::error!(%error, "cannot listen for peer connections; leaving the cluster");
                         // The client has not received `Joined`, so there is nothing to recover.
-                        return self.later(async |_| Some(membership::Input::Leave { clean: false }));
+                        return self.spawn_request(async |_| Some(membership::Input::Leave { clean: false }));
                     }
                 }
-                state.queue.tell(Output::Membership(membership::Output::Joined { node, epoch }));
+                state.queue.push_event(Output::Membership(membership::Output::Joined { node, epoch }));
             }
             membership::Output::Expelled { node, reason } => {
                 state.streams.end();
-                state.neighbours.clear();
-                state.queue.tell(Output::Membership(membership::Output::Expelled { node, reason }));
+                state.same_host_peers.clear();
+                state.queue.push_event(Output::Membership(membership::Output::Expelled { node, reason }));
             }
             membership::Output::Left { clean } => {
                 state.streams.end();
-                state.neighbours.clear();
-                state.is_over = true;
-                state.rest();
-                state.queue.first_do(Duty::GiveUpDisk { is_clean: clean });
-                state.queue.tell(Output::Membership(membership::Output::Left { clean }));
+                state.same_host_peers.clear();
+                state.has_left = true;
+                state.disarm_watchdog_if_drained();
+                state.queue.push_duty(Duty::GiveUpDisk { is_clean: clean });
+                state.queue.push_event(Output::Membership(membership::Output::Left { clean }));
             }
-            news => {
-                if let membership::Output::EpochChanged { epoch } = &news {
+            event => {
+                if let membership::Output::EpochChanged { epoch } = &event {
                     self.0.fencer.on_epoch(epoch);
                 }
-                if let membership::Output::Full(Some(full)) = &news {
+                if let membership::Output::Full(Some(full)) = &event {
                     tracing::warn!("{full}");
                 }
-                state.queue.tell(Output::Membership(news));
+                state.queue.push_event(Output::Membership(event));
             }
         }
     }
 
     /// Reads the ranges concurrently, and replies when all reads have ended.
     pub(super) fn read_steadily(&self, SteadyRead { token, ranges }: SteadyRead) {
-        self.later(async move |member| {
+        self.spawn_request(async move |member| {
             member.0.fencer.resumed().await;
             let reads = ranges.into_iter().map(|range| member.0.area.read_range(range.start, range.end - range.start));
             let result: Result<Vec<Vec<u8>>, block::device::DeviceError> =
@@ -128,7 +131,7 @@ impl Member {
     }
 
     /// Runs `work` in a task, and passes the input that it returns to the node.
-    pub(super) fn later<F>(&self, work: impl FnOnce(Self) -> F + Send + 'static)
+    pub(super) fn spawn_request<F>(&self, work: impl FnOnce(Self) -> F + Send + 'static)
     where
         F: Future<Output = Option<membership::Input>> + Send + 'static,
     {
@@ -136,16 +139,16 @@ impl Member {
         let work = work(self.clone());
         self.clock().spawn(async move {
             if let Some(input) = work.await {
-                member.tell(Input::Membership(input));
+                member.handle_input(Input::Membership(input));
             }
         });
     }
 
     /// Stops counting a completed register write. A failed one counts until it can no longer reach the disk.
-    async fn register_written(self, is_done: bool) {
-        if !is_done {
+    async fn end_register_write(self, has_succeeded: bool) {
+        if !has_succeeded {
             self.clock().sleep(self.drain_time()).await;
         }
-        self.with(|state| state.register_writes = state.register_writes.saturating_sub(1));
+        self.update(|state| state.register_writes = state.register_writes.saturating_sub(1));
     }
 }

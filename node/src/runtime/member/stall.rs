@@ -10,12 +10,12 @@ use crate::engine::probe::Datagram;
 
 impl Member {
     /// Passes a [`StallInput`] to the node.
-    pub fn tell_stall(&self, input: StallInput) {
-        self.with(|state| {
+    pub fn handle_stall(&self, input: StallInput) {
+        self.update(|state| {
             // Like `Drained`, it is given when no write is in flight.
-            state.is_quiet |= input == StallInput::Resume;
+            state.is_drained |= input == StallInput::Resume;
             state.node.handle_stall(input, self.now());
-            self.follow_stall(state);
+            self.process_stall_outputs(state);
         });
     }
 
@@ -27,7 +27,7 @@ impl Member {
 
     /// Publishes the service deadline and sends pending probes. Call it after each input to the membership; lock
     /// traffic changes neither.
-    pub(super) fn follow_stall(&self, state: &mut State) {
+    pub(super) fn process_stall_outputs(&self, state: &mut State) {
         let deadline = state.node.membership().service_deadline();
         self.0.service_deadline.send_if_modified(|old| std::mem::replace(old, deadline) != deadline);
         while let Some((to, probe)) = state.node.poll_probe() {
@@ -45,8 +45,8 @@ impl Member {
         let Some(Datagram { from, to, probe }) = Datagram::decode(key, bytes) else {
             return false;
         };
-        if to == self.look(|node| node.membership().nonce()) {
-            self.tell_stall(StallInput::Received { from, probe });
+        if to == self.inspect(|node| node.membership().nonce()) {
+            self.handle_stall(StallInput::Received { from, probe });
         }
         true
     }

@@ -26,7 +26,7 @@ const UNSTABLE: Span = Span::ms(8000);
 
 /// The streams of one incarnation.
 #[derive(Default)]
-pub(super) struct Streams {
+pub(super) struct PeerStreams {
     mesh: Option<Arc<dyn Mesh>>,
     pub(super) backlog: Backlog,
     /// The peers that need a stream, with their addresses.
@@ -41,7 +41,7 @@ pub(super) struct Streams {
     blamed: BTreeMap<dlm::NodeId, String>,
 }
 
-impl Streams {
+impl PeerStreams {
     pub(super) fn begin(&mut self, mesh: Arc<dyn Mesh>) {
         self.mesh = Some(mesh);
     }
@@ -77,8 +77,8 @@ impl Streams {
         self.down.get(&peer).is_some_and(|since| now.since(*since) >= time)
     }
 
-    fn has_connection(&mut self, peer: dlm::NodeId, has: bool, now: Tick) {
-        if has {
+    fn set_connected(&mut self, peer: dlm::NodeId, is_connected: bool, now: Tick) {
+        if is_connected {
             self.up.insert(peer);
             self.down.remove(&peer);
             return;
@@ -99,19 +99,19 @@ impl Streams {
         let Some(mesh) = self.mesh.as_ref().filter(|_| !self.is_blamed(to)) else { return };
         if self.backlog.send(member, mesh, to, message).is_err() {
             let mesh = Arc::clone(mesh);
-            self.cut_off(&*mesh, to);
+            self.disconnect(&*mesh, to);
         }
     }
 
-    fn cut_off(&mut self, mesh: &dyn Mesh, to: dlm::NodeId) {
+    fn disconnect(&mut self, mesh: &dyn Mesh, to: dlm::NodeId) {
         let why = format!("node {to} is not reading its messages (over {} MiB queued)", backlog::BYTES_MAX >> 20);
         tracing::error!(node = %to, reason = %why, "disconnecting peer; it will leave the cluster");
         self.blame(to, why);
-        self.backlog.forget(to);
+        self.backlog.discard(to);
         // The next connection begins a new stream, which shows the peer that it has lost messages.
         mesh.remove_peer(to.slot);
         if let Some((_, addresses)) = self.peers.iter().find(|(node, _)| *node == to) {
-            introduce(mesh, to, addresses);
+            add_peer(mesh, to, addresses);
         }
     }
 
@@ -132,7 +132,7 @@ impl Streams {
             }
         }
         for (node, addresses) in &self.peers {
-            introduce(mesh, *node, addresses);
+            add_peer(mesh, *node, addresses);
         }
     }
 }
@@ -143,7 +143,7 @@ fn is_replaced(mesh: &dyn Mesh, peer: transport::identity::NodeId) -> bool {
     mesh.peers().iter().any(|(now, _)| now.slot == peer.slot && now.generation > peer.generation)
 }
 
-fn introduce(mesh: &dyn Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
+fn add_peer(mesh: &dyn Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
     let addresses = addresses.iter().map(address).collect();
     if let Err(error) = mesh.set_peer(transport_node(node), addresses) {
         tracing::warn!(%node, %error, "cannot add peer");
@@ -160,7 +160,7 @@ impl State {
         let streams = &self.streams;
         let lost = streams.peers.iter().map(|(node, _)| *node).find(|node| transport_node(*node) == peer);
         if let Some(peer) = lost.filter(|peer| !streams.is_blamed(*peer)) {
-            self.queue.tell(Output::StreamLost { peer });
+            self.queue.push_event(Output::StreamLost { peer });
         }
     }
 }
@@ -183,7 +183,7 @@ impl Member {
             Credentials { key: PreSharedKey(key), volume: VolumeId(seal.cluster), node: transport_node(name) };
         let mut config = mesh::Config::new(credentials, self.now().0);
         (config.link.keepalive, config.link.silence) = (KEEPALIVE, KEEPALIVE * 5);
-        self.0.network.listen(config, Arc::new(Inbox { member: self.downgrade(), node: transport_node(name) }))
+        self.0.network.listen(config, Arc::new(StreamReceiver { member: self.downgrade(), node: transport_node(name) }))
     }
 }
 
@@ -192,50 +192,50 @@ pub(super) fn transport_node(node: dlm::NodeId) -> transport::identity::NodeId {
 }
 
 /// Receives the streams of the incarnation `node`.
-struct Inbox {
+struct StreamReceiver {
     member: WeakMember,
     node: transport::identity::NodeId,
 }
 
-impl Inbox {
-    fn note(&self, peer: transport::identity::NodeId, is_up: bool) {
+impl StreamReceiver {
+    fn note_connection(&self, peer: transport::identity::NodeId, is_up: bool) {
         if let (Some(member), Ok(generation)) = (self.member.upgrade(), u32::try_from(peer.generation)) {
             let peer = dlm::NodeId { slot: peer.slot, generation };
-            member.with(|state| {
+            member.update(|state| {
                 if state.streams.is_current(self.node) {
-                    state.streams.has_connection(peer, is_up, member.now());
+                    state.streams.set_connected(peer, is_up, member.now());
                 }
             });
         }
     }
 }
 
-impl StreamHandler for Inbox {
-    fn message(&self, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
+impl StreamHandler for StreamReceiver {
+    fn message(&self, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::ProtocolViolation> {
         let Some(member) = self.member.upgrade() else { return Ok(()) };
         let Ok(generation) = u32::try_from(from.generation) else {
-            return Err(mesh::Nonsense { why: "invalid generation number".to_owned() });
+            return Err(mesh::ProtocolViolation { why: "invalid generation number".to_owned() });
         };
         let from = dlm::NodeId { slot: from.slot, generation };
-        member.with(|state| {
+        member.update(|state| {
             // Ignores a message to an earlier incarnation, and one that follows lost messages.
             if state.streams.is_current(self.node) && !state.streams.is_blamed(from) {
                 state.node.handle(Input::Frame { from, bytes: message.to_vec() }, member.now());
             }
         });
         let why = member.0.state.lock().streams.blamed.get(&from).cloned();
-        why.map_or(Ok(()), |why| Err(mesh::Nonsense { why }))
+        why.map_or(Ok(()), |why| Err(mesh::ProtocolViolation { why }))
     }
 
-    fn event(&self, event: mesh::Event) {
+    fn event(&self, event: mesh::PeerEvent) {
         match event {
-            mesh::Event::Up { peer, .. } => {
+            mesh::PeerEvent::Up { peer, .. } => {
                 tracing::debug!(node = %peer, "connected to peer");
-                self.note(peer, true);
+                self.note_connection(peer, true);
             }
-            mesh::Event::Down { peer, reason } => {
+            mesh::PeerEvent::Down { peer, reason } => {
                 tracing::debug!(node = %peer, %reason, "disconnected from peer");
-                self.note(peer, false);
+                self.note_connection(peer, false);
                 if let (Some(member), Ok(generation)) = (self.member.upgrade(), u32::try_from(peer.generation))
                     && reason != Reason::Replaced
                 {
@@ -244,13 +244,13 @@ impl StreamHandler for Inbox {
                     *breaks = [breaks[1], Some(member.now())];
                 }
             }
-            mesh::Event::Ended { peer, unacknowledged } => {
+            mesh::PeerEvent::Ended { peer, unacknowledged } => {
                 tracing::warn!(node = %peer, lost_messages = unacknowledged, "session with peer ended");
                 if let Some(member) = self.member.upgrade() {
-                    member.with(|state| state.stream_ended(self.node, peer));
+                    member.update(|state| state.stream_ended(self.node, peer));
                 }
             }
-            mesh::Event::Unreachable { peer, why } => {
+            mesh::PeerEvent::Unreachable { peer, why } => {
                 tracing::info!(node = %peer, reason = %why, "peer is unreachable");
             }
         }

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::Connections;
 use super::feed::Feed;
-use crate::locks::{Claim, Locks, beacon_name};
+use crate::locks::{ExclusiveLock, Locks, beacon_name};
 use crate::node::View;
 
 /// Polling makes up for a notification that was lost during lock recovery.
@@ -54,7 +54,7 @@ impl Drop for Peer {
 pub(crate) struct Replication {
     pub(crate) connections: Arc<Connections>,
     incarnation: Option<NodeId>,
-    beacons: Vec<Claim>,
+    beacons: Vec<ExclusiveLock>,
     peers: Arc<Mutex<BTreeMap<NodeId, Peer>>>,
 }
 
@@ -64,16 +64,16 @@ impl Replication {
         let connections = &self.connections;
         if self.incarnation.replace(view.own.id) != Some(view.own.id) {
             self.peers.lock().clear();
-            let claim = |message: Message| {
+            let request_beacon = |message: Message| {
                 let (peers, connections) = (Arc::downgrade(&self.peers), Arc::clone(connections));
-                let reply = move |asker| reply(message, peers.upgrade()?.lock().get_mut(&asker)?, &connections);
-                locks.claim_responder(message.to(view.own.id), Arc::new(reply))
+                let reply = move |requester| reply(message, peers.upgrade()?.lock().get_mut(&requester)?, &connections);
+                locks.request_responder_beacon(message.to(view.own.id), Arc::new(reply))
             };
-            self.beacons = [Message::Changed, Message::Restart, Message::Next].map(claim).into();
+            self.beacons = [Message::Changed, Message::Restart, Message::Next].map(request_beacon).into();
         }
         let members: Vec<NodeId> = view.peers.iter().map(|member| member.id).collect();
         connections.expire(&members);
-        let is_listening = self.beacons.iter().all(Claim::is_granted);
+        let is_listening = self.beacons.iter().all(ExclusiveLock::is_granted);
         let mut peers = self.peers.lock();
         peers.retain(|id, _| members.contains(id));
         for id in members.into_iter().filter(|_| is_listening) {
@@ -90,17 +90,17 @@ impl Replication {
     }
 }
 
-fn reply(message: Message, asker: &mut Peer, connections: &Connections) -> Option<Vec<u8>> {
+fn reply(message: Message, requester: &mut Peer, connections: &Connections) -> Option<Vec<u8>> {
     match message {
         Message::Changed => {
-            asker.changed.notify_one();
+            requester.changed.notify_one();
             return None;
         }
-        Message::Restart => asker.feed.restart(),
+        Message::Restart => requester.feed.restart(),
         Message::Next => {}
     }
     let current = Arc::clone(&connections.published.borrow());
-    Some(asker.feed.next_page(&current))
+    Some(requester.feed.next_page(&current))
 }
 
 /// Notifies `peer` of each change. The first notification makes up for requests that `peer` sent before this node knew
@@ -109,7 +109,7 @@ async fn notify(peer: NodeId, locks: &Locks, connections: &Connections) {
     let mut published = connections.published.subscribe();
     published.mark_changed();
     while published.changed().await.is_ok() {
-        locks.ask(Message::Changed.to(peer)).await;
+        locks.glimpse_resource(Message::Changed.to(peer)).await;
     }
 }
 
@@ -118,7 +118,7 @@ async fn follow(peer: NodeId, locks: &Locks, connections: &Connections, changed:
     let mut logged = 0;
     loop {
         let needs_restart = connections.with_replica(peer, |replica| replica.needs_restart());
-        let page = locks.ask(if needs_restart { Message::Restart } else { Message::Next }.to(peer)).await;
+        let page = locks.glimpse_resource(if needs_restart { Message::Restart } else { Message::Next }.to(peer)).await;
         match page.map(|page| connections.with_replica(peer, |replica| replica.apply(&page))) {
             Some(Some(true)) => tokio::time::sleep(PAGE_PAUSE).await,
             Some(None) if !needs_restart => tokio::time::sleep(RESTART_PAUSE).await,

@@ -27,7 +27,7 @@ pub fn check(user: &User, inode: &Inode, wanted: u32) -> Result<(), Errno> {
     };
     let allowed = match &inode.access {
         // If the group bits are all clear, Linux ignores the ACL, so its named users and groups get no rights from it.
-        Some(list) if inode.mode & 0o070 != 0 => list.allows(user, inode.uid, inode.gid, wanted),
+        Some(acl) if inode.mode & 0o070 != 0 => acl.allows(user, inode.uid, inode.gid, wanted),
         _ => bits & wanted == wanted,
     };
     if user.is_root() || allowed { Ok(()) } else { Err(EACCES) }

@@ -34,7 +34,7 @@ impl Flags {
     /// All flags that the model knows.
     pub const ALL: Self = Self(0x2_40b8);
     /// The flags that forbid changes: immutable and append-only.
-    pub const HOLDING: Self = Self(0x30);
+    pub const RESTRICTING: Self = Self(0x30);
 
     /// Iterates over the single flags.
     pub fn each() -> impl Iterator<Item = Self> {
@@ -85,7 +85,7 @@ impl Flags {
     /// # Errors
     /// EPERM.
     pub const fn check_changeable(self) -> Result<(), Errno> {
-        if self.has(Self::HOLDING) { Err(EPERM) } else { Ok(()) }
+        if self.has(Self::RESTRICTING) { Err(EPERM) } else { Ok(()) }
     }
 
     /// Checks that a file may be opened for writing; with `appends`, for appending only.

@@ -2,7 +2,7 @@
 
 use crate::acl::Acl;
 use crate::flags::Flags;
-use crate::op::{Allocation, GROUPS, Kind, Op, Path, Rename, SLOTS, Spot, Step, Target, USERS, XattrMode};
+use crate::op::{Allocation, GROUPS, Kind, Op, Path, Position, Rename, SLOTS, Step, Target, USERS, XattrMode};
 use crate::rng::Rng;
 use crate::tree::{Id, Tree};
 
@@ -64,11 +64,14 @@ impl Generator {
     /// The next step for the current state of `tree`.
     pub fn step(&mut self, tree: &Tree) -> Step {
         // Clear restricting flags often; otherwise soon only immutable and append-only files would be left.
-        let is_held = |(_, id): &(Path, Id)| tree.inode(*id).flags.has(Flags::HOLDING);
+        let is_restricted = |(_, id): &(Path, Id)| tree.inode(*id).flags.has(Flags::RESTRICTING);
         if self.rng.chance(12)
-            && let Some((path, id)) = tree.names().into_iter().find(is_held)
+            && let Some((path, id)) = tree.names().into_iter().find(is_restricted)
         {
-            return Step { user: 0, op: Op::SetFlags { path, flags: tree.inode(id).flags.without(Flags::HOLDING) } };
+            return Step {
+                user: 0,
+                op: Op::SetFlags { path, flags: tree.inode(id).flags.without(Flags::RESTRICTING) },
+            };
         }
         let user = if self.profile.users && self.rng.chance(60) { self.rng.below(USERS.len() as u64) } else { 0 };
         Step { user: user as usize, op: self.op(tree) }
@@ -123,7 +126,7 @@ impl Generator {
             57..66 => self.attributes(tree, &names),
             66..70 => Op::Open { path: self.any(tree, &names, |kind| kind == Kind::File), slot: self.slot() },
             70..72 => Op::Close { slot: self.slot() },
-            72..76 => self.look(tree, &names),
+            72..76 => self.query(tree, &names),
             76..81 => self.xattr(tree, &names),
             81..84 => Op::Link {
                 from: self.any(tree, &names, |kind| kind != Kind::Directory),
@@ -247,7 +250,7 @@ impl Generator {
     }
 
     /// A random offset in a file of `size` bytes, often at a block boundary.
-    fn place_in(&mut self, size: u64) -> u64 {
+    fn offset_in(&mut self, size: u64) -> u64 {
         let at = self.rng.below(size + 1);
         if self.rng.chance(50) { at / self.profile.block_bytes * self.profile.block_bytes } else { at }
     }
@@ -272,7 +275,7 @@ impl Generator {
         let size = self.size_of(tree, &target);
         // The range starts inside the file, or anywhere up to the maximum size.
         let range = if self.rng.chance(30) { self.profile.file_bytes_max - 1 } else { size };
-        let at = self.place_in(range.min(self.profile.file_bytes_max - 1));
+        let at = self.offset_in(range.min(self.profile.file_bytes_max - 1));
         let len = if self.rng.chance(2) { 0 } else { self.length_from(at) };
         self.remember(&target);
         Op::Allocate { target, how, at, len }
@@ -282,25 +285,25 @@ impl Generator {
         let source = self.file(tree, names);
         let target = if self.rng.chance(25) { source.clone() } else { self.file(tree, names) };
         let sizes = [&source, &target].map(|file| self.size_of(tree, file));
-        let at = self.place_in(sizes[0]);
-        let to_at = self.place_in(sizes[1].min(self.profile.file_bytes_max - 1));
+        let at = self.offset_in(sizes[0]);
+        let to_at = self.offset_in(sizes[1].min(self.profile.file_bytes_max - 1));
         let len = if self.rng.chance(2) { 0 } else { self.length_from(to_at) };
         self.remember(&target);
-        Op::Copy { from: Spot { target: source, at }, to: Spot { target, at: to_at }, len }
+        Op::Copy { from: Position { target: source, at }, to: Position { target, at: to_at }, len }
     }
 
     fn flags(&mut self, tree: &Tree, names: &[(Path, Id)]) -> Op {
         // Sometimes toggle the journaled flag of the root, which its new entries inherit.
-        let (whole, root) = (self.rng.chance(12), Path::default());
+        let (on_root, root) = (self.rng.chance(12), Path::default());
         let path =
-            if whole { root } else { self.any(tree, names, |kind| matches!(kind, Kind::File | Kind::Directory)) };
+            if on_root { root } else { self.any(tree, names, |kind| matches!(kind, Kind::File | Kind::Directory)) };
         let id = tree.find(&Target::Named(path.clone())).ok();
         let (kind, before) =
             id.map_or((Kind::File, Flags::default()), |id| (tree.inode(id).kind, tree.inode(id).flags));
         let known: Vec<Flags> = Flags::each().filter(|flag| self.profile.flags.has(*flag)).collect();
         let mut flag = *self.rng.pick(&known);
         // A file rarely gets the flag that only directories may have.
-        if whole || self.rng.chance(40) || (kind == Kind::File && flag == Flags::TOP_DIR && self.rng.chance(80)) {
+        if on_root || self.rng.chance(40) || (kind == Kind::File && flag == Flags::TOP_DIR && self.rng.chance(80)) {
             flag = Flags::JOURNALED.and(self.profile.flags);
         }
         Op::SetFlags { path, flags: before.changed(flag) }
@@ -363,8 +366,9 @@ impl Generator {
         let name = format!("{}{}", self.rng.below(6), "n".repeat(*self.rng.pick(&[1, 20, 90])));
         if self.rng.chance(25) {
             let id = tree.find(&Target::Named(path.clone())).ok();
-            let there: Vec<&String> = id.into_iter().flat_map(|id| tree.inode(id).xattrs.keys()).collect();
-            let name = if there.is_empty() || self.rng.chance(10) { name } else { (*self.rng.pick(&there)).clone() };
+            let existing: Vec<&String> = id.into_iter().flat_map(|id| tree.inode(id).xattrs.keys()).collect();
+            let name =
+                if existing.is_empty() || self.rng.chance(10) { name } else { (*self.rng.pick(&existing)).clone() };
             return Op::RemoveXattr { path, name };
         }
         let most = *self.rng.pick(&[1, 40, self.profile.block_bytes, self.profile.xattr_bytes_max]);
@@ -374,7 +378,7 @@ impl Generator {
         Op::SetXattr { path, name, len, tag: self.tag, mode }
     }
 
-    fn look(&mut self, tree: &Tree, names: &[(Path, Id)]) -> Op {
+    fn query(&mut self, tree: &Tree, names: &[(Path, Id)]) -> Op {
         match self.rng.below(5) {
             0 => Op::Stat { path: self.any(tree, names, |_| true) },
             1 => Op::Readlink { path: self.any(tree, names, |kind| kind == Kind::Symlink) },

@@ -148,7 +148,7 @@ pub enum XattrMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allocation {
     /// Allocates disk blocks.
-    Places {
+    Blocks {
         /// FALLOC_FL_KEEP_SIZE.
         keep_size: bool,
     },
@@ -164,8 +164,8 @@ pub enum Allocation {
 impl Allocation {
     /// All modes.
     pub const ALL: [Self; 5] = [
-        Self::Places { keep_size: false },
-        Self::Places { keep_size: true },
+        Self::Blocks { keep_size: false },
+        Self::Blocks { keep_size: true },
         Self::Zeroes { keep_size: false },
         Self::Zeroes { keep_size: true },
         Self::Hole,
@@ -174,14 +174,14 @@ impl Allocation {
 
 /// A position in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Spot {
+pub struct Position {
     /// The file.
     pub target: Target,
     /// The offset, in bytes.
     pub at: u64,
 }
 
-impl fmt::Display for Spot {
+impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.target, self.at)
     }
@@ -214,7 +214,7 @@ pub enum Op {
     /// fallocate.
     Allocate { target: Target, how: Allocation, at: u64, len: u64 },
     /// copy_file_range.
-    Copy { from: Spot, to: Spot, len: u64 },
+    Copy { from: Position, to: Position, len: u64 },
     /// chmod.
     Chmod { path: Path, mode: u32 },
     /// lchown.

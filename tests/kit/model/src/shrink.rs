@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_matter_goes() {
+    fn irrelevant_elements_are_removed() {
         let list: Vec<u32> = (0..100).collect();
         let mut asked = 0;
         let short = shrink(list, 1000, |rest| {
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_when_it_was_told() {
+    fn shrinking_stops_at_the_limit_of_tries() {
         assert_eq!(shrink(vec![1, 2, 3, 4], 1, |_| false).len(), 4);
     }
 }

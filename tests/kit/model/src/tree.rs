@@ -123,7 +123,7 @@ pub struct Tree {
 }
 
 /// A directory and a name in it, which need not exist.
-struct Place<'a> {
+struct DirAndName<'a> {
     dir: Id,
     name: &'a str,
 }
@@ -217,12 +217,12 @@ impl Tree {
     /// Fails if a write by `user` would clear setuid or setgid of an append-only file, whose mode cannot change.
     fn check_privileges(&self, user: &User, id: Id) -> Result<(), Errno> {
         let inode = self.inode(id);
-        let changes = self.clone().changed(user, id).mode != inode.mode;
+        let changes = self.clone().prepare_write(user, id).mode != inode.mode;
         if changes && inode.flags.has(Flags::APPEND_ONLY) { Err(EPERM) } else { Ok(()) }
     }
 
     /// Applies the side effects of a content change by `user` to the mtime and mode of `id`, and returns the inode.
-    fn changed(&mut self, user: &User, id: Id) -> &mut Inode {
+    fn prepare_write(&mut self, user: &User, id: Id) -> &mut Inode {
         let knows_groups = self.kernel();
         let inode = self.edit(id);
         inode.mtime = None;
@@ -277,7 +277,7 @@ impl Tree {
         Ok(at)
     }
 
-    fn place<'a>(&self, user: &User, path: &'a Path) -> Result<Place<'a>, Errno> {
+    fn resolve_parent<'a>(&self, user: &User, path: &'a Path) -> Result<DirAndName<'a>, Errno> {
         let (name, parents) = path.0.split_last().ok_or(EINVAL)?;
         let mut dir = ROOT;
         for parent in parents {
@@ -286,7 +286,7 @@ impl Tree {
         if self.inode(dir).kind != Kind::Directory {
             return Err(ENOTDIR);
         }
-        Ok(Place { dir, name })
+        Ok(DirAndName { dir, name })
     }
 
     /// Resolves a target to a regular file, and checks that it may be opened for `wanted`; with `appends`, for
@@ -336,7 +336,7 @@ impl Tree {
             Op::Truncate { target, size } => {
                 let id = self.regular(user, target, WRITE, false)?;
                 self.check_changeable(id)?;
-                Arc::make_mut(&mut self.changed(user, id).content).resize(*size as usize, 0);
+                Arc::make_mut(&mut self.prepare_write(user, id).content).resize(*size as usize, 0);
                 Ok(Answer::Done)
             }
             Op::Allocate { target, how, at, len } => self.allocate(user, target, *how, *at, *len),
@@ -421,7 +421,7 @@ impl Tree {
         if self.inode(id).flags.has(Flags::APPEND_ONLY) && at < size && !self.knows_flags() {
             return Err(EPERM);
         }
-        let content = Arc::make_mut(&mut self.changed(user, id).content);
+        let content = Arc::make_mut(&mut self.prepare_write(user, id).content);
         content.resize(size.max(at + len), 0);
         content[at..at + len].copy_from_slice(&bytes(tag, len));
         Ok(Answer::Wrote(len))

@@ -3,7 +3,7 @@
 
 use fuse_mount::kernel::Errno;
 
-use crate::world::World;
+use crate::simulation::Simulation;
 
 /// A direct read into a mapping may lose its data. At the reply, the kernel has begun a writeback of the pinned page
 /// that the daemon has yet to see, and then drops the page as clean.
@@ -13,9 +13,9 @@ pub(super) const PIN_DROPPED: Errno = Errno(libc::ENODATA);
 /// stores below the former size must still reach the file.
 pub(super) const ZEROES_IN_DOUBT: Errno = Errno(libc::EILSEQ);
 
-pub(super) fn tolerate(world: &World, fault: &'static str) {
-    world.count(fault);
+pub(super) fn tolerate(sim: &Simulation, fault: &'static str) {
+    sim.count(fault);
     if std::env::var_os("LUNFS_FUSE_STRICT").is_some() {
-        world.fail(fault.to_owned());
+        sim.fail(fault.to_owned());
     }
 }

@@ -24,7 +24,7 @@ use crate::executor::{MS, Micros, SECOND};
 use crate::history::Object;
 use crate::linearize::Action;
 use crate::process::Process;
-use crate::world::{Fencing, Plan, Scenario, World};
+use crate::simulation::{Fencing, Plan, Scenario, Simulation};
 use kernel::Kernel;
 pub use kernel::{Backports, Generation};
 pub use scripts::{Script, check_script};
@@ -169,13 +169,13 @@ impl Cluster {
     }
 
     /// Reports a request that does not end.
-    async fn watch(self: Arc<Self>, world: Arc<World>) {
-        let limit = if world.plan.is_calm() { REQUEST_MAX } else { 8 * REQUEST_MAX };
+    async fn watch(self: Arc<Self>, sim: Arc<Simulation>) {
+        let limit = if sim.plan.is_calm() { REQUEST_MAX } else { 8 * REQUEST_MAX };
         loop {
-            world.sleep(500 * MS).await;
+            sim.sleep(500 * MS).await;
             if self.kernels().iter().any(|kernel| !kernel.overdue(limit).is_empty()) {
                 let requests: Vec<_> = self.kernels().iter().flat_map(|kernel| kernel.overdue(limit / 2)).collect();
-                world.fail(format!("hang: {}", requests.join(", ")));
+                sim.fail(format!("hang: {}", requests.join(", ")));
             }
         }
     }
@@ -186,37 +186,37 @@ impl Cluster {
 pub fn run(seed: u64, mutants: &str) -> Run {
     let (plan, setup, rng) = draw(seed);
     tracing::info!(?setup);
-    let world = World::on(layout::volume(plan.has_small_blocks, setup.focus == Focus::Space), plan, rng);
+    let sim = Simulation::on(layout::volume(plan.has_small_blocks, setup.focus == Focus::Space), plan, rng);
     mutant::enable(&[mutants, if setup.caches_read_write { "CacheReadWrite" } else { "" }].join(","));
-    let (cluster, mkfs) = (Cluster::new(setup), world.history.new_process());
+    let (cluster, mkfs) = (Cluster::new(setup), sim.history.new_process());
     for directory in (0..layout::DIRECTORIES).map(Object::Directory) {
         let created = layout::INITIAL_ENTRIES.map(|(name, stamp)| (directory, Action::Create { name, stamp }));
-        world.history.complete(world.history.invoke(mkfs, &[]), &created);
+        sim.history.complete(sim.history.invoke(mkfs, &[]), &created);
     }
-    world.history.note_clean_unmount(mkfs);
+    sim.history.note_clean_unmount(mkfs);
     if !mutants.is_empty() {
-        world.spawn(check_early(Arc::clone(&world)));
+        sim.spawn(check_early(Arc::clone(&sim)));
     }
-    world.spawn(Arc::clone(&cluster).watch(Arc::clone(&world)));
-    crate::simulate(&world, Arc::new(move |process| Box::pin(daemon::run(process, Arc::clone(&cluster)))))
+    sim.spawn(Arc::clone(&cluster).watch(Arc::clone(&sim)));
+    crate::simulate(&sim, Arc::new(move |process| Box::pin(daemon::run(process, Arc::clone(&cluster)))))
 }
 
 /// Ends a run that is expected to fail soon after its first violation.
-async fn check_early(world: Arc<World>) {
+async fn check_early(sim: Arc<Simulation>) {
     for seconds in [2, 1, 2, 4] {
-        world.sleep(seconds * SECOND).await;
-        world.history.check().unwrap_or_else(|violation| world.fail(violation));
+        sim.sleep(seconds * SECOND).await;
+        sim.history.check().unwrap_or_else(|violation| sim.fail(violation));
     }
 }
 
 /// Fails the run unless a fault explains `errno`. Only a fault of the node explains EIO, ESTALE and EINTR, and nothing
 /// explains another error.
-fn judge(process: &Process, call: impl std::fmt::Debug, errno: Errno) {
+fn check_errno(process: &Process, call: impl std::fmt::Debug, errno: Errno) {
     let text = format!("{call:?} failed with errno {} in process {}", errno.0, process.pid);
     tracing::debug!("{text}");
     if [Errno::IO, Errno::STALE, Errno::INTR].contains(&errno) {
-        process.world.expect_fault(text)
+        process.sim.expect_fault(text)
     } else {
-        process.world.fail(text)
+        process.sim.fail(text)
     }
 }

@@ -52,7 +52,7 @@ impl Cluster {
     ) -> Option<(Object, Action)> {
         let stamp = data.first_chunk().map_or(0, |stamp| u32::from_be_bytes(*stamp));
         if data != layout::pattern(stamp, data.len() as u64) {
-            kernel.process.world.fail(format!("{object:?} contains bytes that no program has written there"));
+            kernel.process.sim.fail(format!("{object:?} contains bytes that no program has written there"));
         }
         // The end of the file may be known from a glimpse. A mapping shows zeroes beyond it.
         let action = match object {
@@ -80,10 +80,10 @@ impl Cluster {
         for kernel in self.kernels() {
             let actions = self.cached(&kernel, object).unwrap_or_default();
             if !actions.is_empty() {
-                let (world, pid) = (&kernel.process.world, kernel.daemon().pid);
+                let (sim, pid) = (&kernel.process.sim, kernel.daemon().pid);
                 tracing::debug!("the kernel of process {pid} has cached:");
-                world.count("observed caches");
-                world.history.complete(world.history.invoke(pid, &[]), &actions);
+                sim.count("observed caches");
+                sim.history.complete(sim.history.invoke(pid, &[]), &actions);
             }
         }
     }

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::kernel::Kernel;
 use super::layout::{FIXED_CELLS, SITES};
-use super::{Cluster, Focus, Race, judge};
+use super::{Cluster, Focus, Race, check_errno};
 use crate::executor::{MS, Micros};
 use calls::{Kind, Program};
 pub(super) use locks::Holder;
@@ -100,7 +100,7 @@ pub(super) async fn run(cluster: Arc<Cluster>, kernel: Arc<Kernel>) {
             let (mut program, running) =
                 (Program::new(Arc::clone(&cluster), thread, Arc::clone(&ends_at)), running.clone());
             kernel.process.clock.spawn(async move {
-                while program.goes_on() {
+                while program.should_continue() {
                     if index < THREADS { program.play_round().await } else { program.read_on_request().await }
                 }
                 program.close_all().await;
@@ -114,21 +114,16 @@ pub(super) async fn run(cluster: Arc<Cluster>, kernel: Arc<Kernel>) {
 }
 
 impl Program {
-    fn goes_on(&self) -> bool {
+    fn should_continue(&self) -> bool {
         !self.thread.kernel.is_stopping.load(Ordering::Relaxed)
-            && self.world().now() < self.ends_at.load(Ordering::Relaxed)
+            && self.sim().now() < self.ends_at.load(Ordering::Relaxed)
     }
 
     fn fail(&self, call: impl std::fmt::Debug, errno: Errno) {
-        judge(&self.thread.kernel.process, call, errno);
-        let (world, patience) = (self.world(), self.pick(&[ROUND, 4 * ROUND, 12 * ROUND]));
+        check_errno(&self.thread.kernel.process, call, errno);
+        let (sim, retry_max) = (self.sim(), self.pick(&[ROUND, 4 * ROUND, 12 * ROUND]));
         self.ends_at
-            .compare_exchange(
-                Micros::MAX,
-                world.now() + world.between(0, patience),
-                Ordering::Relaxed,
-                Ordering::Relaxed,
-            )
+            .compare_exchange(Micros::MAX, sim.now() + sim.between(0, retry_max), Ordering::Relaxed, Ordering::Relaxed)
             .ok();
     }
 
@@ -152,17 +147,17 @@ impl Program {
         let sees_all = kernel
             .host()
             .and_then(|host| host.membership())
-            .is_some_and(|(_, epoch)| epoch.members.len() == daemon.world.plan.machines && epoch.victims.is_empty());
-        daemon.sees_all.store(sees_all && kernel.has_lease() && self.goes_on(), Ordering::Relaxed);
+            .is_some_and(|(_, epoch)| epoch.members.len() == daemon.sim.plan.machines && epoch.victims.is_empty());
+        daemon.sees_all.store(sees_all && kernel.has_lease() && self.should_continue(), Ordering::Relaxed);
     }
 
     async fn play_round(&mut self) {
         let process = Arc::clone(&self.thread.kernel.process);
-        let world = &process.world;
-        let round = world.now() / ROUND + 1;
-        let until = |at: Micros| world.sleep((round * ROUND + at).saturating_sub(world.now()));
+        let sim = &process.sim;
+        let round = sim.now() / ROUND + 1;
+        let until = |at: Micros| sim.sleep((round * ROUND + at).saturating_sub(sim.now()));
         // Each is the same for all threads of the round.
-        let choice = |question: u64, count: u64| test_kit::mix(world.plan.bias ^ (round << 16 | question)) % count;
+        let choice = |question: u64, count: u64| test_kit::mix(sim.plan.bias ^ (round << 16 | question)) % count;
         let mixes = [NAMES, ATTRIBUTES, DATA, SIZE];
         let (reads, changes) = match self.cluster.setup.focus {
             Focus::Names => NAMES,
@@ -172,7 +167,7 @@ impl Program {
             Focus::Space => SPACE,
             Focus::Locks => LOCKS,
             Focus::Race(race) => mix_of(race, process.machine == 0),
-            Focus::Mixed => mixes[(choice(0, 4) + world.between(0, 1)) as usize % 4],
+            Focus::Mixed => mixes[(choice(0, 4) + sim.between(0, 1)) as usize % 4],
         };
         let is_race = matches!(self.cluster.setup.focus, Focus::Race(_));
         // A node that only reads keeps more in its caches.
@@ -189,7 +184,7 @@ impl Program {
             Focus::Race(Race::Tail) => Some(FIXED_CELLS),
             _ => (is_race || choice(1, 2) == 0).then(|| choice(2, 1 << 16) as usize),
         };
-        self.perform(reads, world.between(0, 6), 300).await;
+        self.perform(reads, sim.between(0, 6), 300).await;
         // This node returns to the site with the caches that it has now.
         if all.is_empty() || choice(16 + process.machine as u64, 8) == 0 {
             return;
@@ -198,17 +193,17 @@ impl Program {
         tokio::select! {
             biased;
             () = until(ROUND / 4) => {}
-            () = world.burst.notified() => {}
+            () = sim.burst.notified() => {}
         }
         let pause_max = [30, 300, 3 * MS, 40 * MS][choice(3, 4) as usize];
-        self.perform(&all, world.between(2, [4, 12, 24][choice(4, 3) as usize]), pause_max).await;
-        self.perform(reads, world.between(1, 4), 20 * MS).await;
+        self.perform(&all, sim.between(2, [4, 12, 24][choice(4, 3) as usize]), pause_max).await;
+        self.perform(reads, sim.between(1, 4), 20 * MS).await;
     }
 
     async fn perform(&mut self, kinds: &[(Kind, u64)], count: u64, pause_max: Micros) {
         let process = Arc::clone(&self.thread.kernel.process);
         for _ in 0..count {
-            let kind = process.world.choose(kinds);
+            let kind = process.sim.choose(kinds);
             if self.cluster.omitted.split(',').any(|name| name == format!("{kind:?}")) {
                 continue;
             }
@@ -216,7 +211,7 @@ impl Program {
             if let Err(errno) = self.call(kind).await {
                 self.fail(kind, errno);
             }
-            process.world.sleep_between(0, pause_max).await;
+            process.sim.sleep_between(0, pause_max).await;
         }
     }
 }

@@ -19,7 +19,7 @@ use super::{Backports, Focus, Generation, Setup, draw};
 use crate::executor::{MS, SECOND};
 use crate::faults::{Fault, inject};
 use crate::process::Process;
-use crate::world::{Fencing, Plan, Scenario, World};
+use crate::simulation::{Fencing, Plan, Scenario, Simulation};
 
 const USER: u32 = 1000;
 
@@ -134,8 +134,8 @@ impl Script {
     ];
 }
 
-async fn mount(world: &Arc<World>, machine: usize, setup: &Setup) -> (Thread, Arc<Fs>) {
-    let (process, (sender, mounted)) = (Process::start(world, machine), oneshot::channel());
+async fn mount(sim: &Arc<Simulation>, machine: usize, setup: &Setup) -> (Thread, Arc<Fs>) {
+    let (process, (sender, mounted)) = (Process::start(sim, machine), oneshot::channel());
     let kernel = Kernel::new(&process, setup);
     Arc::clone(&process.clock).spawn(async move {
         let daemon = Daemon::start(Arc::clone(&process), Arc::clone(&kernel), None, || ()).await.unwrap();
@@ -146,15 +146,15 @@ async fn mount(world: &Arc<World>, machine: usize, setup: &Setup) -> (Thread, Ar
     mounted.await.unwrap()
 }
 
-async fn after<T>(world: &World, milliseconds: u64, call: impl Future<Output = T>) -> T {
-    world.sleep(milliseconds * MS).await;
+async fn after<T>(sim: &Simulation, milliseconds: u64, call: impl Future<Output = T>) -> T {
+    sim.sleep(milliseconds * MS).await;
     call.await
 }
 
 /// Returns whether the rule holds.
-async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool, Errno> {
-    let ((local, fs), (peer, _)) = (mount(world, 0, setup).await, mount(world, 1, setup).await);
-    world.sleep(SECOND).await;
+async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bool, Errno> {
+    let ((local, fs), (peer, _)) = (mount(sim, 0, setup).await, mount(sim, 1, setup).await);
+    sim.sleep(SECOND).await;
     let (file, user) = (local.walk(&[b"f0"]).await?, local.as_user(USER));
     match script {
         Script::Chown => {
@@ -206,12 +206,12 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
         Script::Listing => {
             local.change(&local.walk(&[b"d0"]).await?, OLD_MTIME).await?;
             // The listing of a directory that has just changed is not cached.
-            world.sleep(10 * SECOND).await;
+            sim.sleep(10 * SECOND).await;
             local.list(&[b"d0"]).await?;
             let before = local.list(&[b"d0"]).await?;
             peer.create(&[b"d0", b"a"], O_WRONLY).await?;
             peer.change(&peer.walk(&[b"d0"]).await?, OLD_MTIME).await?;
-            world.sleep(10 * SECOND).await;
+            sim.sleep(10 * SECOND).await;
             Ok(local.list(&[b"d0"]).await?.len() == before.len() + 1)
         }
         Script::Fsync => {
@@ -230,7 +230,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
                 local.kernel.begin_writeback(&file, 0..u64::MAX).await;
                 Ok(())
             };
-            tokio::try_join!(writer.write(&open, 0, &data), after(world, 20, store))?;
+            tokio::try_join!(writer.write(&open, 0, &data), after(sim, 20, store))?;
             Ok(local.sync(&open, true).await.is_ok())
         }
         Script::Refill => {
@@ -242,7 +242,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
                 peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await?;
                 local.load(&mapping, 0..4).await
             };
-            tokio::try_join!(writer.write(&open, 0, &data), after(world, 20, refill))?;
+            tokio::try_join!(writer.write(&open, 0, &data), after(sim, 20, refill))?;
             Ok(local.load(&mapping, 0..PAGE_BYTES).await? == data)
         }
         Script::Touch => {
@@ -261,7 +261,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             let own = local.walk(&[b"d0", b"c"]).await?;
             let lock = own.lock.write().await;
             let replace = async {
-                world.sleep(100 * MS).await;
+                sim.sleep(100 * MS).await;
                 peer.rename(&[b"d0", b"d"], &[b"d0", b"c"]).await.map(|()| drop(lock))
             };
             let (unlinked, replaced) = tokio::join!(user.unlink(&[b"d0", b"c"]), replace);
@@ -287,9 +287,9 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
                 (local.delayed(0, 300 * MS), user.delayed(0, 100 * MS), peer.walk(&[b"f0"]).await?);
             let (_, seen, opened, _) = tokio::try_join!(
                 owner.change(&file, SetAttr { permissions: Some(0o600), ..UNCHANGED }),
-                after(world, 20, peer.stat(&remote)),
-                after(world, 50, async { Ok(user.open(&[b"f0"], O_RDONLY).await) }),
-                after(world, 80, peer.change(&remote, OLD_MTIME)),
+                after(sim, 20, peer.stat(&remote)),
+                after(sim, 50, async { Ok(user.open(&[b"f0"], O_RDONLY).await) }),
+                after(sim, 80, peer.change(&remote, OLD_MTIME)),
             )?;
             Ok(seen.permissions == 0o600 && opened.err() == Some(EACCES))
         }
@@ -297,7 +297,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
             peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
             let (writer, data) = (local.delayed(100 * MS, 0), layout::pattern(7, PAGE_BYTES));
-            tokio::try_join!(writer.write(&open, 0, &data), after(world, 20, local.stat(&file)))?;
+            tokio::try_join!(writer.write(&open, 0, &data), after(sim, 20, local.stat(&file)))?;
             Ok(peer.read(&remote, 0..PAGE_BYTES).await? == data)
         }
         Script::Append => {
@@ -310,7 +310,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
         Script::Extension => {
             let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(100 * MS, 0));
             local.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
-            let writeback = after(world, 20, local.kernel.begin_writeback(&file, 0..u64::MAX));
+            let writeback = after(sim, 20, local.kernel.begin_writeback(&file, 0..u64::MAX));
             tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
             Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
         }
@@ -323,7 +323,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
                 local.change(&file, OLD_MTIME).await?;
             } else {
                 let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 8), ..UNCHANGED });
-                tokio::try_join!(resize, after(world, 50, store))?;
+                tokio::try_join!(resize, after(sim, 50, store))?;
             }
             match local.sync(&mapping.0, true).await {
                 Err(ZEROES_IN_DOUBT) if script == Script::GapBesideResize => {}
@@ -336,7 +336,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, &[1; 16]).await?;
             let (store, resizer) = (local.store(&mapping, SIZE_MIN, &[0; 16]), local.delayed(0, 500 * MS));
             let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 32), ..UNCHANGED });
-            tokio::try_join!(resize, after(world, 50, store))?;
+            tokio::try_join!(resize, after(sim, 50, store))?;
             let is_reported = local.sync(&mapping.0, true).await.is_err();
             let found = peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN..SIZE_MIN + 16).await?;
             Ok(found == [u8::from(is_reported); 16])
@@ -344,7 +344,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
         Script::LateExtension => {
             let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(0, 50 * MS));
             writer.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
-            let writeback = after(world, 20, local.kernel.write_back_late(&file, 100 * MS));
+            let writeback = after(sim, 20, local.kernel.write_back_late(&file, 100 * MS));
             tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
             Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
         }
@@ -353,7 +353,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             peer.change(&peer.walk(&[b"f0"]).await?, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
             let resizer = local.delayed(3 * SECOND, 0);
             let resize = resizer.change(&file, SetAttr { size_bytes: Some(200), ..UNCHANGED });
-            let (resized, loaded) = tokio::join!(resize, after(world, 20, local.load(&mapping, 0..4)));
+            let (resized, loaded) = tokio::join!(resize, after(sim, 20, local.load(&mapping, 0..4)));
             resized.map(|()| loaded.is_ok())
         }
         Script::Replace | Script::RenameAcrossDaemons => {
@@ -366,9 +366,9 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             let directory = local.walk(&[b"d0"]).await?;
             let win = async {
                 if script == Script::Replace {
-                    world.until(MS, || !directory.has_dentry(b"d")).await;
+                    sim.until(MS, || !directory.has_dentry(b"d")).await;
                 } else {
-                    world.until(MS, || directory.has_dentry(b"c")).await;
+                    sim.until(MS, || directory.has_dentry(b"c")).await;
                     local.kernel.daemon().kill();
                 }
                 peer.rename(old, new).await
@@ -379,16 +379,16 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             Ok(results == (Err(Errno::NOENT), Ok(())))
         }
         Script::Rollback => {
-            let snapshot = after(world, 6000, async { world.disk.durable_content() }).await;
-            world.sleep(2 * SECOND).await;
-            *world.disk.next_content.lock() = Some(snapshot);
-            world.sleep(10 * SECOND).await;
-            Ok(world.disk.written_at.load(Ordering::Relaxed) < world.now() - 8 * SECOND)
+            let snapshot = after(sim, 6000, async { sim.disk.durable_content() }).await;
+            sim.sleep(2 * SECOND).await;
+            *sim.disk.next_content.lock() = Some(snapshot);
+            sim.sleep(10 * SECOND).await;
+            Ok(sim.disk.written_at.load(Ordering::Relaxed) < sim.now() - 8 * SECOND)
         }
         Script::Pause => {
             let open = local.open(&[b"f1"], O_WRONLY).await?;
             local.stat(&open.inode).await?;
-            world.sleep(3 * SECOND).await;
+            sim.sleep(3 * SECOND).await;
             Ok([&file, &open.inode].map(|inode| local.kernel.cached_attributes(inode).is_some()) == [true, false])
         }
         Script::Move => {
@@ -399,8 +399,8 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             let renamer = local.delayed(0, 20 * MS);
             let (renamed, found, replaced) = tokio::join!(
                 renamer.rename(&[b"d0", b"c"], &[b"d0", b"a"]),
-                after(world, 10, look_up),
-                after(world, 100, replace)
+                after(sim, 10, look_up),
+                after(sim, 100, replace)
             );
             renamed.and(replaced).map(|()| found.ok().is_none_or(|found| found.node != old.node))
         }
@@ -410,7 +410,7 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             let (remote, bytes) = (peer.open(&[b"f2"], O_WRONLY).await?, PAGE_BYTES..PAGE_BYTES + 4);
             local.store(&mapping, 0, b"data").await?;
             local.load(&mapping, bytes.clone()).await?;
-            inject(world, Fault::Blackout, 0, 60 * SECOND);
+            inject(sim, Fault::Blackout, 0, 60 * SECOND);
             peer.write(&remote, bytes.start, b"peer").await?;
             Ok(local.kernel.cached_data(&mapping.0.inode, &bytes, true).is_none())
         }
@@ -421,21 +421,21 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             local.store(&local.map(&open).await?, 0, b"data").await?;
             // The guardian waits for the reply that `walker` has yet to apply, before it discards the pages.
             let (reader, walker) = (local.delayed(0, 100 * MS), local.delayed(0, 300 * MS));
-            let kill = after(world, 20, async { local.kernel.daemon().kill() });
-            let write = after(world, 50, local.write(&open, 8, b"more"));
+            let kill = after(sim, 20, async { local.kernel.daemon().kill() });
+            let write = after(sim, 50, local.write(&open, 8, b"more"));
             _ = tokio::join!(reader.read(&open, 0..4), walker.walk(&[b"f1"]), kill, write);
             let is_reported = local.sync(&open, true).await.is_err();
             Ok(is_reported || peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await? == b"data")
         }
         Script::Stall => {
             let (directory, _cached) = (local.walk(&[b"d0"]).await?, local.walk(&[b"d0", b"d"]).await?);
-            let (lock, began) = (directory.lock.write().await, world.now());
+            let (lock, began) = (directory.lock.write().await, sim.now());
             let remove = async {
-                world.sleep(100 * MS).await;
+                sim.sleep(100 * MS).await;
                 peer.unlink(&[b"d0", b"d"]).await.map(|()| drop(lock))
             };
             tokio::try_join!(local.unlink(&[b"d0", b"c"]), remove)?;
-            Ok(local.walk(&[b"d0", b"d"]).await.is_err() && world.now() - began < 500 * MS)
+            Ok(local.walk(&[b"d0", b"d"]).await.is_err() && sim.now() - began < 500 * MS)
         }
     }
 }
@@ -453,9 +453,9 @@ fn check_on(script: Script, generation: Generation, backports: Backports, mutant
     let fencing = if script == Script::Blackout { Fencing::Reservation } else { Fencing::SameHost };
     let plan = Plan { scenario: Scenario::Kills, fencing, machines: 2, disk_latency_max: 100, ..plan };
     let setup = Setup { generations: vec![generation; 2], focus: Focus::Mixed, late_percent: 0, backports, ..setup };
-    let world = World::on(layout::volume(false, false), plan, rng);
+    let sim = Simulation::on(layout::volume(false, false), plan, rng);
     mutant::enable(mutants);
-    let player = Arc::clone(&world);
+    let player = Arc::clone(&sim);
     let script = async move {
         match play(script, &player, &setup).await {
             Ok(true) => Ok(()),
@@ -463,5 +463,5 @@ fn check_on(script: Script, generation: Generation, backports: Backports, mutant
             Err(errno) => Err(format!("a call failed with errno {}", errno.0)),
         }
     };
-    world.play(script).map_or(Ok(()), Err)
+    sim.play(script).map_or(Ok(()), Err)
 }

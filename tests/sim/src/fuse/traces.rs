@@ -11,7 +11,7 @@ use super::trace_table::{Step, column, traces};
 use super::{Cluster, Focus, Generation, Setup, daemon, draw};
 use crate::executor::{MS, SECOND};
 use crate::process::Process;
-use crate::world::{Plan, Scenario, World};
+use crate::simulation::{Plan, Scenario, Simulation};
 
 struct Player {
     thread: Thread,
@@ -57,18 +57,18 @@ impl Player {
 }
 
 async fn play(process: Arc<Process>, cluster: Arc<Cluster>, expected: Vec<Vec<Step>>) {
-    let (world, kernel) = (&process.world, Kernel::new(&process, &cluster.setup));
+    let (sim, kernel) = (&process.sim, Kernel::new(&process, &cluster.setup));
     let _daemon = daemon::Daemon::start(Arc::clone(&process), Arc::clone(&kernel), None, || ()).await.unwrap();
     let (thread, mut differences) = (kernel.new_thread(Caller::default()), Vec::new());
     for (site, trace) in expected.into_iter().enumerate() {
-        world.sleep(3 * SECOND).await;
+        sim.sleep(3 * SECOND).await;
         thread.stat(kernel.root()).await.unwrap();
         let names = (layout::file_name(2 * site), layout::directory_name(2 * site));
         let mut player = Player { thread: thread.clone(), names, file: None, mapping: None };
         for (call, expected) in trace {
             kernel.counts.lock().clear();
             player.call(call).await.unwrap();
-            world.sleep(MS).await;
+            sim.sleep(MS).await;
             kernel.until_idle().await;
             let found = column(|opcode| kernel.counts.lock().get(opcode).copied().unwrap_or(0));
             if found != expected {
@@ -76,7 +76,7 @@ async fn play(process: Arc<Process>, cluster: Arc<Cluster>, expected: Vec<Vec<St
             }
         }
     }
-    if differences.is_empty() { world.finish() } else { world.fail(differences.join("\n")) }
+    if differences.is_empty() { sim.finish() } else { sim.fail(differences.join("\n")) }
 }
 
 /// Compares the requests of the model with the table.
@@ -94,10 +94,10 @@ pub fn check_traces(generation: Generation) -> Result<(), String> {
         backports: super::Backports::NONE,
         ..setup
     });
-    let world = World::on(layout::volume(false, false), plan, rng);
-    let process = Process::start(&world, 0);
+    let sim = Simulation::on(layout::volume(false, false), plan, rng);
+    let process = Process::start(&sim, 0);
     Arc::clone(&process.clock).spawn(play(process, cluster, traces(generation as usize)));
-    let ran = world.executor.run(|| world.is_over());
-    world.dismantle();
-    ran.and(world.violation().map_or(Ok(()), Err))
+    let ran = sim.executor.run(|| sim.is_over());
+    sim.dismantle();
+    ran.and(sim.violation().map_or(Ok(()), Err))
 }

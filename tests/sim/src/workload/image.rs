@@ -36,9 +36,9 @@ const fn block(index: usize) -> Object {
 
 impl Mount {
     pub(super) async fn use_image(&self) -> Result<(), FsError> {
-        for _ in 0..self.world().between(4, 12) {
-            self.access_image(self.world().choose(&KINDS)).await?;
-            self.world().sleep_between(0, 5000).await;
+        for _ in 0..self.sim().between(4, 12) {
+            self.access_image(self.sim().choose(&KINDS)).await?;
+            self.sim().sleep_between(0, 5000).await;
         }
         Ok(())
     }
@@ -67,7 +67,7 @@ impl Mount {
         match kind {
             Kind::DirectWrite => {
                 let (stamp, how) =
-                    (self.world().history.new_stamp(), WriteFlags { direct: true, ..WriteFlags::default() });
+                    (self.sim().history.new_stamp(), WriteFlags { direct: true, ..WriteFlags::default() });
                 let write = fs.write(ino, offset, pattern(stamp, fs.block_size_bytes() as usize), how, ROOT);
                 self.change([block(index)], Action::Write(stamp), self.cache.bypass(ino, write)).await
             }

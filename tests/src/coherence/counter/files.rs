@@ -227,7 +227,7 @@ pub(super) struct MappedCounter {
 impl MappedCounter {
     const LEN: usize = 10_000;
     const COUNTER: usize = 4104;
-    const NEIGHBOUR: usize = 4112;
+    const READERS_COUNTER: usize = 4112;
 }
 
 impl Subject for MappedCounter {
@@ -257,7 +257,7 @@ impl Subject for MappedCounter {
             let seen = match &mapping {
                 Some(mapping) => {
                     if stores {
-                        mapping.store(Self::NEIGHBOUR, mapping.load(Self::NEIGHBOUR) + 1);
+                        mapping.store(Self::READERS_COUNTER, mapping.load(Self::READERS_COUNTER) + 1);
                     }
                     Ok(mapping.load(Self::COUNTER))
                 }

@@ -37,7 +37,7 @@ pub(super) struct Round {
 
 /// The memory that the threads of a round share.
 #[derive(Default)]
-struct Board {
+struct Progress {
     /// The last change that has begun.
     begun: AtomicU8,
     /// The last change that has returned.
@@ -47,7 +47,7 @@ struct Board {
 }
 
 /// Ends the round when the thread that owns it returns or panics.
-struct EndOnDrop<'a>(&'a Board);
+struct EndOnDrop<'a>(&'a Progress);
 
 impl Drop for EndOnDrop<'_> {
     fn drop(&mut self) {
@@ -55,7 +55,7 @@ impl Drop for EndOnDrop<'_> {
     }
 }
 
-impl Board {
+impl Progress {
     /// Waits until each reader has begun and completed `count` more checks.
     fn wait_for_checks(&self, count: u64) {
         let goals = self.checks.each_ref().map(|checks| checks.load(SeqCst) + count + 1);
@@ -94,18 +94,19 @@ impl Round {
 
     pub(super) fn run(&self, sides: Sides<'_>) -> Result<Report, String> {
         let _step = watchdog::step(&self.to_string());
-        let (board, near, far) = (&Board::default(), &self.top(sides.writer), &self.top(sides.readers));
+        let (progress, near, far) = (&Progress::default(), &self.top(sides.writer), &self.top(sides.readers));
         let results: Vec<(String, io::Result<Report>)> = std::thread::scope(|scope| {
             let mut threads = Vec::new();
             for reader in 0..READERS {
                 let (top, node) = if reader + 1 == READERS { (near, "writer's") } else { (far, "other") };
                 let role = format!("reader {reader} (style {}) on the {node} node", self.style(reader));
-                threads.push((role, scope.spawn(move || self.read(board, top, reader))));
+                threads.push((role, scope.spawn(move || self.read(progress, top, reader))));
             }
             for (index, top) in [far, near].into_iter().enumerate().filter(|(index, _)| self.creates[*index]) {
-                threads.push((format!("creator in {}", top.display()), scope.spawn(move || create(board, top, index))));
+                threads
+                    .push((format!("creator in {}", top.display()), scope.spawn(move || create(progress, top, index))));
             }
-            threads.push(("writer".to_owned(), scope.spawn(|| self.write(board, near))));
+            threads.push(("writer".to_owned(), scope.spawn(|| self.write(progress, near))));
             let panicked = |_| Err(io::Error::other("panicked"));
             threads.into_iter().map(|(role, thread)| (role, thread.join().unwrap_or_else(panicked))).collect()
         });
@@ -127,45 +128,45 @@ impl Round {
         self.first_style + reader as u64
     }
 
-    fn write(&self, board: &Board, top: &Path) -> io::Result<Report> {
-        let _end = EndOnDrop(board);
+    fn write(&self, progress: &Progress, top: &Path) -> io::Result<Report> {
+        let _end = EndOnDrop(progress);
         let mut report = Report::default();
         let mut writer = self.subject.writer(&top.join("dir"))?;
-        board.wait_for_checks(WARM_UP);
-        for version in (1..=self.last).take_while(|_| !board.ended.load(SeqCst)) {
-            board.begun.store(version, SeqCst);
+        progress.wait_for_checks(WARM_UP);
+        for version in (1..=self.last).take_while(|_| !progress.ended.load(SeqCst)) {
+            progress.begun.store(version, SeqCst);
             let began = Instant::now();
             writer(version)?;
-            board.published.store(version, SeqCst);
+            progress.published.store(version, SeqCst);
             report.longest_change = report.longest_change.max(began.elapsed());
             report.changes += 1;
             if self.paced || version == self.last {
-                board.wait_for_checks(1);
+                progress.wait_for_checks(1);
             }
         }
         Ok(report)
     }
 
-    fn read(&self, board: &Board, top: &Path, reader: usize) -> io::Result<Report> {
-        let _end = EndOnDrop(board);
+    fn read(&self, progress: &Progress, top: &Path, reader: usize) -> io::Result<Report> {
+        let _end = EndOnDrop(progress);
         // The parent of all rounds is contended. Most readers start below it, so that their whole path can be cached.
         let start = File::open(top)?;
         let top = if reader == 0 { top.to_owned() } else { format!("/proc/self/fd/{}", start.as_raw_fd()).into() };
         let mut observer = self.subject.observer(&top.join("dir"), self.style(reader))?;
         let mut report = Report::default();
-        while !board.ended.load(SeqCst) {
-            let (published, began) = (board.published.load(SeqCst), Instant::now());
+        while !progress.ended.load(SeqCst) {
+            let (published, began) = (progress.published.load(SeqCst), Instant::now());
             let seen = observer(published)
                 .map_err(|error| io::Error::other(format!("{error}, after version {published} was published")))?;
-            let begun = board.begun.load(SeqCst);
+            let begun = progress.begun.load(SeqCst);
             report.longest_check = report.longest_check.max(began.elapsed());
             if !(published..=begun).contains(&seen) {
-                board.ended.store(true, SeqCst);
-                let outcome = follow(board, &mut observer, published);
+                progress.ended.store(true, SeqCst);
+                let outcome = follow(progress, &mut observer, published);
                 return Err(io::Error::other(format!("saw version {seen}, not {published} to {begun}; {outcome}")));
             }
             report.checks += 1;
-            board.checks[reader].fetch_add(1, SeqCst);
+            progress.checks[reader].fetch_add(1, SeqCst);
             // Cached checks never block, and would starve the daemons of a machine with few CPUs.
             if report.checks.is_multiple_of(64) {
                 std::thread::sleep(POLL);
@@ -184,11 +185,11 @@ impl fmt::Display for Round {
 }
 
 /// Describes how long a wrong result lasts, which tells a race from a missing invalidation.
-fn follow(board: &Board, observer: &mut Observer, published: Version) -> String {
+fn follow(progress: &Progress, observer: &mut Observer, published: Version) -> String {
     let (began, mut attempts) = (Instant::now(), 0);
     while began.elapsed() < FOLLOW {
         attempts += 1;
-        if observer(published).is_ok_and(|seen| (published..=board.begun.load(SeqCst)).contains(&seen)) {
+        if observer(published).is_ok_and(|seen| (published..=progress.begun.load(SeqCst)).contains(&seen)) {
             return format!("correct at attempt {attempts}, {} µs later", began.elapsed().as_micros());
         }
     }
@@ -197,10 +198,10 @@ fn follow(board: &Board, observer: &mut Observer, published: Version) -> String 
 
 /// Creates and removes files in the subject's directory. These calls hold the kernel's directory lock, which dentry
 /// invalidation needs.
-fn create(board: &Board, top: &Path, creator: usize) -> io::Result<Report> {
-    let _end = EndOnDrop(board);
+fn create(progress: &Progress, top: &Path, creator: usize) -> io::Result<Report> {
+    let _end = EndOnDrop(progress);
     let mut report = Report::default();
-    while !board.ended.load(SeqCst) {
+    while !progress.ended.load(SeqCst) {
         let path = top.join(format!("dir/other{creator}-{}", report.creates));
         let began = Instant::now();
         File::create_new(&path)?;

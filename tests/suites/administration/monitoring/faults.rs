@@ -5,7 +5,7 @@ use lunfs_tests::cgroup::Cgroup;
 use lunfs_tests::command::finish;
 use lunfs_tests::detached::{Detached, daemon_at, wait_for_successor};
 use lunfs_tests::nodes::Nodes;
-use lunfs_tests::volume::called;
+use lunfs_tests::volume::binary_named;
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn zero_block(site: &Site, block: u64) {
 }
 
 fn preen(site: &Site) -> Outcome {
-    run(called("fsck.lunfs"), ["-p".as_ref(), site.volume.image().as_os_str()])
+    run(binary_named("fsck.lunfs"), ["-p".as_ref(), site.volume.image().as_os_str()])
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn a_cluster_area_that_is_overwritten_under_a_mount_shows_as_corruption() {
         let advice = lunfs(&[&command, &image]).stdout;
         assert!(advice.contains("lunfs fsck") && !advice.contains("-o single"), "{advice}");
     }
-    run(called("fsck.lunfs"), ["-y".as_ref(), image.as_os_str()]).status_is(&[1]);
+    run(binary_named("fsck.lunfs"), ["-y".as_ref(), image.as_os_str()]).status_is(&[1]);
     site.mount("a", "rw").umount();
     site.volume.assert_clean();
 }
@@ -80,7 +80,7 @@ fn corruption_shows_on_every_node_until_it_is_repaired() {
     b.umount();
 
     assert!(names_it(&unhealthy(image)));
-    run(called("fsck.lunfs"), ["-y".as_ref(), image.as_os_str()]).status_is(&[1]);
+    run(binary_named("fsck.lunfs"), ["-y".as_ref(), image.as_os_str()]).status_is(&[1]);
     let b = site.mount("b", "rw");
     lunfs(&[&"status", &"--check", &b.dir()]).ok();
     assert!(lunfs(&[&"clear", &b.dir()]).ok().stdout.contains("nothing"));
@@ -105,11 +105,11 @@ fn a_mount_that_fails_on_corruption_makes_preen_check_the_volume() {
 fn status_and_df_answer_while_the_daemon_hangs() {
     let site = Site::new("faults-hung");
     let other = Volume::make(site.scratch.path("other.img"), "256M", &["-j", "1", "-J", "8"]);
-    let (hung, well) = (site.mount("a", "rw"), Mount::foreground(&other, &site.scratch.path("well"), "rw"));
+    let (hung, healthy) = (site.mount("a", "rw"), Mount::foreground(&other, &site.scratch.path("well"), "rw"));
     signal(hung.pid().unwrap(), Signal::STOP);
     let ask = |command: &str| {
         let script = r#"timeout 60 "$1" "$2" "$3/" "$4""#;
-        bash(script, [need::lunfs(), Path::new(command), hung.dir(), well.dir()]).status_is(&[1]).stdout
+        bash(script, [need::lunfs(), Path::new(command), hung.dir(), healthy.dir()]).status_is(&[1]).stdout
     };
     std::thread::scope(|scope| {
         let df = scope.spawn(|| ask("df"));
@@ -119,7 +119,7 @@ fn status_and_df_answer_while_the_daemon_hangs() {
         assert!(df.contains("unknown") && df.contains("writable"), "{df}");
     });
     hung.kill();
-    well.umount();
+    healthy.umount();
 }
 
 #[test]
@@ -182,13 +182,14 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
     await_health(port, 200, "degraded");
     eventually("the metric is set", || metric(port, "lunfs_refusing_changes", "node=\"a\"") == Some(1.0));
 
-    let as_nobody = |command: &str| {
+    let as_unprivileged = |command: &str| {
         let script = r#"cp "$1" "$2/lunfs"; chmod a+rx "$2"; setpriv --reuid 65534 "$2/lunfs" "$4" "$3""#;
         bash(script, [need::lunfs(), site.scratch.dir(), b.dir(), Path::new(command)])
     };
-    assert!(as_nobody("clear").status_is(&[1]).stderr.contains("only root"));
+    assert!(as_unprivileged("clear").status_is(&[1]).stderr.contains("only root"));
     let remote = |path| request(port, path, "Host: node.test").1;
-    for text in [as_nobody("status").ok().stdout, remote("/status.json"), remote("/metrics"), remote("/healthz")] {
+    for text in [as_unprivileged("status").ok().stdout, remote("/status.json"), remote("/metrics"), remote("/healthz")]
+    {
         assert!(text.contains("refus") && !text.contains("src=x"), "{text}");
     }
     let mut browser = Browser::start(&site.scratch.path("profile"));

@@ -74,7 +74,7 @@ fn a_fenced_holder_cannot_write_after_its_return_and_its_other_volumes_go_on() {
         let hold = |path| rustix::fs::open(format!("{target}/{path}"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         (file, hold("one/two").unwrap(), hold("file").unwrap())
     });
-    let take_over = || until("the peer gets the volume", PATIENCE, || peer.call(&exclusive("a", &new)).is_ok());
+    let take_over = || until("the peer gets the volume", WAIT_MAX, || peer.call(&exclusive("a", &new)).is_ok());
     between_daemons(&site, take_over);
     site.mounts[1].restart().ok();
     for ((file, directory, closed), target, works) in [(&mut lost, &old, false), (&mut kept, &other, true)] {
@@ -102,7 +102,7 @@ fn a_killed_plugin_or_an_absent_daemon_leaves_no_volume_locked() {
     let mut site = Site::new("csi-release");
     let (peer, [target, remote]) = (Plugin::peer(&site), ["local", "remote"].map(|name| site.target(name)));
     let await_release = || {
-        until("the peer gets the volume", PATIENCE, || peer.call(&exclusive("a", &remote)).is_ok());
+        until("the peer gets the volume", WAIT_MAX, || peer.call(&exclusive("a", &remote)).is_ok());
         peer.call(&unpublish("a", &remote)).unwrap();
     };
     site.ok(&create("a", MIB));

@@ -102,7 +102,7 @@ fn a_snapshot_beside_a_writer_shows_one_moment_or_says_why_not() {
         }
     };
     std::thread::scope(|scope| {
-        let caller = scope.spawn(|| (0..5).for_each(|_| until("a snapshot is refused", PATIENCE, &mut is_refused)));
+        let caller = scope.spawn(|| (0..5).for_each(|_| until("a snapshot is refused", WAIT_MAX, &mut is_refused)));
         for round in (0..u64::MAX).take_while(|_| !caller.is_finished()) {
             files.iter().for_each(|file| file.write_all_at(&round.to_be_bytes(), 0).unwrap());
         }
@@ -111,7 +111,7 @@ fn a_snapshot_beside_a_writer_shows_one_moment_or_says_why_not() {
     site.controller = Plugin::start(site.scratch.dir(), "controller", "120");
     site.ok(&snapshot("quiet", "a"));
     site.ok(&delete("a"));
-    until("the failed copies are gone", PATIENCE, || site.count("node/.lunfs-csi/staging") == 0);
+    until("the failed copies are gone", WAIT_MAX, || site.count("node/.lunfs-csi/staging") == 0);
     site.end();
 }
 

@@ -16,7 +16,7 @@ use lunfs_tests::watchdog::Watchdog;
 
 use super::grpc::{self, EMPTY, Message, Reply};
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(120);
 /// Only the plugin's own syncs make its changes durable.
 const OPTIONS: &str = "addr=127.0.0.1,commit=3600";
 
@@ -58,7 +58,7 @@ impl Plugin {
         fs::remove_file(&socket).ok();
         let process = command.env("CSI_ENDPOINT", format!("unix://{}", socket.display())).spawn().unwrap();
         let plugin = Self { _running: Guard::new(Leftover::Daemon(process.id())), process, socket };
-        until("the plugin serves", PATIENCE, || plugin.call(&Call("Identity/Probe", EMPTY)).is_ok());
+        until("the plugin serves", WAIT_MAX, || plugin.call(&Call("Identity/Probe", EMPTY)).is_ok());
         plugin
     }
 
@@ -77,7 +77,7 @@ impl Plugin {
         let reply = self.call(call);
         assert!(matches!(reply, Ok(_) | Err((grpc::DISCONNECTED, _))), "{reply:?}");
         let what = format!("{} reaches {system_call} number {count}", call.0);
-        until(&what, PATIENCE, || self.process.try_wait().unwrap().is_some());
+        until(&what, WAIT_MAX, || self.process.try_wait().unwrap().is_some());
         strace.wait().unwrap();
     }
 }
@@ -167,7 +167,7 @@ impl Site {
     }
 
     pub(super) fn await_empty_trash(&self) {
-        until("the trash is empty", PATIENCE, || self.count("controller/.lunfs-csi/trash") == 0);
+        until("the trash is empty", WAIT_MAX, || self.count("controller/.lunfs-csi/trash") == 0);
     }
 
     /// Asserts that no target, volume or trash is left, and that the disk is consistent.
@@ -177,6 +177,6 @@ impl Site {
         assert_eq!((self.count("pods"), self.count("node/.lunfs-csi/volumes")), (0, 0));
         drop((self.controller, self.node));
         self.mounts.into_iter().for_each(Detached::umount);
-        self.volume.assert_sound();
+        self.volume.assert_consistent();
     }
 }

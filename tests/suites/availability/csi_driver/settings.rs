@@ -43,7 +43,7 @@ fn a_full_pool_shows_in_the_statistics_of_an_empty_volume_and_still_archives() {
     let fill = "cd $1; ! cat /dev/zero >large; for ((n = 0; ; n++)); do true >$n || break; done; sync large";
     bash(fill, [site.scratch.path("node")]).ok();
     site.ok(&publish("a", &target, capability(1, EMPTY.with(3, "7"))));
-    until("the volume is full and abnormal", PATIENCE, || {
+    until("the volume is full and abnormal", WAIT_MAX, || {
         let reply = site.call(&stats("a", &target)).unwrap();
         reply.message(1).number(1) < 2 * MIB && reply.message(2).number(1) == 1
     });

@@ -15,7 +15,7 @@ use lunfs_tests::need;
 use lunfs_tests::nodes::{Io, Nodes};
 use lunfs_tests::rng::Rng;
 use lunfs_tests::scratch::{Scratch, kill};
-use lunfs_tests::volume::{Kind, Volume, called, kind};
+use lunfs_tests::volume::{Kind, Volume, binary_named, kind};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ use super::units::{Program, Unit};
 pub(crate) const WRITERS: usize = 0;
 pub(crate) const READERS: usize = 1;
 const NAMES: [&str; 2] = ["writers", "readers"];
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 /// Over twice `dead_after`: a replacement that takes longer has waited for a timeout.
 const REPLACEMENT_LIMIT: Duration = Duration::from_secs(15);
 
@@ -108,7 +108,7 @@ impl Cluster {
     pub(crate) fn until(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> bool) {
         let started = Instant::now();
         while !condition(self) {
-            assert!(started.elapsed() < PATIENCE, "waited {PATIENCE:?} in vain until {what}");
+            assert!(started.elapsed() < WAIT_MAX, "waited {WAIT_MAX:?} in vain until {what}");
             if self.supervised {
                 self.units.iter_mut().for_each(|unit| unit.supervise(&self.records, &mut self.rng));
             }
@@ -150,7 +150,7 @@ impl Cluster {
                 |(index, unit): &(usize, &Unit)| unit.program.role != "serve" && now[*index] < before[*index] + 2;
             let stuck = cluster.units.iter().enumerate().filter(is_stuck);
             let stuck: Vec<_> = stuck.map(|(_, unit)| unit.program.name).collect();
-            assert!(stuck.is_empty() || started.elapsed() < PATIENCE * 3 / 4, "no progress of {stuck:?}");
+            assert!(stuck.is_empty() || started.elapsed() < WAIT_MAX * 3 / 4, "no progress of {stuck:?}");
             stuck.is_empty() || cluster.records.folder().join("violations").exists()
         });
     }
@@ -231,7 +231,7 @@ impl Cluster {
         }
         self.assert_no_violation();
         self.mounts.drain(..).for_each(Detached::umount);
-        run(called("fsck.lunfs"), ["-n".as_ref(), self.volume.image().as_os_str()]).ok();
+        run(binary_named("fsck.lunfs"), ["-n".as_ref(), self.volume.image().as_os_str()]).ok();
         self.volume.assert_clean();
     }
 }

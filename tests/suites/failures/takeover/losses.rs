@@ -24,7 +24,7 @@ impl Pair {
     #[track_caller]
     fn loss(&self, is_current: impl Fn(&Value) -> bool) -> Value {
         let mut loss = Value::Null;
-        until("status shows the loss", PATIENCE, || {
+        until("status shows the loss", WAIT_MAX, || {
             let status: Value = serde_json::from_str(&self.lunfs("status").stdout).unwrap();
             let reports = status["volumes"][self.node.dir().to_str().unwrap()]["faults"]["reports"].as_array();
             loss = reports.and_then(|all| all.first()).map_or(Value::Null, |report| report["loss"].clone());
@@ -306,10 +306,10 @@ fn a_node_that_mounts_during_a_restart_takes_no_lock_and_frees_no_deleted_file()
     fs::rename(pair.volume.image(), &hidden).unwrap();
     std::thread::scope(|scope| {
         let restart = scope.spawn(|| pair.node.restart());
-        until("the old daemon has exited", PATIENCE, || matches!(process_state(old), None | Some('Z')));
+        until("the old daemon has exited", WAIT_MAX, || matches!(process_state(old), None | Some('Z')));
         let third = Detached::mount(&hidden, pair.scratch.path("third"), "node=third");
         let mut waiter = Command::new("flock").arg(third.path("probe")).arg("true").spawn().unwrap();
-        until("it waits", PATIENCE, || waits_for_the_mount(&waiter) || waiter.try_wait().unwrap().is_some());
+        until("it waits", WAIT_MAX, || waits_for_the_mount(&waiter) || waiter.try_wait().unwrap().is_some());
         fs::hard_link(&hidden, pair.volume.image()).unwrap();
         restart.join().unwrap().ok();
         program.gets("b'content'", &["os.pread(fd('deleted'), 9, 0)"]);
@@ -334,7 +334,7 @@ fn a_direct_write_that_was_not_flushed_is_lost_with_the_disk() {
     program.succeeds(&["write('image', 'x' * 8192)", "os.fsync(fd('image', os.O_RDWR | os.O_DIRECT))"]);
     program.succeeds(&["os.pwrite(fd('image'), page(b'unflushed'), 0)"]);
     hosts[0].disk().set(Io::Fails);
-    until("the lease has expired", PATIENCE, || {
+    until("the lease has expired", WAIT_MAX, || {
         run(need::lunfs(), ["status".as_ref(), node.dir().as_os_str()]).text().contains("SUSPENDED")
     });
     node.kill();
@@ -368,7 +368,7 @@ fn a_mapping_never_rolls_back_a_store_that_the_refusal_keeps_from_the_disk() {
     pair.loss(|loss| loss["file_count"] == 2);
     assert_eq!(pair.lost_paths(), ["/late", "/probe"]);
     drop(program);
-    until("the refusal has ended", PATIENCE, || fs::write(pair.node.path("early"), "").is_ok());
+    until("the refusal has ended", WAIT_MAX, || fs::write(pair.node.path("early"), "").is_ok());
     pair.end();
 }
 
@@ -388,7 +388,7 @@ fn a_program_in_a_new_control_group_works_unless_it_descends_from_a_refused_one(
     restarted.succeeds(&["write('new', 'text')"]);
     restarted.gets("EIO", &["read('mapped')"]);
     drop(database);
-    until("the old mapping is gone", PATIENCE, || restarted.eval("read('mapped')") == "original");
+    until("the old mapping is gone", WAIT_MAX, || restarted.eval("read('mapped')") == "original");
     restarted.succeeds(&["(map := mmap.mmap(fd('mapped'), 8)).write(b'restarts') and map.flush()"]);
     assert_eq!(fs::read(pair.peer.path("mapped")).unwrap(), b"restarts");
     user.gets("EIO", &["read('mapped')", "os.stat('mapped')", "write('new', '')"]);
@@ -407,13 +407,13 @@ fn a_service_writes_again_although_another_user_keeps_the_refusal_in_force() {
     // No commit saves a store before the kernel has written it back.
     pair.file("mapped", "original");
     let pid = || fs::read_to_string(pair.peer.path("pid")).unwrap_or_default();
-    until("the service writes", PATIENCE, || {
+    until("the service writes", WAIT_MAX, || {
         old = pid();
         !old.is_empty()
     });
     user.succeeds(&["maps.setdefault(0, mmap.mmap(fd('mapped'), 8)).write(b'DIRTY')"]);
     pair.node.crash();
-    until("the restarted service writes", PATIENCE, || ![String::new(), old.clone()].contains(&pid()));
+    until("the restarted service writes", WAIT_MAX, || ![String::new(), old.clone()].contains(&pid()));
     user.gets("EIO", &["write('other', '')"]);
     drop(user);
     pair.end();

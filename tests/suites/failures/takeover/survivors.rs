@@ -105,7 +105,7 @@ fn a_process_that_was_attaching_at_the_failure_cannot_use_the_memory() {
 }
 
 #[test]
-fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have_lost() {
+fn a_survivor_loses_only_locked_mappings_that_a_failed_node_may_have_dirtied() {
     need::linux_at_least((5, 14), "shared mappings");
     let pair = Pair::new("loss-shared-memory");
     let (mut program, mut peer) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));

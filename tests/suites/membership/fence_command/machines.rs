@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::mock_watchdog::MockWatchdog;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(45);
 
 /// Keeps a mount namespace alive in which the identity files are replaced by the file `$0`.
 const MACHINE: &str = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id &&
@@ -110,7 +110,7 @@ impl Machines {
     /// Mounts with a daemon that is not restarted, so that killing it resembles a power-off.
     pub(crate) fn mount_in_foreground(&self, node: usize, options: &str) -> Process {
         let daemon = self.start_mount(node, &[], &format!("foreground,{options}"));
-        until("the node has mounted", PATIENCE, || self.fence(node, "show", &[]).status == 0);
+        until("the node has mounted", WAIT_MAX, || self.fence(node, "show", &[]).status == 0);
         daemon
     }
 
@@ -120,7 +120,7 @@ impl Machines {
 
     /// Waits until `node` knows `method` against each of `count` members.
     pub(crate) fn wait_for_coverage(&self, node: usize, count: usize, method: &str) {
-        until(&format!("node{node} reports {method} for all nodes"), PATIENCE, || {
+        until(&format!("node{node} reports {method} for all nodes"), WAIT_MAX, || {
             let shown = self.show(node);
             let covered = |member: &&Value| member["fenced_by"].as_array().unwrap().contains(&method.into());
             shown["nodes"].as_array().unwrap().iter().filter(covered).count() == count

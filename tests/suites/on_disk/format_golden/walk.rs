@@ -11,14 +11,14 @@ use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::{self, Dinode, RawDinode};
 use fs_core::format::dirent::{self, LEAF_HEADER_BYTES, Leaf};
 use fs_core::format::meta::{self, BlockKind};
-use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpHeader, RgrpPlace};
+use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpHeader, RgrpLocation};
 use fs_core::format::superblock::{OFFSET_BYTES, SIZE_BYTES, Superblock};
 use fs_core::format::{indirect, log};
 use zerocopy::FromBytes;
 
 /// The on-disk fields of a directory entry, without its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Named {
+pub(crate) struct Entry {
     pub(crate) formal: u64,
     pub(crate) hash: u32,
     pub(crate) kind: FileKind,
@@ -26,10 +26,10 @@ pub(crate) struct Named {
 }
 
 /// An inode that the walk has reached, with its entries if it is a directory.
-pub(crate) struct Found {
+pub(crate) struct WalkedInode {
     pub(crate) dinode: Dinode,
     pub(crate) raw: RawDinode,
-    pub(crate) entries: BTreeMap<String, Named>,
+    pub(crate) entries: BTreeMap<String, Entry>,
 }
 
 /// The result of reading a whole volume.
@@ -37,7 +37,7 @@ pub(crate) struct Walk {
     file: File,
     pub(crate) superblock: Superblock,
     /// The inodes by path. The master directory is `master`, and the root is `root`.
-    pub(crate) inodes: BTreeMap<String, Found>,
+    pub(crate) inodes: BTreeMap<String, WalkedInode>,
     /// The bitmap state that each block reached by the walk must have.
     used: BTreeMap<u64, BlockState>,
     pub(crate) log_headers: u64,
@@ -94,12 +94,12 @@ impl Walk {
         block
     }
 
-    fn take(&mut self, addr: BlockAddr, state: BlockState) {
+    fn mark_used(&mut self, addr: BlockAddr, state: BlockState) {
         assert_eq!(self.used.insert(addr.0, state), None, "block {addr} is used twice");
     }
 
     fn inode(&mut self, path: &str, ino: InodeNo) {
-        self.take(ino.addr(), BlockState::Dinode);
+        self.mark_used(ino.addr(), BlockState::Dinode);
         let block = self.metadata(ino.addr(), BlockKind::DINODE);
         let dinode = Dinode::parse(ino, &block, self.size()).unwrap();
         let raw = *RawDinode::ref_from_prefix(&block).unwrap().0;
@@ -119,10 +119,10 @@ impl Walk {
         let children: Vec<(String, InodeNo)> = entries
             .iter()
             .filter(|(name, _)| *name != "." && *name != "..")
-            .map(|(name, named): (&String, &Named)| (format!("{path}/{name}"), named.ino))
+            .map(|(name, entry_fields): (&String, &Entry)| (format!("{path}/{name}"), entry_fields.ino))
             .collect();
         assert!(dinode.blocks > data.len() as u64, "{path}");
-        self.inodes.insert(path.to_owned(), Found { dinode, raw, entries });
+        self.inodes.insert(path.to_owned(), WalkedInode { dinode, raw, entries });
         for (path, ino) in children {
             self.inode(&path, ino);
         }
@@ -134,7 +134,7 @@ impl Walk {
             return;
         }
         for addr in (0..indirect::count(block, first)).filter_map(|index| indirect::pointer(block, first, index)) {
-            self.take(addr, BlockState::Used);
+            self.mark_used(addr, BlockState::Used);
             if height == 1 {
                 data.push(addr);
             } else {
@@ -149,7 +149,7 @@ impl Walk {
         dir: &Dinode,
         block: &[u8],
         table_blocks: &[BlockAddr],
-        entries: &mut BTreeMap<String, Named>,
+        entries: &mut BTreeMap<String, Entry>,
     ) {
         if !dir.is_hashed() {
             collect(dir.ino.addr(), &block[dinode::HEADER_BYTES..], entries);
@@ -167,7 +167,7 @@ impl Walk {
         let mut slot = 0;
         while slot < 1 << dir.depth {
             let addr = indirect::pointer(&table, 0, slot).unwrap();
-            self.take(addr, BlockState::Used);
+            self.mark_used(addr, BlockState::Used);
             let block = self.metadata(addr, BlockKind::LEAF);
             let leaf = Leaf::parse(addr, &block).unwrap();
             let span = 1 << (dir.depth - leaf.depth);
@@ -176,7 +176,9 @@ impl Walk {
             let mut own = BTreeMap::new();
             collect(addr, &block[LEAF_HEADER_BYTES..], &mut own);
             assert_eq!(own.len(), usize::from(leaf.entries));
-            let in_range = |named: &Named| (slot..slot + span).contains(&((named.hash >> (32 - dir.depth)) as usize));
+            let in_range = |entry_fields: &Entry| {
+                (slot..slot + span).contains(&((entry_fields.hash >> (32 - dir.depth)) as usize))
+            };
             assert!(own.values().all(in_range));
             entries.extend(own);
             slot += span;
@@ -194,8 +196,8 @@ impl Walk {
             self.stamped += u64::from(header.stamped);
             sequences.push(header.sequence);
         }
-        let falls = sequences.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
-        assert!(falls <= 1, "the sequence wraps once at most");
+        let wraps = sequences.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
+        assert!(wraps <= 1, "the sequence wraps once at most");
     }
 
     /// The content of a system file.
@@ -224,45 +226,45 @@ impl Walk {
     }
 
     /// The resource groups that rindex lists.
-    pub(crate) fn rgrps(&self) -> Vec<RgrpPlace> {
+    pub(crate) fn rgrps(&self) -> Vec<RgrpLocation> {
         let rindex = self.content("master/rindex");
         let entries =
             rindex.chunks_exact(RINDEX_ENTRY_BYTES).map(|entry| RawRindexEntry::ref_from_bytes(entry).unwrap());
-        let places: Vec<_> = entries.map(|raw| RgrpPlace::parse(BlockAddr(0), raw, self.size()).unwrap()).collect();
-        assert!(places.windows(2).all(|pair| pair[0].end() <= pair[1].addr));
-        places
+        let rgrps: Vec<_> = entries.map(|raw| RgrpLocation::parse(BlockAddr(0), raw, self.size()).unwrap()).collect();
+        assert!(rgrps.windows(2).all(|pair| pair[0].end() <= pair[1].addr));
+        rgrps
     }
 
     /// Asserts that the bitmaps mark exactly the blocks that the walk has reached, each with the right state.
     fn check_bitmaps(&mut self) {
         let mut claimed = BTreeMap::new();
-        for place in self.rgrps() {
-            let mut blocks = vec![self.metadata(place.addr, BlockKind::RGRP)];
-            for number in 1..place.length {
-                blocks.push(self.metadata(BlockAddr(place.addr.0 + u64::from(number)), BlockKind::RGRP_BITMAP));
+        for rgrp in self.rgrps() {
+            let mut blocks = vec![self.metadata(rgrp.addr, BlockKind::RGRP)];
+            for number in 1..rgrp.length {
+                blocks.push(self.metadata(BlockAddr(rgrp.addr.0 + u64::from(number)), BlockKind::RGRP_BITMAP));
             }
-            let header = RgrpHeader::parse(&place, &blocks[0]).unwrap();
+            let header = RgrpHeader::parse(&rgrp, &blocks[0]).unwrap();
             let (mut free, mut dinodes) = (0, 0);
-            for index in 0..place.data {
-                let at = place.bit_position(index, self.size());
+            for index in 0..rgrp.data {
+                let at = rgrp.bit_position(index, self.size());
                 let state = BlockState::from_bits(blocks[at.header_block as usize][at.byte] >> at.shift);
                 free += u32::from(state == BlockState::Free);
                 dinodes += u32::from(state == BlockState::Dinode);
                 if state != BlockState::Free {
-                    claimed.insert(place.block_at(index).0, state);
+                    claimed.insert(rgrp.block_at(index).0, state);
                 }
             }
-            assert_eq!((free, dinodes), (header.free, header.dinodes), "group {}", place.addr);
+            assert_eq!((free, dinodes), (header.free, header.dinodes), "group {}", rgrp.addr);
         }
         assert_eq!(claimed, self.used);
     }
 }
 
-fn collect(block: BlockAddr, area: &[u8], entries: &mut BTreeMap<String, Named>) {
+fn collect(block: BlockAddr, area: &[u8], entries: &mut BTreeMap<String, Entry>) {
     for entry in dirent::entries(block, area) {
         if let Some(target) = entry.unwrap().target {
-            let named = Named { formal: target.formal, hash: target.hash, kind: target.kind, ino: target.ino };
-            entries.insert(String::from_utf8(target.name.to_vec()).unwrap(), named);
+            let entry_fields = Entry { formal: target.formal, hash: target.hash, kind: target.kind, ino: target.ino };
+            entries.insert(String::from_utf8(target.name.to_vec()).unwrap(), entry_fields);
         }
     }
 }

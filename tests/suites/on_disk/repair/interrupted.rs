@@ -81,9 +81,9 @@ fn corrupt_volumes() -> [ForkDisk; 2] {
     [directories, start]
 }
 
-fn assert_same_bytes(a: &ForkDisk, b: &ForkDisk, story: &str) {
+fn assert_same_bytes(a: &ForkDisk, b: &ForkDisk, context: &str) {
     for (offset, bytes) in a.differing(b) {
-        assert!(a.block(offset / 4096, BlockSize::MAX) == bytes, "{story}: differs at byte {offset}");
+        assert!(a.block(offset / 4096, BlockSize::MAX) == bytes, "{context}: differs at byte {offset}");
     }
 }
 
@@ -109,9 +109,13 @@ fn after_a_power_cut_at_any_write_the_next_run_reaches_the_same_result() {
         in_parallel(0..count as u64 * need::amount(1, 5) / stride, |index| {
             let case = index * stride;
             let (mut rng, cut_at) = (Rng::from_state(case), case as usize % count + 1);
-            let (mut disk, story) = (recorder.cut(&corrupt, cut_at, &mut rng), format!("volume {number}, case {case}"));
+            let (mut disk, context) =
+                (recorder.cut(&corrupt, cut_at, &mut rng), format!("volume {number}, case {case}"));
             if cut_at > 3 && cut_at < count - 1 {
-                assert!(run(mount(Arc::new(disk.fork()), 1 << 20, true)).is_err(), "{story}: a partial repair mounts");
+                assert!(
+                    run(mount(Arc::new(disk.fork()), 1 << 20, true)).is_err(),
+                    "{context}: a partial repair mounts"
+                );
             }
             if rng.one_in(3) {
                 let second = Recorder::new(&disk);
@@ -120,8 +124,8 @@ fn after_a_power_cut_at_any_write_the_next_run_reaches_the_same_result() {
                 disk = second.cut(&disk, rng.below(requests) as usize, &mut rng);
             }
             let (repaired, _) = oracle::repair(&disk).unwrap();
-            assert_clean(&repaired, &story);
-            assert!(files_of(&repaired) == expected, "{story}: other files than without the power cut");
+            assert_clean(&repaired, &context);
+            assert!(files_of(&repaired) == expected, "{context}: other files than without the power cut");
         });
     }
 }
@@ -142,10 +146,10 @@ fn undo_restores_every_byte_also_after_power_cuts() {
             ("an interrupted repair", recorder.cut(&corrupt, repairing * 3 / 4, &mut Rng::from_state(1))),
             ("an interrupted restore", restorer.cut(&recorder.disk, restoring / 2, &mut Rng::from_state(2))),
         ];
-        for (story, disk) in cuts {
+        for (context, disk) in cuts {
             let disk = Arc::new(disk);
             undo::restore(&path, &(disk.clone() as _)).unwrap();
-            assert_same_bytes(&corrupt, &disk, story);
+            assert_same_bytes(&corrupt, &disk, context);
         }
     }
 }
@@ -157,12 +161,12 @@ fn undo_refuses_a_changed_volume_and_a_corrupt_file_without_writing() {
     let device: Arc<dyn BlockDevice> = disk.clone();
     let mut file = create_undo(&path, &device);
     repair_device(device.clone(), Some(&mut file)).unwrap();
-    let assert_refused = |story: &str| {
+    let assert_refused = |context: &str| {
         let recorder = Recorder::new(&disk);
         let result = undo::restore(&path, &(recorder.clone() as _));
         assert!(
             matches!(result, Err(fsck::Error::Undo(_))) && recorder.requests.lock().is_empty(),
-            "{story}: {result:?}"
+            "{context}: {result:?}"
         );
     };
     let intact = std::fs::read(&path).unwrap();

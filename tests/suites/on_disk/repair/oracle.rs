@@ -61,15 +61,15 @@ pub(crate) fn repair(disk: &ForkDisk) -> Result<(ForkDisk, Vec<Action>), fsck::E
 }
 
 /// Asserts that neither checker finds anything, not even a note or a journal to replay.
-pub(crate) fn assert_clean(disk: &ForkDisk, story: &str) {
+pub(crate) fn assert_clean(disk: &ForkDisk, context: &str) {
     let volume = fsck::Volume::open(Arc::new(disk.fork()), &()).unwrap();
-    assert_eq!(volume.check(&()).unwrap().problems, [], "{story}");
-    assert_eq!((volume.reason_to_check(), volume.replays().listed()), (None, &[][..]), "{story}");
-    assert_eq!(fsck_objects(disk), None, "{story}");
+    assert_eq!(volume.check(&()).unwrap().problems, [], "{context}");
+    assert_eq!((volume.reason_to_check(), volume.replays().listed()), (None, &[][..]), "{context}");
+    assert_eq!(fsck_objects(disk), None, "{context}");
 }
 
 /// Asserts that a node can change the volume, and leaves it consistent.
-fn assert_writable(disk: &ForkDisk, story: &str) {
+fn assert_writable(disk: &ForkDisk, context: &str) {
     let disk = Arc::new(disk.fork());
     let written = run(async {
         let fs = mount(disk.clone(), 8 << 20, false).await?;
@@ -80,8 +80,8 @@ fn assert_writable(disk: &ForkDisk, story: &str) {
         }
         fs.unmount().await
     });
-    written.unwrap_or_else(|error| panic!("{story}: {error}"));
-    assert_eq!(run(crate::common::checker::errors(disk)), [""; 0], "{story}: after a mount");
+    written.unwrap_or_else(|error| panic!("{context}: {error}"));
+    assert_eq!(run(crate::common::checker::errors(disk)), [""; 0], "{context}: after a mount");
 }
 
 /// Mounts the volume on two nodes, for every 25th `number` or, with `--full`, for all.
@@ -156,13 +156,13 @@ impl Subject {
 
     /// Repairs `corrupt`, a changed copy of the volume, and asserts that the result is consistent and writable. A file
     /// whose blocks did not change must be intact, and must have its path unless a directory on that path changed.
-    pub(crate) fn assert_repairs(&self, corrupt: &ForkDisk, story: &str) -> ForkDisk {
-        let (repaired, actions) = repair(corrupt).unwrap_or_else(|error| panic!("{story}: {error}"));
+    pub(crate) fn assert_repairs(&self, corrupt: &ForkDisk, context: &str) -> ForkDisk {
+        let (repaired, actions) = repair(corrupt).unwrap_or_else(|error| panic!("{context}: {error}"));
         let messages: Vec<String> =
             actions.iter().take(12).map(|it| format!("{:?} {}", it.inode, it.message)).collect();
-        let story = format!("{story}: {messages:#?}");
-        assert_clean(&repaired, &story);
-        assert_writable(&repaired, &story);
+        let context = format!("{context}: {messages:#?}");
+        assert_clean(&repaired, &context);
+        assert_writable(&repaired, &context);
         let (changed, after) = (self.changed_blocks(corrupt), Snapshot::of(&repaired));
         if changed.iter().any(|addr| self.dirty_logs.contains(addr)) {
             return repaired;
@@ -172,9 +172,9 @@ impl Subject {
         for (path, file) in self.files.0.iter().filter(|(_, file)| !touched.contains(&file.ino)) {
             let mut ancestors = path.match_indices('/').map(|(end, _)| &self.files.0[&path[..end]]);
             if ancestors.any(|dir| touched.contains(&dir.ino)) {
-                assert!(after.has(file), "{story}: {path} is lost or changed");
+                assert!(after.has(file), "{context}: {path} is lost or changed");
             } else {
-                assert_eq!(after.0.get(path), Some(file), "{story}: {path}");
+                assert_eq!(after.0.get(path), Some(file), "{context}: {path}");
             }
         }
         repaired

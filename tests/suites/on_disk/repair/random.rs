@@ -67,19 +67,19 @@ fn base(number: u64) -> &'static (Base, Subject) {
 pub(crate) fn corrupt(seed: u64) -> (&'static Subject, ForkDisk, String) {
     let (base, subject) = base(seed);
     let (mut rng, disk) = (Rng::from_state(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)), base.disk.fork());
-    let mut story = format!("LUNFS_SEED={seed}: {}", base.name);
+    let mut context = format!("LUNFS_SEED={seed}: {}", base.name);
     for _ in 0..*rng.pick(&[1, 1, 1, 2, 3]) {
         if rng.one_in(6) {
             let kinds: Vec<&Vec<u64>> = base.kinds.values().collect();
             let blocks = *rng.pick(&kinds);
             let (addr, count) = (*rng.pick(blocks), *rng.pick(&[1, 1, 2, 8]));
             disk.poke(addr << base.size.shift(), &vec![0; count * base.size.bytes()]);
-            story += &format!("; {count} blocks from {addr} zeroed");
+            context += &format!("; {count} blocks from {addr} zeroed");
         } else {
-            story += &format!("; {}", damage(&mut rng, base, &disk).0);
+            context += &format!("; {}", damage(&mut rng, base, &disk).0);
         }
     }
-    (subject, disk, story)
+    (subject, disk, context)
 }
 
 fn seeds(variable: &str, default: u64) -> std::ops::Range<u64> {
@@ -90,10 +90,10 @@ fn seeds(variable: &str, default: u64) -> std::ops::Range<u64> {
 #[test]
 fn random_corruption_is_repaired_and_spares_other_files() {
     in_parallel(seeds("LUNFS_REPAIRED", 12), |seed| {
-        let (subject, disk, story) = corrupt(seed);
-        let _step = Step::new(story.clone());
+        let (subject, disk, context) = corrupt(seed);
+        let _step = Step::new(context.clone());
         oracle::sample_on_two_nodes(
-            &subject.assert_repairs(&disk, &story),
+            &subject.assert_repairs(&disk, &context),
             seed.wrapping_sub(test_kit::seeds::first()),
         );
     });
@@ -114,8 +114,8 @@ fn fsck_gfs2_saves_no_more_files() {
     // Per program: clean for fsck.gfs2, clean for both checkers, files intact, files intact under their own path.
     let (totals, files) = (Mutex::new([[0; 4]; 2]), Mutex::new(0));
     let seeds = seeds("LUNFS_COMPARED", 16);
-    let judge = |seed| {
-        let (subject, disk, story) = corrupt(seed);
+    let compare = |seed| {
+        let (subject, disk, context) = corrupt(seed);
         let results = [oracle::repair(&disk).unwrap().0, repaired_by_gfs2(&disk)].map(|disk| {
             let check = fsck::Volume::open(Arc::new(disk.fork()), &()).and_then(|volume| volume.check(&()));
             // Only the filesystem counts here, because `fsck.gfs2` does not repair the cluster area.
@@ -128,9 +128,12 @@ fn fsck_gfs2_saves_no_more_files() {
             *total += result;
         }
         let [ours, theirs] = results;
-        assert!(ours.iter().zip(theirs).all(|(ours, theirs)| *ours >= theirs), "{story}: {ours:?} against {theirs:?}");
+        assert!(
+            ours.iter().zip(theirs).all(|(ours, theirs)| *ours >= theirs),
+            "{context}: {ours:?} against {theirs:?}"
+        );
     };
-    let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| in_parallel(seeds.clone(), judge)));
+    let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| in_parallel(seeds.clone(), compare)));
     let [ours, theirs] = totals.into_inner();
     println!("{} volumes with {} files", seeds.end - seeds.start, files.into_inner());
     println!("clean for fsck.gfs2 -n, clean for both checkers, files intact, also under their own path:");

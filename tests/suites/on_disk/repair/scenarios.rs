@@ -231,7 +231,7 @@ fn assert_groups_are_inferred(disk: &ForkDisk) {
 fn quota_limits_survive_and_usage_is_recomputed() {
     let (disk, id) = (Arc::new(shared_volume(SIZE)), QuotaId::user(70_000));
     let with_quotas = async |disk: Arc<ForkDisk>| {
-        let options = MountOptions { quota: quota::Mode::Account, ..MountOptions::default() };
+        let options = MountOptions { quota: quota::QuotaMode::Account, ..MountOptions::default() };
         Fs::mount(disk, options, Arc::new(TickingEnv::default())).await.unwrap()
     };
     run(async {

@@ -24,31 +24,31 @@ pub(crate) struct Runner {
     root: OwnedFd,
     /// The parent of `root`; `name` is the name of `root` in it. Through them, a user without search permission on
     /// `root` can still stat it.
-    above: OwnedFd,
+    parent: OwnedFd,
     name: String,
     slots: [Option<OwnedFd>; SLOTS],
 }
 
-struct Failed(Errno);
+struct StepError(Errno);
 
-impl From<rustix::io::Errno> for Failed {
+impl From<rustix::io::Errno> for StepError {
     fn from(errno: rustix::io::Errno) -> Self {
         Self(Errno(errno.raw_os_error()))
     }
 }
 
-impl From<Errno> for Failed {
+impl From<Errno> for StepError {
     fn from(errno: Errno) -> Self {
         Self(errno)
     }
 }
 
-type Done<T> = Result<T, Failed>;
+type StepResult<T> = Result<T, StepError>;
 
 /// Gives the calling thread the credentials of a user until it is dropped.
-struct As;
+struct Impersonation;
 
-impl As {
+impl Impersonation {
     fn new(user: &User) -> Self {
         let (root, groups) = (Uid::ROOT, user.groups.iter().map(|gid| Gid::from_raw(*gid)).collect::<Vec<_>>());
         rustix::thread::set_thread_groups(&groups).unwrap();
@@ -60,7 +60,7 @@ impl As {
     }
 }
 
-impl Drop for As {
+impl Drop for Impersonation {
     fn drop(&mut self) {
         rustix::thread::set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).unwrap();
         rustix::thread::set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT).unwrap();
@@ -103,7 +103,7 @@ pub(crate) fn same_stat(expected: &Stat, found: &Stat) -> bool {
 fn allocation(how: Allocation) -> FallocateFlags {
     let keep = |keep_size| if keep_size { FallocateFlags::KEEP_SIZE } else { FallocateFlags::empty() };
     match how {
-        Allocation::Places { keep_size } => keep(keep_size),
+        Allocation::Blocks { keep_size } => keep(keep_size),
         Allocation::Zeroes { keep_size } => FallocateFlags::ZERO_RANGE | keep(keep_size),
         Allocation::Hole => FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
     }
@@ -116,13 +116,13 @@ fn direct(number: impl Into<u64>) -> OFlags {
 }
 
 /// A name in an open directory.
-struct Place<'a> {
+struct EntryAt<'a> {
     dir: OwnedFd,
     name: &'a str,
 }
 
-impl Place<'_> {
-    fn stat(&self) -> Done<Stat> {
+impl EntryAt<'_> {
+    fn stat(&self) -> StepResult<Stat> {
         Ok(stat_of(&statat(&self.dir, self.name, AtFlags::SYMLINK_NOFOLLOW)?))
     }
 
@@ -132,7 +132,7 @@ impl Place<'_> {
     }
 
     /// Opens a regular file, and fails for any other type.
-    fn open(&self, flags: OFlags) -> Done<OwnedFd> {
+    fn open(&self, flags: OFlags) -> StepResult<OwnedFd> {
         match self.stat()?.kind {
             Kind::File => Ok(openat(&self.dir, self.name, flags | FILE, Mode::empty())?),
             Kind::Directory => Err(EISDIR.into()),
@@ -144,101 +144,101 @@ impl Place<'_> {
 impl Runner {
     /// A runner for the directory `root`.
     pub(crate) fn new(root: &FilePath) -> Self {
-        let above = openat(CWD, root.parent().unwrap(), DIRECTORY, Mode::empty()).unwrap();
+        let parent = openat(CWD, root.parent().unwrap(), DIRECTORY, Mode::empty()).unwrap();
         let name = root.file_name().unwrap().to_str().unwrap().to_owned();
         let root = openat(CWD, root, DIRECTORY, Mode::empty()).unwrap();
-        Self { root, above, name, slots: [const { None }; SLOTS] }
+        Self { root, parent, name, slots: [const { None }; SLOTS] }
     }
 
     /// Runs `step` with the credentials of its user.
     pub(crate) fn run(&mut self, step: &Step) -> Outcome {
-        let _as = As::new(step.user());
-        self.step(step).map_err(|Failed(errno)| errno)
+        let _user = Impersonation::new(step.user());
+        self.step(step).map_err(|StepError(errno)| errno)
     }
 
     /// Reads the state of the file at `path`, as root.
-    pub(crate) fn look(&mut self, path: &Path) -> Result<Look, Errno> {
-        let _as = As::new(&USERS[0]);
-        self.look_at(path).map_err(|Failed(errno)| errno)
+    pub(crate) fn inspect(&mut self, path: &Path) -> Result<FileState, Errno> {
+        let _user = Impersonation::new(&USERS[0]);
+        self.read_state(path).map_err(|StepError(errno)| errno)
     }
 
-    fn look_at(&self, path: &Path) -> Done<Look> {
-        let place = self.place(path)?;
-        let stat = place.stat()?;
+    fn read_state(&self, path: &Path) -> StepResult<FileState> {
+        let entry_at = self.resolve(path)?;
+        let stat = entry_at.stat()?;
         let content = match stat.kind {
-            Kind::File => read(place.open(OFlags::RDONLY)?.as_fd(), 0, usize::MAX)?,
-            Kind::Symlink => rustix::fs::readlinkat(&place.dir, place.name, Vec::new())?.into_bytes(),
+            Kind::File => read(entry_at.open(OFlags::RDONLY)?.as_fd(), 0, usize::MAX)?,
+            Kind::Symlink => rustix::fs::readlinkat(&entry_at.dir, entry_at.name, Vec::new())?.into_bytes(),
             _ => Vec::new(),
         };
         let mut list = vec![0; 1 << 16];
-        let len = rustix::fs::llistxattr(place.path(), &mut list)?;
+        let len = rustix::fs::llistxattr(entry_at.path(), &mut list)?;
         let mut attributes = Vec::new();
         for name in list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
             let name = std::str::from_utf8(name).unwrap();
             let mut value = vec![0; 1 << 16];
-            let len = rustix::fs::lgetxattr(place.path(), name, &mut value)?;
+            let len = rustix::fs::lgetxattr(entry_at.path(), name, &mut value)?;
             value.truncate(len);
             attributes.push((name.to_owned(), value));
         }
         attributes.sort_unstable();
         let flags = match stat.kind {
             Kind::File | Kind::Directory => {
-                let file = openat(&place.dir, place.name, OFlags::RDONLY | FILE, Mode::empty())?;
+                let file = openat(&entry_at.dir, entry_at.name, OFlags::RDONLY | FILE, Mode::empty())?;
                 Flags(rustix::fs::ioctl_getflags(file)?.bits()).and(Flags::ALL)
             }
             _ => Flags::default(),
         };
-        Ok(Look { stat, content, attributes, flags })
+        Ok(FileState { stat, content, attributes, flags })
     }
 
-    fn place<'p>(&'p self, path: &'p Path) -> Done<Place<'p>> {
+    fn resolve<'p>(&'p self, path: &'p Path) -> StepResult<EntryAt<'p>> {
         let Some((name, parents)) = path.0.split_last() else {
-            return Ok(Place { dir: self.above.try_clone().unwrap(), name: &self.name });
+            return Ok(EntryAt { dir: self.parent.try_clone().unwrap(), name: &self.name });
         };
         let mut dir = self.root.try_clone().unwrap();
         for parent in parents {
             dir = openat(&dir, parent.as_str(), DIRECTORY, Mode::empty())?;
         }
-        Ok(Place { dir, name })
+        Ok(EntryAt { dir, name })
     }
 
-    fn open(&self, target: &Target, flags: OFlags) -> Done<OwnedFd> {
+    fn open(&self, target: &Target, flags: OFlags) -> StepResult<OwnedFd> {
         match target {
-            Target::Named(path) => self.place(path)?.open(flags),
+            Target::Named(path) => self.resolve(path)?.open(flags),
             Target::Open(slot) => Ok(self.slots[*slot].as_ref().ok_or(EBADF)?.try_clone().unwrap()),
         }
     }
 
-    fn step(&mut self, step: &Step) -> Done<Answer> {
+    fn step(&mut self, step: &Step) -> StepResult<Answer> {
         match &step.op {
             Op::Create { path, kind, mode, rdev } => {
-                let place = self.place(path)?;
+                let entry_at = self.resolve(path)?;
                 let kind = FileType::from_raw_mode(kind.bits());
                 let device = rustix::fs::makedev(rdev.0, rdev.1);
-                rustix::fs::mknodat(&place.dir, place.name, kind, Mode::from_raw_mode(*mode), device)?;
+                rustix::fs::mknodat(&entry_at.dir, entry_at.name, kind, Mode::from_raw_mode(*mode), device)?;
             }
             Op::Mkdir { path, mode } => {
-                let place = self.place(path)?;
-                rustix::fs::mkdirat(&place.dir, place.name, Mode::from_raw_mode(*mode))?;
+                let entry_at = self.resolve(path)?;
+                rustix::fs::mkdirat(&entry_at.dir, entry_at.name, Mode::from_raw_mode(*mode))?;
             }
             Op::Symlink { path, text } => {
-                let place = self.place(path)?;
-                rustix::fs::symlinkat(text.as_str(), &place.dir, place.name)?;
+                let entry_at = self.resolve(path)?;
+                rustix::fs::symlinkat(text.as_str(), &entry_at.dir, entry_at.name)?;
             }
             Op::Link { from, to } => {
-                let (old, new) = (self.place(from)?, self.place(to)?);
+                let (old, new) = (self.resolve(from)?, self.resolve(to)?);
                 rustix::fs::linkat(&old.dir, old.name, &new.dir, new.name, AtFlags::empty())?;
             }
             Op::Unlink { path } => {
-                let place = self.place(path)?;
-                rustix::fs::unlinkat(&place.dir, place.name, AtFlags::empty())?;
+                let entry_at = self.resolve(path)?;
+                rustix::fs::unlinkat(&entry_at.dir, entry_at.name, AtFlags::empty())?;
             }
             Op::Rmdir { path } => {
-                let place = self.place(path)?;
-                rustix::fs::unlinkat(&place.dir, place.name, AtFlags::REMOVEDIR)?;
+                let entry_at = self.resolve(path)?;
+                rustix::fs::unlinkat(&entry_at.dir, entry_at.name, AtFlags::REMOVEDIR)?;
             }
             Op::Rename { from, to, mode } => {
-                let (old, new) = (self.place(from)?, self.place(to)?);
+                let (old, new) = (self.resolve(from)?, self.resolve(to)?);
                 let flags = match mode {
                     Rename::Replace => RenameFlags::empty(),
                     Rename::NoReplace => RenameFlags::NOREPLACE,
@@ -272,24 +272,24 @@ impl Runner {
                 return Ok(Answer::Wrote(done));
             }
             Op::Chmod { path, mode } => {
-                let place = self.place(path)?;
-                if place.stat()?.kind == Kind::Symlink {
+                let entry_at = self.resolve(path)?;
+                if entry_at.stat()?.kind == Kind::Symlink {
                     return Err(EOPNOTSUPP.into());
                 }
-                rustix::fs::chmodat(&place.dir, place.name, Mode::from_raw_mode(*mode), AtFlags::empty())?;
+                rustix::fs::chmodat(&entry_at.dir, entry_at.name, Mode::from_raw_mode(*mode), AtFlags::empty())?;
             }
             Op::Chown { path, uid, gid } => {
-                let place = self.place(path)?;
+                let entry_at = self.resolve(path)?;
                 let (uid, gid) = (uid.map(Uid::from_raw), gid.map(Gid::from_raw));
-                rustix::fs::chownat(&place.dir, place.name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
+                rustix::fs::chownat(&entry_at.dir, entry_at.name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
             }
             Op::Utimes { path, mtime } => {
-                let place = self.place(path)?;
+                let entry_at = self.resolve(path)?;
                 let times = Timestamps {
                     last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
                     last_modification: Timespec { tv_sec: *mtime, tv_nsec: 0 },
                 };
-                rustix::fs::utimensat(&place.dir, place.name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+                rustix::fs::utimensat(&entry_at.dir, entry_at.name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
             }
             Op::SetXattr { path, name, len, tag, mode } => {
                 let flags = match mode {
@@ -297,29 +297,29 @@ impl Runner {
                     XattrMode::Create => XattrFlags::CREATE,
                     XattrMode::Replace => XattrFlags::REPLACE,
                 };
-                let place = self.place(path)?;
-                rustix::fs::lsetxattr(place.path(), format!("user.{name}"), &bytes(*tag, *len), flags)?;
+                let entry_at = self.resolve(path)?;
+                rustix::fs::lsetxattr(entry_at.path(), format!("user.{name}"), &bytes(*tag, *len), flags)?;
             }
             Op::RemoveXattr { path, name } => {
-                rustix::fs::lremovexattr(self.place(path)?.path(), format!("user.{name}"))?;
+                rustix::fs::lremovexattr(self.resolve(path)?.path(), format!("user.{name}"))?;
             }
             Op::SetAcl { path, default, acl } => self.set_acl(path, *default, acl.as_ref())?,
             Op::SetFlags { path, flags } => self.set_flags(path, *flags)?,
-            Op::Stat { path } => return Ok(Answer::Stat(self.place(path)?.stat()?)),
+            Op::Stat { path } => return Ok(Answer::Stat(self.resolve(path)?.stat()?)),
             Op::Readlink { path } => {
-                let place = self.place(path)?;
-                let text = rustix::fs::readlinkat(&place.dir, place.name, Vec::new())?;
+                let entry_at = self.resolve(path)?;
+                let text = rustix::fs::readlinkat(&entry_at.dir, entry_at.name, Vec::new())?;
                 return Ok(Answer::Bytes(text.into_bytes()));
             }
             Op::List { path } => return Ok(Answer::Names(self.list(path)?)),
-            Op::Open { path, slot } => self.slots[*slot] = Some(self.place(path)?.open(OFlags::RDWR)?),
+            Op::Open { path, slot } => self.slots[*slot] = Some(self.resolve(path)?.open(OFlags::RDWR)?),
             Op::Close { slot } => drop(self.slots[*slot].take().ok_or(EBADF)?),
             Op::Fsync { target: Target::Named(path) } => {
-                let place = self.place(path)?;
-                if !matches!(place.stat()?.kind, Kind::File | Kind::Directory) {
+                let entry_at = self.resolve(path)?;
+                if !matches!(entry_at.stat()?.kind, Kind::File | Kind::Directory) {
                     return Err(EINVAL.into());
                 }
-                rustix::fs::fsync(openat(&place.dir, place.name, OFlags::RDONLY | FILE, Mode::empty())?)?;
+                rustix::fs::fsync(openat(&entry_at.dir, entry_at.name, OFlags::RDONLY | FILE, Mode::empty())?)?;
             }
             Op::Fsync { target } => rustix::fs::fsync(self.open(target, OFlags::RDONLY)?)?,
             Op::Sync => {
@@ -333,38 +333,38 @@ impl Runner {
         Ok(Answer::Done)
     }
 
-    fn set_flags(&self, path: &Path, flags: Flags) -> Done<()> {
-        let place = self.place(path)?;
-        if !matches!(place.stat()?.kind, Kind::File | Kind::Directory) {
+    fn set_flags(&self, path: &Path, flags: Flags) -> StepResult<()> {
+        let entry_at = self.resolve(path)?;
+        if !matches!(entry_at.stat()?.kind, Kind::File | Kind::Directory) {
             return Err(EOPNOTSUPP.into());
         }
-        let file = openat(&place.dir, place.name, OFlags::RDONLY | FILE, Mode::empty())?;
+        let file = openat(&entry_at.dir, entry_at.name, OFlags::RDONLY | FILE, Mode::empty())?;
         let others = rustix::fs::ioctl_getflags(&file)?.bits() & !Flags::ALL.0;
         Ok(rustix::fs::ioctl_setflags(&file, IFlags::from_bits_retain(others | flags.0))?)
     }
 
     /// Clears, as root, all flags that would prevent removing the tree.
-    pub(crate) fn release(&mut self) {
-        let _as = As::new(&USERS[0]);
-        let mut left = vec![Path::default()];
-        while let Some(path) = left.pop() {
-            let Ok(look) = self.look_at(&path) else { continue };
-            if look.flags.has(Flags::HOLDING) {
-                let _ = self.set_flags(&path, look.flags.without(Flags::HOLDING));
+    pub(crate) fn clear_protective_flags(&mut self) {
+        let _user = Impersonation::new(&USERS[0]);
+        let mut pending = vec![Path::default()];
+        while let Some(path) = pending.pop() {
+            let Ok(state) = self.read_state(&path) else { continue };
+            if state.flags.has(Flags::RESTRICTING) {
+                let _ = self.set_flags(&path, state.flags.without(Flags::RESTRICTING));
             }
-            if look.stat.kind == Kind::Directory {
+            if state.stat.kind == Kind::Directory {
                 let names = self.list(&path).unwrap_or_default();
-                left.extend(names.into_iter().map(|name| Path([path.0.clone(), vec![name]].concat())));
+                pending.extend(names.into_iter().map(|name| Path([path.0.clone(), vec![name]].concat())));
             }
         }
     }
 
-    fn set_acl(&self, path: &Path, default: bool, acl: Option<&Acl>) -> Done<()> {
-        let place = self.place(path)?;
+    fn set_acl(&self, path: &Path, default: bool, acl: Option<&Acl>) -> StepResult<()> {
+        let entry_at = self.resolve(path)?;
         let name = if default { "system.posix_acl_default" } else { "system.posix_acl_access" };
         match acl {
-            Some(acl) => rustix::fs::lsetxattr(place.path(), name, &acl.to_bytes(), XattrFlags::empty())?,
-            None => match rustix::fs::lremovexattr(place.path(), name) {
+            Some(acl) => rustix::fs::lsetxattr(entry_at.path(), name, &acl.to_bytes(), XattrFlags::empty())?,
+            None => match rustix::fs::lremovexattr(entry_at.path(), name) {
                 // Some filesystems report that the ACL did not exist.
                 Err(rustix::io::Errno::NODATA) => {}
                 result => result?,
@@ -373,10 +373,10 @@ impl Runner {
         Ok(())
     }
 
-    fn list(&self, path: &Path) -> Done<Vec<String>> {
-        let place = self.place(path)?;
+    fn list(&self, path: &Path) -> StepResult<Vec<String>> {
+        let entry_at = self.resolve(path)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | FILE;
-        let dir = openat(&place.dir, place.name, flags, Mode::empty())?;
+        let dir = openat(&entry_at.dir, entry_at.name, flags, Mode::empty())?;
         let mut names = Vec::new();
         for entry in rustix::fs::Dir::new(dir)? {
             let name = entry?.file_name().to_str().unwrap().to_owned();
@@ -390,14 +390,14 @@ impl Runner {
 }
 
 /// The state of a file: attributes, content or symlink target, extended attributes and flags.
-pub(crate) struct Look {
+pub(crate) struct FileState {
     pub(crate) stat: Stat,
     pub(crate) content: Vec<u8>,
     pub(crate) attributes: Vec<(String, Vec<u8>)>,
     pub(crate) flags: Flags,
 }
 
-fn read(file: std::os::fd::BorrowedFd<'_>, at: u64, len: usize) -> Done<Vec<u8>> {
+fn read(file: std::os::fd::BorrowedFd<'_>, at: u64, len: usize) -> StepResult<Vec<u8>> {
     let mut content = Vec::new();
     while content.len() < len {
         let mut piece = vec![0; (len - content.len()).min(1 << 16)];

@@ -7,7 +7,7 @@ use lunfs_tests::ext4::{Ext4, assert_same_lines};
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
 
-use super::place::Place;
+use super::workspace::Workspace;
 
 /// Creates a file of each type, with extended attributes, ACLs, links, holes, times before 1970 and unusual names.
 const ODD_TREE: &str = r#"
@@ -28,7 +28,7 @@ touch -h -d 2001-02-03 link; touch -d '2001-02-03 04:05:06.7' deep
 
 /// Describes all content and metadata of a tree, except inode numbers, atimes and ctimes.
 #[track_caller]
-fn seen(tree: &Path) -> String {
+fn describe(tree: &Path) -> String {
     bash(
         r#"cd "$1"
 find . -mindepth 1 -printf '%P %y %m %U:%G %n %l %T@ ' \( -type d -printf '\n' -o -printf '%s\n' \) | LC_ALL=C sort
@@ -43,22 +43,23 @@ find . ! -type l -print0 | LC_ALL=C sort -z | xargs -0 getfacl -n --"#,
 }
 
 #[test]
-fn tar_carries_everything() {
-    let _watchdog = Watchdog::minutes("tar_carries_everything", need::amount(15, 60));
-    let place = Place::new("tar", "512M", &["tar", "setfattr", "setfacl", "setcap", "getfacl", "getfattr", "python3"]);
-    let ext4 = Ext4::new(&place.scratch);
-    let mount = place.mount();
+fn tar_preserves_all_metadata() {
+    let _watchdog = Watchdog::minutes("tar_preserves_all_metadata", need::amount(15, 60));
+    let workspace =
+        Workspace::new("tar", "512M", &["tar", "setfattr", "setfacl", "setcap", "getfacl", "getfattr", "python3"]);
+    let ext4 = Ext4::new(&workspace.scratch);
+    let mount = workspace.mount();
     bash(ODD_TREE, [ext4.dir()]).ok();
-    let original = seen(&ext4.dir().join("tree"));
+    let original = describe(&ext4.dir().join("tree"));
     assert!(original.contains("trusted.hidden") && original.contains("user:1234:rwx"), "{original}");
     // From ext4 to lunfs, within lunfs, and back to ext4.
     for (source, target) in [
-        (ext4.dir(), place.path("first")),
-        (&place.path("first"), place.path("second")),
-        (&place.path("second"), ext4.dir().join("back")),
+        (ext4.dir(), workspace.path("first")),
+        (&workspace.path("first"), workspace.path("second")),
+        (&workspace.path("second"), ext4.dir().join("back")),
     ] {
         std::fs::create_dir(&target).unwrap();
-        let archive = place.path("archive.tar");
+        let archive = workspace.path("archive.tar");
         bash(
             "tar -C \"$1\" --xattrs --xattrs-include='*' --acls --sparse --numeric-owner -cf \"$2\" tree 2>&1 | \
              { grep -v 'socket ignored' || true; }
@@ -69,16 +70,20 @@ fn tar_carries_everything() {
         bash("[ -e \"$1/tree/socket\" ] || cp -a \"$2/tree/socket\" \"$1/tree/socket\"", [target.as_path(), source])
             .ok();
         bash("touch -r \"$2/tree\" \"$1/tree\"", [target.as_path(), source]).ok();
-        assert_same_lines(&format!("{} and the original", target.display()), &original, &seen(&target.join("tree")));
+        assert_same_lines(
+            &format!("{} and the original", target.display()),
+            &original,
+            &describe(&target.join("tree")),
+        );
     }
-    let sparse = bash("du -k \"$1/second/tree/sparse\" | cut -f 1", [place.dir()]).ok().stdout;
+    let sparse = bash("du -k \"$1/second/tree/sparse\" | cut -f 1", [workspace.dir()]).ok().stdout;
     assert!(sparse.trim().parse::<u64>().unwrap() < 1000, "holes are kept: {sparse}");
-    place.umount(mount);
-    let mount = place.mount();
+    workspace.umount(mount);
+    let mount = workspace.mount();
     for name in ["first", "second"] {
-        assert_same_lines(&format!("{name} after a remount"), &original, &seen(&place.path(name).join("tree")));
+        assert_same_lines(&format!("{name} after a remount"), &original, &describe(&workspace.path(name).join("tree")));
     }
-    place.umount(mount);
+    workspace.umount(mount);
 }
 
 #[track_caller]
@@ -93,20 +98,21 @@ fn rsync(more: &[&str], source: &Path, target: &Path) -> Outcome {
 /// Asserts that `target` has exactly the files of `source`, with the same contents.
 #[track_caller]
 fn assert_identical(source: &Path, target: &Path) {
-    let said = rsync(&["--dry-run", "--checksum", "--itemize-changes"], source, target);
-    assert_eq!(said.stdout, "", "rsync sees differences of {} and {}", source.display(), target.display());
+    let outcome = rsync(&["--dry-run", "--checksum", "--itemize-changes"], source, target);
+    assert_eq!(outcome.stdout, "", "rsync sees differences of {} and {}", source.display(), target.display());
 }
 
 #[test]
-fn rsync_there_and_back() {
-    let _watchdog = Watchdog::minutes("rsync_there_and_back", need::amount(15, 120));
-    let place = Place::new("rsync", need::amount("1G", "16G"), &["rsync", "setfattr", "setfacl", "setcap", "python3"]);
+fn an_rsync_round_trip_preserves_the_tree() {
+    let _watchdog = Watchdog::minutes("an_rsync_round_trip_preserves_the_tree", need::amount(15, 120));
+    let workspace =
+        Workspace::new("rsync", need::amount("1G", "16G"), &["rsync", "setfattr", "setfacl", "setcap", "python3"]);
     let source = Path::new(need::amount("/usr/share/perl", "/usr"));
     assert!(source.is_dir(), "{} is what this test copies", source.display());
-    let (there, again, back) = (place.path("there"), place.path("again"), place.scratch.path("back"));
-    let mount = place.mount();
+    let (there, again, back) = (workspace.path("there"), workspace.path("again"), workspace.scratch.path("back"));
+    let mount = workspace.mount();
     // The copy also includes `ODD_TREE`.
-    let odd = place.scratch.path("odd");
+    let odd = workspace.scratch.path("odd");
     std::fs::create_dir(&odd).unwrap();
     bash(ODD_TREE, [&odd]).ok();
     for dir in [&there, &again, &back] {
@@ -134,8 +140,8 @@ fn rsync_there_and_back() {
     assert_identical(&there, &again);
     rsync(&["--inplace"], &again, &back);
     assert_identical(&again, &back);
-    place.umount(mount);
-    let mount = place.mount();
+    workspace.umount(mount);
+    let mount = workspace.mount();
     assert_identical(&again, &back);
-    place.umount(mount);
+    workspace.umount(mount);
 }

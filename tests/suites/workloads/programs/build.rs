@@ -7,7 +7,7 @@ use lunfs_tests::command::{Outcome, bash, finish, run};
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
 
-use super::place::Place;
+use super::workspace::Workspace;
 
 #[track_caller]
 fn cargo(dir: &Path, args: &[&str]) -> Outcome {
@@ -27,11 +27,11 @@ fn write(dir: &Path, name: &str, text: &str) {
 }
 
 #[test]
-fn cargo_builds_on_it() {
-    let _watchdog = Watchdog::minutes("cargo_builds_on_it", 20);
-    let place = Place::new("cargo", "1G", &["cargo", "cc"]);
-    let mount = place.mount();
-    let dir = place.path("workspace");
+fn cargo_builds_and_rebuilds_a_workspace() {
+    let _watchdog = Watchdog::minutes("cargo_builds_and_rebuilds_a_workspace", 20);
+    let workspace = Workspace::new("cargo", "1G", &["cargo", "cc"]);
+    let mount = workspace.mount();
+    let dir = workspace.path("workspace");
     write(&dir, "Cargo.toml", "[workspace]\nresolver = \"2\"\nmembers = [\"said\", \"sayer\"]\n");
     write(&dir, "said/Cargo.toml", "[package]\nname = \"said\"\nversion = \"0.1.0\"\nedition = \"2021\"\n");
     write(&dir, "said/src/lib.rs", "pub fn word() -> &'static str { \"first\" }\n#[test] fn holds() {}\n");
@@ -43,20 +43,20 @@ fn cargo_builds_on_it() {
     write(&dir, "sayer/src/main.rs", "fn main() { println!(\"{}\", said::word()); }\n");
     cargo(&dir, &["build"]);
     cargo(&dir, &["build", "--release"]);
-    let says = |profile: &str| run(dir.join(format!("target/{profile}/sayer")), [] as [&str; 0]).ok().stdout;
-    assert_eq!((says("debug").as_str(), says("release").as_str()), ("first\n", "first\n"));
+    let output_of = |profile: &str| run(dir.join(format!("target/{profile}/sayer")), [] as [&str; 0]).ok().stdout;
+    assert_eq!((output_of("debug").as_str(), output_of("release").as_str()), ("first\n", "first\n"));
     // The timestamps show cargo that nothing has changed, also after a remount.
     assert!(!cargo(&dir, &["build"]).stderr.contains("Compiling"), "nothing was to be built");
-    place.umount(mount);
-    let mount = place.mount();
+    workspace.umount(mount);
+    let mount = workspace.mount();
     assert!(!cargo(&dir, &["build"]).stderr.contains("Compiling"), "nothing was to be built after a remount");
     write(&dir, "said/src/lib.rs", "pub fn word() -> &'static str { \"second\" }\n#[test] fn holds() {}\n");
     assert!(cargo(&dir, &["build"]).stderr.contains("Compiling said"), "a change is seen");
-    assert_eq!((says("debug").as_str(), says("release").as_str()), ("second\n", "first\n"));
+    assert_eq!((output_of("debug").as_str(), output_of("release").as_str()), ("second\n", "first\n"));
     assert!(cargo(&dir, &["test"]).stdout.contains("1 passed"), "its tests run");
     cargo(&dir, &["clean"]);
     assert!(!dir.join("target").exists());
-    place.umount(mount);
+    workspace.umount(mount);
 }
 
 /// Builds lunfs from a clone on the mount, and runs the result.
@@ -64,16 +64,16 @@ fn cargo_builds_on_it() {
 #[ignore = "only with --full"]
 fn cargo_builds_this_project() {
     let _watchdog = Watchdog::minutes("cargo_builds_this_project", 120);
-    let place = Place::new("project", "8G", &["cargo", "cc", "git"]);
-    let mount = place.mount();
-    let dir = place.path("project");
+    let workspace = Workspace::new("project", "8G", &["cargo", "cc", "git"]);
+    let mount = workspace.mount();
+    let dir = workspace.path("project");
     bash("git -c safe.directory='*' clone -q \"$1\" \"$2\"", [need::repository(), dir.as_path()]).ok();
     cargo(&dir, &["build", "--workspace"]);
-    let said = run(dir.join("target/debug/lunfs"), ["--version"]).ok();
-    assert!(said.stdout.starts_with("lunfs "), "{}", said.text());
-    place.umount(mount);
-    let mount = place.mount();
+    let outcome = run(dir.join("target/debug/lunfs"), ["--version"]).ok();
+    assert!(outcome.stdout.starts_with("lunfs "), "{}", outcome.text());
+    workspace.umount(mount);
+    let mount = workspace.mount();
     assert!(!cargo(&dir, &["build", "--workspace"]).stderr.contains("Compiling"), "nothing was to be built");
     bash("cd \"$1\"; test -z \"$(git status --porcelain)\"; git fsck --full --strict", [dir]).ok();
-    place.umount(mount);
+    workspace.umount(mount);
 }

@@ -11,8 +11,8 @@ use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, mix, seed};
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use super::place::Place;
 use super::process::Process;
+use super::workspace::Workspace;
 
 #[track_caller]
 fn run(dir: &Path, args: &[&str]) -> Outcome {
@@ -21,13 +21,13 @@ fn run(dir: &Path, args: &[&str]) -> Outcome {
 
 /// Asserts that `git fsck` finds no error, and that the work tree matches the current commit.
 #[track_caller]
-fn assert_sound(dir: &Path) {
-    let said = run(dir, &["fsck", "--full", "--strict"]);
+fn assert_consistent(dir: &Path) {
+    let output = run(dir, &["fsck", "--full", "--strict"]);
     for word in ["missing", "corrupt", "broken", "error"] {
-        assert!(!said.text().contains(word), "git fsck of {}: {}", dir.display(), said.text());
+        assert!(!output.text().contains(word), "git fsck of {}: {}", dir.display(), output.text());
     }
-    let said = run(dir, &["status", "--porcelain"]);
-    assert_eq!(said.stdout, "", "files of {} have changed", dir.display());
+    let output = run(dir, &["status", "--porcelain"]);
+    assert_eq!(output.stdout, "", "files of {} have changed", dir.display());
 }
 
 /// Creates `count` files in nested directories, and symlinks to some of them.
@@ -59,11 +59,11 @@ fn make_tree(dir: &Path) {
 }
 
 #[test]
-fn git_finds_its_repositories_whole() {
-    let _watchdog = Watchdog::minutes("git_finds_its_repositories_whole", need::amount(15, 120));
-    let place = Place::new("git", need::amount("1G", "16G"), &["git", "diff", "tar", "xz"]);
-    let mount = place.mount();
-    let [origin, linked, copied, last] = ["origin", "linked", "copied", "last"].map(|name| place.path(name));
+fn git_finds_its_repositories_consistent() {
+    let _watchdog = Watchdog::minutes("git_finds_its_repositories_consistent", need::amount(15, 120));
+    let workspace = Workspace::new("git", need::amount("1G", "16G"), &["git", "diff", "tar", "xz"]);
+    let mount = workspace.mount();
+    let [origin, linked, copied, last] = ["origin", "linked", "copied", "last"].map(|name| workspace.path(name));
     make_tree(&origin);
     run(&origin, &["init", "-q", "-b", "main"]);
     // After a push, git would collect garbage in the background, and the explicit `git gc` would then be refused.
@@ -72,8 +72,8 @@ fn git_finds_its_repositories_whole() {
     run(&origin, &["add", "-A", "-f"]);
     run(&origin, &["commit", "-q", "-m", "all of it"]);
     // One clone uses hard links, and the other git's protocol.
-    run(place.dir(), &["clone", "-q", "origin", "linked"]);
-    run(place.dir(), &["clone", "-q", "--no-local", "origin", "copied"]);
+    run(workspace.dir(), &["clone", "-q", "origin", "linked"]);
+    run(workspace.dir(), &["clone", "-q", "--no-local", "origin", "copied"]);
     run(&copied, &["checkout", "-q", "-b", "other"]);
     bash("find \"$1\" -path '*/.git' -prune -o -type f -name '*1*' -print0 | xargs -0 rm --", [&copied]).ok();
     run(&copied, &["commit", "-q", "-a", "-m", "fewer"]);
@@ -84,20 +84,20 @@ fn git_finds_its_repositories_whole() {
     run(&origin, &["gc", "-q", "--prune=now"]);
     run(&origin, &["repack", "-q", "-a", "-d", "-f", "--window=5"]);
     run(&linked, &["pull", "-q"]);
-    run(place.dir(), &["clone", "-q", "--mirror", "origin", "last"]);
+    run(workspace.dir(), &["clone", "-q", "--mirror", "origin", "last"]);
     let everywhere = || {
         for dir in [&origin, &linked, &copied] {
             let _step = step(&format!("git fsck of {}", dir.display()));
-            assert_sound(dir);
+            assert_consistent(dir);
             bash("diff -r --no-dereference -x .git \"$1\" \"$2\"", [&origin, dir]).ok();
         }
         run(&last, &["fsck", "--full", "--strict"]);
     };
     everywhere();
-    place.umount(mount);
-    let mount = place.mount();
+    workspace.umount(mount);
+    let mount = workspace.mount();
     everywhere();
-    place.umount(mount);
+    workspace.umount(mount);
 }
 
 /// Commits in an endless loop, and prints the number of each commit.
@@ -115,22 +115,22 @@ done"#;
 fn git_survives_the_death_of_its_daemon() {
     let _watchdog = Watchdog::minutes("git_survives_the_death_of_its_daemon", need::amount(15, 60));
     let rounds = need::amounts(2, 4, 40);
-    let place = Place::new("git-kill", "512M", &["git"]);
+    let workspace = Workspace::new("git-kill", "512M", &["git"]);
     let seed = seed();
     println!("{rounds} rounds; repeat with LUNFS_SEED={seed}");
     let mut rng = Rng::new(seed);
-    let mut mount = place.mount();
-    let dir = place.path("repository");
-    run(place.dir(), &["init", "-q", "-b", "main", "repository"]);
+    let mut mount = workspace.mount();
+    let dir = workspace.path("repository");
+    run(workspace.dir(), &["init", "-q", "-b", "main", "repository"]);
     // git's background maintenance after a commit would keep the mount busy.
     for setting in [["core.fsync", "all"], ["core.fsyncMethod", "fsync"], ["maintenance.auto", "false"]] {
         run(&dir, &["config", setting[0], setting[1]]);
     }
     // Start from a durable commit.
     run(&dir, &["commit", "-q", "--allow-empty", "-m", "1"]);
-    place.umount(mount);
-    mount = place.mount();
-    let (mut last, mut told) = (1, 0);
+    workspace.umount(mount);
+    mount = workspace.mount();
+    let (mut last, mut committed) = (1, 0);
     for round in 0..rounds {
         let _step = step(&format!("round {round} of seed {seed}"));
         let mut command = Command::new("bash");
@@ -139,13 +139,13 @@ fn git_survives_the_death_of_its_daemon() {
         let mut commits = Process::start(command);
         commits.wait_for_lines(1 + rng.below(12) as usize);
         mount.kill();
-        let said = commits.kill();
-        let acknowledged = said.lines().last().map_or(last, |line| line.parse().unwrap());
-        told += acknowledged - last;
-        mount = place.mount();
-        let said = run(&dir, &["fsck", "--full", "--strict"]);
+        let output = commits.kill();
+        let acknowledged = output.lines().last().map_or(last, |line| line.parse().unwrap());
+        committed += acknowledged - last;
+        mount = workspace.mount();
+        let output = run(&dir, &["fsck", "--full", "--strict"]);
         for word in ["missing", "corrupt", "broken", "error"] {
-            assert!(!said.text().contains(word), "git fsck after {acknowledged} commits: {}", said.text());
+            assert!(!output.text().contains(word), "git fsck after {acknowledged} commits: {}", output.text());
         }
         let found = run(&dir, &["log", "--format=%s"]).stdout;
         let found: Vec<u64> = found.lines().map(|line| line.parse().unwrap()).collect();
@@ -156,9 +156,9 @@ fn git_survives_the_death_of_its_daemon() {
         bash("find \"$1/.git\" -name '*.lock' -delete", [&dir]).ok();
         run(&dir, &["reset", "-q", "--hard"]);
         run(&dir, &["clean", "-q", "-f", "-d"]);
-        assert_sound(&dir);
+        assert_consistent(&dir);
     }
-    assert!(told >= rounds, "a load without commits proves nothing");
-    println!("{rounds} kills, {told} commits made, {last} kept");
-    place.umount(mount);
+    assert!(committed >= rounds, "a load without commits proves nothing");
+    println!("{rounds} kills, {committed} commits made, {last} kept");
+    workspace.umount(mount);
 }

@@ -11,7 +11,7 @@ use lunfs_tests::rng::{Rng, seed};
 use lunfs_tests::site::Mode;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use super::place::Place;
+use super::workspace::Workspace;
 
 /// The weights of fsx's operations, without mappings and with them.
 const BUFFERED: &str = "flen = 1048576\nopsize.min = 1\nopsize.max = 65536\n[weights]\nclose_open = 0.2\ninvalidate = 0\nmapread = 0\n\
@@ -24,21 +24,21 @@ const MAPPED: &str = "flen = 1048576\nopsize.min = 1\nopsize.max = 65536\n[weigh
 fn fsx(mode: Mode, config: &str, seeds: u32) {
     let _watchdog = Watchdog::minutes("fsx", need::amount(15, 120));
     let operations = need::amounts("1000", "4000", "100000");
-    let place = Place::in_mode(mode, "fsx", "512M", &["fsx"]);
+    let workspace = Workspace::in_mode(mode, "fsx", "512M", &["fsx"]);
     let mut rng = Rng::new(seed());
-    let config_path = place.scratch.path("fsx.toml");
+    let config_path = workspace.scratch.path("fsx.toml");
     std::fs::write(&config_path, config).unwrap();
-    let mount = place.mount();
+    let mount = workspace.mount();
     for _ in 0..seeds {
         let seed = rng.below(u64::from(u32::MAX)).to_string();
-        let file = place.path(&format!("fsx-{seed}"));
+        let file = workspace.path(&format!("fsx-{seed}"));
         let _step = step(&format!("fsx, seed {seed}"));
         let args = ["-q", "-N", operations, "-S", &seed].map(OsStr::new);
-        let more = ["-f".as_ref(), config_path.as_os_str(), "-P".as_ref(), place.scratch.dir().as_os_str()];
+        let more = ["-f".as_ref(), config_path.as_os_str(), "-P".as_ref(), workspace.scratch.dir().as_os_str()];
         run("fsx", args.into_iter().chain(more).chain([file.as_os_str()])).ok();
     }
     println!("fsx: {seeds} seeds, {operations} operations each");
-    place.umount(mount);
+    workspace.umount(mount);
 }
 
 #[test]
@@ -70,13 +70,13 @@ fn fio(dir: &Path, engine: &str, more: &[&str]) -> Outcome {
 
 /// Has fio write and verify its files, and verify them again after a remount. Then checks that fio detects a wrong
 /// byte.
-fn fio_here_and_after_a_remount(place: &Place, engine: &str, more: &[&str]) {
+fn fio_across_a_remount(workspace: &Workspace, engine: &str, more: &[&str]) {
     let _step = step(&format!("fio with {engine} {more:?}"));
-    let mount = place.mount();
-    let said = fio(mount.dir(), engine, &[more, &["--do_verify=1"]].concat()).ok();
-    assert!(said.stdout.contains("READ:") && said.stdout.contains("WRITE:"), "{}", said.text());
-    place.umount(mount);
-    let mount = place.mount();
+    let mount = workspace.mount();
+    let outcome = fio(mount.dir(), engine, &[more, &["--do_verify=1"]].concat()).ok();
+    assert!(outcome.stdout.contains("READ:") && outcome.stdout.contains("WRITE:"), "{}", outcome.text());
+    workspace.umount(mount);
+    let mount = workspace.mount();
     let only = [more, &["--verify_only"]].concat();
     fio(mount.dir(), engine, &only).ok();
     let file = File::options().read(true).write(true).open(mount.path("random.1.0")).unwrap();
@@ -84,35 +84,39 @@ fn fio_here_and_after_a_remount(place: &Place, engine: &str, more: &[&str]) {
     file.read_exact_at(&mut byte, 1_234_567).unwrap();
     file.write_all_at(&[!byte[0]], 1_234_567).unwrap();
     drop(file);
-    let said = fio(mount.dir(), engine, &only);
-    assert!(said.status != 0 && said.text().contains("verify"), "fio does not see a wrong byte: {}", said.text());
+    let outcome = fio(mount.dir(), engine, &only);
+    assert!(
+        outcome.status != 0 && outcome.text().contains("verify"),
+        "fio does not see a wrong byte: {}",
+        outcome.text()
+    );
     bash("rm -- \"$1\"/random.*", [mount.dir()]).ok();
-    place.umount(mount);
+    workspace.umount(mount);
 }
 
 #[test]
 fn fio_finds_its_checksums() {
     let _watchdog = Watchdog::minutes("fio_finds_its_checksums", need::amount(15, 90));
-    let place = Place::new("fio", need::amount("512M", "4G"), &["fio"]);
-    fio_here_and_after_a_remount(&place, "psync", &["--direct=1"]);
-    fio_here_and_after_a_remount(&place, "libaio", &["--direct=1", "--iodepth=16"]);
-    fio_here_and_after_a_remount(&place, "io_uring", &["--direct=1", "--iodepth=16"]);
-    fio_here_and_after_a_remount(&place, "io_uring", &["--direct=0", "--iodepth=16"]);
-    fio_here_and_after_a_remount(&place, "psync", &["--direct=0", "--fsync=50"]);
+    let workspace = Workspace::new("fio", need::amount("512M", "4G"), &["fio"]);
+    fio_across_a_remount(&workspace, "psync", &["--direct=1"]);
+    fio_across_a_remount(&workspace, "libaio", &["--direct=1", "--iodepth=16"]);
+    fio_across_a_remount(&workspace, "io_uring", &["--direct=1", "--iodepth=16"]);
+    fio_across_a_remount(&workspace, "io_uring", &["--direct=0", "--iodepth=16"]);
+    fio_across_a_remount(&workspace, "psync", &["--direct=0", "--fsync=50"]);
 }
 
 #[test]
 fn fio_finds_its_checksums_through_mappings() {
     Mode::usual().need_writable_mappings();
     let _watchdog = Watchdog::minutes("fio_finds_its_checksums_through_mappings", need::amount(15, 90));
-    let place = Place::new("fio-mapped", need::amount("512M", "4G"), &["fio"]);
-    fio_here_and_after_a_remount(&place, "mmap", &["--direct=0", "--bsrange=4k-4k"]);
+    let workspace = Workspace::new("fio-mapped", need::amount("512M", "4G"), &["fio"]);
+    fio_across_a_remount(&workspace, "mmap", &["--direct=0", "--bsrange=4k-4k"]);
 }
 
 #[test]
 fn fio_finds_its_checksums_in_single_node_mode() {
     let _watchdog = Watchdog::minutes("fio_finds_its_checksums_in_single_node_mode", need::amount(15, 90));
-    let place = Place::in_mode(Mode::Single, "fio-single", need::amount("512M", "4G"), &["fio"]);
-    fio_here_and_after_a_remount(&place, "libaio", &["--direct=1", "--iodepth=16"]);
-    fio_here_and_after_a_remount(&place, "psync", &["--direct=0", "--fsync=50"]);
+    let workspace = Workspace::in_mode(Mode::Single, "fio-single", need::amount("512M", "4G"), &["fio"]);
+    fio_across_a_remount(&workspace, "libaio", &["--direct=1", "--iodepth=16"]);
+    fio_across_a_remount(&workspace, "psync", &["--direct=0", "--fsync=50"]);
 }

@@ -10,8 +10,8 @@ use lunfs_tests::need;
 use lunfs_tests::site::Mode;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use super::place::Place;
 use super::process::Process;
+use super::workspace::Workspace;
 
 /// The name and the script of each program. It repeats the script in its own directory; `$2` is a tree of input files.
 const PROGRAMS: [(&str, &str); 8] = [
@@ -73,31 +73,31 @@ const CACHE_BYTES: u64 = 64 << 20;
 const REST_BYTES: u64 = 192 << 20;
 
 /// Starts a program that repeats `work`, and prints a line after each round.
-fn start(place: &Place, name: &str, work: &str, files: &Path, config: &Path) -> Process {
-    let dir = place.path(name);
+fn start(workspace: &Workspace, name: &str, work: &str, files: &Path, config: &Path) -> Process {
+    let dir = workspace.path(name);
     std::fs::create_dir(&dir).unwrap();
     let mut command = Command::new("bash");
     let line = format!(
         "trap 'echo \"{name} failed in line $LINENO\" >&2' ERR; cd \"$1\"; while [ ! -e \"$1\".stop ]; do {work}\necho done; done"
     );
-    command.args(["-euo", "pipefail", "-c", &line, "bash"]).args([&dir, files, config, place.scratch.dir()]);
+    command.args(["-euo", "pipefail", "-c", &line, "bash"]).args([&dir, files, config, workspace.scratch.dir()]);
     command.envs([("GIT_CONFIG_GLOBAL", "/dev/null"), ("GIT_CONFIG_SYSTEM", "/dev/null"), ("TMPDIR", "/tmp")]);
     Process::start(command)
 }
 
 #[test]
-fn eight_programs_side_by_side() {
+fn eight_concurrent_programs_run_in_bounded_memory() {
     Mode::usual().need_writable_mappings();
-    let _watchdog = Watchdog::minutes("eight_programs_side_by_side", need::amount(20, 120));
-    let place = Place::new(
+    let _watchdog = Watchdog::minutes("eight_concurrent_programs_run_in_bounded_memory", need::amount(20, 120));
+    let workspace = Workspace::new(
         "mixed",
         "2G",
         &["tar", "diff", "git", "fsx", "fio", "python3", "rsync", "setfattr", "setfacl", "fallocate", "cmp"],
     );
-    let config = place.scratch.path("fsx.toml");
+    let config = workspace.scratch.path("fsx.toml");
     std::fs::write(&config, FSX).unwrap();
-    let mount = place.mount_with(&format!("cache={}M,quota=account", CACHE_BYTES >> 20));
-    let files = place.path("files");
+    let mount = workspace.mount_with(&format!("cache={}M,quota=account", CACHE_BYTES >> 20));
+    let files = workspace.path("files");
     bash(
         "mkdir \"$1\"; for n in {1..150}; do mkdir -p \"$1\"/$((n % 7)); head -c $((n * 397)) /dev/urandom > \"$1\"/$((n % 7))/f$n
          ln -s f$n \"$1\"/$((n % 7))/l$n; done",
@@ -105,7 +105,7 @@ fn eight_programs_side_by_side() {
     )
     .ok();
     let mut programs: Vec<_> =
-        PROGRAMS.iter().map(|(name, work)| (*name, start(&place, name, work, &files, &config))).collect();
+        PROGRAMS.iter().map(|(name, work)| (*name, start(&workspace, name, work, &files, &config))).collect();
     let (started, work) = (Instant::now(), Duration::from_secs(need::amount(0, 3600)));
     let mut samples = Vec::new();
     // The minimum number of rounds. With `--full` the test also runs for at least an hour.
@@ -122,7 +122,7 @@ fn eight_programs_side_by_side() {
     }
     let counts: Vec<_> = programs.iter().map(|(name, program)| format!("{name} {}", program.lines())).collect();
     for (name, _) in &programs {
-        std::fs::write(place.path(&format!("{name}.stop")), "").unwrap();
+        std::fs::write(workspace.path(&format!("{name}.stop")), "").unwrap();
     }
     for (_, program) in programs {
         program.wait();
@@ -141,5 +141,5 @@ fn eight_programs_side_by_side() {
     if need::full() {
         assert!(after < before + before / 8, "memory grows: {samples:?}");
     }
-    place.umount(mount);
+    workspace.umount(mount);
 }

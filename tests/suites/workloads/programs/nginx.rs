@@ -19,8 +19,8 @@ use lunfs_tests::rng::{Rng, mix, seed};
 use lunfs_tests::scratch::kill;
 use lunfs_tests::watchdog::Watchdog;
 
-use super::place::Place;
 use super::process::Process;
+use super::workspace::Workspace;
 
 const FILES: u64 = 40;
 
@@ -91,12 +91,12 @@ fn start(scratch: &Path, root: &Path, mut wrapper: Command) -> (Process, PathBuf
 #[ignore = "only with --full"]
 fn nginx_serves_whole_files_while_they_change() {
     let _watchdog = Watchdog::minutes("nginx_serves_whole_files_while_they_change", 60);
-    let place = Place::new("nginx", "1G", &["nginx"]);
-    let mount = place.mount();
-    let root = place.path("www");
+    let workspace = Workspace::new("nginx", "1G", &["nginx"]);
+    let mount = workspace.mount();
+    let root = workspace.path("www");
     std::fs::create_dir(&root).unwrap();
     (0..FILES).for_each(|file| write_version(&root, file, 1));
-    let (server, socket) = start(place.scratch.dir(), &root, Command::new("env"));
+    let (server, socket) = start(workspace.scratch.dir(), &root, Command::new("env"));
 
     let seed = seed();
     println!("repeat with LUNFS_SEED={seed}");
@@ -136,7 +136,7 @@ fn nginx_serves_whole_files_while_they_change() {
     assert!(answers > 1000, "only {answers} answers");
     server.kill();
     println!("{answers} answers");
-    place.umount(mount);
+    workspace.umount(mount);
 }
 
 #[test]

@@ -13,8 +13,8 @@ use lunfs_tests::scratch::{Scratch, kill};
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use super::place::Place;
 use super::process::Process;
+use super::workspace::Workspace;
 
 const CLIENTS: usize = 4;
 /// The transaction of pgbench, which in addition inserts a row that records the commit.
@@ -53,8 +53,8 @@ impl Server {
 
     /// Runs a query that returns one value.
     #[track_caller]
-    fn ask(&self, question: &str) -> String {
-        self.run("psql", &["-XAtq", "-d", "postgres", "-c", question]).stdout.trim().to_owned()
+    fn query(&self, sql: &str) -> String {
+        self.run("psql", &["-XAtq", "-d", "postgres", "-c", sql]).stdout.trim().to_owned()
     }
 
     fn data(&self) -> &str {
@@ -114,16 +114,16 @@ fn folder_for_postgres(dir: &Path) {
 fn postgresql_keeps_every_commit() {
     let _watchdog = Watchdog::minutes("postgresql_keeps_every_commit", 120);
     let rounds = 10;
-    let place = Place::new("postgres", "4G", &["setpriv", "chown"]);
-    std::fs::set_permissions(place.scratch.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let workspace = Workspace::new("postgres", "4G", &["setpriv", "chown"]);
+    std::fs::set_permissions(workspace.scratch.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let seed = seed();
     println!("{rounds} rounds; repeat with LUNFS_SEED={seed}");
     let mut rng = Rng::new(seed);
-    let server = Server { programs: programs(), data: place.path("data"), run: place.scratch.path("run") };
+    let server = Server { programs: programs(), data: workspace.path("data"), run: workspace.scratch.path("run") };
     folder_for_postgres(&server.run);
     let script = server.run.join("transaction.sql");
     std::fs::write(&script, TRANSACTION).unwrap();
-    let mut mount = place.mount();
+    let mut mount = workspace.mount();
     folder_for_postgres(&server.data);
     server.run("initdb", &["-D", server.data(), "-k", "--auth=trust"]);
     let settings = format!(
@@ -133,7 +133,7 @@ fn postgresql_keeps_every_commit() {
     std::fs::write(server.data.join("postgresql.auto.conf"), settings).unwrap();
     let mut running = server.start();
     server.run("pgbench", &["-q", "-i", "-s", "5", "postgres"]);
-    server.ask("CREATE TABLE done (client int); CREATE EXTENSION amcheck");
+    server.query("CREATE TABLE done (client int); CREATE EXTENSION amcheck");
     let mut known = [0; CLIENTS];
     for round in 0..rounds {
         let _step = step(&format!("round {round} of seed {seed}"));
@@ -144,7 +144,7 @@ fn postgresql_keeps_every_commit() {
         let bench = Process::start(server.command("pgbench", &[&args[..], &more[..]].concat()));
         let target = rng.below(3000) + known.iter().sum::<u64>();
         until("enough has been committed", Duration::from_secs(600), || {
-            server.ask("SELECT count(*) FROM done").parse::<u64>().unwrap() >= target
+            server.query("SELECT count(*) FROM done").parse::<u64>().unwrap() >= target
         });
         mount.kill();
         // pgbench loses its connections, writes its log and exits.
@@ -158,11 +158,11 @@ fn postgresql_keeps_every_commit() {
                 }
             }
         }
-        mount = place.mount();
+        mount = workspace.mount();
         running = server.start();
         for (client, known) in known.iter_mut().enumerate() {
             let found =
-                server.ask(&format!("SELECT count(*) FROM done WHERE client = {client}")).parse::<u64>().unwrap();
+                server.query(&format!("SELECT count(*) FROM done WHERE client = {client}")).parse::<u64>().unwrap();
             assert!(
                 (*known..=*known + 1).contains(&found),
                 "client {client} was told of {known} commits, and {found} are there"
@@ -172,15 +172,19 @@ fn postgresql_keeps_every_commit() {
         let balanced = "SELECT count(DISTINCT sum) FROM (SELECT sum(abalance) FROM pgbench_accounts UNION ALL \
             SELECT sum(tbalance) FROM pgbench_tellers UNION ALL SELECT sum(bbalance) FROM pgbench_branches UNION ALL \
             SELECT sum(delta) FROM pgbench_history) AS sums(sum)";
-        assert_eq!(server.ask(balanced), "1", "the sums of all accounts, tellers, branches and of the history differ");
+        assert_eq!(
+            server.query(balanced),
+            "1",
+            "the sums of all accounts, tellers, branches and of the history differ"
+        );
         server.run("pg_amcheck", &["--all", "--heapallindexed", "--parent-check"]);
     }
     server.run("pg_ctl", &["-D", server.data(), "-m", "fast", "-W", "stop"]);
     running.wait();
-    place.umount(mount);
-    let mount = place.mount();
+    workspace.umount(mount);
+    let mount = workspace.mount();
     server.run("pg_checksums", &["--check", "-D", server.data()]);
-    place.umount(mount);
+    workspace.umount(mount);
     println!("{rounds} kills, {} commits acknowledged, none lost", known.iter().sum::<u64>());
 }
 
@@ -205,7 +209,7 @@ fn pgbench_runs_through_restarts() {
     let prefix = server.run.join("latency");
     let args = ["-n", "-c", "4", "-j", "2", "-T", "60", "-l", "--log-prefix", prefix.to_str().unwrap(), "postgres"];
     let mut bench = Process::start(server.command("pgbench", &args));
-    let committed = || server.ask("SELECT count(*) FROM pgbench_history").parse::<u64>().unwrap();
+    let committed = || server.query("SELECT count(*) FROM pgbench_history").parse::<u64>().unwrap();
     let mut pauses = Vec::new();
     for _ in 0..10 {
         let before = committed();

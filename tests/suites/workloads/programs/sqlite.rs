@@ -9,8 +9,8 @@ use lunfs_tests::rng::{Rng, seed};
 use lunfs_tests::site::Mode;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use super::place::Place;
 use super::process::Process;
+use super::workspace::Workspace;
 
 const SCRIPT: &str = include_str!("sqlite.py");
 const WRITERS: usize = 2;
@@ -44,7 +44,7 @@ impl Database<'_> {
     }
 
     /// Records the last commit that a dead writer has printed as acknowledged.
-    fn promised(&mut self, writer: usize, lines: &str) {
+    fn record_acknowledged(&mut self, writer: usize, lines: &str) {
         // An incomplete last line does not count as an acknowledgement.
         let mut whole = lines.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         if let Some(last) = whole.next_back() {
@@ -76,19 +76,19 @@ fn sqlite_keeps_every_commit() {
     Mode::usual().need_writable_mappings();
     let rounds = need::amount(2, 30);
     let _watchdog = Watchdog::minutes("sqlite_keeps_every_commit", need::amount(15, 90));
-    let place = Place::new("sqlite", "512M", &["python3"]);
+    let workspace = Workspace::new("sqlite", "512M", &["python3"]);
     run("python3", ["-c", "import sqlite3"]).ok();
     let seed = seed();
     println!("{rounds} rounds in each of {} journal modes; repeat with LUNFS_SEED={seed}", MODES.len());
     let mut rng = Rng::new(seed);
-    let paths = MODES.map(|(mode, _)| place.path(&format!("{mode}.db")));
+    let paths = MODES.map(|(mode, _)| workspace.path(&format!("{mode}.db")));
     let mut databases: Vec<Database<'_>> = MODES
         .iter()
         .zip(&paths)
         .map(|((mode, synchronous), path)| Database { path, mode, synchronous, known: [0; WRITERS] })
         .collect();
 
-    let mut mount = place.mount();
+    let mut mount = workspace.mount();
     databases.iter().for_each(|database| drop(database.run("setup")));
     for round in 0..rounds {
         for database in &mut databases {
@@ -99,11 +99,11 @@ fn sqlite_keeps_every_commit() {
                 writer.wait_for_lines(1 + rng.below(40) as usize);
             }
             let lines = writers.remove(0).kill();
-            database.promised(0, &lines);
+            database.record_acknowledged(0, &lines);
             let more = writers[0].lines() + 2;
             writers[0].wait_for_lines(more);
             let lines = writers.remove(0).kill();
-            database.promised(1, &lines);
+            database.record_acknowledged(1, &lines);
             database.check();
 
             // Kill the daemon while both writers run.
@@ -113,16 +113,16 @@ fn sqlite_keeps_every_commit() {
             }
             mount.kill();
             for (number, writer) in writers.into_iter().enumerate() {
-                database.promised(number, &writer.kill());
+                database.record_acknowledged(number, &writer.kill());
             }
-            mount = place.mount();
+            mount = workspace.mount();
             database.check();
         }
     }
-    place.umount(mount);
-    let mount = place.mount();
+    workspace.umount(mount);
+    let mount = workspace.mount();
     databases.iter_mut().for_each(Database::check);
-    place.umount(mount);
+    workspace.umount(mount);
     let commits: usize = databases.iter().flat_map(|database| database.known).sum();
     println!("{commits} commits acknowledged, none lost");
 }

@@ -7,10 +7,10 @@ use lunfs_tests::command::{Outcome, run};
 use lunfs_tests::ext4::Ext4;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use super::place::Place;
+use super::workspace::Workspace;
 
 /// Stressors that do not exercise the filesystem of their directory.
-const ELSEWHERE: [&str; 5] = ["bind-mount", "binderfs", "eventfd", "procfs", "dup"];
+const UNRELATED: [&str; 5] = ["bind-mount", "binderfs", "eventfd", "procfs", "dup"];
 
 /// The status that [`stress`] returns for a stressor that has not run.
 const SKIPPED: i32 = -1;
@@ -21,26 +21,26 @@ fn stress(stressor: &str, dir: &Path) -> Outcome {
     let _step = step(&format!("{stressor} on {}", dir.display()));
     let workers = format!("--{stressor}");
     let args = [workers.as_str(), "2", "--timeout", "5", "--verify", "--oomable", "--temp-path"].map(OsStr::new);
-    let mut said = run("stress-ng", args.into_iter().chain([dir.as_os_str()]));
+    let mut outcome = run("stress-ng", args.into_iter().chain([dir.as_os_str()]));
     // stress-ng also exits with 0 when it skips a stressor.
-    if said.status == 0 && said.text().contains("skipping stress test") {
-        said.status = SKIPPED;
+    if outcome.status == 0 && outcome.text().contains("skipping stress test") {
+        outcome.status = SKIPPED;
     }
-    said
+    outcome
 }
 
 #[test]
 #[ignore = "only with --full"]
 fn stress_ng_fails_no_more_than_on_ext4() {
     let _watchdog = Watchdog::minutes("stress_ng_fails_no_more_than_on_ext4", 60);
-    let place = Place::new("stress", "2G", &["stress-ng", "mkfs.ext4"]);
-    let ext4 = Ext4::of_size(&place.scratch, "2G");
-    let mount = place.mount();
+    let workspace = Workspace::new("stress", "2G", &["stress-ng", "mkfs.ext4"]);
+    let ext4 = Ext4::of_size(&workspace.scratch, "2G");
+    let mount = workspace.mount();
     // "class 'filesystem' stressors: access chattr …"
-    let said = run("stress-ng", ["--class", "filesystem?"]).text();
-    let names = said.rsplit(':').next().unwrap().split_whitespace();
-    let names: Vec<&str> = names.filter(|name| !ELSEWHERE.contains(name)).collect();
-    assert!(names.len() > 30, "stress-ng has fewer stressors than expected: {said}");
+    let listing = run("stress-ng", ["--class", "filesystem?"]).text();
+    let names = listing.rsplit(':').next().unwrap().split_whitespace();
+    let names: Vec<&str> = names.filter(|name| !UNRELATED.contains(name)).collect();
+    assert!(names.len() > 30, "stress-ng has fewer stressors than expected: {listing}");
     let (mut ran, mut worse) = (0, Vec::new());
     for name in &names {
         let ours = stress(name, mount.dir());
@@ -56,5 +56,5 @@ fn stress_ng_fails_no_more_than_on_ext4() {
     }
     assert!(worse.is_empty(), "these fail on lunfs and not on ext4:\n{}", worse.join("\n"));
     println!("{} stressors, {ran} of them without a failure", names.len());
-    place.umount(mount);
+    workspace.umount(mount);
 }

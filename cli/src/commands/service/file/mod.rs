@@ -9,7 +9,7 @@ use service::options::Spec;
 use support::units::duration::format_ms;
 use toml_edit::{Array, DocumentMut, InlineTable, Table, value};
 
-pub(super) use self::parse::{BYTES_MAX, Entry, parse};
+pub(super) use self::parse::{BYTES_MAX, ServiceEntry, parse};
 
 const HEADER: &str = "# Services for: lunfs service apply MOUNTPOINT FILE\n";
 

@@ -21,7 +21,7 @@ const KEYS: &str = "unit, command, user, env, nodes, address, after, no-failback
 
 /// One service of a file.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct ServiceEntry {
     pub(crate) spec: Spec,
     pub(crate) enabled: Option<bool>,
     /// The line of its table.
@@ -30,14 +30,14 @@ pub(crate) struct Entry {
     lines: BTreeMap<String, usize>,
 }
 
-impl Entry {
+impl ServiceEntry {
     pub(crate) fn line_of(&self, option: &str) -> usize {
         self.lines.get(option).copied().unwrap_or(self.line)
     }
 }
 
 /// The services of a file, in its order.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Entry>, String> {
+pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<ServiceEntry>, String> {
     if bytes.len() > BYTES_MAX {
         return Err(format!("the file exceeds {} KiB", BYTES_MAX >> 10));
     }
@@ -58,7 +58,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Entry>, String> {
             entries.push(source.service(line, name, table)?);
         }
     }
-    let size = |entry: &Entry| serde_json::to_vec(&entry.spec).map_or(0, |bytes| bytes.len());
+    let size = |entry: &ServiceEntry| serde_json::to_vec(&entry.spec).map_or(0, |bytes| bytes.len());
     if entries.iter().map(size).sum::<usize>() > DEFINITIONS_BYTES_MAX {
         return Err("all definitions together are too long; move long commands into scripts".to_owned());
     }
@@ -116,8 +116,8 @@ impl<'a> Source<'a> {
         table.iter().map(move |(name, item)| (self.line(table.key(name).and_then(toml_edit::Key::span)), name, item))
     }
 
-    fn service(self, line: usize, name: &str, table: &'a dyn TableLike) -> Result<Entry, String> {
-        let mut entry = Entry { spec: blank(name), enabled: None, line, lines: BTreeMap::new() };
+    fn service(self, line: usize, name: &str, table: &'a dyn TableLike) -> Result<ServiceEntry, String> {
+        let mut entry = ServiceEntry { spec: blank(name), enabled: None, line, lines: BTreeMap::new() };
         // With a valid program in place, each violation shows at the key that causes it.
         entry.spec.definition.program = Program::Command(vec!["-".to_owned()]);
         entry.spec.validate().map_err(|error| format!("line {line}: {error}"))?;
@@ -156,7 +156,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns whether the option exists.
-    fn set(self, entry: &mut Entry, option: &str, item: &'a Item) -> Result<bool, String> {
+    fn set(self, entry: &mut ServiceEntry, option: &str, item: &'a Item) -> Result<bool, String> {
         let Spec { definition, options, .. } = &mut entry.spec;
         let text = || self.text(item.as_value());
         let millis = || text().and_then(|text| parse_ms(&text)).map(Some);

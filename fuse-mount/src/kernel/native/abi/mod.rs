@@ -4,9 +4,9 @@
 //! host's byte order. No structure has implicit padding, and each size is checked at compile time.
 #![allow(dead_code)] // Flags and fields are declared even if nothing reads them.
 
-pub(crate) mod answers;
 pub(crate) mod flags;
 pub(crate) mod opcode;
+pub(crate) mod replies;
 pub(crate) mod requests;
 
 /// The major version of the protocol.

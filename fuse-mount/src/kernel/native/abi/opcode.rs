@@ -79,7 +79,7 @@ opcodes! {
 
 impl Opcode {
     /// Whether the kernel expects no reply, and would reject one.
-    pub(crate) const fn is_unanswered(self) -> bool {
+    pub(crate) const fn has_no_reply(self) -> bool {
         matches!(self, Self::FORGET | Self::BATCH_FORGET | Self::NOTIFY_REPLY)
     }
 }

@@ -3,43 +3,44 @@
 use std::collections::HashSet;
 
 use super::super::{Tracker, locks};
-use super::{FLAGS, ID, IS_DIRECTORY, STALE, listed, untagged};
-use crate::kernel::{Errno, Lock, NodeId};
+use super::{FLAGS, ID, IS_DIRECTORY, STALE, listed_inodes, untagged};
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::takeover::DIRECTORY_LOCK;
-use crate::takeover::ledger::{Ledger, Record, Table};
+use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
-fn node_of(inode: Record) -> NodeId {
-    untagged(NodeId(inode.get(ID)))
+fn node_of(inode: LedgerRecord) -> FuseNodeId {
+    untagged(FuseNodeId(inode.get(ID)))
 }
 
 impl Ledger {
     /// Each locked directory, with the holder of the lock.
-    pub(crate) fn directory_locks(&self) -> impl Iterator<Item = (NodeId, u64)> {
+    pub(crate) fn directory_locks(&self) -> impl Iterator<Item = (FuseNodeId, u64)> {
         locks::of_directories(self).map(|(_, id, holder)| (untagged(id), holder))
     }
 
     /// The kernel's inodes except the root, in two lists: directories and open files, and closed files.
-    pub(crate) fn used_and_closed(&self) -> [Vec<NodeId>; 2] {
-        let (open, inodes) = (listed(self).1, self.records(Table::Inodes).into_iter());
-        let is_used =
-            |it: &Record| it.get(FLAGS) & IS_DIRECTORY != 0 || open.binary_search(&NodeId(it.get(ID))).is_ok();
-        let (used, closed): (Vec<_>, _) = inodes.filter(|it| it.get(ID) != NodeId::ROOT.0).partition(is_used);
+    pub(crate) fn used_and_closed(&self) -> [Vec<FuseNodeId>; 2] {
+        let (open, inodes) = (listed_inodes(self).1, self.records(LedgerTable::Inodes).into_iter());
+        let is_used = |it: &LedgerRecord| {
+            it.get(FLAGS) & IS_DIRECTORY != 0 || open.binary_search(&FuseNodeId(it.get(ID))).is_ok()
+        };
+        let (used, closed): (Vec<_>, _) = inodes.filter(|it| it.get(ID) != FuseNodeId::ROOT.0).partition(is_used);
         [used, closed].map(|records| records.into_iter().map(node_of).collect())
     }
 
     /// Marks the inodes `stale`, and then removes the directory locks that are `lost`. Call it before
     /// [`Tracker::inherit`].
-    pub(crate) fn revoke_directories(&self, lost: &HashSet<NodeId>, stale: &HashSet<NodeId>) {
-        let inodes = self.records(Table::Inodes).into_iter();
+    pub(crate) fn revoke_directories(&self, lost: &HashSet<FuseNodeId>, stale: &HashSet<FuseNodeId>) {
+        let inodes = self.records(LedgerTable::Inodes).into_iter();
         inodes.filter(|it| stale.contains(&node_of(*it))).for_each(|it| it.mark(FLAGS, STALE, true));
         let records = locks::of_directories(self).filter(|(_, id, _)| lost.contains(&untagged(*id)));
-        records.for_each(|(record, ..)| self.free(Table::Locks, record));
+        records.for_each(|(record, ..)| self.free(LedgerTable::Locks, record));
     }
 }
 
 impl Tracker {
     /// Fails with ESTALE unless the kernel holds `node` as a directory, and with EAGAIN if this daemon is exiting.
-    pub(crate) fn record_directory_lock(&self, node: NodeId, lock: Lock) -> Result<(), Errno> {
+    pub(crate) fn record_directory_lock(&self, node: FuseNodeId, lock: AdvisoryLock) -> Result<(), Errno> {
         let recorded = self.update(|inodes| {
             let id = inodes.id_of(node).filter(|id| inodes.is_directory(*id)).ok_or(Errno::STALE)?;
             locks::record(&self.ledger, id, DIRECTORY_LOCK, lock);
@@ -48,8 +49,9 @@ impl Tracker {
         recorded.unwrap_or(Err(Errno::AGAIN))
     }
 
-    pub(crate) fn remove_directory_lock(&self, node: NodeId, holder: u64) -> Result<(), Errno> {
+    pub(crate) fn remove_directory_lock(&self, node: FuseNodeId, holder: u64) -> Result<(), Errno> {
         let records = || locks::of_directories(&self.ledger).filter(|it| (untagged(it.1), it.2) == (node, holder));
-        self.update(|_| records().for_each(|(record, ..)| self.ledger.free(Table::Locks, record))).ok_or(Errno::AGAIN)
+        self.update(|_| records().for_each(|(record, ..)| self.ledger.free(LedgerTable::Locks, record)))
+            .ok_or(Errno::AGAIN)
     }
 }

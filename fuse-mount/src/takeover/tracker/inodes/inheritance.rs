@@ -7,76 +7,79 @@ use std::sync::Arc;
 
 use super::super::authors;
 use super::super::changes::Changes;
-use super::super::locks::Locks;
+use super::super::locks::RecordedLocks;
 use super::super::losses::Losses;
 use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
 use super::sync_errors::SyncErrors;
 use super::{
-    AT_LOSS, FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, OWES_ERROR, STALE,
-    UNSYNCED, WRITABLE, untagged,
+    AT_LOSS, ERROR_PENDING, FLAGS, GENERATION, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, STALE,
+    TrackedInode, UNSYNCED, WRITABLE, untagged,
 };
-use crate::kernel::{Lock, NodeId};
+use crate::kernel::{AdvisoryLock, FuseNodeId};
 use crate::programs::ProgramId;
-use crate::takeover::ledger::{Field, Ledger, Record, Table};
+use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable};
 
 impl Inodes {
     /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
     pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
         let (inodes, handles, aliases, unsynced, lost_locks) = Default::default();
-        let (locks, changes) = (Locks::load(Arc::clone(&ledger)), Changes::load(Arc::clone(&ledger)));
+        let (locks, changes) = (RecordedLocks::load(Arc::clone(&ledger)), Changes::load(Arc::clone(&ledger)));
         let (losses, sync_errors) = (Losses::load(Arc::clone(&ledger)), SyncErrors::load(&ledger));
         let mut all =
             Self { ledger, inodes, handles, aliases, unsynced, lost_locks, locks, sync_errors, changes, losses };
-        for record in all.ledger.records(Table::Inodes) {
-            let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
+        for record in all.ledger.records(LedgerTable::Inodes) {
+            let (id, inherited) = (FuseNodeId(record.get(ID)), record.get(LOOKUPS));
             if !is_synced && record.get(FLAGS) & NEW != 0 {
                 record.mark(FLAGS, STALE, true);
             }
             if id != untagged(id) && record.get(FLAGS) & STALE == 0 {
                 all.aliases.insert(untagged(id), id);
             }
-            all.inodes.insert(id, Box::new(Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) }));
+            all.inodes.insert(
+                id,
+                Box::new(TrackedInode { inherited, is_adopted: inherited == 0, ..TrackedInode::new(record) }),
+            );
         }
         all.load_handles();
         all.settle_changes(is_synced);
-        if !all.inodes.contains_key(&NodeId::ROOT) {
-            all.bind(NodeId::ROOT, 0, None);
+        if !all.inodes.contains_key(&FuseNodeId::ROOT) {
+            all.bind(FuseNodeId::ROOT, 0, None);
         }
         all
     }
 
     fn load_handles(&mut self) {
-        let mut mappers = HashMap::<u64, Vec<Record>>::new();
+        let mut mappers = HashMap::<u64, Vec<LedgerRecord>>::new();
         for (handle, record) in authors::with_role(&self.ledger, authors::MAPPER) {
             mappers.entry(handle).or_default().push(record);
         }
-        for record in self.ledger.records(Table::Handles) {
+        for record in self.ledger.records(LedgerTable::Handles) {
             let (handle, pid) = (record.get(ID), authors::pid_in(record.get(MAPPER)));
             let of_old_release =
                 || authors::record(&self.ledger, ProgramId::Process(pid), false, authors::MAPPER, handle);
             let mapper = mappers.remove(&handle).unwrap_or_else(|| Vec::from_iter((pid != 0).then(of_old_release)));
             self.insert_handle(Handle { record, mapper });
         }
-        self.ledger.free_all(Table::Processes, mappers.into_values().flatten());
+        self.ledger.free_all(LedgerTable::Processes, mappers.into_values().flatten());
     }
 
     fn settle_changes(&mut self, is_synced: bool) {
         let pending = if is_synced { Vec::new() } else { self.changes.pending() };
-        let is_disk_in_doubt = !is_synced && self.ledger.get(Field::IsDiskInDoubt) != 0;
+        let may_have_lost_disk_cache = !is_synced && self.ledger.get(HeaderField::DiskCacheMayBeLost) != 0;
         let unsynced = self.inodes.iter().filter(|(id, inode)| inode.has(UNSYNCED) && !self.is_directory(**id));
-        let doubted: Vec<NodeId> = unsynced.filter(|_| is_disk_in_doubt).map(|(id, _)| *id).collect();
-        authors::settle(&self.ledger, &pending.iter().map(|it| it.node()).chain(doubted.iter().copied()).collect());
+        let unflushed: Vec<FuseNodeId> = unsynced.filter(|_| may_have_lost_disk_cache).map(|(id, _)| *id).collect();
+        authors::settle(&self.ledger, &pending.iter().map(|it| it.node()).chain(unflushed.iter().copied()).collect());
         for subject in &pending {
             let id = subject.node();
             if subject.has(ENTRY) {
                 self.losses.begin_refusal();
                 self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
-                self.owe_error_of_entry(id, subject.detail());
+                self.set_pending_error_of_entry(id, subject.detail());
             } else {
                 self.lose_changes(id);
             }
         }
-        for id in doubted {
+        for id in unflushed {
             self.lose_changes(id);
         }
         for id in self.inodes.keys().copied().collect::<Vec<_>>() {
@@ -84,55 +87,58 @@ impl Inodes {
                 self.revoke(id, WRITABLE);
             }
             self.mark(id, UNSYNCED | NEW, false);
-            if self.inodes.get(&id).is_some_and(|inode| !inode.has(OWES_ERROR)) {
+            if self.inodes.get(&id).is_some_and(|inode| !inode.has(ERROR_PENDING)) {
                 self.remove_if_forgotten(id);
             }
         }
-        self.ledger.set(Field::IsDiskInDoubt, 0);
+        self.ledger.set(HeaderField::DiskCacheMayBeLost, 0);
         self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
     }
 
     /// Records that acknowledged changes of a file may have been lost, and begins a refusal.
-    pub(in super::super) fn lose_changes(&mut self, id: NodeId) {
+    pub(in super::super) fn lose_changes(&mut self, id: FuseNodeId) {
         self.losses.begin_refusal();
-        self.owe_errors(id);
+        self.set_pending_errors(id);
         self.lose_stores(id);
     }
 
     /// Records, within the current refusal, that the stores in a failed writeback of the file are lost.
-    pub(in super::super) fn lose_stores(&mut self, id: NodeId) {
+    pub(in super::super) fn lose_stores(&mut self, id: FuseNodeId) {
         self.record_loss(id, LOST_CHANGES);
         self.revoke(id, WRITABLE);
     }
 
-    fn record_loss(&mut self, id: NodeId, what: u64) {
-        self.handles_of(id).filter(|_| id != NodeId::ROOT).for_each(|handle| handle.record.mark(FLAGS, AT_LOSS, true));
+    fn record_loss(&mut self, id: FuseNodeId, loss_flags: u64) {
+        self.handles_of(id)
+            .filter(|_| id != FuseNodeId::ROOT)
+            .for_each(|handle| handle.record.mark(FLAGS, AT_LOSS, true));
         let path = self.changes.path(id);
         match self.inodes.get(&id).filter(|inode| !inode.has(STALE)) {
             // Every path leads through the root, including that of `lunfs clear`, so it cannot be a lost file.
-            _ if id == NodeId::ROOT => self.losses.add(id, hash(b""), ENTRY | what | ENFORCED, b"/"),
-            Some(inode) => self.losses.add(untagged(id), inode.record.get(GENERATION), what | ENFORCED, &path),
+            _ if id == FuseNodeId::ROOT => self.losses.add(id, hash(b""), ENTRY | loss_flags | ENFORCED, b"/"),
+            Some(inode) => self.losses.add(untagged(id), inode.record.get(GENERATION), loss_flags | ENFORCED, &path),
             // A stale inode fails anyway, and another file may get its number and generation.
-            None => self.losses.add(untagged(id), u64::MAX, what, &path),
+            None => self.losses.add(untagged(id), u64::MAX, loss_flags, &path),
         }
     }
 
     /// Ends the file locks of the previous daemon, except on the files of `restored`. Returns the number of files that
     /// have lost locks.
-    pub(in super::super) fn settle_locks(&mut self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
-        let kept: HashSet<NodeId> =
+    pub(in super::super) fn settle_locks(&mut self, restored: &[(u64, AdvisoryLock)], is_recorded: bool) -> usize {
+        let kept: HashSet<FuseNodeId> =
             restored.iter().filter_map(|(handle, _)| self.handles.get(handle).map(Handle::node)).collect();
         let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.has_locks(handle.node());
-        let locked: HashSet<NodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
-        let lost: BTreeSet<NodeId> = locked.difference(&kept).copied().collect();
+        let locked: HashSet<FuseNodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
+        let lost: BTreeSet<FuseNodeId> = locked.difference(&kept).copied().collect();
         self.revoke_dependants(&lost.iter().flat_map(|id| self.locks.handles(*id)).collect());
         for id in lost.iter().copied() {
             self.losses.begin_refusal();
             self.record_loss(id, LOST_LOCKS);
-            for mapper in self.mappers(id).iter().filter(|it| it.is_stand_in()) {
+            for mapper in self.mappers(id).iter().filter(|it| it.is_placeholder()) {
                 authors::record_all(&self.ledger, mapper, authors::LOST, id.0);
             }
-            let holders: Vec<Record> = self.handles_of(id).filter(|it| it.has(LOCKED)).map(|it| it.record).collect();
+            let holders: Vec<LedgerRecord> =
+                self.handles_of(id).filter(|it| it.has(LOCKED)).map(|it| it.record).collect();
             for holder in holders {
                 holder.mark(FLAGS, LOST_LOCK, true);
                 self.lost_locks.insert(holder.get(ID));

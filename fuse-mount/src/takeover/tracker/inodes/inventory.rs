@@ -6,33 +6,33 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{LOOKUPS, Ledger, NodeId, Record, Table};
+use super::{FuseNodeId, LOOKUPS, Ledger, LedgerRecord, LedgerTable};
 
 #[derive(Debug)]
 pub(crate) struct Inventory {
     ledger: Arc<Ledger>,
-    records: Mutex<HashMap<NodeId, Record>>,
+    records: Mutex<HashMap<FuseNodeId, LedgerRecord>>,
 }
 
 impl Inventory {
     pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
         let inventory = Self { ledger, records: Mutex::default() };
-        inventory.count_lookup(NodeId::ROOT);
+        inventory.count_lookup(FuseNodeId::ROOT);
         inventory
     }
 
     /// Records that a reply is about to give the kernel a reference to `node`.
-    pub(crate) fn count_lookup(&self, node: NodeId) {
+    pub(crate) fn count_lookup(&self, node: FuseNodeId) {
         let mut records = self.records.lock();
-        let record = records.entry(node).or_insert_with(|| self.ledger.insert(Table::Inodes, &[node.0, 0, 0, 0]));
+        let record = records.entry(node).or_insert_with(|| self.ledger.insert(LedgerTable::Inodes, &[node.0, 0, 0, 0]));
         record.set(LOOKUPS, record.get(LOOKUPS).saturating_add(1));
     }
 
-    pub(crate) fn forget(&self, node: NodeId, count: u64) {
+    pub(crate) fn forget(&self, node: FuseNodeId, count: u64) {
         let mut records = self.records.lock();
         match records.get(&node) {
             Some(record) if record.get(LOOKUPS) > count => record.set(LOOKUPS, record.get(LOOKUPS) - count),
-            _ => records.remove(&node).into_iter().for_each(|record| self.ledger.free(Table::Inodes, record)),
+            _ => records.remove(&node).into_iter().for_each(|record| self.ledger.free(LedgerTable::Inodes, record)),
         }
     }
 }
@@ -44,9 +44,9 @@ mod tests {
     #[test]
     fn the_guardian_finds_the_inodes_that_the_kernel_still_references() {
         let inventory = Inventory::new(Arc::new(Ledger::create().unwrap()));
-        [7, 7, 8].into_iter().for_each(|node| inventory.count_lookup(NodeId(node)));
-        [7, 8, 9].into_iter().for_each(|node| inventory.forget(NodeId(node), 1));
-        inventory.count_lookup(NodeId(10));
-        assert_eq!(super::super::listed(&inventory.ledger.inherited()).0, [1, 7, 10].map(NodeId));
+        [7, 7, 8].into_iter().for_each(|node| inventory.count_lookup(FuseNodeId(node)));
+        [7, 8, 9].into_iter().for_each(|node| inventory.forget(FuseNodeId(node), 1));
+        inventory.count_lookup(FuseNodeId(10));
+        assert_eq!(super::super::listed_inodes(&inventory.ledger.inherited()).0, [1, 7, 10].map(FuseNodeId));
     }
 }

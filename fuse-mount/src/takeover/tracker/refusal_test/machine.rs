@@ -14,9 +14,9 @@ use node::runtime::platform::Clock;
 use parking_lot::{Mutex, MutexGuard};
 use test_kit::Rng;
 
-use crate::kernel::{Errno, NodeId};
-use crate::programs::processes::{Device, Family, Mapped, Processes};
-use crate::takeover::{Inherited, Successor, Unsynced};
+use crate::kernel::{Errno, FuseNodeId};
+use crate::programs::processes::{DeviceNumber, Mapped, ProcessInfo, ProcessTable};
+use crate::takeover::{InheritedInode, TrackedService, UnsyncedState};
 
 pub(super) const INIT: u32 = 1;
 /// No real process has such an ID.
@@ -37,7 +37,7 @@ pub(super) struct Process {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Description {
-    pub(super) file: NodeId,
+    pub(super) file: FuseNodeId,
     pub(super) is_writable: bool,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct State {
     pub(super) is_busy: bool,
     pub(super) now: Duration,
     /// The files with unwritten changes.
-    pub(super) dirty: BTreeSet<NodeId>,
+    pub(super) dirty: BTreeSet<FuseNodeId>,
     pub(super) syncs_begun: u64,
     pub(super) syncs_done: u64,
 }
@@ -110,7 +110,7 @@ impl State {
     }
 
     /// A process and its ancestors below init.
-    pub(super) fn line(&self, pid: u32) -> impl Iterator<Item = (u32, &Process)> {
+    pub(super) fn ancestry(&self, pid: u32) -> impl Iterator<Item = (u32, &Process)> {
         let find = |pid| self.processes.get(&pid).map(|it| (pid, it));
         std::iter::successors(find(pid), move |(_, child)| find(child.parent))
     }
@@ -152,33 +152,38 @@ impl Machine {
     }
 }
 
-impl Processes for Machine {
+impl ProcessTable for Machine {
     fn all(&self) -> Vec<u32> {
         [INIT].into_iter().chain(self.read().processes.keys().copied()).collect()
     }
 
-    fn family(&self, thread: u32) -> Option<Family> {
+    fn process_info(&self, thread: u32) -> Option<ProcessInfo> {
         const GROUP_OF_INIT: u64 = 1;
         if thread == INIT {
-            return Some(Family { process: INIT, session: INIT, group: Some(GROUP_OF_INIT), ..Family::default() });
+            return Some(ProcessInfo {
+                process: INIT,
+                session: INIT,
+                group: Some(GROUP_OF_INIT),
+                ..ProcessInfo::default()
+            });
         }
-        self.read().processes.get(&thread).map(|it| Family {
+        self.read().processes.get(&thread).map(|it| ProcessInfo {
             process: thread,
             parent: it.parent,
             session: it.session,
             group: it.group.or(Some(GROUP_OF_INIT)),
             name: it.name.to_owned(),
-            ..Family::default()
+            ..ProcessInfo::default()
         })
     }
 
-    fn open_files(&self, pid: u32, _: Device) -> Vec<(u64, bool)> {
+    fn open_files(&self, pid: u32, _: DeviceNumber) -> Vec<(u64, bool)> {
         let state = self.read();
         let files = state.processes.get(&pid).into_iter().flat_map(|it| it.files.values());
         files.map(|it| (it.file.0, it.is_writable)).collect()
     }
 
-    fn mappings(&self, _: u32, _: Device) -> Vec<Mapped> {
+    fn mappings(&self, _: u32, _: DeviceNumber) -> Vec<Mapped> {
         Vec::new()
     }
 
@@ -215,38 +220,38 @@ impl Clock for Machine {
     }
 }
 
-impl Successor for Machine {
-    fn adopt(&self, _: Inherited) -> BoxFuture<'_, Result<(), Errno>> {
+impl TrackedService for Machine {
+    fn adopt(&self, _: InheritedInode) -> BoxFuture<'_, Result<(), Errno>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn release(&self, _: NodeId) {}
+    fn release(&self, _: FuseNodeId) {}
 
-    fn write_refused(&self, _: NodeId, _: Range<u64>) {}
+    fn write_refused(&self, _: FuseNodeId, _: Range<u64>) {}
 
-    fn unsynced(&self, node: NodeId) -> Unsynced {
+    fn unsynced(&self, node: FuseNodeId) -> UnsyncedState {
         let state = self.lock();
-        Unsynced {
+        UnsyncedState {
             has_data: state.dirty.contains(&node),
             syncs_begun: state.syncs_begun,
             syncs_done: state.syncs_done,
-            ..Unsynced::default()
+            ..UnsyncedState::default()
         }
     }
 
-    fn path(&self, _: NodeId) -> Vec<u8> {
+    fn path(&self, _: FuseNodeId) -> Vec<u8> {
         Vec::new()
     }
 
-    fn holds_glock(&self, _: NodeId) -> bool {
+    fn holds_glock(&self, _: FuseNodeId) -> bool {
         true
     }
 
-    fn progress(&self) -> BoxFuture<'_, ()> {
+    fn wait_for_progress(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
-    fn handed_over(&self) {}
+    fn on_connection_left(&self) {}
 
     fn is_superseded(&self) -> bool {
         false

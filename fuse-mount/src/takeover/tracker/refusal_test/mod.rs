@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use test_kit::{Rng, seeds};
 
-use crate::kernel::NodeId;
+use crate::kernel::FuseNodeId;
 use machine::{Description, INIT, Machine, State};
 use mount::Mount;
 
 const STEPS: usize = 150;
-const FILES: [NodeId; 4] = [NodeId(100), NodeId(101), NodeId(102), NodeId(103)];
+const FILES: [FuseNodeId; 4] = [FuseNodeId(100), FuseNodeId(101), FuseNodeId(102), FuseNodeId(103)];
 /// No process changes or locks this file.
-const PROBE: NodeId = NodeId(104);
+const PROBE: FuseNodeId = FuseNodeId(104);
 
 /// The processes that rely on a change.
 #[derive(Debug, Clone, Default)]
@@ -34,7 +34,7 @@ struct Dependants {
 impl Dependants {
     /// The control group of a process, or else the process, its ancestors and their sessions.
     fn of(state: &State, pid: u32) -> Self {
-        let tree = state.line(pid).take_while(|(_, it)| it.group.is_none());
+        let tree = state.ancestry(pid).take_while(|(_, it)| it.group.is_none());
         Self {
             groups: state.processes[&pid].group.into_iter().collect(),
             ids: tree.flat_map(|(pid, it)| [pid, it.session]).chain([pid]).filter(|id| *id != INIT).collect(),
@@ -47,7 +47,7 @@ impl Dependants {
     }
 
     fn includes(&self, state: &State, pid: u32) -> bool {
-        state.line(pid).any(|(pid, it)| {
+        state.ancestry(pid).any(|(pid, it)| {
             self.ids.contains(&pid) || it.group.map_or(self.ids.contains(&it.session), |it| self.groups.contains(&it))
         })
     }
@@ -71,7 +71,7 @@ struct Run {
     /// The programs with unwritten changes, and their origins.
     unwritten: (Dependants, BTreeSet<u32>),
     /// The processes that must be refused.
-    damaged: Dependants,
+    must_refuse: Dependants,
     /// Only processes of these origins may be refused.
     suspected: BTreeSet<u32>,
     /// The number of changes that had to fail.
@@ -88,7 +88,7 @@ impl Run {
             machine,
             opened: BTreeMap::new(),
             unwritten: Default::default(),
-            damaged: Dependants::default(),
+            must_refuse: Dependants::default(),
             suspected: BTreeSet::new(),
             refusals: 0,
         }
@@ -97,11 +97,11 @@ impl Run {
     /// Checks the outcome of a change, or of an open for writing.
     fn check(&mut self, pid: u32, has_succeeded: bool) {
         let state = self.machine.lock();
-        let is_damaged = self.damaged.includes(&state, pid);
+        let must_fail = self.must_refuse.includes(&state, pid);
         let has_lost_lock = self.opened.iter().any(|(handle, it)| it.has_lost_lock && state.is_open(*handle));
-        assert!(!(has_succeeded && is_damaged), "process {pid} goes on although its program has lost something");
+        assert!(!(has_succeeded && must_fail), "process {pid} goes on although its program has lost something");
         assert!(!(has_succeeded && has_lost_lock), "process {pid} goes on while the holder of a lost lock lives");
-        self.refusals += usize::from(is_damaged || has_lost_lock);
+        self.refusals += usize::from(must_fail || has_lost_lock);
     }
 
     fn probe(&mut self, pid: u32) {
@@ -138,7 +138,7 @@ impl Run {
         self.opened.insert(handle, opened);
     }
 
-    fn origins_using(&self, file: NodeId) -> Vec<u32> {
+    fn origins_using(&self, file: FuseNodeId) -> Vec<u32> {
         self.opened.values().filter(|it| it.description.file == file).map(|it| it.origin).collect()
     }
 
@@ -150,7 +150,7 @@ impl Run {
             self.unwritten.0.extend(opener);
             self.unwritten.1.extend(users);
         } else {
-            self.damaged.extend(opener);
+            self.must_refuse.extend(opener);
             self.suspected.extend(users);
         }
     }
@@ -197,12 +197,12 @@ impl Run {
     fn crash(&mut self) {
         let mut lost = std::mem::take(&mut self.machine.lock().dirty);
         let (authors, origins) = std::mem::take(&mut self.unwritten);
-        self.damaged.extend(&authors);
+        self.must_refuse.extend(&authors);
         self.suspected.extend(origins);
         for opened in self.opened.values().filter(|it| it.description.is_writable) {
             if self.rng.chance(10) {
                 self.mount.fail_writeback(opened.description.file);
-                self.damaged.extend(&opened.opener);
+                self.must_refuse.extend(&opened.opener);
                 lost.insert(opened.description.file);
             }
         }
@@ -226,7 +226,7 @@ impl Run {
         state.is_busy = false;
         for (pid, process) in state.processes.iter().filter(|(pid, _)| earlier.contains(pid)) {
             if process.files.values().any(|it| lost.contains(&it.file)) {
-                self.damaged.extend(&Dependants::of(&state, *pid));
+                self.must_refuse.extend(&Dependants::of(&state, *pid));
             }
         }
     }
@@ -238,15 +238,15 @@ impl Run {
         let mut state = self.machine.lock();
         state.is_busy = false;
         // A process that the daemon has seen in a refused program cannot leave it any more.
-        let seen = state.processes.keys().filter(|pid| !is_busy && self.damaged.includes(&state, **pid));
+        let seen = state.processes.keys().filter(|pid| !is_busy && self.must_refuse.includes(&state, **pid));
         for pid in seen.copied().collect::<Vec<_>>() {
-            self.damaged.extend(&Dependants::of(&state, pid));
+            self.must_refuse.extend(&Dependants::of(&state, pid));
         }
     }
 
     fn clear(&mut self) {
         self.mount.clear();
-        self.damaged = Dependants::default();
+        self.must_refuse = Dependants::default();
         self.suspected.clear();
         for opened in self.opened.values_mut() {
             opened.has_lost_lock = false;

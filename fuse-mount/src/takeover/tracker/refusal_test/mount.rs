@@ -11,14 +11,15 @@ use futures_util::FutureExt;
 use super::super::Tracker;
 use super::machine::Machine;
 use crate::kernel::native::abi::flags::write;
-use crate::kernel::native::intercept::{Interceptor, Pending};
-use crate::kernel::native::{Header, Opcode, Request, Setattr, Write};
-use crate::kernel::{Lock, LockKind, NodeId};
-use crate::takeover::ledger::{Slot, Table, state};
-use crate::takeover::stepped::State;
-use crate::takeover::{Host, Ledger};
+use crate::kernel::native::intercept::{InterceptedRequest, Interceptor};
+use crate::kernel::native::{FuseRequest, Opcode, RequestHeader, Setattr, WriteRequest};
+use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
+use crate::takeover::ledger::{LedgerTable, RequestSlot, state};
+use crate::takeover::stepped::SimulatedLedger;
+use crate::takeover::{Ledger, TrackerHost};
 
-const FLOCK: Lock = Lock { owner: 1, start: 0, end: u64::MAX, kind: LockKind::Exclusive, pid: 1, flock: true };
+const FLOCK: AdvisoryLock =
+    AdvisoryLock { owner: 1, start: 0, end: u64::MAX, kind: LockKind::Exclusive, pid: 1, flock: true };
 
 pub(super) struct Mount {
     machine: Machine,
@@ -27,13 +28,13 @@ pub(super) struct Mount {
     handles: u64,
 }
 
-fn host(machine: &Machine) -> Host {
-    Host { clock: Arc::new(machine.clone()), processes: Arc::new(machine.clone()) }
+fn host(machine: &Machine) -> TrackerHost {
+    TrackerHost { clock: Arc::new(machine.clone()), processes: Arc::new(machine.clone()) }
 }
 
 impl Mount {
-    pub(super) fn new(machine: &Machine, files: impl Iterator<Item = NodeId>) -> Self {
-        let ledger = State::new().unwrap().0;
+    pub(super) fn new(machine: &Machine, files: impl Iterator<Item = FuseNodeId>) -> Self {
+        let ledger = SimulatedLedger::new().unwrap().0;
         let tracker = Arc::new(Tracker::new(Arc::clone(&ledger), Arc::new(machine.clone()), host(machine)));
         for file in files {
             tracker.inodes.lock().bind(file, 1, None);
@@ -42,7 +43,7 @@ impl Mount {
     }
 
     /// `io` has the flags of a WRITE.
-    fn slot(&self, opcode: Opcode, file: NodeId, pid: u32, io: u32) -> Slot {
+    fn slot(&self, opcode: Opcode, file: FuseNodeId, pid: u32, io: u32) -> RequestSlot {
         let slot = self.ledger.slot();
         let pair = |low: u32, high: u32| -> u64 { zerocopy::transmute!([low, high]) };
         let words = [pair(80, opcode.0), 1, file.0, 0, pair(pid, 0), 0, 0, pair(0, io), 0, 0];
@@ -53,9 +54,9 @@ impl Mount {
     }
 
     /// Runs `execute` if the tracker admits the request, and returns whether it did.
-    fn send(&self, slot: Slot, mut request: Request, execute: impl FnOnce(&dyn Pending)) -> bool {
+    fn send(&self, slot: RequestSlot, mut request: FuseRequest, execute: impl FnOnce(&dyn InterceptedRequest)) -> bool {
         let (opcode, node, pid) = (slot.opcode(), slot.node(), slot.pid());
-        let mut header = Header { opcode, unique: 1, node, caller: Caller::default(), pid };
+        let mut header = RequestHeader { opcode, unique: 1, node, caller: Caller::default(), pid };
         let mut pending = Arc::clone(&self.tracker).begin(slot.receipt(), &mut header, Some(&mut request));
         let mut admission = pending.admit();
         let admitted = loop {
@@ -72,42 +73,46 @@ impl Mount {
         admitted.is_ok()
     }
 
-    pub(super) fn open(&mut self, pid: u32, file: NodeId, flags: i32) -> Option<u64> {
+    pub(super) fn open(&mut self, pid: u32, file: FuseNodeId, flags: i32) -> Option<u64> {
         self.handles += 8;
         let handle = Tracker::first_handle(&self.ledger) + self.handles;
-        let request = Request::Open { flags: flags.cast_unsigned(), kill_suidgid: false };
+        let request = FuseRequest::Open { flags: flags.cast_unsigned(), kill_suidgid: false };
         self.send(self.slot(Opcode::OPEN, file, pid, 0), request, |it| _ = it.open(None, handle)).then_some(handle)
     }
 
-    pub(super) fn release(&self, file: NodeId, handle: u64) {
-        let request = Request::Release { handle, flags: 0, flush: false, flock_unlock: None };
+    pub(super) fn release(&self, file: FuseNodeId, handle: u64) {
+        let request = FuseRequest::Release { handle, flags: 0, flush: false, flock_unlock: None };
         self.send(self.slot(Opcode::RELEASE, file, 0, 0), request, |_| {});
     }
 
-    pub(super) fn flock(&self, pid: u32, file: NodeId, handle: u64) -> bool {
-        self.send(self.slot(Opcode::SETLK, file, pid, 0), Request::Setlk { handle, lock: FLOCK, wait: false }, |_| {})
+    pub(super) fn flock(&self, pid: u32, file: FuseNodeId, handle: u64) -> bool {
+        self.send(
+            self.slot(Opcode::SETLK, file, pid, 0),
+            FuseRequest::Setlk { handle, lock: FLOCK, wait: false },
+            |_| {},
+        )
     }
 
-    fn change(&self, slot: Slot, request: Request) -> bool {
+    fn change(&self, slot: RequestSlot, request: FuseRequest) -> bool {
         let file = slot.node();
         self.send(slot, request, |_| _ = self.machine.lock().dirty.insert(file))
     }
 
-    pub(super) fn truncate(&self, pid: u32, file: NodeId) -> bool {
+    pub(super) fn truncate(&self, pid: u32, file: FuseNodeId) -> bool {
         let change = SetAttr { size_bytes: Some(1), ..SetAttr::default() };
-        let request = Request::Setattr(Setattr { change, handle: None, lock_owner: None });
+        let request = FuseRequest::Setattr(Setattr { change, handle: None, lock_owner: None });
         self.change(self.slot(Opcode::SETATTR, file, pid, 0), request)
     }
 
     /// Without a process, it is the writeback of a mapping.
-    pub(super) fn write(&self, pid: Option<u32>, file: NodeId, handle: u64) -> bool {
+    pub(super) fn write(&self, pid: Option<u32>, file: FuseNodeId, handle: u64) -> bool {
         let write_flags = if pid.is_some() { write::LOCKOWNER } else { write::CACHE };
-        let request = Write { handle, offset_bytes: 0, len_bytes: 1, write_flags, owner: None, flags: 0 };
-        self.change(self.slot(Opcode::WRITE, file, pid.unwrap_or(0), write_flags), Request::Write(request))
+        let request = WriteRequest { handle, offset_bytes: 0, len_bytes: 1, write_flags, owner: None, flags: 0 };
+        self.change(self.slot(Opcode::WRITE, file, pid.unwrap_or(0), write_flags), FuseRequest::Write(request))
     }
 
     /// The guardian fails the writeback of a mapping.
-    pub(super) fn fail_writeback(&self, file: NodeId) {
+    pub(super) fn fail_writeback(&self, file: FuseNodeId) {
         self.slot(Opcode::WRITE, file, 0, write::CACHE).mark(state::FAILED, true);
     }
 
@@ -144,6 +149,6 @@ impl Mount {
     }
 
     pub(super) fn count_records_of_programs(&self) -> usize {
-        self.ledger.records(Table::Processes).len()
+        self.ledger.records(LedgerTable::Processes).len()
     }
 }

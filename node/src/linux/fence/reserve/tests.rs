@@ -6,28 +6,28 @@ use std::path::Path;
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture, Operation};
 use block::mem::MemDevice;
 use cluster::area::Seal;
-use cluster::area::beat::State;
-use cluster::area::person::Fences;
-use cluster::area::register::Record;
+use cluster::area::descriptor::Fences;
+use cluster::area::heartbeat::State;
+use cluster::area::register::RegisterRecord;
 use cluster::epoch::Epoch;
 use cluster::fence::reservation::Reservations;
 use cluster::id::{Generation, NodeId, SlotNo, SlotSet, Span};
 use cluster::times::Lease;
 use futures_util::FutureExt;
 
-use super::super::registration::{PathId, PathToDisk, Paths};
+use super::super::registration::{PathId, PathSource, PathToDisk};
 use super::retry::ConflictRetry;
-use super::upkeep::Nodes;
+use super::upkeep::EpochNodes;
 use super::*;
 
 #[derive(Default)]
-struct Unit {
+struct LogicalUnit {
     /// The key of each registered nexus.
     keys: BTreeMap<u64, u64>,
     is_reserved: bool,
 }
 
-struct Nexus(Arc<Mutex<Unit>>, u64);
+struct Nexus(Arc<Mutex<LogicalUnit>>, u64);
 
 impl Reservations for Nexus {
     fn register(&mut self, key: u64) -> Result<(), FenceError> {
@@ -66,7 +66,7 @@ impl Reservations for Nexus {
 /// A machine's only path to the disk. A new nexus replaces it when the path fails over.
 #[derive(Clone)]
 struct Port {
-    unit: Arc<Mutex<Unit>>,
+    unit: Arc<Mutex<LogicalUnit>>,
     medium: Arc<MemDevice>,
     nexus: Arc<AtomicU64>,
 }
@@ -77,7 +77,7 @@ impl Port {
     }
 }
 
-impl Paths for Port {
+impl PathSource for Port {
     fn list(&self) -> Vec<PathId> {
         vec![("sdx".into(), self.nexus())]
     }
@@ -119,17 +119,17 @@ fn node_id(n: u8) -> NodeId {
     NodeId { slot: SlotNo(n), generation: Generation(1), nonce: Nonce(n.into()) }
 }
 
-fn person(n: u8) -> Person {
-    let host = Host { machine: [n; 16], boot: [n; 16], ..Host::default() };
-    Person { name: format!("n{n}"), host, fences: Fences::RESERVATION, ..Person::default() }
+fn descriptor(n: u8) -> NodeDescriptor {
+    let host = HostProcess { machine: [n; 16], boot: [n; 16], ..HostProcess::default() };
+    NodeDescriptor { name: format!("n{n}"), host, fences: Fences::RESERVATION, ..NodeDescriptor::default() }
 }
 
-fn nodes(members: &[u8]) -> Nodes {
-    Nodes { members: members.iter().map(|n| (u64::from(*n), person(*n))).collect(), victims: Vec::new() }
+fn nodes(members: &[u8]) -> EpochNodes {
+    EpochNodes { members: members.iter().map(|n| (u64::from(*n), descriptor(*n))).collect(), victims: Vec::new() }
 }
 
 fn target(n: u8) -> Target {
-    Target { node: node_id(n), person: person(n) }
+    Target { node: node_id(n), person: descriptor(n) }
 }
 
 fn epoch(number: u64, members: &[u8]) -> Epoch {
@@ -151,7 +151,7 @@ impl Machine {
 }
 
 struct Cluster {
-    unit: Arc<Mutex<Unit>>,
+    unit: Arc<Mutex<LogicalUnit>>,
     medium: Arc<MemDevice>,
     area: Area,
 }
@@ -174,10 +174,10 @@ impl Cluster {
     fn machine(&self, n: u8, nexus: u64, other_use: Option<&str>) -> Machine {
         let port =
             Port { unit: Arc::clone(&self.unit), medium: Arc::clone(&self.medium), nexus: Arc::new(nexus.into()) };
-        let mut reserver = Reserver::new(self.area.clone(), None, person(n).host);
+        let mut reserver = Reserver::new(self.area.clone(), None, descriptor(n).host);
         let other_use = other_use.map(str::to_owned);
-        reserver.disk = Ok(Disk { kind: Kind::Scsi, paths: Vec::new(), multipath: None, other_use });
-        *reserver.registration.lock() = Some(Registration::over(Box::new(port.clone())));
+        reserver.disk = Ok(BackingDisk { kind: DiskProtocol::Scsi, paths: Vec::new(), multipath: None, other_use });
+        *reserver.registration.lock() = Some(DiskRegistration::over(Box::new(port.clone())));
         let (reserver, retry) = (Arc::new(reserver), ConflictRetry::default());
         retry.use_reserver(&reserver);
         Machine { reserver, device: retry.over(Arc::new(port.clone())), port }
@@ -185,21 +185,22 @@ impl Cluster {
 
     /// Writes the register of node `n`.
     async fn record(&self, n: u8, decided: Epoch, accepted: Option<Epoch>) {
-        self.record_as(n, person(n), decided, accepted).await;
+        self.record_as(n, descriptor(n), decided, accepted).await;
     }
 
-    async fn record_as(&self, n: u8, person: Person, decided: Epoch, accepted: Option<Epoch>) {
-        let mut record = Record { sequence: 1, nonce: Nonce(n.into()), person, ..Record::empty() };
+    async fn record_as(&self, n: u8, descriptor: NodeDescriptor, decided: Epoch, accepted: Option<Epoch>) {
+        let mut record =
+            RegisterRecord { sequence: 1, nonce: Nonce(n.into()), person: descriptor, ..RegisterRecord::empty() };
         (record.paxos.instance, record.paxos.promised) = (decided.number + 1, 1);
         (record.decided, record.paxos.accepted) = (decided, accepted.map(|epoch| (1, epoch)));
         let header = self.area.header();
-        let place = header.layout.register(SlotNo(n), record.copy());
-        self.area.write(place, &record.encode(&header.seal, place)).await.unwrap();
+        let offset = header.layout.register(SlotNo(n), record.copy());
+        self.area.write(offset, &record.encode(&header.seal, offset)).await.unwrap();
     }
 
     /// Writes a heartbeat of node `n`.
-    async fn beat(&self, n: u8, person: Person, sequence: u64) {
-        let beat = Beat {
+    async fn heartbeat(&self, n: u8, descriptor: NodeDescriptor, sequence: u64) {
+        let heartbeat = Heartbeat {
             nonce: Nonce(n.into()),
             generation: Generation(1),
             sequence,
@@ -208,11 +209,11 @@ impl Cluster {
             hears: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person,
+            person: descriptor,
         };
         let header = self.area.header();
-        let place = header.layout.slot(SlotNo(n));
-        self.area.write(place, &beat.encode(&header.seal, place)).await.unwrap();
+        let offset = header.layout.slot(SlotNo(n));
+        self.area.write(offset, &heartbeat.encode(&header.seal, offset)).await.unwrap();
     }
 
     fn keys(&self) -> Vec<u64> {
@@ -266,7 +267,7 @@ async fn heartbeats_continue_while_a_registration_waits_for_filesystem_writes() 
 }
 
 #[tokio::test]
-async fn a_node_whose_eviction_may_be_decided_does_not_register_a_new_path() {
+async fn possibly_evicted_node_does_not_register_a_new_path() {
     for (decided, accepted) in [(epoch(2, &[1]), None), (epoch(1, &[1, 2]), Some(epoch(2, &[1])))] {
         let (cluster, _one, two) = Cluster::of_two().await;
         cluster.record(1, decided, accepted).await;
@@ -291,7 +292,7 @@ async fn fencing_is_confirmed_after_the_drain_time_and_the_victim_stays_out() {
 #[tokio::test]
 async fn members_restore_lost_keys_and_report_the_fault_until_then() {
     let (cluster, one, two) = Cluster::of_two().await;
-    *cluster.unit.lock() = Unit::default();
+    *cluster.unit.lock() = LogicalUnit::default();
     assert!(one.reserver.check(&nodes(&[1, 2])).await);
     assert!(one.reserver.fault().unwrap().contains("when node n2 has registered"));
     assert!(!cluster.unit.lock().is_reserved);
@@ -302,7 +303,7 @@ async fn members_restore_lost_keys_and_report_the_fault_until_then() {
 }
 
 #[tokio::test]
-async fn a_member_whose_key_is_missing_is_reported_and_not_counted_as_fenced() {
+async fn member_with_missing_key_is_reported_and_not_counted_as_fenced() {
     let (cluster, one, _two) = Cluster::of_two().await;
     one.reserver.check(&nodes(&[1, 2])).await;
     assert_eq!(one.reserver.fault(), None);
@@ -328,8 +329,8 @@ async fn a_node_that_shares_an_initiator_leaves_the_key_of_its_peer_and_has_no_m
 #[tokio::test]
 async fn an_unregistered_member_defers_the_reservation_until_it_has_mounted_again() {
     let (cluster, one, two) = Cluster::of_two().await;
-    *cluster.unit.lock() = Unit::default();
-    cluster.beat(2, Person { fences: Fences::default(), ..person(2) }, 1).await;
+    *cluster.unit.lock() = LogicalUnit::default();
+    cluster.heartbeat(2, NodeDescriptor { fences: Fences::default(), ..descriptor(2) }, 1).await;
     one.reserver.register(Nonce(1), ReserveMode::Auto).await.unwrap();
     one.reserver.check(&nodes(&[1, 2])).await;
     two.write().await.unwrap();
@@ -344,7 +345,7 @@ async fn an_unregistered_member_defers_the_reservation_until_it_has_mounted_agai
 #[tokio::test]
 async fn a_disk_with_other_data_is_reserved_only_on_request() {
     let (cluster, _one, _two) = Cluster::of_two().await;
-    *cluster.unit.lock() = Unit::default();
+    *cluster.unit.lock() = LogicalUnit::default();
     let three = cluster.machine(3, 3, Some("the disk also holds sda2"));
     let error = three.reserver.register(Nonce(3), ReserveMode::Auto).await.unwrap_err().to_string();
     assert!(error.contains("sda2") && error.contains("fence=scsi-pr"), "{error}");
@@ -354,9 +355,9 @@ async fn a_disk_with_other_data_is_reserved_only_on_request() {
 }
 
 /// Nexus 5 is a path of machine 2 that is down while that machine mounts again.
-async fn keys_after_remount(cluster: &Cluster, earlier: Host, working_nexus: u64) -> Vec<u64> {
+async fn keys_after_remount(cluster: &Cluster, earlier: HostProcess, working_nexus: u64) -> Vec<u64> {
     cluster.unit.lock().keys.insert(5, 2);
-    cluster.record_as(2, Person { host: earlier, ..person(2) }, epoch(2, &[1]), None).await;
+    cluster.record_as(2, NodeDescriptor { host: earlier, ..descriptor(2) }, epoch(2, &[1]), None).await;
     cluster.machine(2, working_nexus, None).reserver.register(Nonce(4), ReserveMode::Auto).await.unwrap();
     cluster.keys()
 }
@@ -364,20 +365,20 @@ async fn keys_after_remount(cluster: &Cluster, earlier: Host, working_nexus: u64
 #[tokio::test]
 async fn a_mount_after_a_reboot_removes_the_earlier_key_from_failed_paths() {
     let (cluster, one, _two) = Cluster::of_two().await;
-    assert_eq!(keys_after_remount(&cluster, Host { boot: [9; 16], ..person(2).host }, 6).await, [1, 4]);
+    assert_eq!(keys_after_remount(&cluster, HostProcess { boot: [9; 16], ..descriptor(2).host }, 6).await, [1, 4]);
     one.reserver.fence(target(4)).await.unwrap();
     assert!(cluster.machine(2, 5, None).write().await.is_err(), "the returning path escapes fencing");
 }
 
 #[tokio::test]
-async fn an_earlier_key_whose_slot_was_reused_is_found_on_a_working_path() {
+async fn earlier_key_of_a_reused_slot_is_found_on_a_working_path() {
     let (cluster, _one, _two) = Cluster::of_two().await;
-    assert_eq!(keys_after_remount(&cluster, person(7).host, 2).await, [1, 4]);
+    assert_eq!(keys_after_remount(&cluster, descriptor(7).host, 2).await, [1, 4]);
 }
 
 #[tokio::test]
 async fn keys_of_other_machines_and_of_nodes_that_may_be_running_stay() {
-    for earlier in [person(7).host, Host { pid: 1, ..person(2).host }] {
+    for earlier in [descriptor(7).host, HostProcess { pid: 1, ..descriptor(2).host }] {
         let (cluster, _one, _two) = Cluster::of_two().await;
         assert_eq!(keys_after_remount(&cluster, earlier, 6).await, [1, 2, 2, 4]);
     }
@@ -385,19 +386,19 @@ async fn keys_of_other_machines_and_of_nodes_that_may_be_running_stay() {
 
 /// Machine 2 registers key 4 through `nexus`. Member 2 has its identity and another boot ID.
 async fn register_beside_other_boot(cluster: &Cluster, nexus: u64, is_running: bool) -> Result<(), FenceError> {
-    let other = Person { host: Host { boot: [9; 16], ..person(2).host }, ..person(2) };
+    let other = NodeDescriptor { host: HostProcess { boot: [9; 16], ..descriptor(2).host }, ..descriptor(2) };
     cluster.record_as(2, other.clone(), epoch(1, &[1, 2]), None).await;
-    cluster.beat(2, other.clone(), 0).await;
+    cluster.heartbeat(2, other.clone(), 0).await;
     let machine = cluster.machine(2, nexus, None);
     let mut registering = std::pin::pin!(machine.reserver.register(Nonce(4), ReserveMode::Auto));
     let mut sequence = 0;
     loop {
-        if let Ok(answer) = tokio::time::timeout(Duration::from_millis(10), &mut registering).await {
-            return answer;
+        if let Ok(result) = tokio::time::timeout(Duration::from_millis(10), &mut registering).await {
+            return result;
         }
         if is_running {
             sequence += 1;
-            cluster.beat(2, other.clone(), sequence).await;
+            cluster.heartbeat(2, other.clone(), sequence).await;
         }
     }
 }
@@ -421,7 +422,7 @@ async fn a_running_twin_that_shares_the_initiator_keeps_its_key() {
 #[tokio::test]
 async fn a_running_twin_without_a_key_is_not_locked_out() {
     let (cluster, _one, two) = Cluster::of_two().await;
-    *cluster.unit.lock() = Unit::default();
+    *cluster.unit.lock() = LogicalUnit::default();
     register_beside_other_boot(&cluster, 6, true).await.unwrap();
     assert!(!cluster.unit.lock().is_reserved);
     two.write().await.unwrap();

@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cluster::area::person::{Fences, Person};
-use cluster::engine::standing::Part;
+use cluster::area::descriptor::{Fences, NodeDescriptor};
+use cluster::engine::standing::MembershipRole;
 use cluster::fence::FenceError;
 use cluster::fence::reservation::{Audit, Restored};
 
 use super::super::disk;
-use super::roster::Roster;
-use super::{Reserver, in_words, shared_initiator, unreadable, unusable};
+use super::registers::SlotRegisters;
+use super::{Reserver, describe_error, shared_initiator, unreadable, unusable};
 use crate::engine::io::Output;
 use crate::linux::clock::now;
-use crate::linux::fence::FencedMember;
+use crate::linux::fence::FencingMember;
 
 /// Interval at which sysfs is checked for path changes.
 const TICK: Duration = Duration::from_secs(1);
@@ -25,22 +25,26 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The nodes of the current epoch.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Nodes {
+pub(super) struct EpochNodes {
     /// Key and descriptor of each member.
-    pub(super) members: Vec<(u64, Person)>,
+    pub(super) members: Vec<(u64, NodeDescriptor)>,
     pub(super) victims: Vec<u64>,
 }
 
-impl Nodes {
+impl EpochNodes {
     /// `None`: this node has no lease.
-    fn of(member: &FencedMember) -> Option<Self> {
-        let standings =
-            member.look(|node| node.membership().has_lease().then(|| node.membership().standings(now())))?;
+    fn of(member: &FencingMember) -> Option<Self> {
+        let statuses =
+            member.inspect(|node| node.membership().has_lease().then(|| node.membership().peer_statuses(now())))?;
         let mut nodes = Self::default();
-        for standing in standings {
-            match standing.part {
-                Part::Member | Part::Leaving => nodes.members.push((standing.node.nonce.0, standing.person)),
-                Part::Evicted { .. } | Part::Recovering { .. } => nodes.victims.push(standing.node.nonce.0),
+        for status in statuses {
+            match status.part {
+                MembershipRole::Member | MembershipRole::Leaving => {
+                    nodes.members.push((status.node.nonce.0, status.person))
+                }
+                MembershipRole::Evicted { .. } | MembershipRole::Recovering { .. } => {
+                    nodes.victims.push(status.node.nonce.0)
+                }
             }
         }
         Some(nodes)
@@ -48,24 +52,24 @@ impl Nodes {
 
     fn names(&self, keys: &[u64]) -> String {
         let named = self.members.iter().filter(|(key, _)| keys.contains(key));
-        named.map(|(_, person)| person.name.as_str()).collect::<Vec<_>>().join(", ")
+        named.map(|(_, descriptor)| descriptor.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 }
 
 /// Checks the paths and keys periodically, until this node has left the cluster.
-pub(in crate::linux) async fn watch(member: FencedMember) {
-    let reserver = member.ladder.reserver();
-    let (mut audited, mut verified, mut known) = (Instant::now(), Instant::now(), Nodes::default());
+pub(in crate::linux) async fn watch(member: FencingMember) {
+    let reserver = member.fencer.reserver();
+    let (mut audited, mut verified, mut known) = (Instant::now(), Instant::now(), EpochNodes::default());
     loop {
         tokio::time::sleep(TICK).await;
-        if member.is_over() {
+        if member.has_left() {
             return;
         }
-        let Some(nodes) = Nodes::of(&member).filter(|_| reserver.key().is_some()) else { continue };
+        let Some(nodes) = EpochNodes::of(&member).filter(|_| reserver.key().is_some()) else { continue };
         // A single path is looked up again by each audit, and by a write that the disk refuses.
         let is_multipath = reserver.disk.as_ref().is_ok_and(|disk| disk.multipath.is_some() || disk.paths.len() > 1);
         let has_new_paths = (is_multipath || audited.elapsed() >= AUDIT_INTERVAL)
-            && reserver.at_disk(|registration| Ok(registration.has_new_paths)).await.unwrap_or(false);
+            && reserver.with_registration(|registration| Ok(registration.has_new_paths)).await.unwrap_or(false);
         if has_new_paths || verified.elapsed() >= VERIFY_INTERVAL {
             verified = Instant::now();
             reserver.repair(None).await;
@@ -77,7 +81,7 @@ pub(in crate::linux) async fn watch(member: FencedMember) {
             }
             // A peer may see only one of the paths.
             if reserver.fault().is_some()
-                && reserver.at_disk(|it| Ok(it.fence.has_separate_paths())).await.unwrap_or(false)
+                && reserver.with_registration(|it| Ok(it.fence.has_separate_paths())).await.unwrap_or(false)
             {
                 member.announce_fences(Fences::RESERVATION, false);
             }
@@ -88,13 +92,13 @@ pub(in crate::linux) async fn watch(member: FencedMember) {
 
 impl Reserver {
     /// Verifies the keys and the reservation, and updates the fault. Returns whether the disk had lost its keys.
-    pub(super) async fn check(self: &Arc<Self>, nodes: &Nodes) -> bool {
+    pub(super) async fn check(self: &Arc<Self>, nodes: &EpochNodes) -> bool {
         if self.key().is_none() {
             return false;
         }
         let audit = || {
             let members = nodes.members.clone();
-            self.at_disk(move |registration| registration.fence.audit(&members))
+            self.with_registration(move |registration| registration.fence.audit(&members))
         };
         let mut found = audit().await;
         let has_lost_keys = matches!(found, Ok(Audit::KeysLost));
@@ -123,15 +127,15 @@ impl Reserver {
 
     /// Records which nodes' keys are verified, and fails if the key of a member is `missing`. That member may write
     /// with another node's registration, so the absence of its key must not count as a fencing confirmation later.
-    async fn verify_members(self: &Arc<Self>, nodes: &Nodes, mut missing: Vec<u64>) -> Result<(), FenceError> {
+    async fn verify_members(self: &Arc<Self>, nodes: &EpochNodes, mut missing: Vec<u64>) -> Result<(), FenceError> {
         if !missing.is_empty() {
             // A member may have left or been fenced a moment ago.
-            let roster = Roster::read(&self.area).await.map_err(unreadable)?;
-            missing.retain(|key| roster.is_member(*key));
+            let registers = SlotRegisters::read(&self.area).await.map_err(unreadable)?;
+            missing.retain(|key| registers.is_member(*key));
         }
         let members = nodes.members.iter().map(|(key, _)| *key).filter(|key| !missing.contains(key));
         let verified: Vec<u64> = members.chain(nodes.victims.iter().copied()).collect();
-        self.at_disk(move |registration| {
+        self.with_registration(move |registration| {
             registration.fence.retain_verified(|key| verified.contains(key));
             Ok(())
         })
@@ -168,21 +172,21 @@ impl Reserver {
     }
 
     async fn register_paths(self: &Arc<Self>, key: u64) -> Result<bool, FenceError> {
-        let paths = self.at_disk(|registration| Ok(registration.unregistered_paths())).await?;
+        let paths = self.with_registration(|registration| Ok(registration.unregistered_paths())).await?;
         if paths.is_empty() {
             return Ok(false);
         }
-        let roster = Roster::read(&self.area).await.map_err(unreadable)?;
-        if !roster.is_member(key) {
+        let registers = SlotRegisters::read(&self.area).await.map_err(unreadable)?;
+        if !registers.is_member(key) {
             return Ok(false);
         }
         let names = paths.iter().map(|(path, _)| disk::name(path)).collect::<Vec<_>>().join(", ");
-        let (reserver, peers) = (Arc::clone(self), roster.peers(&self.host, &[]));
+        let (reserver, peers) = (Arc::clone(self), registers.peers(&self.host, &[]));
         let no_writes =
             (Arc::clone(&self.writes).write_owned().await, Arc::clone(&self.area_writes).write_owned().await);
-        let restored = self.at_disk(move |registration| {
-            let read = || reserver.runtime.block_on(Roster::read(&reserver.area));
-            let is_member = || reserver.key() == Some(key) && read().is_ok_and(|roster| roster.is_member(key));
+        let restored = self.with_registration(move |registration| {
+            let read = || reserver.runtime.block_on(SlotRegisters::read(&reserver.area));
+            let is_member = || reserver.key() == Some(key) && read().is_ok_and(|registers| registers.is_member(key));
             let indexes = registration.indexes(&paths);
             let restored = registration.fence.restore(&indexes, &peers, is_member)?;
             match restored {
@@ -206,14 +210,14 @@ impl Reserver {
             Restored::Unsafe => Err(unusable("this node may have been evicted and cannot unregister; its writes fail")),
             Restored::SharedInitiator(peer) => {
                 self.key.store(0, Ordering::Relaxed);
-                Err(shared_initiator(&roster.name(peer)))
+                Err(shared_initiator(&registers.name(peer)))
             }
         }
     }
 
     /// Sets or clears the fault, and logs each change.
     pub(super) fn set_fault(&self, fault: Option<FenceError>) {
-        let text = fault.as_ref().map(in_words);
+        let text = fault.as_ref().map(describe_error);
         let mut current = self.fault.lock();
         match &text {
             _ if text == *current => {}

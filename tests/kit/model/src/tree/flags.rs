@@ -32,7 +32,7 @@ impl Tree {
         self.check(user, id, READ)?;
         access::check_owner(user, inode)?;
         let changed = inode.flags.changed(flags);
-        if changed.has(Flags::HOLDING) && !user.is_root() {
+        if changed.has(Flags::RESTRICTING) && !user.is_root() {
             return Err(EPERM);
         }
         if inode.kind == Kind::File && flags.has(Flags::TOP_DIR) {

@@ -9,24 +9,24 @@ use crate::op::{Answer, Kind, Outcome, Path, Rename, User};
 
 impl Tree {
     pub(super) fn create(&mut self, user: &User, path: &Path, kind: Kind, mode: u32, rdev: (u32, u32)) -> Outcome {
-        let place = self.place(user, path)?;
-        if self.step_down(user, place.dir, place.name)?.is_some() {
+        let entry = self.resolve_parent(user, path)?;
+        if self.step_down(user, entry.dir, entry.name)?.is_some() {
             return Err(EEXIST);
         }
-        self.check(user, place.dir, WRITE | SEARCH)?;
+        self.check(user, entry.dir, WRITE | SEARCH)?;
         let device = matches!(kind, Kind::Char | Kind::Block);
         if device && self.kernel() && !user.is_root() {
             return Err(EPERM);
         }
-        self.check_not_immutable(place.dir)?;
-        let dir = self.inode(place.dir);
+        self.check_not_immutable(entry.dir)?;
+        let dir = self.inode(entry.dir);
         let group = if dir.mode & 0o2000 != 0 { dir.gid } else { user.gid };
         let mut inode = Inode::new(kind, mode, user.uid, group);
         match dir.default.filter(|_| kind != Kind::Symlink) {
             Some(default) => {
-                let list = default.inherited(mode);
-                inode.mode = (mode & !0o777) | list.mode();
-                inode.access = Some(list);
+                let acl = default.inherited(mode);
+                inode.mode = (mode & !0o777) | acl.mode();
+                inode.access = Some(acl);
                 inode.default = (kind == Kind::Directory).then_some(default);
             }
             None if kind != Kind::Symlink => inode.mode = mode & !user.umask,
@@ -39,13 +39,13 @@ impl Tree {
             inode.flags = dir.flags.inherited(self.knows_flags());
         }
         inode.rdev = if device { rdev } else { (0, 0) };
-        inode.parent = place.dir;
+        inode.parent = entry.dir;
         let id = self.next;
         self.next += 1;
         self.inodes.insert(id, Arc::new(inode));
-        self.add_name(place.dir, place.name, id);
+        self.add_name(entry.dir, entry.name, id);
         if kind == Kind::Directory {
-            self.edit(place.dir).nlink += 1;
+            self.edit(entry.dir).nlink += 1;
         }
         Ok(Answer::Done)
     }
@@ -82,9 +82,9 @@ impl Tree {
     }
 
     pub(super) fn link(&mut self, user: &User, from: &Path, to: &Path) -> Outcome {
-        let (old, place) = (self.place(user, from)?, self.place(user, to)?);
+        let (old, entry) = (self.resolve_parent(user, from)?, self.resolve_parent(user, to)?);
         let id = self.step_down(user, old.dir, old.name)?.ok_or(ENOENT)?;
-        if self.step_down(user, place.dir, place.name)?.is_some() {
+        if self.step_down(user, entry.dir, entry.name)?.is_some() {
             return Err(EEXIST);
         }
         if let Surface::Kernel { protected_hardlinks: true, knows_flags } = self.surface {
@@ -93,30 +93,30 @@ impl Tree {
             }
             access::check_link(user, self.inode(id))?;
         }
-        self.check(user, place.dir, WRITE | SEARCH)?;
+        self.check(user, entry.dir, WRITE | SEARCH)?;
         if self.inode(id).kind == Kind::Directory {
             return Err(EPERM);
         }
-        self.check_not_immutable(place.dir)?;
+        self.check_not_immutable(entry.dir)?;
         self.check_changeable(id)?;
         self.edit(id).nlink += 1;
-        self.add_name(place.dir, place.name, id);
+        self.add_name(entry.dir, entry.name, id);
         Ok(Answer::Done)
     }
 
     pub(super) fn remove(&mut self, user: &User, path: &Path, directory: bool) -> Outcome {
-        let place = self.place(user, path)?;
-        let id = self.step_down(user, place.dir, place.name)?.ok_or(ENOENT)?;
-        self.check_removal(user, place.dir, id)?;
+        let entry = self.resolve_parent(user, path)?;
+        let id = self.step_down(user, entry.dir, entry.name)?.ok_or(ENOENT)?;
+        self.check_removal(user, entry.dir, id)?;
         self.check_kinds(directory, id)?;
-        self.check_changeable(place.dir)?;
+        self.check_changeable(entry.dir)?;
         self.check_changeable(id)?;
         if directory && !self.inode(id).entries.is_empty() {
             return Err(ENOTEMPTY);
         }
-        self.drop_name(place.dir, place.name);
+        self.drop_name(entry.dir, entry.name);
         if directory {
-            self.edit(place.dir).nlink -= 1;
+            self.edit(entry.dir).nlink -= 1;
         }
         self.unlinked(id);
         Ok(Answer::Done)
@@ -145,7 +145,7 @@ impl Tree {
     }
 
     pub(super) fn rename(&mut self, user: &User, from: &Path, to: &Path, mode: Rename) -> Outcome {
-        let (old, new) = (self.place(user, from)?, self.place(user, to)?);
+        let (old, new) = (self.resolve_parent(user, from)?, self.resolve_parent(user, to)?);
         self.check(user, old.dir, SEARCH)?;
         self.check(user, new.dir, SEARCH)?;
         let source = self.step_down(user, old.dir, old.name)?.ok_or(ENOENT)?;

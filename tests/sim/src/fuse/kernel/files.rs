@@ -322,7 +322,7 @@ impl Thread {
             if let Some(page) = inode.page(index).filter(is_accessible) {
                 return Ok(page);
             }
-            self.kernel.world().count("page faults");
+            self.kernel.sim().count("page faults");
             check_size()?;
             let page = self.read_page(file, index).await?;
             let Some(_lock) = page.lock().await.filter(|_| page.state.lock().is_uptodate) else { continue };

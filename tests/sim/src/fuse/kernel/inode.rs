@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cluster::id::Tick;
 use fs_core::attr::SetAttr;
-use fuse_mount::kernel::{Errno, NodeId};
+use fuse_mount::kernel::{Errno, FuseNodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 
@@ -28,7 +28,7 @@ pub(super) mod fields {
 
 pub(in super::super) struct Inode {
     kernel: Weak<Kernel>,
-    pub(in super::super) node: NodeId,
+    pub(in super::super) node: FuseNodeId,
     generation: u64,
     /// The inode lock.
     pub(in super::super) lock: RwLock<()>,
@@ -88,7 +88,7 @@ impl Drop for Inode {
 }
 
 impl Kernel {
-    pub(super) fn instantiate(self: &Arc<Self>, node: NodeId, entry: Option<&Entry>) -> Arc<Inode> {
+    pub(super) fn instantiate(self: &Arc<Self>, node: FuseNodeId, entry: Option<&Entry>) -> Arc<Inode> {
         let (attr, generation) = (entry.map(|it| it.attributes.attr), entry.map_or(0, |it| it.generation));
         let state = Mutex::new(State { attr, size: attr.map_or(0, |attr| attr.size_bytes), ..State::default() });
         let kernel = Arc::downgrade(self);
@@ -102,10 +102,10 @@ impl Kernel {
     pub(super) async fn enter(self: &Arc<Self>, entry: &Entry, issued: Option<u64>) -> Arc<Inode> {
         let inode = self.inode(entry.node).unwrap_or_else(|| self.instantiate(entry.node, Some(entry)));
         if inode.generation != entry.generation {
-            self.world().fail(format!("inode {} was reused while a kernel had it", entry.node.0));
+            self.sim().fail(format!("inode {} was reused while a kernel had it", entry.node.0));
         }
         inode.state.lock().lookups += 1;
-        self.report(&inode, entry.attributes, issued).await;
+        self.apply_attributes(&inode, entry.attributes, issued).await;
         inode
     }
 
@@ -116,12 +116,12 @@ impl Kernel {
     }
 
     /// Applies attributes, unless the inode has changed since the attribute version `issued`.
-    async fn report(self: &Arc<Self>, inode: &Arc<Inode>, reply: Attributes, issued: Option<u64>) {
+    async fn apply_attributes(self: &Arc<Self>, inode: &Arc<Inode>, reply: Attributes, issued: Option<u64>) {
         let (is_resized, is_modified) = {
             let state = &mut *inode.state.lock();
             if state.is_resizing || issued.is_some_and(|issued| state.version > issued) {
                 tracing::trace!(inode = inode.node.0, size = reply.attr.size_bytes, "attributes discarded");
-                return self.world().count("discarded replies");
+                return self.sim().count("discarded replies");
             }
             let changes =
                 (state.size != reply.attr.size_bytes, state.attr.map(|it| it.mtime) != Some(reply.attr.mtime));
@@ -159,14 +159,14 @@ impl Thread {
         let (node, issued) = (inode.node, self.kernel.attribute_version());
         let request = Request::new("GETATTR", node).words(&[handle.is_some().into(), 0]).longs(&[handle.unwrap_or(0)]);
         let reply = self.request(request).await?.attributes();
-        self.kernel.report(inode, reply, Some(issued)).await;
+        self.kernel.apply_attributes(inode, reply, Some(issued)).await;
         Ok(reply.attr)
     }
 
     pub(super) async fn refresh(&self, inode: &Arc<Inode>, fields: u8, handle: Option<u64>) -> Result<Attr, Errno> {
         match inode.attributes().filter(|_| self.kernel.is_valid(inode, fields)) {
             Some(attr) => {
-                self.kernel.world().count("attribute cache hits");
+                self.kernel.sim().count("attribute cache hits");
                 Ok(attr)
             }
             None => self.getattr(inode, handle).await,

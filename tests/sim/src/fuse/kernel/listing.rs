@@ -82,7 +82,7 @@ impl Thread {
             }
             let state = &mut *inode.state.lock();
             if let Some(entries) = state.listing.read(position, state.attr.map(|attr| attr.mtime)) {
-                self.kernel.world().count("listing cache hits");
+                self.kernel.sim().count("listing cache hits");
                 return Ok(entries);
             }
         }

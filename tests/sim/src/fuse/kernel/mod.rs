@@ -20,15 +20,15 @@ use std::time::Duration;
 
 use cluster::id::Tick;
 use fs_core::attr::Caller;
-use fuse_mount::kernel::{Errno, NodeId};
-use fuse_mount::simulation::{Host, State};
+use fuse_mount::kernel::{Errno, FuseNodeId};
+use fuse_mount::simulation::{SimulatedFrontend, SimulatedLedger};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{Focus, Setup};
 use crate::executor::{MS, Micros, Pid};
 use crate::process::Process;
-use crate::world::World;
+use crate::simulation::Simulation;
 pub(super) use files::{File, Mapping};
 pub(super) use inode::Inode;
 pub(super) use notifications::Connection;
@@ -105,9 +105,9 @@ pub(super) struct Kernel {
     pub(super) process: Arc<Process>,
     pub(super) generation: Generation,
     has: Backports,
-    pub(super) ledger: State,
+    pub(super) ledger: SimulatedLedger,
     /// The latest daemon that has attached, which may be dead.
-    daemon: Mutex<(Arc<Process>, Weak<Host>)>,
+    daemon: Mutex<(Arc<Process>, Weak<SimulatedFrontend>)>,
     program: AtomicU32,
     /// Each open file has a reference.
     open_files: Arc<()>,
@@ -116,13 +116,13 @@ pub(super) struct Kernel {
     root: OnceLock<Arc<Inode>>,
     /// An inode is evicted with its last reference.
     inodes: Mutex<BTreeMap<u64, Weak<Inode>>>,
-    named: Mutex<BTreeMap<Vec<u8>, NodeId>>,
+    named: Mutex<BTreeMap<Vec<u8>, FuseNodeId>>,
     /// Orders changes of attributes and the requests that read them.
     attribute_version: AtomicU64,
     /// Held by a rename between two directories.
     rename_lock: tokio::sync::Mutex<()>,
     /// For each thread in a direct read into a mapping, the file and offset of its buffer.
-    mapped_buffers: Mutex<BTreeMap<u32, (NodeId, u64)>>,
+    mapped_buffers: Mutex<BTreeMap<u32, (FuseNodeId, u64)>>,
     /// The offset and the data of the last write-through of each thread.
     write_buffers: Mutex<BTreeMap<u32, (u64, Vec<u8>)>>,
     /// Whether the last request of each thread has come from a rename.
@@ -149,8 +149,8 @@ impl Kernel {
         Arc::new(Self {
             generation: setup.generations[daemon.machine],
             has: setup.backports.on(setup.generations[daemon.machine]),
-            process: Process::new(&daemon.world, daemon.machine),
-            ledger: State::new().unwrap(),
+            process: Process::new(&daemon.sim, daemon.machine),
+            ledger: SimulatedLedger::new().unwrap(),
             daemon: Mutex::new((Arc::clone(daemon), Weak::new())),
             program: AtomicU32::new(0),
             open_files: Arc::default(),
@@ -176,11 +176,11 @@ impl Kernel {
         })
     }
 
-    pub(super) fn attach(self: &Arc<Self>, daemon: &Arc<Process>, host: &Arc<Host>) {
+    pub(super) fn attach(self: &Arc<Self>, daemon: &Arc<Process>, host: &Arc<SimulatedFrontend>) {
         let (previous, _) = std::mem::replace(&mut *self.daemon.lock(), (Arc::clone(daemon), Arc::downgrade(host)));
-        self.world().history.inherit(previous.pid, daemon.pid);
-        self.world().machines.lock()[daemon.machine].mount = Some(Arc::clone(&self.process));
-        self.root.get_or_init(|| self.instantiate(NodeId::ROOT, None));
+        self.sim().history.inherit(previous.pid, daemon.pid);
+        self.sim().machines.lock()[daemon.machine].mount = Some(Arc::clone(&self.process));
+        self.root.get_or_init(|| self.instantiate(FuseNodeId::ROOT, None));
     }
 
     /// Waits for the requests in flight. The kernel sends no FORGET for the inodes that it still has.
@@ -217,7 +217,7 @@ impl Kernel {
         self.root.get().unwrap()
     }
 
-    pub(super) fn inode(&self, node: NodeId) -> Option<Arc<Inode>> {
+    pub(super) fn inode(&self, node: FuseNodeId) -> Option<Arc<Inode>> {
         self.inodes.lock().get(&node.0).filter(|_| !self.is_unmounted())?.upgrade()
     }
 
@@ -229,10 +229,10 @@ impl Kernel {
 
     /// Whether the daemon is running, and its locks are valid.
     pub(super) fn has_lease(&self) -> bool {
-        self.host().and_then(|host| host.membership()).is_some_and(|(lease, _)| !lease.rest().is_zero())
+        self.host().and_then(|host| host.membership()).is_some_and(|(lease, _)| !lease.remaining().is_zero())
     }
 
-    pub(super) fn host(&self) -> Option<Arc<Host>> {
+    pub(super) fn host(&self) -> Option<Arc<SimulatedFrontend>> {
         self.daemon.lock().1.upgrade()
     }
 
@@ -240,8 +240,8 @@ impl Kernel {
         Arc::clone(&self.daemon.lock().0)
     }
 
-    fn world(&self) -> &World {
-        &self.process.world
+    fn sim(&self) -> &Simulation {
+        &self.process.sim
     }
 
     fn attribute_version(&self) -> u64 {
@@ -264,13 +264,13 @@ impl Kernel {
 
     /// Sleeps for the scheduling delay of a runnable thread.
     pub(super) async fn schedule(&self) {
-        let world = self.world();
-        let most = match world.chance(self.late_percent) {
-            true if world.chance(5) => 60 * MS,
-            true => 4 * MS + 4 * world.plan.disk_latency_max,
+        let sim = self.sim();
+        let most = match sim.chance(self.late_percent) {
+            true if sim.chance(5) => 60 * MS,
+            true => 4 * MS + 4 * sim.plan.disk_latency_max,
             false => 20,
         };
-        world.sleep_between(0, most).await;
+        sim.sleep_between(0, most).await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use cluster::id::Tick;
-use fuse_mount::kernel::{Errno, NodeId};
+use fuse_mount::kernel::{Errno, FuseNodeId};
 
 use super::files::File;
 use super::inode::{Inode, fields};
@@ -77,7 +77,7 @@ impl Kernel {
     fn add_dentry(&self, (parent, name): Name<'_>, target: Option<Arc<Inode>>, timeout: Duration) -> Arc<Dentry> {
         let expiry = AtomicU64::new(self.expiry(timeout).0);
         tracing::trace!(parent = parent.node.0, name = %name.escape_ascii(), target = target.as_ref().map(|it| it.node.0), ?timeout, "dentry added");
-        if let Some(inode) = target.as_ref().filter(|_| parent.node == NodeId::ROOT) {
+        if let Some(inode) = target.as_ref().filter(|_| parent.node == FuseNodeId::ROOT) {
             self.named.lock().insert(name.to_vec(), inode.node);
         }
         let dentry = Arc::new(Dentry { target, expiry, is_dropped: AtomicBool::new(false) });
@@ -144,7 +144,7 @@ impl Thread {
     async fn revalidate(&self, name: Name<'_>, is_forced: bool) -> Option<Arc<Dentry>> {
         let dentry = name.0.dentry(name.1)?;
         if self.kernel.is_current(&dentry) && !is_forced && !self.is_repeating {
-            self.kernel.world().count("dentry cache hits");
+            self.kernel.sim().count("dentry cache hits");
             return Some(dentry);
         }
         if let Some(inode) = &dentry.target

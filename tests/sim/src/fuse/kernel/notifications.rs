@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 
 use fs_core::attr::{Caller, Ownership};
-use fuse_mount::kernel::NodeId;
-use fuse_mount::simulation::{self, Action, Call, Destination, Failure, Finding, Probe, Protocol, Session};
+use fuse_mount::kernel::FuseNodeId;
+use fuse_mount::simulation::{
+    self, Action, AttributeSnapshot, Destination, FuseProtocol, KernelCall, MountProbe, ProbeError, Session,
+};
 use tokio::sync::oneshot;
 
 use super::inode::{Inode, fields};
@@ -43,7 +45,7 @@ impl Connection {
     }
 
     /// The kernel, and its ID of `node`. `None` in the destructors of a killed daemon.
-    fn reach(&self, node: NodeId) -> Option<(Arc<Kernel>, NodeId)> {
+    fn reach(&self, node: FuseNodeId) -> Option<(Arc<Kernel>, FuseNodeId)> {
         let Some(session) = self.session.get() else { return Some((self.kernel.upgrade()?, node)) };
         self.daemon.upgrade().filter(|daemon| daemon.is_running())?;
         self.kernel.upgrade().zip(session.upgrade()?.id_of(node))
@@ -52,7 +54,7 @@ impl Connection {
     /// Runs `work` in the proxy, which outlives the daemon. The result is `None` if the kernel does not know the inode.
     fn call<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
-        node: NodeId,
+        node: FuseNodeId,
         work: impl FnOnce(Arc<Kernel>, Arc<Inode>) -> F + Send + 'static,
     ) -> impl Future<Output = Option<T>> + Send + 'static {
         let (sender, result) = oneshot::channel();
@@ -73,33 +75,33 @@ impl Connection {
     }
 }
 
-fn or_default<T: Default>(call: impl Future<Output = Option<T>> + Send + 'static) -> Call<T> {
+fn or_default<T: Default>(call: impl Future<Output = Option<T>> + Send + 'static) -> KernelCall<T> {
     Box::pin(async { call.await.unwrap_or_default() })
 }
 
-impl simulation::Replies for Connection {
+impl simulation::ReplySink for Connection {
     fn reply(&self, unique: u64, errno: i32, body: Vec<u8>) -> bool {
         self.kernel.upgrade().is_some_and(|kernel| kernel.take_reply(unique, errno, body))
     }
 }
 
 impl simulation::Kernel for Connection {
-    fn protocol(&self) -> Protocol {
+    fn protocol(&self) -> FuseProtocol {
         let minor = match self.generation {
             Generation::WriteThrough => 37,
             Generation::LateWriteback => 41,
             Generation::Current => 45,
         };
-        Protocol { minor, maps_direct_opens: self.generation.maps_direct_opens(), orders_writeback: true }
+        FuseProtocol { minor, maps_direct_opens: self.generation.maps_direct_opens(), orders_writeback: true }
     }
 
-    fn invalidate_attributes(&self, node: NodeId) -> bool {
+    fn invalidate_attributes(&self, node: FuseNodeId) -> bool {
         let known = self.reach(node).and_then(|(kernel, node)| kernel.inode(node).zip(Some(kernel)));
         tracing::trace!(inode = node.0, is_known = known.is_some(), "attributes invalidated");
         known.map(|(inode, kernel)| kernel.outdate(&inode, fields::ALL)).is_some()
     }
 
-    fn invalidate_pages(&self, node: NodeId, bytes: Range<u64>) -> Call<()> {
+    fn invalidate_pages(&self, node: FuseNodeId, bytes: Range<u64>) -> KernelCall<()> {
         or_default(self.call(node, async move |kernel, inode| {
             tracing::trace!(inode = node.0, ?bytes, "invalidation begins");
             kernel.outdate(&inode, fields::ALL);
@@ -109,7 +111,7 @@ impl simulation::Kernel for Connection {
         }))
     }
 
-    fn invalidate_entries(&self, parent: NodeId, names: Vec<Box<[u8]>>) -> Call<()> {
+    fn invalidate_entries(&self, parent: FuseNodeId, names: Vec<Box<[u8]>>) -> KernelCall<()> {
         or_default(self.call(parent, async move |kernel, directory| {
             for name in names {
                 let _lock = directory.lock.write().await;
@@ -122,7 +124,7 @@ impl simulation::Kernel for Connection {
     }
 
     /// Stands in for the transport's marker request, which finds all writeback that the kernel has sent.
-    fn await_writeback(&self, node: NodeId, bytes: Range<u64>) -> Option<Call<()>> {
+    fn await_writeback(&self, node: FuseNodeId, bytes: Range<u64>) -> Option<KernelCall<()>> {
         let wait = async move |kernel: Arc<Kernel>, inode: Arc<Inode>| {
             kernel.pass_queue().await;
             inode.await_sent_writeback(pages_of(&bytes)).await;
@@ -130,12 +132,12 @@ impl simulation::Kernel for Connection {
         (self.generation != Generation::Current).then(|| or_default(self.call(node, wait)))
     }
 
-    fn await_queued(&self, nodes: Vec<NodeId>) -> Call<()> {
+    fn await_queued(&self, nodes: Vec<FuseNodeId>) -> KernelCall<()> {
         let known = nodes.into_iter().find(|node| self.kernel.upgrade().is_some_and(|it| it.inode(*node).is_some()));
-        or_default(self.call(known.unwrap_or(NodeId(0)), async |kernel, _| kernel.pass_queue().await))
+        or_default(self.call(known.unwrap_or(FuseNodeId(0)), async |kernel, _| kernel.pass_queue().await))
     }
 
-    fn retrieve(&self, node: NodeId, bytes: Range<u64>) -> Call<Vec<u8>> {
+    fn retrieve(&self, node: FuseNodeId, bytes: Range<u64>) -> KernelCall<Vec<u8>> {
         or_default(self.call(node, async move |_, inode| {
             let bytes = bytes.start..inode.size().clamp(bytes.start, bytes.end);
             let pages = pages_of(&bytes).map_while(|index| inode.page(index).filter(|it| it.state.lock().is_uptodate));
@@ -144,21 +146,22 @@ impl simulation::Kernel for Connection {
         }))
     }
 
-    fn prune(&self, nodes: Vec<NodeId>) {
+    fn prune(&self, nodes: Vec<FuseNodeId>) {
         let prunes_all = self.generation != Generation::Current;
-        drop(self.call(NodeId::ROOT, async move |_, root| {
+        drop(self.call(FuseNodeId::ROOT, async move |_, root| {
             root.prune(&|inode| {
                 prunes_all
-                    || inode.is_some_and(|inode| inode.attributes().is_some_and(|it| nodes.contains(&NodeId(it.ino))))
+                    || inode
+                        .is_some_and(|inode| inode.attributes().is_some_and(|it| nodes.contains(&FuseNodeId(it.ino))))
             });
         }));
     }
 
-    fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>> {
+    fn probe(&self, probe: Arc<MountProbe>) -> KernelCall<Result<AttributeSnapshot, ProbeError>> {
         let found = self.call(probe.node, async move |kernel, inode| {
             let mut thread = kernel.new_thread(Caller::default());
             thread.id |= OF_DAEMON;
-            kernel.world().count("probes");
+            kernel.sim().count("probes");
             probe.thread.store(thread.id, Ordering::SeqCst);
             let acted = match probe.action {
                 Action::Nothing => Ok(()),
@@ -170,54 +173,54 @@ impl simulation::Kernel for Connection {
             };
             kernel.schedule().await;
             probe.thread.store(0, Ordering::SeqCst);
-            acted.map_err(Failure::Request)?;
+            acted.map_err(ProbeError::Request)?;
             let attr = inode.attributes().unwrap();
             tracing::trace!(inode = inode.node.0, action = ?probe.action, size = attr.size_bytes, "probed");
             let owner = Ownership { uid: attr.uid, gid: attr.gid };
-            Ok(Finding { size: attr.size_bytes, owner, permissions: attr.permissions, ctime: attr.ctime })
+            Ok(AttributeSnapshot { size: attr.size_bytes, owner, permissions: attr.permissions, ctime: attr.ctime })
         });
         Box::pin(async {
-            found.await.unwrap_or_else(|| Err(Failure::Unreachable(std::io::ErrorKind::NotFound.into())))
+            found.await.unwrap_or_else(|| Err(ProbeError::Unreachable(std::io::ErrorKind::NotFound.into())))
         })
     }
 
-    fn force_lookup(&self, probe: Arc<Probe>) -> Call<bool> {
+    fn force_lookup(&self, probe: Arc<MountProbe>) -> KernelCall<bool> {
         or_default(self.call(probe.node, async move |kernel, directory| {
             let mut thread = kernel.new_thread(Caller::default());
             thread.id |= OF_DAEMON;
-            kernel.world().count("forced lookups");
+            kernel.sim().count("forced lookups");
             probe.thread.store(thread.id, Ordering::SeqCst);
             thread.misses_on_repetition((&directory, probe.name.as_ref().unwrap())).await && probe.is_revalidating()
         }))
     }
 
-    fn has_applied_reply(&self, thread: u32) -> Call<bool> {
-        or_default(self.call(NodeId::ROOT, async move |kernel, _| {
+    fn has_applied_reply(&self, thread: u32) -> KernelCall<bool> {
+        or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| {
             kernel.appliers.lock().get(&thread).is_none_or(|applying| applying.strong_count() == 0)
         }))
     }
 
     /// Stands in for the search in /proc.
-    fn read_destination(&self, thread: u32, node: NodeId, _: u64, len: usize) -> Call<Vec<Destination>> {
+    fn read_destination(&self, thread: u32, node: FuseNodeId, _: u64, len: usize) -> KernelCall<Vec<Destination>> {
         or_default(self.call(node, async move |kernel, _| {
             let buffer = kernel.mapped_buffers.lock().get(&thread).copied();
             Vec::from_iter(buffer.map(|(node, offset)| Destination { ino: node.0, offset, part: 0..len as u64 }))
         }))
     }
 
-    fn write_source(&self, thread: u32, node: NodeId, bytes: Range<u64>) -> Call<Option<Vec<u8>>> {
+    fn write_source(&self, thread: u32, node: FuseNodeId, bytes: Range<u64>) -> KernelCall<Option<Vec<u8>>> {
         or_default(self.call(node, async move |kernel, _| {
             let (offset, data) = kernel.write_buffers.lock().get(&thread)?.clone();
             Some(data.get(bytes.start.checked_sub(offset)? as usize..(bytes.end - offset) as usize)?.to_vec())
         }))
     }
 
-    fn is_in_rename(&self, thread: u32) -> Call<Option<bool>> {
-        or_default(self.call(NodeId::ROOT, async move |kernel, _| kernel.renamers.lock().get(&thread).copied()))
+    fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>> {
+        or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| kernel.renamers.lock().get(&thread).copied()))
     }
 
     /// The model has no asynchronous I/O, whose failure causes such a truncation.
-    fn truncates_in_write(&self, _: u32) -> Call<Option<bool>> {
+    fn truncates_in_write(&self, _: u32) -> KernelCall<Option<bool>> {
         Box::pin(async { Some(false) })
     }
 

@@ -223,7 +223,7 @@ impl Kernel {
             inode.state.lock().cache.sent.extend(folio.clone());
             tracing::trace!(inode = node.0, offset, len = data.len(), "writeback");
             let reply = (!data.is_empty()).then(|| {
-                self.world().count("writebacks");
+                self.sim().count("writebacks");
                 let mut write = file.io("WRITE", offset..offset + data.len() as u64, FROM_CACHE);
                 write.source = Some(Box::new(|| data));
                 self.submit(0, Caller::default(), write)
@@ -233,9 +233,9 @@ impl Kernel {
                 let error = if let Some(reply) = reply { reply.await.0.err() } else { None };
                 let is_in_doubt = has_new_zeroes && error == Some(Errno::IO);
                 if is_in_doubt {
-                    known::tolerate(kernel.world(), "known faults: zeroes in doubt");
+                    known::tolerate(kernel.sim(), "known faults: zeroes in doubt");
                 } else if let Some(errno) = error {
-                    super::super::judge(&kernel.process, "writeback", errno);
+                    super::super::check_errno(&kernel.process, "writeback", errno);
                 }
                 let mut state = file.inode.state.lock();
                 if error.is_some() {
@@ -265,7 +265,7 @@ impl Kernel {
     pub(in super::super) async fn write_back_late(self: &Arc<Self>, inode: &Arc<Inode>, delay: Micros) {
         inode.state.lock().cache.is_holding = true;
         self.begin_writeback(inode, ALL_PAGES).await;
-        self.world().sleep(delay).await;
+        self.sim().sleep(delay).await;
         self.resume_writeback(inode);
     }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use fuse_mount::simulation::{Device, Family, Mapped, Processes};
+use fuse_mount::simulation::{DeviceNumber, Mapped, ProcessInfo, ProcessTable};
 
 use super::Kernel;
 
@@ -18,7 +18,7 @@ pub(in super::super) struct Proc(pub(in super::super) Weak<Kernel>);
 impl Kernel {
     /// Ends the previous program, whose threads have closed their files.
     pub(in super::super) fn start_program(&self) {
-        self.program.store(OF_PROGRAM | self.world().history.new_stamp(), Ordering::Relaxed);
+        self.program.store(OF_PROGRAM | self.sim().history.new_stamp(), Ordering::Relaxed);
     }
 
     pub(in super::super) fn program(&self) -> u32 {
@@ -26,27 +26,27 @@ impl Kernel {
     }
 }
 
-impl Processes for Proc {
+impl ProcessTable for Proc {
     fn all(&self) -> Vec<u32> {
         Vec::from_iter(self.0.upgrade().map(|kernel| kernel.program()))
     }
 
-    fn family(&self, thread: u32) -> Option<Family> {
-        self.all().pop().filter(|_| thread & OF_PROGRAM != 0).map(|process| Family {
+    fn process_info(&self, thread: u32) -> Option<ProcessInfo> {
+        self.all().pop().filter(|_| thread & OF_PROGRAM != 0).map(|process| ProcessInfo {
             process,
             parent: INIT,
-            ..Family::default()
+            ..ProcessInfo::default()
         })
     }
 
     /// The program counts as using every file while it has one open.
-    fn open_files(&self, _: u32, _: Device) -> Vec<(u64, bool)> {
+    fn open_files(&self, _: u32, _: DeviceNumber) -> Vec<(u64, bool)> {
         let kernel = self.0.upgrade().filter(|kernel| Arc::strong_count(&kernel.open_files) > 1);
         let inodes = kernel.map(|kernel| kernel.inodes.lock().clone()).unwrap_or_default();
         inodes.values().filter_map(|inode| Some((inode.upgrade()?.attributes()?.ino, true))).collect()
     }
 
-    fn mappings(&self, _: u32, _: Device) -> Vec<Mapped> {
+    fn mappings(&self, _: u32, _: DeviceNumber) -> Vec<Mapped> {
         let inodes = self.0.upgrade().map(|kernel| kernel.inodes.lock().clone()).unwrap_or_default();
         let mapped = inodes.values().filter_map(Weak::upgrade).filter(|inode| inode.writable_mapping().is_some());
         mapped.filter_map(|it| Some(Mapped { inode: it.attributes()?.ino, is_shared: true, can_store: true })).collect()

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use fs_core::attr::Caller;
-use fuse_mount::kernel::{Errno, NodeId};
+use fuse_mount::kernel::{Errno, FuseNodeId};
 use fuse_mount::simulation::{Session, Standby};
 use tokio::sync::oneshot;
 
@@ -121,7 +121,7 @@ impl Kernel {
 
     /// The requests that have waited for longer than `limit`.
     pub(in super::super) fn overdue(&self, limit: Micros) -> Vec<String> {
-        let (now, queue, pid) = (self.world().now(), self.queue.lock(), self.daemon().pid);
+        let (now, queue, pid) = (self.sim().now(), self.queue.lock(), self.daemon().pid);
         let describe = |Pending { request, thread, since, .. }: &Pending| {
             format!(
                 "{} of inode {} by thread {thread} for process {pid} since {since} µs",
@@ -142,10 +142,10 @@ impl Kernel {
         let unique = queue.last_request;
         tracing::trace!(unique, inode = request.node.0, thread, "{} queued", request.opcode);
         *self.counts.lock().entry(request.opcode).or_default() += 1;
-        self.world().count("requests");
+        self.sim().count("requests");
         queue
             .pending
-            .insert(unique, Pending { request, thread, caller, since: self.world().now(), is_read: false, reply });
+            .insert(unique, Pending { request, thread, caller, since: self.sim().now(), is_read: false, reply });
         self.offer(queue, unique);
         async { outcome.await.unwrap() }
     }
@@ -157,7 +157,7 @@ impl Kernel {
         }
     }
 
-    pub(super) fn forget(self: &Arc<Self>, node: NodeId, count: u64) {
+    pub(super) fn forget(self: &Arc<Self>, node: FuseNodeId, count: u64) {
         self.post(Request::new("FORGET", node).longs(&[count]));
     }
 }
@@ -175,9 +175,9 @@ impl Thread {
         if is_change && reply.is_ok() {
             self.changed_by.store(daemon, Ordering::Relaxed);
         }
-        let world = self.kernel.world();
-        if self.kernel.has_stalls && world.chance(if is_change { 40 } else { 5 }) {
-            world.sleep_between(0, 10 * MS + 15 * world.plan.disk_latency_max).await;
+        let sim = self.kernel.sim();
+        if self.kernel.has_stalls && sim.chance(if is_change { 40 } else { 5 }) {
+            sim.sleep_between(0, 10 * MS + 15 * sim.plan.disk_latency_max).await;
         }
         self.kernel.schedule().await;
         self.pause(self.delays.1).await;
@@ -186,7 +186,7 @@ impl Thread {
 
     async fn pause(&self, time: Micros) {
         if time > 0 {
-            self.kernel.world().sleep(time).await;
+            self.kernel.sim().sleep(time).await;
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Buf;
 use fs_core::attr::{Caller, NewTime, SetAttr, Timestamp};
-use fuse_mount::kernel::{LockKind, NodeId, Opened};
+use fuse_mount::kernel::{FuseNodeId, LockKind, Opened};
 
 /// Flags of a WRITE: it is a writeback; of a READ or WRITE: it bypasses the page cache.
 pub(super) const FROM_CACHE: u32 = 1;
@@ -39,7 +39,7 @@ pub(super) type Sink = Box<dyn FnOnce(&[u8]) + Send>;
 
 pub(super) struct Request {
     pub(super) opcode: &'static str,
-    pub(super) node: NodeId,
+    pub(super) node: FuseNodeId,
     body: Vec<u8>,
     /// Yields the data of a WRITE when the daemon reads the request.
     pub(super) source: Option<Source>,
@@ -48,7 +48,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn new(opcode: &'static str, node: NodeId) -> Self {
+    pub(super) fn new(opcode: &'static str, node: FuseNodeId) -> Self {
         Self { opcode, node, body: Vec::new(), source: None, sink: None }
     }
 
@@ -73,7 +73,7 @@ impl Request {
         start.longs(&[0]).words(&[open_flags.cast_unsigned(), 0])
     }
 
-    pub(super) fn setattr(node: NodeId, change: &SetAttr) -> Self {
+    pub(super) fn setattr(node: FuseNodeId, change: &SetAttr) -> Self {
         let mtime = if let Some(NewTime::At(time)) = change.mtime { Some(time.sec.cast_unsigned()) } else { None };
         let fields = [
             change.permissions.map(|_| 1),
@@ -132,7 +132,7 @@ pub(super) struct Attributes {
 
 /// The reply for a directory entry. The name does not exist if `node` is 0.
 pub(super) struct Entry {
-    pub(super) node: NodeId,
+    pub(super) node: FuseNodeId,
     pub(super) generation: u64,
     pub(super) valid: Duration,
     pub(super) attributes: Attributes,
@@ -181,7 +181,7 @@ impl Reply {
     pub(super) fn entry(&mut self) -> Entry {
         let ([node, generation, seconds, attr_seconds], [nanos, attr_nanos]) = (self.longs(), self.words());
         let attributes = Attributes { attr: self.attr(), valid: Duration::new(attr_seconds, attr_nanos) };
-        Entry { node: NodeId(node), generation, valid: Duration::new(seconds, nanos), attributes }
+        Entry { node: FuseNodeId(node), generation, valid: Duration::new(seconds, nanos), attributes }
     }
 
     pub(super) fn opened(mut self) -> Opened {

@@ -18,7 +18,7 @@ use super::super::observer::{kernel_size, seen};
 use super::super::{Cluster, Focus, known};
 use crate::history::{Call, Object};
 use crate::linearize::{Action, NAMES};
-use crate::world::World;
+use crate::simulation::Simulation;
 
 /// A user that owns no file.
 const OTHER_USER: u32 = 1 << 30;
@@ -84,27 +84,27 @@ impl Program {
         Self { cluster, thread, ends_at, site: 0, focus: None, descriptors: BTreeMap::new(), mappings: BTreeMap::new() }
     }
 
-    pub(super) fn world(&self) -> &World {
-        &self.thread.kernel.process.world
+    pub(super) fn sim(&self) -> &Simulation {
+        &self.thread.kernel.process.sim
     }
 
     pub(super) fn pick<T: Clone>(&self, choices: &[T]) -> T {
-        self.world().rng().pick(choices).clone()
+        self.sim().rng().pick(choices).clone()
     }
 
     fn index(&self, count: usize) -> usize {
-        self.focus.filter(|_| self.world().chance(80)).map_or_else(|| self.world().rng().index(count), |it| it % count)
+        self.focus.filter(|_| self.sim().chance(80)).map_or_else(|| self.sim().rng().index(count), |it| it % count)
     }
 
     pub(super) async fn call(&mut self, kind: Kind) -> Result<(), Errno> {
         let (file, log) = (2 * self.site, 2 * self.site + 1);
-        let (directory, either) = (file + usize::from(self.world().chance(20)), self.pick(&[file, file, log]));
-        let (stamp, name) = (self.world().history.new_stamp(), self.index(NAMES));
+        let (directory, either) = (file + usize::from(self.sim().chance(20)), self.pick(&[file, file, log]));
+        let (stamp, name) = (self.sim().history.new_stamp(), self.index(NAMES));
         let cell = self.index(if self.cluster.setup.focus == Focus::Data { FIXED_CELLS } else { CELLS.len() });
         // The page of the last one can have a hole, so its writeback can fail on a full volume.
         let fixed_cell = cell.min(FIXED_CELLS - 1 - usize::from(self.cluster.setup.focus == Focus::Space));
         // The oracle cannot follow a short write whose result is lost.
-        let is_decidable = self.cluster.setup.focus != Focus::Space || self.world().plan.is_calm();
+        let is_decidable = self.cluster.setup.focus != Focus::Space || self.sim().plan.is_calm();
         let can_write = self.descriptors.keys().any(|(_, flags)| flags & O_RDWR != 0);
         match kind {
             Kind::LookUp => self.look_up(directory, name).await,
@@ -141,7 +141,7 @@ impl Program {
                     self.pick(&[O_RDONLY, O_RDONLY, O_RDONLY | O_DIRECT, if can_write { O_RDWR } else { O_RDONLY }]);
                 self.read(file, cell, flags).await
             }
-            Kind::Write if is_decidable && self.world().chance(35) => {
+            Kind::Write if is_decidable && self.sim().chance(35) => {
                 self.write(file, self.pick(&LARGE_WRITES), stamp).await
             }
             Kind::Write => self.write(file, layout::cell(cell), stamp).await,
@@ -186,28 +186,28 @@ impl Program {
     }
 
     pub(super) fn invoke(&self, changes: &[(Object, Action)]) -> Call {
-        self.cluster.note_changes(changes, self.world().now());
+        self.cluster.note_changes(changes, self.sim().now());
         if !changes.is_empty() {
             tracing::debug!(thread = self.thread.id, "invokes {changes:?}");
         }
-        self.world().history.invoke(self.thread.take_daemon(), changes)
+        self.sim().history.invoke(self.thread.take_daemon(), changes)
     }
 
     pub(super) fn complete(&self, mut call: Call, actions: &[(Object, Action)]) {
         (call.pid, call.program) = (self.thread.take_daemon(), self.thread.kernel.program());
-        self.world().count("system calls");
+        self.sim().count("system calls");
         tracing::debug!(thread = self.thread.id, "returns:");
-        self.world().history.complete(call, actions);
-        self.cluster.note_changes(actions, self.world().now());
+        self.sim().history.complete(call, actions);
+        self.cluster.note_changes(actions, self.sim().now());
         let mut objects: Vec<_> = actions.iter().map(|(object, _)| *object).collect();
         objects.dedup();
-        objects.into_iter().for_each(|object| self.cluster.read_caches(object, self.world().now()));
+        objects.into_iter().for_each(|object| self.cluster.read_caches(object, self.sim().now()));
     }
 
     /// A call that fails before its request, or is refused, must change nothing.
     fn settle<T>(&self, call: &Call, result: Result<T, Errno>) -> Result<T, Errno> {
         if result.is_err() && !self.thread.may_have_changed.load(Ordering::Relaxed) {
-            self.world().history.cancel(call);
+            self.sim().history.cancel(call);
         }
         result
     }
@@ -218,13 +218,13 @@ impl Program {
             return result.map(Some);
         }
         let result = unless(result, ENOSPC)?;
-        self.world().count(if result.is_some() { "changes on a full volume" } else { "ENOSPC errors" });
+        self.sim().count(if result.is_some() { "changes on a full volume" } else { "ENOSPC errors" });
         Ok(result)
     }
 
     async fn fill(&self) -> Result<(), Errno> {
         let file = self.thread.open(&[layout::BALLAST], O_WRONLY | O_APPEND).await?;
-        if self.world().chance(20) {
+        if self.sim().chance(20) {
             return self.thread.change(&file.inode, SetAttr { size_bytes: Some(0), ..UNCHANGED }).await;
         }
         while self.unless_full(self.thread.write(&file, 0, &pattern(1, 4 * PAGE_BYTES)).await)?.is_some() {}
@@ -320,7 +320,7 @@ impl Program {
     }
 
     async fn rename(&self, source: usize, from: usize) -> Result<(), Errno> {
-        let target = if self.world().chance(25) { source ^ 1 } else { source };
+        let target = if self.sim().chance(25) { source ^ 1 } else { source };
         let to = (from + 1 + self.index(NAMES - 1)) % NAMES;
         let changes = if source == target {
             vec![(Object::Directory(source), Action::Rename { from, to })]
@@ -399,7 +399,7 @@ impl Program {
         };
         let call = self.invoke(&actions(bytes.end));
         if !descriptor.is_direct() {
-            self.world().count("writes through the page cache");
+            self.sim().count("writes through the page cache");
             self.cluster.begin_write_through(
                 self.thread.kernel.process.pid,
                 stamp,
@@ -410,7 +410,7 @@ impl Program {
         let written = self.settle(&call, written);
         // An overwrite needs no space.
         let written = if bytes.end <= SIZE_MIN { written? } else { self.unless_full(written)?.unwrap_or(0) };
-        self.cluster.end_write_through(stamp, self.world().now());
+        self.cluster.end_write_through(stamp, self.sim().now());
         self.complete(call, &actions(bytes.start + written));
         Ok(())
     }
@@ -419,7 +419,7 @@ impl Program {
         let descriptor = self.descriptor(file, O_WRONLY | O_APPEND).await?;
         // A whole cell fits or does not, so a call without a result has only two outcomes.
         let len_bytes =
-            if self.cluster.setup.focus == Focus::Space { CELL_BYTES } else { self.world().between(1, 64) * 4 };
+            if self.cluster.setup.focus == Focus::Space { CELL_BYTES } else { self.sim().between(1, 64) * 4 };
         let actions = [(Object::Size { file }, Action::Add(len_bytes as u32))];
         let call = self.invoke(&actions);
         let written =
@@ -471,12 +471,12 @@ impl Program {
         stamp: u32,
         store: impl Future<Output = Result<(), Errno>>,
     ) -> Result<(), Errno> {
-        let (actions, began) = ([(cell, Action::Write(stamp))], self.world().now());
+        let (actions, began) = ([(cell, Action::Write(stamp))], self.sim().now());
         let call = self.invoke(&actions);
         // A failed page fault stores nothing.
         let is_plain = stamp < layout::source_stamp(0);
         if unless(if is_plain { self.settle(&call, store.await) } else { store.await }, known::PIN_DROPPED)?.is_none() {
-            known::tolerate(self.world(), "known faults: a dropped pin");
+            known::tolerate(self.sim(), "known faults: a dropped pin");
             self.cluster.unordered.lock().insert(stamp);
             return Ok(());
         }
@@ -502,7 +502,7 @@ impl Program {
     }
 
     async fn sync(&mut self, file: usize) -> Result<(), Errno> {
-        let (descriptor, is_data_only) = (self.descriptor(file, O_RDONLY).await?, self.world().chance(50));
+        let (descriptor, is_data_only) = (self.descriptor(file, O_RDONLY).await?, self.sim().chance(50));
         let call = self.invoke(&[]);
         if unless(self.thread.sync(&descriptor, is_data_only).await, known::ZEROES_IN_DOUBT)?.is_none() {
             self.complete(call, &[]);

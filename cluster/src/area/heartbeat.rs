@@ -1,0 +1,169 @@
+//! The disk heartbeat: the first sector of a slot, which its owner rewrites periodically to show that it is alive.
+
+use zerocopy::byteorder::big_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+use super::descriptor::{NodeDescriptor, RawNodeDescriptor};
+use super::layout::SECTOR_BYTES;
+use super::lineage::LineageStamp;
+use super::release::LunfsVersion;
+use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, unsealed_record};
+use super::tolerance::{RawTolerance, Tolerance};
+use crate::id::{Generation, Nonce, SlotSet, Span};
+use crate::times::Lease;
+
+/// The state of the node that writes a heartbeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[repr(u8)]
+pub enum State {
+    /// Bootstrapping: the node found no live member and proposes itself. It is not a member yet.
+    Founding = 1,
+    /// A member.
+    Member = 2,
+    /// Suspended: the node is a member whose lease has expired, so its lease gate is closed.
+    Frozen = 3,
+    /// The node has left cleanly, with everything written back. The slot may be reused.
+    Clean = 4,
+    /// The node was evicted or could not leave cleanly. Its lease gate is closed permanently and no write is in flight.
+    /// The journal needs recovery, after which the slot may be reused.
+    Drained = 5,
+    /// As `Drained`, but a write of the node's register failed and may still reach the disk, so the slot must not be
+    /// reused.
+    DrainedInDoubt = 6,
+}
+
+/// Reasons why a node should lose a tie in a network partition. Releases up to 0.2.0 write zeroes and ignore them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct TieBreakFlags {
+    pub(crate) lacks_link: bool,
+    pub(crate) is_unmounting: bool,
+}
+
+impl TieBreakFlags {
+    pub(crate) fn of_sector(sector: &[u8]) -> Self {
+        let is_set =
+            |index: usize| sector.get(SEAL_BYTES + std::mem::offset_of!(RawHeartbeat, condition) + index) == Some(&1);
+        Self { lacks_link: is_set(0), is_unmounting: is_set(1) }
+    }
+}
+
+/// A disk heartbeat.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Heartbeat {
+    /// The nonce of the incarnation that wrote it.
+    pub nonce: Nonce,
+    /// The writer's generation in this slot.
+    pub generation: Generation,
+    /// Increases with each heartbeat of this generation.
+    pub sequence: u64,
+    /// The writer's state.
+    pub state: State,
+    /// The lease duration: the writer may continue its I/O for this long after the heartbeat.
+    pub lease: Lease,
+    /// The members from which the writer has received a membership datagram within `net_silent`.
+    pub hears: SlotSet,
+    /// The number of the latest epoch that the writer knows.
+    pub epoch: u64,
+    /// The duration of the previous heartbeat, including the read that follows the write.
+    pub latency: Span,
+    /// The writer's node descriptor.
+    pub person: NodeDescriptor,
+}
+
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RawHeartbeat {
+    nonce: U64,
+    sequence: U64,
+    epoch: U64,
+    hears: [u8; 16],
+    generation: U32,
+    lease_ms: U32,
+    latency_us: U32,
+    state: u8,
+    condition: [u8; 2],
+    pad: u8,
+    person: RawNodeDescriptor,
+    tolerance: RawTolerance,
+}
+
+const _: () = assert!(size_of::<RawHeartbeat>() == 400);
+
+impl Heartbeat {
+    /// Encodes the sealed sector that belongs at `offset` in the area.
+    #[must_use]
+    pub fn encode(&self, seal: &Seal, offset: u64) -> Vec<u8> {
+        self.encode_with(None, seal, offset)
+    }
+
+    /// As `encode`, with an optional tolerance.
+    #[must_use]
+    pub fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, offset: u64) -> Vec<u8> {
+        self.encode_full(None, tolerance, TieBreakFlags::default(), None, seal, offset)
+    }
+
+    /// As `encode`, with all fields that later releases have added.
+    pub(crate) fn encode_full(
+        &self,
+        version: Option<LunfsVersion>,
+        tolerance: Option<Tolerance>,
+        condition: TieBreakFlags,
+        stamp: Option<&LineageStamp>,
+        seal: &Seal,
+        offset: u64,
+    ) -> Vec<u8> {
+        let raw = RawHeartbeat {
+            nonce: self.nonce.0.into(),
+            sequence: self.sequence.into(),
+            epoch: self.epoch.into(),
+            hears: self.hears.0.to_be_bytes(),
+            generation: self.generation.0.into(),
+            lease_ms: self.lease.as_ms().into(),
+            latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
+            state: self.state as u8,
+            condition: [condition.lacks_link, condition.is_unmounting].map(u8::from),
+            pad: 0,
+            person: self.person.to_raw(),
+            tolerance: RawTolerance::encode(tolerance),
+        };
+        let mut record = unsealed_record(SECTOR_BYTES, &raw);
+        version.into_iter().for_each(|version| version.write_to(&mut record));
+        stamp.into_iter().for_each(|stamp| stamp.write_to(&mut record));
+        seal.close(Kind::Beat, offset, &mut record);
+        record
+    }
+
+    /// Decodes the sector that was read at `offset` in the area.
+    ///
+    /// # Errors
+    /// The first check that the record fails.
+    pub fn decode(seal: &Seal, offset: u64, record: &[u8]) -> Result<Self, Flaw> {
+        Self::decode_with(seal, offset, record).map(|(heartbeat, _)| heartbeat)
+    }
+
+    /// As `decode`, and also returns the tolerance if the heartbeat has one.
+    ///
+    /// # Errors
+    /// The first check that the record fails.
+    pub fn decode_with(seal: &Seal, offset: u64, record: &[u8]) -> Result<(Self, Option<Tolerance>), Flaw> {
+        let body = seal.open(Kind::Beat, offset, record)?;
+        let (raw, _) = RawHeartbeat::read_from_prefix(body).map_err(|_| Flaw::Short)?;
+        let state =
+            [State::Founding, State::Member, State::Frozen, State::Clean, State::Drained, State::DrainedInDoubt]
+                .into_iter()
+                .find(|state| *state as u8 == raw.state)
+                .ok_or(Flaw::Field("state"))?;
+        let heartbeat = Self {
+            nonce: Nonce(raw.nonce.get()),
+            generation: Generation(raw.generation.get()),
+            sequence: raw.sequence.get(),
+            state,
+            lease: Lease::from_ms(raw.lease_ms.get()).ok_or(Flaw::Field("lease"))?,
+            hears: SlotSet(u128::from_be_bytes(raw.hears)),
+            epoch: raw.epoch.get(),
+            latency: Span(u64::from(raw.latency_us.get())),
+            person: NodeDescriptor::from_raw(&raw.person)?,
+        };
+        Ok((heartbeat, raw.tolerance.decode()?))
+    }
+}

@@ -1,0 +1,218 @@
+//! The methods of `Glocks` that coordinate with peers and the kernel: glimpses, the lease, cache invalidation and
+//! freezing. Most forward to the lock service.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::service::{CacheInvalidation, DemoteQueue, JournalWriters, Kind, LockService, Mode, Name};
+use super::{GlockGuard, Glocks};
+use crate::error::FsError;
+use crate::interrupt;
+
+impl Glocks {
+    /// This node and its current peers. `None` in single-node mode.
+    #[must_use]
+    pub fn journal_writers(&self) -> Option<JournalWriters> {
+        self.service.neighbours()
+    }
+
+    /// The queue of demote requests, idle glocks, glimpses and prefetches.
+    #[must_use]
+    pub fn demote_queue(&self) -> &DemoteQueue {
+        &self.demote_queue
+    }
+
+    /// Holds the glock shared, so that the inode stays unchanged while this node replies to a peer's glimpse. `None`
+    /// declines the glimpse:
+    /// * The node does not hold the glock exclusively.
+    /// * The inode has not changed since the last glimpse, and no change is expected. A cacheable grant then serves the
+    ///   peer better.
+    /// * An exclusive holder is queued, which may be waiting for a glock that the peer holds.
+    ///
+    /// # Errors
+    /// `Interrupted`.
+    pub async fn lock_for_glimpse(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
+        let (glock, now) = (self.get_glock(name), self.contention().now());
+        let expects_change = self.hold_policy.expects_change(name, now);
+        let entered = {
+            let mut state = glock.state.lock();
+            (state.can_serve_glimpse() && (!state.is_glimpsed || expects_change)).then(|| state.enter(Mode::Shared))
+        };
+        let Some(wait) = entered else {
+            self.put_glock(&glock);
+            return Ok(None);
+        };
+        let guard = self.wait_for_admission(glock, Mode::Shared, wait).await?;
+        if guard.granted() == Mode::Unlocked {
+            return Ok(None);
+        }
+        let was_glimpsed = {
+            let mut state = guard.glock.state.lock();
+            // The peer now references the inode.
+            state.is_new = false;
+            std::mem::replace(&mut state.is_glimpsed, true)
+        };
+        if !was_glimpsed {
+            self.hold_policy.record_glimpse(name, now);
+        }
+        Ok(Some(guard))
+    }
+
+    /// See [`LockService::glimpse`]. Also `None` if the node expects to need the glock next.
+    ///
+    /// # Errors
+    /// `Interrupted`.
+    pub async fn glimpse(&self, name: Name) -> Result<Option<Arc<[u8]>>, FsError> {
+        if name.kind == Kind::Inode && !self.hold_policy.prefers_glimpse(name, self.contention().now()) {
+            return Ok(None);
+        }
+        self.glimpse_anyway(name).await
+    }
+
+    /// As [`Glocks::glimpse`], even if this node is likely to change the inode next.
+    pub(crate) async fn glimpse_anyway(&self, name: Name) -> Result<Option<Arc<[u8]>>, FsError> {
+        interrupt::unless_interrupted(self.service.glimpse(name)).await
+    }
+
+    /// See [`LockService::holder_names`].
+    pub async fn holder_names(&self, name: Name) -> Vec<String> {
+        self.service.holder_names(name).await
+    }
+
+    /// See [`LockService::is_held_by_live_peer`].
+    pub(crate) async fn is_held_by_live_peer(&self, name: Name) -> bool {
+        self.service.is_held_by_live_peer(name).await
+    }
+
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.service.is_cut_off()
+    }
+
+    /// See [`LockService::is_lease_valid`].
+    #[must_use]
+    pub fn is_lease_valid(&self) -> bool {
+        self.service.is_lease_valid()
+    }
+
+    /// Becomes the exclusive local holder, whatever the node's grant is, and sends no lock request. A demotion excludes
+    /// local operations this way.
+    ///
+    /// # Errors
+    /// `Interrupted`.
+    pub async fn lock_locally(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
+        self.lock_as(name, Mode::Exclusive, Mode::Unlocked).await
+    }
+
+    /// Waits until the lease is valid. No peer can then have held this node's locks, so results obtained under them are
+    /// correct.
+    ///
+    /// # Errors
+    /// `Withdrawn` if this node is no longer a member; `Interrupted`.
+    pub async fn wait_for_lease(&self) -> Result<(), FsError> {
+        if self.is_lease_valid() {
+            return Ok(());
+        }
+        interrupt::unless_interrupted(self.service.wait_for_lease()).await?
+    }
+
+    /// See [`LockService::cache_pages`].
+    pub fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
+        invariant!(self.has(name, Mode::Shared), "the kernel gets pages without glock {name}");
+        self.service.cache_pages(name, range_bytes);
+    }
+
+    /// See [`LockService::begin_invalidation`].
+    #[must_use]
+    pub fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
+        self.service.begin_invalidation(name, keep)
+    }
+
+    /// Blocks stores to mappings until the guard is dropped. See [`LockService::freeze`].
+    pub async fn freeze(&self) -> PageFreezeGuard<'_> {
+        let guard = PageFreezeGuard(&*self.service);
+        self.service.freeze().await;
+        guard
+    }
+
+    /// Ends a freeze that [`PageFreezeGuard::keep`] has prolonged.
+    pub fn thaw(&self) {
+        self.service.thaw();
+    }
+}
+
+/// Stores to mappings block while this exists.
+pub struct PageFreezeGuard<'a>(&'a dyn LockService);
+
+impl PageFreezeGuard<'_> {
+    /// Keeps them blocked until [`Glocks::thaw`].
+    pub fn keep(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for PageFreezeGuard<'_> {
+    fn drop(&mut self) {
+        self.0.thaw();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::service::{AcquireFuture, Grant, LocalLocks};
+    use super::*;
+
+    fn name(number: u64) -> Name {
+        Name { kind: Kind::Inode, number }
+    }
+
+    /// A cluster whose grant takes one more poll to reach the operation.
+    struct SlowCluster;
+
+    impl LockService for SlowCluster {
+        fn neighbours(&self) -> Option<JournalWriters> {
+            None
+        }
+
+        fn ask_by(&self, _: Arc<DemoteQueue>) {}
+
+        fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
+            Box::pin(async {
+                tokio::task::yield_now().await;
+                Ok(Grant::Anew)
+            })
+        }
+
+        fn release(&self, _: Name, _: Mode) {}
+    }
+
+    #[tokio::test]
+    async fn a_glimpse_that_overtakes_the_grant_waits_for_the_operation() {
+        let glocks = Glocks::new(Arc::new(SlowCluster), Arc::default());
+        let change = async { drop(glocks.lock(name(1), Mode::Exclusive).await.unwrap()) };
+        let ((), glimpse) = futures_util::future::join(change, glocks.lock_for_glimpse(name(1))).await;
+        assert!(glimpse.unwrap().is_some());
+    }
+
+    /// The requester may hold a glock that a local operation waits for, so a glimpse never queues behind a waiter.
+    #[tokio::test]
+    async fn glimpse_is_served_once_between_two_changes() {
+        let glocks = Glocks::new(Arc::new(LocalLocks), Arc::default());
+        let serves_glimpse = async || glocks.lock_for_glimpse(name(1)).await.unwrap().is_some();
+        assert!(!serves_glimpse().await, "the node has no such lock");
+        let change = glocks.lock(name(1), Mode::Exclusive).await.unwrap();
+        let mut first = Box::pin(serves_glimpse());
+        let mut second = Box::pin(serves_glimpse());
+        assert!(futures_util::poll!(&mut first).is_pending() && futures_util::poll!(&mut second).is_pending());
+        drop(change);
+        assert!(first.await && second.await);
+        assert!(!serves_glimpse().await, "nothing has changed since");
+
+        let change = glocks.lock(name(1), Mode::Exclusive).await.unwrap();
+        let mut next = Box::pin(glocks.lock(name(1), Mode::Exclusive));
+        assert!(futures_util::poll!(&mut next).is_pending());
+        assert!(!serves_glimpse().await, "another operation is in front");
+        drop(change);
+        drop(next.await.unwrap());
+        assert!(serves_glimpse().await);
+    }
+}

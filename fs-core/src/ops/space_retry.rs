@@ -1,0 +1,107 @@
+//! Reclaims space and retries before an operation fails with ENOSPC or EDQUOT. It also handles retries after lock
+//! contention.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::alloc::trim::TrimExclusionGuard;
+use crate::error::FsError;
+use crate::interrupt::with_lock_timeout;
+use crate::volume::Volume;
+pub use crate::volume::free_timeout::PeerFreeTimeout;
+
+/// The retry state of one operation or of one of its steps: the remedies that have been tried.
+pub struct SpaceRetry<'v> {
+    volume: &'v Volume,
+    /// Keeps trims from making free blocks unavailable, from the first ENOSPC on.
+    no_trim: Option<TrimExclusionGuard<'v>>,
+    has_reclaimed_for_quota: bool,
+    /// When the operation began to wait for peers to free their orphans.
+    short_since_ms: Option<i64>,
+    /// That wait has timed out.
+    is_full: bool,
+    /// How often the operation has met a glock that a peer holds.
+    contended: u32,
+}
+
+/// How long reclaiming waits for each glock.
+const RECLAIM_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between attempts while peers may be freeing space.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// After this many conflicts with peers, the operation halves its request, so that one resource group may satisfy it.
+const CONTENDED_MAX: u32 = 4;
+
+/// Whether the volume or a directory quota is full.
+const fn is_shared_space(error: &FsError) -> bool {
+    matches!(error, FsError::NoSpace) || matches!(error, FsError::QuotaExceeded { id } if id.is_directory())
+}
+
+impl<'v> SpaceRetry<'v> {
+    /// The state before the first failure.
+    pub fn new(volume: &'v Volume) -> Self {
+        Self {
+            volume,
+            no_trim: None,
+            has_reclaimed_for_quota: false,
+            short_since_ms: None,
+            is_full: false,
+            contended: 0,
+        }
+    }
+
+    /// Prepares another attempt after `error`. For lack of space it first reclaims space, then waits for peers to free
+    /// some, and then halves `blocks`, the size of the request. For `Contended` it waits for the glock.
+    ///
+    /// `Ok` means that the caller should try again, even if nothing was reclaimed: the background task may have freed
+    /// space meanwhile.
+    ///
+    /// # Errors
+    /// `error` if it is of another kind, or if all remedies have been tried; read and journal errors.
+    pub async fn prepare(&mut self, error: FsError, blocks: &mut u64) -> Result<(), FsError> {
+        match error {
+            FsError::NoSpace if self.no_trim.is_none() => {
+                self.volume.refs.requeue_used_elsewhere();
+                self.with_lock_timeout(self.volume.reclaim()).await?;
+                self.no_trim = Some(self.volume.trimming.begin_retry().await);
+            }
+            FsError::QuotaExceeded { .. } if !self.has_reclaimed_for_quota => {
+                self.volume.refs.requeue_used_elsewhere();
+                self.with_lock_timeout(self.volume.delete_orphans()).await?;
+                self.has_reclaimed_for_quota = true;
+            }
+            _ if is_shared_space(&error) && self.should_wait_for_peers() => {
+                let timeout = Duration::from_millis(self.volume.patience.0.load(Ordering::Relaxed));
+                self.volume.env.sleep(RETRY_INTERVAL.min(timeout)).await;
+            }
+            FsError::NoSpace | FsError::QuotaExceeded { .. } if *blocks > 1 => *blocks /= 2,
+            error => {
+                self.contended += 1;
+                if self.contended.is_multiple_of(CONTENDED_MAX) {
+                    *blocks = (*blocks / 2).max(1);
+                }
+                return self.volume.wait_for_lock(error).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `work` with a timeout on each lock wait. Freeing orphans takes their glocks while the operation may hold
+    /// one, so two nodes could deadlock.
+    async fn with_lock_timeout(&self, work: impl Future<Output = Result<bool, FsError>>) -> Result<(), FsError> {
+        with_lock_timeout(&self.volume.env, RECLAIM_LOCK_TIMEOUT, work).await.map(drop)
+    }
+
+    /// Whether to keep waiting for peers, which may be freeing files that were removed there.
+    fn should_wait_for_peers(&mut self) -> bool {
+        if !self.volume.glocks.is_shared() || self.is_full {
+            return false;
+        }
+        let now = self.volume.env.now().as_ms();
+        let waited_ms = now.abs_diff(*self.short_since_ms.get_or_insert(now));
+        self.is_full = waited_ms >= self.volume.patience.0.load(Ordering::Relaxed);
+        if self.is_full {
+            self.volume.patience.halve();
+        }
+        !self.is_full
+    }
+}

@@ -1,0 +1,179 @@
+//! Has the kernel write back and invalidate a file's pages, while new READs are *parked* (delayed).
+//!
+//! A parked READ has its pages locked, so the kernel's invalidation may wait for it. A blocked invalidation therefore
+//! admits the parked READs, and then invalidates their pages too.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fs_core::glock::service::{self, Done};
+use futures_util::future::OptionFuture;
+
+use super::STUCK_AFTER;
+use super::file::{CachedFile, ParkedRead};
+use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::kernel::{Action, Kernel};
+use crate::coherence::probes::WARN_AFTER;
+use crate::kernel::FuseNodeId;
+
+const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for the inode lock. A holder that takes longer and is not truncating is waiting for a peer, and
+/// holds back no writeback.
+const SYNC_MAX: Duration = Duration::from_secs(1);
+
+/// An invalidation of `range`. It parks the file's new READs until it is dropped.
+#[derive(Debug)]
+pub(crate) struct PageInvalidation {
+    pub(super) cache: Arc<KernelCache>,
+    pub(super) node: FuseNodeId,
+    pub(super) range: Range<u64>,
+    pub(super) keeps_readable: bool,
+    /// The requester holds no inode lock, so the invalidation may wait for that lock, and with it for the writeback
+    /// that the kernel holds back.
+    pub(in super::super) passes_inode_lock: bool,
+}
+
+impl PageInvalidation {
+    fn has_work(&self, file: &CachedFile) -> bool {
+        (file.is_writable || !self.keeps_readable) && file.has_cached(&self.range)
+    }
+
+    /// Returns when the kernel has none of the pages to be invalidated. READs in flight may cache more.
+    pub(crate) async fn invalidate(&self) {
+        if self.is_complete() {
+            return;
+        }
+        let (cache, node) = (&self.cache, self.node);
+        let (_invalidator, mut stuck_after) = (Invalidator::new(cache, node), STUCK_AFTER);
+        while !self.is_complete() {
+            let begin =
+                |file: &mut CachedFile| file.invalidating.is_none().then(|| file.begin_notification(&self.range));
+            match cache.with_file(node, begin).flatten() {
+                Some(range) => {
+                    let mut notification = NotificationGuard { invalidation: self, is_done: false };
+                    self.notify(range, &mut stuck_after).await;
+                    notification.is_done = true;
+                }
+                None => cache.wait_while(node, |file| file.invalidating.is_some() && self.has_work(file)).await,
+            }
+        }
+    }
+
+    /// Has the kernel write back and invalidate `range`. Each time that this has been blocked for `stuck_after`, the
+    /// parked READs of `self.range` are admitted, and `stuck_after` doubles for the next call.
+    pub(super) async fn notify(&self, range: Range<u64>, stuck_after: &mut Duration) {
+        let (cache, node) = (&self.cache, self.node);
+        let Some(kernel) = cache.kernel() else { return };
+        let is_writable = cache.file_matches(node, |file| file.is_writable) && !mutant!(SkipLateWriteback);
+        let mut notified = std::pin::pin!(cache.while_serving(async {
+            let disturbance = cache.disturb(node);
+            if let Some(disturbance) = &disturbance {
+                disturbance.await_replies().await;
+            }
+            kernel.invalidate_pages(node, range.clone()).await;
+            if is_writable {
+                self.await_writeback(kernel, range).await;
+            }
+        }));
+        let (interval, mut waited) = (*stuck_after, Duration::ZERO);
+        while cache.clock.timeout(interval, &mut notified).await.is_none() {
+            cache.admit_parked(node, &self.range);
+            *stuck_after = (interval * 2).min(STUCK_AFTER_MAX);
+            waited += interval;
+            if waited >= WARN_AFTER {
+                waited = Duration::ZERO;
+                tracing::warn!(
+                    inode = node.0,
+                    "glock demotion waits for the kernel to write back and invalidate pages"
+                );
+            }
+        }
+    }
+
+    /// Waits for writeback that outlasts the notification. Before Linux 6.16 the kernel writes back copies of pages,
+    /// which an invalidation does not wait for. It also holds them back while a thread truncates or syncs the file, and
+    /// sends them before that thread releases the inode lock.
+    pub(super) async fn await_writeback(&self, kernel: &dyn Kernel, range: Range<u64>) {
+        let (cache, node) = (&self.cache, self.node);
+        let Some(sent) = kernel.await_writeback(node, range.clone()) else { return };
+        sent.await;
+        let may_hold_back = cache.file_matches(node, |file| file.mappers > 0)
+            && (cache.has_writeback(node) || cache.is_replacing(node));
+        if self.passes_inode_lock && may_hold_back && !mutant!(SkipHeldWriteback) {
+            let mut passed = std::pin::pin!(cache.probe(node, Action::PassInodeLock));
+            while cache.clock.timeout(SYNC_MAX, &mut passed).await.is_none() && cache.is_truncating(node) {}
+            OptionFuture::from(kernel.await_writeback(node, range)).await;
+        }
+    }
+
+    /// As `invalidate`, including the pages of READs in flight.
+    pub(super) async fn invalidate_after_reads(&self) {
+        let is_reading = |file: &CachedFile| !file.reading.is_empty();
+        while self.cache.file_matches(self.node, |file| is_reading(file) || self.has_work(file)) {
+            self.invalidate().await;
+            self.cache.wait_while(self.node, |file| is_reading(file) && !self.has_work(file)).await;
+        }
+    }
+
+    pub(in super::super) fn is_complete(&self) -> bool {
+        !self.cache.file_matches(self.node, |file| self.has_work(file))
+    }
+}
+
+impl service::CacheInvalidation for PageInvalidation {
+    fn taken_back(&mut self) -> Done<'_> {
+        if mutant!(IgnoreBlockedPages) {
+            return Box::pin(async { _ = self.cache.clock.timeout(POLL, self.invalidate()).await });
+        }
+        Box::pin(self.invalidate())
+    }
+
+    fn is_complete(&self) -> bool {
+        Self::is_complete(self)
+    }
+}
+
+impl Drop for PageInvalidation {
+    fn drop(&mut self) {
+        let (cache, node) = (&self.cache, self.node);
+        let sent: Vec<_> = cache.table.lock().with_file(node, |file, is_frozen| {
+            file.invalidations -= 1;
+            // Parked READs are admitted under the same lock, so that the next invalidation cannot overtake them.
+            let admitted = if file.admits_reads(is_frozen) { std::mem::take(&mut file.parked) } else { Vec::new() };
+            let admit = |parked: ParkedRead| parked.admit.send(cache.admit(node, file, parked.range, parked.thread));
+            admitted.into_iter().map(admit).collect()
+        });
+        if !sent.is_empty() {
+            cache.changed.notify_waiters();
+        }
+    }
+}
+
+/// Ends one notification even if its task is cancelled, as that of a freeze is after a timeout.
+struct NotificationGuard<'a> {
+    invalidation: &'a PageInvalidation,
+    is_done: bool,
+}
+
+impl Drop for NotificationGuard<'_> {
+    fn drop(&mut self) {
+        self.invalidation.cache.update_file(self.invalidation.node, |file| file.end_notification(self.is_done));
+    }
+}
+
+/// Counts a task in `CachedFile::invalidators`.
+pub(super) struct Invalidator<'a>(&'a KernelCache, FuseNodeId);
+
+impl<'a> Invalidator<'a> {
+    pub(super) fn new(cache: &'a KernelCache, node: FuseNodeId) -> Self {
+        cache.with_file(node, |file| file.invalidators += 1);
+        Self(cache, node)
+    }
+}
+
+impl Drop for Invalidator<'_> {
+    fn drop(&mut self) {
+        self.0.update_file(self.1, |file| file.invalidators -= 1);
+    }
+}

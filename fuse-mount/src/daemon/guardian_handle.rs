@@ -1,0 +1,133 @@
+//! Manages the daemon's [guardian](crate::guardian): starts it, sends it heartbeats, and replaces it if it fails.
+
+use std::io::{self, PipeWriter};
+use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::runtime::Runtime;
+
+use crate::guardian::link::{CacheNote, DESCRIPTORS, GUARD, Message, WORKING_DIR};
+use crate::guardian::machine::Ending;
+use crate::kernel::Notifier;
+use crate::system::connection;
+use crate::system::mountinfo::FsId;
+use crate::takeover::Ledger;
+
+/// The delay before another attempt to start a guardian.
+const RESPAWN_DELAY: Duration = Duration::from_secs(10);
+
+/// The daemon's handle of its guardian process.
+pub(super) struct GuardianHandle {
+    pub(super) link: Mutex<GuardianLink>,
+    pub(super) cache_note: Arc<CacheNote>,
+    pub(super) ledger: Arc<Ledger>,
+    /// Returns the heartbeat message, and the time until the next one.
+    pub(super) heartbeat: Box<dyn Fn() -> (Message, Duration) + Send + Sync>,
+    pub(super) kernel: Notifier,
+    pub(super) fs: FsId,
+    /// The directory against which relative paths in this program's arguments are resolved.
+    pub(super) working_dir: PathBuf,
+    pub(super) is_foreground: bool,
+}
+
+#[derive(Default)]
+pub(super) struct GuardianLink {
+    /// If this is closed without a last message, the guardian concludes that the daemon has died.
+    pipe: Option<PipeWriter>,
+    /// The daemon's last message, once it is exiting. A guardian that is being started gets it too.
+    ending: Option<Ending>,
+}
+
+impl GuardianLink {
+    fn end_if_dismissed(&mut self) {
+        if let Some(ending) = self.ending
+            && let Some(pipe) = self.pipe.take()
+        {
+            Message::Ends(ending).send(&pipe);
+        }
+    }
+}
+
+impl GuardianHandle {
+    pub(super) fn start(self, runtime: &Runtime) -> io::Result<Arc<Self>> {
+        let (child, guardian) = (self.spawn()?, Arc::new(self));
+        runtime.spawn(Arc::clone(&guardian).supervise(child));
+        Ok(guardian)
+    }
+
+    /// Tells the guardian how the daemon ends. Only the first call has an effect. If a new daemon is to follow, the
+    /// guardian reads the connection from now on.
+    pub(super) fn dismiss(&self, ending: Ending) {
+        let mut link = self.link.lock();
+        link.ending.get_or_insert(ending);
+        link.end_if_dismissed();
+    }
+
+    fn spawn(&self) -> io::Result<Child> {
+        let name = std::env::args_os().next().unwrap_or_else(|| "lunfs".into());
+        let (messages, pipe) = io::pipe()?;
+        // Non-blocking: the daemon replaces a guardian that does not read, and never waits for it.
+        rustix::io::ioctl_fionbio(&pipe, true)?;
+        Message::Mount(connection::number(self.fs), std::process::id()).send(&pipe);
+        (self.heartbeat)().0.send(&pipe);
+        let _inherited = super::superblock::pin_namespace_for_child();
+        let (cache_note, [ledger, spill]) = (rustix::io::dup(&self.cache_note.0)?, self.ledger.for_child()?);
+        // This path runs the same executable, even if its file has been replaced since.
+        let guardian = Command::new("/proc/self/exe")
+            .arg0(name)
+            .args(super::detach::arguments_with(GUARD))
+            .env(WORKING_DIR, &self.working_dir)
+            .env(DESCRIPTORS, [&cache_note, &ledger, &spill].map(|fd| fd.as_raw_fd().to_string()).join(" "))
+            .stdin(messages)
+            .stdout(self.kernel.descriptor()?)
+            // The caller of mount(8) may read standard error until end of file, so the guardian must not keep it open.
+            .stderr(if self.is_foreground { Stdio::inherit() } else { Stdio::null() })
+            // Terminal signals that end the daemon must not reach the guardian.
+            .process_group(0)
+            .spawn()?;
+        let mut link = self.link.lock();
+        link.pipe = Some(pipe);
+        link.end_if_dismissed();
+        Ok(guardian)
+    }
+
+    /// Sends heartbeats, and replaces a guardian that does not read them.
+    async fn supervise(self: Arc<Self>, guardian: Child) {
+        let mut guardian = Some(guardian);
+        while self.link.lock().ending.is_none() {
+            // A stopped guardian would leave the mount without a reader.
+            if let Some(child) = &guardian {
+                kill_process(Pid::from_child(child), Signal::CONT).ok();
+            }
+            let (heartbeat, interval) = (self.heartbeat)();
+            // Without a pipe, the guardian has just been dismissed.
+            if guardian.is_some() && self.link.lock().pipe.as_ref().is_none_or(|pipe| heartbeat.send(pipe)) {
+                tokio::time::sleep(interval).await;
+                continue;
+            }
+            let (next, old) = (Arc::clone(&self), guardian.take());
+            let respawn = tokio::task::spawn_blocking(move || {
+                // Kill the old guardian before its pipe is closed, or it would conclude that this daemon has died.
+                old.into_iter().for_each(|mut old| _ = old.kill().and_then(|()| old.wait()));
+                next.spawn()
+            });
+            match respawn.await {
+                Ok(Ok(next)) => {
+                    tracing::warn!("guardian process exited or stopped responding; started a new one");
+                    guardian = Some(next);
+                }
+                Ok(Err(error)) => {
+                    tracing::error!(%error, "cannot restart the guardian process, will retry; until then the mount does not outlive its daemon");
+                    tokio::time::sleep(RESPAWN_DELAY).await;
+                }
+                Err(_) => return,
+            }
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Implements the node's frontend for a FUSE mount: the callbacks through which the node invalidates the kernel's
+//! caches and reaches the file locks.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock, Weak};
+
+use cluster::epoch::Epoch;
+use cluster::id::NodeId;
+use fs_core::glock::service::{CacheInvalidation, Done};
+use node::runtime::member::Member;
+use node::runtime::{Durable, Frontend, Gate};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use crate::coherence::{ALL, KernelCache, Uptime};
+use crate::file_locks::FileLocks;
+use crate::programs::processes::Proc;
+use crate::takeover::{self, Ledger, Tracker};
+
+/// The frontend of one mount.
+pub(crate) struct FuseFrontend {
+    pub(crate) cache: Arc<KernelCache>,
+    pub(crate) platform: takeover::TrackerHost,
+    /// Set when the node has joined. This forms a reference cycle: the file locks refer to the node, which refers to
+    /// this frontend.
+    pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
+    /// The tracker that is notified when a peer fails.
+    pub(crate) peer_failure_tracker: OnceLock<Weak<Tracker>>,
+    /// The same tracker, but set only if a new daemon would take over the connection.
+    pub(crate) tracker: OnceLock<Weak<Tracker>>,
+    pub(crate) epoch: Mutex<Option<Epoch>>,
+    is_writable: bool,
+    is_successor: bool,
+    /// The latest durable heartbeat and commit, and the ledger that keeps them for the next daemon.
+    durable: Mutex<(Option<Durable>, Option<Arc<Ledger>>)>,
+}
+
+impl FuseFrontend {
+    pub(crate) fn new(runtime: Handle) -> Self {
+        let clock = Arc::new(Uptime(runtime.clone(), std::time::Instant::now()));
+        Self::with_platform(takeover::TrackerHost { clock, processes: Arc::new(Proc(runtime)) })
+    }
+
+    pub(crate) fn locks(&self) -> Option<Arc<FileLocks>> {
+        self.file_locks.lock().clone()
+    }
+
+    pub(crate) fn with_platform(platform: takeover::TrackerHost) -> Self {
+        Self {
+            cache: Arc::new(KernelCache::new(Arc::clone(&platform.clock))),
+            platform,
+            file_locks: Mutex::default(),
+            peer_failure_tracker: OnceLock::new(),
+            tracker: OnceLock::new(),
+            epoch: Mutex::default(),
+            is_writable: true,
+            is_successor: false,
+            durable: Mutex::default(),
+        }
+    }
+
+    /// `durable` is the last record of the mount's previous daemon.
+    pub(crate) fn of_mount(self, is_writable: bool, is_successor: bool, durable: Option<Durable>) -> Self {
+        Self { is_writable, is_successor, durable: Mutex::new((durable, None)), ..self }
+    }
+
+    /// Records the node's durable heartbeat and commit in `ledger` from now on. Must be called before the first
+    /// request.
+    pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
+        let mut durable = self.durable.lock();
+        if let Some(latest) = durable.0 {
+            ledger.set_durable(latest);
+        }
+        durable.1 = Some(Arc::clone(ledger));
+    }
+}
+
+impl Frontend for FuseFrontend {
+    fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
+        self.cache.lease.set(Arc::clone(lease)).ok();
+        let locks = FileLocks::new(member.clone(), Arc::clone(lease), Arc::clone(&self.cache.clock));
+        self.file_locks.lock().get_or_insert(locks);
+    }
+
+    fn on_epoch(&self, epoch: &Epoch, predecessor: Option<NodeId>) {
+        // A new member may not know how to ask for cached flock(2) locks, and a new incarnation has no beacon.
+        if let Some(locks) = self.locks() {
+            locks.release_cached_later();
+        }
+        let Some(before) = self.epoch.lock().replace(epoch.clone()) else { return };
+        // An epoch that this node has missed may have evicted a node that was leaving.
+        let is_next = before.number.checked_add(1) == Some(epoch.number);
+        let has_left =
+            |node: NodeId| is_next && before.leaving.contains(node.slot) && epoch.victim(node.slot).is_none();
+        let has_failed = |node: &NodeId| !epoch.has(*node) && !has_left(*node) && Some(*node) != predecessor;
+        let Some(tracker) = self.peer_failure_tracker.get().and_then(Weak::upgrade) else { return };
+        if before.members.iter().any(has_failed) {
+            tracker.on_peer_failed(before.number);
+        }
+        if epoch.victims.is_empty() {
+            tracker.on_peers_recovered();
+        }
+    }
+
+    fn is_writable(&self) -> bool {
+        self.is_writable
+    }
+
+    fn is_successor(&self) -> bool {
+        self.is_successor
+    }
+
+    fn durable(&self) -> Option<Durable> {
+        self.durable.lock().0
+    }
+
+    fn on_durable(&self, durable: Durable) {
+        let (latest, ledger) = &mut *self.durable.lock();
+        *latest = Some(durable);
+        ledger.iter().for_each(|ledger| ledger.set_durable(durable));
+    }
+
+    fn cache_pages(&self, inode: u64, range_bytes: Range<u64>) {
+        self.cache.cache_pages(self.cache.node_of(inode), range_bytes);
+    }
+
+    fn has_cached_pages(&self, inode: u64) -> bool {
+        self.cache.has_cached(self.cache.node_of(inode), &ALL)
+    }
+
+    fn prune(&self, inode: u64) {
+        self.cache.prune(inode);
+    }
+
+    fn demote(&self, inode: u64, keeps_shared: bool) -> Box<dyn CacheInvalidation + '_> {
+        Box::new(self.cache.demote(inode, keeps_shared))
+    }
+
+    fn freeze(&self) -> Done<'_> {
+        Box::pin(self.cache.freeze())
+    }
+
+    fn write_back(&self) -> Done<'_> {
+        Box::pin(self.cache.write_back_all_mappings())
+    }
+
+    fn on_synchronous(&self, is_synchronous: bool) {
+        if let Some(tracker) = self.tracker.get().and_then(Weak::upgrade) {
+            tracker.set_synchronous(is_synchronous);
+        }
+    }
+
+    fn pause(&self) {
+        if let Some(tracker) = self.tracker.get().and_then(Weak::upgrade) {
+            tracker.pause();
+        }
+    }
+
+    fn thaw(&self) {
+        self.cache.thaw();
+    }
+
+    fn invalidate_all_attributes(&self) {
+        self.cache.invalidate_all_attributes();
+    }
+
+    fn invalidate_open_files(&self) -> Vec<Box<dyn CacheInvalidation>> {
+        // An `O_PATH` descriptor or a bind mount reaches a closed file without passing a directory.
+        let cache = Arc::clone(&self.cache);
+        self.cache.clock.spawn(async move { cache.invalidate_all_attributes() });
+        self.cache.begin_invalidating_open_files().into_iter().map(|invalidation| Box::new(invalidation) as _).collect()
+    }
+
+    fn drain(&self) -> Done<'_> {
+        Box::pin(self.cache.drain())
+    }
+
+    fn on_lock_event(&self, event: &dlm::Output) -> bool {
+        self.locks().is_some_and(|locks| locks.witness.on_event(event) || locks.on_event(event))
+    }
+
+    fn has_file_lock(&self, inode: u64) -> bool {
+        self.locks().is_some_and(|locks| locks.has_lock(self.cache.node_of(inode)))
+    }
+
+    fn file_locks(&self) -> Vec<node::status::FileLock> {
+        self.locks().map_or(Vec::new(), |locks| locks.list())
+    }
+
+    fn release_file_locks(&self) {
+        if let Some(locks) = self.locks() {
+            locks.witness.close();
+            locks.release_all();
+        }
+    }
+
+    fn end_file_locks(&self) {
+        if let Some(locks) = self.locks() {
+            locks.witness.close();
+            locks.end();
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Defines what the tracker needs from the filesystem, the lock manager and the host, so that a connection can outlive
+//! its daemon.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use node::runtime::platform::Clock;
+
+use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
+use crate::programs::processes::ProcessTable;
+
+/// The clock and the processes of the host, real or simulated.
+#[derive(Debug, Clone)]
+pub(crate) struct TrackerHost {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) processes: Arc<dyn ProcessTable>,
+}
+
+/// A file lock that an earlier daemon has granted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct GrantedLock {
+    pub(crate) node: FuseNodeId,
+    pub(crate) handle: u64,
+    pub(crate) lock: AdvisoryLock,
+    /// `None`: the file may be gone, or its creation may not be on the disk.
+    pub(crate) generation: Option<u64>,
+}
+
+/// The handle of all [directory locks](crate::daemon::directory_locks). No open file has it.
+pub(crate) const DIRECTORY_LOCK: u64 = u64::MAX;
+
+/// An inode that an earlier daemon gave to the kernel.
+#[derive(Debug)]
+pub(crate) struct InheritedInode {
+    pub(crate) node: FuseNodeId,
+    pub(crate) generation: u64,
+    /// The handles that earlier daemons have opened.
+    pub(crate) handles: Vec<u64>,
+    /// The inode has such a handle, or one from a CREATE of this daemon, or the mount omits OPEN.
+    pub(crate) is_open: bool,
+    /// It was created by TMPFILE, and has never had a name.
+    pub(crate) is_linkable: bool,
+    /// A guardian has failed a write whose data is in the page cache.
+    pub(crate) has_failed_write: bool,
+}
+
+/// The changes of an inode that a crash would lose, and the progress of the journal.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct UnsyncedState {
+    /// The last transaction with such a change; 0 if there is none.
+    pub(crate) transaction: u64,
+    /// The same, for changes of more than timestamps.
+    pub(crate) content: u64,
+    pub(crate) has_data: bool,
+    /// The last transaction that is on the disk.
+    pub(crate) durable: u64,
+    /// The syncs of the whole node are numbered: the last one that has begun, and the last one that has succeeded.
+    pub(crate) syncs_begun: u64,
+    pub(crate) syncs_done: u64,
+}
+
+/// The lock manager, as the survivor of a failed peer needs it.
+pub(crate) trait SurvivorLocks: Send + Sync {
+    /// The epoch after which no node has failed with the inode's glock in exclusive mode, if that is known.
+    fn intact_since(&self, node: FuseNodeId) -> BoxFuture<'static, Option<u64>>;
+
+    /// Releases a file lock, ahead of any later request.
+    fn unlock(&self, node: FuseNodeId, handle: u64, lock: AdvisoryLock);
+}
+
+/// The filesystem behind a connection that has a ledger.
+pub(crate) trait TrackedService: Send + Sync {
+    /// *Adopts* an inherited inode: verifies it, takes one reference to it and registers its handles. Called before the
+    /// first request that uses the inode. Fails with ESTALE if the file is gone.
+    fn adopt(&self, inode: InheritedInode) -> BoxFuture<'_, Result<(), Errno>>;
+
+    /// Drops the reference that [`TrackedService::adopt`] has taken.
+    fn release(&self, node: FuseNodeId);
+
+    /// Reports that a write through the page cache fails without reaching the service.
+    fn write_refused(&self, node: FuseNodeId, range: Range<u64>);
+
+    fn unsynced(&self, node: FuseNodeId) -> UnsyncedState;
+
+    /// The path from the root by which this node has reached an inode; empty if it is unknown.
+    fn path(&self, node: FuseNodeId) -> Vec<u8>;
+
+    /// Whether this node holds the inode's glock, so that no peer can have an unwritten change of it.
+    fn holds_glock(&self, node: FuseNodeId) -> bool;
+
+    /// Ready when changes have reached the disk since the previous call.
+    fn wait_for_progress(&self) -> BoxFuture<'_, ()>;
+
+    /// Reports that the connection belongs to the next process.
+    fn on_connection_left(&self);
+
+    /// Whether this daemon fails all operations from now on, and another one will replace it.
+    fn is_superseded(&self) -> bool;
+}

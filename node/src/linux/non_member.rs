@@ -1,0 +1,117 @@
+//! Reads the disk heartbeats for a node that is not a member, and that other nodes therefore cannot see.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::device::BlockDevice;
+use cluster::area::Area;
+use cluster::area::heartbeat::{Heartbeat, State};
+use cluster::id::Tick;
+use cluster::times::Lease;
+use tokio::sync::watch;
+
+use super::area_of;
+use super::joining::as_unknown_area;
+use crate::error::MountError;
+use crate::runtime::{Gate, SingleNodeLocks, member};
+
+/// Fails if the heartbeat of any node on `device` advances. It serves a node that needs the volume exclusively but does
+/// not write to the cluster area, as on a read-only device.
+///
+/// # Errors
+/// `InUseElsewhere`, or the device cannot be read.
+pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountError> {
+    // Without a cluster area no node can share the volume, and a single-node mount cannot be detected.
+    let area = match area_of(&device).await {
+        Ok(area) => area,
+        Err(error) => return as_unknown_area(error).map_or_else(|_| Ok(()), Err),
+    };
+    let read_heartbeats = async || area.active_heartbeats().await.map_err(|error| MountError::Area(error.into()));
+    let before = read_heartbeats().await?;
+    // A mount may have chosen a longer lease than the volume was made with.
+    let lease = before.iter().map(|heartbeat| heartbeat.lease).fold(area.header().lease, Lease::max);
+    let times = lease.times();
+    let deadline = tokio::time::Instant::now() + Duration::from_micros(times.disk_silent().0);
+    // Nodes that have left cleanly are not listed, so usually there is no wait.
+    while !before.is_empty() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_micros(times.heartbeat().0)).await;
+        let now = read_heartbeats().await?;
+        let names: Vec<&str> = advanced(&before, &now).map(|heartbeat| heartbeat.person.name.as_str()).collect();
+        if !names.is_empty() {
+            return Err(MountError::InUseElsewhere { nodes: names.join(", ") });
+        }
+    }
+    Ok(())
+}
+
+/// Watches for other nodes on behalf of a node that cannot join, and so cannot exclude them. Returns a lock service for
+/// single-node mode, and a flag. Once another node writes a heartbeat, the service's lease gate closes for good and the
+/// flag becomes true.
+pub async fn watch_for_other_nodes(device: Arc<dyn BlockDevice>) -> (SingleNodeLocks, watch::Receiver<bool>) {
+    let (sender, has_other_nodes) = watch::channel(false);
+    let gate = Arc::new(Gate::new(super::clock::current()));
+    gate.open_until(Tick(u64::MAX));
+    let result = (SingleNodeLocks::for_non_member(Arc::clone(&gate)), has_other_nodes);
+    // Without a cluster area there are no heartbeats to watch.
+    let Ok(area) = area_of(&device).await else { return result };
+    let Ok(before) = area.active_heartbeats().await else { return result };
+    tokio::spawn(async move {
+        // At a quarter of the heartbeat interval, a joining node is noticed before it changes the filesystem.
+        let pause = Duration::from_micros(area.header().lease.times().heartbeat().part(1, 4).0);
+        while area.active_heartbeats().await.map_or(true, |now| advanced(&before, &now).next().is_none()) {
+            tokio::time::sleep(pause).await;
+        }
+        gate.close_for_good();
+        sender.send_replace(true);
+    });
+    result
+}
+
+/// The heartbeats in `now` that are not in `before`: those of live nodes.
+fn advanced<'a>(before: &'a [Heartbeat], now: &'a [Heartbeat]) -> impl Iterator<Item = &'a Heartbeat> {
+    now.iter()
+        .filter(|heartbeat| before.iter().all(|old| (old.nonce, old.sequence) != (heartbeat.nonce, heartbeat.sequence)))
+}
+
+/// The error of a node on `own_port` that got no reply. It names the nodes that have not unmounted the volume.
+pub(super) async fn no_reply_error(area: &Area, own_port: u16) -> MountError {
+    let mut members = area.active_heartbeats().await.unwrap_or_default();
+    members.retain(|heartbeat| heartbeat.state != State::Founding);
+    if members.is_empty() {
+        let message = "cannot join the cluster: no other node has the volume mounted, but the disk did not complete this \
+                       node's heartbeats in time. Check the storage path (dmesg) and other load on the disk";
+        return MountError::failed(message.to_owned());
+    }
+    let described = members.iter().map(|heartbeat| {
+        let addresses: Vec<String> =
+            heartbeat.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
+        format!("{} ({})", heartbeat.person.name, addresses.join(", "))
+    });
+    let nodes = described.collect::<Vec<_>>().join(", ");
+    let ports: Vec<u16> =
+        members.iter().flat_map(|heartbeat| &heartbeat.person.addresses).map(|at| at.port()).collect();
+    if ports.is_empty() {
+        return MountError::OutOfReach { nodes };
+    }
+    let [firewalld, ufw] = crate::linux::ports::firewall_commands(ports.into_iter().chain([own_port]));
+    MountError::failed(format!(
+        "cannot join the cluster: no network connection to {nodes}. Check the addresses (-o addr=IP), and open the \
+         firewall on every node with '{firewalld}' or '{ufw}'"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use block::mem::MemDevice;
+    use cluster::area::Seal;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_join_that_times_out_without_peers_blames_the_disk() {
+        let seal = Seal { cluster: [1; 16], key: [2; 32] };
+        let area = Area::create(Arc::new(MemDevice::new(128 << 20)), seal, Lease::MIN, &[]).await.unwrap();
+        let message = no_reply_error(&area, 7450).await.to_string();
+        assert!(message.contains("storage path") && !message.contains("network"), "{message}");
+    }
+}

@@ -1,0 +1,108 @@
+//! The interface through which a node reaches its frontend: the kernel's caches and the file locks of programs.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use cluster::epoch::Epoch;
+use cluster::id::NodeId;
+use fs_core::glock::service::{CacheInvalidation, Done, NoInvalidation};
+
+use super::member::Member;
+use super::{Durable, Gate};
+use crate::status::FileLock;
+
+/// The layer above the filesystem that serves programs; for a mount, FUSE and the kernel. The defaults describe a
+/// frontend that caches nothing and has no file locks.
+pub trait Frontend: Send + Sync + 'static {
+    /// The node has become a member. Called once, before any lock is requested.
+    fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
+    /// The node has entered an epoch. No lock that the epoch's new victims held has been granted to it yet.
+    /// `predecessor` is the incarnation whose locks this node has kept by resuming.
+    #[doc(hidden)]
+    fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
+    /// Whether the mount can change the volume.
+    #[doc(hidden)]
+    fn is_writable(&self) -> bool {
+        false
+    }
+    /// Whether this daemon replaces an earlier one of the same mount.
+    #[doc(hidden)]
+    fn is_successor(&self) -> bool {
+        false
+    }
+    /// The mount's last durable writes. A new node joins only on a disk that holds that heartbeat.
+    #[doc(hidden)]
+    fn durable(&self) -> Option<Durable> {
+        None
+    }
+    /// The node has written a newer heartbeat or commit. Must not block.
+    #[doc(hidden)]
+    fn on_durable(&self, _durable: Durable) {}
+    /// The frontend is about to cache a range of an inode, whose glock the caller holds.
+    fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
+    /// Whether the frontend may have cached pages of an inode.
+    fn has_cached_pages(&self, _inode: u64) -> bool {
+        false
+    }
+    /// A peer wants to deallocate an inode. The frontend should drop its unused references to it.
+    fn prune(&self, _inode: u64) {}
+    /// Begins to invalidate the caches that an inode's glock covers. With `keeps_shared`, those that shared mode allows
+    /// stay.
+    fn demote(&self, _inode: u64, _keeps_shared: bool) -> Box<dyn CacheInvalidation + '_> {
+        Box::new(NoInvalidation)
+    }
+    /// Ready when dirty pages are written back and no page can be dirtied until [`Frontend::thaw`].
+    fn freeze(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+    /// Ready when the pages that are dirty now are written back.
+    #[doc(hidden)]
+    fn write_back(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Reports whether all completed changes are durable, and each further one will be when it completes.
+    #[doc(hidden)]
+    fn on_synchronous(&self, _is_synchronous: bool) {}
+
+    /// The node is about to stop. New requests should wait for its successor.
+    #[doc(hidden)]
+    fn pause(&self) {}
+
+    /// Ends a freeze.
+    fn thaw(&self) {}
+    /// Invalidates all attributes and dentries, because peers may get the node's glocks before its lease ends.
+    fn invalidate_all_attributes(&self) {}
+    /// Invalidates the pages of each open file. That file caches no pages until its element of the result is dropped.
+    fn invalidate_open_files(&self) -> Vec<Box<dyn CacheInvalidation>> {
+        Vec::new()
+    }
+    /// The mount is gone. Ready when the frontend serves nothing more from its caches, so that the glocks can be
+    /// demoted.
+    fn drain(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+    /// Handles an event of the lock manager, and returns whether it concerned only file locks.
+    fn on_lock_event(&self, _event: &dlm::Output) -> bool {
+        false
+    }
+    /// Whether a program here may hold a file lock on an inode.
+    #[doc(hidden)]
+    fn has_file_lock(&self, _inode: u64) -> bool {
+        false
+    }
+
+    /// The file locks that this node knows.
+    fn file_locks(&self) -> Vec<FileLock> {
+        Vec::new()
+    }
+    /// Releases all file locks before the node leaves cleanly.
+    fn release_file_locks(&self) {}
+    /// All file locks are void; requests fail from now on.
+    fn end_file_locks(&self) {}
+}
+
+/// The frontend of a command on an unmounted volume.
+pub(super) struct NoFrontend;
+
+impl Frontend for NoFrontend {}
