@@ -323,7 +323,8 @@ impl Backing {
     /// `None` for other devices, and if sysfs lacks the information.
     pub(crate) fn of(disk: BorrowedFd<'_>) -> Option<Self> {
         let number = rustix::fs::fstat(disk).ok()?.st_rdev;
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let major = rustix::fs::major(number);
+        let minor = rustix::fs::minor(number);
         Self::in_sysfs(Path::new(&format!("/sys/dev/block/{major}:{minor}")))
     }
 

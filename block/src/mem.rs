@@ -35,7 +35,8 @@ impl MemDevice {
     fn copy_out(&self, mut offset: u64, mut buf: &mut [u8]) {
         let chunks = self.chunks.lock();
         while !buf.is_empty() {
-            let (index, within) = (offset / CHUNK_BYTES, usize::try_from(offset % CHUNK_BYTES).unwrap_or(0));
+            let index = offset / CHUNK_BYTES;
+            let within = usize::try_from(offset % CHUNK_BYTES).unwrap_or(0);
             let take = buf.len().min(CHUNK_LEN - within);
             let (head, rest) = buf.split_at_mut(take);
             match chunks.get(&index) {
@@ -50,7 +51,8 @@ impl MemDevice {
     fn copy_in(&self, mut offset: u64, mut data: &[u8]) {
         let mut chunks = self.chunks.lock();
         while !data.is_empty() {
-            let (index, within) = (offset / CHUNK_BYTES, usize::try_from(offset % CHUNK_BYTES).unwrap_or(0));
+            let index = offset / CHUNK_BYTES;
+            let within = usize::try_from(offset % CHUNK_BYTES).unwrap_or(0);
             let take = data.len().min(CHUNK_LEN - within);
             let (head, rest) = data.split_at(take);
             let chunk = chunks.entry(index).or_insert_with(|| vec![0; CHUNK_LEN].into_boxed_slice());
@@ -89,7 +91,8 @@ impl BlockDevice for MemDevice {
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         Box::pin(async move {
             self.geometry.check(Operation::Discard, offset_bytes, len_bytes)?;
-            let (first, end) = (offset_bytes.div_ceil(CHUNK_BYTES), (offset_bytes + len_bytes) / CHUNK_BYTES);
+            let first = offset_bytes.div_ceil(CHUNK_BYTES);
+            let end = (offset_bytes + len_bytes) / CHUNK_BYTES;
             let mut chunks = self.chunks.lock();
             let discarded: Vec<u64> = chunks.range(first..end.max(first)).map(|(index, _)| *index).collect();
             for index in discarded {

@@ -255,7 +255,8 @@ impl RawDevice {
             Reads::Ring(ring) => ring.read(offset_bytes, buf).await.map_err(|_| PoolClosed),
             Reads::Closed => Err(PoolClosed),
             Reads::Threads(pool) => {
-                let (fd, window) = (Arc::clone(&self.file.fd), Arc::clone(&self.read_window));
+                let fd = Arc::clone(&self.file.fd);
+                let window = Arc::clone(&self.read_window);
                 let read = move || {
                     let done = window.transfer(buf.len(), |range| {
                         let at = offset_bytes + range.start as u64;
@@ -336,7 +337,8 @@ impl BlockDevice for RawDevice {
             let (file, window) = (Arc::clone(&self.file), Arc::clone(&self.write_window));
             let write = move || {
                 let done = window.transfer(data.len(), |range| {
-                    let (at, piece) = (offset_bytes + range.start as u64, &data[range]);
+                    let at = offset_bytes + range.start as u64;
+                    let piece = &data[range];
                     match durability {
                         Durability::Cached => sys::write_full(&file.fd_to_write(offset_bytes, len_bytes), piece, at),
                         Durability::Durable => file.write_durable(piece, at),

@@ -74,7 +74,8 @@ pub(crate) fn write_durable(fd: &OwnedFd, data: &[u8], offset_bytes: u64) -> Res
 fn write_flagged(fd: &OwnedFd, data: &[u8], offset_bytes: u64, flags: ReadWriteFlags) -> Result<(), Errno> {
     let mut done = 0;
     while done < data.len() {
-        let (rest, at) = (&data[done..], offset_bytes.saturating_add(done as u64));
+        let rest = &data[done..];
+        let at = offset_bytes.saturating_add(done as u64);
         let wrote = if flags.is_empty() {
             rustix::io::pwrite(fd, rest, at)
         } else {
@@ -162,7 +163,8 @@ pub(crate) fn device_sectors(fd: &OwnedFd) -> Result<(u32, u32), Errno> {
 /// Whether a block device discards, from its queue's limits. Partitions have the limits of their disk.
 pub(crate) fn device_discards(fd: &OwnedFd) -> bool {
     let Ok(stat) = rustix::fs::fstat(fd) else { return false };
-    let (major, minor) = (rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev));
+    let major = rustix::fs::major(stat.st_rdev);
+    let minor = rustix::fs::minor(stat.st_rdev);
     ["queue", "../queue"]
         .iter()
         .filter_map(|queue| {

@@ -92,7 +92,8 @@ impl Ring {
         let ring = new_ring()?;
         let slots: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| None).collect();
         let free = (0..slots.len()).rev().collect();
-        let (window, backlog) = (Window::default(), VecDeque::new());
+        let window = Window::default();
+        let backlog = VecDeque::new();
         let state = State { slots, window, free, backlog, in_flight: 0, held: 0, closing: false };
         let shared = Arc::new(Shared { ring, fd, state: Mutex::new(state), pool });
         let thread = {

@@ -126,11 +126,13 @@ impl Client {
     }
 
     fn exchange(&self, request: &impl Serialize) -> io::Result<Vec<u8>> {
-        let (socket, mut line) = (self.socket.clone(), serde_json::to_vec(request)?);
+        let socket = self.socket.clone();
+        let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');
         let Some(deadline) = self.deadline else { return Self::converse(&socket, &line, None) };
         // connect(2) blocks once the backlog of a hung daemon is full.
-        let (rest, (sender, receiver)) = (deadline.saturating_duration_since(Instant::now()), mpsc::channel());
+        let rest = deadline.saturating_duration_since(Instant::now());
+        let (sender, receiver) = mpsc::channel();
         std::thread::Builder::new().spawn(move || sender.send(Self::converse(&socket, &line, Some(rest + LINGER))))?;
         let late = |_| io::Error::new(io::ErrorKind::TimedOut, "the daemon did not reply in time");
         receiver.recv_timeout(rest).map_err(late)?

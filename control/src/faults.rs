@@ -118,7 +118,9 @@ impl Report {
             loss.files.truncate(limit);
             loss.processes.truncate(limit);
         }
-        self.unreadable.iter_mut().for_each(|unreadable| unreadable.blocks.truncate(limit));
+        if let Some(unreadable) = &mut self.unreadable {
+            unreadable.blocks.truncate(limit);
+        }
         longest > 0
     }
 }
@@ -133,10 +135,16 @@ impl Faults {
     /// Removes paths and processes. Their numbers stay.
     pub fn hide_names(&mut self) {
         self.names_hidden = true;
-        self.corruption.iter_mut().for_each(|corruption| corruption.path = None);
+        for corruption in &mut self.corruption {
+            corruption.path = None;
+        }
         for report in &mut self.reports {
-            report.loss.iter_mut().for_each(|loss| (loss.files, loss.processes) = (Vec::new(), Vec::new()));
-            report.unreadable.iter_mut().flat_map(|it| &mut it.blocks).for_each(|block| block.path = None);
+            if let Some(loss) = &mut report.loss {
+                (loss.files, loss.processes) = (Vec::new(), Vec::new());
+            }
+            for block in report.unreadable.iter_mut().flat_map(|it| &mut it.blocks) {
+                block.path = None;
+            }
         }
     }
 
@@ -155,7 +163,9 @@ impl Faults {
             }
             texts.extend(unreadable.iter_mut().flat_map(|it| &mut it.blocks).flat_map(|block| &mut block.path));
         }
-        texts.into_iter().for_each(|text| *text = escape(text.as_bytes()));
+        for text in texts {
+            *text = escape(text.as_bytes());
+        }
         self
     }
 

@@ -378,7 +378,8 @@ impl Journals {
     pub async fn of(fs: &Fs, add: u32) -> Result<Self, FsError> {
         if add > 1 {
             // Journals cannot be removed, so a request that does not fit must not fill the volume first.
-            let (space, journals) = (fs.statfs().await?, fs.journals().await?);
+            let space = fs.statfs().await?;
+            let journals = fs.journals().await?;
             let free_bytes = space.blocks_free.saturating_mul(space.block_size_bytes.into());
             if journals.size_bytes.saturating_mul(add.into()) > free_bytes {
                 return Err(FsError::NoSpace);

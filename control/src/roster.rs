@@ -57,7 +57,9 @@ impl Roster {
     pub fn escaped(mut self, escape: fn(&[u8]) -> String) -> Self {
         let offline = self.offline.iter_mut().flat_map(|node| [&mut node.name, &mut node.version]);
         let texts = offline.chain(self.versions.values_mut()).chain(&mut self.standby).chain(&mut self.error);
-        texts.for_each(|text| *text = escape(text.as_bytes()));
+        for text in texts {
+            *text = escape(text.as_bytes());
+        }
         let counts = std::mem::take(&mut self.service_events).into_iter();
         self.service_events = counts.map(|(service, counts)| (escape(service.as_bytes()), counts)).collect();
         self

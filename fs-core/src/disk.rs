@@ -202,9 +202,11 @@ impl Disk {
     ) -> Result<IoBuf, FsError> {
         let mut blocks = Vec::new();
         // The device does not say which block has failed, so a failed request is repeated block by block.
-        let (mut done, mut step) = (0, count);
+        let mut done = 0;
+        let mut step = count;
         loop {
-            let (at, len) = (BlockAddr(addr.0.saturating_add(done as u64)), step.min(count - done));
+            let at = BlockAddr(addr.0.saturating_add(done as u64));
+            let len = step.min(count - done);
             match self.read_once(at, len).await {
                 Ok(all) if len == count => return Ok(all),
                 Ok(part) => blocks.extend_from_slice(&part),
@@ -381,7 +383,8 @@ impl Disk {
         let mut transfers = futures_util::stream::FuturesUnordered::new();
         let limit = (TRANSFER_BYTES_MAX / self.block_size.bytes()).max(1);
         let mut rest = blocks;
-        let (mut result, mut in_flight_bytes) = (Ok(()), 0);
+        let mut result = Ok(());
+        let mut in_flight_bytes = 0;
         while result.is_ok()
             && let [(first, _), ..] = rest
         {
@@ -393,7 +396,9 @@ impl Disk {
             // Each transfer copies its data when it starts, so the device works while the next ones are copied.
             transfers.push(async move {
                 let mut data = IoBuf::with_capacity(bytes);
-                now.iter().for_each(|(_, image)| data.extend_from_slice(image));
+                for (_, image) in now.iter() {
+                    data.extend_from_slice(image);
+                }
                 (bytes, self.write(*first, data, Durability::Cached).await)
             });
             rest = later;

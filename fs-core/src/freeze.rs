@@ -133,5 +133,7 @@ fn other_journals(volume: &Volume, journals: u32) -> impl Iterator<Item = u32> +
 }
 
 fn demote_node_glocks(volume: &Volume, journals: u32) {
-    other_journals(volume, journals).for_each(|jid| volume.glocks.demote_queue().add(Name::node(jid), Mode::Unlocked));
+    for jid in other_journals(volume, journals) {
+        volume.glocks.demote_queue().add(Name::node(jid), Mode::Unlocked);
+    }
 }

@@ -449,7 +449,8 @@ impl Fs {
         caller: Caller,
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
-            let (from, to) = (EntryLocation { dir: parent, name }, EntryLocation { dir: new_parent, name: new_name });
+            let from = EntryLocation { dir: parent, name };
+            let to = EntryLocation { dir: new_parent, name: new_name };
             let result = self.with_space_retry(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;
             self.checked(result).await
         })

@@ -57,7 +57,8 @@ impl Health {
 
 /// The message that is logged on withdrawal: the chain of causes down to the operating system's error, and the remedy.
 fn withdrawal_message(error: &FsError) -> String {
-    let (cause, remedy) = (one_line(error), remedy(error));
+    let cause = one_line(error);
+    let remedy = remedy(error);
     format!("withdrawn from the volume: {cause}. This node has stopped writing; unmount the volume. Remedy: {remedy}")
 }
 

@@ -126,7 +126,9 @@ pub(crate) async fn with_lock_timeout<T>(
 pub(crate) fn mark_uninterruptible() {
     set_uninterruptible(true);
     CURRENT.with_borrow(|current| {
-        std::iter::successors(current.as_ref(), |scope| scope.outer.as_ref()).for_each(|it| it.interrupt.on_change());
+        for it in std::iter::successors(current.as_ref(), |scope| scope.outer.as_ref()) {
+            it.interrupt.on_change();
+        }
     });
 }
 

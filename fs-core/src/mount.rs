@@ -121,7 +121,8 @@ pub async fn mount(
     let inodes_max = usize::try_from(inodes_max).unwrap_or(usize::MAX);
     let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes).keeping_dinode_headers(inodes_max));
     let refs = Refs::default();
-    let (root, subscribe) = (superblock.root, refs.iopen_marker());
+    let root = superblock.root;
+    let subscribe = refs.iopen_marker();
     let mounts_frozen = locks.mounts_frozen();
     let glocks = Glocks::new(locks, Arc::clone(cache.ages())).with_payload_cache(Arc::clone(&cache));
     let glocks = Arc::new(glocks.with_retention(inodes_max, move |ino| ino == root || subscribe(ino)));
@@ -163,7 +164,8 @@ pub async fn mount(
 
     // If peers may change the statfs file, it is read later, under its glock.
     let master = if is_first { counts::read(&*cache, files.statfs).await? } else { StatfsDelta::default() };
-    let (mut local, mut is_leftover) = (StatfsDelta::default(), false);
+    let mut local = StatfsDelta::default();
+    let mut is_leftover = false;
     // Only the first node takes over the `statfs_change` files of other journals.
     for (_, ino) in files.statfs_changes.iter().enumerate().filter(|(jid, _)| is_first || *jid == own) {
         let change = counts::read(&*cache, *ino).await?;

@@ -121,7 +121,8 @@ impl<'v> Stage<'v> {
 
     /// Records the quota charge of a dinode before its first change.
     fn note_charged(&mut self, addr: BlockAddr, charged: impl FnOnce() -> Option<InodeCharge>) {
-        let (quotas, charged) = (&self.volume.quotas, charged());
+        let quotas = &self.volume.quotas;
+        let charged = charged();
         // An inode gets a tag only once the node knows the serial number.
         if quotas.mode().accounts() || quotas.directories.known_serial().is_some() || has_tag(charged) {
             self.charged.entry(addr).or_insert(charged);
@@ -130,7 +131,8 @@ impl<'v> Stage<'v> {
 
     /// Takes the quota changes of the transaction, including those that follow from changed dinodes.
     pub(crate) fn postings(&mut self) -> Postings {
-        let (mut postings, quotas) = (std::mem::take(&mut self.postings), &self.volume.quotas);
+        let mut postings = std::mem::take(&mut self.postings);
+        let quotas = &self.volume.quotas;
         for (addr, before) in std::mem::take(&mut self.charged) {
             let after = self.blocks.get(&addr).and_then(|block| InodeCharge::of(&block.image));
             if quotas.mode().accounts() {
@@ -392,7 +394,9 @@ impl<'v> Stage<'v> {
     /// For a mutant: the commit does not wait for the data.
     #[cfg(debug_assertions)]
     pub(crate) fn clear_ordered(&mut self) {
-        self.data.values_mut().for_each(|block| block.ordered = false);
+        for block in self.data.values_mut() {
+            block.ordered = false;
+        }
     }
 
     /// For a mutant: older log images of freed blocks stay valid.
@@ -444,7 +448,9 @@ impl<'v> Stage<'v> {
         #[cfg(debug_assertions)]
         let change = self.commit_quota_separately(change).await?;
         let number = self.volume.journal.commit(change).await?;
-        charge.into_iter().for_each(QuotaReservation::mark_applied);
+        if let Some(reservation) = charge {
+            reservation.mark_applied();
+        }
         // The journal has taken over the uses of the groups, so `drop` must not end them.
         self.reservations.clear();
         self.bits.clear();

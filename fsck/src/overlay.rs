@@ -82,7 +82,8 @@ impl Overlay {
 
     /// The block at `addr`, which must have been written.
     pub(crate) fn get(&self, addr: u64) -> Result<Vec<u8>> {
-        let (store, mut block) = (self.store.read(), vec![0; self.size.bytes()]);
+        let store = self.store.read();
+        let mut block = vec![0; self.size.bytes()];
         let offset = store.offsets.get(&addr).ok_or_else(|| io::ErrorKind::NotFound.into());
         offset.and_then(|offset| store.get(*offset, &mut block)).map_err(Error::file("read the pending repair"))?;
         Ok(block)
@@ -111,7 +112,8 @@ impl BlockDevice for Overlay {
 
     fn read(&self, offset_bytes: u64, mut buf: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
-            let (shift, len_bytes) = (self.size.shift(), buf.len() as u64);
+            let shift = self.size.shift();
+            let len_bytes = buf.len() as u64;
             self.geometry.check(Operation::Read, offset_bytes, len_bytes)?;
             let blocks = offset_bytes >> shift..(offset_bytes + len_bytes) >> shift;
             if self.store.read().offsets.range(blocks.clone()).next().is_none() {
@@ -139,7 +141,8 @@ impl BlockDevice for Overlay {
 
     fn write(&self, offset_bytes: u64, data: IoBuf, _durability: Durability) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
-            let (operation, len_bytes) = (Operation::Write, data.len() as u64);
+            let operation = Operation::Write;
+            let len_bytes = data.len() as u64;
             let in_blocks = Geometry { logical_sector_bytes: self.size.bytes_u32(), ..self.geometry };
             in_blocks.check(operation, offset_bytes, len_bytes)?;
             let stored = self.put_blocks(offset_bytes >> self.size.shift(), &data);

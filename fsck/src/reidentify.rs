@@ -19,7 +19,8 @@ use crate::overlay::Overlay;
 const POINTER_LEN_BYTES: usize = 4096;
 
 pub(crate) fn apply(view: &Arc<Overlay>, identity: &Identity, area: Option<&Area>, uuid: [u8; 16]) -> Result<()> {
-    let (size, superblock) = (identity.size, RawSuperblock { uuid, ..identity.raw.ok_or(Error::NoVolume)? });
+    let size = identity.size;
+    let superblock = RawSuperblock { uuid, ..identity.raw.ok_or(Error::NoVolume)? };
     view.put(Superblock::addr(size).0, &block_with(size, 0, superblock.as_bytes()))?;
     if identity.has_marker {
         // An invalid marker could become valid with the new UUID, so it is erased.
@@ -35,7 +36,9 @@ pub(crate) fn apply(view: &Arc<Overlay>, identity: &Identity, area: Option<&Area
 /// Gives the cluster area the new UUID and a new key. The slots keep their generations, by which the journals name
 /// their writers.
 async fn reseal(view: &Arc<Overlay>, area: &Area, uuid: [u8; 16]) -> Result<()> {
-    let (extent, shift, policy) = (area.extent(), view.size().shift(), area.policy().await?.policy);
+    let extent = area.extent();
+    let shift = view.size().shift();
+    let policy = area.policy().await?.policy;
     let mut bytes = area.read_range(0, extent.len_bytes).await?;
     let mut pointer = view.read(POINTER_BYTES, IoBuf::zeroed(POINTER_LEN_BYTES)).await?;
     copy::detach_as(&mut bytes, &mut pointer, Some(uuid), cluster::area::random_key());

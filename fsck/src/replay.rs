@@ -36,7 +36,8 @@ pub(crate) fn journal(disk: &Disk<'_>, journal: &LocatedJournal, first: u64, now
     let headers = headers(disk, journal);
     disk.proceed()?;
     let Some(last) = newest(&headers).filter(|header| !header.is_clean()) else { return Ok(None) };
-    let (jid, bounds) = (journal.map.jid(), Bounds { first: BlockAddr(first), end: BlockAddr(disk.blocks) });
+    let jid = journal.map.jid();
+    let bounds = Bounds { first: BlockAddr(first), end: BlockAddr(disk.blocks) };
     let recovery = Recovery {
         device: &*disk.changes,
         journal: &journal.map,
@@ -87,7 +88,8 @@ fn start(headers: &[LogHeader], last: &LogHeader, journal: &LocatedJournal) -> u
     let mut earlier = before.iter().rev().chain(after.iter().rev()).filter(|it| it.sequence < last.sequence).peekable();
     let tails = [Some(last.tail), earlier.peek().map(|header| header.tail)];
     let Some(tail) = tails.into_iter().flatten().find(|tail| *tail < journal.map.blocks()) else { return last.blkno };
-    let (length, mut oldest) = (journal.map.distance(tail, last.blkno), last);
+    let length = journal.map.distance(tail, last.blkno);
+    let mut oldest = last;
     for header in earlier {
         if journal.map.distance(header.blkno, last.blkno) >= length {
             return tail;
@@ -106,7 +108,8 @@ fn start(headers: &[LogHeader], last: &LogHeader, journal: &LocatedJournal) -> u
 /// Writes the valid images between the positions `from` and `to` that no later record replaces or revokes. Returns
 /// their number.
 fn salvage(disk: &Disk<'_>, journal: &LocatedJournal, from: u32, to: u32, bounds: Bounds) -> usize {
-    let (map, length) = (&journal.map, journal.map.distance(from, to));
+    let map = &journal.map;
+    let length = journal.map.distance(from, to);
     let read = |step: u32| map.addr(map.advance(from, step)).filter(|_| step < length).and_then(|it| disk.read(it.0));
     let numbers = |bytes: &[u8]| bytes.as_chunks::<8>().0.iter().map(|it| u64::from_be_bytes(*it)).collect::<Vec<_>>();
     // For each target block: the position of its image, counted from `from`, and whether the image's magic number was

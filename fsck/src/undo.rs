@@ -161,7 +161,8 @@ fn for_each_record(mut file: &File, id: u64, mut visit: impl FnMut(u64, &[u8]) -
         _ => Error::file("read the undo file")(error),
     };
     file.seek(io::SeekFrom::Start(size_of::<RawHeader>() as u64)).map_err(failed)?;
-    let (mut reader, mut record) = (BufReader::new(file), RawRecord::new_zeroed());
+    let mut reader = BufReader::new(file);
+    let mut record = RawRecord::new_zeroed();
     loop {
         reader.read_exact(record.as_mut_bytes()).map_err(failed)?;
         let mut content = vec![0; (record.len.get() as usize).min(RECORD_BYTES_MAX)];
@@ -182,7 +183,8 @@ fn for_each_record(mut file: &File, id: u64, mut visit: impl FnMut(u64, &[u8]) -
 /// # Errors
 /// `Undo` before any write; `File`, `Device`.
 pub fn restore(path: &Path, device: &Arc<dyn BlockDevice>) -> Result<()> {
-    let (mut file, geometry) = (File::open(path).map_err(Error::file("open the undo file"))?, device.geometry());
+    let mut file = File::open(path).map_err(Error::file("open the undo file"))?;
+    let geometry = device.geometry();
     let mut header = RawHeader::new_zeroed();
     if file.read_exact(header.as_mut_bytes()).is_err() || header.magic != MAGIC {
         return Err(Error::Undo("it is not an undo file of fsck.lunfs"));
@@ -190,8 +192,12 @@ pub fn restore(path: &Path, device: &Arc<dyn BlockDevice>) -> Result<()> {
     if header.device_bytes.get() != geometry.size_bytes {
         return Err(Error::Undo("it belongs to a device of another size"));
     }
-    let (id, identity) = (header.id.get(), identify(device)?);
-    let (mut superblock, mut start, mut offsets, mut is_unchanged) = (Vec::new(), Vec::new(), Vec::new(), false);
+    let id = header.id.get();
+    let identity = identify(device)?;
+    let mut superblock = Vec::new();
+    let mut start = Vec::new();
+    let mut offsets = Vec::new();
+    let mut is_unchanged = false;
     for_each_record(&file, id, |offset, content| {
         match offset {
             FINGERPRINT => {

@@ -66,7 +66,8 @@ impl Volume {
         let gap_end =
             identity.marker.map_or(0, |it| it.area_offset_bytes.get().saturating_add(it.area_len_bytes.get()));
         let first = disk.first().max(gap_end >> identity.size.shift());
-        let (mut replays, mut has_foreign_log) = (Actions::default(), false);
+        let mut replays = Actions::default();
+        let mut has_foreign_log = false;
         for journal in journals.iter().flatten() {
             if let Some(replay) = replay::journal(&disk, journal, first, now())? {
                 has_foreign_log |= replay.is_foreign;
@@ -138,7 +139,9 @@ impl Volume {
         }
         // Without a superblock, it is not known yet whether the volume had an area.
         if self.identity.raw.is_some() {
-            self.area.problems().into_iter().for_each(|problem| check.add(problem));
+            for problem in self.area.problems() {
+                check.add(problem);
+            }
         }
         Ok(check)
     }
@@ -190,7 +193,8 @@ impl Volume {
             return Ok(plan);
         }
         let view: Arc<dyn BlockDevice> = plan.repaired.clone();
-        let (mut identity, mut recheck) = (self.identity.clone(), None::<Check>);
+        let mut identity = self.identity.clone();
+        let mut recheck = None::<Check>;
         // The blocks of the cluster area must not be allocated: heartbeats continue during the commit, even if no file
         // owns those blocks any more.
         let shift = identity.size.shift();

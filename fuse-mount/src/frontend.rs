@@ -117,7 +117,9 @@ impl Frontend for FuseFrontend {
     fn on_durable(&self, durable: Durable) {
         let (latest, ledger) = &mut *self.durable.lock();
         *latest = Some(durable);
-        ledger.iter().for_each(|ledger| ledger.set_durable(durable));
+        if let Some(ledger) = ledger.as_ref() {
+            ledger.set_durable(durable);
+        }
     }
 
     fn cache_pages(&self, inode: u64, range_bytes: Range<u64>) {

@@ -79,7 +79,9 @@ impl SimulatedFrontend {
         kernel: impl Kernel + ReplySink + Clone + 'static,
         handover: Option<BoxFuture<'_, io::Result<()>>>,
     ) -> io::Result<(Session, BoxFuture<'static, ()>)> {
-        let (host, ledger, is_superseded) = (&self.0, &state.0, is_superseded(Arc::clone(&fs), Some(node.lost())));
+        let host = &self.0;
+        let ledger = &state.0;
+        let is_superseded = is_superseded(Arc::clone(&fs), Some(node.lost()));
         let mut handlers = Handlers::of_mount(Arc::clone(&fs), CacheMode::Cached, Some((node, host)), false);
         handlers.coherence.caches_read_write = is_enabled("CacheReadWrite");
         let handlers = Arc::new(handlers);

@@ -211,7 +211,8 @@ impl Target {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
             self.nodes = runtime.block_on(presence::observe(area))?.1;
         }
-        let (live, unfenced) = (self.names(Node::is_live), self.names(|node| node.presence == Presence::Unfenced));
+        let live = self.names(Node::is_live);
+        let unfenced = self.names(|node| node.presence == Presence::Unfenced);
         if !live.is_empty() {
             bail!(Busy::Mounted(list(&live)));
         }

@@ -39,7 +39,8 @@ pub fn in_use(path: &Path) -> Option<String> {
 /// Whether `/proc/locks` lists a lock on the device or image.
 fn is_claimed(path: &Path) -> bool {
     let Ok(file) = std::fs::metadata(path) else { return false };
-    let (major, minor) = (rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
+    let major = rustix::fs::major(file.dev());
+    let minor = rustix::fs::minor(file.dev());
     let number = format!("{major:02x}:{minor:02x}:{}", file.ino());
     let locks = proc::system("locks").unwrap_or_default();
     locks.lines().any(|lock| lock.split_ascii_whitespace().any(|word| word == number))

@@ -72,7 +72,9 @@ pub async fn observe(area: &Area) -> anyhow::Result<(Survey, Vec<Node>)> {
 pub async fn roster(area: &Area, survey: &Survey) -> anyhow::Result<Roster> {
     let mut roster = area.roster().await?;
     let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    survey.epoch().into_iter().for_each(|epoch| roster.observe(epoch, &[], now_s));
+    if let Some(epoch) = survey.epoch() {
+        roster.observe(epoch, &[], now_s);
+    }
     Ok(roster)
 }
 

@@ -93,7 +93,8 @@ pub(crate) struct Directory<'a> {
 impl Directory<'_> {
     /// The content of all blocks of the directory, which are contiguous.
     pub(crate) fn blocks(&self, block_size: BlockSize, now: Timestamp) -> Vec<u8> {
-        let (ino, bytes) = (self.placed.ino, block_size.bytes());
+        let ino = self.placed.ino;
+        let bytes = block_size.bytes();
         let mut blocks = vec![0; usize::try_from(self.shape.blocks()).unwrap_or(0) * bytes];
         let mut images = blocks.chunks_exact_mut(bytes).zip((ino.get()..).map(BlockAddr));
         if let Some((block, addr)) = images.next() {

@@ -124,7 +124,8 @@ pub fn divide(
 /// Divides `blocks` into `count` parts, larger ones first. There are at most two sizes, which differ by `unit`.
 fn equal_parts(blocks: u64, count: u64, unit: u64) -> Option<Vec<(u64, u64)>> {
     let units = blocks / unit;
-    let (small, larger) = (units.checked_div(count)?, units.checked_rem(count)?);
+    let small = units.checked_div(count)?;
+    let larger = units.checked_rem(count)?;
     Some(
         vec![(larger, (small + 1) * unit), (count - larger, small * unit)]
             .into_iter()

@@ -60,7 +60,9 @@ impl Stripe {
         let target = (target - target % width).max(width);
         let stripes = blocks.checked_sub((blocks.div_ceil(target + unit) + 1) * unit)?;
         let mut parts = divide(stripes - stripes % width, target, width, first_needs)?;
-        parts.iter_mut().for_each(|(_, span)| *span += unit);
+        for (_, span) in parts.iter_mut() {
+            *span += unit;
+        }
         // The last one also takes the remainder.
         parts.last_mut()?.0 -= 1;
         let last = blocks.checked_sub(parts.iter().map(|(count, span)| count * span).sum())?;

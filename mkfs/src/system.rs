@@ -191,7 +191,8 @@ impl SharedInodes {
             block += blocks;
             placed
         };
-        let (master, inum) = (numbers.master(), numbers.inum());
+        let master = numbers.master();
+        let inum = numbers.inum();
         Some(Self {
             master: place(master, files.master.blocks())?,
             jindex: place(master + 1, files.jindex.blocks())?,

@@ -65,7 +65,8 @@ impl Tree {
         let mut level_first = 1;
         self.levels.iter().enumerate().flat_map(move |(level, &count)| {
             level_first += count;
-            let (below_first, below_count) = (level_first, self.levels.get(level + 1).copied());
+            let below_first = level_first;
+            let below_count = self.levels.get(level + 1).copied();
             (0..count).map(move |index| match below_count {
                 Some(below) => Node::Indirect {
                     child_first: below_first + index * fanout,

@@ -225,12 +225,14 @@ impl Writer<'_> {
         let file = |blocks: u64| [dinode, Run { state: BlockState::Used, blocks: blocks - 1 }];
         match number.cmp(&u64::from(plan.journals)) {
             std::cmp::Ordering::Less => {
-                let (journal, quota) = (plan.node_files.journal.blocks(), plan.node_files.quota_change.blocks());
+                let journal = plan.node_files.journal.blocks();
+                let quota = plan.node_files.quota_change.blocks();
                 [&file(journal)[..], &file(1), &file(1), &file(quota)].concat()
             }
             std::cmp::Ordering::Equal => {
                 let files = &plan.shared_files;
-                let (jindex, per_node) = (files.jindex.blocks(), files.per_node.blocks());
+                let jindex = files.jindex.blocks();
+                let per_node = files.per_node.blocks();
                 let all = [files.master.blocks(), jindex, per_node, 1, 1, files.rindex.blocks(), 1, 1];
                 all.into_iter().flat_map(file).collect()
             }
@@ -282,7 +284,8 @@ impl Writer<'_> {
             payload_format: 0,
             stuffed: &[],
         };
-        let (jinode, time) = (node.journal.ino.get(), self.identity.created);
+        let jinode = node.journal.ino.get();
+        let time = self.identity.created;
         // The sequence numbers start at a random value and wrap. The head, the last block before the wrap, thus has a
         // random position, so that repeated formatting does not wear out one part of the medium.
         let first_sequence = self.identity.random(jid) % plan.journal_blocks;
@@ -321,7 +324,8 @@ impl Writer<'_> {
 
     async fn shared_files(&mut self) -> Result<(), DeviceError> {
         let plan = self.plan;
-        let (files, at) = (&plan.shared_files, &plan.shared);
+        let files = &plan.shared_files;
+        let at = &plan.shared;
         for (placed, shape, entries, permissions) in [
             (at.master, &files.master, at.master_entries(), 0o755),
             (at.jindex, &files.jindex, at.jindex_entries(&plan.nodes), 0o700),

@@ -63,7 +63,8 @@ impl Collector {
                 activity.activity().map(|now| (Instant::now(), now))
             }),
             contention: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || {
-                let (now, mut previous) = (contention.contention()?, previous.lock());
+                let now = contention.contention()?;
+                let mut previous = previous.lock();
                 let elapsed = previous.0.elapsed();
                 let rates = (elapsed < GAP_MAX).then(|| NodeRates::between(&previous.1, &now.nodes, elapsed));
                 *previous = (Instant::now(), now.nodes);
@@ -141,7 +142,8 @@ impl Collector {
         self.events.refresh();
         let status = self.status();
         let (locks, node_rates) = self.contention.get().flatten().unwrap_or_default();
-        let (space, events) = (self.space.get_or_last().flatten(), self.events.get_or_last().flatten());
+        let space = self.space.get_or_last().flatten();
+        let events = self.events.get_or_last().flatten();
         Snapshot {
             mount_point: self.mount_point.clone(),
             status,

@@ -225,6 +225,8 @@ pub struct Snapshot {
 impl Snapshot {
     pub(crate) fn hide_paths(&mut self) {
         self.paths_hidden = true;
-        self.locks.iter_mut().for_each(|lock| lock.path = None);
+        for lock in &mut self.locks {
+            lock.path = None;
+        }
     }
 }

@@ -108,13 +108,16 @@ fn node_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
 }
 
 fn lock_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
-    let (holder_width, waiter_width) = (width / 6, width / 3);
+    let holder_width = width / 6;
+    let waiter_width = width / 3;
     let path_width = width.saturating_sub(holder_width + waiter_width + 11);
     let rows = snapshot.locks.iter().cloned().map(|mut lock| {
         let names =
             lock.holders.iter_mut().map(|it| &mut it.node).chain(lock.waiters.iter_mut().map(|it| &mut it.node));
         // Two waiters fit into their column.
-        names.for_each(|name| *name = short_name(name, &snapshot.status.nodes, (waiter_width / 2).saturating_sub(6)));
+        for name in names {
+            *name = short_name(name, &snapshot.status.nodes, (waiter_width / 2).saturating_sub(6));
+        }
         [tail(&subject(&lock), path_width), holders(&lock), waiters(&lock), format!("{:.1}", lock.demote_rate)]
     });
     let length = |width: usize| Length(u16::try_from(width).unwrap_or(u16::MAX));

@@ -81,7 +81,9 @@ impl Record {
 
     /// Removes the record that a dead daemon of `fs` has left.
     pub fn forget(fs: FsId) {
-        folders().iter().for_each(|folder| _ = std::fs::remove_file(file_of(folder, fs)));
+        for folder in folders().iter() {
+            _ = std::fs::remove_file(file_of(folder, fs));
+        }
     }
 }
 
@@ -118,9 +120,9 @@ impl StandbyMarker {
     /// Records why a new daemon could not take over. The guardian removes that file together with its marker.
     pub fn note_obstacle(fs: FsId, reason: &str) {
         let markers = folders().into_iter().map(|folder| file_of(&folder, fs).with_extension("standby"));
-        markers
-            .filter(|marker| marker.exists())
-            .for_each(|marker| _ = std::fs::write(marker.with_extension(OBSTACLE), reason));
+        for marker in markers.filter(|marker| marker.exists()) {
+            _ = std::fs::write(marker.with_extension(OBSTACLE), reason);
+        }
     }
 
     fn find(fs: FsId) -> Option<File> {

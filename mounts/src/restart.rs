@@ -67,7 +67,8 @@ pub enum RestartError {
 /// # Errors
 /// [`RestartError`]
 pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
-    let (old, program) = (Daemon::of(spec)?, std::env::current_exe().map_err(RestartError::Program)?);
+    let old = Daemon::of(spec)?;
+    let program = std::env::current_exe().map_err(RestartError::Program)?;
     let request =
         ExtendedCommand::Restart { program: program.clone(), ledger_versions: control::LEDGER_VERSIONS.into() };
     let _reporting = progress::report(|| Some("for the daemon to restart; see 'journalctl -t lunfs'".to_owned()));
@@ -77,7 +78,8 @@ pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
         Ok(_) | Err(ControlError::Unreachable { .. }) if old.is_exiting() => {}
         result => drop(result?),
     }
-    let (fs, began) = (old.fs(), Instant::now());
+    let fs = old.fs();
+    let began = Instant::now();
     while began.elapsed() < WAIT_MAX {
         if fs.is_none_or(|fs| connection::is_alive(fs) == Some(false)) {
             return Err(RestartError::Unmounted);

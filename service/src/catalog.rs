@@ -261,7 +261,8 @@ impl Catalog {
         self.spec(service).validate()?;
         if let Some(node) = moved_to {
             validate_node(node)?;
-            let (name, nodes) = (&definition.name, definition.nodes.join(", "));
+            let name = &definition.name;
+            let nodes = definition.nodes.join(", ");
             require!(definition.allows(node), "service {name} may not run on {node}; its nodes are {nodes}");
         }
         Ok(())
@@ -293,7 +294,8 @@ impl Catalog {
     fn cycle(&self) -> Option<Vec<&str>> {
         let ordered = self.in_start_order();
         let is_unordered = |service: &&Service| !ordered.contains(service);
-        let (mut service, mut path) = (self.services.iter().find(is_unordered)?, Vec::new());
+        let mut service = self.services.iter().find(is_unordered)?;
+        let mut path = Vec::new();
         loop {
             let name = service.definition.name.as_str();
             let first = path.iter().position(|visited| *visited == name);

@@ -67,7 +67,8 @@ pub(crate) fn kill(group: &Path) {
 /// Sends SIGKILL to the processes that `search` finds, until it finds no new one. The loop ends because a killed
 /// process cannot fork.
 pub(crate) fn kill_all(search: impl Fn() -> Vec<Pid>) {
-    let (mut killed, mut quiet_rounds) = (BTreeSet::new(), 0);
+    let mut killed = BTreeSet::new();
+    let mut quiet_rounds = 0;
     // A process that is created or reparented during one search is found by the next.
     while quiet_rounds < 2 {
         quiet_rounds += 1;
@@ -80,13 +81,16 @@ pub(crate) fn kill_all(search: impl Fn() -> Vec<Pid>) {
 
 /// Removes `group` and the groups below it, and returns whether it is gone. Only an empty group can be removed.
 pub(crate) fn remove(group: &Path) -> bool {
-    descend(group, |_| true).iter().rev().for_each(|at| _ = std::fs::remove_dir(at));
+    for at in descend(group, |_| true).iter().rev() {
+        _ = std::fs::remove_dir(at);
+    }
     !group.exists()
 }
 
 /// `top`, and the directories below it that are reached through those that `enters` accepts.
 fn descend(top: &Path, enters: fn(&Path) -> bool) -> Vec<PathBuf> {
-    let (mut found, mut next) = (vec![top.to_owned()], 0);
+    let mut found = vec![top.to_owned()];
+    let mut next = 0;
     while let Some(parent) = found.get(next).filter(|_| next < GROUPS_MAX) {
         let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
         let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));

@@ -15,6 +15,7 @@ pub(crate) fn monotonic_micros() -> u64 {
 
 fn micros(clock: ClockId) -> u64 {
     let time = clock_gettime(clock);
-    let (seconds, nanos) = (u64::try_from(time.tv_sec).unwrap_or(0), u64::try_from(time.tv_nsec).unwrap_or(0));
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
     seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000)
 }

@@ -144,7 +144,8 @@ impl FromStr for Address {
         let invalid = |reason: &str| Invalid(format!("invalid address '{}': {reason}", quoted(text)));
         let syntax = || invalid("expected ADDRESS/PREFIX, such as 192.0.2.10/24 or 2001:db8::10/64");
         let (ip, prefix) = text.split_once('/').ok_or_else(syntax)?;
-        let (ip, prefix): (IpAddr, u8) = (ip.parse().map_err(|_| syntax())?, prefix.parse().map_err(|_| syntax())?);
+        let ip: IpAddr = ip.parse().map_err(|_| syntax())?;
+        let prefix: u8 = prefix.parse().map_err(|_| syntax())?;
         let bits = if ip.is_ipv4() { 32 } else { 128 };
         if !(1..=bits).contains(&prefix) {
             return Err(invalid(&format!("the prefix length must be between 1 and {bits}")));

@@ -123,7 +123,9 @@ impl Catalog {
             }
             Edit::Unmove(name) => {
                 self.find(name)?;
-                self.group_of(name).for_each(|service| (service.moved_to, service.moved_at) = (None, revision));
+                for service in self.group_of(name) {
+                    (service.moved_to, service.moved_at) = (None, revision);
+                }
             }
             Edit::Set { old, new } => {
                 let name = &new.definition.name;
@@ -153,13 +155,15 @@ impl Catalog {
     }
 
     fn add(&mut self, spec: &Spec) {
-        let (definition, reset_at) = (spec.definition.clone(), self.revision);
+        let definition = spec.definition.clone();
+        let reset_at = self.revision;
         self.options.insert(definition.name.clone(), spec.options.clone());
         self.services.push(Service { definition, enabled: true, moved_to: None, moved_at: 0, reset_at });
     }
 
     fn replace(&mut self, new: &Spec, enabled: Option<bool>) -> Result<(), Invalid> {
-        let (name, revision) = (&new.definition.name, self.revision);
+        let name = &new.definition.name;
+        let revision = self.revision;
         let old_options = self.options.insert(name.clone(), new.options.clone()).unwrap_or_default();
         let service = self.find(name)?;
         let old = Spec::new(std::mem::replace(&mut service.definition, new.definition.clone()), old_options);
@@ -233,7 +237,8 @@ impl Catalog {
         let removed = names.filter(|name| self.service(name).is_none());
         let mut effects: Vec<_> = removed.map(|name| (name.clone(), Effect::Removed)).collect();
         for new in self.in_start_order() {
-            let (name, spec) = (&new.definition.name, self.spec(new));
+            let name = &new.definition.name;
+            let spec = self.spec(new);
             let follows = effects.iter().any(|(other, effect)| {
                 let starts = matches!(effect, Effect::Added | Effect::Restarted | Effect::RestartedWithPrerequisite);
                 starts && spec.options.after.contains(other)

@@ -132,7 +132,9 @@ impl Locks {
             _ => return false,
         };
         drop(table);
-        input.into_iter().for_each(|input| self.manager.submit(input));
+        if let Some(input) = input {
+            self.manager.submit(input);
+        }
         self.wake();
         true
     }
@@ -264,6 +266,8 @@ impl Drop for ExclusiveLock {
         // Drop the receiver under the table lock, so that `on_event` unlocks a grant that arrives later.
         self.reply = None;
         drop(table);
-        input.into_iter().for_each(|input| self.locks.manager.submit(input));
+        if let Some(input) = input {
+            self.locks.manager.submit(input);
+        }
     }
 }

@@ -136,7 +136,8 @@ impl Spec {
 
     /// Whether an instance that was started as `self` must be restarted to become `next`.
     pub(crate) fn needs_restart_for(&self, next: &Self) -> bool {
-        let (old, new) = (&self.definition, &next.definition);
+        let old = &self.definition;
+        let new = &next.definition;
         let has_same_addresses = old.addresses.len() == new.addresses.len()
             && old.addresses.iter().all(|address| new.addresses.contains(address));
         !(has_same_addresses

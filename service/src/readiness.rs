@@ -9,7 +9,8 @@ use crate::status::Phase;
 /// For each service, whether it is running and ready on this node. `None` until the definitions have been read.
 #[must_use]
 pub fn of_services(manager: &Manager, locks: &Locks) -> Option<BTreeMap<String, bool>> {
-    let (catalog, status) = (manager.catalog()?, locks.published().unwrap_or_default());
+    let catalog = manager.catalog()?;
+    let status = locks.published().unwrap_or_default();
     let is_ready = |key| status.entry(key).phase == Phase::Running;
     Some(catalog.services.iter().map(|it| (it.definition.name.clone(), is_ready(it.key()))).collect())
 }

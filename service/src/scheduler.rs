@@ -177,7 +177,9 @@ impl Scheduler {
         let best = |own: &Status| group.best(input.peers.iter().copied().chain([input.own(own)])).map(|node| node.id);
         let mut status = self.status(input);
         let chosen = best(&status);
-        status.entries.values_mut().for_each(|entry| entry.is_sticky = false);
+        for entry in status.entries.values_mut() {
+            entry.is_sticky = false;
+        }
         let rival = best(&status).filter(|id| *id != input.id);
         // The target of a move may not have cleared its failures yet.
         let moved_at = group.last_moved().map_or(0, |service| service.moved_at);
@@ -204,7 +206,8 @@ impl Scheduler {
     fn set_goals(&mut self, group: &Group<'_>, input: &Input<'_>, goals: &mut BTreeMap<Key, Goal>) {
         let best = self.choose(group, input);
         let status = self.status(input);
-        let (own, successor) = (input.own(&status), input.peers.iter().copied().find(|peer| Some(peer.id) == best));
+        let own = input.own(&status);
+        let successor = input.peers.iter().copied().find(|peer| Some(peer.id) == best);
         let is_link_down = group.members.iter().any(|service| status.entry(service.key()).is_link_down);
         // Yielding to a node that does not wait for the lock yet would prolong the outage. A node with another
         // revision may have misjudged its rank.
@@ -240,7 +243,9 @@ impl Scheduler {
 impl ScheduledService {
     fn new(spec: Spec, service: &Service) -> Self {
         let (placement, running, outranked, ready_at, previous, start_cause, stop_cause) = Default::default();
-        let (moved_at, reset_at, is_moving) = (service.moved_at, service.reset_at, false);
+        let moved_at = service.moved_at;
+        let reset_at = service.reset_at;
+        let is_moving = false;
         Self {
             spec,
             placement,
@@ -269,7 +274,8 @@ impl ScheduledService {
 
     /// Remembers the peer that has the service and, while this node is next, why that peer loses it.
     fn watch_owner(&mut self, group: &Group<'_>, best: Option<NodeId>, input: &Input<'_>) {
-        let (key, own) = (Key::of(&self.spec.definition.name), self.placement.entry().phase);
+        let key = Key::of(&self.spec.definition.name);
+        let own = self.placement.entry().phase;
         let has_it = |phase: Phase| phase.is_owner() || phase == Phase::Stopping;
         let owner = input.peers.iter().find(|peer| has_it(peer.status.entry(key).phase)).filter(|_| !has_it(own));
         if let Some(owner) = owner {

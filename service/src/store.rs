@@ -45,7 +45,9 @@ impl Store {
         let stored = self.node.load().await.map_err(LoadError::Unreadable)?;
         let mut catalog = stored.as_deref().map(Catalog::decode).transpose()?.unwrap_or_default();
         if self.is_foreign(&catalog) {
-            catalog.services.iter_mut().for_each(|service| service.enabled = false);
+            for service in &mut catalog.services {
+                service.enabled = false;
+            }
         }
         Ok(catalog)
     }
@@ -72,7 +74,9 @@ impl Store {
     ) -> Result<(), String> {
         catalog.volume = self.node.volume_id();
         self.node.store(catalog.encode().map_err(|error| error.to_string())?).await?;
-        events.iter().for_each(|event| self.node.record(event));
+        for event in events.iter() {
+            self.node.record(event);
+        }
         drop(lock);
         self.locks.notify_catalog_changed();
         let peers = self.node.view().into_iter().flat_map(|view| view.peers);

@@ -65,7 +65,8 @@ pub(super) struct AioContext<T> {
 impl<T> AioContext<T> {
     /// Creates a context for up to `depth` transfers in flight.
     pub(super) fn new(depth: usize) -> io::Result<Self> {
-        let (completed, mut id) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
+        let completed = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let mut id = 0;
         // SAFETY: the kernel writes one `c_ulong`.
         if unsafe { libc::syscall(libc::SYS_io_setup, depth, &raw mut id) } < 0 {
             return Err(io::Error::last_os_error());
@@ -121,10 +122,12 @@ impl<T> AioContext<T> {
         if rustix::io::read(&self.completed, &mut [0; 8]).is_err() {
             return Vec::new();
         }
-        let (mut events, zero_timeout) = (Vec::<IoEvent>::with_capacity(self.depth), [0_i64; 2]);
+        let mut events = Vec::<IoEvent>::with_capacity(self.depth);
+        let zero_timeout = [0_i64; 2];
         // SAFETY: the kernel reads a zero `timespec`, and initialises as many events as it returns, at most `depth`.
         unsafe {
-            let (events_at, timeout) = (events.as_mut_ptr(), zero_timeout.as_ptr());
+            let events_at = events.as_mut_ptr();
+            let timeout = zero_timeout.as_ptr();
             let count = libc::syscall(libc::SYS_io_getevents, self.id, 0_usize, self.depth, events_at, timeout);
             events.set_len(usize::try_from(count).unwrap_or(0));
         }

@@ -88,7 +88,8 @@ pub(crate) async fn transfer(
     }
     let (reply, replied) = oneshot::channel();
     {
-        let (mut queue, is_write) = (QUEUE.lock(), operation == Operation::Write);
+        let mut queue = QUEUE.lock();
+        let is_write = operation == Operation::Write;
         let is_accepted = queue.outstanding < DEPTH && (!is_write || queue.allows_writes && queue.vetoes == 0);
         let Some(admission) = is_accepted.then(|| window.try_admit(buf.len())).flatten() else {
             return AioOutcome::Declined(buf);
@@ -160,7 +161,9 @@ fn wake(reply: oneshot::Sender<AioOutcome>, outcome: AioOutcome) {
 }
 
 fn reap(deliver: Deliver) {
-    CONTEXT.iter().for_each(|context| finish(context.reap(), deliver));
+    if let Some(context) = CONTEXT.as_ref() {
+        finish(context.reap(), deliver);
+    }
 }
 
 /// Accounts for all of `completions` before any task runs, because a task may wait for the device to drain.

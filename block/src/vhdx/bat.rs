@@ -136,7 +136,8 @@ impl Bat {
         let block_bytes = self.disk.block_bytes;
         let mut used: Vec<u64> = (0..self.disk.blocks()).filter_map(|block| self.offset_of(block)).collect();
         used.sort_unstable();
-        let (mut used, mut next) = (used.into_iter().peekable(), start_bytes);
+        let mut used = used.into_iter().peekable();
+        let mut next = start_bytes;
         let missing = (0..self.disk.blocks()).filter(|block| self.offset_of(*block).is_none());
         missing
             .map(|block| {

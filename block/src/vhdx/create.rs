@@ -190,8 +190,10 @@ fn metadata(disk: DiskParameters, kind: VhdxKind) -> Vec<u8> {
         block_bytes: U32::new(u32::try_from(disk.block_bytes).unwrap_or(u32::MAX)),
         flags: U32::new(if kind == VhdxKind::Fixed { PARAMETER_FIXED } else { 0 }),
     };
-    let (size, id) = (U64::new(disk.size_bytes), Guid::random());
-    let (logical, physical) = (U32::new(disk.logical_sector_bytes), U32::new(disk.physical_sector_bytes));
+    let size = U64::new(disk.size_bytes);
+    let id = Guid::random();
+    let logical = U32::new(disk.logical_sector_bytes);
+    let physical = U32::new(disk.physical_sector_bytes);
     let items: [(Guid, u32, &[u8]); 5] = [
         (Guid::FILE_PARAMETERS, METADATA_REQUIRED, parameters.as_bytes()),
         (Guid::DISK_SIZE, METADATA_REQUIRED | METADATA_DISK, size.as_bytes()),

@@ -43,8 +43,8 @@ impl Headers {
 
     /// The offset and length of the log, in bytes.
     pub(crate) fn log_extent(&self) -> Result<(u64, u64), VhdxError> {
-        let (offset_bytes, len_bytes) =
-            (self.current.log_offset_bytes.get(), u64::from(self.current.log_len_bytes.get()));
+        let offset_bytes = self.current.log_offset_bytes.get();
+        let len_bytes = u64::from(self.current.log_len_bytes.get());
         let aligned = offset_bytes.is_multiple_of(MIB) && len_bytes.is_multiple_of(MIB);
         if !aligned || offset_bytes < MIB || len_bytes == 0 || offset_bytes.checked_add(len_bytes).is_none() {
             return Err(VhdxError::LogPlace { offset_bytes, len_bytes });

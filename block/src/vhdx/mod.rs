@@ -139,7 +139,8 @@ impl VhdxDevice {
 impl OpenDisk {
     /// The file offset of a range, if the range lies within one allocated block.
     fn contiguous_offset(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
-        let (block, within_bytes) = (offset_bytes / self.disk.block_bytes, offset_bytes % self.disk.block_bytes);
+        let block = offset_bytes / self.disk.block_bytes;
+        let within_bytes = offset_bytes % self.disk.block_bytes;
         if within_bytes + len_bytes > self.disk.block_bytes {
             return None;
         }
@@ -152,7 +153,8 @@ impl OpenDisk {
         let mut start: usize = 0;
         std::iter::from_fn(move || {
             let at = offset_bytes + start as u64;
-            let (block, within_bytes) = (at / block_bytes, at % block_bytes);
+            let block = at / block_bytes;
+            let within_bytes = at % block_bytes;
             let remaining = usize::try_from(block_bytes - within_bytes).unwrap_or(usize::MAX);
             let end = len.min(start.saturating_add(remaining));
             let range = start..end;
@@ -250,7 +252,8 @@ impl OpenDisk {
     /// Punches holes for a range. The blocks stay allocated in the block table.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         self.renew_write_ids()?;
-        let (mut at, end) = (offset_bytes, offset_bytes + len_bytes);
+        let mut at = offset_bytes;
+        let end = offset_bytes + len_bytes;
         while at < end {
             let within_bytes = at % self.disk.block_bytes;
             let len_bytes = (end - at).min(self.disk.block_bytes - within_bytes);
@@ -306,7 +309,8 @@ impl BlockDevice for VhdxDevice {
         Box::pin(async move {
             let len_bytes = data.len() as u64;
             self.geometry.check(Operation::Write, offset_bytes, len_bytes)?;
-            let (disk, window) = (Arc::clone(&self.disk), Arc::clone(self.raw.write_window()));
+            let disk = Arc::clone(&self.disk);
+            let window = Arc::clone(self.raw.write_window());
             let write = move || {
                 let done = window.transfer(data.len(), |range| {
                     disk.write(offset_bytes + range.start as u64, &data[range], durability)

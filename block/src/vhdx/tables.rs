@@ -101,7 +101,8 @@ fn entries_of<T: FromBytes + KnownLayout + Immutable>(mut bytes: &[u8], count: u
 }
 
 fn regions_of(file: &TableFile, entries: &[RawRegion]) -> Result<Regions, VhdxError> {
-    let (mut bat, mut metadata) = (None, None);
+    let mut bat = None;
+    let mut metadata = None;
     for entry in entries {
         let (what, found) = match entry.id {
             Guid::REGION_BAT => (BLOCK_TABLE, &mut bat),
@@ -208,7 +209,8 @@ impl MetadataItems<'_> {
         if with_id.next().is_some() {
             return Err(VhdxError::MetadataTwice { what });
         }
-        let (offset_bytes, len_bytes) = (u64::from(entry.offset_bytes.get()), u64::from(entry.len_bytes.get()));
+        let offset_bytes = u64::from(entry.offset_bytes.get());
+        let len_bytes = u64::from(entry.len_bytes.get());
         // An item may be anywhere in the region after the table, and may span two sectors.
         let fits = len_bytes == size_of::<T>() as u64
             && offset_bytes >= TABLE_BYTES as u64

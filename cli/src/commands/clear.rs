@@ -54,7 +54,8 @@ impl Run for Clear {
                 (device, outcome)
             }
         };
-        let (cleared, remaining) = (outcome.cleared.escaped(escape), outcome.remaining.escaped(escape));
+        let cleared = outcome.cleared.escaped(escape);
+        let remaining = outcome.remaining.escaped(escape);
         let mut out = Printer::new(self.format);
         match cleared.reports.is_empty() && !out.is_json() {
             true => out.field("cleared", "nothing")?,
@@ -112,7 +113,8 @@ fn notes(cleared: &Faults, remaining: &Faults, device: &str) -> Vec<String> {
         }
     }
     for report in remaining.reports.iter().filter(|report| report.is_refusing()) {
-        let (node, point) = (&report.node, &report.mounted_on);
+        let node = &report.node;
+        let point = &report.mounted_on;
         notes.push(format!(
             "Not cleared: node {node} refuses changes. Restart its programs, or run on {node}: lunfs clear {point}"
         ));

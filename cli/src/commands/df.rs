@@ -42,7 +42,8 @@ impl Run for Df {
             let daemon = daemon.with_time_limit(DAEMON_MAX);
             (daemon.space(), daemon.is_overdue(), daemon)
         });
-        let (mut spaces, mut hung) = (Vec::new(), Vec::new());
+        let mut spaces = Vec::new();
+        let mut hung = Vec::new();
         for (reply, is_overdue, daemon) in replies {
             match reply {
                 Ok(space) => spaces.push(space),

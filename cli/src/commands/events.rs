@@ -130,7 +130,9 @@ pub(super) fn read(device: &Path) -> anyhow::Result<Vec<ShownEvent>> {
 }
 
 fn start_table(out: &mut Printer) -> std::io::Result<()> {
-    let (node, name, what) = (out.name("node", "id"), out.name("name", "logged by"), out.name("what", "event"));
+    let node = out.name("node", "id");
+    let name = out.name("name", "logged by");
+    let what = out.name("what", "event");
     out.table("events", &[("time", 24), ("epoch", 5), (name, 12), (node, 6), (what, 8)])
 }
 
@@ -185,8 +187,11 @@ fn is_about_services(event: &Event) -> bool {
 
 /// Drops the copies of an event. Membership changes are logged by more than one node, in case one of them fails.
 fn distinct(events: &[Event]) -> Vec<&Event> {
-    let (mut joined, mut first_logger, mut last_text) = (HashSet::new(), HashMap::new(), HashMap::new());
-    let (mut distinct, mut reported) = (Vec::new(), HashSet::new());
+    let mut joined = HashSet::new();
+    let mut first_logger = HashMap::new();
+    let mut last_text = HashMap::new();
+    let mut distinct = Vec::new();
+    let mut reported = HashSet::new();
     for event in events {
         let key = (event.epoch, event.text.as_str());
         let is_repeated = last_text.insert(event.node, key) == Some(key);

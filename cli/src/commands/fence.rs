@@ -145,7 +145,9 @@ fn report(resolved: &ResolvedSpec) -> anyhow::Result<FenceReport> {
 }
 
 fn set(spec: &Path, arguments: &[String]) -> anyhow::Result<FenceReport> {
-    let (mut words, mut agent_file, mut watchdog) = (Vec::new(), None, None);
+    let mut words = Vec::new();
+    let mut agent_file = None;
+    let mut watchdog = None;
     for argument in arguments {
         let (word, value) =
             argument.split_once('=').map_or((argument.as_str(), None), |(word, value)| (word, Some(value)));

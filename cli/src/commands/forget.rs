@@ -72,7 +72,8 @@ fn on_disk(path: &Path, name: &str) -> anyhow::Result<()> {
             let state = if node.is_live() { "has the volume mounted" } else { "is not recovered yet" };
             bail!("cannot forget node {name}: it {state}; see 'lunfs status'");
         }
-        let (mut roster, epoch) = (presence::roster(&area, &survey).await?, survey.epoch().map_or(0, |it| it.number));
+        let mut roster = presence::roster(&area, &survey).await?;
+        let epoch = survey.epoch().map_or(0, |it| it.number);
         ensure!(roster.forget(name, epoch), "{name}: no such offline node; see 'lunfs status'");
         let hint = "cannot store the list; if other nodes have reserved the disk, run the command on one of them";
         area.merge_roster(&roster).await.map(drop).context(hint)

@@ -57,7 +57,8 @@ struct Volume {
 impl Run for KeyCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
         let (Action::Show(volume) | Action::Rotate(volume) | Action::Reset(volume)) = &self.action;
-        let (resolved, name) = (ResolvedSpec::find(&volume.spec)?, || volume.spec.display().to_string());
+        let resolved = ResolvedSpec::find(&volume.spec)?;
+        let name = || volume.spec.display().to_string();
         if !matches!(self.action, Action::Show(_)) {
             change(&resolved, matches!(self.action, Action::Reset(_))).with_context(name)?;
         }
@@ -65,7 +66,8 @@ impl Run for KeyCommand {
             ResolvedSpec::Mounted(daemon) => read(daemon.device()),
             ResolvedSpec::Device(device) => read(device),
         };
-        let (keys, mut out) = (keys.with_context(name)?, Printer::new(volume.format));
+        let keys = keys.with_context(name)?;
+        let mut out = Printer::new(volume.format);
         out.field("rotations", keys.rotations())?;
         out.field("complete", !keys.is_rotating())?;
         out.field("original_key", keys.is_original())?;

@@ -130,7 +130,9 @@ fn describe(section: &mut Roff, command: &clap::Command) {
     if let Some(text) = command.get_after_long_help().or(command.get_after_help()) {
         paragraphs(section.control("PP", []), Some(text));
     }
-    visible_commands(command).for_each(|sub| describe(section, sub));
+    for sub in visible_commands(command) {
+        describe(section, sub);
+    }
 }
 
 /// Adds help text. A paragraph of several lines, such as a table, keeps its layout.

@@ -153,7 +153,8 @@ fn reread(daemon: &Daemon, known: &Report, first: usize) -> anyhow::Result<Repor
 fn follow(daemon: &Daemon, mut report: Report, is_interrupted: &AtomicBool) -> anyhow::Result<Report> {
     let bar = ProgressBar::new(100).with_style(ProgressStyle::with_template("{wide_bar} {pos:>3}% {msg}")?);
     while report.state == State::Running {
-        let (read, found) = (human_bytes(report.read_bytes), report.corrupt_blocks + report.unreadable_blocks);
+        let read = human_bytes(report.read_bytes);
+        let found = report.corrupt_blocks + report.unreadable_blocks;
         bar.set_message(format!("{} inodes, {read} read, {found} bad blocks", report.inodes));
         bar.set_position(report.percent);
         std::thread::sleep(POLL);

@@ -61,10 +61,13 @@ impl Run for Unstandby {
 
 impl Target {
     fn set(self, is_standby: bool, force: bool) -> anyhow::Result<ExitCode> {
-        let (daemon, edit) = (Daemon::of(&self.spec)?, Edit::Standby { node: self.node.clone(), is_standby });
+        let daemon = Daemon::of(&self.spec)?;
+        let edit = Edit::Standby { node: self.node.clone(), is_standby };
         for (_, review) in client::submit(&daemon, &edit, true)??.reviews {
             ensure!(force || review.objections.is_empty(), "{}. Nothing was changed", review.objections.join(". "));
-            review.warnings.iter().for_each(|warning| eprintln!("lunfs standby: warning: {warning}"));
+            for warning in &review.warnings {
+                eprintln!("lunfs standby: warning: {warning}");
+            }
         }
         let plan = client::submit(&daemon, &edit, false)??;
         let names: Vec<&String> = plan.effects.iter().map(|(name, _)| name).collect();

@@ -86,7 +86,8 @@ fn show(collector: Arc<Collector>) -> io::Result<()> {
     })?;
 
     let has_color = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let (mut latest, mut received) = (None, Instant::now());
+    let mut latest = None;
+    let mut received = Instant::now();
     while !quit.load(Ordering::Relaxed) {
         terminal.draw(|frame| match &latest {
             Some(snapshot) => monitor::top::draw(frame, snapshot, received.elapsed(), has_color),

@@ -77,7 +77,8 @@ impl Run for UuidCommand {
 }
 
 fn superblock(path: &Path) -> anyhow::Result<Superblock> {
-    let (device, runtime) = (inspect::device::open(path)?, tokio::runtime::Builder::new_current_thread().build()?);
+    let device = inspect::device::open(path)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     runtime.block_on(fs_core::mount::read_superblock(&*device)).map_err(|error| match foreign(path, &error) {
         Some(foreign) => foreign.into(),
         None => anyhow::Error::new(error).context(path.display().to_string()),

@@ -67,7 +67,9 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
     // The key is the first field of a header.
     if let (Kind::Header, Some(key)) = (kind, record.get_mut(SEAL_BYTES..SEAL_BYTES + seal.key.len())) {
         key.copy_from_slice(&seal.key);
-        record.iter_mut().take(KEYS_END).skip(FIELDS_END).for_each(|byte| *byte = 0);
+        for byte in record.iter_mut().take(KEYS_END).skip(FIELDS_END) {
+            *byte = 0;
+        }
     }
     seal.close(kind, offset, record);
     let version = Some(LunfsVersion::of_sector(record));
@@ -101,7 +103,11 @@ fn scrub_invalid(kind: Kind, record: &mut [u8]) {
     record.fill(0);
     match (flaw, old) {
         (Some(Flaw::Empty), _) | (_, None) => {}
-        (Some(Flaw::Foreign), _) => record.iter_mut().take(4).for_each(|byte| *byte = 0xff),
+        (Some(Flaw::Foreign), _) => {
+            for byte in record.iter_mut().take(4) {
+                *byte = 0xff;
+            }
+        }
         (_, Some(old)) => {
             let set = |record: &mut [u8], crc: u32| {
                 if let Ok((seal, _)) = RawSeal::mut_from_prefix(record) {

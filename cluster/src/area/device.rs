@@ -160,7 +160,8 @@ impl Area {
     /// # Errors
     /// [`AreaError`].
     pub async fn find(device: Arc<dyn BlockDevice>, extent: Extent, identity: &[u8]) -> Result<Self, AreaError> {
-        let (mut flaw, mut read_error) = (Flaw::Empty, None);
+        let mut flaw = Flaw::Empty;
+        let mut read_error = None;
         for offset in [0, Layout::LARGE.header_b, Layout::SMALL.header_b] {
             let Some(at) = extent.part(offset, SECTOR_BYTES) else { continue };
             let sector = match read_sector(&*device, at).await {

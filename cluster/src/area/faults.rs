@@ -45,7 +45,8 @@ impl Area {
     /// # Errors
     /// The write failed.
     pub async fn set_fault_record(&self, index: u8, content: &[u8]) -> Result<(), DeviceError> {
-        let (header, mut record) = (self.header(), [&[0; SEAL_BYTES], content].concat());
+        let header = self.header();
+        let mut record = [&[0; SEAL_BYTES], content].concat();
         let offset = sector_offset(&header.layout, index % RECORD_COUNT);
         record.resize(SEAL_BYTES + CONTENT_BYTES_MAX, 0);
         header.seal.close_as(FAULT, offset, &mut record);

@@ -127,8 +127,12 @@ impl Heartbeat {
             tolerance: RawTolerance::encode(tolerance),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        version.into_iter().for_each(|version| version.write_to(&mut record));
-        stamp.into_iter().for_each(|stamp| stamp.write_to(&mut record));
+        if let Some(version) = version {
+            version.write_to(&mut record);
+        }
+        if let Some(stamp) = stamp {
+            stamp.write_to(&mut record);
+        }
         seal.close(Kind::Beat, offset, &mut record);
         record
     }

@@ -110,9 +110,13 @@ impl JoinRequest {
             person: self.person.to_raw(),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        version.into_iter().for_each(|version| version.write_to(&mut record));
+        if let Some(version) = version {
+            version.write_to(&mut record);
+        }
         EndedByReboot::write(ended, &mut record);
-        record.get_mut(LACKS_LINK_AT).into_iter().for_each(|byte| *byte = lacks_link.into());
+        if let Some(byte) = record.get_mut(LACKS_LINK_AT) {
+            *byte = lacks_link.into();
+        }
         seal.close(Kind::Claim, offset, &mut record);
         record
     }

@@ -110,8 +110,12 @@ impl KeyState {
     #[must_use]
     pub fn encode_as(&self, header: &Header, offset: u64, has_directory_quotas: bool) -> Vec<u8> {
         let mut record = header.encode(offset);
-        record.get_mut(FEATURE_AT).into_iter().for_each(|byte| *byte = has_directory_quotas.into());
-        record.iter_mut().skip(FIELDS_END).zip(self.as_bytes()).for_each(|(to, from)| *to = *from);
+        if let Some(byte) = record.get_mut(FEATURE_AT) {
+            *byte = has_directory_quotas.into();
+        }
+        for (to, from) in record.iter_mut().skip(FIELDS_END).zip(self.as_bytes()) {
+            *to = *from;
+        }
         header.seal.close(Kind::Header, offset, &mut record);
         record
     }

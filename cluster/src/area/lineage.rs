@@ -50,8 +50,8 @@ impl Mark {
     /// The reverse of [`Mark::to_words`].
     #[must_use]
     pub fn from_words([nonce, slot_and_generation, sequence]: [u64; 3]) -> Option<Self> {
-        let (slot, generation) =
-            (u8::try_from(slot_and_generation >> 32).ok()?, u32::try_from(slot_and_generation % (1 << 32)).ok()?);
+        let slot = u8::try_from(slot_and_generation >> 32).ok()?;
+        let generation = u32::try_from(slot_and_generation % (1 << 32)).ok()?;
         let node = NodeId { slot: SlotNo(slot), generation: Generation(generation), nonce: Nonce(nonce) };
         (nonce != 0).then_some(Self { node, sequence })
     }
@@ -98,7 +98,9 @@ impl LineageStamp {
             role: if is_writer { WRITER } else { READER },
             ..Self::new_zeroed()
         };
-        stamp.predecessors.iter_mut().zip(&inherited.owners).for_each(|(to, from)| *to = *from);
+        for (to, from) in stamp.predecessors.iter_mut().zip(&inherited.owners) {
+            *to = *from;
+        }
         stamp
     }
 
@@ -181,7 +183,8 @@ impl DiskLineage {
     /// # Errors
     /// The read failed.
     pub async fn read(area: &Area) -> Result<Self, DeviceError> {
-        let (seal, layout) = (&area.header().seal, &area.header().layout);
+        let seal = &area.header().seal;
+        let layout = &area.header().layout;
         let slots = layout.all_slots().zip(area.read(&Vec::from_iter(layout.all_slots().map(Piece::Slot))).await?);
         Ok(Self(
             slots.map(|(slot, bytes)| (slot, SlotLineage::decode(seal, slot, layout.slot(slot), &bytes))).collect(),

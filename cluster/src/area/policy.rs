@@ -160,7 +160,8 @@ impl Area {
     /// # Errors
     /// A read or write failed.
     pub async fn set_policy(&self, policy: Policy) -> Result<(), DeviceError> {
-        let (header, old) = (self.header(), self.policy().await?);
+        let header = self.header();
+        let old = self.policy().await?;
         for copy in [1 - old.copy, old.copy] {
             let offset = sector_offset(&header.layout, copy);
             self.write(offset, &policy.encode(old.sequence.wrapping_add(1), &header.seal, offset)).await?;
@@ -187,7 +188,8 @@ impl Area {
         request: Option<TestRequest>,
     ) -> Result<(), DeviceError> {
         let (tester, tester_slot) = tester.map_or((U64::ZERO, 0), |node| (node.nonce.0.into(), node.slot.0));
-        let (header, offset) = (self.header(), sector_offset(&self.header().layout, TEST_SECTOR));
+        let header = self.header();
+        let offset = sector_offset(&self.header().layout, TEST_SECTOR);
         let Some(TestRequest { victim, id, limit_s }) = request else {
             return self.write(offset, &unsealed_record(SECTOR_BYTES, &0_u8)).await;
         };

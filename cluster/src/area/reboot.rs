@@ -26,7 +26,9 @@ impl EndedByReboot {
     /// Writes the list to a sector that is not sealed yet.
     pub(super) fn write(all: &[Self], sector: &mut [u8]) {
         let entries = sector.get_mut(ENDED_AT..).unwrap_or_default().chunks_exact_mut(size_of::<Self>());
-        entries.zip(all).take(ENDED_MAX).for_each(|(entry, ended)| entry.copy_from_slice(ended.as_bytes()));
+        for (entry, ended) in entries.zip(all).take(ENDED_MAX) {
+            entry.copy_from_slice(ended.as_bytes());
+        }
     }
 
     /// Whether `sector`, a valid join request, lists this entry.

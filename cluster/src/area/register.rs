@@ -176,7 +176,8 @@ impl From<&Epoch> for RawEpoch {
         let unused_member = RawMember { slot: 0, is_leaving: 0, pad: [0; 2], generation: 0.into(), nonce: 0.into() };
         let unused_victim =
             RawVictim { slot: 0, confirmation: 0, recoverer: 0, pad: 0, generation: 0.into(), nonce: 0.into() };
-        let (mut members, mut victims) = ([unused_member; MEMBER_COUNT_MAX], [unused_victim; SLOT_COUNT_MAX]);
+        let mut members = [unused_member; MEMBER_COUNT_MAX];
+        let mut victims = [unused_victim; SLOT_COUNT_MAX];
         for (raw, node) in members.iter_mut().zip(&epoch.members) {
             *raw = RawMember {
                 slot: node.slot.0,

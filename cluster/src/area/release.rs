@@ -26,7 +26,9 @@ impl LunfsVersion {
     #[must_use]
     pub(crate) fn own() -> Self {
         let mut bytes = [0; VERSION_BYTES];
-        bytes.iter_mut().zip(OWN.bytes()).for_each(|(to, from)| *to = from);
+        for (to, from) in bytes.iter_mut().zip(OWN.bytes()) {
+            *to = from;
+        }
         Self(bytes)
     }
 
@@ -37,7 +39,9 @@ impl LunfsVersion {
 
     /// Writes the version to the end of a sector that is not sealed yet.
     pub(crate) fn write_to(self, sector: &mut [u8]) {
-        sector.last_chunk_mut().into_iter().for_each(|end| *end = self.0);
+        if let Some(end) = sector.last_chunk_mut() {
+            *end = self.0;
+        }
     }
 
     /// False for the releases that store no version.

@@ -133,7 +133,8 @@ impl Event {
 
     fn parse(node: NodeId, line: &str) -> Option<Self> {
         let mut fields = line.splitn(3, ' ');
-        let (at_ms, epoch) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let at_ms = fields.next()?.parse().ok()?;
+        let epoch = fields.next()?.parse().ok()?;
         let text: String = fields.next()?.chars().filter(|char| !char.is_control()).collect();
         Some(Self { epoch, at_ms, node, text })
     }

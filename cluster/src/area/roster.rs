@@ -104,7 +104,9 @@ pub struct Roster(BTreeMap<String, RosterEntry>);
 impl Roster {
     /// Takes the newer entry of each name.
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|(name, entry)| self.update(name, *entry));
+        for (name, entry) in &other.0 {
+            self.update(name, *entry);
+        }
         self.trim();
     }
 
@@ -181,7 +183,9 @@ impl Roster {
     fn encode(&self) -> Vec<u8> {
         let raw = |(text, entry): (&String, &RosterEntry)| {
             let mut name = [0; NAME_BYTES_MAX];
-            name.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
+            for (to, from) in name.iter_mut().zip(text.bytes()) {
+                *to = from;
+            }
             RawRosterEntry {
                 epoch: entry.epoch.into(),
                 time_s: entry.time_s.into(),
@@ -206,7 +210,9 @@ impl Roster {
             let states = [MountState::Mounted, MountState::Failed, MountState::Unmounted, MountState::Forgotten];
             let state = states.into_iter().find(|state| *state as u8 == raw.state);
             let (Some(state), Ok(name)) = (state, std::str::from_utf8(&raw.name)) else { continue };
-            let (epoch, time_s, version) = (raw.epoch.get(), raw.time_s.get(), LunfsVersion(raw.version));
+            let epoch = raw.epoch.get();
+            let time_s = raw.time_s.get();
+            let version = LunfsVersion(raw.version);
             let id = (SlotNo(raw.slot), Generation(raw.generation.get()));
             roster.update(name.trim_end_matches('\0'), RosterEntry { epoch, state, time_s, id, version });
         }
@@ -253,8 +259,12 @@ impl Area {
     /// # Errors
     /// A read or a write failed.
     pub async fn merge_roster(&self, roster: &Roster) -> Result<bool, DeviceError> {
-        let (header, copies, mut merged) = (self.header(), self.roster_copies().await?, roster.clone());
-        copies.iter().for_each(|copy| merged.merge(copy));
+        let header = self.header();
+        let copies = self.roster_copies().await?;
+        let mut merged = roster.clone();
+        for copy in copies.iter() {
+            merged.merge(copy);
+        }
         let mut outdated: Vec<(u64, &Roster)> = (0..).zip(&copies).filter(|(_, copy)| **copy != merged).collect();
         // The only valid copy is overwritten last.
         outdated.sort_by_key(|(_, copy)| !copy.0.is_empty());

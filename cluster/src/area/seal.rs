@@ -180,7 +180,9 @@ impl Seal {
     fn mac(&self, record: &[u8]) -> [u8; 16] {
         // Hashing one contiguous copy is several times as fast as hashing the parts.
         let mut plain = record.to_vec();
-        plain.iter_mut().take(SEAL_BYTES).skip(CRC_AT).for_each(|byte| *byte = 0);
+        for byte in plain.iter_mut().take(SEAL_BYTES).skip(CRC_AT) {
+            *byte = 0;
+        }
         let hash = blake3::keyed_hash(&self.key, &plain);
         hash.as_bytes().first_chunk().copied().unwrap_or_default()
     }

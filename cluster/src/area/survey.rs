@@ -78,7 +78,8 @@ impl Survey {
     /// Decodes `area`, the bytes of the area that `header` describes.
     #[must_use]
     pub fn decode(header: &Header, area: &[u8]) -> Self {
-        let (seal, layout) = (&header.seal, &header.layout);
+        let seal = &header.seal;
+        let layout = &header.layout;
         let slot = |number| Slot {
             number,
             beat: decode_at(area, layout.slot(number), SECTOR_BYTES, |at, bytes| Heartbeat::decode(seal, at, bytes)),

@@ -161,7 +161,8 @@ impl Engine {
                 return;
             }
             let Some(own_record) = &self.paxos.own_record else { return };
-            let (paxos, decided) = (own_record.paxos.clone(), self.epoch.clone());
+            let paxos = own_record.paxos.clone();
+            let decided = self.epoch.clone();
             return self.write_register(paxos, decided, now);
         }
         let value = match self.phase {

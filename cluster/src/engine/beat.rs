@@ -244,7 +244,8 @@ impl Engine {
             person: self.config.person.clone(),
         };
         let offset = self.config.layout.join_request(sector);
-        let (ended, lacks_link) = (self.ended_by_reboot(now), self.lacks_link());
+        let ended = self.ended_by_reboot(now);
+        let lacks_link = self.lacks_link();
         let sector = request.encode_full(Some(LunfsVersion::own()), &ended, lacks_link, &self.config.seal, offset);
         let token = self.request_write(offset, sector);
         self.heartbeat.in_flight = HeartbeatIo::Writing { token };
@@ -265,7 +266,8 @@ impl Engine {
             person: self.config.person.clone(),
         };
         let offset = self.config.layout.slot(node.slot);
-        let (tolerance, stamp) = (self.prepare_tolerance(), self.stamp(node, heartbeat.sequence, now));
+        let tolerance = self.prepare_tolerance();
+        let stamp = self.stamp(node, heartbeat.sequence, now);
         let sector = heartbeat.encode_full(
             Some(LunfsVersion::own()),
             tolerance,

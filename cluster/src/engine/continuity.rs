@@ -95,7 +95,9 @@ impl Engine {
     }
 
     pub(super) fn stamp_written(&mut self, has_succeeded: bool, now: Tick) {
-        let (times, began, state) = (self.times(), self.heartbeat.began(), &mut self.continuity);
+        let times = self.times();
+        let began = self.heartbeat.began();
+        let state = &mut self.continuity;
         let Some(sequence) = state.writing.take() else { return };
         state.late_writes.retain(|(_, until)| began < *until);
         // Multipath repeats a slow write on another path. A false alarm needs an operator, hence more than `drain`.

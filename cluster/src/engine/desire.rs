@@ -150,7 +150,9 @@ impl Engine {
             let dead_at = dead_at.map(|dead_after| self.silence_deadline(node, dead_after.span()));
             let dead_at = dead_at.filter(|at| self.view.read_began < *at);
             // A takeover does not wait for the next regular heartbeat.
-            dead_at.into_iter().for_each(|at| self.heartbeat.schedule_by(at));
+            if let Some(at) = dead_at {
+                self.heartbeat.schedule_by(at);
+            }
             if has_stopped || self.incarnations.has_exited(node) || self.declared_drained(node, now).is_some() {
                 if self.view.unchanged_for(node.slot) >= times.single_evidence() {
                     self.note_on_other_disk(&[node], now);

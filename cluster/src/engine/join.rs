@@ -255,7 +255,8 @@ impl Engine {
             return false;
         }
         let Some(view) = self.view.slot(slot) else { return false };
-        let (last, is_vacant) = (self.epoch.generation(slot), self.epoch.vacant.contains(slot));
+        let last = self.epoch.generation(slot);
+        let is_vacant = self.epoch.vacant.contains(slot);
         match &view.heartbeat {
             // A final heartbeat of an earlier generation does not count: it is a write that reached the disk late.
             Ok(heartbeat)

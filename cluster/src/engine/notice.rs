@@ -67,7 +67,9 @@ impl Engine {
         let victim_in = |epoch: &Epoch, node: NodeId| epoch.victims.iter().copied().find(|victim| victim.node == node);
         let gone = old.members.iter().copied().filter(|node| !new.has(*node));
         for node in gone.chain(old.victims.iter().map(|victim| victim.node)) {
-            let (label, before, after) = (self.label(node), victim_in(old, node), victim_in(new, node));
+            let label = self.label(node);
+            let before = victim_in(old, node);
+            let after = victim_in(new, node);
             let mut add = |kind, text: String| notices.push(self.notice_of(kind, node, &text));
             let was_recovered = if new.generation(node.slot) == node.generation {
                 new.vacant.contains(node.slot)
@@ -96,6 +98,8 @@ impl Engine {
             let name = self.name_of(node).unwrap_or_else(|| node.to_string());
             notices.push(Notice::new("node_joined", &name, &Event::joined(&name, node)));
         }
-        notices.into_iter().for_each(|notice| self.push_notice(notice));
+        for notice in notices {
+            self.push_notice(notice);
+        }
     }
 }

@@ -64,7 +64,8 @@ impl Engine {
 
     /// After a read, drops the operator confirmations that have become void and notes the boots of live nodes.
     pub(super) fn gather_evidence(&mut self, now: Tick) {
-        let (view, window) = (&self.view, self.times().disk_silent());
+        let view = &self.view;
+        let window = self.times().disk_silent();
         self.evidence.confirmed_dead.retain(|(slot, generation), confirmation| {
             let Some(sequence) = view.sequence(*slot, *generation) else { return true };
             if confirmation.sequence.is_none() && now.since(confirmation.given_at) < window {
@@ -123,7 +124,8 @@ impl Engine {
         if self.has_rebooted(node, now) {
             return Some(FencingConfirmation::NewBoot);
         }
-        let (stale, times) = (self.view.unchanged_for(node.slot), self.lease_of(node).times());
+        let stale = self.view.unchanged_for(node.slot);
+        let times = self.lease_of(node).times();
         if descriptor.watchdog > Span(0) && stale >= watchdog_dead(times, descriptor.watchdog) {
             return Some(FencingConfirmation::Watchdog);
         }

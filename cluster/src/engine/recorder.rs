@@ -179,7 +179,8 @@ impl Engine {
             return lines;
         }
         for victim in &new.victims {
-            let (name, before) = (self.label(victim.node), victim_in(old, victim.node));
+            let name = self.label(victim.node);
+            let before = victim_in(old, victim.node);
             if before.is_none() {
                 lines.push(format!("node {name} was evicted"));
             }
@@ -321,7 +322,9 @@ impl Engine {
 
     pub(super) fn record_recovered(&mut self, victim: NodeId) {
         let journal = self.recorder.journals.remove(&victim).map(|number| format!("journal {number} of "));
-        let (journal, name, by) = (journal.unwrap_or_default(), self.label(victim), self.own_label());
+        let journal = journal.unwrap_or_default();
+        let name = self.label(victim);
+        let by = self.own_label();
         self.record(&format!("{journal}node {name} recovered by {by}"));
     }
 
@@ -352,7 +355,8 @@ impl Engine {
     /// lowest of them that a member or victim occupies, so that a victim's last events are kept until it is recovered.
     /// A node without a ring borrows an unused one once it has events of which no other node has a copy.
     fn ring_for(&self, node: NodeId) -> Option<SlotNo> {
-        let (layout, victims) = (&self.config.layout, self.epoch.victims.iter().map(|victim| victim.node));
+        let layout = &self.config.layout;
+        let victims = self.epoch.victims.iter().map(|victim| victim.node);
         let used = self.epoch.members.iter().copied().chain(victims).map(|node| node.slot);
         let owner = |slot: SlotNo| used.clone().filter(|other| layout.ring(*other) == layout.ring(slot)).min();
         let is_displaced = |slot: SlotNo| owner(slot).is_some_and(|owner| owner < slot);

@@ -81,7 +81,8 @@ impl Engine {
 
     pub(super) fn begin_resume(&mut self, now: Tick) {
         let (Resume::Offered, Phase::Draining { node, .. }) = (self.resume, &self.phase) else { return };
-        let (node, until) = (*node, now.after(self.times().answer().part(2, 1)));
+        let node = *node;
+        let until = now.after(self.times().answer().part(2, 1));
         self.resume = Resume::Reclaiming { predecessor: node, until };
         self.phase = Phase::Draining { node, is_drained: true };
     }

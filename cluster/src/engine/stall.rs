@@ -217,7 +217,8 @@ impl Engine {
 
     /// The tolerance for the heartbeat that is about to be written. A smaller one applies from now on.
     pub(super) fn prepare_tolerance(&mut self) -> Option<Tolerance> {
-        let (dead_after, stall) = (self.dead_after(), &mut self.stall);
+        let dead_after = self.dead_after();
+        let stall = &mut self.stall;
         stall.stated = Some(dead_after).filter(|_| stall.is_enabled && stall.runs_services);
         if !mutant!(ShorterDeadAfterAppliedLate) {
             stall.allowed = stall.allowed.min(stall.stated);

@@ -151,7 +151,8 @@ impl Engine {
     /// Whether all members renew their leases on time and reach each other, and no epoch is pending.
     fn is_healthy(&self, now: Tick) -> bool {
         let Phase::Member { node: me } = self.phase else { return false };
-        let (times, slots) = (self.times(), self.epoch.slots());
+        let times = self.times();
+        let slots = self.epoch.slots();
         let is_punctual = !self.is_suspended && now.after(times.lease) < self.lease_until.after(times.gap());
         let is_pending = self.leaving.is_some()
             || !self.epoch.leaving.is_empty()
@@ -208,7 +209,8 @@ impl Engine {
         began: Tick,
         now: Tick,
     ) -> SteadyReadOutcome {
-        let (mut is_outside, mut is_among_members) = (false, parts.len() != bytes.len());
+        let mut is_outside = false;
+        let mut is_among_members = parts.len() != bytes.len();
         self.view.note_read(self.observation_gap(), began, now);
         for (part, bytes) in parts.iter().zip(bytes) {
             match part {
@@ -216,7 +218,8 @@ impl Engine {
                     let layout = self.config.layout;
                     let offset = |byte: u64| usize::try_from(byte - part.range(&layout).start).unwrap_or(usize::MAX);
                     for node in nodes {
-                        let (before, at) = (self.view.sequence(node.slot, node.generation), layout.slot(node.slot));
+                        let before = self.view.sequence(node.slot, node.generation);
+                        let at = layout.slot(node.slot);
                         let sector = bytes.get(offset(at)..offset(at + SECTOR_BYTES)).unwrap_or_default();
                         self.view.update_heartbeat(&self.config, node.slot, sector, began, now);
                         is_among_members |= !before.is_some_and(|before| self.is_routine(*node, before));
@@ -251,7 +254,8 @@ impl Engine {
 /// The step of the sweep that belongs to a heartbeat. Each round covers all join request sectors and one slot, for
 /// writes that no join request announced: a late heartbeat, or that of a bootstrapping node that was paused.
 fn sweep(layout: &Layout, sequence: u64) -> impl Iterator<Item = Sectors> + use<> {
-    let (round, step) = (sequence / HEARTBEATS_PER_FULL_READ, sequence % HEARTBEATS_PER_FULL_READ);
+    let round = sequence / HEARTBEATS_PER_FULL_READ;
+    let step = sequence % HEARTBEATS_PER_FULL_READ;
     let requests = (step == 0).then_some(0..layout.claim_count);
     let slot = round.checked_rem(layout.slot_count.into()).and_then(|slot| u8::try_from(slot).ok());
     let slot = slot.filter(|_| step == HEARTBEATS_PER_FULL_READ - 1).map(SlotNo);

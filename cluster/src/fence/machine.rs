@@ -28,7 +28,9 @@ impl MachineId {
         let mut mixed = plain;
         if plain != [0; 16] && product_uuid != [0; 16] {
             let hash = blake3::derive_key("lunfs machine identity", &[plain, product_uuid].concat());
-            mixed.iter_mut().skip(MACHINE_PREFIX_BYTES).zip(hash).for_each(|(to, from)| *to = from);
+            for (to, from) in mixed.iter_mut().skip(MACHINE_PREFIX_BYTES).zip(hash) {
+                *to = from;
+            }
         }
         Self { plain, mixed }
     }

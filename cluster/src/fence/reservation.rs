@@ -352,7 +352,8 @@ impl<R: Reservations> ReservationFence<R> {
     /// A command failed on all paths, or the paths keep separate reservations.
     pub fn audit(&mut self, members: &[(u64, NodeDescriptor)]) -> Result<Audit, FenceError> {
         // In this order: members register before the disk is reserved again.
-        let (is_reserved, keys) = (self.is_reserved()?, self.keys()?);
+        let is_reserved = self.is_reserved()?;
+        let keys = self.keys()?;
         if !keys.contains(&self.key) {
             return Ok(if is_reserved { Audit::Preempted } else { Audit::KeysLost });
         }

@@ -378,7 +378,8 @@ impl SgDevice {
     fn timeout_ms(&self) -> u32 {
         let configured = self.0.metadata().ok().and_then(|metadata| {
             let class = if metadata.file_type().is_char_device() { "char" } else { "block" };
-            let (major, minor) = (libc::major(metadata.rdev()), libc::minor(metadata.rdev()));
+            let major = libc::major(metadata.rdev());
+            let minor = libc::minor(metadata.rdev());
             // A partition has the attribute in its parent.
             ["device", "../device"].iter().find_map(|device| {
                 timeout_ms(&std::fs::read_to_string(format!("/sys/dev/{class}/{major}:{minor}/{device}/timeout")).ok()?)

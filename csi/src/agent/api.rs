@@ -69,7 +69,8 @@ impl Api {
             account("token")?,
             body.len()
         );
-        let (mut stream, mut reply) = (self.connect()?, Vec::new());
+        let mut stream = self.connect()?;
+        let mut reply = Vec::new();
         stream.write_all(request.as_bytes())?;
         match stream.take(REPLY_MAX_BYTES).read_to_end(&mut reply) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => bail!("no reply within {} s", TIMEOUT.as_secs()),

@@ -55,7 +55,8 @@ impl Restarter {
         if let Some(loss) = status::own_loss(faults) {
             // This file records across restarts of the agent that the loss was handled. The processes that caused the
             // loss exit in the first round, so a second round would kill more pods.
-            let (handled, time) = (format!("/run/lunfs/{}.restarted", pool.fs), loss.time_s.to_string());
+            let handled = format!("/run/lunfs/{}.restarted", pool.fs);
+            let time = loss.time_s.to_string();
             if fs::read_to_string(&handled).ok().as_ref() != Some(&time) {
                 self.kill_affected(&pool, loss_ticks(pool.fs, loss.time_s))?;
                 fs::write(handled, time)?;
@@ -140,7 +141,8 @@ fn is_in_pod(groups: &str, uid: &str) -> bool {
 /// The time of a loss in clock ticks since the boot. The result is kept in a file for later agents, because the wall
 /// clock can step.
 fn loss_ticks(pool: FsId, time_s: u64) -> u64 {
-    let (note, key) = (format!("/run/lunfs/{pool}.loss"), format!("{time_s} "));
+    let note = format!("/run/lunfs/{pool}.loss");
+    let key = format!("{time_s} ");
     fs::read_to_string(&note).ok().and_then(|text| text.strip_prefix(&key)?.parse().ok()).unwrap_or_else(|| {
         let ticks = ticks_at(time_s.saturating_add(1));
         fs::write(&note, format!("{key}{ticks}")).ok();

@@ -41,7 +41,8 @@ fn is_closed(node: &Value, tolerated: &[String]) -> bool {
 
 /// Whether a pod has a volume or a `hostPath` in the pool. A view of the host's own mount point does not count.
 pub(super) fn is_used(pool: &Mount) -> anyhow::Result<bool> {
-    let (own, mut seen) = (pool.point.strip_prefix("/")?, HashSet::new());
+    let own = pool.point.strip_prefix("/")?;
+    let mut seen = HashSet::new();
     let mut pids = proc::pids()?.into_iter().filter(|pid| seen.insert(proc::namespace(pid, "mnt").ok()));
     let is_use = |mount: &Mount| mount.fs == pool.fs && !mount.point.ends_with(own);
     Ok(pids.any(|pid| mountinfo::of_process(pid).unwrap_or_default().iter().any(is_use)))

@@ -70,7 +70,8 @@ impl TaintFencer {
         self.round = (self.round + 1) % all.len().max(1);
         self.tainted_at.retain(|id, _| all.iter().any(|node| node.id == *id));
         self.advice.retain(|id, _| all.iter().any(|node| node.id == *id));
-        let (api, mut dead) = (self.api.clone(), Vec::new());
+        let api = self.api.clone();
+        let mut dead = Vec::new();
         let mut record = PoolConfigMap::read(&api, &self.config.config_map)?;
         if record.get(UUID) != Some(&uuid.to_string()) {
             return Ok(());
@@ -96,7 +97,8 @@ impl TaintFencer {
     /// The pool's UUID and its incarnations. Without a daemon they are read from the disk, because an unfenced node
     /// keeps this node from mounting.
     fn incarnations(&self) -> anyhow::Result<(Uuid, Vec<Incarnation>)> {
-        let (point, asked) = (self.config.mount_point(), Instant::now());
+        let point = self.config.mount_point();
+        let asked = Instant::now();
         let uuid = status::mount(&point)?.and_then(|mount| Registered::of(mount.fs)?.record.volume);
         let nodes = status::daemon(&point).map(|daemon| daemon.nodes()).transpose()?.flatten();
         if let Some((uuid, nodes)) = uuid.zip(nodes) {
@@ -130,8 +132,8 @@ impl TaintFencer {
             );
             return Ok(false);
         };
-        let (key, tainted_at) =
-            (record::untainted(&node.name), *self.tainted_at.entry(node.id.clone()).or_insert_with(Instant::now));
+        let key = record::untainted(&node.name);
+        let tainted_at = *self.tainted_at.entry(node.id.clone()).or_insert_with(Instant::now);
         let history = History {
             is_unfenced: node.is_unfenced,
             was_untainted: record.get(&key) == Some(&node.id),

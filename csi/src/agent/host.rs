@@ -85,11 +85,14 @@ impl HostSession<'_> {
     /// Runs a lunfs command and logs its output. The output goes through a file, because a pipe would break when the
     /// pod ends.
     pub(super) fn run(&self, command: &str, arguments: &[&OsStr]) -> anyhow::Result<()> {
-        let (output, mut reader) = (File::create(self.host.output())?, File::open(self.host.output())?);
+        let output = File::create(self.host.output())?;
+        let mut reader = File::open(self.host.output())?;
         let mut child = Command::new(THIS_PROGRAM);
         child.arg0("lunfs").args(["csi", "host", "--"]).arg(&self.host.program).arg(command).args(arguments);
         child.env_clear().stdin(self.lock.try_clone()?).stdout(output.try_clone()?).stderr(output);
-        let (mut child, mut last, mut unread) = (child.spawn()?, String::new(), Vec::new());
+        let mut child = child.spawn()?;
+        let mut last = String::new();
+        let mut unread = Vec::new();
         loop {
             let status = child.try_wait()?;
             reader.read_to_end(&mut unread)?;
@@ -118,6 +121,7 @@ impl HostSession<'_> {
 }
 
 fn is_same_file(one: impl AsRef<Path>, other: impl AsRef<Path>) -> io::Result<bool> {
-    let (one, other) = (fs::metadata(one)?, fs::metadata(other)?);
+    let one = fs::metadata(one)?;
+    let other = fs::metadata(other)?;
     Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
 }

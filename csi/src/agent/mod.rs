@@ -49,8 +49,10 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 }
 
 async fn supervise(config: Config) -> anyhow::Result<()> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let (api, status_file) = (Api::of_pod()?, config.status_file.clone());
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let api = Api::of_pod()?;
+    let status_file = config.status_file.clone();
     write_status(&status_file, "the agent is mounting the pool or upgrading its daemon; see its log")?;
     let host = HostProgram::install(&config.state_dir)?;
     let mut duties = tokio::task::JoinSet::new();

@@ -40,7 +40,8 @@ impl Mounter {
 
     /// Succeeds if a daemon of this release serves the pool, or the node does not need it.
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
-        let (point, is_closed) = (self.config.mount_point(), self.cordon.is_closed(&self.api, &self.config)?);
+        let point = self.config.mount_point();
+        let is_closed = self.cordon.is_closed(&self.api, &self.config)?;
         // The mount point stays unless the node leaves cleanly. A node that has crashed must mount again, because only
         // that confirms its fencing.
         let is_out = status::mount(&point)?.is_none() && !point.exists();
@@ -81,7 +82,8 @@ impl Mounter {
         if self.daemon().is_ok_and(|daemon| Some(daemon.pid) == self.verified_pid) {
             return Ok(());
         }
-        let (host, point) = (self.host.clone(), self.config.mount_point());
+        let host = self.host.clone();
+        let point = self.config.mount_point();
         let uuid = self.identify(&host.session()?)?;
         if status::mount(&point)?.is_none() {
             // The policy comes first, because a mount decides whether to use reservations. This fails on a reserved
@@ -125,7 +127,8 @@ impl Mounter {
                 "waiting for node {other} to format the disk; if it is powered off for good, remove '{FORMATTER}' from ConfigMap {config_map}"
             );
         }
-        let (found, name) = (disk::identify(device)?, device.display());
+        let found = disk::identify(device)?;
+        let name = device.display();
         if let Some(pool) = record.get(UUID) {
             return found.filter(|uuid| uuid.to_string() == pool).with_context(|| {
                 let content = found.map_or_else(|| "is blank".to_owned(), |uuid| format!("has volume {uuid}"));
@@ -162,7 +165,8 @@ impl Mounter {
     }
 
     fn mount(&self, session: &HostSession<'_>) -> anyhow::Result<()> {
-        let (Config { device, node, mount_options, .. }, point) = (&self.config, self.config.mount_point());
+        let Config { device, node, mount_options, .. } = &self.config;
+        let point = self.config.mount_point();
         if status::mount(&point)?.is_none() {
             std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
         }

@@ -26,7 +26,8 @@ impl FencingSetup {
         if secret.is_none() && config.fence_methods.is_empty() || self.applied.as_ref() == Some(&content) {
             return Ok(());
         }
-        let (session, copy) = (host.session()?, config.state_dir.join("agent.toml"));
+        let session = host.session()?;
+        let copy = config.state_dir.join("agent.toml");
         let mut arguments: Vec<OsString> = vec!["set".into(), pool.into()];
         arguments.extend(config.fence_methods.iter().map(OsString::from));
         if secret.is_some() {

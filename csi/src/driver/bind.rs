@@ -55,7 +55,8 @@ impl Detached {
             propagation: MountPropagationFlags::PRIVATE.bits().into(),
             userns_fd: 0,
         };
-        let (fd, size) = (tree.as_raw_fd(), size_of_val(&attributes));
+        let fd = tree.as_raw_fd();
+        let size = size_of_val(&attributes);
         // SAFETY: the kernel only reads the string and `size` bytes of `attributes`, which outlive the call.
         let result = unsafe {
             libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), libc::AT_EMPTY_PATH, &raw const attributes, size)

@@ -77,7 +77,8 @@ impl Controller {
         if !requisite.is_empty() && !requisite.iter().any(has_pool) {
             return Err(Status::resource_exhausted("the requested topology contains no node of the pool"));
         }
-        let (range, name) = (SizeRange::parse(&request.capacity_range.unwrap_or_default())?, volume_id.clone());
+        let range = SizeRange::parse(&request.capacity_range.unwrap_or_default())?;
+        let name = volume_id.clone();
         let work = move |pool: &Pool| create(pool, &name, range, &parameters, source.as_ref());
         let bytes = match content_source {
             Some(_) => self.copies.run(&volume_id, work).await?,
@@ -121,8 +122,8 @@ impl Controller {
         &self,
         request: CreateSnapshotRequest,
     ) -> tonic::Result<CreateSnapshotResponse> {
-        let (name, source) =
-            (VolumeId::of_name(&request.name)?.to_string(), VolumeId::parse(&request.source_volume_id)?);
+        let name = VolumeId::of_name(&request.name)?.to_string();
+        let source = VolumeId::parse(&request.source_volume_id)?;
         refuse_parameters(request.parameters.keys())?;
         let snapshot = self.copies.run(&name.clone(), move |pool| snapshot(pool, name, &source)).await;
         // The snapshotter treats `ResourceExhausted` as work in progress, and would not let the user delete the
@@ -148,7 +149,8 @@ impl Controller {
     ) -> tonic::Result<ControllerExpandVolumeResponse> {
         let range = request.capacity_range.ok_or_else(|| Status::invalid_argument("the capacity range is missing"))?;
         check(request.volume_capability.as_slice())?;
-        let (range, id) = (SizeRange::parse(&range)?, VolumeId::parse(&request.volume_id)?);
+        let range = SizeRange::parse(&range)?;
+        let id = VolumeId::parse(&request.volume_id)?;
         let bytes = self.workers.run(id.to_string(), move |pool| expand(pool, &id, range)).await?;
         tracing::info!(volume = request.volume_id, bytes, "expanded");
         Ok(ControllerExpandVolumeResponse { capacity_bytes: signed(bytes), node_expansion_required: false })

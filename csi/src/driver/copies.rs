@@ -45,7 +45,9 @@ impl Copies {
         let subject = format!("the copy to {name}");
         let report = || self.failures.lock().remove(&subject).map_or(Ok(()), Err);
         report()?;
-        let (failures, trash, key) = (Arc::clone(&self.failures), self.trash.clone(), subject.clone());
+        let failures = Arc::clone(&self.failures);
+        let trash = self.trash.clone();
+        let key = subject.clone();
         let record = move |status: &Status| {
             trash.wake();
             let mut failures = failures.lock();
@@ -79,7 +81,8 @@ pub(super) fn ensure(
     if Path::new("/").join(PRIVATE).starts_with(source.path()) {
         return Err(Status::invalid_argument("the root of the pool cannot be copied into the pool"));
     }
-    let (root, from) = (pool.open_root()?, pool.open_volume(source)?);
+    let root = pool.open_root()?;
+    let from = pool.open_volume(source)?;
     let quota = quota::get(from.as_fd()).or_status("read the directory quota")?;
     let [size_bytes, used_bytes] = match quota {
         Some(quota) => [Ok(quota.limit_bytes), Ok(quota.used_bytes)],
@@ -92,8 +95,10 @@ pub(super) fn ensure(
         )));
     }
     copy::ensure_space(&root, used_bytes).or_status(&format!("copy {source}"))?;
-    let (staging, attempt) = (Staging::enter(&root).or_status("prepare the copy")?, Uuid::new_v4().to_string());
-    let (links, first_daemon) = (format!("{attempt}.links"), pool.daemon_pid()?);
+    let staging = Staging::enter(&root).or_status("prepare the copy")?;
+    let attempt = Uuid::new_v4().to_string();
+    let links = format!("{attempt}.links");
+    let first_daemon = pool.daemon_pid()?;
     let complete = || {
         fill(pool, source, &staging.directory, [&attempt, &links], sizes).or_status(&format!("copy {source}"))?;
         // syncfs(2) does not wait before Linux 6.18.
@@ -107,7 +112,9 @@ pub(super) fn ensure(
         ignore(Errno::EXIST, renamed).or_status("name the copy")
     };
     let result = complete();
-    [attempt, links].iter().for_each(|rest| _ = trash::discard(&root, &staging.directory, rest));
+    for rest in [attempt, links].iter() {
+        _ = trash::discard(&root, &staging.directory, rest);
+    }
     result
 }
 

@@ -104,7 +104,8 @@ impl Pass {
     }
 
     fn read(&mut self, source: &Inode, target: Option<&Inode>) -> io::Result<()> {
-        let (from, size) = (File::from(source.open(OFlags::RDONLY)?), source.stat.st_size.unsigned_abs());
+        let from = File::from(source.open(OFlags::RDONLY)?);
+        let size = source.stat.st_size.unsigned_abs();
         let to = target.map(|it| it.open(OFlags::WRONLY).map(File::from)).transpose()?;
         let mut offset = 0;
         while offset < size {
@@ -115,7 +116,8 @@ impl Pass {
             };
             for start in extent.clone().step_by(BUFFER_BYTES) {
                 let len = usize::try_from(extent.end - start).map_or(BUFFER_BYTES, |len| len.min(BUFFER_BYTES));
-                let (read, data) = (from.read_exact_at(&mut self.buffer[..len], start), &self.buffer[..len]);
+                let read = from.read_exact_at(&mut self.buffer[..len], start);
+                let data = &self.buffer[..len];
                 ensure_unchanged(source).and(read)?;
                 self.digest.update(&start.to_le_bytes()).update(data);
                 to.iter().try_for_each(|to| to.write_all_at(data, start))?;
@@ -127,7 +129,9 @@ impl Pass {
     }
 
     fn copy_attributes(&mut self, source: &Inode, target: &Inode) -> io::Result<()> {
-        let (stat, from, to) = (&source.stat, source.path(), target.path());
+        let stat = &source.stat;
+        let from = source.path();
+        let to = target.path();
         // chown(2) comes first, because it clears the setuid bit and capabilities.
         rustix::fs::chown(&to, Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)))?;
         let (names, value) = self.buffer[..2 * XATTR_MAX_BYTES].split_at_mut(XATTR_MAX_BYTES);
@@ -157,7 +161,8 @@ fn ensure_unchanged(inode: &Inode) -> io::Result<()> {
 
 /// Creates an empty inode like `source`. `None`: `source` was copied already, and `name` is a hard link to that copy.
 fn create(source: &Inode, parent: Target<'_>, name: &CStr) -> io::Result<Option<Inode>> {
-    let (directory, number) = (&parent.inode.fd, source.stat.st_ino.to_string());
+    let directory = &parent.inode.fd;
+    let number = source.stat.st_ino.to_string();
     let is_linked = source.stat.st_nlink > 1 && source.kind() != FileType::Directory;
     // readdir can return a name twice if it is replaced meanwhile.
     let explain = |error| if error == Errno::EXIST { changed() } else { io::Error::from(error) };

@@ -47,13 +47,15 @@ impl Holders {
         if !access.excludes_nodes() || labels::get(volume, labels::SHARED).or_status("read the volume")?.is_some() {
             return Ok(None);
         }
-        let (holder, mut calls) = (holder_of(target), self.calls.lock());
+        let holder = holder_of(target);
+        let mut calls = self.calls.lock();
         let call = calls.get(&holder).and_then(Weak::upgrade).unwrap_or_default();
         calls.insert(holder, Arc::downgrade(&call));
         drop(calls);
         fs::create_dir_all(&self.links).or_status("record the target path")?;
         ignore(Errno::EXIST, rustix::fs::symlink(target, self.link(target))).or_status("record the target path")?;
-        let (inode, is_sole) = (rustix::fs::fstat(volume).or_status("open the volume")?.st_ino, access.excludes_pods());
+        let inode = rustix::fs::fstat(volume).or_status("open the volume")?.st_ino;
+        let is_sole = access.excludes_pods();
         match self.pool.daemon()?.call_extended(ExtendedCommand::LockDirectory { inode, holder, is_sole }) {
             Ok(_) => Ok(Some(call)),
             Err(ControlError::Refused { errno: libc::EBUSY, message }) => Err(Status::failed_precondition(format!(
@@ -75,7 +77,8 @@ impl Holders {
     /// Releases the lock of a target that is gone. Blocks for a few seconds at most. After a failure, the next call
     /// tries again.
     pub(super) fn release(&self, target: &Path) {
-        let (holder, mut calls) = (holder_of(target), self.calls.lock());
+        let holder = holder_of(target);
+        let mut calls = self.calls.lock();
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::SYMLINK_NOFOLLOW;
         // The checks must come in this order, because a publish call creates its target before it ends.
         if calls.get(&holder).is_some_and(|call| call.strong_count() > 0)
@@ -93,6 +96,8 @@ impl Holders {
 
     pub(super) fn release_all(&self) {
         let links = fs::read_dir(&self.links).into_iter().flatten().flatten();
-        links.filter_map(|link| link.path().read_link().ok()).for_each(|target| self.release(&target));
+        for target in links.filter_map(|link| link.path().read_link().ok()) {
+            self.release(&target);
+        }
     }
 }

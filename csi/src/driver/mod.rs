@@ -75,9 +75,11 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 }
 
 async fn serve(config: Config) -> anyhow::Result<()> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let point = bind::resolve(&std::path::absolute(&config.pool)?).with_context(|| name(&config.pool))?;
-    let (pool, started_s) = (Arc::new(Pool::new(point)), SystemTime::UNIX_EPOCH.elapsed()?.as_secs());
+    let pool = Arc::new(Pool::new(point));
+    let started_s = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     let identity = Identity::new(&config.driver_name, Arc::clone(&pool))?;
     let endpoint = std::path::absolute(&config.socket)?;
     let socket = Socket::bind(&endpoint)?;
@@ -152,7 +154,8 @@ async fn maintain(node: &Arc<NodeService>) -> anyhow::Result<Infallible> {
 
 /// A controller needs the pool for as long as it runs, also on a cordoned node.
 async fn keep_pool(pool: &Pool) -> anyhow::Result<Infallible> {
-    let (mut demand, mut last_served) = (None, None);
+    let mut demand = None;
+    let mut last_served = None;
     loop {
         demand = demand.or_else(|| demand::raise(&pool.point).ok().flatten());
         last_served = pool.daemon().map_or(last_served, |_| Some(Instant::now()));

@@ -106,7 +106,8 @@ impl NodeService {
 
     /// Whether an existing mount still works. Also takes the directory lock, which an older version may have omitted.
     async fn confirm(&self, target: &Path, access: Access) -> tonic::Result<bool> {
-        let (holders, path) = (Arc::clone(&self.holders), target.to_owned());
+        let holders = Arc::clone(&self.holders);
+        let path = target.to_owned();
         let confirm = move |_: &Pool| {
             if status::is_stale(&path) {
                 return Ok(false);
@@ -126,7 +127,8 @@ impl NodeService {
         let target = self.target(&request.target_path)?;
         let target =
             target.ok_or_else(|| Status::failed_precondition("the parent of the target path does not exist"))?;
-        let (id, (pool, _demand)) = (VolumeId::parse(&request.volume_id)?, self.demand_pool()?);
+        let id = VolumeId::parse(&request.volume_id)?;
+        let (pool, _demand) = self.demand_pool()?;
         if id.path() == Path::new("/") {
             // The root of the pool is never locked, because the daemon could not make it stale for a former holder.
             access = access.shared();
@@ -159,7 +161,8 @@ impl NodeService {
             }
             _ => {}
         }
-        let (holders, path) = (Arc::clone(&self.holders), target.clone());
+        let holders = Arc::clone(&self.holders);
+        let path = target.clone();
         let prepare = move |pool: &Pool| {
             let volume = pool.open_volume(&id)?;
             Ok((holders.lock(&volume, &path, access)?, prepare(&volume, access)?))
@@ -227,7 +230,8 @@ impl NodeService {
             }
             Ok(space)
         };
-        let (space, pool) = (self.observers.run(request.volume_path, measure).await, self.pool.condition());
+        let space = self.observers.run(request.volume_path, measure).await;
+        let pool = self.pool.condition();
         let (usage, abnormal, message) = match space {
             Ok(space) => (usage(&space), pool.is_abnormal, pool.message),
             Err(status) if status.code() == Code::Aborted && !pool.is_abnormal => return Err(status),

@@ -63,7 +63,8 @@ async fn converse(mut peer: impl AsyncRead + AsyncWrite + Unpin, reply: Vec<u8>)
     let mut request = Vec::new();
     loop {
         let [high, middle, low, kind] = peer.read_u32().await?.to_be_bytes();
-        let (flags, stream) = (peer.read_u8().await?, peer.read_u32().await?);
+        let flags = peer.read_u8().await?;
+        let stream = peer.read_u32().await?;
         let len = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         if request.len() + len > FRAME_MAX_BYTES {
             return Err(io::ErrorKind::InvalidData.into());

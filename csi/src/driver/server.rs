@@ -76,7 +76,8 @@ impl Drop for Socket {
 pub(super) async fn serve(socket: &Socket, identity: Identity, service: Service) -> anyhow::Result<Infallible> {
     let services = Arc::new((identity, service));
     loop {
-        let (stream, services) = (socket.accept().await?, Arc::clone(&services));
+        let stream = socket.accept().await?;
+        let services = Arc::clone(&services);
         let handler = hyper::service::service_fn(move |request| {
             let services = Arc::clone(&services);
             async move { Ok::<_, Infallible>(route(&services.0, &services.1, request).await) }

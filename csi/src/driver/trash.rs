@@ -91,7 +91,8 @@ fn empty(root: &OwnedFd) -> Result<(), Errno> {
 }
 
 pub(super) fn remove_tree(parent: &OwnedFd, name: impl rustix::path::Arg + Copy) -> Result<(), Errno> {
-    let (top, mut has_moved) = (open_beneath(parent, name)?, true);
+    let top = open_beneath(parent, name)?;
+    let mut has_moved = true;
     while std::mem::take(&mut has_moved) {
         for_each(&top, |name| remove(&top, &top, name, 0, &mut has_moved))?;
     }

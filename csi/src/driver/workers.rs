@@ -43,7 +43,8 @@ impl Workers {
         if !self.pending.lock().insert(subject.clone()) {
             return Err(self.with_health(Code::Aborted, &format!("an earlier call for {subject} is still running")));
         }
-        let (pending, pool) = (Pending(Arc::clone(&self.pending), subject.clone()), Arc::clone(&self.pool));
+        let pending = Pending(Arc::clone(&self.pending), subject.clone());
+        let pool = Arc::clone(&self.pool);
         let done = async {
             let thread = Arc::clone(&self.threads).acquire_owned().await;
             let work = move || {

@@ -61,7 +61,9 @@ impl Lockspace {
             let now = (self.ranges.clock + 1).min(CLOCK_MAX - 1);
             let Some(request) = self.ranges.table(index).next_unprobed() else { return };
             request.since = Some(now);
-            let (node, id, waits) = (request.lock.owner.node, request.id, request.blocks_a_process());
+            let node = request.lock.owner.node;
+            let id = request.id;
+            let waits = request.blocks_a_process();
             self.ranges.clock = now;
             if waits {
                 self.follow_probe(DeadlockProbe { since: now, node, wish: id }, ProbeStep::Request(index, node, id));

@@ -81,7 +81,9 @@ impl Lockspace {
         for victim in recovered {
             self.on_recovered(victim);
         }
-        unconfirmed.into_iter().for_each(|name| self.resume_granting_by_name(name));
+        for name in unconfirmed {
+            self.resume_granting_by_name(name);
+        }
         self.resend_requests();
         self.resend_glimpses();
         self.handle_early_messages();
@@ -368,7 +370,8 @@ impl Lockspace {
         let me = self.me.slot;
         let is_current =
             self.table.locks_of(index).any(|(_, lock)| lock.owner == me && lock.held.is_some_and(has_current_value));
-        let (unfenced, unscanned) = (self.victims.are_unfenced(), self.victims.are_unscanned());
+        let unfenced = self.victims.are_unfenced();
+        let unscanned = self.victims.are_unscanned();
         let Some(resource) = self.table.resource_mut(index) else { return };
         if !resource.rebuilding {
             return;

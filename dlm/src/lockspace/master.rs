@@ -119,7 +119,9 @@ impl Lockspace {
             return self.refuse(index, Refusal::Cancelled);
         }
         let Some(lock) = self.table.lock_mut(index) else { return };
-        let (resource, converts, try_only) = (lock.resource, lock.held.is_some(), lock.try_only);
+        let resource = lock.resource;
+        let converts = lock.held.is_some();
+        let try_only = lock.try_only;
         let Some(wanted) = lock.wanted else { return };
         // The owner relies on the held mode until the reply arrives, so an alternate mode must cover it.
         let alternate = lock.alternate.filter(|mode| lock.held.is_none_or(|held| mode.covers(held)));
@@ -209,7 +211,10 @@ impl Lockspace {
         let Some(lock) = self.table.lock_mut(index) else { return };
         // The owner may have missed an earlier blocking callback, so allow another.
         lock.notified = None;
-        let (id, op, owner, resource) = (lock.id, lock.op, lock.owner, lock.resource);
+        let id = lock.id;
+        let op = lock.op;
+        let owner = lock.owner;
+        let resource = lock.resource;
         let Some(mode) = lock.held else { return };
         let value = self.table.resource(resource).and_then(|resource| resource.value.as_deref().cloned());
         if owner == self.me.slot {
@@ -223,7 +228,8 @@ impl Lockspace {
     fn send_queued(&mut self, index: ArenaIndex) {
         let Some(lock) = self.table.lock(index) else { return };
         if lock.owner != self.me.slot {
-            let (owner, message) = (lock.owner, Message::Queued { lock: lock.id, op: lock.op });
+            let owner = lock.owner;
+            let message = Message::Queued { lock: lock.id, op: lock.op };
             self.send_slot(owner, &message);
         }
     }
@@ -236,7 +242,11 @@ impl Lockspace {
         }
         lock.wanted = None;
         lock.notified = None;
-        let (id, op, owner, resource, held) = (lock.id, lock.op, lock.owner, lock.resource, lock.held);
+        let id = lock.id;
+        let op = lock.op;
+        let owner = lock.owner;
+        let resource = lock.resource;
+        let held = lock.held;
         if held.is_none() {
             self.table.remove_lock(index);
         }

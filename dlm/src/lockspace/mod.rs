@@ -277,7 +277,8 @@ impl Lockspace {
     fn request_of(&self, lock: ArenaIndex) -> Option<(ResourceName, LockRequest)> {
         let lock = self.table.lock(lock)?;
         let name = self.table.resource(lock.resource)?.name;
-        let (mode, alternate) = (lock.wanted?, lock.alternate);
+        let mode = lock.wanted?;
+        let alternate = lock.alternate;
         Some((name, LockRequest { lock: lock.id, op: lock.op, mode, alternate, try_only: lock.try_only }))
     }
 }

@@ -55,7 +55,8 @@ impl Lockspace {
     }
 
     fn send_range_reply(&mut self, request: &RangeLockRequest, answer: RangeAnswer) {
-        let (node, clock) = (request.lock.owner.node, self.ranges.clock);
+        let node = request.lock.owner.node;
+        let clock = self.ranges.clock;
         self.send(node, &Message::RangeAnswered { wish: request.id, answer, round: request.round, clock });
     }
 
@@ -147,7 +148,8 @@ impl Lockspace {
 
     /// Resets this node's range requests for a new master, when no further reply from the previous one can arrive.
     pub(super) fn reset_range_requests(&mut self, index: ArenaIndex) {
-        let (me, pending) = (self.me, &mut self.ranges.pending);
+        let me = self.me;
+        let pending = &mut self.ranges.pending;
         let Some(table) = self.ranges.tables.get_mut(&index) else { return };
         let own: Vec<_> =
             table.requests().filter(|request| request.lock.owner.node == me).map(|request| request.id).collect();
@@ -195,7 +197,9 @@ impl Lockspace {
 
     /// Drops the range requests of lost nodes, and their held ranges unless they are unfenced victims.
     pub(super) fn purge_ranges_of_lost_nodes(&mut self) {
-        let (me, peers, victims) = (self.me, &self.peers, &self.victims);
+        let me = self.me;
+        let peers = &self.peers;
+        let victims = &self.victims;
         let is_lost = |node: NodeId| node != me && peers.get(node).is_none();
         let is_gone = |node: NodeId| is_lost(node) && (!victims.is_unfenced(node) || mutant!(RangesOfDeadForgotten));
         let tables = self.ranges.tables.iter_mut();

@@ -162,8 +162,8 @@ impl Lockspace {
                 self.request_range(name, RangeLockRequest::new(request, lock, flags))?;
             }
             RangeInput::Unlock { name, owner, range } => {
-                let (index, owner) =
-                    (self.find_locked_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
+                let index = self.find_locked_by(node, name).ok_or(Misuse::NoSuchLock)?;
+                let owner = RangeOwner { node, owner };
                 let splits = |held: RangeLock| held.range.first() < range.first() && range.last() < held.range.last();
                 let table = self.ranges.tables.get(&index);
                 if table
@@ -174,15 +174,17 @@ impl Lockspace {
                 self.release_range(index, owner, range, false);
             }
             RangeInput::Release { name, owner } => {
-                let (index, owner) =
-                    (self.find_locked_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
+                let index = self.find_locked_by(node, name).ok_or(Misuse::NoSuchLock)?;
+                let owner = RangeOwner { node, owner };
                 self.cancel_range_requests(index, owner);
                 self.release_range(index, owner, ByteRange::WHOLE, false);
             }
             RangeInput::Cancel { wish: request } => {
                 let index = self.ranges.pending.get(request);
                 self.refuse_range_request(request, Refusal::Cancelled);
-                index.into_iter().for_each(|index| self.grant_pending_ranges(index));
+                if let Some(index) = index {
+                    self.grant_pending_ranges(index);
+                }
             }
         }
         Ok(())
@@ -231,7 +233,10 @@ impl Lockspace {
     /// reports.
     pub(super) fn send_range_request(&mut self, index: ArenaIndex, request: &RangeLockRequest) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
-        let (lock, flags, round, clock) = (request.lock, request.flags, request.round, self.ranges.clock);
+        let lock = request.lock;
+        let flags = request.flags;
+        let round = request.round;
+        let clock = self.ranges.clock;
         self.send_to_master(index, &Message::RangeAsk { name, wish: request.id, lock, manner: flags, round, clock });
     }
 
@@ -273,7 +278,8 @@ impl Lockspace {
         let Some(request) = table.request_mut(me, id).filter(|request| request.sent_round <= round).cloned() else {
             return;
         };
-        let (lock, granted) = (request.lock, answer == RangeAnswer::Granted);
+        let lock = request.lock;
+        let granted = answer == RangeAnswer::Granted;
         if granted && !request.ended && request.round != round && !mutant!(CrossedRangeAccepted) {
             return self.retry_crossed_request(index, &request);
         }
@@ -310,7 +316,8 @@ impl Lockspace {
     /// first and resent too.
     fn retry_crossed_request(&mut self, index: ArenaIndex, granted: &RangeLockRequest) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
-        let (me, table) = (self.me, self.ranges.table(index));
+        let me = self.me;
+        let table = self.ranges.table(index);
         let pending = table.requests_of(granted.lock.owner).filter(|request| !request.ended);
         let pending: Vec<(RangeId, RangeLock)> = pending.map(|request| (request.id, request.lock)).collect();
         for (request, _) in pending.iter().copied().filter(|(request, _)| *request != granted.id) {
@@ -331,9 +338,11 @@ impl Lockspace {
     /// Refuses a local owner's request at once. A later reply from the master is not passed on.
     pub(super) fn refuse_range_request(&mut self, id: RangeId, reason: Refusal) {
         let Some(index) = self.ranges.pending.get(id) else { return };
-        let (me, is_master) = (self.me, self.masters(index));
+        let me = self.me;
+        let is_master = self.masters(index);
         let Some(resource) = self.table.resource(index) else { return };
-        let (name, is_sent) = (resource.name, matches!(resource.master, Master::Member(_)));
+        let name = resource.name;
+        let is_sent = matches!(resource.master, Master::Member(_));
         let table = self.ranges.table(index);
         if !table.end_request(me, id) {
             return;
@@ -368,7 +377,9 @@ impl Lockspace {
         let owners =
             table.held().iter().map(|lock| lock.owner).chain(table.requests().map(|request| request.lock.owner));
         let owners: BTreeSet<RangeOwner> = owners.filter(|owner| owner.node == me).collect();
-        owners.iter().for_each(|owner| self.cancel_range_requests(index, *owner));
+        for owner in owners.iter() {
+            self.cancel_range_requests(index, *owner);
+        }
         if self.masters(index) {
             for owner in owners {
                 self.release_range(index, owner, ByteRange::WHOLE, false);
@@ -380,9 +391,8 @@ impl Lockspace {
             self.send_range_release(index, owner, ByteRange::WHOLE, false);
         }
         let table = self.ranges.tables.remove(&index).unwrap_or_default();
-        table
-            .requests()
-            .filter(|request| request.lock.owner.node == me)
-            .for_each(|request| self.ranges.pending.remove(request.id));
+        for request in table.requests().filter(|request| request.lock.owner.node == me) {
+            self.ranges.pending.remove(request.id);
+        }
     }
 }

@@ -175,7 +175,8 @@ impl Lockspace {
             for (_, lock) in predecessor.table.locks_of(from) {
                 let Some(mode) = predecessor.held(lock.id) else { continue };
                 let op = if lock.wanted.is_some() { lock.op.wrapping_sub(1) } else { lock.op };
-                let (lock, value) = (lock.id, resource.value.as_deref().cloned());
+                let lock = lock.id;
+                let value = resource.value.as_deref().cloned();
                 self.reinstate(self.table.find(name)?, self.me, (lock, op, mode), value.clone())?;
                 if !mutant!(ReclaimedLockNotSent) {
                     messages.push(Extension::Reclaim { name, lock, op, mode, value });
@@ -194,7 +195,9 @@ impl Lockspace {
                 Master::Here => self.grant_pending(index),
                 Master::Member(slot) => {
                     *reclaim.unanswered.entry(self.peers.in_slot(slot)?).or_default() += messages.len();
-                    messages.iter().for_each(|message| self.send_slot(slot, message));
+                    for message in messages.iter() {
+                        self.send_slot(slot, message);
+                    }
                 }
                 Master::Unknown | Master::Lost => return None,
             }

@@ -125,7 +125,10 @@ impl Lockspace {
         // The request may have completed already, with an output that the caller has not polled yet.
         let Some(index) = self.table.find_lock(self.me.slot, lock) else { return Ok(()) };
         let Some(entry) = self.table.lock(index).filter(|lock| lock.wanted.is_some()) else { return Ok(()) };
-        let (resource, queued, is_cancelled, op) = (entry.resource, entry.queued, entry.cancelled, entry.op);
+        let resource = entry.resource;
+        let queued = entry.queued;
+        let is_cancelled = entry.cancelled;
+        let op = entry.op;
         // While this node is becoming the master, a grant from the previous master may still be in flight.
         if self.masters(resource) && !self.withholds_replies(resource) {
             self.refuse(index, Refusal::Cancelled);
@@ -205,7 +208,8 @@ impl Lockspace {
     pub(super) fn send_request(&mut self, lock: ArenaIndex) {
         let Some((name, request)) = self.request_of(lock) else { return };
         let Some(entry) = self.table.lock(lock) else { return };
-        let (resource, converts) = (entry.resource, entry.held.is_some());
+        let resource = entry.resource;
+        let converts = entry.held.is_some();
         let Some(master) = self.table.resource(resource).map(|resource| resource.master) else { return };
         match master {
             Master::Here => self.process_request(lock),
@@ -316,7 +320,9 @@ impl Lockspace {
         lock.wanted = None;
         lock.queued = false;
         lock.cancelled = false;
-        let (id, held, resource) = (lock.id, lock.held, lock.resource);
+        let id = lock.id;
+        let held = lock.held;
+        let resource = lock.resource;
         if held.is_none() {
             self.table.remove_lock(index);
             self.free_if_unused(resource);

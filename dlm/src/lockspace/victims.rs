@@ -135,7 +135,8 @@ impl Victims {
 
     /// Drops the retained locks that recovery has made unnecessary. Returns their resources.
     fn expire_retained_locks(&mut self) -> Vec<ArenaIndex> {
-        let (unfenced, unscanned) = (&self.unfenced, &self.unscanned);
+        let unfenced = &self.unfenced;
+        let unscanned = &self.unscanned;
         let mut affected = Vec::new();
         self.retained_locks.retain(|resource, retained_locks| {
             let before = retained_locks.len();

@@ -77,7 +77,8 @@ impl GrantedRanges {
 
     /// The parts of `range` that `owner` does not hold exclusively, each with whether it holds that part shared.
     pub(crate) fn less_than_exclusive(&self, owner: RangeOwner, range: ByteRange) -> Vec<(ByteRange, bool)> {
-        let (mut parts, mut next) = (Vec::new(), Some(range.first));
+        let mut parts = Vec::new();
+        let mut next = Some(range.first);
         for held in self.of(owner, range) {
             let (Some(first), Some(common)) = (next, held.range.intersection(range)) else { continue };
             let gap = common.first.checked_sub(1).and_then(|last| ByteRange::new(first, last));

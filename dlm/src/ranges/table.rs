@@ -83,7 +83,8 @@ impl RangeTable {
     }
 
     pub(crate) fn push_request(&mut self, request: RangeLockRequest) {
-        let (at, lock) = (self.requests.last_key_value().map_or(0, |(last, _)| last + 1), request.lock);
+        let at = self.requests.last_key_value().map_or(0, |(last, _)| last + 1);
+        let lock = request.lock;
         self.by_id.insert((lock.owner.node, request.id), at);
         self.by_owner.insert((lock.owner, at));
         self.queues[usize::from(lock.exclusive)].insert(lock.range, at);
@@ -153,7 +154,8 @@ impl RangeTable {
         let yields = |request: &&RangeLockRequest| {
             request.id.yields() && !request.lock.exclusive && !self.held.has_any(&request.lock)
         };
-        let (RangeLockRequest { lock, .. }, [_, writers]) = (self.requests.get(&at).filter(yields)?, &self.queues);
+        let RangeLockRequest { lock, .. } = self.requests.get(&at).filter(yields)?;
+        let [_, writers] = &self.queues;
         let mut earlier =
             writers.overlapping(lock.range).flat_map(|queue| queue.range(..at)).filter_map(|at| self.requests.get(at));
         earlier
@@ -198,7 +200,9 @@ impl RangeTable {
                 let keeps = owner.node != me && !exclusive && !mutant!(ExclusiveRangeTakenAway);
                 let kept = if keeps { self.held.exclusive_within(owner, range) } else { Vec::new() };
                 self.put(&request.lock);
-                kept.iter().for_each(|lock| self.put(lock));
+                for lock in kept.iter() {
+                    self.put(lock);
+                }
             }
             return Some((request, answer));
         }
@@ -233,8 +237,12 @@ impl RangeTable {
     ) -> bool {
         let held: Vec<_> = self.held.iter().filter(|lock| drops_locks(lock.owner.node)).copied().collect();
         let requests: Vec<_> = self.by_id.keys().filter(|(node, _)| drops_requests(*node)).copied().collect();
-        requests.iter().for_each(|(node, id)| _ = self.take_request(*node, *id));
-        held.iter().for_each(|lock| _ = self.carve(lock.owner, lock.range));
+        for (node, id) in requests.iter() {
+            _ = self.take_request(*node, *id);
+        }
+        for lock in held.iter() {
+            _ = self.carve(lock.owner, lock.range);
+        }
         !held.is_empty() || !requests.is_empty()
     }
 
@@ -245,7 +253,9 @@ impl RangeTable {
             self.remove(lock);
             let before = range.first.checked_sub(1).and_then(|last| ByteRange::new(lock.range.first, last));
             let after = range.last.checked_add(1).and_then(|first| ByteRange::new(first, lock.range.last));
-            before.into_iter().chain(after).for_each(|range| self.insert(RangeLock { range, ..*lock }));
+            for range in before.into_iter().chain(after) {
+                self.insert(RangeLock { range, ..*lock });
+            }
             let released = lock.range.intersection(range).unwrap_or(range);
             self.wake(true, released);
             if lock.exclusive {

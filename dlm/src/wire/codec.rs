@@ -153,7 +153,8 @@ impl WireField for ByteRange {
         self.last().write(out);
     }
     fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
-        let (first, last) = (u64::read(reader, field)?, u64::read(reader, field)?);
+        let first = u64::read(reader, field)?;
+        let last = u64::read(reader, field)?;
         Self::new(first, last).ok_or_else(|| reader.field(field, last))
     }
 }

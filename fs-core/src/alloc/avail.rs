@@ -95,7 +95,8 @@ impl Avail {
 /// bitmap blocks.
 #[must_use]
 pub fn scan(location: &RgrpLocation, blocks: &[&[u8]], block_size: BlockSize) -> (Avail, Vec<u32>) {
-    let (mut avail, mut unlinked) = (Avail::none(location.data), Vec::new());
+    let mut avail = Avail::none(location.data);
+    let mut unlinked = Vec::new();
     let mut index = 0;
     while index < location.data {
         let position = location.bit_position(index, block_size);
@@ -108,7 +109,9 @@ pub fn scan(location: &RgrpLocation, blocks: &[&[u8]], block_size: BlockSize) ->
         // Four blocks at once; the common cases are all free and all used.
         if bits == 0 && index + 4 <= location.data {
             let (word, bit) = Avail::word_of(index);
-            avail.words.get_mut(word).into_iter().for_each(|word| *word |= bit * 0xf);
+            if let Some(word) = avail.words.get_mut(word) {
+                *word |= bit * 0xf;
+            }
             avail.count += 4;
         } else if bits != 0x55 {
             for (within, shift) in (0..4).zip([0, 2, 4, 6]) {

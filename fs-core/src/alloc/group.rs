@@ -125,7 +125,9 @@ impl Loaded {
     /// Makes blocks available again. Ends the window that follows them, and each chunk that they leave entirely free.
     pub(super) fn release(&mut self, index: u32, len: u32) {
         let end = index + len;
-        (index..end).for_each(|index| self.avail.insert(index));
+        for index in index..end {
+            self.avail.insert(index);
+        }
         self.windows.remove(&end);
         let touched = self.chunks.range(..end).rev().map(|(start, (_, chunk))| (*start, chunk.blocks));
         let touched: Vec<_> = touched.take_while(|(start, blocks)| start + blocks > index).collect();

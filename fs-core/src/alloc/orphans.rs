@@ -47,7 +47,9 @@ impl Orphans {
     pub(crate) fn groups(&self) -> OrphanGroups {
         let state = self.0.lock();
         let mut groups = state.inherited.clone();
-        state.by_group.keys().for_each(|group| groups.insert(*group));
+        for group in state.by_group.keys() {
+            groups.insert(*group);
+        }
         groups
     }
 }

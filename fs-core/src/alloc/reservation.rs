@@ -140,7 +140,9 @@ impl Rgrps {
     ) -> Result<(Vec<BlockReservation>, GroupLock<'_>), FsError> {
         for attempt in self.attempts(self.near(goal), count, Need::Run(1)) {
             let Some(guard) = self.lock_for(attempt, held).await? else { continue };
-            let (mut found, mut remaining, mut at) = (Vec::new(), count, goal);
+            let mut found = Vec::new();
+            let mut remaining = count;
+            let mut at = goal;
             let ended = loop {
                 if remaining == 0 {
                     return Ok((found, guard));
@@ -155,7 +157,9 @@ impl Rgrps {
                     Err(error) => break Err(error),
                 }
             };
-            found.iter().for_each(|reservation| self.cancel_reservation(reservation));
+            for reservation in found.iter() {
+                self.cancel_reservation(reservation);
+            }
             attempt.effort.skip_unreadable(ended)?;
         }
         Err(FsError::NoSpace)
@@ -224,7 +228,8 @@ impl Rgrps {
         attempt: GroupAttempt,
         request: AllocRequest,
     ) -> Result<Option<BlockReservation>, FsError> {
-        let (number, AllocRequest { goal, want, owner, purpose, layout }) = (attempt.group, request);
+        let number = attempt.group;
+        let AllocRequest { goal, want, owner, purpose, layout } = request;
         let group = self.enter(number).await?;
         let goal_index = group.location.index_of(goal).unwrap_or(0);
         let found = self.state(group).and_then(|mut loaded| {

@@ -149,7 +149,8 @@ impl Rgrps {
 
     /// How many groups begin at `addr` or before.
     fn count_up_to(&self, addr: BlockAddr) -> usize {
-        let (mut known, mut end) = (0, self.groups.count());
+        let mut known = 0;
+        let mut end = self.groups.count();
         while known < end {
             let middle = known.midpoint(end);
             if self.location(middle).is_some_and(|location| location.addr <= addr) {
@@ -515,7 +516,8 @@ impl Rgrps {
                 if from == BlockState::Unlinked || run.to == BlockState::Unlinked {
                     self.orphans.set(run.group, group.location.block_at(index), run.to == BlockState::Unlinked);
                 }
-                let (from_dinode, to_dinode) = (is_dinode(from), is_dinode(run.to));
+                let from_dinode = is_dinode(from);
+                let to_dinode = is_dinode(run.to);
                 header.free = header.free.wrapping_add(u32::from(run.to == BlockState::Free));
                 header.free = header.free.wrapping_sub(u32::from(from == BlockState::Free));
                 header.dinodes = header.dinodes.wrapping_add(u32::from(to_dinode)).wrapping_sub(u32::from(from_dinode));

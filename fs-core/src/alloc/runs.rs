@@ -35,7 +35,9 @@ impl Runs {
 
     /// Changes the new state of the last run.
     pub(crate) fn redirect_last(&mut self, to: BlockState) {
-        self.list.last_mut().into_iter().for_each(|run| run.to = to);
+        if let Some(run) = self.list.last_mut() {
+            run.to = to;
+        }
     }
 
     /// The runs.

@@ -147,7 +147,9 @@ impl Rgrps {
     }
 
     pub(super) fn note_refusal(&self, group: usize) {
-        self.groups.get(group).into_iter().for_each(|it| it.backoff.store(REFUSAL_BACKOFF, Ordering::Relaxed));
+        if let Some(it) = self.groups.get(group) {
+            it.backoff.store(REFUSAL_BACKOFF, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn is_worth_trying(&self, attempt: GroupAttempt, count: u32) -> bool {

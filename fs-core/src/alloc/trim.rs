@@ -136,7 +136,8 @@ impl Rgrps {
         let mut batch = TrimBatch { runs: Vec::new(), next: end };
         let Some(group) = self.groups.get(number) else { return batch };
         let Some(mut loaded) = self.state(group) else { return batch };
-        let (mut at, mut count) = (from, 0_u32);
+        let mut at = from;
+        let mut count = 0_u32;
         while let Some(index) = loaded.avail.next(at).filter(|index| *index < end) {
             let len = loaded.avail.run(index, end - index);
             if len >= min {

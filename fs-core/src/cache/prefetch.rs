@@ -36,7 +36,8 @@ impl Prefetch<'_> {
 
     pub(crate) async fn read(mut self) {
         self.addrs.sort_unstable();
-        let (disk, mut requests) = (&self.cache.disk, Vec::<Self>::new());
+        let disk = &self.cache.disk;
+        let mut requests = Vec::<Self>::new();
         let span_max = (TRANSFER_BYTES_MAX / disk.block_size().bytes()) as u64;
         for addr in std::mem::take(&mut self.addrs) {
             let is_near = |request: &&mut Self| {
@@ -56,14 +57,17 @@ impl Prefetch<'_> {
     }
 
     async fn transfer(mut self) {
-        let (cache, block_bytes) = (self.cache, self.cache.block_size().bytes());
+        let cache = self.cache;
+        let block_bytes = self.cache.block_size().bytes();
         let Some((&first, &last)) = self.addrs.first().zip(self.addrs.last()) else { return };
         let index = |addr: BlockAddr| usize::try_from(addr.0 - first.0).unwrap_or(0);
         let Ok(blocks) = cache.disk.read_speculatively(first, index(last) + 1).await else { return };
         if self.kind.is_none() {
             let mut queue = cache.prefetched_data.lock();
             let excess = (queue.len() + self.addrs.len()).saturating_sub(cache.prefetch_budget()).min(queue.len());
-            queue.drain(..excess).for_each(|addr| cache.discard_clean(addr));
+            for addr in queue.drain(..excess) {
+                cache.discard_clean(addr);
+            }
             queue.extend(&self.addrs);
         }
         for addr in std::mem::take(&mut self.addrs) {
@@ -76,7 +80,9 @@ impl Prefetch<'_> {
 
 impl Drop for Prefetch<'_> {
     fn drop(&mut self) {
-        self.addrs.iter().for_each(|addr| self.cache.end_read_ahead(*addr, None));
+        for addr in &self.addrs {
+            self.cache.end_read_ahead(*addr, None);
+        }
         self.cache.prefetched.notify_waiters();
     }
 }

@@ -194,7 +194,9 @@ async fn check_chain(
     first: Option<Image>,
     visit: &mut DirentVisitor<'_>,
 ) -> u32 {
-    let (mut addr, mut image, mut count) = (run.leaf, first, 0_u32);
+    let mut addr = run.leaf;
+    let mut image = first;
+    let mut count = 0_u32;
     let mut names = SeenNames::default();
     let mut depth = None;
     let mut cycle_detector = CycleDetector { mark: BlockAddr(0), steps: 0, lap: 1 };

@@ -80,7 +80,8 @@ pub(super) fn check(
     names: &mut SeenNames,
     visit: &mut DirentVisitor<'_>,
 ) -> u32 {
-    let (mut offset, mut count) = (0, 0_u32);
+    let mut offset = 0;
+    let mut count = 0_u32;
     while offset < area.bytes.len() {
         let Some((raw, record)) = record_at(area.bytes, offset) else {
             walk.is_incomplete = true;

@@ -318,7 +318,8 @@ async fn check_directory(walk: &mut InodeWalk<'_>, is_linked: bool) {
 
 /// `di_blocks` counts the dinode and all blocks that it references.
 fn check_block_count(walk: &InodeWalk<'_>) {
-    let (counted, found) = (walk.dinode.blocks, walk.blocks);
+    let counted = walk.dinode.blocks;
+    let found = walk.blocks;
     if counted != found && !walk.is_incomplete {
         walk.report(Rule::BlockCount { counted, found });
     }

@@ -100,7 +100,8 @@ impl Reader {
 
     /// Reads `count` consecutive blocks, which must lie within the device.
     pub(super) async fn read_run(&self, addr: BlockAddr, count: u64) -> Result<Vec<Image>, DeviceError> {
-        let (shift, len) = (self.block_size.shift(), self.block_size.bytes());
+        let shift = self.block_size.shift();
+        let len = self.block_size.bytes();
         let (buf, at) = self.read_bytes(addr.0 << shift, count << shift).await?;
         let buf = Arc::new(buf);
         let count = usize::try_from(count).unwrap_or(0);

@@ -91,7 +91,9 @@ async fn read_index_piece(
     let mut content = Vec::new();
     for extent in map::extents(reader, rindex, first, len.div_ceil(size.bytes_u64())).await.map_err(finding)? {
         let Some(addr) = extent.addr else {
-            (0..extent.count).for_each(|_| content.resize(content.len() + size.bytes(), 0));
+            for _ in 0..extent.count {
+                content.resize(content.len() + size.bytes(), 0);
+            }
             continue;
         };
         let last = BlockAddr(addr.0.saturating_add(extent.count - 1));
@@ -245,7 +247,8 @@ fn check_header(group: &mut LoadedGroup, block: &[u8], next: Option<&RgrpLocatio
 }
 
 fn check_free_count(group: &LoadedGroup, raw: &RawRgrpHeader, tally: &Tally<'_>) {
-    let (counted, found) = (raw.free.get(), u32::try_from(group.counts.free).unwrap_or(u32::MAX));
+    let counted = raw.free.get();
+    let found = u32::try_from(group.counts.free).unwrap_or(u32::MAX);
     if counted != found {
         tally.report_at(group.map.location.addr, CorruptKind::RgrpFreeCount { counted, found });
     }
@@ -253,7 +256,8 @@ fn check_free_count(group: &LoadedGroup, raw: &RawRgrpHeader, tally: &Tally<'_>)
 
 /// The count includes unlinked dinodes.
 fn check_dinode_count(group: &LoadedGroup, raw: &RawRgrpHeader, tally: &Tally<'_>) {
-    let (counted, found) = (raw.dinodes.get(), u32::try_from(group.counts.dinodes).unwrap_or(u32::MAX));
+    let counted = raw.dinodes.get();
+    let found = u32::try_from(group.counts.dinodes).unwrap_or(u32::MAX);
     if counted != found {
         tally.report_at(group.map.location.addr, Rule::RgrpDinodeCount { counted, found });
     }

@@ -55,7 +55,8 @@ pub(super) async fn read_marker(
 
 /// The gap that the marker records must end before the first resource group.
 pub(super) fn check_gap(marker: &RawMarker, first_group: BlockAddr, size: BlockSize, tally: &Tally<'_>) {
-    let (start, len) = (marker.area_offset_bytes.get(), marker.area_len_bytes.get());
+    let start = marker.area_offset_bytes.get();
+    let len = marker.area_len_bytes.get();
     let end = start.saturating_add(len);
     if len != 0 && end > first_group.0.saturating_mul(size.bytes_u64()) {
         tally.report_at(BlockAddr(marker::OFFSET_BYTES >> size.shift()), Rule::ClusterAreaOverlap { end });

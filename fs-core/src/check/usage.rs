@@ -93,7 +93,9 @@ impl QuotaUsageCounts {
     fn add_tagged(&self, serial: u32) {
         let mut state = self.state.lock();
         for ((_, id), found) in std::mem::take(&mut state.tagged).into_iter().filter(|((it, _), _)| *it == serial) {
-            state.entry(QuotaId::group(id)).into_iter().for_each(|blocks| blocks.found = found);
+            if let Some(blocks) = state.entry(QuotaId::group(id)) {
+                blocks.found = found;
+            }
         }
     }
 

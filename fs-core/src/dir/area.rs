@@ -43,7 +43,9 @@ pub(super) enum SearchResult {
 /// Searches for `name`. This is the hot loop of lookups, so it compares hashes first, and does not validate the stored
 /// hash or the name of other entries.
 pub(super) fn find(block: BlockAddr, area: &[u8], name: &[u8], hash: u32) -> Result<SearchResult, FsError> {
-    let (mut offset, mut previous, mut entries) = (0, None, 0);
+    let mut offset = 0;
+    let mut previous = None;
+    let mut entries = 0;
     while let Some(rest) = area.get(offset..).filter(|rest| !rest.is_empty()) {
         let chain_error = CorruptKind::DirentChain { offset };
         let (raw, tail) = RawDirent::ref_from_prefix(rest).map_err(|_| chain_error.at(block))?;
@@ -92,7 +94,8 @@ pub(super) fn count_and_find_space(
     area: &[u8],
     space: usize,
 ) -> Result<(u32, Option<FreeSpace>), FsError> {
-    let (mut count, mut free) = (0, None);
+    let mut count = 0;
+    let mut free = None;
     for entry in dirent::entries(block, area) {
         let entry = entry?;
         count += u32::from(entry.target.is_some());
@@ -134,7 +137,9 @@ pub(super) fn repack(
     wanted: impl Fn(u32) -> bool,
 ) -> Result<u16, FsError> {
     dirent::clear(to);
-    let (mut count, mut at, mut last) = (0u16, 0, 0);
+    let mut count = 0u16;
+    let mut at = 0;
+    let mut last = 0;
     for entry in dirent::entries(block, from) {
         let entry = entry?;
         if !entry.target.is_some_and(|target| wanted(target.hash)) {

@@ -125,7 +125,8 @@ pub(super) async fn split(
     let dir = &*dir;
     let middle = range.start + (range.end - range.start) / 2;
     let is_lower = |hash| table::slot_of(hash, dir) < middle;
-    let (now, depth) = (edit.now(), loaded.leaf.depth + 1);
+    let now = edit.now();
+    let depth = loaded.leaf.depth + 1;
     let upper = edit.edit(loaded.addr, BlockKind::LEAF).await?;
     let area = area::part_mut(upper, LEAF_HEADER_BYTES);
     let entries = area::repack(loaded.addr, loaded.area(), area, |hash| !is_lower(hash))?;

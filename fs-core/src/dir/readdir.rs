@@ -76,7 +76,8 @@ pub async fn read_after(
 
 /// The next leaves that readdir needs after the cookie `after`, as far as the hash table is readable.
 pub(crate) async fn leaves_after(blocks: &impl Blocks, dir: &Dinode, after: u64, count_max: usize) -> Vec<BlockAddr> {
-    let (mut table, mut leaves) = (SlotReader::default(), Vec::new());
+    let mut table = SlotReader::default();
+    let mut leaves = Vec::new();
     let first = table::slot_of(u32::try_from(after >> HASH_SHIFT).unwrap_or(u32::MAX), dir);
     for slot in first..if dir.is_hashed() { table::slots(dir) } else { 0 } {
         match table.leaf(blocks, dir, slot).await {
@@ -111,7 +112,8 @@ async fn collect(
         return Ok(smallest.heap);
     }
     // Later leaves have only higher cookies, so the search ends with the leaf that fills the heap.
-    let (mut table, mut leaves) = (SlotReader::default(), 0);
+    let mut table = SlotReader::default();
+    let mut leaves = 0;
     let hash = u32::try_from(least >> HASH_SHIFT).unwrap_or(u32::MAX);
     let mut slot = table::slot_of(hash, dir);
     while slot < table::slots(dir) && smallest.heap.len() < smallest.count_max {

@@ -104,7 +104,8 @@ impl SlotReader {
 
 /// Digits of a table block's number in the pointer tree, from the root on.
 fn path(dir: &Dinode, size: BlockSize, number: u32) -> impl Iterator<Item = usize> + use<> {
-    let (height, base) = (u32::from(dir.height), pointers(size.indirect_pointers()));
+    let height = u32::from(dir.height);
+    let base = pointers(size.indirect_pointers());
     (0..height).rev().map(move |level| {
         let digit = u64::from(number) / u64::from(base).saturating_pow(level);
         // The root's digit is not reduced: an index beyond the dinode reads as a hole.
@@ -115,7 +116,9 @@ fn path(dir: &Dinode, size: BlockSize, number: u32) -> impl Iterator<Item = usiz
 
 /// The address of block `number` of the table; `None` for a hole.
 pub(super) async fn block_addr(blocks: &impl Blocks, dir: &Dinode, number: u32) -> Result<Option<BlockAddr>, FsError> {
-    let (mut addr, mut kind, mut first) = (dir.ino.addr(), BlockKind::DINODE, FIRST_IN_DINODE);
+    let mut addr = dir.ino.addr();
+    let mut kind = BlockKind::DINODE;
+    let mut first = FIRST_IN_DINODE;
     for digit in path(dir, blocks.block_size(), number) {
         let image = blocks.meta(addr, kind).await?;
         let Some(next) = pointer(&image, first, digit) else { return Ok(None) };
@@ -126,7 +129,9 @@ pub(super) async fn block_addr(blocks: &impl Blocks, dir: &Dinode, number: u32) 
 
 /// As [`block_addr`], but fills holes with new blocks. The tree must be high enough.
 async fn block_addr_or_new(edit: &mut impl Edit, dir: &mut Dinode, number: u32) -> Result<BlockAddr, FsError> {
-    let (mut addr, mut kind, mut first) = (dir.ino.addr(), BlockKind::DINODE, FIRST_IN_DINODE);
+    let mut addr = dir.ino.addr();
+    let mut kind = BlockKind::DINODE;
+    let mut first = FIRST_IN_DINODE;
     let height = usize::from(dir.height);
     for (level, digit) in path(dir, edit.block_size(), number).enumerate() {
         let below = if level + 1 == height { BlockKind::JOURNALED_DATA } else { BlockKind::INDIRECT };

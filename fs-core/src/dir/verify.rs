@@ -27,7 +27,8 @@ pub(crate) async fn leaf(
         return (stuffed(blocks, dir.ino.addr(), visit).await.map(|()| 0), None);
     }
     let (mut table, start) = (SlotReader::default(), table::slot_of(hash, dir));
-    let (mut first, mut end) = (None, start);
+    let mut first = None;
+    let mut end = start;
     let leaves = loop {
         let next = if end < table::slots(dir) { table.leaf(blocks, dir, end).await.map(Some) } else { Ok(None) };
         match (first, next) {
@@ -59,7 +60,8 @@ async fn chain(
     slots: Range<u32>,
     visit: TargetVisitor<'_>,
 ) -> Result<u64, FsError> {
-    let (mut chain, mut leaves) = (LeafChain::new(dir, first), 0);
+    let mut chain = LeafChain::new(dir, first);
+    let mut leaves = 0;
     while let Some(loaded) = chain.next(blocks).await? {
         let range = table::range(dir, loaded.leaf.depth, slots.start);
         // The slots before these have had their own check, and may lie in a corrupt block.

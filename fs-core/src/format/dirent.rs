@@ -145,7 +145,8 @@ impl<'a> Dirents<'a> {
         if rec_len < DIRENT_HEADER_BYTES || rec_len % 8 != 0 || rec_len > rest.len() {
             return Err(chain_error);
         }
-        let (formal, ino) = (raw.inum.formal.get(), InodeNo::new(raw.inum.addr.get()));
+        let formal = raw.inum.formal.get();
+        let ino = InodeNo::new(raw.inum.addr.get());
         let Some(ino) = ino.filter(|_| formal != 0) else {
             if self.offset != 0 {
                 return Err(CorruptKind::DirentFreeInMiddle { offset: self.offset });

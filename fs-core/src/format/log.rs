@@ -305,8 +305,11 @@ impl NewHeader {
     #[doc(hidden)]
     #[must_use]
     pub fn clean(jid: u32, jinode: u64, blkno: u32, addr: u64, time: Timestamp) -> Self {
-        let (sequence, tail, flags) = (blkno.into(), blkno, flags::UNMOUNT);
-        let (local, writer) = (StatfsDelta::default(), Writer::SINGLE_NODE);
+        let sequence = blkno.into();
+        let tail = blkno;
+        let flags = flags::UNMOUNT;
+        let local = StatfsDelta::default();
+        let writer = Writer::SINGLE_NODE;
         Self { jid, sequence, flags, tail, blkno, addr, time, jinode, statfs_addr: 0, quota_addr: 0, local, writer }
     }
 }

@@ -134,7 +134,8 @@ pub fn seal(addr: BlockAddr, block: &mut [u8], jid: u32, version: u32) {
 pub fn verify(addr: BlockAddr, block: &[u8]) -> Result<(), FsError> {
     match header(block) {
         Some(header) if header.version.get() != 0 && BlockKind(header.kind.get()).is_checksummed() => {
-            let (found, wanted) = (header.crc32c.get(), checksum(addr, block));
+            let found = header.crc32c.get();
+            let wanted = checksum(addr, block);
             if found == wanted { Ok(()) } else { Err(CorruptKind::BadChecksum { found, wanted }.at(addr)) }
         }
         _ => Ok(()),

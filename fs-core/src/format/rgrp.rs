@@ -102,7 +102,10 @@ impl RgrpLocation {
     /// `RindexGeometry`.
     pub fn parse(entry_block: BlockAddr, raw: &RawRindexEntry, block_size: BlockSize) -> Result<Self, FsError> {
         let corrupt = || CorruptKind::RindexGeometry { rgrp: raw.addr.get() }.at(entry_block);
-        let (addr, length, data0, data) = (raw.addr.get(), raw.length.get(), raw.data0.get(), raw.data.get());
+        let addr = raw.addr.get();
+        let length = raw.length.get();
+        let data0 = raw.data0.get();
+        let data = raw.data.get();
         let is_valid = addr > superblock_block(block_size)
             && data != 0
             && data.is_multiple_of(BLOCKS_PER_BYTE)
@@ -170,8 +173,8 @@ impl RgrpLocation {
         if byte < first {
             return BitPosition { header_block: 0, byte: HEADER_BYTES + byte, shift };
         }
-        let (further, within) =
-            ((byte - first) / block_size.bitmap_bytes_next(), (byte - first) % block_size.bitmap_bytes_next());
+        let further = (byte - first) / block_size.bitmap_bytes_next();
+        let within = (byte - first) % block_size.bitmap_bytes_next();
         let header_block = u32::try_from(further).unwrap_or(u32::MAX).saturating_add(1);
         BitPosition { header_block, byte: meta::HEADER_BYTES + within, shift }
     }
@@ -244,7 +247,8 @@ impl RgrpHeader {
         if raw.crc.get() != 0 && raw.crc.get() != header_crc(raw) {
             return Err(CorruptKind::RgrpCrc { found: raw.crc.get(), wanted: header_crc(raw) }.at(location.addr));
         }
-        let (free, dinodes) = (raw.free.get(), raw.dinodes.get());
+        let free = raw.free.get();
+        let dinodes = raw.dinodes.get();
         if free.checked_add(dinodes).is_none_or(|used| used > location.data) {
             return Err(CorruptKind::RgrpCounts { free, dinodes, data: location.data }.at(location.addr));
         }

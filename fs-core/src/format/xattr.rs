@@ -169,7 +169,9 @@ impl Record {
             return Err(CorruptKind::XattrNamespace { offset, kind: raw.kind });
         }
         let value_bytes = usize::try_from(raw.data_len.get()).map_err(|_| chain)?;
-        let (start, name_bytes, count) = (offset + HEADER_BYTES, usize::from(raw.name_len), usize::from(raw.num_ptrs));
+        let start = offset + HEADER_BYTES;
+        let name_bytes = usize::from(raw.name_len);
+        let count = usize::from(raw.num_ptrs);
         let pointers = start + name_bytes.next_multiple_of(8);
         let mut record =
             Self { offset, len, namespace, name: start..start + name_bytes, value_bytes, value: 0..0, pointers: 0..0 };
@@ -313,7 +315,8 @@ pub fn write_record(block: &mut [u8], offset: usize, len: usize, new: &NewRecord
 pub fn write_free(block: &mut [u8], offset: usize, len: usize) {
     let rec_len = U32::new(u32::try_from(len).unwrap_or(u32::MAX));
     let flags = if offset + len == block.len() { FLAG_LAST } else { 0 };
-    let (data_len, pad) = (U32::ZERO, U32::ZERO);
+    let data_len = U32::ZERO;
+    let pad = U32::ZERO;
     write_header(
         block,
         offset,

@@ -52,7 +52,8 @@ impl Fs {
     /// Makes all changes durable at each commit interval, and writes back, commits or checkpoints under journal
     /// pressure.
     async fn commit_periodically(&self) {
-        let (journal, interval) = (&self.volume.journal, self.volume.options.commit_interval);
+        let journal = &self.volume.journal;
+        let interval = self.volume.options.commit_interval;
         // The timer is kept across iterations, or frequent other events would keep restarting it.
         let mut sleep = self.volume.env.sleep(interval);
         loop {
@@ -75,8 +76,10 @@ impl Fs {
     /// files.
     async fn run_maintenance(&self) {
         let interval = self.volume.options.commit_interval;
-        let (mut sleep, mut quantum) = (self.volume.env.sleep(interval), self.quota_quantum());
-        let (mut known, mut freed_at) = (None, None);
+        let mut sleep = self.volume.env.sleep(interval);
+        let mut quantum = self.quota_quantum();
+        let mut known = None;
+        let mut freed_at = None;
         if !self.handle_background_result(self.if_writable(mount::orphan_scan::run(&self.volume)).await) {
             return;
         }
@@ -182,10 +185,8 @@ impl Fs {
     fn quota_quantum(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         if self.volume.options.quota.accounts() {
             Box::pin(async {
-                let (quantum, due) = (
-                    self.volume.env.sleep(self.volume.options.quota_quantum),
-                    self.volume.quotas.fold_requested.notified(),
-                );
+                let quantum = self.volume.env.sleep(self.volume.options.quota_quantum);
+                let due = self.volume.quotas.fold_requested.notified();
                 select(quantum, pin!(due)).await;
             })
         } else {

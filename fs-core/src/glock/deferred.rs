@@ -31,7 +31,8 @@ impl Glocks {
     /// Whether direct I/O should use deferred mode: the node holds the glock in that mode, or has just demoted it to
     /// unlocked for a peer.
     pub(crate) async fn prefers_deferred(&self, ino: InodeNo) -> Result<bool, FsError> {
-        let (name, deferred) = (Name::inode(ino), Name::deferred(ino));
+        let name = Name::inode(ino);
+        let deferred = Name::deferred(ino);
         if !self.service.has_deferred_mode() {
             return Ok(false);
         }

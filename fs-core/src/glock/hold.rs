@@ -232,7 +232,8 @@ impl Glocks {
         if !self.hold_policy.record_demote_request(name, first.has_holders) {
             return self.await_expected_change(name, sleep).await;
         }
-        let (mut last, mut slept) = (first, Duration::ZERO);
+        let mut last = first;
+        let mut slept = Duration::ZERO;
         while let Some(pause) = self.next_pause(name, slept, last.has_holders) {
             sleep(pause).await;
             slept += pause;
@@ -257,7 +258,8 @@ impl Glocks {
     /// After an early upgrade, waits up to one pause for the expected change to begin.
     async fn await_expected_change<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
         let Some(glock) = self.table.lock().glocks.get(&name).cloned() else { return };
-        let (needed, now) = (glock.upgrade_needed.notified(), self.contention().now());
+        let needed = glock.upgrade_needed.notified();
+        let now = self.contention().now();
         let left = self.hold_policy.update(name, |history| {
             let held = history.turn.as_ref().map_or(Duration::ZERO, |turn| now.saturating_sub(turn.began));
             history.credit.and((history.turn_length() / TURN_FACTOR).checked_sub(held))
@@ -274,7 +276,8 @@ impl Glocks {
             // The demote request can overtake the operation that has just been granted the glock.
             let began = history.turn.as_ref().map(|turn| turn.began).or(has_holders.then_some(now))?;
             // The `Env` need not have a monotonic clock, so the time slept counts too.
-            let (held, length) = (now.saturating_sub(began).max(slept), history.turn_length());
+            let held = now.saturating_sub(began).max(slept);
+            let length = history.turn_length();
             (held < length).then_some(length / TURN_FACTOR)
         })?
     }

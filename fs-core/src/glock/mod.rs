@@ -103,7 +103,8 @@ impl Glocks {
     /// that the block cache uses.
     #[must_use]
     pub fn new(service: Arc<dyn LockService>, grant_counter: Arc<GrantCounter>) -> Self {
-        let (is_shared, demote_queue) = (service.neighbours().is_some(), Arc::<DemoteQueue>::default());
+        let is_shared = service.neighbours().is_some();
+        let demote_queue = Arc::<DemoteQueue>::default();
         service.ask_by(Arc::clone(&demote_queue));
         let is_referenced = Box::new(|_| false);
         Self {

@@ -111,7 +111,9 @@ impl GlockGuard<'_> {
 
     /// Records that the node has sent `blocks` as a payload and keeps the glock shared.
     pub(crate) fn note_sent(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) {
-        self.glocks.inbox.iter().for_each(|inbox| inbox.note_missing_checksum(ino, blocks));
+        if let Some(inbox) = &self.glocks.inbox {
+            inbox.note_missing_checksum(ino, blocks);
+        }
     }
 
     /// Returns the addresses of the payload's data blocks if the dinode travelled without a checksum, is unchanged, and

@@ -32,7 +32,8 @@ impl Glocks {
     /// # Errors
     /// `Interrupted`.
     pub async fn lock_for_glimpse(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
-        let (glock, now) = (self.get_glock(name), self.contention().now());
+        let glock = self.get_glock(name);
+        let now = self.contention().now();
         let expects_change = self.hold_policy.expects_change(name, now);
         let entered = {
             let mut state = glock.state.lock();

@@ -338,7 +338,9 @@ impl DemoteQueue {
         let DemoteQueueState { requested, in_progress, .. } = &mut *self.state.lock();
         let lists =
             requested.get_mut(&name).map(|queued| &mut queued.waiters).into_iter().chain(in_progress.get_mut(&name));
-        lists.flat_map(std::mem::take).for_each(|waiter| _ = waiter.send(()));
+        for waiter in lists.flat_map(std::mem::take) {
+            _ = waiter.send(());
+        }
     }
 
     /// Requests a prefetch of the glocks of the free blocks after `ino`, a new inode. Further creates will probably use

@@ -30,7 +30,8 @@ pub async fn clear(volume: &Volume, dinode: &Dinode, upto: u64) -> Result<(), Fs
         return Ok(());
     }
     let block_bytes = volume.block_size().bytes_u64();
-    let (mut at, end) = (dinode.size.div_ceil(block_bytes), upto.div_ceil(block_bytes));
+    let mut at = dinode.size.div_ceil(block_bytes);
+    let end = upto.div_ceil(block_bytes);
     // Bounds the loop. Data and holes alternate, so only a tree that contains an array twice has more extents.
     let blocks = dinode.blocks.min(volume.rgrps.blocks_total());
     let mut left = blocks.saturating_mul(2).saturating_add(2);

@@ -62,7 +62,8 @@ pub(crate) async fn read_from(
         return Ok(ReadData::new(IoBuf::copied_from(bytes), 0, len_bytes));
     }
     let block_bytes = volume.disk.block_size().bytes_u64();
-    let (first, last) = (offset / block_bytes, (offset + len - 1) / block_bytes);
+    let first = offset / block_bytes;
+    let last = (offset + len - 1) / block_bytes;
     let start = usize::try_from(offset % block_bytes).unwrap_or(0);
     let _memory = volume.disk.admit_read(u32::try_from((last - first + 1) * block_bytes).unwrap_or(u32::MAX)).await;
     let _blocks = volume.disk.ranges.lock(dinode.ino, first..last + 1, RangeAccess::Read).await;
@@ -191,14 +192,16 @@ async fn write_blocks(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, d
     }
     let block_bytes = stage.block_size().bytes_u64();
     let end = offset + data.len() as u64;
-    let (first, last) = (offset / block_bytes, (end - 1) / block_bytes);
+    let first = offset / block_bytes;
+    let last = (end - 1) / block_bytes;
     let old_size = dinode.size;
     let extents = map::map_for_write(stage, dinode, first, last - first + 1).await?;
     for extent in extents {
         let Some(start) = extent.addr else { continue };
         stage.check_data(start, extent.count)?;
         for step in 0..extent.count {
-            let (block, addr) = (extent.first + step, BlockAddr(start.0 + step));
+            let block = extent.first + step;
+            let addr = BlockAddr(start.0 + step);
             let block_start = block * block_bytes;
             let from = offset.max(block_start);
             let to = end.min(block_start + block_bytes);
@@ -347,7 +350,8 @@ pub async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> 
     }
     let block_bytes = volume.disk.block_size().bytes_u64();
     let end = dinode.size.div_ceil(block_bytes);
-    let (runs, grant) = (&volume.disk.data_runs, volume.glocks.grant_seq(Name::inode(dinode.ino)));
+    let runs = &volume.disk.data_runs;
+    let grant = volume.glocks.grant_seq(Name::inode(dinode.ino));
     let first = offset / block_bytes;
     let Range { start, end: mut at } = if hole { runs.around(dinode.ino, grant, first) } else { first..first };
     // Bounds the loop. Data and holes alternate, so only a tree that contains an array twice has more extents.

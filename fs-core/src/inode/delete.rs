@@ -47,7 +47,8 @@ impl Volume {
             Err(_) => unless_interrupted(self.deleting.lock()).await?,
         };
         // Orphans that are queued meanwhile are left out, because some may be queued again and again.
-        let (mut left, mut left_from_bulk) = (self.refs.orphans(), 0);
+        let mut left = self.refs.orphans();
+        let mut left_from_bulk = 0;
         while left > 0 {
             if left_from_bulk == 0 {
                 if left > BULK_MAX {
@@ -135,7 +136,8 @@ async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
         }
         Some((ino, lock, volume.glocks.lock_at_once(Name::iopen(ino), Mode::Exclusive).await.ok()??))
     };
-    let (mut freed, mut result) = (0, Ok::<_, FsError>(()));
+    let mut freed = 0;
+    let mut result = Ok::<_, FsError>(());
     for (ino, _lock, iopen) in join_all(orphans.iter().copied().map(try_lock_orphan)).await.into_iter().flatten() {
         let free_unlinked = async {
             if volume.rgrps.state_of(ino.addr(), &[]).await? == BlockState::Unlinked {

@@ -166,7 +166,8 @@ pub async fn map_for_write(
 async fn map_sparse(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64, end: u64) -> Result<Vec<Extent>, FsError> {
     let mut found = Vec::new();
     for old in extents(&*stage, dinode, first, end - first).await? {
-        let (mut at, end) = (old.first, old.first + old.count);
+        let mut at = old.first;
+        let end = old.first + old.count;
         if old.addr.is_some() {
             push(&mut found, old);
             continue;

@@ -41,7 +41,8 @@ pub(crate) async fn allocate_sparse(
     end: u64,
 ) -> Result<Extent, FsError> {
     let pointers = stage.block_size().indirect_pointers() as u64;
-    let (index, narrow) = (first % pointers, |count: u64| u32::try_from(count).unwrap_or(1));
+    let index = first % pointers;
+    let narrow = |count: u64| u32::try_from(count).unwrap_or(1);
     let nearby = tree::extents(&*stage, dinode, first - index, pointers).await?.into_iter();
     let distance = |it: &Extent| it.first.abs_diff(first).min((it.first + it.count).abs_diff(first));
     let nearest = nearby.filter(|it| it.addr.is_some()).min_by_key(distance);

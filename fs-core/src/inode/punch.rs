@@ -30,7 +30,8 @@ pub async fn punch_step(
 ) -> Result<Option<u64>, FsError> {
     stage.volume().disk.data_runs.invalidate(dinode.ino);
     let end = end.min(map::capacity_blocks(stage.block_size(), dinode.height));
-    let (mut at, mut budget) = (from, crate::mutants::step_blocks(FREE_BLOCKS_MAX));
+    let mut at = from;
+    let mut budget = crate::mutants::step_blocks(FREE_BLOCKS_MAX);
     for _ in 0..ARRAYS_MAX {
         if at >= end {
             return Ok(None);

@@ -206,7 +206,9 @@ impl Refs {
             if ino == root {
                 return Some(b"/".to_vec());
             }
-            let (inner, mut names, mut first) = (inner.lock(), [&[][..]; PATH_DEPTH_MAX + 1], PATH_DEPTH_MAX);
+            let inner = inner.lock();
+            let mut names = [&[][..]; PATH_DEPTH_MAX + 1];
+            let mut first = PATH_DEPTH_MAX;
             while ino != root
                 && first > 0
                 && let Some((parent, name)) = inner.held.get(&ino).and_then(|held| held.entry.as_ref())
@@ -297,7 +299,9 @@ impl Refs {
         let mut inner = self.inner.lock();
         let inodes = std::mem::take(&mut inner.in_use_by_peers);
         if !inodes.is_empty() {
-            inodes.iter().for_each(|ino| inner.queue(*ino));
+            for ino in inodes.iter() {
+                inner.queue(*ino);
+            }
             inner.requeued.extend(inodes);
             self.wake.notify_one();
         }
@@ -349,7 +353,9 @@ impl Refs {
         let mut unlinked: Vec<InodeNo> =
             inner.held.drain().filter(|(_, held)| held.unlinked).map(|(ino, _)| ino).collect();
         unlinked.sort_unstable();
-        unlinked.into_iter().for_each(|ino| inner.queue(ino));
+        for ino in unlinked {
+            inner.queue(ino);
+        }
     }
 }
 

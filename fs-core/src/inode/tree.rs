@@ -185,7 +185,9 @@ pub async fn missing_blocks(
     enough: u64,
     steps_max: u64,
 ) -> Result<u64, FsError> {
-    let (mut block, mut missing, mut steps) = (first, 0_u64, 0_u64);
+    let mut block = first;
+    let mut missing = 0_u64;
+    let mut steps = 0_u64;
     while block < end && missing <= enough {
         steps += 1;
         if steps > steps_max {

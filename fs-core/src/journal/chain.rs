@@ -134,7 +134,8 @@ impl<'a> Chain<'a> {
         if length == 0 || length > self.length - self.pushed {
             return Err(self.corruption());
         }
-        let (length, count) = (length as usize, count as usize);
+        let length = length as usize;
+        let count = count as usize;
         let size = self.size();
         let payload = block.get(DESCRIPTOR_BYTES..).unwrap_or_default();
         match kind {

@@ -13,7 +13,8 @@ use crate::types::BlockAddr;
 
 /// Selects the blocks of the oldest transactions that await their checkpoint, about `CHECKPOINT_BLOCKS_MAX` of them.
 fn oldest_blocks(state: &State) -> Vec<BlockAddr> {
-    let (mut upto, mut count) = (0, 0);
+    let mut upto = 0;
+    let mut count = 0;
     for flushed in &state.flushed {
         upto = flushed.number;
         count += flushed.remaining;

@@ -67,7 +67,8 @@ impl Journal {
     /// Whether the running transaction with `change` fits into the free log space. Unless `change` is its first, it
     /// must also stay within two fifths of the journal.
     fn has_space(&self, state: &State, change: &Change) -> bool {
-        let (size, free) = (self.map.blocks() as usize, self.free_blocks(state));
+        let size = self.map.blocks() as usize;
+        let free = self.free_blocks(state);
         let fits = |needed| needed + SLACK_BLOCKS <= free && (state.running.is_empty() || needed <= size / 5 * 2);
         fits(self.blocks_needed_at_most(state, change)) || fits(self.blocks_needed(state, change))
     }
@@ -77,8 +78,8 @@ impl Journal {
         let bitmaps: usize = change.bits.iter().map(|run| self.rgrps.blocks_of_run(run).count()).sum();
         let new = change.blocks.len() + bitmaps + change.quota.len() + change.trimmed.len() + 1;
         let metadata = running.blocks.len() - running.jdata_count + new;
-        let (jdata, revokes) =
-            (running.jdata_count + change.blocks.len(), running.revokes.len() + change.revokes.len());
+        let jdata = running.jdata_count + change.blocks.len();
+        let revokes = running.revokes.len() + change.revokes.len();
         encode::blocks_needed(self.block_size(), metadata, jdata, revokes)
     }
 

@@ -99,14 +99,16 @@ impl Journal {
 
     /// Whether the running transaction or the log has the dinode of `ino`, under its own glock.
     pub(crate) fn has_dinode(&self, ino: InodeNo) -> bool {
-        let (state, owner) = (self.state.lock(), owner_of(ino));
+        let state = self.state.lock();
+        let owner = owner_of(ino);
         state.running.blocks.get(&ino.addr()).is_some_and(|(found, _)| *found == owner)
             || state.replayable.of(owner).any(|(addr, _)| addr == ino.addr())
     }
 
     /// The leaves of directory `ino` that this node has changed, if they are cheap to find.
     pub(crate) fn changed_leaves(&self, ino: InodeNo) -> BTreeSet<BlockAddr> {
-        let (state, owner) = (self.state.lock(), owner_of(ino));
+        let state = self.state.lock();
+        let owner = owner_of(ino);
         let running = state.running.blocks.iter().take(DEMOTION_COST_BLOCKS).filter(|(_, (it, _))| *it == owner);
         let logged = state.replayable.of(owner).take(DEMOTION_COST_BLOCKS).map(|(addr, _)| addr);
         let is_leaf =

@@ -190,7 +190,8 @@ impl Journal {
         }
         let number = state.running.number;
         let running = std::mem::replace(&mut state.running, RunningTransaction::next(number + 1));
-        let (mut metadata, mut jdata) = (Vec::new(), Vec::new());
+        let mut metadata = Vec::new();
+        let mut jdata = Vec::new();
         for (addr, (owner, class)) in &running.blocks {
             let jid = self.map.jid();
             let image = self.cache.change(*addr, false, |block| {
@@ -208,7 +209,9 @@ impl Journal {
             revokes.clear();
         }
         let mut ordered = DataBatch::default();
-        running.ordered.iter().for_each(|(addr, ino)| self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino));
+        for (addr, ino) in &running.ordered {
+            self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino);
+        }
 
         state.sealed = Some((number, running.pending));
         state.local_statfs_sealed = state.local_statfs;
@@ -241,7 +244,10 @@ impl Journal {
         state.clean =
             header == HeaderReason::Clean && blocks == 0 && (state.flushed.is_empty() || mutant!(CleanTooEarly));
         state.check_record(&self.map, start, blocks);
-        let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_statfs_sealed, state.clean);
+        let sequence = state.sequence;
+        let tail = state.tail_next;
+        let local = state.local_statfs_sealed;
+        let clean = state.clean;
         SealedRecord {
             start,
             header_position,
@@ -365,7 +371,9 @@ impl Journal {
         let state = &mut *state;
         if self.is_shared {
             state.replayable.commit(sealed.number, sealed.metadata.iter().chain(&sealed.jdata));
-            sealed.revokes.iter().for_each(|addr| state.replayable.revoke(*addr));
+            for addr in &sealed.revokes {
+                state.replayable.revoke(*addr);
+            }
             state.replayable.retire(sealed.retires);
         }
         let mut remaining = 0;

@@ -198,7 +198,8 @@ async fn first_header(
     to: u32,
     limits: SearchLimits,
 ) -> Result<Option<Head>, FsError> {
-    let (mut at, mut count) = (from, limits.probe.max(1));
+    let mut at = from;
+    let mut count = limits.probe.max(1);
     while at < to {
         let blocks = map.read(device, at, count.min(to - at)).await?;
         let mut found = (at..).zip(blocks.chunks_exact(map.block_size().bytes()));

@@ -63,7 +63,8 @@ fn without_checksum(image: &[u8], header: RawDinode) -> IoBuf {
 /// The versions of the dinode that lead from `before` to `image`. Each must be durable before the next is written, and
 /// the file's data goes with the first. `None` is a step for the data alone.
 fn steps(image: &[u8], before: RawDinode, after: RawDinode, scope: Scope) -> Vec<Option<IoBuf>> {
-    let (mut steps, is_stuffed) = (Vec::new(), before.height.get() == 0);
+    let mut steps = Vec::new();
+    let is_stuffed = before.height.get() == 0;
     let mut cleared = without_checksum(image, before);
     let end = usize::try_from(before.size.get()).map_or(usize::MAX, |size| size.saturating_add(HEADER_BYTES));
     // These bytes were zeroes, and may change only once the checksum is gone.
@@ -128,7 +129,8 @@ impl Journal {
 
     /// Gives `image`, which is on the disk and in no log, the timestamps of `dinode`. No other node writes it meanwhile.
     pub(crate) async fn write_times_in_place(&self, image: &[u8], dinode: &Dinode) -> Result<(), FsError> {
-        let (addr, mut new) = (dinode.ino.addr(), IoBuf::copied_from(image));
+        let addr = dinode.ino.addr();
+        let mut new = IoBuf::copied_from(image);
         dinode.write_to(&mut new);
         meta::seal(addr, &mut new, self.map.jid(), self.disk.next_version());
         let steps = steps(&new, header(image)?, header(&new)?, Scope::Times);

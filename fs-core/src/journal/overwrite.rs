@@ -25,7 +25,9 @@ impl Journal {
         let count = data.len() / self.block_size().bytes();
         self.disk.write(addr, data, durability).await?;
         // Invalidate after the write, because a prefetch may have read the old content meanwhile.
-        (addr.0..).take(count).for_each(|block| self.cache.forget(BlockAddr(block)));
+        for block in (addr.0..).take(count) {
+            self.cache.forget(BlockAddr(block));
+        }
         self.data_written.fetch_add(1, Ordering::AcqRel);
         Ok(())
     }
@@ -35,7 +37,9 @@ impl Journal {
         self.disk.write_zeroes(addr, count).await?;
         self.disk.note_staged_write();
         // The cache may have images from before a peer freed the blocks.
-        (addr.0..addr.0.saturating_add(count)).for_each(|block| self.cache.forget(BlockAddr(block)));
+        for block in addr.0..addr.0.saturating_add(count) {
+            self.cache.forget(BlockAddr(block));
+        }
         Ok(())
     }
 }

@@ -35,7 +35,9 @@ impl<'a> ReadAhead<'a> {
     /// The next chunk: the position of its first block, and whole blocks.
     pub(super) async fn next(&mut self) -> Option<Result<(u32, IoBuf), FsError>> {
         while self.left > 0 && self.in_flight.len() < DEPTH {
-            let (device, map, position) = (self.device, self.map, self.position);
+            let device = self.device;
+            let map = self.map;
+            let position = self.position;
             let count = self.left.min(CHUNK_BYTES >> map.block_size().shift());
             self.in_flight.push_back(Box::pin(async move { Ok((position, map.read(device, position, count).await?)) }));
             self.position = map.advance(position, count);

@@ -108,11 +108,15 @@ impl Recovery<'_> {
             let (_, blocks) = chunk?;
             for block in blocks.chunks_exact(self.journal.block_size().bytes()) {
                 chain.push(block, &mut records)?;
-                records.drain(..).for_each(|record| replay.push(record));
+                for record in records.drain(..) {
+                    replay.push(record);
+                }
             }
         }
         chain.finish(&mut records)?;
-        records.drain(..).for_each(|record| replay.push(record));
+        for record in records.drain(..) {
+            replay.push(record);
+        }
         #[cfg(debug_assertions)]
         if mutant!(ReplayWithoutEnd) {
             replay_beyond_head(self.device, self.journal, &head, &mut replay).await?;

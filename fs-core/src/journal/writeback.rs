@@ -102,7 +102,8 @@ impl Journal {
 
     fn excess(&self, ino: InodeNo) -> Option<Vec<(BlockAddr, InodeNo)>> {
         let state = self.state.lock();
-        let (ordered, count) = (&state.running.ordered, state.pace.batch_blocks);
+        let ordered = &state.running.ordered;
+        let count = state.pace.batch_blocks;
         if ordered.len() >= count && ordered.len() >= state.pace.backlog_limit(ino, self.env.monotonic()) {
             return Some(ordered.iter().map(|(addr, ino)| (*addr, *ino)).take(count).collect());
         }
@@ -139,7 +140,9 @@ impl Journal {
         self.write_batch(&batch).await?;
         self.state.lock().pace.note_batch(cost(&batch), self.env.monotonic().saturating_sub(began));
         drop(data_lock);
-        batch.data().filter(|(.., ino)| streams.contains(ino)).for_each(|(addr, ..)| self.cache.forget(addr));
+        for (addr, ..) in batch.data().filter(|(.., ino)| streams.contains(ino)) {
+            self.cache.forget(addr);
+        }
         Ok(todo)
     }
 

@@ -116,7 +116,8 @@ pub async fn clean_up_after_peers(volume: &Volume) -> Result<(), FsError> {
     // replayed first.
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;
     let mut journals = Vec::new();
-    let (steps, mut is_changed) = (InterruptibleSteps::begin(), false);
+    let steps = InterruptibleSteps::begin();
+    let mut is_changed = false;
     let added = async {
         is_changed = add_counters(volume, files, &mut journals).await?;
         // The glock of the quota file may wait for a failed node.
@@ -134,7 +135,9 @@ pub async fn clean_up_after_peers(volume: &Volume) -> Result<(), FsError> {
         // A node that takes one of these journals reads its counters from the disk.
         volume.journal.empty().await?;
     }
-    journals.into_iter().for_each(|journal| journal.demote(Mode::Unlocked));
+    for journal in journals {
+        journal.demote(Mode::Unlocked);
+    }
     added?;
     orphan_scan::schedule(volume).await
 }
@@ -148,7 +151,8 @@ async fn add_counters<'v>(
 ) -> Result<bool, FsError> {
     let statfs = volume.statfs_file;
     let mut totals = read(&volume.blocks(statfs), statfs).await?;
-    let (mut stage, mut found) = (Stage::new(volume, statfs), false);
+    let mut stage = Stage::new(volume, statfs);
+    let mut found = false;
     for (jid, ino) in files.into_iter().filter(|(jid, _)| *jid != volume.journal.jid()) {
         let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? else { continue };
         journals.push(journal);

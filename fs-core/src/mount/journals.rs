@@ -266,7 +266,8 @@ async fn inspect_journals(
     journals: &[JournalMap],
 ) -> Result<Recovered, FsError> {
     let mut checksums = read_marker(device, superblock).await?.is_some();
-    let (mut heads, mut unreplayed) = (Vec::new(), Vec::new());
+    let mut heads = Vec::new();
+    let mut unreplayed = Vec::new();
     for journal in journals {
         let end = match head::find(device, journal).await {
             Ok(head) => {
@@ -322,7 +323,9 @@ pub(super) async fn recover_and_take(
     glocks: &Glocks,
     (env, options, others): (&dyn Env, &MountOptions, &BTreeSet<Writer>),
 ) -> Result<(Vec<JournalMap>, Recovered, usize), FsError> {
-    let (mut has_asked, mut attempts, mut refusals) = (false, 0, 0_u32);
+    let mut has_asked = false;
+    let mut attempts = 0;
+    let mut refusals = 0_u32;
     loop {
         let found = find_journals(disk, superblock).await?;
         let Some(mut recovered) = recover_journals(disk, superblock, &found.maps, env, options, glocks).await? else {

@@ -62,7 +62,8 @@ pub async fn fallocate(
         let (_guard, dinode) = lock_to_change(volume, ino).await?;
         beyond_eof::clear(volume, &dinode, range.end).await?;
     }
-    let (mut at, steps) = (Some(range.start), InterruptibleSteps::begin());
+    let mut at = Some(range.start);
+    let steps = InterruptibleSteps::begin();
     while let Some(start) = at {
         if !should_continue() {
             return Err(FsError::Interrupted);
@@ -95,7 +96,8 @@ async fn predict_space_error(
     let free = u64::try_from(volume.counts().free).unwrap_or(0);
     // The tree of a consistent file takes one step for each lowest array, and one for each hole between arrays.
     let steps_max = dinode.blocks.min(volume.rgrps.blocks_total()).saturating_mul(2).saturating_add(2);
-    let (first, end) = (range.start / block_bytes, range.end.div_ceil(block_bytes));
+    let first = range.start / block_bytes;
+    let end = range.end.div_ceil(block_bytes);
     if fits_dinode(volume, &dinode, range) {
         return Ok(None);
     }
@@ -201,7 +203,8 @@ async fn fill(
         map::unstuff(stage, dinode).await?;
     }
     let block_bytes = stage.block_size().bytes_u64();
-    let (mut first, end) = (range.start / block_bytes, range.end.div_ceil(block_bytes));
+    let mut first = range.start / block_bytes;
+    let end = range.end.div_ceil(block_bytes);
     if zero {
         zero_edges(stage, dinode, range, 0).await?;
     } else {

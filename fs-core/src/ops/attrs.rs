@@ -226,7 +226,8 @@ async fn finish_truncation<'v>(
     guard: GlockGuard<'v>,
     ino: InodeNo,
 ) -> Result<(GlockGuard<'v>, Dinode), FsError> {
-    let (mut retry, mut finished) = (SpaceRetry::new(volume), truncate::finish_yielding(volume, guard, ino).await);
+    let mut retry = SpaceRetry::new(volume);
+    let mut finished = truncate::finish_yielding(volume, guard, ino).await;
     while let Err(error) = finished {
         finished = match retry.prepare(error, &mut 1).await {
             Ok(()) => truncate::lock_finished(volume, ino).await,

@@ -29,7 +29,8 @@ pub async fn ancestors(volume: &Volume, ino: InodeNo) -> Result<Vec<InodeNo>, Fs
 
 /// As [`ancestors`], with the tag of the nearest one that has a directory quota.
 pub(crate) async fn lineage(volume: &Volume, ino: InodeNo) -> Result<(Vec<InodeNo>, Option<Tag>), FsError> {
-    let (mut found, mut top) = (vec![ino], None);
+    let mut found = vec![ino];
+    let mut top = None;
     let mut at = ino;
     let mut held = None;
     while at != volume.superblock.root {

@@ -54,7 +54,8 @@ pub async fn copy(
     let source_size = regular_size(volume, source.ino).await?;
     regular_size(volume, target.ino).await?;
     let len = len.min(source_size.saturating_sub(source.offset));
-    let (mut done, mut copied) = (0, 0);
+    let mut done = 0;
+    let mut copied = 0;
     for _ in 0..STEPS_MAX {
         if done == len || copied >= COPY_BYTES_MAX || (done > 0 && !should_continue()) {
             break;
@@ -189,7 +190,8 @@ async fn transfer(
     let block_bytes = stage.block_size().bytes_u64();
     let mut data_len = len;
     if !source.is_stuffed() {
-        let (first, end) = (from / block_bytes, (from + len).div_ceil(block_bytes));
+        let first = from / block_bytes;
+        let end = (from + len).div_ceil(block_bytes);
         let extent = map::extent_at(&volume.blocks(source.ino), source, first, end).await?;
         let bytes_to = |block: u64| block.saturating_mul(block_bytes).saturating_sub(from).min(len);
         if extent.addr.is_none() {

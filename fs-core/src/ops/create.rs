@@ -160,7 +160,9 @@ pub async fn create(
     volume.refs.take(ino);
     volume.note_entry(ino, parent, name);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
-    new_guard.iter().for_each(GlockGuard::mark_new_inode);
+    if let Some(guard) = new_guard.as_ref() {
+        guard.mark_new_inode();
+    }
     volume.sync_if_synchronous(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
     Ok(volume.attr(&inode))
 }
@@ -232,7 +234,9 @@ pub async fn tmpfile(volume: &Volume, parent: InodeNo, permissions: u32, caller:
     volume.refs.take(inode.ino);
     stage.commit().await.inspect_err(|_| volume.refs.put(inode.ino, 1))?;
     volume.refs.created_unlinked(inode.ino);
-    new_guard.iter().for_each(GlockGuard::mark_new_inode);
+    if let Some(guard) = new_guard.as_ref() {
+        guard.mark_new_inode();
+    }
     Ok(volume.attr(&inode))
 }
 

@@ -246,7 +246,8 @@ pub(crate) async fn write_as(
     let given = data.len();
     let data = if how.from_cache { before_eof(data, start, dinode.size) } else { data };
     beyond_eof::clear(volume, &dinode, start).await?;
-    let (mut done, mut failed) = (0, None);
+    let mut done = 0;
+    let mut failed = None;
     while done < data.len() {
         let at = start + done as u64;
         match write_step(volume, ino, at, data.get(done..).unwrap_or_default(), how, caller).await {

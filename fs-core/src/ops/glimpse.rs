@@ -154,7 +154,8 @@ async fn request_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> R
     }
     // While this is held, no peer can free the inode.
     let Some(_in_use) = volume.glocks.lock_if_granted(Name::iopen(ino), Mode::Shared).await? else { return Ok(None) };
-    let (glocks, name) = (&volume.glocks, Name::inode(ino));
+    let glocks = &volume.glocks;
+    let name = Name::inode(ino);
     let message = if always_glimpses { glocks.glimpse_anyway(name).await? } else { glocks.glimpse(name).await? };
     let message = message.and_then(|message| GlimpseReply::read_from_bytes(&message).ok());
     Ok(message.and_then(|message| message.read(ino, volume.block_size().bytes_u32())))

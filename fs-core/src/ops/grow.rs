@@ -75,7 +75,8 @@ fn plan_groups(volume: &Volume, journals: u32) -> Result<Vec<RgrpLocation>, FsEr
     let last = volume.rgrps.count().checked_sub(1).and_then(|last| volume.rgrps.location(last));
     let last = last.ok_or(FsError::Bug("a volume without resource groups"))?;
     let unit = (ALIGN_BYTES / size.bytes_u64()).max(1);
-    let (mut at, end) = (last.end().0.next_multiple_of(unit), volume.disk.block_count());
+    let mut at = last.end().0.next_multiple_of(unit);
+    let end = volume.disk.block_count();
     let new_blocks = end.saturating_sub(at);
     if new_blocks < GROWTH_BYTES_MIN / size.bytes_u64() {
         return Ok(Vec::new());

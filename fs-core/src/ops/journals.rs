@@ -56,7 +56,8 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
     let _passage = volume.gate.try_pass().ok_or(FsError::Frozen)?;
     counts::refresh(volume).await?;
     let master = volume.superblock.master;
-    let (jindex, per_node) = (child(volume, master, "jindex").await?, child(volume, master, "per_node").await?);
+    let jindex = child(volume, master, "jindex").await?;
+    let per_node = child(volume, master, "per_node").await?;
     let mut retry = SpaceRetry::new(volume);
     while let Err(error) = try_add(volume, jindex, per_node, when).await {
         retry.prepare(error, &mut 1).await?;
@@ -78,7 +79,8 @@ async fn is_one_free(volume: &Volume, count: u32) -> Result<bool, FsError> {
 async fn try_add(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -> Result<(), FsError> {
     let first = volume.lock_inode(jindex.min(per_node), Mode::Exclusive).await?;
     let second = volume.lock_inode(jindex.max(per_node), Mode::Exclusive).await?;
-    let ((_first, first), (_second, second)) = (first, second);
+    let (_first, first) = first;
+    let (_second, second) = second;
     let (mut jindex, mut per_node) = if first.ino == jindex { (first, second) } else { (second, first) };
     let jid = count_in(volume, &jindex).await?;
     // The mounting node may have asked other peers as well.

@@ -56,7 +56,9 @@ pub async fn readdirplus(
         // is released.
         let named: Vec<_> =
             entries.iter().map(|entry| (entry, (!entry.is_special()).then(|| volume.refs.hold(entry.ino)))).collect();
-        entries.iter().for_each(|entry| volume.note_entry(entry.ino, ino, &entry.name));
+        for entry in entries.iter() {
+            volume.note_entry(entry.ino, ino, &entry.name);
+        }
         let since = volume.glocks.grant_seq(Name::inode(ino));
         let inodes = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino);
         let missing: Vec<_> = inodes.filter(|ino| !prefetch::is_cached(volume, *ino)).collect();

@@ -78,7 +78,8 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
         return Err(FsError::Stale);
     }
     let link = find(volume, &dir, name).await?;
-    let (held, since) = (volume.refs.hold(link.ino), volume.glocks.grant_seq(Name::inode(parent)));
+    let held = volume.refs.hold(link.ino);
+    let since = volume.glocks.grant_seq(Name::inode(parent));
     volume.note_entry(link.ino, parent, name);
     let (mut next, needed) = statahead::after(volume, &dir, name, link.ino).await;
     let has_prefetched_nearby =

@@ -82,8 +82,10 @@ pub(super) struct DirectWrite<'a> {
 impl<'a> DirectWrite<'a> {
     /// `None` unless the write consists of whole blocks.
     pub(super) fn new(volume: &'a Volume, ino: InodeNo, offset: u64, data: &'a [u8]) -> Option<Self> {
-        let (block_bytes, len) = (volume.block_size().bytes_u64(), data.len() as u64);
-        let (first, count) = (offset / block_bytes, len / block_bytes);
+        let block_bytes = volume.block_size().bytes_u64();
+        let len = data.len() as u64;
+        let first = offset / block_bytes;
+        let count = len / block_bytes;
         let is_aligned = offset.is_multiple_of(block_bytes) && len.is_multiple_of(block_bytes);
         (is_aligned && (1..=content::WRITE_BLOCKS_MAX).contains(&count)).then_some(Self {
             volume,
@@ -95,7 +97,8 @@ impl<'a> DirectWrite<'a> {
 
     /// The extents of the write, if it can share the glock.
     pub(super) async fn map(&self, blocks: CacheView<'_>, dinode: &Dinode) -> Result<Option<Vec<Extent>>, FsError> {
-        let (volume, Range { start, end }) = (self.volume, self.blocks.clone());
+        let volume = self.volume;
+        let Range { start, end } = self.blocks.clone();
         if !can_share_glock(dinode, end.saturating_mul(volume.block_size().bytes_u64()))
             || end > map::capacity_blocks(volume.block_size(), dinode.height)
             || xattr::find(&blocks, dinode, volume.superblock.fs_format, CAPABILITY).await?.is_some()
@@ -133,7 +136,8 @@ impl<'a> DirectWrite<'a> {
     /// Writes into a hole. `None`: a concurrent write has filled a part of it first.
     async fn allocate(&self, dinode: &Dinode, caller: Caller) -> Result<Option<Dinode>, FsError> {
         let &Self { volume, ino, .. } = self;
-        let (mut stage, mut extents) = (Stage::new(volume, ino).on_behalf_of(caller), Vec::new());
+        let mut stage = Stage::new(volume, ino).on_behalf_of(caller);
+        let mut extents = Vec::new();
         // Allocates before taking the range locks, whose holders must not wait for a peer. Later, the stage only
         // try-locks.
         let Range { start: mut first, end } = self.blocks;
@@ -173,7 +177,8 @@ fn can_share_glock(dinode: &Dinode, end: u64) -> bool {
 }
 
 async fn update_times(volume: &Volume, ino: InodeNo) -> Result<Dinode, FsError> {
-    let (dinode, now_ms) = (volume.dinode(ino).await?, volume.env.now().as_ms());
+    let dinode = volume.dinode(ino).await?;
+    let now_ms = volume.env.now().as_ms();
     // The writes of one millisecond share their times, unless a stat may have seen them.
     let is_unseen = volume.disk.ctime_reported_ms.load(Ordering::SeqCst) < now_ms;
     if dinode.mtime == dinode.ctime && dinode.ctime.as_ms() == now_ms && is_unseen {

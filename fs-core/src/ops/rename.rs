@@ -301,7 +301,8 @@ async fn replace(
         return Err(FsError::NotEmpty);
     }
     let volume = locked.volume;
-    let (caller, dir) = (locked.caller, locked.get(from.dir)?);
+    let caller = locked.caller;
+    let dir = locked.get(from.dir)?;
     let (mut stage, whiteout_guard) = if whiteout {
         let new = New::Node { kind: FileKind::CharDevice, rdev: (0, 0) };
         let StagedInode { mut stage, inode, new_guard } =
@@ -340,7 +341,9 @@ async fn replace(
     touch(locked.get(to.dir)?, now);
     stage_dinodes(&mut locked, &mut stage, &[from.dir, to.dir, source.ino]).await?;
     stage.commit().await?;
-    whiteout_guard.iter().for_each(GlockGuard::mark_new_inode);
+    if let Some(guard) = whiteout_guard.as_ref() {
+        guard.mark_new_inode();
+    }
     if let Some(ino) = orphan {
         volume.refs.unlinked(ino);
     }

@@ -88,7 +88,9 @@ async fn trim_group(
 ) -> Result<u64, FsError> {
     let index =
         |block: u64| u32::try_from(block.saturating_sub(location.data0.0)).unwrap_or(location.data).min(location.data);
-    let (mut rest, mut count, steps) = (index(part.start)..index(part.end), 0, InterruptibleSteps::begin());
+    let mut rest = index(part.start)..index(part.end);
+    let mut count = 0;
+    let steps = InterruptibleSteps::begin();
     while rest.start < rest.end {
         // Waits without holding a lock: an ENOSPC retry may need this group, and a peer may be waiting for it.
         unless_interrupted(volume.trimming.until_no_retry()).await?;

@@ -30,7 +30,8 @@ impl Default for Neighbourhoods {
 
 impl Neighbourhoods {
     pub(crate) fn insert(&mut self, ino: InodeNo) {
-        let (key, bit) = (ino.get() / SPAN, 1 << (ino.get() % SPAN));
+        let key = ino.get() / SPAN;
+        let bit = 1 << (ino.get() % SPAN);
         match self.0.get_mut(key) {
             Some(bits) => *bits |= bit,
             None => _ = self.0.insert(key, bit),
@@ -109,7 +110,9 @@ impl Listings {
         }
         let is_descent = is_prefetched || remove(&mut self.subdirectories, dir);
         self.descents = if is_descent { (self.descents + 1).min(2 * DESCENTS_MIN) } else { self.descents / 2 };
-        children.iter().rev().for_each(|child| self.subdirectories.push_front(*child));
+        for child in children.iter().rev() {
+            self.subdirectories.push_front(*child);
+        }
         self.subdirectories.truncate(SUBDIRECTORIES_MAX);
         if self.descents < DESCENTS_MIN {
             return Vec::new();
@@ -117,7 +120,9 @@ impl Listings {
         // The scan may skip some directories, or return to them much later, so each readdir prefetches at least one.
         let count = LEAD_MAX.saturating_sub(self.prefetched.len()).max(children.len()).clamp(1, LEAD_MAX);
         let next: Vec<_> = self.subdirectories.drain(..count.min(self.subdirectories.len())).collect();
-        next.iter().for_each(|ino| self.prefetched.push_front(*ino));
+        for ino in next.iter() {
+            self.prefetched.push_front(*ino);
+        }
         self.prefetched.truncate(4 * LEAD_MAX);
         next
     }

@@ -174,7 +174,8 @@ async fn write_back_and_demote(
     lock: GlockGuard<'_>,
     started: Duration,
 ) -> Result<(), FsError> {
-    let (name, cost) = (lock.name(), || volume.env.monotonic().saturating_sub(started));
+    let name = lock.name();
+    let cost = || volume.env.monotonic().saturating_sub(started);
     if let Some(ino) = name.as_deferred() {
         Box::pin(deferred::write_times(volume, ino)).await?;
     }

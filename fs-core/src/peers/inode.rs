@@ -18,7 +18,9 @@ pub(super) async fn write_back(
     lock: &GlockGuard<'_>,
     keep: Mode,
 ) -> Result<Option<Vec<u8>>, FsError> {
-    let (journal, blocks, missing_checksum) = (&volume.journal, volume.blocks(ino), lock.take_missing_checksum(ino));
+    let journal = &volume.journal;
+    let blocks = volume.blocks(ino);
+    let missing_checksum = lock.take_missing_checksum(ino);
     let lacks_checksum = missing_checksum.is_some();
     // The block of an unlinked inode may be free, and become another file's at any time.
     let is_linked = || {

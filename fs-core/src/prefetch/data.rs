@@ -26,7 +26,8 @@ pub(crate) async fn on_stream_read(volume: &Volume, dinode: &Dinode, offset: u64
     if dinode.is_stuffed() || len == 0 || end >= dinode.size {
         return Ok(());
     }
-    let (blocks, last) = (volume.blocks(dinode.ino), (end - 1) >> volume.block_size().shift());
+    let blocks = volume.blocks(dinode.ino);
+    let last = (end - 1) >> volume.block_size().shift();
     let is_cached = map::extent_at(&blocks, dinode, last, last + 1).await?.addr.is_none_or(|addr| blocks.has(addr));
     let ahead = volume.disk.patterns.streams.lock().read(dinode.ino, offset..end, is_cached);
     if let Some(bytes) = ahead.filter(|bytes| bytes.start < dinode.size) {
@@ -41,8 +42,10 @@ pub(super) async fn read_ahead(
     dinode: &Dinode,
     bytes: Range<u64>,
 ) -> Result<(), FsError> {
-    let (blocks, block_bytes) = (volume.blocks(dinode.ino), volume.block_size().bytes_u64());
-    let (first, end) = (bytes.start / block_bytes, bytes.end.min(dinode.size).div_ceil(block_bytes));
+    let blocks = volume.blocks(dinode.ino);
+    let block_bytes = volume.block_size().bytes_u64();
+    let first = bytes.start / block_bytes;
+    let end = bytes.end.min(dinode.size).div_ceil(block_bytes);
     if dinode.kind != FileKind::Regular || first >= end {
         return Ok(());
     }

@@ -161,5 +161,7 @@ pub(crate) fn on_readdir_start(volume: &Volume, dir: InodeNo, entries: &[DirEntr
     let children = entries.iter().filter(|entry| entry.kind == FileKind::Directory && !entry.is_special());
     let children: Vec<_> = children.map(|entry| entry.ino).collect();
     let next = volume.disk.patterns.listings.lock().descend(dir, is_cached, &children);
-    next.into_iter().for_each(|ino| super::submit(volume, ino, PrefetchTarget::Entries));
+    for ino in next {
+        super::submit(volume, ino, PrefetchTarget::Entries);
+    }
 }

@@ -79,14 +79,18 @@ pub(super) struct Accounts {
 impl Accounts {
     pub(super) fn new(slots: u32) -> Self {
         let mut free_slots = Avail::none(slots);
-        (0..slots).for_each(|slot| free_slots.insert(slot));
+        for slot in 0..slots {
+            free_slots.insert(slot);
+        }
         Self { table: BTreeMap::new(), free_slots, pinned: BTreeSet::new(), sweep_at: IDLE_MAX }
     }
 
     /// The change file has `slots`, of which `occupied` are in use.
     pub(super) fn open_slots(&mut self, slots: u32, occupied: &[u32]) {
         self.free_slots = Self::new(slots).free_slots;
-        occupied.iter().for_each(|slot| self.free_slots.remove(*slot));
+        for slot in occupied.iter() {
+            self.free_slots.remove(*slot);
+        }
     }
 
     /// Takes a reference to the account. Returns false if it is not in memory.
@@ -202,7 +206,9 @@ impl Accounts {
             account.reserved = account.reserved.saturating_add(posting.change.max(0));
             if account.slot.is_none() {
                 account.slot = self.free_slots.next(0);
-                account.slot.iter().for_each(|slot| self.free_slots.remove(*slot));
+                if let Some(slot) = &account.slot {
+                    self.free_slots.remove(*slot);
+                }
             }
             slots.extend(account.slot.map(|slot| (*id, slot)));
         }

@@ -12,7 +12,9 @@ pub(crate) async fn is_certified(device: &dyn BlockDevice) -> Result<bool, FsErr
 
 pub(crate) async fn certify(device: &dyn BlockDevice) -> Result<(), FsError> {
     let mut sector = IoBuf::zeroed(CERTIFICATE_BYTES);
-    sector.iter_mut().zip(CERTIFICATE_MAGIC).for_each(|(to, from)| *to = *from);
+    for (to, from) in sector.iter_mut().zip(CERTIFICATE_MAGIC) {
+        *to = *from;
+    }
     Ok(device.write(CERTIFICATE_OFFSET_BYTES, sector, Durability::Durable).await.map(drop)?)
 }
 

@@ -105,7 +105,9 @@ pub(crate) async fn entries(
     count_max: usize,
 ) -> Result<Vec<(u32, DirectoryQuotaEntry)>, FsError> {
     let (_lock, ino) = (volume.quotas.lock_shared(&volume.glocks, true).await?, volume.quotas.file()?);
-    let (blocks, dinode, mut found) = (volume.blocks(ino), volume.dinode(ino).await?, Vec::new());
+    let blocks = volume.blocks(ino);
+    let dinode = volume.dinode(ino).await?;
+    let mut found = Vec::new();
     let first = file::index_of(QuotaId::group(from.max(IDS.start)));
     let mut scan = file::Scan::new(&blocks, &dinode, first, volume.disk.block_count());
     while found.len() < count_max
@@ -168,7 +170,8 @@ async fn write(
     account: Option<(QuotaId, Record, i64, DirectoryQuotaEntry)>,
 ) -> Result<(), FsError> {
     let ino = volume.quotas.file()?;
-    let (mut stage, mut dinode) = (Stage::new(volume, ino), volume.dinode(ino).await?);
+    let mut stage = Stage::new(volume, ino);
+    let mut dinode = volume.dinode(ino).await?;
     dinode.flags |= flags::JDATA;
     file::write_extended(&mut stage, &mut dinode, HEADER, &Record::default(), header.as_bytes()).await?;
     if let Some((id, record, pending, entry)) = account {

@@ -231,7 +231,9 @@ pub(super) async fn write_extended(
     extension: &[u8],
 ) -> Result<(), FsError> {
     let mut raw = read_raw(&*stage, dinode, id).await?;
-    raw.reserved.iter_mut().zip(extension).for_each(|(to, from)| *to = *from);
+    for (to, from) in raw.reserved.iter_mut().zip(extension) {
+        *to = *from;
+    }
     raw.limit = record.limit_blocks.into();
     raw.warn = record.warn_blocks.into();
     raw.value = record.value_blocks.into();

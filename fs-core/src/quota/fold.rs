@@ -30,7 +30,8 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
         return Ok(());
     }
     let ino = quotas.file()?;
-    let (mut left, steps) = (due.as_slice(), InterruptibleSteps::begin());
+    let mut left = due.as_slice();
+    let steps = InterruptibleSteps::begin();
     while !left.is_empty() {
         let (done, result) = fold_some(volume, ino, left, RECORDS_MAX).await;
         match result {

@@ -34,7 +34,8 @@ pub(crate) fn records(block: &[u8]) -> impl Iterator<Item = Leftover> {
     slots.enumerate().filter_map(|(index, slot)| {
         let raw = RawQuotaChange::ref_from_bytes(slot).ok()?;
         let kind = if raw.flags.get() & RawQuotaChange::USER != 0 { QuotaKind::User } else { QuotaKind::Group };
-        let (id, change) = (QuotaId { kind, id: raw.id.get() }, raw.change.get());
+        let id = QuotaId { kind, id: raw.id.get() };
+        let change = raw.change.get();
         (change != 0).then_some(Leftover { index, id, change })
     })
 }
@@ -60,12 +61,14 @@ pub(crate) async fn blocks(cache: &impl Blocks, dinode: &Dinode) -> Result<Vec<B
 
 /// Makes the free slots of this node's change file available, once.
 pub(super) async fn open(volume: &Volume) -> Result<(), FsError> {
-    let (quotas, cache) = (&volume.quotas, &*volume.cache);
+    let quotas = &volume.quotas;
+    let cache = &*volume.cache;
     if quotas.changes.get().is_some() {
         return Ok(());
     }
     let blocks = blocks(cache, &read_dinode(cache, quotas.change_file).await?).await?;
-    let (mut occupied, mut first) = (Vec::new(), 0);
+    let mut occupied = Vec::new();
+    let mut first = 0;
     for chunk in blocks.chunks(READ_BLOCKS) {
         cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
         for addr in chunk {
@@ -121,10 +124,13 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
 /// `Interrupted`, `Corrupt`; device errors.
 pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool) -> Result<(), FsError> {
     // Its node has changed the file without a glock, so no cached block of it is valid.
-    let (view, steps) = (volume.cache.since(volume.cache.ages().next()), InterruptibleSteps::begin());
+    let view = volume.cache.since(volume.cache.ages().next());
+    let steps = InterruptibleSteps::begin();
     for chunk in blocks(&view, &view.dinode(file).await?).await?.chunks(READ_BLOCKS) {
         // The prefetch skips cached blocks, however old.
-        chunk.iter().for_each(|addr| volume.cache.forget(*addr));
+        for addr in chunk.iter() {
+            volume.cache.forget(*addr);
+        }
         volume.cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
         for addr in chunk {
             volume.rgrps.check_data(*addr, 1)?;
@@ -152,7 +158,8 @@ async fn load_changes(volume: &Volume, own: bool, block: u32, found: Vec<Leftove
     let mut to_move = Vec::new();
     let per_block = slots_per_block(volume.block_size());
     for leftover in found {
-        let (read_only, is_loaded) = (volume.options.read_only, volume.quotas.accounts.lock().contains(leftover.id));
+        let read_only = volume.options.read_only;
+        let is_loaded = volume.quotas.accounts.lock().contains(leftover.id);
         if !read_only && (!own || is_loaded) {
             to_move.push(leftover);
             continue;
@@ -196,7 +203,9 @@ async fn move_changes(volume: &Volume, file: InodeNo, addr: BlockAddr, found: &[
             slot.copy_from_slice(RawQuotaChange::new_zeroed().as_bytes());
         }
     }
-    found.iter().for_each(|leftover| stage.add_quota(leftover.id, leftover.change));
+    for leftover in found.iter() {
+        stage.add_quota(leftover.id, leftover.change);
+    }
     match stage.commit().await {
         Ok(_) => Ok(true),
         Err(FsError::NoSpace) => Ok(false),

@@ -56,7 +56,8 @@ fn is_up_to_date(volume: &Volume, id: QuotaId) -> bool {
 
 /// Reads a record, and returns it with the grant of the quota glock, which the caller holds.
 pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(Record, GrantSeq), FsError> {
-    let (since, ino) = (volume.glocks.grant_seq(Name::QUOTAS), volume.quotas.file()?);
+    let since = volume.glocks.grant_seq(Name::QUOTAS);
+    let ino = volume.quotas.file()?;
     let dinode = volume.dinode(ino).await?;
     Ok((file::read(&volume.blocks(ino), &dinode, id).await?, since))
 }

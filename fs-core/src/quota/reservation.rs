@@ -34,7 +34,8 @@ impl<'v> QuotaReservation<'v> {
         account_refs: AccountRefs<'v>,
     ) -> Result<Self, FsError> {
         let quotas = &volume.quotas;
-        let (is_shared, slot_changes) = (volume.glocks.is_shared(), Vec::with_capacity(slots.len()));
+        let is_shared = volume.glocks.is_shared();
+        let slot_changes = Vec::with_capacity(slots.len());
         let mut reservation =
             Self { quotas, postings, slots: slot_changes, is_pending: true, is_shared, _account_refs: account_refs };
         for (id, slot) in slots {
@@ -69,7 +70,9 @@ impl<'v> QuotaReservation<'v> {
         if needs_fold {
             self.quotas.fold_requested.notify_one();
         }
-        warned.iter().for_each(|quota| self.quotas.warn(quota));
+        for quota in warned.iter() {
+            self.quotas.warn(quota);
+        }
     }
 }
 

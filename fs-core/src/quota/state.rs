@@ -128,7 +128,9 @@ pub(super) struct AccountRefs<'v> {
 impl Drop for AccountRefs<'_> {
     fn drop(&mut self) {
         let mut accounts = self.quotas.accounts.lock();
-        self.ids.iter().for_each(|id| accounts.release(*id));
+        for id in &self.ids {
+            accounts.release(*id);
+        }
     }
 }
 

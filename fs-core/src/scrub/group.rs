@@ -53,7 +53,8 @@ pub(super) async fn check(view: &StepView<'_>, number: usize) -> Result<Option<B
         glocks.demote_queue().add_idle(name);
     }
     let Some((header, bitmap)) = view.record_finding(read(view, number, location).await)? else { return Ok(None) };
-    let (free, dinodes) = (bitmap.count(|byte| !(byte | byte >> 1)), bitmap.count(|byte| byte >> 1));
+    let free = bitmap.count(|byte| !(byte | byte >> 1));
+    let dinodes = bitmap.count(|byte| byte >> 1);
     if free != header.free {
         view.report(location.addr, CorruptKind::RgrpFreeCount { counted: header.free, found: free });
     } else if dinodes != header.dinodes {
@@ -68,7 +69,8 @@ async fn read(view: &StepView<'_>, number: usize, location: RgrpLocation) -> Res
     let volume = view.volume;
     let snapshot = volume.rgrps.snapshot(number).await?;
     let stored = view.read(location.addr, location.length as usize).await?;
-    let (mut header, mut bytes) = (None, Vec::new());
+    let mut header = None;
+    let mut bytes = Vec::new();
     for ((stored, pinned), addr) in
         stored.chunks(volume.block_size().bytes()).zip(&snapshot.blocks).zip(location.addr.0..)
     {

@@ -130,7 +130,8 @@ impl Cursor {
         mut logical: u64,
         batch: &mut DeferredChecks,
     ) -> Result<u64, FsError> {
-        let (size, mut pointers) = (view.block_size(), map::root(view, dinode).await?);
+        let size = view.block_size();
+        let mut pointers = map::root(view, dinode).await?;
         let mut covered = 0..u64::MAX;
         for below in (1..dinode.height).rev() {
             let mut indices = map::digit(size, dinode.height, below, logical)..pointers.len();
@@ -212,8 +213,8 @@ impl Cursor {
     }
 
     async fn check_totals(&self, view: &StepView<'_>, dinode: &Dinode) -> Result<(), FsError> {
-        let (is_directory, Dinode { blocks, entries, nlink, .. }) =
-            (dinode.kind == FileKind::Directory, dinode.clone());
+        let is_directory = dinode.kind == FileKind::Directory;
+        let Dinode { blocks, entries, nlink, .. } = dinode.clone();
         let rule = match self.is_exact {
             true if self.blocks != blocks => CorruptKind::DinodeBlocks { blocks },
             true if is_directory && self.entries != u64::from(entries) => CorruptKind::DirectoryEntries { entries },

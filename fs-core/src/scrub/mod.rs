@@ -60,7 +60,8 @@ async fn check_volume(volume: &Volume, scrub: &Scrub) -> Result<(), FsError> {
 }
 
 async fn check_superblock(stepper: &Stepper<'_>) -> Result<(), FsError> {
-    let (view, mounted) = (StepView::new(stepper.volume, None), &stepper.volume.superblock);
+    let view = StepView::new(stepper.volume, None);
+    let mounted = &stepper.volume.superblock;
     let addr = Superblock::addr(mounted.block_size);
     if let Some(block) = view.record_finding(view.read(addr, 1).await)? {
         let layout = |superblock: &Superblock| (superblock.block_size, superblock.root, superblock.master);
@@ -86,7 +87,8 @@ async fn check_group(stepper: &Stepper<'_>, number: usize) -> Result<(), FsError
 
 /// The files in `per_node`. The scrub skips them, because nodes write them without their glocks.
 async fn per_node_files(stepper: &Stepper<'_>) -> Result<BTreeSet<InodeNo>, FsError> {
-    let (mut master, mut files) = (paths::DirectoryReader::of(stepper.volume.superblock.master), BTreeSet::new());
+    let mut master = paths::DirectoryReader::of(stepper.volume.superblock.master);
+    let mut files = BTreeSet::new();
     while let Some((name, link)) = master.next(stepper).await? {
         let mut per_node = paths::DirectoryReader::of(link.ino);
         while name == b"per_node"
@@ -144,7 +146,8 @@ async fn concurrently<F: Future<Output = Result<(), FsError>>>(
     limit: usize,
     mut tasks: impl Iterator<Item = F>,
 ) -> Result<(), FsError> {
-    let (mut running, mut result) = (stream::FuturesUnordered::from_iter(tasks.by_ref().take(limit)), Ok(()));
+    let mut running = stream::FuturesUnordered::from_iter(tasks.by_ref().take(limit));
+    let mut result = Ok(());
     while let Some(ended) = running.next().await {
         result = result.and(ended);
         if result.is_ok() {

@@ -30,13 +30,16 @@ impl DirectoryReader {
 }
 
 pub(super) async fn find(stepper: &Stepper<'_>) -> Result<(), FsError> {
-    let (progress, superblock) = (stepper.scrub.progress(), &stepper.volume.superblock);
+    let progress = stepper.scrub.progress();
+    let superblock = &stepper.volume.superblock;
     let mut wanted: BTreeSet<InodeNo> = progress.findings.iter().filter_map(|finding| finding.inode).collect();
     let set_path = |wanted: &mut BTreeSet<InodeNo>, ino, path: &[u8]| {
         if wanted.remove(&ino) {
             stepper.scrub.update(|progress| {
                 let findings = progress.findings.iter_mut().filter(|finding| finding.inode == Some(ino));
-                findings.for_each(|finding| finding.path = Some(path.to_vec()));
+                for finding in findings {
+                    finding.path = Some(path.to_vec());
+                }
             });
         }
     };

@@ -58,7 +58,9 @@ impl<'a> Stepper<'a> {
         self.volume.glocks.wait_for_lease().await?;
         // An unmount that does not wait for the step has released its glocks.
         check_interrupt()?;
-        view.take_findings().into_iter().for_each(|finding| self.scrub.add(finding));
+        for finding in view.take_findings() {
+            self.scrub.add(finding);
+        }
         self.pace(&view).await
     }
 
@@ -75,9 +77,11 @@ impl<'a> Stepper<'a> {
 
     /// Does the next step of `cursor`.
     pub(super) async fn advance(&self, cursor: &mut Cursor) -> Result<DeferredChecks, FsError> {
-        let (glocks, mut confirms) = (&self.volume.glocks, false);
+        let glocks = &self.volume.glocks;
+        let mut confirms = false;
         loop {
-            let (view, mut next) = (StepView::new(self.volume, Some(cursor.ino)), cursor.clone());
+            let view = StepView::new(self.volume, Some(cursor.ino));
+            let mut next = cursor.clone();
             match self.attempt(&view, &mut next, confirms).boxed().await {
                 Ok(batch) if confirms || !view.has_findings() => {
                     *cursor = next;
@@ -102,7 +106,9 @@ impl<'a> Stepper<'a> {
         cursor: &mut Cursor,
         confirms: bool,
     ) -> Result<Option<DeferredChecks>, FsError> {
-        let (volume, ino, name) = (self.volume, cursor.ino, self.glock_of(cursor.ino));
+        let volume = self.volume;
+        let ino = cursor.ino;
+        let name = self.glock_of(cursor.ino);
         let _guard = match confirms {
             true => volume.glocks.lock_excluding_local(name).await?,
             false => volume.glocks.lock(name, Mode::Shared).await?,
@@ -126,7 +132,8 @@ impl<'a> Stepper<'a> {
     /// Whether the bitmap marks `ino` as a linked dinode. The caller holds the inode's glock, so the result stays
     /// valid.
     async fn is_allocated(&self, view: &StepView<'_>, ino: InodeNo) -> Result<bool, FsError> {
-        let (rgrps, group_view) = (&self.volume.rgrps, StepView::new(self.volume, None));
+        let rgrps = &self.volume.rgrps;
+        let group_view = StepView::new(self.volume, None);
         let Ok((number, _)) = rgrps.locate(ino.addr()) else { return Ok(false) };
         let bitmap = self.with_second_lock(rgrps.name(number)?, group::check(&group_view, number)).await?;
         view.absorb(&group_view);
@@ -142,7 +149,8 @@ impl<'a> Stepper<'a> {
         let link = if dir.kind == FileKind::Directory { dir::lookup(view, dir, name).await? } else { None };
         let Some(link) = link.filter(|link| link.ino != dir.ino) else { return Ok(()) };
         self.volume.rgrps.locate(link.ino.addr())?;
-        let (lock, target_view) = (self.glock_of(link.ino), StepView::new(self.volume, Some(link.ino)));
+        let lock = self.glock_of(link.ino);
+        let target_view = StepView::new(self.volume, Some(link.ino));
         let _guard = self.with_second_lock(lock, self.volume.glocks.lock_excluding_local(lock)).await?;
         target_view
             .record_finding(read_dinode(&target_view, link.ino).await.and_then(|dinode| check_link(&link, &dinode)))?;

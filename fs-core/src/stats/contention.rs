@@ -116,7 +116,8 @@ pub(crate) struct LockWaitTimer<'a> {
 
 impl Drop for LockWaitTimer<'_> {
     fn drop(&mut self) {
-        let (now, mut state) = (self.contention.clock.now(), self.contention.state.lock());
+        let now = self.contention.clock.now();
+        let mut state = self.contention.state.lock();
         let waited = state.waiting.remove(&self.name).map_or(Duration::ZERO, |start| now.saturating_sub(start));
         state.totals.requests += 1;
         state.totals.wait += waited;
@@ -149,7 +150,8 @@ impl ContentionTable {
     }
 
     pub(crate) fn demote_requested(&self, name: Name) {
-        let (now, mut state) = (self.clock.now(), self.state.lock());
+        let now = self.clock.now();
+        let mut state = self.state.lock();
         state.totals.demote_requests += 1;
         self.record(&mut state, name, now, Duration::ZERO, 1.0);
     }
@@ -160,7 +162,9 @@ impl ContentionTable {
             let mut ranked: Vec<_> =
                 state.entries.iter().map(|(name, entry)| (score(entry.at(now, Duration::ZERO)), *name)).collect();
             ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
-            ranked.iter().take(TRACKED_MAX / 2).for_each(|(_, name)| _ = state.entries.remove(name));
+            for (_, name) in ranked.iter().take(TRACKED_MAX / 2) {
+                state.entries.remove(name);
+            }
         }
         let entry = state.entries.entry(name).or_default();
         (entry.wait_share, entry.demote_rate) = entry.at(now, waited);
@@ -178,14 +182,16 @@ impl ContentionTable {
     }
 
     pub(crate) fn totals(&self) -> LockTotals {
-        let (now, state) = (self.clock.now(), self.state.lock());
+        let now = self.clock.now();
+        let state = self.state.lock();
         let longest_wait = state.waiting.values().min().map_or(Duration::ZERO, |start| now.saturating_sub(*start));
         LockTotals { waiting: state.waiting.len() as u64, longest_wait, ..state.totals }
     }
 
     /// Up to `count` of the glocks that `filter` accepts, the most contended first.
     pub(crate) fn top(&self, count: usize, filter: impl Fn(Name) -> bool) -> Vec<ContendedLock> {
-        let (now, state) = (self.clock.now(), self.state.lock());
+        let now = self.clock.now();
+        let state = self.state.lock();
         let untracked = ContentionEntry::default();
         let recent = state.entries.iter().filter(|(_, entry)| now.saturating_sub(entry.updated) < REPORTED_FOR);
         let mut entries: BTreeMap<Name, &ContentionEntry> = recent.map(|(name, entry)| (*name, entry)).collect();

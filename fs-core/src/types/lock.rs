@@ -101,7 +101,8 @@ impl Name {
 
     /// The glocks that order the I/O to `bytes` under [`Name::deferred`], in their lock order.
     pub(crate) fn stripes(ino: InodeNo, bytes: Range<u64>) -> BTreeSet<Self> {
-        let (first, base) = (bytes.start / STRIPE_BYTES, STRIPE | (ino.get().wrapping_mul(STRIPES) % STRIPE));
+        let first = bytes.start / STRIPE_BYTES;
+        let base = STRIPE | (ino.get().wrapping_mul(STRIPES) % STRIPE);
         let ranges = first..bytes.end.div_ceil(STRIPE_BYTES).min(first + STRIPES);
         ranges.map(|range| Self { kind: Kind::NonDisk, number: base + range % STRIPES }).collect()
     }

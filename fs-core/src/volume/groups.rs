@@ -57,7 +57,8 @@ pub(crate) async fn refresh_locked(volume: &Volume) -> Result<Dinode, FsError> {
 /// Reads the index into the cache with large requests, as far as it fits.
 pub(crate) async fn prefetch(cache: &Cache, rindex: &Dinode) -> Result<(), FsError> {
     let block_bytes = cache.block_size().bytes_u64();
-    let (mut at, end) = (0, (rindex.size / block_bytes).min(cache.prefetch_budget() as u64));
+    let mut at = 0;
+    let end = (rindex.size / block_bytes).min(cache.prefetch_budget() as u64);
     while at < end {
         let extent = tree::extent_at(cache, rindex, at, end).await?;
         let Some(addr) = extent.addr else { break };
@@ -90,7 +91,8 @@ pub(crate) async fn read(blocks: &impl Blocks, rindex: &Dinode, disk: &Disk) -> 
         return Ok(locations);
     }
     let block_bytes = disk.block_size().bytes_u64();
-    let (mut number, count) = (0, rindex.size.div_ceil(block_bytes));
+    let mut number = 0;
+    let count = rindex.size.div_ceil(block_bytes);
     // An entry may begin in one block and end in the next.
     let mut unparsed: Vec<u8> = Vec::new();
     while number < count {

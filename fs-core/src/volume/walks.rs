@@ -53,7 +53,9 @@ impl Walks {
     /// Records that `ino` is about to be changed and this node lacks its exclusive glock. A walk at `ino` then
     /// prefetches exclusive glocks.
     pub fn change(&self, ino: InodeNo) {
-        self.0.lock().iter_mut().filter(|walk| walk.at == ino).for_each(|walk| walk.mode = Mode::Exclusive);
+        for walk in self.0.lock().iter_mut().filter(|walk| walk.at == ino) {
+            walk.mode = Mode::Exclusive;
+        }
     }
 }
 

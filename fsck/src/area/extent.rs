@@ -47,7 +47,8 @@ pub(crate) fn in_file(disk: &Disk<'_>, root: Link) -> Option<Extent> {
     let file = Inode::load(disk, link.addr, Some(link)).filter(|file| file.has_flag(flags::IMMUTABLE))?;
     let tree = Tree::read(disk, &may_own, &file, file.dinode.height);
     let first = tree.data.0.first().filter(|first| first.logical == 0)?;
-    let (start, len) = (first.addr << disk.size.shift(), file.dinode.size.min(first.count << disk.size.shift()));
+    let start = first.addr << disk.size.shift();
+    let len = file.dinode.size.min(first.count << disk.size.shift());
     let offset_bytes = start.next_multiple_of(ALIGN_BYTES);
     let layout = Layout::of_len(len.saturating_sub(offset_bytes - start)).filter(|_| len == file.dinode.size)?;
     Some(Extent { offset_bytes, len_bytes: layout.len })

@@ -48,7 +48,8 @@ impl Inspection {
     /// `Undecided` for an area of a newer release; `Device`.
     pub fn new(device: &Arc<dyn BlockDevice>, identity: &Identity) -> Result<Self> {
         let state = find(device, identity)?;
-        let (mut corrupt_headers, mut fatal) = (Vec::new(), Vec::new());
+        let mut corrupt_headers = Vec::new();
+        let mut fatal = Vec::new();
         if let AreaState::Present(area) = &state {
             let survey = block_on(area.survey())?;
             let corrupt = survey.headers.iter().filter(|copy| copy.record.as_ref() != Ok(area.header()));
@@ -147,7 +148,8 @@ fn lack_of_slots(slots: &[Slot], epoch: &Epoch) -> Option<Problem> {
 /// Whether the disk alone shows that any node may take `slot`, which no member or victim holds. The host of the slot's
 /// last owner may know that it is reusable even if the disk does not show it.
 fn is_reusable(epoch: &Epoch, slot: &Slot) -> bool {
-    let (last, is_vacant) = (epoch.generation(slot.number), epoch.vacant.contains(slot.number));
+    let last = epoch.generation(slot.number);
+    let is_vacant = epoch.vacant.contains(slot.number);
     last != Generation(u32::MAX)
         && match &slot.beat.record {
             Ok(beat) if beat.generation >= last && matches!(beat.state, State::Clean | State::Drained) => true,

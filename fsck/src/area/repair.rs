@@ -23,7 +23,8 @@ pub(crate) fn repair(
     identity: &Identity,
     first_group: u64,
 ) -> Result<Option<Action>> {
-    let (file, gap) = (identity.root().and_then(|root| extent::in_file(disk, root)), extent::gap_before(first_group));
+    let file = identity.root().and_then(|root| extent::in_file(disk, root));
+    let gap = extent::gap_before(first_group);
     let write = |offset: u64, sector: &[u8]| disk.changes.put(offset >> disk.size.shift(), sector);
     let zeroes = vec![0; to_usize(SECTOR_BYTES)];
     let has_extent =

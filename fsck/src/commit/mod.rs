@@ -76,7 +76,8 @@ impl Plan {
     /// Failures of the device or the temporary file.
     #[doc(hidden)]
     pub fn erase_signatures(&mut self) -> Result<()> {
-        let (size, mut is_erased) = (self.repaired.size(), false);
+        let size = self.repaired.size();
+        let mut is_erased = false;
         for addr in 0..repair_state::OFFSET_BYTES >> size.shift() {
             if read_block(&*self.repaired, size, addr)?.iter().any(|byte| *byte != 0) {
                 self.repaired.put(addr, &vec![0; size.bytes()])?;
@@ -95,7 +96,8 @@ impl Plan {
     /// # Errors
     /// `Undecided` before any write, if a block that was unreadable can be read now; failures of the device or a file.
     pub fn commit(self, undo: Option<&mut UndoFile>, observer: &dyn Observer) -> Result<()> {
-        let (device, size) = (&*self.device, self.replayed.size());
+        let device = &*self.device;
+        let size = self.replayed.size();
         if let Some(addr) = self.unreadable.iter().find(|addr| read_block(device, size, **addr).is_ok()) {
             return Err(Error::Undecided(format!(
                 "block {addr} was unreadable and is readable now; check the path to the device, then run fsck.lunfs again"
@@ -105,7 +107,8 @@ impl Plan {
         let is_marked = is_repair || (undo.is_some() && !self.replayed.is_empty());
         let head = Superblock::addr(size).0;
         let final_superblock = read_block(&*self.repaired, size, head)?;
-        let (replayed, repaired) = (self.replayed.addrs(), self.repaired.addrs());
+        let replayed = self.replayed.addrs();
+        let repaired = self.repaired.addrs();
         let is_unused = |addr: &u64| !self.repaired.contains(*addr) && !self.replayed.contains(*addr);
         let log_blocks = redo::allocate(size, repaired.len(), self.free.iter().cloned().flatten().filter(is_unused));
         let undo_id = undo.as_ref().map_or(0, |undo| undo.id);

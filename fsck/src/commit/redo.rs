@@ -29,7 +29,9 @@ pub(super) fn allocate(size: BlockSize, count: usize, free: impl Iterator<Item =
 
 /// Writes the blocks of `changes` durably to `blocks`, which [`allocate`] returned.
 pub(super) fn write(writer: &mut Writer<'_>, changes: &Overlay, blocks: &[u64]) -> Result<RedoLog> {
-    let (size, targets, mut crc32c) = (changes.size(), changes.addrs(), 0);
+    let size = changes.size();
+    let targets = changes.addrs();
+    let mut crc32c = 0;
     let (indices, copies) = blocks.split_at(blocks.len() - targets.len());
     let pairs: Vec<[u64; 2]> = targets.iter().zip(copies).map(|(target, copy)| [*target, *copy]).collect();
     let nexts = indices.iter().skip(1).chain([&0]);
@@ -50,10 +52,13 @@ pub(super) fn write(writer: &mut Writer<'_>, changes: &Overlay, blocks: &[u64]) 
 /// Applies `log` to `view`. A corrupt log is ignored, which leaves the volume to an ordinary repair.
 pub(crate) fn load(device: &Arc<dyn BlockDevice>, log: RedoLog, view: &Overlay) -> Result<()> {
     let size = view.size();
-    let (device_blocks, loaded) =
-        (device.geometry().size_bytes >> size.shift(), Overlay::new(Arc::clone(device), size));
+    let device_blocks = device.geometry().size_bytes >> size.shift();
+    let loaded = Overlay::new(Arc::clone(device), size);
     let read = |addr: u64| read_block(&**device, size, addr).ok().filter(|_| addr < device_blocks);
-    let (mut index, mut left, mut crc32c, mut last) = (log.first_index, log.blocks, 0, None);
+    let mut index = log.first_index;
+    let mut left = log.blocks;
+    let mut crc32c = 0;
+    let mut last = None;
     while left > 0 && log.block_bytes == size.bytes_u32() {
         let Some(block) = read(index) else { return Ok(()) };
         let numbers: Vec<u64> = block.as_chunks::<8>().0.iter().map(|bytes| u64::from_be_bytes(*bytes)).collect();

@@ -24,7 +24,9 @@ pub(crate) struct BitmapBlock {
 }
 
 pub(crate) fn bitmap_blocks(size: BlockSize, group: &RgrpLocation) -> impl Iterator<Item = BitmapBlock> + use<> {
-    let (header, end, mut next) = (group.addr.0, group.end().0, group.data0.0);
+    let header = group.addr.0;
+    let end = group.end().0;
+    let mut next = group.data0.0;
     (header..group.data0.0).map(move |addr| {
         let (kind, offset) = if addr == header {
             (BlockKind::RGRP, rgrp::HEADER_BYTES)

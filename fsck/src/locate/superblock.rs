@@ -168,7 +168,8 @@ fn is_dinode(addr: u64, block: &[u8]) -> bool {
 /// The block size with which most blocks near the start of the device record their own address. One dinode is not
 /// enough: with a wrong size, the image of a dinode in a journal can appear to lie at the address that it records.
 fn search(device: &dyn BlockDevice) -> Option<BlockSize> {
-    let (end, mut votes) = (device.geometry().size_bytes.min(SEARCH_BYTES), [0; SIZES.len()]);
+    let end = device.geometry().size_bytes.min(SEARCH_BYTES);
+    let mut votes = [0; SIZES.len()];
     for start in (0..end.div_ceil(CHUNK_BYTES)).map(|chunk| chunk * CHUNK_BYTES) {
         let len = usize::try_from(CHUNK_BYTES.min(end - start)).ok()?;
         let Ok(chunk) = block_on(device.read(start, IoBuf::zeroed(len))) else { continue };

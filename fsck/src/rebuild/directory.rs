@@ -91,7 +91,9 @@ impl Directory {
 
     /// `targets` is sorted by hash. Returns the number of blocks.
     fn write_hashed(&self, pass: &mut Pass<'_>, inode: &mut Inode, targets: &[DirentTarget<'_>]) -> Result<u64> {
-        let (disk, mut own, mut blocks) = (pass.disk, self.blocks.iter().copied(), 0);
+        let disk = pass.disk;
+        let mut own = self.blocks.iter().copied();
+        let mut blocks = 0;
         let mut buckets = Vec::new();
         split(disk.size, targets, 0, &mut buckets);
         let table_depth = buckets.iter().map(|(depth, _)| *depth).fold(disk.size.hash_depth_initial(), u16::max);
@@ -140,7 +142,8 @@ fn space_for(targets: &[DirentTarget<'_>]) -> usize {
 
 /// An area of `len` bytes with `targets`, which must fit.
 fn records(targets: &[DirentTarget<'_>], len: usize) -> Vec<u8> {
-    let (mut area, mut offset) = (vec![0; len], 0);
+    let mut area = vec![0; len];
+    let mut offset = 0;
     dirent::clear(&mut area);
     for (number, target) in (1..).zip(targets) {
         let rec_len = if number == targets.len() { len - offset } else { dirent::space_for(target.name.len()) };

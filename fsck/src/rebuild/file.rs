@@ -44,7 +44,9 @@ pub(super) fn survey(pass: &mut Pass<'_>, inode: &mut Inode) -> bool {
 
 /// Makes height, size and type agree with `tree`.
 fn correct_shape(pass: &mut Pass<'_>, inode: &mut Inode, tree: &Tree) {
-    let (addr, size, before) = (inode.addr(), pass.disk.size, inode.dinode.clone());
+    let addr = inode.addr();
+    let size = pass.disk.size;
+    let before = inode.dinode.clone();
     inode.dinode.height = tree.height;
     // Blocks beyond EOF are legal, but in a corrupt dinode they more likely mean a corrupt size.
     let is_cut_short =
@@ -70,7 +72,8 @@ fn correct_shape(pass: &mut Pass<'_>, inode: &mut Inode, tree: &Tree) {
 
 /// Rewrites the tree and the attributes. Copies the blocks that another inode has claimed.
 pub(super) fn rewrite(pass: &mut Pass<'_>, inode: &mut Inode) -> Result<()> {
-    let (disk, addr) = (pass.disk, inode.addr());
+    let disk = pass.disk;
+    let addr = inode.addr();
     let attributes = pass.attributes(inode);
     let old = Tree::read(disk, &pass.may_own(), inode, inode.dinode.height);
     let mut end = u64::MAX;
@@ -79,7 +82,8 @@ pub(super) fn rewrite(pass: &mut Pass<'_>, inode: &mut Inode) -> Result<()> {
         inode.set_flag(flags::TRUNC_IN_PROG, false);
         pass.record_action(Risk::Routine, "finish-truncate", addr, "complete the interrupted truncate");
     }
-    let (mut data, mut copies) = (Extents::default(), 0);
+    let mut data = Extents::default();
+    let mut copies = 0;
     for (logical, source) in old.data.iter().take_while(|(logical, _)| *logical < end) {
         let target = pass.space.reuse(Some(source))?;
         if target != source {

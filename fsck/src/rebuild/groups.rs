@@ -52,8 +52,10 @@ impl Generations {
 
 /// Writes the blocks that differ from the claims. Returns the totals for the statfs file.
 pub(super) fn repair(pass: &mut Pass<'_>) -> Result<StatfsDelta> {
-    let (disk, space) = (pass.disk, &pass.space);
-    let (mut claimed, mut totals) = (space.claimed.iter().peekable(), StatfsDelta::default());
+    let disk = pass.disk;
+    let space = &pass.space;
+    let mut claimed = space.claimed.iter().peekable();
+    let mut totals = StatfsDelta::default();
     for (number, group) in space.groups.iter().enumerate() {
         disk.proceed()?;
         let igeneration = pass.generations.0.get(number).copied().unwrap_or(0);
@@ -78,7 +80,8 @@ pub(super) fn repair(pass: &mut Pass<'_>) -> Result<StatfsDelta> {
             dinodes: header.dinodes.into(),
         });
         let skip = space.groups.get(number + 1).map_or(0, |next| next.addr.0 - group.addr.0);
-        let (addrs, writes): (Vec<u64>, _) = ((group.addr.0..group.data0.0).collect(), disk.writes());
+        let addrs: Vec<u64> = (group.addr.0..group.data0.0).collect();
+        let writes = disk.writes();
         for ((part, mut block), old) in blocks.into_iter().zip(disk.read_many(&addrs)) {
             let old = old.as_deref().filter(|old| disk.condition(part.addr, old, part.kind) != Condition::Foreign);
             if part.kind == BlockKind::RGRP {

@@ -37,7 +37,8 @@ pub(super) fn repair(
     found: Option<&ClaimedJournal>,
     blocks: u64,
 ) -> Result<Link> {
-    let (writes, mut data) = (pass.disk.writes(), Extents::default());
+    let writes = pass.disk.writes();
+    let mut data = Extents::default();
     match found {
         Some(ClaimedJournal { journal, owned }) => {
             for logical in 0..journal.blocks.end() {
@@ -75,10 +76,15 @@ pub(super) fn repair(
 /// Allocates a contiguous run of `wanted` blocks, or else of half as many, and so on. Scattered blocks are the last
 /// resort.
 fn allocate(pass: &mut Pass<'_>, wanted: u64) -> Result<Extents> {
-    let (least, mut data) = (SIZE_BYTES_MIN >> pass.disk.size.shift(), Extents::default());
+    let least = SIZE_BYTES_MIN >> pass.disk.size.shift();
+    let mut data = Extents::default();
     let mut lengths = std::iter::successors(Some(wanted), |length| Some(length / 2)).take_while(|it| *it >= least);
     match lengths.find_map(|length| pass.space.allocate_run(length)) {
-        Some(run) => (0..).zip(run).for_each(|(logical, addr)| data.push(logical, addr)),
+        Some(run) => {
+            for (logical, addr) in (0..).zip(run) {
+                data.push(logical, addr);
+            }
+        }
         None => (0..least).try_for_each(|logical| pass.space.allocate().map(|addr| data.push(logical, addr)))?,
     }
     Ok(data)

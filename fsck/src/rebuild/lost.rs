@@ -33,7 +33,8 @@ impl Lost {
     /// Finds all unreached inodes and reserves their blocks. `is_incomplete`: the walk met corruption that may hide
     /// directory entries.
     pub(super) fn find(pass: &mut Pass<'_>, is_incomplete: bool) -> Result<Self> {
-        let (disk, mut lost) = (pass.disk, Self::default());
+        let disk = pass.disk;
+        let mut lost = Self::default();
         let mut addrs = pass.space.recorded.dinodes.clone();
         if is_incomplete {
             // Also search the blocks whose bitmap is destroyed. After a complete walk, that would only find deleted
@@ -48,7 +49,9 @@ impl Lost {
         }
         if is_incomplete && !lost.by_formal.is_empty() {
             let leaks = pass.space.leaks() - &pass.space.recorded.dinodes;
-            disk.scan(leaks.into_iter().take(LEAKS_MAX)).for_each(|(addr, block)| lost.add_leaf(disk, addr, &block));
+            for (addr, block) in disk.scan(leaks.into_iter().take(LEAKS_MAX)) {
+                lost.add_leaf(disk, addr, &block);
+            }
             pass.space.reserve(lost.leaves.values().flatten().copied());
             lost.recreate_directories(pass)?;
         }
@@ -57,7 +60,8 @@ impl Lost {
     }
 
     fn add(&mut self, pass: &mut Pass<'_>, inode: &Inode) {
-        let (addr, dinode) = (inode.addr(), &inode.dinode);
+        let addr = inode.addr();
+        let dinode = &inode.dinode;
         let (blocks, parent): (Vec<u64>, _) = if inode.is_directory() {
             let listing = Listing::read(pass.disk, &pass.may_own(), inode);
             (listing.blocks.into_iter().chain(pass.attributes(inode).blocks).collect(), listing.parent)
@@ -116,7 +120,9 @@ impl Lost {
     fn read_leaves(&self, disk: &Disk<'_>, dir: u64) -> Listing {
         let mut listing = Listing::default();
         let leaves = self.leaves.get(&dir).into_iter().flatten().copied();
-        disk.scan(leaves).for_each(|(_, leaf)| listing.add_remnants(&leaf));
+        for (_, leaf) in disk.scan(leaves) {
+            listing.add_remnants(&leaf);
+        }
         listing
     }
 
@@ -148,7 +154,8 @@ impl Lost {
         while self.directories.first_key_value().is_some_and(|(addr, _)| !is_lost(addr)) {
             self.directories.pop_first();
         }
-        let (mut top, mut seen) = (*self.directories.first_key_value()?.0, BTreeSet::new());
+        let mut top = *self.directories.first_key_value()?.0;
+        let mut seen = BTreeSet::new();
         while let Some(parent) = self.directories.get(&top).copied().flatten()
             && self.directories.contains_key(&parent)
             && is_lost(&parent)

@@ -150,7 +150,8 @@ impl Pass<'_> {
 
     /// Corrects the fields that do not depend on the content of `inode`.
     fn correct_fields(&mut self, inode: &mut Inode, is_system: bool) {
-        let (addr, before) = (inode.addr(), inode.dinode.clone());
+        let addr = inode.addr();
+        let before = inode.dinode.clone();
         if inode.is_corrected {
             self.record_action(
                 Risk::Review,
@@ -203,7 +204,8 @@ impl Pass<'_> {
 
     /// As [`Self::finish`] for an inode whose blocks have not changed; reports a wrong count.
     fn finish_unchanged(&mut self, inode: &mut Inode, blocks: u64) {
-        let (counted, found) = (inode.dinode.blocks, blocks + 1);
+        let counted = inode.dinode.blocks;
+        let found = blocks + 1;
         if counted != found {
             // A pointer that was zeroed leaves no other trace.
             let (risk, note) =

@@ -145,7 +145,8 @@ impl Namespace {
     }
 
     fn visit(&mut self, pass: &mut Pass<'_>, mut inode: Inode, parent: Option<Link>) -> Result<()> {
-        let (addr, listing) = (inode.addr(), Listing::read(pass.disk, &pass.may_own(), &inode));
+        let addr = inode.addr();
+        let listing = Listing::read(pass.disk, &pass.may_own(), &inode);
         let mut directory = Directory::from_listing(pass, addr, &listing);
         let mut entries: Vec<(Vec<u8>, Link)> = listing.entries.into_iter().collect();
         // The file that holds the cluster area claims its blocks first, because they must not move.
@@ -328,7 +329,8 @@ impl Namespace {
     /// The first of `stem`, `stem.1`, `stem.2`, ... that `dir` lacks or that names a usable inode.
     fn name_in(&self, dir: Link, stem: &str, is_usable: impl Fn(Link) -> bool) -> (Vec<u8>, Option<Link>) {
         let lookup = |name: &str| self.directories.get(&dir.addr)?.directory.entries.get(name.as_bytes()).copied();
-        let (mut name, mut number) = (stem.to_owned(), 0_u64);
+        let mut name = stem.to_owned();
+        let mut number = 0_u64;
         while lookup(&name).is_some_and(|link| !is_usable(link)) {
             number += 1;
             name = format!("{stem}.{number}");

@@ -44,7 +44,8 @@ fn has_accounts(records: &[(u64, RawQuota)]) -> bool {
 
 /// Empties a change file. Returns the size of its tree, and whether it held changes of users or groups.
 pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) -> Result<(u64, bool)> {
-    let (disk, size) = (pass.disk, inode.dinode.size);
+    let disk = pass.disk;
+    let size = inode.dinode.size;
     let is_valid = (1..=QUOTA_CHANGE_BYTES_MAX).contains(&size) && size.is_multiple_of(QUOTA_CHANGE_BYTES);
     let is_mapped = old.data.end() == size >> disk.size.shift();
     inode.dinode.size = if is_valid && is_mapped { size } else { QUOTA_CHANGE_BYTES };
@@ -53,7 +54,8 @@ pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) 
     for logical in 0..inode.dinode.size >> disk.size.shift() {
         data.push(logical, pass.space.reuse(old.data.addr_of(logical))?);
     }
-    let (addrs, mut had_changes): (Vec<u64>, _) = (data.addrs().collect(), false);
+    let addrs: Vec<u64> = data.addrs().collect();
+    let mut had_changes = false;
     for (addr, image) in addrs.iter().zip(disk.read_many(&addrs)) {
         let block = image.as_deref().unwrap_or_default();
         let is_valid = disk.condition(*addr, block, BlockKind::QUOTA_CHANGE) == Condition::Valid;

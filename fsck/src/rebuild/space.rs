@@ -84,7 +84,8 @@ impl Space {
         let taken = &self.recorded.allocated | &self.claimed | &self.reserved;
         let mut taken = taken.iter().peekable();
         for group in &self.groups {
-            let (mut start, end) = (group.data0.0, group.end().0);
+            let mut start = group.data0.0;
+            let end = group.end().0;
             while start < end && self.free.len() < RUNS_MAX {
                 let stop = taken.next_if(|addr| *addr < end).unwrap_or(end);
                 self.free.extend(Some(start..stop).filter(|run| !run.is_empty()));

@@ -15,7 +15,8 @@ use crate::report::{Action, Risk};
 use crate::salvage::inode::Link;
 
 pub(super) fn repair(pass: &mut Pass<'_>, identity: &Identity, master: Link, root: Link) {
-    let (disk, size) = (pass.disk, pass.disk.size);
+    let disk = pass.disk;
+    let size = pass.disk.size;
     let uuid = identity.uuid.unwrap_or_else(|| Uuid::new_v4().into_bytes());
     let first_group = pass.space.groups.first().map_or(0, |group| group.addr.0 << size.shift());
     let gap = extent::gap_before(first_group);

@@ -70,7 +70,8 @@ impl System {
 
     /// Repairs all other system files and the resource groups. Returns the master directory.
     pub(super) fn repair(self, pass: &mut Pass<'_>) -> Result<Link> {
-        let (mut per_node, mut had_changes) = (SystemDirectory::new(self.files.per_node), false);
+        let mut per_node = SystemDirectory::new(self.files.per_node);
+        let mut had_changes = false;
         for jid in 0..self.journals.len() {
             per_node.file(pass, format!("inum_range{jid}"), Risk::Safe, keep_inline(size_of::<RawInumRange>()))?;
             per_node.file(pass, format!("statfs_change{jid}"), Risk::Routine, statfs(StatfsDelta::default()))?;
@@ -135,7 +136,8 @@ fn update_file(
     risk: Risk,
     fill: impl FnOnce(&mut Pass<'_>, &mut Inode, &Tree) -> Result<u64>,
 ) -> Result<Link> {
-    let (verb, writes) = (if found.is_some() { "update" } else { "recreate" }, pass.disk.writes());
+    let verb = if found.is_some() { "update" } else { "recreate" };
+    let writes = pass.disk.writes();
     let mut inode = prepare(pass, found, FileKind::Regular)?;
     let old = File::read(pass, &inode).tree;
     let blocks = fill(pass, &mut inode, &old)?;
@@ -210,7 +212,8 @@ fn statfs(counts: StatfsDelta) -> impl FnOnce(&mut Pass<'_>, &mut Inode, &Tree) 
 }
 
 fn rindex(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) -> Result<u64> {
-    let (recorded, mut content) = (Content::read(pass.disk, inode, old)?, Content::new(pass.disk.size));
+    let recorded = Content::read(pass.disk, inode, old)?;
+    let mut content = Content::new(pass.disk.size);
     for (index, group) in (0..).zip(&pass.space.groups) {
         // mkfs.gfs2 leaves arbitrary bytes in the unused fields, which is no reason to rewrite an entry.
         let RawRindexEntry { pad, reserved, .. } = recorded.record(index);

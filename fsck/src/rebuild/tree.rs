@@ -60,7 +60,8 @@ struct Writer<'a, 'p, I: Iterator> {
 impl<I: Iterator<Item = (u64, u64)>> Writer<'_, '_, I> {
     /// The array of `len` pointers that is `levels` above the data and starts at the logical block `first`.
     fn array(&mut self, len: usize, levels: u16, first: u64) -> Result<Vec<u8>> {
-        let (disk, mut array) = (self.pass.disk, vec![0; len * 8]);
+        let disk = self.pass.disk;
+        let mut array = vec![0; len * 8];
         let span = span(disk.size, levels);
         while let Some(&(logical, addr)) = self.data.peek() {
             let step = (logical - first) / span;

@@ -21,7 +21,9 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, found: &Attributes)
     }
     let message = format!("rewrite the extended attributes; {} are kept, others may be lost", found.list.len());
     pass.record_action(Risk::Review, "rewrite-attributes", inode.addr(), message);
-    let (disk, mut own, mut count) = (pass.disk, found.blocks.iter().copied(), 0);
+    let disk = pass.disk;
+    let mut own = found.blocks.iter().copied();
+    let mut count = 0;
     let mut put = |kind: BlockKind, mut block: Vec<u8>| {
         let addr = pass.space.reuse(own.next())?;
         disk.write_meta(addr, kind, &mut block);
@@ -31,7 +33,8 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, found: &Attributes)
     let with_payload = |bytes: &[u8]| block_with(disk.size, meta::HEADER_BYTES, bytes);
     let mut list = Vec::new();
     for records in pack(disk.size, &found.list).iter().take(disk.size.indirect_pointers()) {
-        let (mut block, mut offset) = (disk.zeroes(), meta::HEADER_BYTES);
+        let mut block = disk.zeroes();
+        let mut offset = meta::HEADER_BYTES;
         for (number, (Attribute { namespace, name, value }, shape)) in (1..).zip(records) {
             let parts = value.chunks(disk.size.payload_bytes()).take(shape.blocks);
             let blocks =
@@ -59,7 +62,8 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, found: &Attributes)
 
 /// Distributes the attributes over blocks, in their order.
 fn pack(size: BlockSize, attributes: &[Attribute]) -> Vec<Vec<(&Attribute, Shape)>> {
-    let (mut blocks, mut free_bytes) = (Vec::<Vec<_>>::new(), 0);
+    let mut blocks = Vec::<Vec<_>>::new();
+    let mut free_bytes = 0;
     for attribute in attributes {
         let Some(shape) = Shape::of(size, attribute.name.len(), attribute.value.len()) else { continue };
         match blocks.last_mut() {

@@ -42,7 +42,8 @@ impl Content {
 
     /// Logical block and offset in it, for each byte of the record at `index`.
     fn positions<T>(&self, index: u64) -> impl Iterator<Item = (u64, usize)> + use<T> {
-        let (bytes, len) = (self.size.bytes_u64(), size_of::<T>() as u64);
+        let bytes = self.size.bytes_u64();
+        let len = size_of::<T>() as u64;
         (index * len..(index + 1) * len).map(move |at| (at / bytes, usize::try_from(at % bytes).unwrap_or(0)))
     }
 
@@ -64,7 +65,8 @@ impl Content {
 
     /// The records that are not all zeroes, with their indices.
     pub(crate) fn records<T: FromBytes + IntoBytes + Immutable>(&self) -> Vec<(u64, T)> {
-        let (bytes, len) = (self.size.bytes_u64(), size_of::<T>() as u64);
+        let bytes = self.size.bytes_u64();
+        let len = size_of::<T>() as u64;
         let used = self.blocks.iter().flat_map(|(logical, block)| {
             (logical * bytes..).zip(block).filter(|(_, byte)| **byte != 0).map(|(at, _)| at / len)
         });

@@ -50,7 +50,9 @@ impl Listing {
         listing.is_corrupt |= listing.dot != Some(inode.link()) || listing.parent.is_none();
         if listing.is_corrupt {
             listing.add_remnants(if is_linear { inode.body() } else { &[] });
-            disk.scan(leaves.into_iter()).for_each(|(_, leaf)| listing.add_remnants(&leaf));
+            for (_, leaf) in disk.scan(leaves.into_iter()) {
+                listing.add_remnants(&leaf);
+            }
         }
         listing
     }
@@ -93,7 +95,8 @@ impl Listing {
     ) -> BTreeSet<u64> {
         let mut leaves = BTreeSet::new();
         while !next.is_empty() {
-            let (wanted, before) = (std::mem::take(&mut next), leaves.len());
+            let wanted = std::mem::take(&mut next);
+            let before = leaves.len();
             for (addr, image) in disk.scan(wanted.iter().copied().filter(|addr| may_own(*addr))) {
                 let condition = disk.condition(addr, &image, BlockKind::LEAF);
                 let Ok((leaf, records)) = RawLeaf::ref_from_prefix(&image) else { continue };

@@ -45,7 +45,8 @@ impl Inode {
             condition == Condition::Corrupt && meta::check(BlockAddr(addr), block, BlockKind::DINODE).is_ok();
         let corrected = has_bad_checksum.then(|| correct_byte(addr, block)).flatten();
         let block = corrected.as_deref().unwrap_or(block);
-        let (ino, (raw, _)) = (InodeNo::new(addr)?, RawDinode::ref_from_prefix(block).ok()?);
+        let ino = InodeNo::new(addr)?;
+        let (raw, _) = RawDinode::ref_from_prefix(block).ok()?;
         let link = link.filter(|link| link.formal == raw.num.formal.get());
         let is_misplaced = raw.num.addr.get() != addr;
         if condition == Condition::Foreign || (is_misplaced && (link.is_none() || is_copy(disk, raw))) {
@@ -147,7 +148,9 @@ fn file_kind(raw: &RawDinode, block: &[u8], recorded: Option<FileKind>, linked: 
     if let Some(kind) = recorded.filter(|kind| linked.is_none_or(|linked| linked == *kind)) {
         return kind;
     }
-    let (size, depth, is_stuffed) = (raw.size.get(), raw.depth.get(), raw.height.get() == 0);
+    let size = raw.size.get();
+    let depth = raw.depth.get();
+    let is_stuffed = raw.height.get() == 0;
     let is_hashed = raw.flags.get() & flags::EXHASH != 0 && depth <= DIR_DEPTH_MAX && size == 8 << depth;
     if is_hashed || (raw.entries.get() >= 2 && has_dot(block)) {
         return FileKind::Directory;

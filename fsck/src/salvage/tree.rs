@@ -79,7 +79,8 @@ impl Tree {
 
     /// Reads the tree of `inode`, whose height may be corrupt. `blocks` is the size that the tree should have.
     pub(crate) fn infer(disk: &Disk<'_>, may_own: MayOwn<'_>, inode: &Inode, blocks: u64) -> Self {
-        let (recorded, height_max) = (inode.dinode.height, disk.size.height_max());
+        let recorded = inode.dinode.height;
+        let height_max = disk.size.height_max();
         let fits_body = inode.dinode.size <= disk.size.stuffed_bytes_max() as u64;
         let probe = |height| Some(Walk::run(disk, may_own, inode, height, 0)).filter(|tree| tree.dropped == 0);
         let as_recorded = probe(recorded).filter(|_| recorded <= height_max);

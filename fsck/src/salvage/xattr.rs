@@ -39,7 +39,9 @@ impl Attributes {
         let is_list = if is_flagged { !has_kind(BlockKind::XATTR) } else { has_kind(BlockKind::INDIRECT) };
         reader.found.is_corrupt = is_list != is_flagged;
         let addrs = if is_list { reader.list(first) } else { vec![first] };
-        addrs.into_iter().for_each(|addr| reader.records(addr));
+        for addr in addrs {
+            reader.records(addr);
+        }
         reader.found
     }
 }

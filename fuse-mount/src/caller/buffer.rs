@@ -50,15 +50,18 @@ struct SharedMapping {
 /// Returns the parts of a transfer of `len` bytes that lie in `mappings`. The transfer starts `skip` bytes into
 /// `buffers`.
 fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[SharedMapping]) -> Vec<Destination> {
-    let (mut parts, mut done) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut done = 0;
     for buffer in buffers {
         let start = buffer.start.saturating_add(skip).min(buffer.end);
         let end = start.saturating_add(len - done).min(buffer.end);
         skip -= start - buffer.start;
         for SharedMapping { addresses, ino, offset } in mappings {
-            let (from, to) = (start.max(addresses.start), end.min(addresses.end));
+            let from = start.max(addresses.start);
+            let to = end.min(addresses.end);
             if from < to {
-                let (offset, first) = (offset.saturating_add(from - addresses.start), done + (from - start));
+                let offset = offset.saturating_add(from - addresses.start);
+                let first = done + (from - start);
                 parts.push(Destination { ino: *ino, offset, part: first..first + (to - from) });
             }
         }
@@ -83,8 +86,8 @@ impl DataRequest {
 
     /// Copies the data of this WRITE from the buffer of the thread's write call.
     pub(crate) fn source(self) -> Option<Vec<u8>> {
-        let ((buffers, position), memory) =
-            (self.current_buffers(SyscallKind::Write)?, SharedMapping { addresses: 0..u64::MAX, ino: 0, offset: 0 });
+        let (buffers, position) = self.current_buffers(SyscallKind::Write)?;
+        let memory = SharedMapping { addresses: 0..u64::MAX, ino: 0, offset: 0 };
         let parts = intersect(&buffers, self.offset.checked_sub(position)?, self.len, &[memory]);
         let parts: Option<Vec<_>> =
             parts.iter().map(|it| self.read_memory(it.offset, it.part.end - it.part.start)).collect();

@@ -20,7 +20,8 @@ impl CallerCredentials for RequesterCredentials {
 
     fn may_move(&self, directory: InodeNo, name: &[u8], inode: InodeNo) -> bool {
         let Some(cache) = self.0.as_ref().filter(|_| !mutant!(MoveOutdatedDentry)) else { return true };
-        let (name, node) = ((cache.node_of(directory.get()), name), cache.node_of(inode.get()));
+        let name = (cache.node_of(directory.get()), name);
+        let node = cache.node_of(inode.get());
         cache.table.lock().may_move(requester::thread(), name, node, cache.now())
     }
 

@@ -34,7 +34,9 @@ impl CacheTable {
     /// Called just before the glock is demoted, while no operation holds it. Returns whether the attributes must be
     /// invalidated (again).
     pub(super) fn complete_demotion(&mut self, node: FuseNodeId, keeps_shared: bool, now: CacheTime) -> bool {
-        self.glock_history(node).into_iter().for_each(|glock| glock.requested_until = now + CONTENDED);
+        if let Some(glock) = self.glock_history(node) {
+            glock.requested_until = now + CONTENDED;
+        }
         // A peer that only reads may see a local change that the kernel has not applied yet.
         let is_unapplied = self.has_unapplied_change(node, now);
         if is_unapplied {
@@ -92,7 +94,9 @@ impl KernelCache {
             self.clock.sleep(POLL).await;
         }
         // The kernel sends no FORGET now.
-        self.table.lock().inodes.values_mut().for_each(|inode| inode.timeout.clear());
+        for inode in self.table.lock().inodes.values_mut() {
+            inode.timeout.clear();
+        }
         self.table.lock().attributes.clear_missed();
     }
 }

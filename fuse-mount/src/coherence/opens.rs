@@ -22,7 +22,8 @@ impl Coherence {
         if self.omits_opens {
             return Err(Errno::NOSYS);
         }
-        let (node, opened) = (FuseNodeId(ino.get()), self.open_without_barrier(ino, flags, caller).await?);
+        let node = FuseNodeId(ino.get());
+        let opened = self.open_without_barrier(ino, flags, caller).await?;
         if let Some(cache) = self.shared() {
             cache.repeat_missed_invalidations();
             cache.attribute_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
@@ -82,7 +83,8 @@ impl Coherence {
 
     async fn choose_caching(&self, node: FuseNodeId, opened: &mut Opened, flags: OpenFlags, is_temporary: bool) {
         let Some((cache, kernel)) = self.shared().zip(self.kernel.get()) else { return };
-        let (mappings, intent) = (MmapSupport::of(kernel.protocol()), requester::intent());
+        let mappings = MmapSupport::of(kernel.protocol());
+        let intent = requester::intent();
         let can_map = matches!(intent.access, AccessMode::ReadWrite | AccessMode::ReadAppend);
         if flags.write {
             cache.add_writer(node, can_map).await;

@@ -48,7 +48,8 @@ impl KernelCache {
         name: Option<Box<[u8]>>,
     ) -> Option<Arc<MountProbe>> {
         let (ino, generation) = self.with_attributes(node, |cached| cached.identity())?;
-        let (requester, (thread, reported, checks)) = (requester::thread(), Default::default());
+        let requester = requester::thread();
+        let (thread, reported, checks) = Default::default();
         let probe = Arc::new(MountProbe {
             node,
             ino,

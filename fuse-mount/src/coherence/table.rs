@@ -83,7 +83,9 @@ impl CacheTable {
         if inode.lookups == 0 {
             inode.timeout.clear();
             inode.dentries.forget();
-            inode.file.iter_mut().for_each(|file| file.evict());
+            if let Some(file) = &mut inode.file {
+                file.evict();
+            }
             self.attributes.forget(node);
             self.dentries.forget(node);
             self.drop_unused(node);

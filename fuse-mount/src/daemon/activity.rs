@@ -122,7 +122,8 @@ fn blank_entry(fs: &Fs, name: Name) -> ContendedLock {
         Kind::NonDisk if name == Name::RENAME => "rename lock",
         Kind::NonDisk => "node lock",
     };
-    let (holders, waiters) = (Vec::new(), Vec::new());
+    let holders = Vec::new();
+    let waiters = Vec::new();
     ContendedLock { kind: kind.to_owned(), number: name.number, path: None, demote_rate: 0.0, holders, waiters }
 }
 

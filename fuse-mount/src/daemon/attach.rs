@@ -53,7 +53,9 @@ pub(super) struct Attached {
 }
 
 fn transport_options(options: &Options) -> TransportOptions {
-    let (transport, acl, shared) = (options.transport, options.fs.acl, !options.single);
+    let transport = options.transport;
+    let acl = options.fs.acl;
+    let shared = !options.single;
     TransportOptions { transport, acl, shared, ..TransportOptions::default() }
 }
 
@@ -65,7 +67,8 @@ pub(super) fn take_over(
     takeover: &InheritedConnection,
 ) -> io::Result<Attached> {
     let description = takeover.description;
-    let (fs, kind) = (description.fs(), if description.is_fuseblk { FsType::FuseBlk } else { FsType::Fuse });
+    let fs = description.fs();
+    let kind = if description.is_fuseblk { FsType::FuseBlk } else { FsType::Fuse };
     if superblock::needs_idle_commit(kind, &plan.options) {
         volume.fs.enable_idle_commit();
     }
@@ -73,7 +76,9 @@ pub(super) fn take_over(
     let (fuse, tracker, mut inheritance) = takeover.take_over(runtime, volume, &handlers)?;
     inheritance.loss = apply_policy(&tracker, fs, plan);
     let ledger = Some(Arc::clone(tracker.ledger()));
-    let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(&plan.options));
+    let tracker = Some(tracker);
+    let inheritance = Some(inheritance);
+    let options = transport_options(&plan.options);
     let interceptor = tracker.clone().map(|it| it as _);
     let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
     Ok(Attached { session, fs, mount_id: description.mount_id, kind, ledger, tracker, inheritance })
@@ -112,7 +117,9 @@ pub(super) fn attach(
     fuse: OwnedFd,
     claim: &mut Claim,
 ) -> Result<Attached, MountError> {
-    let (paths, target, filesystem) = (&plan.paths, &plan.paths.target, &volume.fs);
+    let paths = &plan.paths;
+    let target = &plan.paths.target;
+    let filesystem = &volume.fs;
     let mut options = plan.options.clone();
     // If the dead mount is gone, the operator has unmounted it.
     let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
@@ -134,9 +141,12 @@ pub(super) fn attach(
             handlers.refuse_bmap();
         }
         let ledger = volume.cluster_node.as_ref().map(|_| Ledger::create().map(Arc::new)).transpose()?;
-        ledger.iter().filter(|_| options.single).for_each(|ledger| handlers.record_in(ledger));
+        for ledger in ledger.iter().filter(|_| options.single) {
+            handlers.record_in(ledger);
+        }
         let track = |ledger: Arc<Ledger>| {
-            let (fs, is_fuseblk) = ((mount.fs.major, mount.fs.minor), kind == FsType::FuseBlk);
+            let fs = (mount.fs.major, mount.fs.minor);
+            let is_fuseblk = kind == FsType::FuseBlk;
             let description = MountDescription { fs, mount_id: mount.id, is_fuseblk, volume: filesystem.uuid() };
             ledger.set_description(&serde_json::to_vec(&description)?)?;
             volume.frontend.record_in(&ledger);
@@ -171,7 +181,8 @@ pub(crate) async fn start_tracking(
     locks: &Arc<FileLocks>,
     inheritance: Option<&Inheritance>,
 ) {
-    let (clock, (protected_sender, protected_receiver)) = (&tracker.host.clock, oneshot::channel());
+    let clock = &tracker.host.clock;
+    let (protected_sender, protected_receiver) = oneshot::channel();
     clock.spawn(record_membership(Arc::clone(tracker), Arc::clone(&locks.witness)));
     clock.spawn(Arc::clone(&locks.witness).serve_queries().map(drop));
     clock.spawn(Arc::clone(tracker).follow_refusal());
@@ -182,7 +193,8 @@ pub(crate) async fn start_tracking(
         if let Some(until) = orphans_until {
             let suspended = fs.suspend_deallocation().await;
             drop(protected_sender);
-            let (clock, (running, adopted)) = (Arc::clone(&tracker.host.clock), oneshot::channel::<()>());
+            let clock = Arc::clone(&tracker.host.clock);
+            let (running, adopted) = oneshot::channel::<()>();
             clock.spawn(async move { tracker.adopt_open_files().map(|()| drop(running)).await });
             clock.timeout(Duration::from_micros(until.since(now()).0), adopted).await;
             drop(suspended);
@@ -228,7 +240,8 @@ pub(crate) fn watch_peers(node: &ClusterNode, frontend: &FuseFrontend, tracker: 
 }
 
 pub(super) fn log_start(plan: &MountPlan<'_>, fs: FsId, inheritance: Option<&Inheritance>) {
-    let (device, mount_point) = (plan.paths.device.display(), plan.paths.target.display());
+    let device = plan.paths.device.display();
+    let mount_point = plan.paths.target.display();
     match inheritance.map(|inheritance| (&inheritance.report, &inheritance.loss)) {
         Some((_, Some(loss))) => {
             let files: Vec<String> = loss.files.iter().take(LOGGED_MAX).map(|file| file.path.clone()).collect();

@@ -32,7 +32,9 @@ const MEASURE_EVERY: Duration = Duration::from_millis(500);
 pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) {
     let budget = fs.inode_budget();
     let work = async {
-        let (mut limit, mut peak, mut round) = (budget, 0_usize, 0);
+        let mut limit = budget;
+        let mut peak = 0_usize;
+        let mut round = 0;
         loop {
             let low = if peak < TRIM_INODES_MIN { 0 } else { peak / 2 };
             let count = fs.until_inode_count_leaves(low..limit.min(peak + TRIM_INODES_MIN)).await;

@@ -121,7 +121,8 @@ impl ControlSocket {
         let listener = self.listener.take();
         async move {
             let Some(listener) = listener else { return };
-            let (server, permits) = (Arc::new(server), Arc::new(Semaphore::new(CLIENTS_MAX)));
+            let server = Arc::new(server);
+            let permits = Arc::new(Semaphore::new(CLIENTS_MAX));
             loop {
                 let stream = match listener.accept().await {
                     Ok((stream, _)) => stream,
@@ -398,7 +399,9 @@ impl ControlServer {
             };
             return Err(error_reply(Errno::INVAL, message));
         }
-        self.cluster.iter().for_each(|cluster| cluster.log_event("thawed the volume"));
+        if let Some(cluster) = &self.cluster {
+            cluster.log_event("thawed the volume");
+        }
         self.mount_watch.recheck();
         Ok(())
     }
@@ -427,7 +430,9 @@ impl ControlServer {
             Command::Freeze => {
                 self.fs.freeze().await?;
                 client.has_frozen.store(true, Ordering::Relaxed);
-                self.cluster.iter().for_each(|cluster| cluster.log_event("froze the volume"));
+                if let Some(cluster) = &self.cluster {
+                    cluster.log_event("froze the volume");
+                }
             }
             Command::ReadOnly { read_only } => {
                 let _paused = self.mount_watch.pause().await;

@@ -40,7 +40,9 @@ impl CorruptionFlag {
         let Some(device) = &self.device else { return };
         if RepairState::read(&**device).await.is_ok_and(|state| state.needs_check) {
             tracing::warn!("a node has detected corruption on this volume; unmount it on all nodes and run fsck.lunfs");
-            self.cluster.iter().for_each(|cluster| cluster.log_event("mounted the volume with unrepaired corruption"));
+            if let Some(cluster) = &self.cluster {
+                cluster.log_event("mounted the volume with unrepaired corruption");
+            }
         }
     }
 
@@ -63,7 +65,9 @@ impl CorruptionFlag {
     pub(super) async fn record(&self, cause: Option<&FsError>) {
         let (Some(_), Some(cause @ FsError::Corrupt { addr, kind })) = (&self.device, cause) else { return };
         let write = async || {
-            self.cluster.iter().for_each(|cluster| cluster.log_event(&format!("detected corruption: {cause}")));
+            if let Some(cluster) = &self.cluster {
+                cluster.log_event(&format!("detected corruption: {cause}"));
+            }
             let (node, _) = self.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
             let inode = Name { kind: Kind::Inode, number: addr.0 };
             let path = self.fs.get().and_then(|fs| fs.upgrade()?.path_of_lock(inode));

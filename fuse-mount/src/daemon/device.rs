@@ -55,7 +55,8 @@ impl MountPaths {
         let open = |read_only| block::open(&self.device, block::OpenOptions { read_only, io_uring: options.io_uring });
         if !options.single {
             // Other nodes on this host may have the device open as well.
-            let (claim, device) = (claim_shared(&self.device)?, open(false)?);
+            let claim = claim_shared(&self.device)?;
+            let device = open(false)?;
             return if device.grows() {
                 Err(MountError::Grows { device: self.device.clone() })
             } else {

@@ -71,7 +71,8 @@ impl DirectoryLocks {
         if is_sole && !holders.is_empty() {
             return Err(conflict("it is already in use on this node"));
         }
-        let (kind, end) = (LockKind::Exclusive, u64::MAX);
+        let kind = LockKind::Exclusive;
+        let end = u64::MAX;
         let lock = AdvisoryLock { owner: holder, start: 0, end, kind, pid: 0, flock: true };
         let result = match self.locks.set_for_process(node, DIRECTORY_LOCK, lock, None, || async { Ok(()) }).await {
             Ok(()) if is_awaited() => {
@@ -114,7 +115,9 @@ impl Revocation {
     /// locks of those inodes. `None`: no directory lock was lost.
     pub(super) async fn find(ledger: &Ledger, fs: &Fs, locks: &FileLocks, kept: &mut Reclaimed) -> Option<Self> {
         let mut directories: HashSet<FuseNodeId> = ledger.directory_locks().map(|(node, _)| node).collect();
-        kept.locks.iter().for_each(|granted| _ = directories.remove(&granted.node));
+        for granted in &kept.locks {
+            directories.remove(&granted.node);
+        }
         if directories.is_empty() {
             return None;
         }

@@ -48,7 +48,8 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     }
     superblock::pin_namespace();
     let plan = &MountPlan::new(request, role)?;
-    let (paths, fuse) = (&plan.paths, syscall::open_fuse().map_err(MountError::NoFuse)?);
+    let paths = &plan.paths;
+    let fuse = syscall::open_fuse().map_err(MountError::NoFuse)?;
     let (mut claim, device) = paths.open(&plan.options)?;
     paths.check_file_size_limit(device.geometry().size_bytes)?;
     // The daemon must not keep its initial working directory busy.
@@ -64,14 +65,17 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
         drop(fuse);
         take_over(plan, &runtime, &volume, takeover).map_err(MountError::system("taking over the mount"))
     } else {
-        events.iter().for_each(|events| runtime.block_on(events.roster.note_mount()));
+        if let Some(events) = events.as_ref() {
+            runtime.block_on(events.roster.note_mount());
+        }
         if reporter.is_awaited() {
             attach(plan, &runtime, &volume, fuse, &mut claim)
         } else {
             Err(MountError::Interrupted)
         }
     };
-    let (mode, lifecycle) = (volume.mode, Lifecycle::default());
+    let mode = volume.mode;
+    let lifecycle = Lifecycle::default();
     let mut driver =
         DaemonDriver { plan, lifecycle, volume, events, mount: None, result: Ok(()), ending: Ending::Unmounted };
     let served = attached.and_then(|attached| driver.serve(&runtime, attached, &mut signals, reporter));
@@ -135,8 +139,10 @@ impl DaemonDriver<'_> {
         let MountPlan { paths, options, role, .. } = self.plan;
         let mount =
             self.mount.insert(ActiveMount::start(self.plan, runtime, &self.volume, &attached, self.events.as_ref()));
-        let (Attached { session, fs, kind, .. }, can_transfer) = (attached, mount.restart.is_some());
-        let (kernel, (ended, mut session_end)) = (session.notifier(), oneshot::channel());
+        let Attached { session, fs, kind, .. } = attached;
+        let can_transfer = mount.restart.is_some();
+        let kernel = session.notifier();
+        let (ended, mut session_end) = oneshot::channel();
         std::thread::Builder::new()
             .name("lunfs-session".to_owned())
             .spawn(move || ended.send(session.run()))
@@ -175,7 +181,9 @@ impl DaemonDriver<'_> {
         });
         if !self.is_transferred() {
             tracing::info!(device = %paths.device.display(), "unmounted; writing back dirty data");
-            self.volume.cluster_node.iter().for_each(ClusterNode::begin_unmount);
+            if let Some(node) = &self.volume.cluster_node {
+                node.begin_unmount();
+            }
             runtime.block_on(commit_while_leased(&self.volume));
         }
         let ended = ended.unwrap_or_else(|_| Err(io::Error::other("the FUSE session thread panicked")));
@@ -203,7 +211,9 @@ impl DaemonDriver<'_> {
             // On `fuseblk`, umount(2) returns only after the session's end, so this runs as a task.
             Action::Unmount => {
                 let (fs, services) = mount.map(|mount| (mount.fs, Arc::clone(&mount.services)))?;
-                self.volume.cluster_node.iter().for_each(ClusterNode::begin_unmount);
+                if let Some(node) = &self.volume.cluster_node {
+                    node.begin_unmount();
+                }
                 let has_lease = self.volume.single_node.as_ref().is_none_or(LockService::is_lease_valid);
                 let cache = Arc::clone(&self.volume.frontend.cache);
                 tokio::spawn(async move {
@@ -233,7 +243,8 @@ impl DaemonDriver<'_> {
     }
 
     async fn close_volume(&mut self, is_transferred: bool) -> DaemonEvent {
-        let (MountedVolume { fs, cluster_node, lost, .. }, paths) = (&self.volume, &self.plan.paths);
+        let MountedVolume { fs, cluster_node, lost, .. } = &self.volume;
+        let paths = &self.plan.paths;
         OptionFuture::from(self.mount.as_mut().map(|mount| mount.stop(paths, is_transferred))).await;
         OptionFuture::from(self.events.as_ref().map(EventTasks::flush)).await;
         if is_transferred {
@@ -275,7 +286,8 @@ impl DaemonDriver<'_> {
 /// needs a peer, and the start of the time limit of umount(2).
 async fn commit_while_leased(volume: &MountedVolume) {
     let Some(cluster_node) = volume.cluster_node.as_ref().filter(|_| volume.mode.is_shared()) else { return };
-    let (fs, lease) = (Arc::clone(&volume.fs), cluster_node.single_node_locks());
+    let fs = Arc::clone(&volume.fs);
+    let lease = cluster_node.single_node_locks();
     tokio::select! {
         // A task, because a commit must not be dropped. Closing the volume reports its error.
         _ = tokio::spawn(async move { fs.commit().await }) => {}
@@ -287,7 +299,8 @@ async fn commit_while_leased(volume: &MountedVolume) {
 /// request is served without a lease, so they stay empty. Returns when the lease is lost permanently, or at once in
 /// other modes.
 fn invalidate_without_lease(volume: &MountedVolume, kernel: Option<Notifier>) -> impl Future<Output = ()> + use<> {
-    let (fs, single_node) = (Arc::clone(&volume.fs), volume.single_node.clone());
+    let fs = Arc::clone(&volume.fs);
+    let single_node = volume.single_node.clone();
     async move {
         let Some((single_node, kernel)) = single_node.zip(kernel) else { return };
         loop {

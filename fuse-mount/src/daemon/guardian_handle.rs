@@ -56,7 +56,8 @@ impl GuardianLink {
 
 impl GuardianHandle {
     pub(super) fn start(self, runtime: &Runtime) -> io::Result<Arc<Self>> {
-        let (child, guardian) = (self.spawn()?, Arc::new(self));
+        let child = self.spawn()?;
+        let guardian = Arc::new(self);
         runtime.spawn(Arc::clone(&guardian).supervise(child));
         Ok(guardian)
     }
@@ -77,7 +78,8 @@ impl GuardianHandle {
         Message::Mount(connection::number(self.fs), std::process::id()).send(&pipe);
         (self.heartbeat)().0.send(&pipe);
         let _inherited = super::superblock::pin_namespace_for_child();
-        let (cache_note, [ledger, spill]) = (rustix::io::dup(&self.cache_note.0)?, self.ledger.for_child()?);
+        let cache_note = rustix::io::dup(&self.cache_note.0)?;
+        let [ledger, spill] = self.ledger.for_child()?;
         // This path runs the same executable, even if its file has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
@@ -111,10 +113,13 @@ impl GuardianHandle {
                 tokio::time::sleep(interval).await;
                 continue;
             }
-            let (next, old) = (Arc::clone(&self), guardian.take());
+            let next = Arc::clone(&self);
+            let old = guardian.take();
             let respawn = tokio::task::spawn_blocking(move || {
                 // Kill the old guardian before its pipe is closed, or it would conclude that this daemon has died.
-                old.into_iter().for_each(|mut old| _ = old.kill().and_then(|()| old.wait()));
+                if let Some(mut old) = old {
+                    _ = old.kill().and_then(|()| old.wait());
+                }
                 next.spawn()
             });
             match respawn.await {

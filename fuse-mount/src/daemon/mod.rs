@@ -177,7 +177,8 @@ fn run_replacement(
 ) -> Result<(), MountError> {
     let takeover =
         inherited.map(InheritedConnection::receive).transpose().map_err(MountError::system("taking over the mount"))?;
-    let (working_dir, mount_point) = (plan::working_dir(), request.target.display());
+    let working_dir = plan::working_dir();
+    let mount_point = request.target.display();
     if takeover.is_none() && leftover::dead_at(&target::resolve(&request.target)?).is_none() {
         tracing::info!(%mount_point, "automatic remount cancelled: the volume has been unmounted");
         return Ok(());
@@ -187,7 +188,9 @@ fn run_replacement(
     }
     match driver::run(request, takeover.as_ref().map_or(DaemonRole::Remount, DaemonRole::Successor), reporter) {
         Err(MountError::Interrupted) => {
-            takeover.iter().for_each(InheritedConnection::stop);
+            if let Some(connection) = takeover.as_ref() {
+                connection.stop();
+            }
             Err(MountError::Interrupted)
         }
         Err(error) if reporter.is_reporting() => {

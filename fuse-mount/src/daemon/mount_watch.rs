@@ -134,7 +134,8 @@ async fn apply_read_only(volume: &Fs, mount: &Mount) {
             tracing::warn!(
                 "cannot remount read-write: the volume was mounted read-only; unmount it and mount it with -o rw"
             );
-            let (call, fs) = (MountCall::SetReadOnly(mount.id), mount.fs);
+            let call = MountCall::SetReadOnly(mount.id);
+            let fs = mount.fs;
             // This blocks while the kernel sends its dirty data to the daemon.
             let set = tokio::task::spawn_blocking(move || call.run_on(fs)).await;
             if !set.is_ok_and(|set| set.is_ok()) {

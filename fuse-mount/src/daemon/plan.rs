@@ -58,11 +58,14 @@ pub(super) struct MountPlan<'a> {
 
 impl<'a> MountPlan<'a> {
     pub(super) fn new(request: &MountRequest, role: DaemonRole<'a>) -> Result<Self, MountError> {
-        let (paths, requested) = (MountPaths::resolve(request, role)?, &request.options);
+        let paths = MountPaths::resolve(request, role)?;
+        let requested = &request.options;
         if let Some(warning) = vhdx::checkpoint_warning(&paths.device, requested.fs.read_only) {
             tracing::warn!("{warning}");
         }
-        requested.ignored.iter().for_each(|option| tracing::debug!(option, "mount option ignored"));
+        for option in &requested.ignored {
+            tracing::debug!(option, "mount option ignored");
+        }
         let defers_joining = paths.is_shareable
             && requested.fs.read_only
             && matches!(role, DaemonRole::First)

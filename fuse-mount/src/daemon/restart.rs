@@ -141,7 +141,8 @@ impl DaemonRestart {
     /// Ends the long timeouts of dentries, which an older release would neither check nor wait for.
     async fn expire_dentries(&self) {
         while let Some(dentries) = self.cache.stored_dentries() {
-            let (kernel, cache) = (self.kernel.clone(), Arc::clone(&self.cache));
+            let kernel = self.kernel.clone();
+            let cache = Arc::clone(&self.cache);
             let expire = move || {
                 for dentry in dentries {
                     let error = kernel.expire_entry(dentry.parent(), &dentry.name()).err();
@@ -158,7 +159,8 @@ impl DaemonRestart {
     /// Defers new requests, and waits until no request runs and the kernel has no page of an open file. Returns the
     /// time at which the pause began.
     async fn pause(&self, protection: &Result<Protection, Vec<String>>) -> Result<u64, String> {
-        let (began, mut limit) = (Instant::now(), FIRST_PAUSE);
+        let began = Instant::now();
+        let mut limit = FIRST_PAUSE;
         loop {
             let paused_at = now().0;
             self.tracker.pause();

@@ -81,7 +81,8 @@ impl RosterKeeper {
     }
 
     fn observe(&self, stored: &Roster) -> Roster {
-        let ((epoch, present, _), mut known) = (self.cluster.present(), self.known.lock());
+        let (epoch, present, _) = self.cluster.present();
+        let mut known = self.known.lock();
         known.merge(stored);
         known.observe(&epoch, &present, now_s());
         known.clone()
@@ -94,10 +95,12 @@ impl RosterKeeper {
             return None;
         }
         let synchronize = async {
-            let (keeper, io_guard) = (Arc::clone(self), Arc::clone(&self.io).lock_owned().await);
+            let keeper = Arc::clone(self);
+            let io_guard = Arc::clone(&self.io).lock_owned().await;
             // The task finishes its I/O even after a timeout.
             tokio::spawn(async move {
-                let (area, _io_guard) = (keeper.cluster.area(), io_guard);
+                let area = keeper.cluster.area();
+                let _io_guard = io_guard;
                 let io = async {
                     let known = keeper.observe(&area.roster().await?);
                     Ok::<_, DeviceError>(may_write && area.merge_roster(&known).await?)
@@ -120,7 +123,8 @@ impl RosterKeeper {
     /// ones.
     pub(super) async fn report(self: &Arc<Self>) -> control::roster::Roster {
         self.synchronize(WAIT_MAX, false).await;
-        let (known, (_, present, _)) = (self.observe(&Roster::default()), self.cluster.present());
+        let known = self.observe(&Roster::default());
+        let (_, present, _) = self.cluster.present();
         let offline = known.absent().filter(|absent| present.iter().all(|node| node.name != absent.name));
         control::roster::Roster {
             versions: present.iter().filter_map(|it| Some((it.node.to_string(), it.version?.to_string()))).collect(),

@@ -105,7 +105,9 @@ impl ScrubRunner {
             _ => return Err(error_reply(Errno::INVAL, "unknown scrub request")),
         };
         let mut report = run.map(|run| self.report(&run, first));
-        report.iter_mut().filter(|_| !is_root).flat_map(|it| &mut it.findings).for_each(|finding| finding.path = None);
+        for finding in report.iter_mut().filter(|_| !is_root).flat_map(|it| &mut it.findings) {
+            finding.path = None;
+        }
         Ok(report)
     }
 
@@ -159,8 +161,10 @@ impl ScrubRunner {
 
     /// Records the findings as they arise, and again when they have their paths.
     async fn keep_recording(&self, scrub: &Scrub, ended: impl Future) {
-        let (mut ended, mut has_ended) = (pin!(ended), false);
-        let (mut recorded, mut is_announced) = (Vec::new(), false);
+        let mut ended = pin!(ended);
+        let mut has_ended = false;
+        let mut recorded = Vec::new();
+        let mut is_announced = false;
         let mut final_attempts = 0;
         while final_attempts < FINAL_ATTEMPTS_MAX {
             has_ended = has_ended || timeout(RECORD_EVERY, &mut ended).await.is_ok();
@@ -193,7 +197,9 @@ impl ScrubRunner {
 
     fn log(&self, predicate: &str) {
         tracing::info!("this node {predicate}");
-        self.cluster.iter().for_each(|cluster| cluster.log_event(predicate));
+        if let Some(cluster) = &self.cluster {
+            cluster.log_event(predicate);
+        }
     }
 
     fn report(&self, run: &ScrubRun, first: usize) -> Report {

@@ -51,20 +51,27 @@ impl ActiveMount {
         attached: &Attached,
         events: Option<&EventTasks>,
     ) -> Self {
-        let (fs, tracker, inheritance) = (attached.fs, attached.tracker.clone(), attached.inheritance.as_ref());
-        attached.session.notifier().iter().for_each(|kernel| super::proxy::start(kernel, fs, plan.options.single));
+        let fs = attached.fs;
+        let tracker = attached.tracker.clone();
+        let inheritance = attached.inheritance.as_ref();
+        if let Some(kernel) = attached.session.notifier().as_ref() {
+            super::proxy::start(kernel, fs, plan.options.single);
+        }
         let guardian = start_guardian(plan, runtime, volume, attached);
         if let DaemonRole::Successor(takeover) = plan.role {
             takeover.commit();
         }
         if let Some((tracker, locks)) = tracker.as_ref().zip(volume.frontend.locks()) {
-            volume.cluster_node.iter().for_each(|node| watch_peers(node, &volume.frontend, tracker, fs));
+            if let Some(node) = &volume.cluster_node {
+                watch_peers(node, &volume.frontend, tracker, fs);
+            }
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
         }
         let _entered = runtime.enter();
         runtime.spawn(super::budget::enforce(Arc::clone(&volume.fs), attached.session.notifier(), fs));
         let background = runtime.spawn(Arc::clone(&volume.fs).background());
-        let (services, mount_watch) = (Arc::<MountServices>::default(), Arc::<MountWatch>::default());
+        let services = Arc::<MountServices>::default();
+        let mount_watch = Arc::<MountWatch>::default();
         let restart = guardian.as_ref().filter(|_| !plan.options.foreground).and_then(|guardian| {
             Some(Arc::new(DaemonRestart {
                 fs: Arc::clone(&volume.fs),
@@ -79,8 +86,12 @@ impl ActiveMount {
                 note: Mutex::default(),
             }))
         });
-        restart.iter().for_each(|restart| _ = volume.frontend.tracker.set(Arc::downgrade(&restart.tracker)));
-        volume.cluster_node.iter().for_each(|cluster_node| services.start(cluster_node, &volume.fs, fs, plan));
+        if let Some(restart) = restart.as_ref() {
+            _ = volume.frontend.tracker.set(Arc::downgrade(&restart.tracker));
+        }
+        if let Some(cluster_node) = &volume.cluster_node {
+            services.start(cluster_node, &volume.fs, fs, plan);
+        }
         let (filesystem, device) = (Arc::clone(&volume.fs), Arc::clone(&volume.device));
         let sources = FaultSources { fs: filesystem, device, cluster: volume.cluster(), tracker: tracker.clone() };
         let faults = FaultPublisher::start(runtime, sources, &plan.paths.target);
@@ -161,15 +172,21 @@ fn start_guardian(
     if let Err(error) = volume.cache_note.set(volume.mode != CacheMode::Strict) {
         tracing::warn!(%error, "cannot tell peers on this host that this mount caches attributes");
     }
-    attached.tracker.iter().filter(|_| !plan.options.foreground).for_each(|it| super::crash::record_in(it.ledger()));
-    let (kernel, ledger) = (attached.session.notifier()?, attached.ledger.clone()?);
+    for it in attached.tracker.iter().filter(|_| !plan.options.foreground) {
+        super::crash::record_in(it.ledger());
+    }
+    let kernel = attached.session.notifier()?;
+    let ledger = attached.ledger.clone()?;
     if let Err(error) = connection::make_visible(attached.fs) {
         // A guardian would keep the connection of a dead daemon open, and could not abort it.
         tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; the mount will not outlive its daemon. Mount fusectl there and mount the volume again");
         return None;
     }
-    let (link, cache_note, fs) = (Mutex::default(), Arc::clone(&volume.cache_note), attached.fs);
-    let (working_dir, is_foreground) = (plan.working_dir.clone(), plan.options.foreground);
+    let link = Mutex::default();
+    let cache_note = Arc::clone(&volume.cache_note);
+    let fs = attached.fs;
+    let working_dir = plan.working_dir.clone();
+    let is_foreground = plan.options.foreground;
     GuardianHandle { link, cache_note, ledger, heartbeat, kernel, fs, working_dir, is_foreground }
         .start(runtime)
         .inspect_err(

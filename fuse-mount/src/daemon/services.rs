@@ -128,7 +128,9 @@ impl MountServices {
             let definition = &mut report.service.definition;
             (definition.program, definition.check) = (Program::Command(Vec::new()), None);
             options.env.clear();
-            report.failures.iter_mut().chain(&mut report.last_failure).for_each(|failure| failure.detail = None);
+            for failure in report.failures.iter_mut().chain(&mut report.last_failure) {
+                failure.detail = None;
+            }
         }
         Ok(overview)
     }

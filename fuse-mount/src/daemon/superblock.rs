@@ -33,7 +33,8 @@ pub(super) fn create(
     paths: &MountPaths,
     options: &Options,
 ) -> Result<FsType, MountError> {
-    let (device, target) = (&paths.device, &paths.target);
+    let device = &paths.device;
+    let target = &paths.target;
     let source = |kind| Source { kind, device, block_bytes: fs.block_size_bytes() };
     let is_native = options.transport == Transport::Native;
     let wants_syncfs = is_native && features::supports_syncfs();

@@ -105,7 +105,8 @@ impl InheritedConnection {
     }
 
     fn await_go(&self) -> io::Result<()> {
-        let (mut guardian, mut reply) = (&self.guardian, [0]);
+        let mut guardian = &self.guardian;
+        let mut reply = [0];
         guardian.write_all(&[READY]).and_then(|()| guardian.read_exact(&mut reply))?;
         if reply == [GO] { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
@@ -129,7 +130,8 @@ pub(crate) async fn inherit(
 ) -> io::Result<(Arc<Tracker>, Inheritance)> {
     let note = RestartNote::of(ledger);
     ledger.map_new_chunks()?;
-    let (clock, locks) = (&*frontend.platform.clock, &frontend.locks().ok_or(io::ErrorKind::Unsupported)?);
+    let clock = &*frontend.platform.clock;
+    let locks = &frontend.locks().ok_or(io::ErrorKind::Unsupported)?;
     let reclaim = Reclaimer { fs, locks, clock };
     let mut reclaimed = reclaim.run(ledger, note.as_ref()).await;
     let revocation = Revocation::find(ledger, fs, locks, &mut reclaimed).await;
@@ -141,7 +143,9 @@ pub(crate) async fn inherit(
         return Err(error);
     }
     ledger.reload()?;
-    revocation.iter().for_each(|revocation| revocation.apply(ledger));
+    if let Some(revocation) = revocation.as_ref() {
+        revocation.apply(ledger);
+    }
     frontend.record_in(ledger);
     let is_recorded = ledger.is_extended();
     ledger.begin_incarnation();

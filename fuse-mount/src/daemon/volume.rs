@@ -48,7 +48,9 @@ impl MountedVolume {
         cache_note: Arc<CacheNote>,
         stop: impl Future<Output = ()>,
     ) -> Result<Self, MountError> {
-        let (mut stop, mut fs_options, path) = (pin!(stop), plan.options.fs.clone(), &plan.paths.device);
+        let mut stop = pin!(stop);
+        let mut fs_options = plan.options.fs.clone();
+        let path = &plan.paths.device;
         let is_successor = !matches!(plan.role, DaemonRole::First);
         let frontend = Arc::new(FuseFrontend::new(Handle::current()).of_mount(
             !fs_options.read_only,
@@ -84,7 +86,8 @@ impl MountedVolume {
             fs_options.replay,
             cluster_node.as_ref().map(ClusterNode::cluster_handle),
         ));
-        let (flag, disk) = (Arc::clone(&corruption), SysfsEntry::of(path));
+        let flag = Arc::clone(&corruption);
+        let disk = SysfsEntry::of(path);
         let remounts_after = async move |cause: FsError| {
             flag.record(Some(&cause)).await;
             // If the disk is gone, the cause is unreliable, and a new daemon is tried in any case.

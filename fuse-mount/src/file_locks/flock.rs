@@ -116,7 +116,8 @@ impl FileLocks {
     }
 
     async fn queue_for_flock<'a>(&'a self, request: &'a SetLockRequest<'a>) -> Result<ProvisionalHolder<'a>, Errno> {
-        let (name, grants) = (resource(FLOCK, request.file), request.entry.owners.lock().node_flock.grants);
+        let name = resource(FLOCK, request.file);
+        let grants = request.entry.owners.lock().node_flock.grants;
         let _first = request.queue().await?;
         // A grant serves all readers that have waited for it.
         if let Some(holder) = self.share_flock(request, |node| node.grants != grants) {
@@ -207,7 +208,8 @@ impl FileLocks {
         mode: Mode,
         flags: RequestFlags,
     ) -> Result<ClusterLockGuard<'_>, Errno> {
-        let (name, mut is_final) = (resource(FLOCK, request.file), false);
+        let name = resource(FLOCK, request.file);
+        let mut is_final = false;
         loop {
             match self.outside_grace(|| false, || self.acquire(name, mode, flags)).await {
                 Err(Errno::AGAIN) if !is_final => {}

@@ -92,7 +92,8 @@ impl Announcement<'_> {
 
 impl Grace {
     pub(super) fn new(member: Member, clock: Arc<dyn Clock>) -> Self {
-        let (permits, is_suspended) = (RwLock::default(), watch::Sender::new(false));
+        let permits = RwLock::default();
+        let is_suspended = watch::Sender::new(false);
         Self {
             locks: SignallingLocks::new(member.clone()),
             member,
@@ -202,7 +203,8 @@ impl Grace {
     /// The peers with their names, and the number of admissions. `None`: a failed node is not recovered yet.
     fn peers_and_admissions(&self) -> Option<(Vec<(dlm::NodeId, String)>, u64)> {
         self.member.inspect(|node| {
-            let (membership, epoch) = (node.membership(), node.membership().epoch());
+            let membership = node.membership();
+            let epoch = node.membership().epoch();
             let peers = epoch.members.iter().filter(|peer| Some(**peer) != membership.member()).map(|peer| {
                 let name = membership
                     .descriptor(peer.nonce)

@@ -49,8 +49,11 @@ impl FileLocks {
         });
         let mut held = Vec::new();
         for (node, range) in ranges {
-            let (owner, exclusive, pid) = (range.owner.owner, range.exclusive, range.process);
-            let (start, end) = (range.range.first(), range.range.last());
+            let owner = range.owner.owner;
+            let exclusive = range.exclusive;
+            let pid = range.process;
+            let start = range.range.first();
+            let end = range.range.last();
             let handles = files.get(&node).and_then(|file| file.owners.lock().ranges.get(&owner).cloned());
             let with = |handle| HeldLock { node, handle, owner, start, end, exclusive, pid, flock: false };
             held.extend(handles.into_iter().flatten().map(with));

@@ -139,8 +139,8 @@ fn refusal_errno(reason: Refusal) -> Errno {
 
 impl FileLocks {
     pub(crate) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
-        let (releases, grace) =
-            (Releases::new(member.clone(), Arc::clone(&clock)), Grace::new(member.clone(), Arc::clone(&clock)));
+        let releases = Releases::new(member.clone(), Arc::clone(&clock));
+        let grace = Grace::new(member.clone(), Arc::clone(&clock));
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             witness: Arc::new(Witness::new(member.clone(), Arc::clone(&gate), Arc::clone(&clock))),
@@ -228,7 +228,8 @@ impl FileLocks {
         let mut listed = Vec::new();
         for (inode, file) in files {
             for (lock, waits) in file.owners.lock().flocks.values().flat_map(flock::FlockState::list) {
-                let (call, exclusive) = (LockCall::Flock, lock.kind == LockKind::Exclusive);
+                let call = LockCall::Flock;
+                let exclusive = lock.kind == LockKind::Exclusive;
                 listed.push(FileLock { inode, call, exclusive, first: 0, last: None, process: lock.pid, waits });
             }
         }
@@ -367,11 +368,15 @@ impl FileLocks {
     pub(crate) fn release_all(&self) {
         self.grace.close();
         let beacons = std::mem::take(&mut *self.beacons.lock());
-        beacons.values().filter_map(|beacon| beacon.get()).for_each(|beacon| self.unlock(*beacon));
+        for beacon in beacons.values().filter_map(|beacon| beacon.get()) {
+            self.unlock(*beacon);
+        }
         let files = std::mem::take(&mut *self.table.lock()).files;
         for file in files.into_values() {
             let grant = file.owners.lock().node_flock.grant.take();
-            grant.map(|(lock, _)| lock).into_iter().chain(file.null_locks()).for_each(|lock| self.unlock(lock));
+            for lock in grant.map(|(lock, _)| lock).into_iter().chain(file.null_locks()) {
+                self.unlock(lock);
+            }
         }
     }
 
@@ -401,6 +406,8 @@ impl FileLocks {
                 table.files.get(&file.0).is_some_and(|entry| Arc::strong_count(entry) == 1 && !entry.has_owners());
             if is_unused { table.files.remove(&file.0) } else { None }
         };
-        unused.iter().flat_map(|entry| entry.null_locks()).for_each(|lock| self.unlock(lock));
+        for lock in unused.iter().flat_map(|entry| entry.null_locks()) {
+            self.unlock(lock);
+        }
     }
 }

@@ -117,7 +117,8 @@ impl FileLocks {
                 node_flock.grant = Some((lock, false));
                 // The master repeats its callback if the shared lock conflicts too.
                 self.replies.lock().flocks.entry(lock).and_modify(|(_, is_contended)| *is_contended = false);
-                let (mode, flags) = (Mode::ProtectedRead, RequestFlags::default());
+                let mode = Mode::ProtectedRead;
+                let flags = RequestFlags::default();
                 self.member.lock(Input::Convert { lock, mode, manner: flags, value: None }).ok();
             }
             _ => return false,
@@ -157,7 +158,8 @@ impl FileLocks {
         let mut replies = self.replies.lock();
         let Some((file, is_contended)) = replies.flocks.get_mut(&lock) else { return };
         *is_contended = true;
-        let (this, file) = (Arc::clone(self), *file);
+        let this = Arc::clone(self);
+        let file = *file;
         self.clock.spawn(async move {
             let entry = this.table.lock().cached.get(&file).cloned();
             if let Some(entry) = entry {

@@ -43,7 +43,8 @@ impl Drop for QueuedLockRequest<'_> {
 impl SetLockRequest<'_> {
     /// Waits until this request is the first of its queue. It stays the first until the result is dropped.
     pub(super) async fn queue(&self) -> Result<QueuedLockRequest<'_>, Errno> {
-        let (queues, lock) = (&self.entry.queues, self.lock);
+        let queues = &self.entry.queues;
+        let lock = self.lock;
         let key = (lock.kind == LockKind::Exclusive, (!lock.flock).then_some([lock.owner, lock.start, lock.end]));
         let mutex =
             Arc::clone(&queues.0.lock().entry(key).and_modify(|it| it.0 += 1).or_insert_with(|| (1, Arc::default())).1);

@@ -19,7 +19,8 @@ impl RangeSet {
 
     /// Divides `start..=end` into parts, in order. Bytes that are not locked have the kind `Unlock`.
     pub(super) fn parts(&self, start: u64, end: u64) -> Vec<RangePart> {
-        let (mut parts, mut next) = (Vec::new(), Some(start));
+        let mut parts = Vec::new();
+        let mut next = Some(start);
         for (first, last, kind) in self.overlapping(start, end) {
             parts.extend(next.filter(|next| *next < first).map(|next| (next, first - 1, LockKind::Unlock)));
             parts.push((first.max(start), last.min(end), kind));
@@ -32,7 +33,8 @@ impl RangeSet {
     /// Sets the kind of lock on `start..=end`, and splits or merges the adjacent ranges.
     pub(super) fn set(&mut self, start: u64, end: u64, kind: LockKind) {
         let touching: Vec<RangePart> = self.overlapping(start.saturating_sub(1), end.saturating_add(1)).collect();
-        let (mut merged_start, mut merged_end) = (start, end);
+        let mut merged_start = start;
+        let mut merged_end = end;
         for (first, last, old) in touching {
             self.0.remove(&first);
             if old == kind {

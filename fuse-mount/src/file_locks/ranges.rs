@@ -56,7 +56,8 @@ struct RangeAttempt<'a> {
 
 impl<'a> RangeAttempt<'a> {
     fn begin(locks: &'a FileLocks, request: &'a SetLockRequest<'a>) -> Self {
-        let (&SetLockRequest { handle, lock, .. }, mut owners) = (request, request.entry.owners.lock());
+        let &SetLockRequest { handle, lock, .. } = request;
+        let mut owners = request.entry.owners.lock();
         owners.ranges.entry(lock.owner).or_default().insert(handle);
         owners.by_handle.insert((handle, lock.owner));
         let in_flight = &mut owners.records.entry(lock.owner).or_default().in_flight;
@@ -336,12 +337,9 @@ impl FileLocks {
         let Some(record) = owners.records.get_mut(&owner) else { return false };
         let all = AdvisoryLock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false };
         self.send_range_unlock(file, all).ok();
-        owners
-            .ranges
-            .remove(&owner)
-            .into_iter()
-            .flatten()
-            .for_each(|handle| _ = owners.by_handle.remove(&(handle, owner)));
+        for handle in owners.ranges.remove(&owner).into_iter().flatten() {
+            _ = owners.by_handle.remove(&(handle, owner));
+        }
         if record.in_flight.is_empty() {
             owners.records.remove(&owner);
         } else {

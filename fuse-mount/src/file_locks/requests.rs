@@ -114,7 +114,9 @@ impl FileLocks {
             }
             Output::Range { wish: request_id, answer } => {
                 let waiting = self.replies.lock().ranges.remove(request_id);
-                waiting.into_iter().for_each(|waiting| _ = waiting.send(*answer));
+                if let Some(waiting) = waiting {
+                    _ = waiting.send(*answer);
+                }
                 return;
             }
             _ => return,
@@ -132,7 +134,8 @@ impl FileLocks {
         mode: Mode,
         flags: RequestFlags,
     ) -> Result<ClusterLockGuard<'_>, Errno> {
-        let ((sender, reply), mut id) = (oneshot::channel(), None);
+        let (sender, reply) = oneshot::channel();
+        let mut id = None;
         let sent = self.member.new_lock(|lock| {
             self.replies.lock().locks.insert(lock, sender);
             if name.class == FLOCK {
@@ -191,7 +194,8 @@ impl FileLocks {
         yields: bool,
     ) -> Result<RangeRequest<'_>, Errno> {
         let range = ByteRange::new(lock.start, lock.end).ok_or(Errno::INVAL)?;
-        let (name, exclusive) = (resource(RANGES, file), lock.kind == LockKind::Exclusive);
+        let name = resource(RANGES, file);
+        let exclusive = lock.kind == LockKind::Exclusive;
         let (sender, reply) = oneshot::channel();
         let mut last = self.last_range_request.lock();
         *last += 1;

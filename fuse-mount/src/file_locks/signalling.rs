@@ -71,11 +71,14 @@ impl SignallingGuard<'_> {
 impl Drop for SignallingGuard<'_> {
     fn drop(&mut self) {
         self.events.close();
-        let (lock, mut locks) = (self.lock, self.owner.locks.lock());
+        let lock = self.lock;
+        let mut locks = self.owner.locks.lock();
         let Some(is_granted) = locks.as_ref().and_then(|locks| locks.get(&lock)).map(|entry| entry.is_granted) else {
             return;
         };
-        locks.iter_mut().filter(|_| is_granted).for_each(|locks| _ = locks.remove(&lock));
+        for locks in locks.iter_mut().filter(|_| is_granted) {
+            locks.remove(&lock);
+        }
         drop(locks);
         self.owner.unlock_or_cancel(lock, is_granted);
     }
@@ -140,13 +143,16 @@ impl SignallingLocks {
     pub(super) fn close(&self) {
         let mut locks: Vec<_> = self.locks.lock().take().into_iter().flatten().collect();
         locks.sort_unstable_by_key(|(lock, _)| *lock);
-        locks.into_iter().for_each(|(lock, entry)| self.unlock_or_cancel(lock, entry.is_granted));
+        for (lock, entry) in locks {
+            self.unlock_or_cancel(lock, entry.is_granted);
+        }
         self.glimpses.lock().clear();
     }
 
     pub(super) async fn acquire(&self, name: ResourceName, mode: Mode, try_only: bool) -> Option<SignallingGuard<'_>> {
         self.locks.lock().as_ref()?;
-        let ((sender, events), mut id) = (mpsc::unbounded_channel(), None);
+        let (sender, events) = mpsc::unbounded_channel();
+        let mut id = None;
         let requested = self.member.new_lock(|lock| {
             self.locks
                 .lock()

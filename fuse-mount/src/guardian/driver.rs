@@ -89,8 +89,10 @@ impl<'a> GuardianDriver<'a> {
         let numbers = std::env::var(DESCRIPTORS).unwrap_or_default();
         let mut paths = numbers.split(' ').map(|number| format!("/proc/self/fd/{number}"));
         let mut open = || File::options().read(true).write(true).open(paths.next().unwrap_or_default());
-        let (cache_note, ledger) = (CacheNote(open()?), Arc::new(Ledger::open([open()?, open()?])?));
-        let (notes, fs) = (Notes::of(pid), connection::with_number(number));
+        let cache_note = CacheNote(open()?);
+        let ledger = Arc::new(Ledger::open([open()?, open()?])?);
+        let notes = Notes::of(pid);
+        let fs = connection::with_number(number);
         notes.guard()?;
         Ok(Self {
             device,
@@ -191,7 +193,8 @@ impl<'a> GuardianDriver<'a> {
             return GuardianEvent::Ended(Ending::Unmounted);
         }
         if ending.is_abrupt() {
-            let (device, mount_point) = (self.device.display(), self.mount_point.display());
+            let device = self.device.display();
+            let mount_point = self.mount_point.display();
             let dead = "open files fail. Unmount the volume and mount it again";
             let next = if self.replaces_daemon { "starting a new one" } else { dead };
             tracing::error!(%device, %mount_point, "daemon died, and any uncommitted changes are lost; {next}");
@@ -201,7 +204,9 @@ impl<'a> GuardianDriver<'a> {
 
     /// Executes an action, and returns its immediate result. Fails if the connection cannot be held.
     fn perform(&mut self, action: Action) -> io::Result<Option<GuardianEvent>> {
-        let (fs, pid, mount_point) = (self.fs, self.pid, self.mount_point.display());
+        let fs = self.fs;
+        let pid = self.pid;
+        let mount_point = self.mount_point.display();
         match action {
             Action::InvalidateAttributes | Action::RetryAttributes => {
                 if action == Action::InvalidateAttributes && !mutant!(GuardianKeepsAttributes) {
@@ -223,7 +228,9 @@ impl<'a> GuardianDriver<'a> {
             }
             Action::DiscardPages => {
                 let expiry = Duration::from_micros(now().0) + TIMEOUT_MAX;
-                self.standby.iter().for_each(|it| it.shared.unblock_readdirplus(expiry));
+                if let Some(it) = &self.standby {
+                    it.shared.unblock_readdirplus(expiry);
+                }
                 if !self.standby.as_ref().is_some_and(ConnectionStandby::invalidate_pages) {
                     return Err(io::Error::other("the kernel does not drop its cached pages"));
                 }
@@ -274,13 +281,15 @@ impl<'a> GuardianDriver<'a> {
                 if let Awaited::Successor(child, _) = &self.awaited {
                     rustix::process::kill_process(Pid::from_child(child), Signal::CONT).ok();
                 }
-                let (waited_s, requests) =
-                    (waited.as_ms() / 1000, self.standby.as_ref().map_or(0, ConnectionStandby::waiting));
+                let waited_s = waited.as_ms() / 1000;
+                let requests = self.standby.as_ref().map_or(0, ConnectionStandby::waiting);
                 tracing::warn!(%mount_point, waited_s, requests, "the mount has no daemon yet, and programs that use it wait. To make them fail instead, run: umount -f");
             }
             Action::FailRequests(waited) => {
                 tracing::error!(%mount_point, waited_s = waited.as_ms() / 1000, "no new daemon can serve the mount, so programs get EIO until one does. Earlier messages give the cause; check the disk and the network");
-                self.standby.iter().for_each(|it| it.shared.fail_all());
+                if let Some(it) = &self.standby {
+                    it.shared.fail_all();
+                }
             }
             Action::Remount(backoff) => successor::remount(&self.working_dir, backoff, self.ledger.durable()),
         }
@@ -303,7 +312,9 @@ impl<'a> GuardianDriver<'a> {
     /// Takes over the reading of the connection from the old daemon.
     fn hold(&mut self, ending: Ending) -> io::Result<()> {
         self.standby_marker = StandbyMarker::create(self.fs);
-        let (ledger, is_restart, began) = (Arc::clone(&self.ledger), ending == Ending::Restart, Instant::now());
+        let ledger = Arc::clone(&self.ledger);
+        let is_restart = ending == Ending::Restart;
+        let began = Instant::now();
         if !ledger.is_complete() {
             return Err(io::Error::other("the daemon was short of memory"));
         }
@@ -327,7 +338,9 @@ impl<'a> GuardianDriver<'a> {
 
     fn note_loss(&self) {
         if self.standby.as_ref().is_some_and(|it| it.shared.has_lost_changes()) {
-            self.standby_marker.iter().for_each(StandbyMarker::note_loss);
+            if let Some(marker) = &self.standby_marker {
+                marker.note_loss();
+            }
         }
     }
 
@@ -346,7 +359,8 @@ impl<'a> GuardianDriver<'a> {
     /// guardian reads the connection again.
     fn transfer_connection(&mut self) -> io::Result<bool> {
         let Awaited::Successor(child, socket) = &mut self.awaited else { return Ok(false) };
-        let (ledger, is_restart) = (Arc::clone(&self.ledger), self.ledger.note().is_some());
+        let ledger = Arc::clone(&self.ledger);
+        let is_restart = self.ledger.note().is_some();
         self.standby = None;
         if let Some(mut socket) = socket.take() {
             // The read returns when the successor closes the socket, after it has committed or failed.

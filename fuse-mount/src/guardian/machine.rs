@@ -277,7 +277,8 @@ impl Guardian {
 
     fn on_timer(&mut self, now: Tick) {
         if let Some(since) = self.held_since.filter(|_| self.reminder.is_some_and(|reminder| reminder <= now)) {
-            let (waited, limit) = (now.since(since), DEFERRAL_MAX.max(self.dead_after.part(2, 1)));
+            let waited = now.since(since);
+            let limit = DEFERRAL_MAX.max(self.dead_after.part(2, 1));
             self.reminder = (waited < limit).then(|| now.after(REMIND_EVERY).min(since.after(limit)));
             self.actions.push(if waited < limit { Remind(waited) } else { FailRequests(waited) });
         }

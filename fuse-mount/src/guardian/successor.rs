@@ -47,8 +47,8 @@ pub(crate) fn inherited_backoff() -> Option<Backoff> {
 /// The command that runs `program` with this mount's arguments in `working_dir`. Without `program` it runs this
 /// executable, even if its file has been replaced.
 fn command(program: Option<&Path>, working_dir: &Path, backoff: Backoff) -> Command {
-    let (mut daemon, mut arguments) =
-        (Command::new(program.unwrap_or(Path::new("/proc/self/exe"))), std::env::args_os());
+    let mut daemon = Command::new(program.unwrap_or(Path::new("/proc/self/exe")));
+    let mut arguments = std::env::args_os();
     daemon.arg0(arguments.next().unwrap_or_else(|| "lunfs".into())).args(arguments.filter(|word| word != GUARD));
     daemon
         .env(BACKOFF_VARIABLE, format!("{} {}", backoff.early_exits, backoff.failed))
@@ -66,7 +66,8 @@ pub(super) fn start(
     fuse: &OwnedFd,
     ledger: &Ledger,
 ) -> io::Result<(Child, UnixStream)> {
-    let ((mut socket, daemon_end), [ledger, spill]) = (UnixStream::pair()?, ledger.for_child()?);
+    let (mut socket, daemon_end) = UnixStream::pair()?;
+    let [ledger, spill] = ledger.for_child()?;
     rustix::io::fcntl_setfd(fuse, FdFlags::empty())?;
     writeln!(socket, "{} {} {}", fuse.as_raw_fd(), ledger.as_raw_fd(), spill.as_raw_fd())?;
     Ok((command(program, working_dir, backoff).stdin(OwnedFd::from(daemon_end)).spawn()?, socket))

@@ -31,7 +31,8 @@ impl Handlers {
     }
 
     async fn change_attributes(&self, node: FuseNodeId, change: &SetAttr, mut process: Process) -> Result<Attr, Errno> {
-        let (ino, mut change) = (self.inode(node)?, *change);
+        let ino = self.inode(node)?;
+        let mut change = *change;
         if self.coherence.is_kernel_truncation(node, &change, process).await? {
             let attr = self.fs.getattr(ino).await.map_err(to_errno)?;
             // Skip the truncation. The kernel keeps the size that it knows, and sends GETATTR when a process needs the

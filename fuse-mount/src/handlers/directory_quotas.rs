@@ -38,7 +38,8 @@ impl Handlers {
             Ok(Some((quota, path))) => {
                 let DirectoryQuota { id, limit_bytes, warn_bytes, used_bytes, is_counted } =
                     DirectoryQuota::of(&quota, block_bytes);
-                let (is_top, is_counted) = ((quota.top == ino).into(), is_counted.into());
+                let is_top = (quota.top == ino).into();
+                let is_counted = is_counted.into();
                 (Message { id, limit_bytes, warn_bytes, used_bytes, is_top, is_counted, ..empty }, path)
             }
             Err(
@@ -46,7 +47,9 @@ impl Handlers {
             ) => (Message { errno: error.errno(), ..empty }, error.to_string().into_bytes()),
             Err(error) => return Err(to_errno(error)),
         };
-        reply.text.iter_mut().zip(text).for_each(|(to, from)| *to = from);
+        for (to, from) in reply.text.iter_mut().zip(text) {
+            *to = from;
+        }
         Ok(reply.as_bytes().to_vec())
     }
 }

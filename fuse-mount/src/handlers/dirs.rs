@@ -40,7 +40,8 @@ impl Handlers {
         count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> Result<(), Errno> {
-        let (ino, ticket) = (self.inode(node)?, self.coherence.ticket());
+        let ino = self.inode(node)?;
+        let ticket = self.coherence.ticket();
         if (self.is_degraded)() {
             // A readdir must not wait for an inode whose glock a failed node holds.
             return self.readdir_without_attributes(node, after, add).await;

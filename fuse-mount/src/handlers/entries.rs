@@ -40,7 +40,8 @@ impl Handlers {
 
     /// Runs an operation that creates an inode as `name`.
     async fn create_entry(&self, name: (FuseNodeId, &[u8]), operation: OpFuture<'_, Attr>) -> Result<Entry, FsError> {
-        let (ticket, change) = (self.coherence.ticket(), self.coherence.begin_change([name]));
+        let ticket = self.coherence.ticket();
+        let change = self.coherence.begin_change([name]);
         let attr = operation.await?;
         change.succeeded();
         Ok(self.coherence.create_reply(name, attr, ticket).await)
@@ -146,8 +147,8 @@ impl Handlers {
         name: &[u8],
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        let (replacement, change) =
-            (self.coherence.replace_attributes(node), self.coherence.begin_change([(parent, name)]));
+        let replacement = self.coherence.replace_attributes(node);
+        let change = self.coherence.begin_change([(parent, name)]);
         let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(to_errno)?;
         self.coherence.await_tail(node).await.inspect_err(|_| self.fs.forget(linked.ino, 1))?;
         change.succeeded();
@@ -189,10 +190,12 @@ impl Handlers {
         (mode, whiteout): (RenameMode, bool),
         caller: Caller,
     ) -> Result<(), Errno> {
-        let (from, to) = (self.inode(source.0)?, self.inode(target.0)?);
+        let from = self.inode(source.0)?;
+        let to = self.inode(target.0)?;
         let change = self.coherence.begin_change([source, target]);
         let renamed = if whiteout {
-            let (from, to) = (EntryLocation { dir: from, name: source.1 }, EntryLocation { dir: to, name: target.1 });
+            let from = EntryLocation { dir: from, name: source.1 };
+            let to = EntryLocation { dir: to, name: target.1 };
             self.fs.rename_with_whiteout(from, to, mode, caller).await
         } else {
             self.fs.rename(from, source.1, to, target.1, mode, caller).await

@@ -88,7 +88,9 @@ impl Handlers {
 
     /// Called before the first request.
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
-        self.file_locks.iter().for_each(|locks| locks.connect(Arc::clone(&kernel)));
+        if let Some(locks) = &self.file_locks {
+            locks.connect(Arc::clone(&kernel));
+        }
         self.coherence.connect(kernel);
     }
 

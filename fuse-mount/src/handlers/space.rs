@@ -58,7 +58,8 @@ impl Handlers {
     /// page that a copy has touched without writing it back, which would lose stores to the rest of that page. After
     /// the refusal, the kernel copies by reading and writing.
     async fn check_page_alignment(&self, (node, offset): (FuseNodeId, u64), len_bytes: u64) -> Result<(), Errno> {
-        let (page_bytes, end) = (rustix::param::page_size() as u64, offset.saturating_add(len_bytes));
+        let page_bytes = rustix::param::page_size() as u64;
+        let end = offset.saturating_add(len_bytes);
         let size_bytes = self.fs.getattr(self.inode(node)?).await.map_err(to_errno)?.size_bytes;
         let is_whole = offset.is_multiple_of(page_bytes) && (end.is_multiple_of(page_bytes) || end >= size_bytes);
         if is_whole { Ok(()) } else { Err(Errno::OPNOTSUPP) }

@@ -64,8 +64,8 @@ impl Handlers {
         how: &SetXattr,
         process: Process,
     ) -> Result<(), Errno> {
-        let (ino, mut how) =
-            (self.inode(node)?, SetXattr { counts_as: self.coherence.checked_owner(node), ..how.clone() });
+        let ino = self.inode(node)?;
+        let mut how = SetXattr { counts_as: self.coherence.checked_owner(node), ..how.clone() };
         loop {
             match self.fs.setxattr(ino, self.stored_name(node, name)?, value, &how, process.caller).await {
                 Err(FsError::NotOwner(owner)) => {

@@ -88,7 +88,9 @@ impl InFlightRequests {
             }
             None => return false,
         };
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
         true
     }
 
@@ -102,7 +104,9 @@ impl InFlightRequests {
             (state.interrupted, state.abandoned) = (true, true);
             wakers.append(&mut state.wakers);
         }
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 }
 

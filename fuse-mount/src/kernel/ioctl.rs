@@ -188,7 +188,9 @@ fn bits(flags: InodeFlags, of: impl Fn(&(InodeFlags, u32, u32)) -> u32) -> u32 {
 
 /// The flags that `bits` sets, and all flags that this encoding can express. `None` if `bits` has an unknown bit.
 fn flags(bits: u32, of: impl Fn(&(InodeFlags, u32, u32)) -> u32) -> Option<(InodeFlags, InodeFlags)> {
-    let (mut wanted, mut within, mut left) = (InodeFlags::default(), InodeFlags::default(), bits);
+    let mut wanted = InodeFlags::default();
+    let mut within = InodeFlags::default();
+    let mut left = bits;
     for entry in FLAGS.iter().filter(|entry| of(entry) != 0) {
         within = within.union(entry.0);
         if bits & of(entry) != 0 {
@@ -208,8 +210,10 @@ fn set_flags(bits: u32) -> Result<Ioctl, Errno> {
 /// is ignored.
 fn set_extended(data: &[u8]) -> Result<Ioctl, Errno> {
     const HAS_ATTRIBUTES: u32 = 1 << 31;
-    let (extended, extent_bytes, project, copy_extent_bytes) =
-        (number(data, 0)?, number(data, 4)?, number(data, 12)?, number(data, 16)?);
+    let extended = number(data, 0)?;
+    let extent_bytes = number(data, 4)?;
+    let project = number(data, 12)?;
+    let copy_extent_bytes = number(data, 16)?;
     if (extent_bytes, project, copy_extent_bytes) != (0, 0, 0) {
         return Err(Errno::OPNOTSUPP);
     }

@@ -49,7 +49,8 @@ impl Intent {
             libc::O_RDWR => AccessMode::ReadAppend,
             _ => AccessMode::Write,
         };
-        let (is_direct, keeps_atime) = (flags & libc::O_DIRECT != 0, flags & libc::O_NOATIME != 0);
+        let is_direct = flags & libc::O_DIRECT != 0;
+        let keeps_atime = flags & libc::O_NOATIME != 0;
         Self {
             access,
             is_direct,

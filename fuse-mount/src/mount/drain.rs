@@ -22,7 +22,8 @@ pub(super) fn drain(daemon: &Record, point: &Path, is_urgent: bool) -> bool {
     if has_services {
         // The result is ignored: a service that has not stopped makes the unmount fail or the daemon wait, and either
         // is reported.
-        let (reply, mut has_notified) = (call(point, ServiceRequest::Drain), false);
+        let reply = call(point, ServiceRequest::Drain);
+        let mut has_notified = false;
         while reply.recv_timeout(URGENT_TIMEOUT) == Err(RecvTimeoutError::Timeout) && !is_urgent && is_alive(point) {
             if !std::mem::replace(&mut has_notified, true) {
                 eprintln!("lunfs: waiting for the services of this node to stop; see 'lunfs service list'");

@@ -30,7 +30,8 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
     refuse_changes(request, &volume.settings)?;
     let was_read_only =
         rustix::fs::statvfs(&mount.point).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY));
-    let (flags, read_only) = (request.options.flags, request.options.fs.read_only);
+    let flags = request.options.flags;
+    let read_only = request.options.fs.read_only;
     let set_daemon_read_only = |read_only| {
         daemon.call(Command::ReadOnly { read_only }).map_err(|error| match error {
             ControlError::Refused { errno, .. } if errno == Errno::ROFS.raw_os_error() => {

@@ -54,7 +54,8 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         return Err(MountError::Frozen { path: mount.point, by: None });
     }
     // Read before the unmount, after which the daemon and its record may be gone.
-    let (daemon, has_lost) = (Registered::of(mount.fs), StandbyMarker::shows_loss(mount.fs));
+    let daemon = Registered::of(mount.fs);
+    let has_lost = StandbyMarker::shows_loss(mount.fs);
     let is_urgent = options.lazy || options.force;
     let is_drained = daemon.as_ref().is_some_and(|daemon| drain::drain(&daemon.record, &mount.point, is_urgent));
     let mut flags = UnmountFlags::empty();

@@ -121,7 +121,9 @@ pub(crate) fn call_observed(
 ) -> Option<io::Result<Vec<u8>>> {
     let proxy = PROXY.lock().clone()?;
     let mut message = vec![kind as u8];
-    request.iter().for_each(|part| message.extend_from_slice(part));
+    for part in request.iter() {
+        message.extend_from_slice(part);
+    }
     if message.len() > MESSAGE_MAX_BYTES {
         return Some(Err(rustix::io::Errno::MSGSIZE.into()));
     }
@@ -176,14 +178,18 @@ impl Proxy {
                 Err(error) => tracing::warn!(%error, "proxy process has failed; starting a new one"),
             }
         }
-        state.process.take().into_iter().for_each(ProxyProcess::retire);
+        if let Some(process) = state.process.take() {
+            process.retire();
+        }
         if state.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
             return None;
         }
         let worker = self.spawn().and_then(|process| state.process.insert(process).new_worker());
         if let Err(error) = &worker {
             tracing::error!(%error, "cannot start the proxy process, will retry; until then file sizes are not verified, and replacing the daemon may be slow");
-            state.process.take().into_iter().for_each(ProxyProcess::retire);
+            if let Some(process) = state.process.take() {
+                process.retire();
+            }
             state.failed_at = Some(Instant::now());
         }
         worker.ok()
@@ -209,7 +215,8 @@ impl Proxy {
 
 impl ProxyProcess {
     fn new_worker(&self) -> io::Result<Worker> {
-        let ((socket, proxy_end), process) = (MessageSocket::pair()?, Pid::from_child(&self.child));
+        let (socket, proxy_end) = MessageSocket::pair()?;
+        let process = Pid::from_child(&self.child);
         socket.set_timeout(CONTINUE_AFTER)?;
         self.control.send(&[0], Some(proxy_end.as_fd()))?;
         drop(proxy_end);

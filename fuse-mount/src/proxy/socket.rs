@@ -50,7 +50,8 @@ impl MessageSocket {
 
     /// Receives one message. Fails with `UnexpectedEof` when the other end is closed.
     pub(super) fn receive(&self) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
-        let (mut message, mut rights) = ([0; MESSAGE_MAX_BYTES], Rights::new(-1));
+        let mut message = [0; MESSAGE_MAX_BYTES];
+        let mut rights = Rights::new(-1);
         let mut data = libc::iovec { iov_base: message.as_mut_ptr().cast(), iov_len: message.len() };
         let mut header = header(&mut data, Some(&mut rights));
         // SAFETY: the header points to `data`, `message` and `rights`, which outlive the call, with their sizes.

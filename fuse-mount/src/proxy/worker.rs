@@ -57,7 +57,8 @@ pub(crate) fn pin_namespace() -> Option<File> {
 /// Starts a thread with its own working directory and descriptor table, so that a blocked call holds only its own
 /// files.
 fn start(socket: &OwnedFd, execute: Execute) -> io::Result<JoinHandle<()>> {
-    let ((isolated, is_isolated), number) = (channel::<()>(), socket.as_raw_fd());
+    let (isolated, is_isolated) = channel::<()>();
+    let number = socket.as_raw_fd();
     let thread = std::thread::Builder::new().name("lunfs-worker".to_owned()).stack_size(STACK_BYTES);
     let worker = thread.spawn(move || {
         let socket = isolate(number);

@@ -115,7 +115,8 @@ pub fn of(options: &Options) -> Settings {
 pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
     let wanted = of(requested);
     requested.mentioned.iter().find_map(|name| {
-        let (wanted, current) = (wanted.get(*name), current.get(*name));
+        let wanted = wanted.get(*name);
+        let current = current.get(*name);
         (wanted != current).then(|| (wanted.map_or_else(|| (*name).to_owned(), String::clone), current.cloned()))
     })
 }

@@ -79,7 +79,9 @@ impl ConnectionStandby {
     /// Those of mapping the ledger and of starting threads.
     pub(crate) fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
         let shared = Arc::new(Shared::new(FuseChannel::new(fuse), ledger, is_restart, has_old_pages)?);
-        let (threads, reader, poller) = (StoppableThreads::default(), Arc::clone(&shared), Arc::clone(&shared));
+        let threads = StoppableThreads::default();
+        let reader = Arc::clone(&shared);
+        let poller = Arc::clone(&shared);
         threads.spawn("lunfs-standby".to_owned(), move |is_stopping| reader.read(is_stopping))?;
         let polling = threads.spawn("lunfs-signals".to_owned(), move |is_stopping| {
             while !is_stopping.load(Ordering::SeqCst) {
@@ -104,12 +106,15 @@ impl ConnectionStandby {
 
     /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
     pub(crate) fn invalidate_pages(&self) -> bool {
-        let (mut remaining, mut progressed) = (listed_inodes(&self.shared.ledger).1, Instant::now());
+        let mut remaining = listed_inodes(&self.shared.ledger).1;
+        let mut progressed = Instant::now();
         while !remaining.is_empty() {
             let (done, finished) = mpsc::channel();
             let queue = Arc::new(Mutex::new(remaining.clone()));
             for _ in 0..remaining.len().min(INVALIDATORS) {
-                let (shared, queue, done) = (Arc::clone(&self.shared), Arc::clone(&queue), done.clone());
+                let shared = Arc::clone(&self.shared);
+                let queue = Arc::clone(&queue);
+                let done = done.clone();
                 let invalidate = move || {
                     while let Some(node) = pop(&queue) {
                         shared.invalidate_unlocked_pages(node);
@@ -205,7 +210,9 @@ impl Shared {
             |slot: &mut RequestSlot| !slot.has(state::DEFERRED) && suspects::record_unfinished(*slot, has_failed);
         let fatal: Vec<RequestSlot> = self.waiting.lock().extract_if(.., is_fatal).collect();
         for slot in fatal {
-            let (request, inode, pid) = (slot.opcode().name(), slot.node().0, slot.pid());
+            let request = slot.opcode().name();
+            let inode = slot.node().0;
+            let pid = slot.pid();
             self.fail(slot, Errno::IO);
             tracing::error!(request, inode, pid, "request failed with EIO: each daemon that executed it has ended");
         }
@@ -237,7 +244,9 @@ impl Shared {
             time >= threshold && files.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR
         };
         let failed: Vec<RequestSlot> = self.waiting.lock().extract_if(.., blocks).collect();
-        failed.into_iter().for_each(|slot| self.fail(slot, Errno::IO));
+        for slot in failed {
+            self.fail(slot, Errno::IO);
+        }
     }
 
     pub(super) fn receive(&self, slot: RequestSlot, buffer: &Buffer) {
@@ -359,9 +368,9 @@ impl Shared {
             _ => slot.has(state::INTERRUPTED) && (slot.pid() == 0 || is_killed(slot.pid())),
         };
         if Instant::now() >= self.administrative_deadline {
-            std::mem::take(&mut *self.administrative.lock())
-                .into_iter()
-                .for_each(|slot| self.fail(slot, Errno::NOTCONN));
+            for slot in std::mem::take(&mut *self.administrative.lock()) {
+                self.fail(slot, Errno::NOTCONN);
+            }
         }
         let is_failing = self.is_failing.load(Ordering::SeqCst);
         let released: Vec<RequestSlot> =
@@ -395,7 +404,8 @@ impl Shared {
 fn gaps(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     let page_bytes = rustix::param::page_size() as u64;
     ranges.sort_unstable_by_key(|range| range.start);
-    let (mut gaps, mut start) = (Vec::new(), 0);
+    let mut gaps = Vec::new();
+    let mut start = 0;
     for range in ranges.into_iter().chain(std::iter::once(END..END)) {
         gaps.extend(Some(start..range.start.min(END)).filter(|gap| !gap.is_empty()));
         start = start.max(range.end.min(END).next_multiple_of(page_bytes));

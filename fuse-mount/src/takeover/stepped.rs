@@ -69,7 +69,8 @@ impl<S: Service> SteppedSession<S> {
         protocol: FuseProtocol,
         kernel: Box<dyn ReplySink>,
     ) -> io::Result<Self> {
-        let (kernel, clock) = ((FuseChannel::to_model(kernel)?, protocol), Arc::clone(&tracker.host.clock));
+        let kernel = (FuseChannel::to_model(kernel)?, protocol);
+        let clock = Arc::clone(&tracker.host.clock);
         Ok(Self {
             transport: SteppedTransport::new((service, Arc::<Tracker>::clone(&tracker)), kernel, clock),
             tracker,

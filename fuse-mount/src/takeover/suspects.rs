@@ -59,7 +59,9 @@ pub(super) async fn try_each(
         if tracker.is_closed() {
             return;
         }
-        running().iter().for_each(|slot| slot.mark(LAST, false));
+        if let Some(slot) = running().as_ref() {
+            slot.mark(LAST, false);
+        }
         previous = Some((slot, slot.unique()));
         slot.mark(STARTED | LAST, true);
         start(slot, &bytes);

@@ -12,7 +12,8 @@ const CHECK: &str = "duplicates";
 pub(super) async fn check(area: &Area, path: &Path) -> Vec<Finding> {
     let separate =
         |copy: &str| format!("Detach {copy}, or run: lunfs uuid {copy} random --snapshot; lunfs label {copy} NAME");
-    let (own, mut findings) = (text(path), Vec::new());
+    let own = text(path);
+    let mut findings = Vec::new();
     if let Some(host) = copies::host_of_original(area).await {
         let detail = format!("{own} is an outdated copy: the host {host} has mounted a disk with later changes.");
         findings.push(Finding::problem(CHECK, detail, separate(&own)));
@@ -21,7 +22,8 @@ pub(super) async fn check(area: &Area, path: &Path) -> Vec<Finding> {
         return findings;
     }
     for twin in copies::with_uuid(area.header().seal.cluster, path) {
-        let (relation, twin) = (copies::compare(area, &twin).await, text(&twin));
+        let relation = copies::compare(area, &twin).await;
+        let twin = text(&twin);
         let outdated =
             |copy, original| format!("{copy} is an outdated copy of {original}, with the same UUID and label.");
         findings.push(match relation {

@@ -29,7 +29,8 @@ pub(super) async fn check(
     let local = daemon.and_then(|daemon| daemon.fencing().ok()).unwrap_or_default().methods;
     let trusts_silence = area.policy().await?.policy.silence || local.iter().any(|found| found.method == "silence");
     let assess = |node: &&Node| {
-        let (name, descriptor) = (label(node), &node.descriptor);
+        let name = label(node);
+        let descriptor = &node.descriptor;
         let remote: Vec<&&Node> = live
             .iter()
             .filter(|other| other.id != node.id && !other.descriptor.host.same_boot(&descriptor.host))

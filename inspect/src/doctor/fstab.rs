@@ -39,7 +39,8 @@ pub(super) fn check(device: &Path) -> Vec<Finding> {
             ResolvedSpec::Mounted(daemon) => daemon.device() == device,
             ResolvedSpec::Device(path) => path == device,
         };
-        let (target, options) = (column("target")?, column("options").unwrap_or_default());
+        let target = column("target")?;
+        let options = column("options").unwrap_or_default();
         is_ours.then(|| check_options(&escape(target.as_bytes()), options))
     };
     listed.get("filesystems").and_then(Value::as_array).into_iter().flatten().filter_map(check_line).flatten().collect()

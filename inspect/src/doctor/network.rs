@@ -143,7 +143,8 @@ fn coherence(Probed { node, results }: &Probed<'_>) -> Finding {
 }
 
 fn clocks(probed: &[Probed<'_>]) -> Vec<Finding> {
-    let (mut findings, mut offsets) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut offsets = Vec::new();
     for Probed { node, results } in probed.iter().filter(|probed| probed.node.is_live()) {
         match results.iter().find_map(|(_, probe)| probe.udp.as_ref().ok()?.clock_offset_ms) {
             Some(offset) => offsets.push((offset, format!("node {}", label(node)))),

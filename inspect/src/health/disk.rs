@@ -124,7 +124,8 @@ impl DiskStatus {
     }
 
     fn node_problem(&self, node: &Node) -> Option<Problem> {
-        let (name, device) = (self.name(node), &self.device);
+        let name = self.name(node);
+        let device = &self.device;
         let (state, detail) = match (node.presence, self.nodes.iter().find(|node| node.is_live())) {
             (Presence::Mounted, _) => return None,
             (Presence::Suspended, _) => (

@@ -67,7 +67,8 @@ fn corruption(faults: &Faults, device: &str) -> Description {
 }
 
 fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
-    let (node, files) = (subject(&report.node), counted(loss.file_count, "file", "files"));
+    let node = subject(&report.node);
+    let files = counted(loss.file_count, "file", "files");
     let detail = format!(
         "{node} lost changes or locks of {files} in a daemon failure or an eviction, at {}.",
         time(loss.time_s)
@@ -102,7 +103,8 @@ fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
 }
 
 fn unreadable(report: &Report, unreadable: &Unreadable, place: &str) -> Description {
-    let (node, blocks) = (subject(&report.node), counted(unreadable.block_count, "block", "blocks"));
+    let node = subject(&report.node);
+    let blocks = counted(unreadable.block_count, "block", "blocks");
     Description {
         health: Health::Degraded,
         summary: format!("{} cannot read {blocks}", lowercase_first(&node)),

@@ -14,7 +14,8 @@ pub(super) fn nodes_of(daemon: &Daemon) -> Result<(Option<Nodes>, Roster), Contr
     nodes.nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let mut roster = match daemon.roster() {
         Err(error) if error.is_unknown_command() => {
-            let (mut roster, own) = (Roster::default(), nodes.nodes.iter().filter(|node| node.is_asked));
+            let mut roster = Roster::default();
+            let own = nodes.nodes.iter().filter(|node| node.is_asked);
             roster.versions.extend(own.map(|node| (node.id.clone(), UNSTATED.to_owned())));
             roster
         }

@@ -41,7 +41,9 @@ impl Services {
     /// Removes the output of failed commands, which may contain secrets.
     pub(crate) fn redact(&mut self) {
         let items = self.overview.services.iter_mut();
-        items.flat_map(|item| &mut item.report.failures).for_each(|failure| failure.detail = None);
+        for failure in items.flat_map(|item| &mut item.report.failures) {
+            failure.detail = None;
+        }
     }
 
     /// The escaped names of the nodes in standby.
@@ -123,7 +125,8 @@ pub fn problems(overview: &Overview, place: &str) -> Vec<(String, String)> {
 }
 
 pub fn problem(item: &Item, overview: &Overview, place: &str) -> Option<(String, String)> {
-    let (report, name) = (&item.report, &item.report.service.definition.name);
+    let report = &item.report;
+    let name = &item.report.service.definition.name;
     if !report.service.enabled {
         return None;
     }

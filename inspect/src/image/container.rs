@@ -83,7 +83,8 @@ pub(super) struct ImageWriter<W> {
 impl<W: Write> ImageWriter<W> {
     pub(super) fn new(out: W, header: Header) -> io::Result<Self> {
         let mut writer = Self { out, crc: 0, written_bytes: 0, pending: Vec::new() };
-        let (block_bytes, size_bytes) = (header.block_size.bytes_u32(), header.size_bytes);
+        let block_bytes = header.block_size.bytes_u32();
+        let size_bytes = header.size_bytes;
         writer.part(&[&MAGIC, &VERSION.to_be_bytes(), &block_bytes.to_be_bytes(), &size_bytes.to_be_bytes()])?;
         Ok(writer)
     }
@@ -146,7 +147,8 @@ impl<R: Read> ImageReader<R> {
         if version != VERSION {
             return Err(ImageError::Version(version));
         }
-        let (block_bytes, size_bytes) = (u32::from_be_bytes(input.array()?), u64::from_be_bytes(input.array()?));
+        let block_bytes = u32::from_be_bytes(input.array()?);
+        let size_bytes = u64::from_be_bytes(input.array()?);
         input.verify()?;
         let block_size = BlockSize::new(block_bytes).ok_or(ImageError::Corrupt("invalid block size"))?;
         let sizes = superblock::OFFSET_BYTES + BlockSize::MAX.bytes_u64()..=i64::MAX.unsigned_abs();
@@ -162,7 +164,8 @@ impl<R: Read> ImageReader<R> {
 
     /// The next frame; `None` at the valid end of the image.
     pub(super) fn next(&mut self) -> Result<Option<Frame>, ImageError> {
-        let (kind, len) = (u32::from_be_bytes(self.input.array()?), u32::from_be_bytes(self.input.array()?));
+        let kind = u32::from_be_bytes(self.input.array()?);
+        let len = u32::from_be_bytes(self.input.array()?);
         let len = usize::try_from(len).ok().filter(|len| *len <= PAYLOAD_BYTES_MAX);
         let mut packed = vec![0; len.ok_or(ImageError::Corrupt("frame too long"))?];
         self.input.fill(&mut packed)?;

@@ -15,7 +15,8 @@ pub(super) struct Entry<'a> {
 /// The entries of `area`, and the offset at which their chain breaks, if it does. From there on, only entries whose
 /// name matches its hash are returned.
 pub(super) fn find(area: &[u8]) -> (Vec<Entry<'_>>, Option<usize>) {
-    let (mut entries, mut offset) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut offset = 0;
     while offset < area.len() {
         let record = entry_at(area, offset, true);
         let Some(entry) = record else {

@@ -27,7 +27,8 @@ pub(super) struct Replayed {
 impl Replayed {
     /// Scans the dirty journals. A journal that recovery would reject is left out.
     pub(super) async fn new(volume: &Volume) -> Self {
-        let (device, block_size) = (volume.blocks.shared_device(), volume.blocks.block_size());
+        let device = volume.blocks.shared_device();
+        let block_size = volume.blocks.block_size();
         let mut replayed = Self { device, block_size, images: BTreeMap::new() };
         for jid in volume.journal_numbers().await.unwrap_or(0..0) {
             // The checker reports why a journal is rejected.
@@ -81,7 +82,8 @@ impl BlockDevice for Replayed {
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
             let mut buf = self.device.read(offset_bytes, buf).await?;
-            let (shift, len) = (self.block_size.shift(), self.block_size.bytes());
+            let shift = self.block_size.shift();
+            let len = self.block_size.bytes();
             for (home, block) in (offset_bytes >> shift..).zip(buf.chunks_exact_mut(len)) {
                 let Some((addr, escaped)) = self.images.get(&BlockAddr(home)) else { continue };
                 block.copy_from_slice(&self.device.read(addr.0 << shift, IoBuf::zeroed(len)).await?);

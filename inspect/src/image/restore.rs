@@ -36,7 +36,9 @@ pub async fn write(image: impl Read, device: &dyn BlockDevice, is_blank: bool) -
                         device.flush().await?;
                     }
                     let mut bytes = IoBuf::with_capacity(run.len() * block_size.bytes());
-                    run.iter().for_each(|(_, block)| bytes.extend_from_slice(block));
+                    for (_, block) in run.iter() {
+                        bytes.extend_from_slice(block);
+                    }
                     put(device, first.0 << block_size.shift(), bytes).await?;
                 }
             }

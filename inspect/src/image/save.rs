@@ -35,7 +35,8 @@ pub struct Saved {
 pub async fn save(device: Arc<dyn BlockDevice>, out: impl Write, is_live: bool) -> anyhow::Result<Saved> {
     const WRITE_FAILED: &str = "cannot write the image";
     let volume = Volume::open(Arc::clone(&device)).await?;
-    let (block_size, block_count) = (volume.superblock.block_size, volume.blocks.count());
+    let block_size = volume.superblock.block_size;
+    let block_count = volume.blocks.count();
     let Selection { blocks, system } = Selection::of(&volume, is_live).await?;
     let header = Header { block_size, size_bytes: device.geometry().size_bytes };
     let mut writer = ImageWriter::new(out, header).context(WRITE_FAILED)?;
@@ -52,8 +53,11 @@ pub async fn save(device: Arc<dyn BlockDevice>, out: impl Write, is_live: bool) 
     let last = [(BlockAddr(marker::OFFSET_BYTES >> block_size.shift()), Use::Marker), (superblock, Use::Metadata)];
     let mut blocks = blocks.into_iter().filter(|(addr, _)| is_volume_block(*addr)).chain(last).peekable();
 
-    let (reader, scrubber) = (Reader::new(device, block_size), Scrubber { block_count, system: &system });
-    let (zeroes, mut count, mut unreadable) = (vec![0; block_size.bytes()], 0, 0);
+    let reader = Reader::new(device, block_size);
+    let scrubber = Scrubber { block_count, system: &system };
+    let zeroes = vec![0; block_size.bytes()];
+    let mut count = 0;
+    let mut unreadable = 0;
     while blocks.peek().is_some() {
         let (addrs, uses): (Vec<BlockAddr>, Vec<Use>) = blocks.by_ref().take(BATCH_BLOCKS).unzip();
         for ((addr, used_as), image) in addrs.iter().zip(uses).zip(reader.many(&addrs).await) {

@@ -110,7 +110,9 @@ impl Scrubber<'_> {
         // In a short file all of the content can fit in fewer pointers, but then no pointer is valid.
         let has_valid = pointers.iter().any(|pointer| *pointer != [0; 8] && !is_wild(pointer));
         if !(is_intact && has_valid) {
-            pointers.iter_mut().filter(|pointer| is_content(pointer)).for_each(|pointer| *pointer = [0xff; 8]);
+            for pointer in pointers.iter_mut().filter(|pointer| is_content(pointer)) {
+                *pointer = [0xff; 8];
+            }
         }
     }
 }
@@ -118,7 +120,8 @@ impl Scrubber<'_> {
 /// The type of a metadata block. The header states it twice, so one corrupt field does not hide or change it.
 fn kind_of(block: &[u8]) -> Option<BlockKind> {
     let (header, _) = RawMetaHeader::ref_from_prefix(block).ok()?;
-    let (kind, format) = (header.kind.get(), header.format.get());
+    let kind = header.kind.get();
+    let format = header.format.get();
     let by_format = Some(format / 100).filter(|kind| format.is_multiple_of(100) && (1..=14).contains(kind));
     let kind =
         if header.magic.get() == meta::MAGIC { by_format.or(Some(kind)) } else { by_format.filter(|by| *by == kind) };
@@ -167,13 +170,15 @@ impl Scrubbed<'_> {
             let Some(body) = len.checked_sub(xattr::HEADER_BYTES).and_then(|len| rest.get(..len)) else { return };
             let start = offset + xattr::HEADER_BYTES;
             self.keep(offset..start);
-            let (name_len, value_len) = (usize::from(raw.name_len), raw.data_len.get() as usize);
+            let name_len = usize::from(raw.name_len);
+            let value_len = raw.data_len.get() as usize;
             let name = body.get(..name_len).filter(|_| raw.kind != xattr::KIND_FREE).unwrap_or_default();
             let is_acl = raw.kind == Namespace::System.number() && [acl::ACCESS, acl::DEFAULT].contains(&name);
             let kept = if is_acl { name_len.saturating_add(value_len) } else { name.len() };
             self.keep(start..start + kept.min(body.len()));
             // A value that fits the record is not stored in blocks, whatever a corrupt pointer count says.
-            let (first, count) = (name_len.next_multiple_of(8), usize::from(raw.num_ptrs));
+            let first = name_len.next_multiple_of(8);
+            let count = usize::from(raw.num_ptrs);
             if body.get(first..first + 8 * count).is_some() {
                 let pointers = start + first..start + first + 8 * count;
                 if name_len.saturating_add(value_len) > self.from.len() - meta::HEADER_BYTES - xattr::HEADER_BYTES {

@@ -123,7 +123,9 @@ impl Watch for Collector {
 
     fn resource_group(&self, addr: BlockAddr, blocks: u32) {
         let mut selection = self.selection();
-        (addr.0..addr.0.saturating_add(blocks.into())).for_each(|addr| selection.add(BlockAddr(addr), Use::Metadata));
+        for addr in addr.0..addr.0.saturating_add(blocks.into()) {
+            selection.add(BlockAddr(addr), Use::Metadata);
+        }
     }
 }
 
@@ -154,7 +156,9 @@ impl<'a> Pass<'a> {
             pass.unlisted_inodes().await;
             // The checker reports no resource group if one entry of the index is corrupt.
             for group in volume.groups().await.map(|groups| groups.0).unwrap_or_default() {
-                (group.addr.0..group.data0.0).for_each(|addr| pass.selection.add(BlockAddr(addr), Use::Metadata));
+                for addr in group.addr.0..group.data0.0 {
+                    pass.selection.add(BlockAddr(addr), Use::Metadata);
+                }
             }
         }
         pass.system_files().await;
@@ -251,7 +255,9 @@ impl<'a> Pass<'a> {
             self.selection.add(addr, Use::Metadata);
             let Ok(image) = self.volume.blocks.data(addr).await else { continue };
             for record in xattr::records_to_free(addr, &image, self.volume.superblock.fs_format).unwrap_or_default() {
-                record.blocks(&image).into_iter().for_each(|value| self.selection.add(value, Use::Metadata));
+                for value in record.blocks(&image) {
+                    self.selection.add(value, Use::Metadata);
+                }
             }
         }
     }

@@ -136,7 +136,8 @@ impl DeviceBlocks {
             return Err(CorruptKind::PointerRange { target: addr }.at(addr));
         }
         let sector = u64::from(self.device.geometry().logical_sector_bytes.max(1));
-        let (offset, len) = (addr.0 << self.block_size.shift(), self.block_size.bytes_u64());
+        let offset = addr.0 << self.block_size.shift();
+        let len = self.block_size.bytes_u64();
         // A block may be smaller than a sector, if the volume was made for another device.
         let start = offset - offset % sector;
         let end = (offset + len).next_multiple_of(sector);

@@ -66,7 +66,9 @@ impl<'a, B: Blocks> Tree<'a, B> {
                 self.stack.pop();
                 continue;
             }
-            let (parent, logical, span) = (level.addr, level.logical, level.span);
+            let parent = level.addr;
+            let logical = level.logical;
+            let span = level.span;
             let target = indirect::pointer(&level.image, level.first, level.index);
             level.index += 1;
             level.logical = level.logical.saturating_add(span);
@@ -114,7 +116,8 @@ pub(crate) async fn extents<B: Blocks>(
     max: usize,
 ) -> Result<Vec<Extent>, FsError> {
     let mut tree = Tree::new(blocks, dinode, image);
-    let (mut extents, mut pending) = (Vec::new(), None);
+    let mut extents = Vec::new();
+    let mut pending = None;
     while extents.len() < max
         && let Some(extent) = tree.next_extent(&mut pending).await?
     {

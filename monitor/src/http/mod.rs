@@ -46,7 +46,8 @@ pub fn serve(
     token: Option<Token>,
 ) -> io::Result<Infallible> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (routes, connections) = (Arc::new(Routes { collector, token }), Arc::<Connections>::default());
+    let routes = Arc::new(Routes { collector, token });
+    let connections = Arc::<Connections>::default();
     listener.set_nonblocking(true)?;
     runtime.block_on(async {
         let listener = TcpListener::from_std(listener)?;
@@ -69,7 +70,9 @@ async fn converse(stream: TcpStream, routes: Arc<Routes>, permit: Arc<Permit>) {
     let (Ok(from), Ok(to)) = (stream.peer_addr(), stream.local_addr()) else { return };
     let service = service_fn(|request: hyper::Request<_>| {
         // The permit also limits the threads that clients leave behind when they disconnect.
-        let (routes, permit, (request, _)) = (Arc::clone(&routes), Arc::clone(&permit), request.into_parts());
+        let routes = Arc::clone(&routes);
+        let permit = Arc::clone(&permit);
+        let (request, _) = request.into_parts();
         tokio::task::spawn_blocking(move || {
             let _permit = permit;
             routes.respond(&request, Client { from, to })

@@ -51,7 +51,8 @@ impl Routes {
     }
 
     fn get(&self, request: &Parts, peer: Client) -> Response<String> {
-        let (ok, collector) = (StatusCode::OK, &self.collector);
+        let ok = StatusCode::OK;
+        let collector = &self.collector;
         match request.uri.path() {
             "/" => response(ok, "text/html; charset=utf-8", include_str!("../page/index.html")),
             "/page.css" => response(ok, "text/css; charset=utf-8", include_str!("../page/page.css")),

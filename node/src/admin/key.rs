@@ -15,7 +15,8 @@ impl ClusterHandle {
     pub async fn rotate_key(&self, reset: bool) -> Result<(), ErrorReply> {
         self.change_key(if reset { ORIGINAL } else { cluster::area::random_key() }).await?;
         let verb = if reset { "restored the original" } else { "rotated the" };
-        let ((name, _), number) = (self.identity(), self.member.keys().rotations());
+        let (name, _) = self.identity();
+        let number = self.member.keys().rotations();
         self.log_notice(Notice::new(
             "key_changed",
             &name,

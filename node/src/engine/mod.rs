@@ -268,7 +268,9 @@ impl Node {
                         .take()
                         .map(|incarnation| incarnation.locks)
                         .filter(|_| self.membership.may_resume());
-                    self.suspended.iter_mut().for_each(Lockspace::suspend);
+                    if let Some(lockspace) = &mut self.suspended {
+                        lockspace.suspend();
+                    }
                 }
                 _ => {}
             }

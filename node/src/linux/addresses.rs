@@ -68,7 +68,8 @@ fn choose(all: Vec<IpAddr>, proven: &BTreeSet<IpAddr>, turn: usize) -> Vec<IpAdd
         return all;
     }
     let kept: Vec<IpAddr> = proven.iter().copied().take(ADDRESS_COUNT_MAX / 2).collect();
-    let (others, free) = (all.iter().filter(|ip| !kept.contains(ip)), ADDRESS_COUNT_MAX - kept.len());
+    let others = all.iter().filter(|ip| !kept.contains(ip));
+    let free = ADDRESS_COUNT_MAX - kept.len();
     let first = turn.wrapping_mul(free) % (all.len() - kept.len());
     kept.iter().chain(others.cycle().skip(first).take(free)).copied().collect()
 }
@@ -83,7 +84,9 @@ fn source_towards(peer: &SocketAddr) -> Option<IpAddr> {
 /// Passes changes of the link state, and if `publishes` also of the addresses, to `member` until it has left.
 /// `publishes` is false if the operator has named the addresses.
 pub(super) async fn follow(member: Member, publishes: bool) {
-    let (mut interfaces, mut searches, mut peer_count) = (Interfaces::default(), 0, 0);
+    let mut interfaces = Interfaces::default();
+    let mut searches = 0;
+    let mut peer_count = 0;
     for poll in (0..POLLS_PER_TURN).cycle().take_while(|_| !member.has_left()) {
         let (peers, misses_peer) = member.sources_of_peers();
         let is_new = std::mem::replace(&mut peer_count, peers.len()) != peers.len();

@@ -90,7 +90,8 @@ pub(super) fn check_duplicates(member: &Member, is_successor: bool) -> Result<()
     let (nodes, nonce) = member.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
     let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.person) else { return Ok(()) };
     for peer in nodes.iter().filter(|peer| peer.is_heard && peer.person.host.boot != own.host.boot) {
-        let (name, id) = (&peer.person.name, peer.node);
+        let name = &peer.person.name;
+        let id = peer.node;
         if own.host.rebooted(&peer.person.host) {
             if !is_successor {
                 return Err(refusal(name));

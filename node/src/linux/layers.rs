@@ -72,7 +72,8 @@ impl DeviceStack {
     #[must_use]
     pub fn of(device: &Path) -> Option<Self> {
         let number = std::fs::metadata(device).ok().filter(|file| file.file_type().is_block_device())?.rdev();
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let major = rustix::fs::major(number);
+        let minor = rustix::fs::minor(number);
         Some(Self::in_sysfs(Path::new(&format!("/sys/dev/block/{major}:{minor}"))))
     }
 
@@ -80,7 +81,8 @@ impl DeviceStack {
     /// to be private.
     #[must_use]
     pub fn in_sysfs(top: &Path) -> Self {
-        let (mut devices, mut pending) = (BTreeSet::new(), vec![top.to_owned()]);
+        let mut devices = BTreeSet::new();
+        let mut pending = vec![top.to_owned()];
         while devices.len() < DEVICES_MAX
             && let Some(next) = pending.pop()
         {

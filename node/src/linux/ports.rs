@@ -15,7 +15,8 @@ pub(crate) fn candidates() -> Vec<u16> {
 fn assigned_in(fstab: &str) -> BTreeSet<u16> {
     let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
         let mut fields = line.split_whitespace().skip(2);
-        let (kind, options) = (fields.next()?, fields.next()?);
+        let kind = fields.next()?;
+        let options = fields.next()?;
         matches!(kind, "lunfs" | "fuse.lunfs").then_some(options)
     });
     let options = entries.flat_map(|options| options.split(','));

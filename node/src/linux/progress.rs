@@ -34,7 +34,8 @@ pub fn observe(observer: impl Fn(&str) + Send + Sync + 'static) {
 }
 
 fn print(message: &str) {
-    let (stderr, limit) = (rustix::stdio::stderr(), Timespec { tv_sec: 1, tv_nsec: 0 });
+    let stderr = rustix::stdio::stderr();
+    let limit = Timespec { tv_sec: 1, tv_nsec: 0 };
     // Skip the message if the reader is stalled; the log has it too.
     if TERMINAL.get().is_some() && poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&limit)) != Ok(0) {
         // mount(8) may have been interrupted.

@@ -57,7 +57,8 @@ pub(super) async fn ping(key: &[u8; 32], to: Nonce, address: SocketAddr) -> io::
     for _ in 0..UDP_ATTEMPTS {
         // A new sender for each attempt, so that a late reply cannot distort the clock offset.
         let request = MembershipDatagram { from: Nonce(super::random()), to, number: 1, message: Message::Ping };
-        let (sent_ms, deadline) = (unix_ms(), Instant::now() + UDP_TIMEOUT);
+        let sent_ms = unix_ms();
+        let deadline = Instant::now() + UDP_TIMEOUT;
         for key in [*key, clock_key(key)] {
             socket.send_to(&request.encode(&key), address).await?;
         }

@@ -27,7 +27,8 @@ pub fn report_mount(sharing: Option<&ClusterNode>) -> Reporting {
 }
 
 pub(super) fn report(member: &Member, core: &Arc<Core>) -> Reporting {
-    let (member, core) = (member.clone(), Arc::clone(core));
+    let member = member.clone();
+    let core = Arc::clone(core);
     progress::report(move || Some(reason(&member, &core)))
 }
 
@@ -44,7 +45,8 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
     if let Phase::Blocked(nodes) = &phase
         && (core.is_admitted() || peers.iter().all(|peer| peer.silent >= stopped_after))
     {
-        let (nodes, remedy) = (nodes.join(", "), "lunfs evict DEVICE NODE... --confirm-dead");
+        let nodes = nodes.join(", ");
+        let remedy = "lunfs evict DEVICE NODE... --confirm-dead";
         return format!(
             "for {nodes} to boot and mount again: not unmounted and cannot be fenced. \
              If powered off for good, run: {remedy}"

@@ -53,7 +53,8 @@ impl ClusterNode {
     }
 
     async fn wait_for_outcome(&self) -> Option<Phase> {
-        let (clock, began) = (&self.core.clock, self.core.clock.now());
+        let clock = &self.core.clock;
+        let began = self.core.clock.now();
         let boot_wait = self.member.fencer().boot_wait().filter(|_| !self.core.is_single_node);
         let mut phase = self.wait_for_join_phase().await;
         if matches!(phase, Some(Phase::Blocked(_))) {
@@ -91,7 +92,8 @@ impl ClusterNode {
 
     /// The first phase other than `Joining`, or `None` after a timeout.
     async fn wait_for_join_phase(&self) -> Option<Phase> {
-        let (mut timeout, mut was_stalled) = (JOIN_MAX, false);
+        let mut timeout = JOIN_MAX;
+        let mut was_stalled = false;
         loop {
             match self.core.clock.timeout(timeout, self.core.until_phase(|phase| *phase != Phase::Joining)).await {
                 Some(Phase::Joining) => continue,

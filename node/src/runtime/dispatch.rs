@@ -88,8 +88,9 @@ impl Core {
                 self.check_isolation(member);
                 if !self.locks.lvb_watch.is_empty() {
                     // A task, because the caller may hold the frontend's mutexes.
-                    let (locks, frontend, member) =
-                        (Arc::clone(&self.locks), Arc::clone(&self.frontend), member.clone());
+                    let locks = Arc::clone(&self.locks);
+                    let frontend = Arc::clone(&self.frontend);
+                    let member = member.clone();
                     self.clock
                         .spawn(async move { locks.lvb_watch.retain(&member, |inode| frontend.has_file_lock(inode)) });
                 }
@@ -107,7 +108,9 @@ impl Core {
                 if member.inspect(|node| node.membership().is_disk_outdated()) {
                     // The node's last heartbeat may have reached that disk, so its own mark would not stop a successor.
                     let missing = member.inspect(|node| node.membership().mark()).filter(|_| !mutant!(KeepOwnMark));
-                    missing.into_iter().for_each(|mark| self.durable.note_heartbeat(mark));
+                    if let Some(mark) = missing {
+                        self.durable.note_heartbeat(mark);
+                    }
                     self.handle(member, LifecycleEvent::Failed(StopCause::RolledBack));
                 }
                 LifecycleEvent::Left
@@ -164,7 +167,9 @@ impl Core {
     pub(super) fn handle(&self, member: &Member, event: LifecycleEvent) {
         let mut actions = Vec::new();
         self.lifecycle.send_modify(|lifecycle| actions = lifecycle.handle(event));
-        actions.into_iter().for_each(|action| self.perform_action(member, action));
+        for action in actions {
+            self.perform_action(member, action);
+        }
     }
 
     fn perform_action(&self, member: &Member, action: Action) {
@@ -223,10 +228,12 @@ impl Core {
     /// Ready shortly before peers can evict this node, whose lease has just expired. A writeback that needs the disk
     /// blocks the invalidation, and mappings would then show stale data. Only a stop can discard those pages.
     async fn until_evictable(&self, member: &Member) {
-        let (mut stalled, mut unreachable) = (0, 0);
+        let mut stalled = 0;
+        let mut unreachable = 0;
         loop {
             let (lease, dead_after, reaches_all) = member.inspect(|node| {
-                let (membership, epoch) = (node.membership(), node.membership().epoch());
+                let membership = node.membership();
+                let epoch = node.membership().epoch();
                 let reaches_all =
                     membership.peer_statuses(member.now()).iter().all(|peer| peer.is_heard || !epoch.has(peer.node));
                 (epoch.lease.times().lease, membership.dead_after(), reaches_all)
@@ -247,7 +254,8 @@ impl Core {
     fn invalidate_pages(&self) -> Vec<oneshot::Receiver<()>> {
         let mut files = Vec::new();
         for mut invalidation in self.frontend.invalidate_open_files() {
-            let (gate, (done, file)) = (Arc::clone(&self.gate), oneshot::channel());
+            let gate = Arc::clone(&self.gate);
+            let (done, file) = oneshot::channel();
             self.clock.spawn(async move {
                 invalidation.taken_back().await;
                 drop(done);
@@ -283,7 +291,8 @@ impl Core {
         self.end_locks();
         let files = self.invalidate_pages();
         if cause.remounts() {
-            let (clock, replaceable) = (Arc::clone(&self.clock), self.replaceable.clone());
+            let clock = Arc::clone(&self.clock);
+            let replaceable = self.replaceable.clone();
             self.clock.spawn(async move {
                 clock.timeout(INVALIDATION_MAX, join_all(files)).await;
                 replaceable.send_replace(true);
@@ -298,7 +307,9 @@ impl Core {
     }
 
     fn after_drain(&self, member: Member, signal: Signal) {
-        let (gate, locks, frontend) = (Arc::clone(&self.gate), Arc::clone(&self.locks), Arc::clone(&self.frontend));
+        let gate = Arc::clone(&self.gate);
+        let locks = Arc::clone(&self.locks);
+        let frontend = Arc::clone(&self.frontend);
         let lease_end = gate.lease_end();
         self.clock.spawn(async move {
             gate.drained(member.drain_time()).await;

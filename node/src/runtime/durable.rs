@@ -33,7 +33,8 @@ impl Durable {
     /// The three words of the [`Mark`], and the two of the commit. Each group counts only if its first word is not 0.
     #[must_use]
     pub fn to_words(self) -> [u64; 5] {
-        let ([nonce, place, sequence], (offset, digest)) = (self.heartbeat.to_words(), self.commit.unwrap_or_default());
+        let [nonce, place, sequence] = self.heartbeat.to_words();
+        let (offset, digest) = self.commit.unwrap_or_default();
         [nonce, place, sequence, offset, digest]
     }
 
@@ -55,7 +56,8 @@ impl Durable {
             let within = offset % READ_BYTES as u64;
             let sector = device.read(offset - within, IoBuf::zeroed(READ_BYTES)).await?;
             if sector.get(usize::try_from(within).unwrap_or(0)..).map(digest) != Some(expected) {
-                let (survey, node) = (area.survey().await?, self.heartbeat.node());
+                let survey = area.survey().await?;
+                let node = self.heartbeat.node();
                 let is_unfenced = survey.epoch().is_none_or(|epoch| {
                     epoch.has(node) || epoch.victims.iter().any(|it| it.node == node && it.fenced.is_none())
                 });

@@ -94,7 +94,8 @@ impl ClusterLocks {
         clock: Arc<dyn Clock>,
         mounts_frozen: bool,
     ) -> Self {
-        let (member, demote_queue) = (OnceLock::new(), OnceLock::new());
+        let member = OnceLock::new();
+        let demote_queue = OnceLock::new();
         Self {
             member,
             cluster_handle: OnceLock::new(),
@@ -139,8 +140,12 @@ impl ClusterLocks {
         self.clock.timeout(CANCEL_MAX, join_all(requests.into_iter().map(cancel))).await;
         let mut names: Vec<Name> = self.table.lock().held.keys().copied().collect();
         names.sort_unstable();
-        names.into_iter().for_each(|name| self.unlock(name, None, None));
-        self.member().iter().for_each(|member| self.lvb_watch.retain(member, |_| false));
+        for name in names {
+            self.unlock(name, None, None);
+        }
+        if let Ok(member) = self.member().as_ref() {
+            self.lvb_watch.retain(member, |_| false);
+        }
     }
 
     /// Voids all locks. Each waiting request fails.
@@ -290,7 +295,8 @@ impl ClusterLocks {
         mode: dlm::Mode,
         mut reply: oneshot::Receiver<Result<(), Refusal>>,
     ) -> Result<Result<(), Refusal>, FsError> {
-        let (mut waited, mut is_cancelled) = (Duration::ZERO, false);
+        let mut waited = Duration::ZERO;
+        let mut is_cancelled = false;
         let mut interrupt = pin!(interrupt::wait_for_interrupt());
         loop {
             let outcome = tokio::select! {

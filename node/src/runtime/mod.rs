@@ -194,7 +194,8 @@ impl ClusterNode {
         &self,
         build: fn(Tick, Lease, DeadAfter) -> T,
     ) -> impl Fn() -> T + Send + Sync + 'static {
-        let (member, gate) = (self.member.clone(), Arc::clone(&self.core.gate));
+        let member = self.member.clone();
+        let gate = Arc::clone(&self.core.gate);
         move || {
             let (lease, dead_after) =
                 member.inspect(|node| (node.membership().epoch().lease, node.membership().dead_after()));
@@ -213,9 +214,11 @@ impl ClusterNode {
     /// That is known for a file which has been locked here since this node last changed it.
     #[doc(hidden)]
     pub fn intact_since(&self) -> impl Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync + use<> {
-        let (member, locks) = (self.member.downgrade(), Arc::downgrade(&self.core.locks));
+        let member = self.member.downgrade();
+        let locks = Arc::downgrade(&self.core.locks);
         move |inode| {
-            let (member, locks) = (member.upgrade(), locks.upgrade());
+            let member = member.upgrade();
+            let locks = locks.upgrade();
             Box::pin(async move { locks?.lvb_watch.intact_since(&member?, inode).await })
         }
     }
@@ -257,7 +260,8 @@ impl ClusterNode {
 
     /// Stops the node when `removed` is ready, because requests to a removed device never complete.
     pub fn stop_when_removed(&self, removed: impl Future<Output = ()> + Send + 'static) {
-        let (member, core) = (self.member.clone(), Arc::clone(&self.core));
+        let member = self.member.clone();
+        let core = Arc::clone(&self.core);
         self.core.clock.spawn(async move {
             tokio::select! {
                 biased;

@@ -151,7 +151,8 @@ impl ClusterHandle {
     async fn journals(&self, fs: &Arc<Fs>) -> HashMap<dlm::NodeId, u32> {
         // The number of journals is in a file that a peer may be changing, and this node may have no lease, so the read
         // may block. It runs in a task, because an operation that has requested a glock must continue until the grant.
-        let (fs, (reply, journals)) = (Arc::clone(fs), tokio::sync::oneshot::channel());
+        let fs = Arc::clone(fs);
+        let (reply, journals) = tokio::sync::oneshot::channel();
         self.core.clock.spawn(async move { drop(reply.send(fs.journals().await)) });
         let Some(Ok(Ok(journals))) = self.core.clock.timeout(JOURNALS_MAX, journals).await else {
             return HashMap::new();
@@ -167,7 +168,8 @@ impl ClusterHandle {
     /// The glock requests that are waiting, and the file locks that this node knows of. `requests` are the FUSE
     /// requests that are waiting.
     pub async fn locks(&self, mut requests: Vec<WaitingRequest>) -> Locks {
-        let (mut waits, mut files) = (self.core.locks.waits(), self.core.frontend.file_locks());
+        let mut waits = self.core.locks.waits();
+        let mut files = self.core.frontend.file_locks();
         let left_out = truncate_list(&mut requests) + truncate_list(&mut waits) + truncate_list(&mut files);
         let wait = async |(name, exclusive, waited): (Name, bool, Duration)| Wait {
             kind: kind(name.kind).to_owned(),
@@ -217,7 +219,8 @@ impl ClusterHandle {
         };
         let silent_max = lease.times().disk_silent();
         if dead.silent < silent_max {
-            let (silent, rest) = (dead.silent.as_ms(), (silent_max.as_ms() - dead.silent.as_ms()).div_ceil(1000));
+            let silent = dead.silent.as_ms();
+            let rest = (silent_max.as_ms() - dead.silent.as_ms()).div_ceil(1000);
             let message = format!(
                 "cannot evict {name}: it is alive or has only just failed (last disk heartbeat {silent} ms ago); unmount the volume on that node, or try again in {rest} s"
             );

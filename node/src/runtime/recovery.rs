@@ -27,7 +27,8 @@ async fn with_retry<T, F: Future<Output = Result<T, FsError>> + Send>(
     victim: NodeId,
     work: impl Fn() -> F + Send,
 ) -> Result<T, FsError> {
-    let (mut attempts, mut has_failed) = (0, false);
+    let mut attempts = 0;
+    let mut has_failed = false;
     loop {
         match work().await {
             Err(FsError::Corrupt { .. }) if attempts < ATTEMPTS_MAX => {
@@ -80,7 +81,8 @@ async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -
     // After a failure the whole replay is repeated, without a new scan: the header that marks the journal as clean may
     // be readable and yet not durable.
     let replayed = with_retry(member, victim, || journals.replay(&dead, member.clock().env().now())).await?;
-    let (journal, blocks) = (dead.jid(), replayed.blocks);
+    let journal = dead.jid();
+    let blocks = replayed.blocks;
     tracing::warn!(node = %victim, journal, blocks, "failed node recovered; its journal was replayed");
     Ok(Some(journal))
 }

@@ -73,7 +73,9 @@ impl ClusterHandle {
         let locks: &Locks = self.core.services.locks()?;
         let mut services = service::readiness::of_services(manager, locks)?;
         let has_lease = self.has_lease();
-        services.values_mut().for_each(|is_ready| *is_ready &= has_lease);
+        for is_ready in services.values_mut() {
+            *is_ready &= has_lease;
+        }
         Some(services)
     }
 

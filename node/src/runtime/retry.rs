@@ -122,7 +122,8 @@ impl RetryState {
         T: Send,
         F: Future<Output = Result<Option<T>, DeviceError>> + Send,
     {
-        let (mut unexplained, mut first_failure) = (0, None);
+        let mut unexplained = 0;
+        let mut first_failure = None;
         loop {
             let heartbeat_failures = self.gate.heartbeat_failures();
             let attempted = match self.restore_if_needed().await {
@@ -134,7 +135,8 @@ impl RetryState {
                 Ok(None) => continue,
                 Err(error) => error,
             };
-            let (failed_at, (drain, stall)) = (self.clock.now(), self.gate.limits());
+            let failed_at = self.clock.now();
+            let (drain, stall) = self.gate.limits();
             if !is_transient(&error) || self.clock.elapsed(*first_failure.get_or_insert(failed_at)) > stall {
                 return Err(error);
             }
@@ -166,7 +168,8 @@ impl RetryState {
                 return Ok(faults);
             }
             // In a task, because the caller may be dropped or stop polling.
-            let (state, (reply, replied)) = (Arc::clone(self), oneshot::channel());
+            let state = Arc::clone(self);
+            let (reply, replied) = oneshot::channel();
             self.clock.spawn(async move { drop(reply.send(state.restore().await)) });
             replied.await.unwrap_or(Err(DeviceError::Closed { operation: Operation::Flush }))?;
         }
@@ -206,7 +209,8 @@ impl RetryState {
         if part.is_torn {
             return Ok(());
         }
-        let (offset_bytes, len_bytes) = (part.range.start, part.range.end - part.range.start);
+        let offset_bytes = part.range.start;
+        let len_bytes = part.range.end - part.range.start;
         let buf = IoBuf::zeroed(usize::try_from(len_bytes).unwrap_or(RESTORE_PART_BYTES));
         let is_same =
             |found: &[u8]| part.data().map_or_else(|| found.iter().all(|byte| *byte == 0), |data| data == found);
@@ -283,7 +287,8 @@ impl RetryState {
                 return Ok(Some(()));
             }
             let _changing = self.changes.read().await;
-            let (number, mark) = (self.flushes_begun.fetch_add(1, SeqCst) + 1, self.unflushed.lock().mark());
+            let number = self.flushes_begun.fetch_add(1, SeqCst) + 1;
+            let mark = self.unflushed.lock().mark();
             self.device.flush().await.inspect_err(|_| self.note_failure(&(0..0)))?;
             if self.faults() != faults {
                 return Ok(None);
@@ -311,7 +316,9 @@ async fn for_all<'a>(
     parts: &'a [WritePiece],
     request: impl Fn(&'a WritePiece) -> IoFuture<'a, ()> + Send,
 ) -> Result<(), DeviceError> {
-    let (mut parts, mut in_flight, mut result) = (parts.iter(), futures_util::stream::FuturesUnordered::new(), Ok(()));
+    let mut parts = parts.iter();
+    let mut in_flight = futures_util::stream::FuturesUnordered::new();
+    let mut result = Ok(());
     loop {
         while result.is_ok()
             && in_flight.len() < RESTORE_DEPTH
@@ -332,7 +339,8 @@ impl BlockDevice for RetryingDevice {
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
             // A failed read does not return its buffer.
-            let (len, first) = (buf.len(), Mutex::new(Some(buf)));
+            let len = buf.len();
+            let first = Mutex::new(Some(buf));
             let attempt = |faults| {
                 let buf = first.lock().take().unwrap_or_else(|| IoBuf::zeroed(len));
                 async move {

@@ -43,7 +43,8 @@ impl ClusterHandle {
     }
 
     async fn until_members_follow(&self) -> Result<(), ErrorReply> {
-        let (clock, began) = (&self.core.clock, self.member.now());
+        let clock = &self.core.clock;
+        let began = self.member.now();
         loop {
             let lagging = self.member.prompt_lagging_members();
             if lagging.is_empty() {

@@ -57,7 +57,8 @@ impl ClusterNode {
         let node: Arc<dyn Node> =
             Arc::new(ServiceNode { member: self.member.clone(), nodes: self.cluster_handle(), fs: Arc::clone(fs) });
         let manager = settings.map(|settings| {
-            let (node, interlock) = (Arc::clone(&node), hooks.interlock.clone());
+            let node = Arc::clone(&node);
+            let interlock = hooks.interlock.clone();
             Manager::start(node, Arc::clone(locks), interlock, self.service_deadline(), settings)
         });
         (Admin::new(node, Arc::clone(locks), manager.clone()), manager)
@@ -118,7 +119,8 @@ impl Node for ServiceNode {
         let is_stalled = !has_lease || self.fs.is_frozen() || !statuses.iter().all(is_healthy);
         let (own, peers): (Vec<_>, Vec<_>) =
             statuses.iter().filter(is_member).partition(|status| Some(status.node) == own);
-        let (own, peers) = (describe(own.first()?), peers.into_iter().map(describe).collect());
+        let own = describe(own.first()?);
+        let peers = peers.into_iter().map(describe).collect();
         Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled })
     }
 
@@ -155,7 +157,8 @@ impl Node for ServiceNode {
 
     fn store(&self, catalog: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let (fs, root) = (&self.fs, self.fs.root());
+            let fs = &self.fs;
+            let root = self.fs.root();
             let store = async {
                 if fs.is_frozen() {
                     return Err(FsError::Frozen);

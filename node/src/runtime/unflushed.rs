@@ -72,7 +72,9 @@ impl UnflushedWrites {
     /// A write to `range` has failed.
     pub(super) fn tear(&mut self, range: &Range<u64>) {
         self.split_around(range);
-        self.pieces.range_mut(range.clone()).for_each(|(_, piece)| piece.is_torn = true);
+        for (_, piece) in self.pieces.range_mut(range.clone()) {
+            piece.is_torn = true;
+        }
     }
 
     fn split_around(&mut self, range: &Range<u64>) {

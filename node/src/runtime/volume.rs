@@ -56,7 +56,8 @@ impl ClusterNode {
     ) {
         self.core.fs.set(Arc::downgrade(&fs)).ok();
         self.core.clock.spawn_boxed(Arc::clone(&fs).share());
-        let (member, core) = (self.member.clone(), Arc::clone(&self.core));
+        let member = self.member.clone();
+        let core = Arc::clone(&self.core);
         self.core.clock.spawn(async move {
             tokio::select! {
                 biased;

@@ -22,7 +22,8 @@ pub(super) fn send(ip: IpAddr, interface: u32) -> io::Result<()> {
     let sent = match ip {
         IpAddr::V4(ip) => {
             (link.sll_protocol, link.sll_addr) = (ETHERTYPE_ARP.to_be(), [0xff; 8]);
-            let (packet, to) = (arp_announcement(ip, mac), (&raw const link).cast());
+            let packet = arp_announcement(ip, mac);
+            let to = (&raw const link).cast();
             // SAFETY: the packet and the address are valid for the given lengths.
             let sent = unsafe {
                 libc::sendto(socket.as_raw_fd(), packet.as_ptr().cast(), packet.len(), 0, to, LINK_ADDRESS_BYTES)
@@ -47,7 +48,9 @@ fn bind(socket: &Socket, interface: u32) -> io::Result<libc::sockaddr_ll> {
         sll_halen: 0,
         sll_addr: [0; 8],
     };
-    let (fd, address, mut len) = (socket.as_raw_fd(), (&raw mut link).cast(), LINK_ADDRESS_BYTES);
+    let fd = socket.as_raw_fd();
+    let address = (&raw mut link).cast();
+    let mut len = LINK_ADDRESS_BYTES;
     // SAFETY: `address` points to `len` bytes, and the kernel writes no more than that.
     let failed = unsafe { libc::bind(fd, address, len) != 0 || libc::getsockname(fd, address, &raw mut len) != 0 };
     if failed { Err(io::Error::last_os_error()) } else { Ok(link) }

@@ -59,7 +59,8 @@ impl Floating {
                 netlink.delete(found.address, found.interface)?;
             }
         }
-        let (old, new) = (&self.site.interface, &site.interface);
+        let old = &self.site.interface;
+        let new = &site.interface;
         if !is_present || (old.is_up, old.carrier_changes) != (new.is_up, new.carrier_changes) {
             (self.renewed_at, self.announcements) = (None, 0);
         }

@@ -171,7 +171,8 @@ impl Netlink {
                 carrier_changes: changes.map_or(0, u32::from_ne_bytes),
             })
         };
-        let (payload, mut interface) = ([&[0; 4][..], &index.to_ne_bytes(), &[0; 8]].concat(), None);
+        let payload = [&[0; 4][..], &index.to_ne_bytes(), &[0; 8]].concat();
+        let mut interface = None;
         let replied = request::exchange(&self.0, (libc::RTM_GETLINK, NLM_F_ACK), &payload, |reply| {
             interface = describe(reply);
             ControlFlow::Continue(())
@@ -183,7 +184,8 @@ impl Netlink {
     }
 
     pub(super) fn route(&self, ip: IpAddr) -> io::Result<Route> {
-        let (mut interface, mut has_gateway) = (None, false);
+        let mut interface = None;
+        let mut has_gateway = false;
         for attribute in self.look_up(ip, RouteFlags::empty())?.attributes {
             match attribute {
                 RouteAttribute::Oif(index) => interface = Some(index),
@@ -251,7 +253,8 @@ impl Netlink {
         flags: u16,
         mut handle: impl FnMut(RouteNetlinkMessage),
     ) -> io::Result<bool> {
-        let (mut payload, mut malformed) = (vec![0; message.buffer_len()], None);
+        let mut payload = vec![0; message.buffer_len()];
+        let mut malformed = None;
         message.serialize(&mut payload);
         let is_consistent = request::exchange(&self.0, (message.message_type(), flags), &payload, |reply| {
             match NetlinkMessage::<RouteNetlinkMessage>::deserialize(reply).map(|reply| reply.payload) {
@@ -266,7 +269,9 @@ impl Netlink {
 }
 
 fn describe_address(message: AddressMessage) -> Option<LocalAddress> {
-    let (mut own, mut lifetime_s, header) = (None, u32::MAX, message.header);
+    let mut own = None;
+    let mut lifetime_s = u32::MAX;
+    let header = message.header;
     for attribute in message.attributes {
         match attribute {
             // On a point-to-point link, `Address` is that of the peer.

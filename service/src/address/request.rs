@@ -32,7 +32,8 @@ pub(super) fn exchange(
     let len = u32::try_from(HEADER_BYTES + payload.len()).map_err(io::Error::other)?;
     let flags = (NLM_F_REQUEST | flags).to_ne_bytes();
     socket.send(&[&len.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags, &[0; 8], payload].concat())?;
-    let (mut buffer, mut is_consistent) = (vec![0; DATAGRAM_MAX_BYTES], true);
+    let mut buffer = vec![0; DATAGRAM_MAX_BYTES];
+    let mut is_consistent = true;
     loop {
         let len = match socket.read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,

@@ -41,7 +41,8 @@ pub(crate) enum Objection {
 
 /// Blocks for up to [`REPLY_TIMEOUT`].
 pub(crate) fn objection(address: Address) -> io::Result<Option<Objection>> {
-    let (netlink, ip) = (Netlink::open()?, address.ip);
+    let netlink = Netlink::open()?;
+    let ip = address.ip;
     let local = netlink.addresses_like(ip)?;
     if local.iter().any(|found| found.address.ip == ip) {
         return Ok(Some(Objection::Local));

@@ -186,7 +186,8 @@ impl Admin {
     }
 
     async fn draft(&self, edit: &Edit) -> Result<Draft, Rejection> {
-        let (store, view) = (self.store.clone(), self.view()?);
+        let store = self.store.clone();
+        let view = self.view()?;
         let blocked = |_| "cannot read the service definitions; nothing was changed. See 'lunfs status'".to_owned();
         // The task finishes the read even after a timeout.
         let loaded = timeout(LOCK_TIMEOUT, tokio::spawn(async move { store.load().await })).await.map_err(blocked)?;

@@ -34,7 +34,9 @@ pub(super) async fn on_link(previous: &Catalog, next: &Catalog) -> BTreeSet<IpAd
     let addresses = |catalog: &Catalog| -> Vec<Address> {
         catalog.services.iter().flat_map(|service| service.definition.addresses.clone()).collect()
     };
-    let (old, new, known) = (addresses(previous), addresses(next), previous.on_link.clone());
+    let old = addresses(previous);
+    let new = addresses(next);
+    let known = previous.on_link.clone();
     let is_on_link = move |address: &Address| {
         if old.contains(address) { known.contains(&address.ip) } else { vet::is_in_own_subnet(*address) }
     };
@@ -110,7 +112,9 @@ impl Admin {
     /// check before a start.
     async fn check_units(&self, previous: &Catalog, next: &Catalog) -> Result<(), Rejection> {
         let Some(manager) = &self.manager else { return Ok(()) };
-        let (context, previous, next) = (Arc::clone(&manager.context), previous.clone(), next.clone());
+        let context = Arc::clone(&manager.context);
+        let previous = previous.clone();
+        let next = next.clone();
         let find = move || {
             let is_new =
                 |new: &&Definition| previous.service(&new.name).is_none_or(|old| old.definition.program != new.program);

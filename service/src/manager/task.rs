@@ -197,7 +197,9 @@ impl Task {
         let notices = locks.take_notices();
         self.name.clone_from(&view.own.name);
         self.peers.set_members(&view.peers);
-        notices.changed_peers.into_iter().for_each(|peer| self.peers.invalidate(peer));
+        for peer in notices.changed_peers {
+            self.peers.invalidate(peer);
+        }
         if view.is_stalled || self.epoch != Some(view.epoch) {
             self.stable_since = Instant::now();
         }
@@ -212,7 +214,9 @@ impl Task {
         if self.incarnation.replace(view.own.id) != Some(view.own.id) {
             self.beacons = Beacon::ALL.map(|beacon| locks.request_beacon(view.own.id, beacon)).into();
         }
-        self.resources.values_mut().for_each(|resources| resources.notice_grant(&mut self.reload));
+        for resources in self.resources.values_mut() {
+            resources.notice_grant(&mut self.reload);
+        }
         // Read only once the beacons are granted: a change between the first read and their grant would go unnoticed.
         if self.beacons.iter().all(ExclusiveLock::is_granted) && self.reload.begin() {
             let store = self.store.clone();
@@ -228,7 +232,9 @@ impl Task {
             let status = self.schedule(&catalog, view);
             self.record_events();
             if self.store.locks.publish(status) {
-                view.peers.iter().for_each(|peer| drop(self.store.locks.glimpse(peer.id, Beacon::PeerChanged)));
+                for peer in &view.peers {
+                    drop(self.store.locks.glimpse(peer.id, Beacon::PeerChanged));
+                }
             }
         }
         let runs_services = self.scheduler.services.values().any(|scheduled| !scheduled.placement.is_idle());
@@ -248,14 +254,14 @@ impl Task {
         self.clean_host();
         let mut knows_links = true;
         for key in catalog.services.iter().map(Service::key) {
-            let (resources, scheduled) =
-                (self.resources.entry(key).or_default(), self.scheduler.services.get_mut(&key));
+            let resources = self.resources.entry(key).or_default();
+            let scheduled = self.scheduler.services.get_mut(&key);
             if let Some((instance, scheduled)) = resources.instance.as_ref().zip(scheduled)
                 && !scheduled.is_outdated()
                 && *instance.spec.borrow() != scheduled.spec
             {
-                let (old, check) =
-                    (instance.spec.send_replace(scheduled.spec.clone()), &scheduled.spec.definition.check);
+                let old = instance.spec.send_replace(scheduled.spec.clone());
+                let check = &scheduled.spec.definition.check;
                 if old.definition.check != *check {
                     scheduled.placement.is_unverified = check.is_some();
                 }
@@ -279,7 +285,9 @@ impl Task {
         // During a handover, the unit may still belong to another service.
         let may_sweep = !catalog.handover.contains(&spec.definition.name) && !self.is_cleaning;
         if may_sweep && resources.begin_sweep(&spec.definition.program) {
-            let (context, spec, messages) = (Arc::clone(&self.context), spec.clone(), self.messages.clone());
+            let context = Arc::clone(&self.context);
+            let spec = spec.clone();
+            let messages = self.messages.clone();
             spawn_blocking(move || {
                 runner::stop_stray_unit(&context, &spec);
                 messages.send(Message::Swept(key, spec.definition.program)).ok();
@@ -299,7 +307,8 @@ impl Task {
         }
         if let Some(mut links) = resources.begin_link_check() {
             links.on_link.clone_from(&catalog.on_link);
-            let (messages, is_owner) = (self.messages.clone(), scheduled.placement.entry().phase.is_owner());
+            let messages = self.messages.clone();
+            let is_owner = scheduled.placement.entry().phase.is_owner();
             spawn_blocking(move || {
                 let problem = links.problem(&addresses, is_owner);
                 messages.send(Message::LinksChecked(key, links, problem)).ok();
@@ -321,7 +330,8 @@ impl Task {
         }
         self.is_cleaning = true;
         let specs: Vec<_> = services().map(|scheduled| scheduled.spec.clone()).collect();
-        let (context, messages) = (Arc::clone(&self.context), self.messages.clone());
+        let context = Arc::clone(&self.context);
+        let messages = self.messages.clone();
         spawn_blocking(move || {
             runner::clean_host(&context, &specs);
             messages.send(Message::Cleaned(programs)).ok();
@@ -389,19 +399,25 @@ impl Task {
         match action {
             Action::Request => resources.lock = Some(Arc::new(self.store.locks.request_service_lock(key))),
             Action::Release => resources.release(),
-            Action::Stop => resources.instance.iter_mut().for_each(|instance| instance.stop = None),
+            Action::Stop => {
+                if let Some(instance) = &mut resources.instance {
+                    instance.stop = None;
+                }
+            }
             Action::Start => {
-                let ((stop, stopped), (spec, edits)) = (oneshot::channel(), watch::channel(scheduled.spec.clone()));
+                let (stop, stopped) = oneshot::channel();
+                let (spec, edits) = watch::channel(scheduled.spec.clone());
                 resources.instance = Some(Instance { spec, stop: Some(stop) });
-                let (messages, lock) = (self.messages.clone(), resources.lock.clone());
+                let messages = self.messages.clone();
+                let lock = resources.lock.clone();
                 let set_healthy = move |is_healthy, check| _ = messages.send(Message::Health(key, is_healthy, check));
                 let run = runner::run(Arc::clone(&self.context), edits, self.name.clone(), stopped, set_healthy);
                 let run =
                     Arc::clone(&self.replication.connections).track(scheduled.spec.definition.addresses.clone(), run);
                 let cause =
                     "it was killed, because its supervision had lapsed or the node could have been evicted".to_owned();
-                let (killed, node) =
-                    (scheduled.event(Kind::Stopped, &self.name, cause), Arc::clone(&self.context.node));
+                let killed = scheduled.event(Kind::Stopped, &self.name, cause);
+                let node = Arc::clone(&self.context.node);
                 // The daemon saves its last events once the interlock is idle.
                 let permit = self.context.interlock.permit();
                 self.spawn(async move {

@@ -36,7 +36,8 @@ pub(crate) fn stop_stray_unit(context: &Context, spec: &Spec) {
             unit = unit.name,
             "stopping a unit that was started outside the cluster's control; run 'systemctl disable' for it"
         );
-        let (started, timeout) = (Instant::now(), spec.options.stop_timeout());
+        let started = Instant::now();
+        let timeout = spec.options.stop_timeout();
         if unit.stop(&mut |time| if started.elapsed() < timeout { sleep(time).or(Err(())) } else { Err(()) }).is_err() {
             unit.kill();
         }

@@ -56,7 +56,8 @@ pub(crate) async fn run(
     let Some(_permit) = context.interlock.permit() else { return End::Killed };
     let Spec { definition, options } = spec.borrow().clone();
     let found = {
-        let (context, definition) = (Arc::clone(&context), definition.clone());
+        let context = Arc::clone(&context);
+        let definition = definition.clone();
         tokio::task::spawn_blocking(move || {
             let conflict = context.catalog().and_then(|catalog| unit_conflict(&context, &definition, &catalog));
             (unit_of(&context, &definition), conflict)
@@ -80,7 +81,8 @@ pub(crate) async fn run(
         },
     };
     let prepared = {
-        let (context, definition) = (Arc::clone(&context), definition.clone());
+        let context = Arc::clone(&context);
+        let definition = definition.clone();
         tokio::task::spawn_blocking(move || prepare(&context, &definition)).await
     };
     let (tracking, mut child, socket) = match prepared.map_err(io::Error::other).flatten() {
@@ -104,11 +106,15 @@ pub(crate) async fn run(
     let is_confirmed = end.is_ok();
     let cleaned = tokio::task::spawn_blocking(move || {
         child.kill().and_then(|()| child.wait()).ok();
-        tracking.into_iter().for_each(|tracking| tracking.end(is_confirmed));
+        if let Some(tracking) = tracking {
+            tracking.end(is_confirmed);
+        }
         if !is_confirmed {
             let is_started = progress.unit.is_some();
             let unit = progress.unit.or(unit);
-            unit.iter().for_each(|unit| _ = unit.kill_processes());
+            if let Some(unit) = unit.as_ref() {
+                _ = unit.kill_processes();
+            }
             address::remove_orphans(&definition.addresses);
             if let Some(mut unit) = unit
                 && (is_started || unit.is_active(&mut unit::sleep).is_ok_and(|state| state.is_ok()))
@@ -141,7 +147,9 @@ fn prepare(context: &Context, definition: &Definition) -> io::Result<(Option<Tra
     match spawn(context) {
         Ok((child, socket)) => Ok((tracking, child, socket)),
         Err(error) => {
-            tracking.into_iter().for_each(|tracking| tracking.end(true));
+            if let Some(tracking) = tracking {
+                tracking.end(true);
+            }
             Err(error)
         }
     }
@@ -176,12 +184,18 @@ async fn converse(
     progress: &mut Progress,
 ) -> io::Result<End> {
     let service = job.definition.name.clone();
-    let (mut tuning, mut start_timeout) = (Tuning::of(&job.definition, &job.options), job.options.start_timeout());
+    let mut tuning = Tuning::of(&job.definition, &job.options);
+    let mut start_timeout = job.options.start_timeout();
     let (reports, mut orders) = socket.into_split();
     let mut reports = BufReader::new(reports).lines();
-    let (mut deadline, mut health) = (context.deadline.clone(), Health::new(now()));
-    let (mut is_stopping, mut is_killing, mut failed_check, mut expires) = (false, false, None, None::<Instant>);
-    let (mut stopping_since, mut check) = (None, tuning.check.clone());
+    let mut deadline = context.deadline.clone();
+    let mut health = Health::new(now());
+    let mut is_stopping = false;
+    let mut is_killing = false;
+    let mut failed_check = None;
+    let mut expires = None::<Instant>;
+    let mut stopping_since = None;
+    let mut check = tuning.check.clone();
     let mut order = Some(Order::Start(Box::new(job)));
     deadline.mark_changed();
     spec.mark_changed();

@@ -41,7 +41,9 @@ pub(crate) struct Marks {
 impl Marks {
     /// Marks this process and its future descendants.
     pub(crate) fn apply(&self) {
-        self.group.iter().for_each(|group| _ = std::fs::write(group.join("cgroup.procs"), "0"));
+        if let Some(group) = &self.group {
+            _ = std::fs::write(group.join("cgroup.procs"), "0");
+        }
         setrlimit(Resource::Locks, Rlimit { current: Some(self.limit), maximum: None }).ok();
     }
 

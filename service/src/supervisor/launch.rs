@@ -66,7 +66,9 @@ pub(super) fn spawn(
 /// The user is unknown, the program cannot be executed, or the supervisor is gone.
 pub fn launch(program: &OsString, arguments: &[OsString]) -> io::Result<Infallible> {
     let setup: Setup = serde_json::from_reader(io::stdin().lock())?;
-    setup.marks.iter().for_each(Marks::apply);
+    if let Some(marks) = &setup.marks {
+        marks.apply();
+    }
     shed_daemon_settings()?;
     let identity = setup.user.as_deref().map(user::switch).transpose()?.unwrap_or_default();
     Err(Command::new(program).args(arguments).envs(identity).envs(setup.env).stdin(Stdio::null()).exec())
@@ -95,7 +97,9 @@ pub fn shed_daemon_settings() -> io::Result<()> {
 fn reset_signals() {
     // SAFETY: no handler is installed, and a zeroed set is the empty one. Reserved signals fail harmlessly.
     unsafe {
-        (1..=libc::SIGRTMAX()).for_each(|signal| _ = libc::signal(signal, libc::SIG_DFL));
+        for signal in 1..=libc::SIGRTMAX() {
+            _ = libc::signal(signal, libc::SIG_DFL);
+        }
         libc::sigprocmask(libc::SIG_SETMASK, &std::mem::zeroed(), std::ptr::null_mut());
     }
 }

@@ -111,8 +111,11 @@ struct Supervisor {
 impl Supervisor {
     fn serve(&mut self, job: &Job) -> Result<Infallible, End> {
         let mut watch = self.start(job)?;
-        let (mut check, mut checker) = (None, None);
-        let (started, mut unit_polled, mut is_ready) = (Instant::now(), None::<Instant>, false);
+        let mut check = None;
+        let mut checker = None;
+        let started = Instant::now();
+        let mut unit_polled = None::<Instant>;
+        let mut is_ready = false;
         loop {
             self.guard.wait(TICK)?;
             let tuning = self.guard.link.tuning();
@@ -159,7 +162,9 @@ impl Supervisor {
         // A unit whose state is unknown could never be confirmed as stopped.
         unit.is_active(wait)?.map_err(not_started)?;
         self.guard.link.report(&Report::Unit(Box::new(unit.clone())));
-        let (started, name, unit) = (Instant::now(), unit.name.clone(), self.unit.insert(unit));
+        let started = Instant::now();
+        let name = unit.name.clone();
+        let unit = self.unit.insert(unit);
         let watch = unit.start(&mut |time| {
             let timeout = self.guard.link.tuning().unit_start_timeout;
             if started.elapsed() < timeout {
@@ -173,7 +178,8 @@ impl Supervisor {
 
     fn poll_unit(&mut self, watch: &mut Watch) -> Result<(), End> {
         let Some(unit) = &mut self.unit else { return Ok(()) };
-        let (before, wait) = (unit.clone(), &mut |time| self.guard.wait(time));
+        let before = unit.clone();
+        let wait = &mut |time| self.guard.wait(time);
         match unit.poll(watch, wait)? {
             Polled::Running(processes) => self.processes.arm_tripwires(processes),
             Polled::Failed(detail) if unit.is_host_stopping(wait)? => return Err(End::Failed(Cause::Shutdown, detail)),
@@ -212,11 +218,15 @@ impl Supervisor {
 
     /// Kills all remaining processes of the service.
     fn kill(&mut self) {
-        self.unit.iter().for_each(|unit| _ = unit.kill_processes());
+        if let Some(unit) = &self.unit {
+            _ = unit.kill_processes();
+        }
         self.processes.kill();
         let await_addresses = self.guard.addresses.remove();
         self.guard.timer = None;
-        self.unit.iter_mut().for_each(Unit::kill);
+        if let Some(unit) = &mut self.unit {
+            unit.kill();
+        }
         await_addresses();
         self.processes.await_exit();
     }

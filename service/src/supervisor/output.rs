@@ -27,7 +27,8 @@ impl Output {
         let last_line = Arc::new(Mutex::new(String::new()));
         let shared = Arc::clone(&last_line);
         let reader = std::thread::Builder::new().name("output".to_owned()).spawn(move || {
-            let (mut pipe, mut bytes) = (BufReader::new(pipe), Vec::new());
+            let mut pipe = BufReader::new(pipe);
+            let mut bytes = Vec::new();
             while pipe.by_ref().take(LINE_MAX_BYTES).read_until(b'\n', &mut bytes).is_ok_and(|len| len > 0) {
                 let line = quoted(String::from_utf8_lossy(&std::mem::take(&mut bytes)).trim_end());
                 if line.is_empty() {

@@ -60,7 +60,8 @@ impl Processes {
         let (first, tripwire) = launch::spawn(job, words, job.marks.clone(), pipe)?;
         self.tripwires.insert(first.as_raw_pid(), tripwire);
         self.mains.insert(first.as_raw_pid());
-        let (marks, started) = (job.marks.clone(), Instant::now());
+        let marks = job.marks.clone();
+        let started = Instant::now();
         self.command = Some(Command { first, output, marks, started, scanned: started });
         Ok(())
     }
@@ -161,7 +162,9 @@ impl Processes {
             std::thread::sleep(Duration::from_millis(2));
         }
         // The daemon may be gone.
-        self.command.iter().flat_map(|command| &command.marks).for_each(|marks| _ = marks.remove_group());
+        for marks in self.command.iter().flat_map(|command| &command.marks) {
+            _ = marks.remove_group();
+        }
     }
 }
 

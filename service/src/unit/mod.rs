@@ -51,7 +51,8 @@ pub(crate) struct Unit {
 impl Unit {
     /// `None`: there is no systemctl outside `mount`.
     pub(crate) fn find(name: &str, mount: &Path) -> Option<Self> {
-        let (systemctl, drop_in) = (Systemctl::find(mount)?, DropIn::new(name, mount));
+        let systemctl = Systemctl::find(mount)?;
+        let drop_in = DropIn::new(name, mount);
         Some(Self { systemctl, drop_in, name: name.to_owned(), members: vec![name.to_owned()] })
     }
 
@@ -221,7 +222,8 @@ impl Unit {
     /// Kills all members. Returns only when systemd confirms that each has stopped, or waits for nothing but the exit of
     /// killed processes: that can depend on the next daemon, which in turn waits for this call.
     pub(crate) fn kill(&mut self) {
-        let (mut stopping_since, mut warned) = (None, Instant::now());
+        let mut stopping_since = None;
+        let mut warned = Instant::now();
         loop {
             // Until systemd has the stop jobs it may carry out a pending start, and afterwards it runs ExecStop=.
             let known = self.clone();
@@ -279,7 +281,8 @@ impl Unit {
         mut related: impl FnMut(&State) -> Vec<String>,
         wait: Wait<'_, E>,
     ) -> SystemctlResult<Vec<State>, E> {
-        let (mut found, mut seen) = (Vec::<State>::new(), BTreeSet::from_iter(next.iter().cloned()));
+        let mut found = Vec::<State>::new();
+        let mut seen = BTreeSet::from_iter(next.iter().cloned());
         while !next.is_empty() {
             let states = match self.systemctl.show(&std::mem::take(&mut next), wait)? {
                 Ok(states) => states,

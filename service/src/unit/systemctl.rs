@@ -84,7 +84,9 @@ impl Systemctl {
             Ok(child) => child,
             Err(error) => return Ok(Err(format!("cannot run systemctl: {error}"))),
         };
-        let (started, mut stdout, mut stderr) = (Instant::now(), Vec::new(), Vec::new());
+        let started = Instant::now();
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         loop {
             let status = child.try_wait();
             read_available(child.stdout.as_mut(), &mut stdout);

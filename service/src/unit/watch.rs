@@ -9,7 +9,8 @@ use super::state::{DEPENDENCIES, State};
 
 /// The members that start with the first one, including itself.
 pub(super) fn wanted(members: &[State]) -> Vec<&State> {
-    let (mut found, mut next) = (Vec::from_iter(members.first()), 0);
+    let mut found = Vec::from_iter(members.first());
+    let mut next = 0;
     let mut seen: BTreeSet<&str> = found.iter().map(|state| state.id()).collect();
     while let Some(names) = found.get(next).map(|state| state.units(DEPENDENCIES)) {
         found.extend(

@@ -34,7 +34,8 @@ static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
 /// Starts logging. Earlier messages are lost, and a second call does nothing.
 pub fn start(foreground: bool) {
     if foreground {
-        let (terminal, queue) = (io::stderr().is_terminal(), queue_for(StandardError::open()));
+        let terminal = io::stderr().is_terminal();
+        let queue = queue_for(StandardError::open());
         let layer = tracing_subscriber::fmt::layer().with_writer(|| Lines(queue));
         let layer = layer.with_ansi(terminal).with_target(false);
         tracing_subscriber::registry().with(filter("info")).with(layer).try_init().ok();
@@ -106,7 +107,8 @@ struct JournaldLayer(&'static Arc<LogQueue>);
 
 impl<S: Subscriber> Layer<S> for JournaldLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (metadata, mut text) = (event.metadata(), String::new());
+        let metadata = event.metadata();
+        let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), event).ok();
         let priority = match *metadata.level() {
             Level::ERROR => "3",

@@ -143,7 +143,8 @@ impl LogQueue {
     /// Waits for the backlog while the reader makes progress, and discards the rest. Returns the number of messages that
     /// the reader has neither received nor been told of.
     pub(super) fn flush(self: &Arc<Self>) -> u64 {
-        let (mut state, limit) = (self.state.lock(), Instant::now() + FLUSH_MAX);
+        let mut state = self.state.lock();
+        let limit = Instant::now() + FLUSH_MAX;
         self.pump(&mut state);
         while let Some(until) = state.progress.map(|progress| limit.min(progress + STALLED_AFTER))
             && Instant::now() < until

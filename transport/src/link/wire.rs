@@ -117,9 +117,13 @@ fn decode_hello(mut bytes: Bytes) -> Result<Hello, Malformed> {
     }
     bytes.advance(MAGIC.len());
     let mut number = || bytes.try_get_u16_le().map_err(|_| LENGTH);
-    let (version_min, version_max) = (number()?, number()?);
+    let version_min = number()?;
+    let version_max = number()?;
     let mut number = || bytes.try_get_u64_le().map_err(|_| LENGTH);
-    let (session, session_known, received, count) = (number()?, number()?, number()?, number()?);
+    let session = number()?;
+    let session_known = number()?;
+    let received = number()?;
+    let count = number()?;
     if session == 0 {
         return Err(Malformed("a hello without a session"));
     }

@@ -66,7 +66,9 @@ struct AbortOnDrop(Arc<Mutex<PendingHandshakes>>);
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
-        self.0.lock().tasks.values().for_each(|(_, task)| task.abort());
+        for (_, task) in self.0.lock().tasks.values() {
+            task.abort();
+        }
     }
 }
 

@@ -21,7 +21,9 @@ impl Mesh {
     /// closed; their streams resume on the next connection.
     pub fn set_keys(&self, current: PreSharedKey, other: Option<PreSharedKey>) {
         self.0.keys.send_replace(AcceptedKeys { current, other });
-        self.0.peers.lock().by_slot.values().for_each(|(peer, _)| peer.wake());
+        for (peer, _) in self.0.peers.lock().by_slot.values() {
+            peer.wake();
+        }
     }
 
     pub(super) fn credentials(&self) -> Credentials {

@@ -147,7 +147,8 @@ struct PeerTask {
 /// Runs until it is aborted.
 pub(super) async fn run(mesh: Mesh, peer: Arc<PeerHandle>, offers: Offers) {
     let backoff = mesh.0.config.backoff.0;
-    let (dial_at, last_failure) = (Instant::now(), String::new());
+    let dial_at = Instant::now();
+    let last_failure = String::new();
     let mut task = PeerTask { mesh, peer, offers, dial_at, backoff, last_failure, was_up: false, close: None };
     task.dial_at += task.dial_delay();
     let mut next = None;
@@ -196,7 +197,8 @@ impl PeerTask {
         loop {
             let addresses = self.peer.addresses.lock().clone();
             let slot = self.peer.link.lock().peer().slot;
-            let (config, dial_at) = (&mesh.0.config, self.dial_at);
+            let config = &mesh.0.config;
+            let dial_at = self.dial_at;
             let mut attempt = pin!(async {
                 sleep_until(dial_at).await;
                 dial(&mesh.credentials(), slot, &addresses, config.handshake_limit).await
@@ -281,7 +283,8 @@ impl PeerTask {
         }
         let keepalive = self.mesh.0.config.link.keepalive;
         let (mut reader, mut writer) = stream.split();
-        let (mut read_buffer, mut write_buffer) = (ReadBuffer::new(), WriteBuffer::default());
+        let mut read_buffer = ReadBuffer::new();
+        let mut write_buffer = WriteBuffer::default();
         let mut timer = pin!(sleep_until(Instant::now() + keepalive));
         loop {
             if keys.has_changed().unwrap_or(false) && !keys.borrow_and_update().accepts(&key) {

@@ -24,7 +24,8 @@ impl<W: Write> Inspector<'_, W> {
     pub(super) fn require_on_device(&self, addr: BlockAddr) -> anyhow::Result<()> {
         let blocks = &self.volume.blocks;
         if addr.0 >= blocks.count() {
-            let (count, bytes) = (blocks.count(), self.volume.block_bytes());
+            let count = blocks.count();
+            let bytes = self.volume.block_bytes();
             bail!("block {addr} is outside the device, which has {count} blocks of {bytes} bytes");
         }
         Ok(())

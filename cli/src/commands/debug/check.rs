@@ -82,7 +82,8 @@ impl<W: Write + Send> Inspector<'_, W> {
 
 /// The last line of the output.
 fn verdict(report: &Report) -> String {
-    let (errors, notes) = (report.errors(), report.notes());
+    let errors = report.errors();
+    let notes = report.notes();
     let state = match (report.is_clean(), report.complete) {
         (true, _) => "clean",
         (false, true) => "damaged",

@@ -58,7 +58,8 @@ impl<W: Write> Inspector<'_, W> {
             self.out.field("depth", dir.depth)?;
         }
         self.out.table("entries", &ENTRY_COLUMNS)?;
-        let (mut found, mut leaves) = (0_u64, 0_u64);
+        let mut found = 0_u64;
+        let mut leaves = 0_u64;
         let blocks = &self.volume.blocks;
         let mut areas = EntryBlocks::new(blocks, &dir, &image).await?;
         loop {

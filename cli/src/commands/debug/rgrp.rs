@@ -24,7 +24,9 @@ impl<W: Write> Inspector<'_, W> {
         self.out.field("resource_groups", groups.0.len())?;
         self.out
             .table("groups", &[("n", 7), ("block", 12), ("length", 7), ("blocks", 9), ("free", 9), ("dinodes", 9)])?;
-        let (mut n, mut free, mut dinodes) = (0_u64, 0_u64, 0_u64);
+        let mut n = 0_u64;
+        let mut free = 0_u64;
+        let mut dinodes = 0_u64;
         while let Some((place, read)) = read.next().await {
             let header = read.and_then(|(image, verdict)| checked(place, &image, verdict));
             let header = header.inspect_err(|problem| blocks.note(problem)).ok();

@@ -16,7 +16,8 @@ impl<W: Write> Inspector<'_, W> {
     pub(super) async fn superblock(&mut self) -> anyhow::Result<()> {
         fields(self.out, &self.volume.superblock)?;
         marker_fields(self.out, self.volume.marker.as_ref())?;
-        let (count, block_bytes) = (self.volume.blocks.count(), self.volume.block_bytes());
+        let count = self.volume.blocks.count();
+        let block_bytes = self.volume.block_bytes();
         let size = count.saturating_mul(block_bytes);
         self.out.field("device_blocks", Explained(count, human_bytes(size)))?;
 

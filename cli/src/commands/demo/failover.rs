@@ -15,13 +15,16 @@ const SCRIPT: &str = r#"echo "$LUNFS_NODE" >>"$LUNFS_MOUNT/owners" && sync "$LUN
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<()> {
-    let (first, second, observer) = (0, 1, workspace.mount_of(NODES - 1));
+    let first = 0;
+    let second = 1;
+    let observer = workspace.mount_of(NODES - 1);
     let service = |action: &str, arguments: &[&str]| {
         let start = ["service".as_ref(), action.as_ref(), observer.as_os_str(), NAME.as_ref()];
         workspace.lunfs("lunfs", &start.into_iter().chain(arguments.iter().map(OsStr::new)).collect::<Vec<_>>())
     };
     let await_start_on = |node: usize| {
-        let (started, owners) = (Instant::now(), observer.join("owners"));
+        let started = Instant::now();
+        let owners = observer.join("owners");
         while !std::fs::read_to_string(&owners).is_ok_and(|owners| owners.trim_end().ends_with(&name_of(node))) {
             if started.elapsed() > TIMEOUT {
                 bail!("the service did not start on {} within {} s", name_of(node), TIMEOUT.as_secs());

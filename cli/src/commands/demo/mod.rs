@@ -96,7 +96,8 @@ fn run_steps(workspace: &Workspace, steps: &mut Steps, keep: bool) -> anyhow::Re
             Ok(format!("mounted on {}, daemon PID {}", workspace.mount_of(node).display(), workspace.mount(node)?))
         })?;
     }
-    let (writer, reader) = (0, NODES - 1);
+    let writer = 0;
+    let reader = NODES - 1;
     let mut copied = tree::Copied::new(workspace.mount_of(writer));
     steps.run(&format!("copy a directory tree on {}", name_of(writer)), || {
         tree::generate(&workspace.source())?;
@@ -150,7 +151,8 @@ fn kill_under_load(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<(
         let text = format!("{} writers, {} writes acknowledged so far", NODES * WRITERS, load.acknowledged());
         Ok((load, text))
     })?;
-    let (victim, survivor) = (name_of(VICTIM), 0);
+    let victim = name_of(VICTIM);
+    let survivor = 0;
     let acknowledged = steps.value(&format!("kill {victim} (SIGKILL)"), || {
         load.expect_failures(VICTIM);
         let pid = workspace.kill(VICTIM)?;
@@ -199,7 +201,8 @@ fn clean_up(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<()> {
 /// Prints where the files and mounts are, and how to remove them.
 fn keep(workspace: &Workspace, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("keep", || {
-        let (dir, enter) = (workspace.dir().display(), workspace.how_to_enter());
+        let dir = workspace.dir().display();
+        let enter = workspace.how_to_enter();
         let mounts: Vec<String> = workspace.mounts().map(|mount| mount.display().to_string()).collect();
         Ok(format!("files are in {dir}{enter}; to clean up: umount {}; rm -r {dir}", mounts.join(" ")))
     })

@@ -43,7 +43,8 @@ pub(super) fn enter(workspace: &Workspace) -> anyhow::Error {
 }
 
 fn try_enter(workspace: &Workspace) -> anyhow::Result<std::convert::Infallible> {
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let uid = rustix::process::geteuid().as_raw();
+    let gid = rustix::process::getegid().as_raw();
     // SAFETY: no other thread has been started: commands are run from `main`, and the demo starts its threads later.
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUSER | UnshareFlags::NEWNS) }.context("unshare")?;
     let write = |name: &str, text: String| {

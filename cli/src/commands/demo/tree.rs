@@ -114,7 +114,8 @@ impl Copied {
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
             interrupt::stop_if_interrupted();
-            let (from, to) = (entry.path(), to.join(entry.file_name()));
+            let from = entry.path();
+            let to = to.join(entry.file_name());
             let kind = entry.file_type().with_context(|| format!("cannot stat {}", from.display()))?;
             if kind.is_dir() {
                 self.tree(&from, &to)?;
@@ -189,7 +190,8 @@ fn permissions(meta: &Metadata) -> u32 {
 /// Sets the owner, permissions and timestamps of `to` from `meta`.
 fn copy_attributes(meta: &Metadata, to: &Path) -> std::io::Result<()> {
     if can_set_owners() {
-        let (owner, group) = (Uid::from_raw(meta.uid()), Gid::from_raw(meta.gid()));
+        let owner = Uid::from_raw(meta.uid());
+        let group = Gid::from_raw(meta.gid());
         rustix::fs::chownat(CWD, to, Some(owner), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
     }
     if !meta.is_symlink() {
@@ -201,7 +203,8 @@ fn copy_attributes(meta: &Metadata, to: &Path) -> std::io::Result<()> {
 /// The first difference between `to` and `from`, if there is one.
 fn first_difference(from: &Path, to: &Path) -> anyhow::Result<Option<&'static str>> {
     let meta = |path: &Path| path.symlink_metadata().with_context(|| format!("cannot stat {}", path.display()));
-    let (a, b) = (meta(from)?, meta(to)?);
+    let a = meta(from)?;
+    let b = meta(to)?;
     if a.file_type() != b.file_type() {
         return Ok(Some("different file type"));
     }

@@ -120,7 +120,8 @@ impl Workspace {
 
     /// Mounts the volume on a node, and returns the PID of its daemon.
     pub(super) fn mount(&self, node: usize) -> anyhow::Result<u32> {
-        let (image, mounted) = (self.image(), self.mount_of(node));
+        let image = self.image();
+        let mounted = self.mount_of(node);
         let options = format!("services,node={}", name_of(node));
         self.lunfs("mount.lunfs", &[image.as_ref(), mounted.as_ref(), "-o".as_ref(), options.as_ref()])?;
         Ok(self.daemon(node)?.record.pid)
@@ -132,7 +133,8 @@ impl Workspace {
     }
 
     fn daemon(&self, node: usize) -> anyhow::Result<Registered> {
-        let (image, mounted) = (self.image(), self.mount_of(node));
+        let image = self.image();
+        let mounted = self.mount_of(node);
         let is_it = |found: &Registered| found.record.device == image && found.record.mounted_on == mounted;
         Registered::all().into_iter().find(is_it).with_context(|| format!("no daemon found for {}", name_of(node)))
     }

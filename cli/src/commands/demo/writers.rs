@@ -175,7 +175,8 @@ impl Writer {
     /// Replaces a file atomically, by renaming a synced temporary file over it.
     fn replace(&mut self, number: u64) -> anyhow::Result<()> {
         let path = self.dir.join(format!("file{number}"));
-        let (full, dir) = (self.mount.join(&path), self.mount.join(&self.dir));
+        let full = self.mount.join(&path);
+        let dir = self.mount.join(&self.dir);
         let temporary = dir.join("temporary");
         fs::write(&full, "old").with_context(|| format!("cannot write {}", path.display()))?;
         let (seed, len) = self.some_content();

@@ -165,7 +165,8 @@ impl Fsck {
         terminal: &Terminal,
         report: &mut Report<'_>,
     ) -> anyhow::Result<Outcome> {
-        let (mode, volume) = (self.mode(), Volume::open(Arc::clone(&access.device), terminal)?);
+        let mode = self.mode();
+        let volume = Volume::open(Arc::clone(&access.device), terminal)?;
         let commit = |plan: Plan| -> anyhow::Result<()> {
             terminal.proceed()?;
             access.verify()?;

@@ -105,7 +105,8 @@ impl<'a> Report<'a> {
         self.list("Problems:", lines, &check.counts);
         let rows = problems.iter().map(|Problem { severity, rule, block, inode, name, message }| {
             let severity = if *severity == Severity::Note { "note" } else { "error" };
-            let (path, inode) = (self.path(*inode, name.as_deref()), inode.map(InodeNo::get));
+            let path = self.path(*inode, name.as_deref());
+let inode = inode.map(InodeNo::get);
             json!({ "severity": severity, "rule": rule, "block": block, "inode": inode, "path": path, "message": message })
         });
         let fields = [
@@ -142,7 +143,8 @@ impl<'a> Report<'a> {
                 Risk::Safe => "safe",
                 Risk::Review => "review",
             };
-            let (path, inode) = (self.path(*inode, name.as_deref()), inode.map(InodeNo::get));
+            let path = self.path(*inode, name.as_deref());
+            let inode = inode.map(InodeNo::get);
             json!({ "risk": risk, "kind": kind, "inode": inode, "path": path, "message": message })
         });
         let rows = rows.collect();

@@ -59,7 +59,8 @@ impl Restore {
         file.rewind().with_context(|| format!("{name}: cannot read the image twice; copy it to a regular file"))?;
         let header = validate(BufReader::new(&file)).with_context(|| name.to_string())?;
         file.rewind()?;
-        let (source, existing) = (file.metadata()?, std::fs::metadata(&self.device).ok());
+        let source = file.metadata()?;
+        let existing = std::fs::metadata(&self.device).ok();
         let is_same = existing.as_ref().is_some_and(|old| (old.dev(), old.ino()) == (source.dev(), source.ino()));
         ensure!(!is_same, "{name}: cannot restore an image onto itself; specify another DEVICE");
 
@@ -76,7 +77,8 @@ impl Restore {
 
     /// Checks that an existing device may be overwritten, and clears it.
     async fn prepare(&self, device: &Arc<dyn BlockDevice>, header: Header) -> anyhow::Result<()> {
-        let (name, geometry) = (self.device.display(), device.geometry());
+        let name = self.device.display();
+        let geometry = device.geometry();
         ensure!(
             geometry.size_bytes >= header.size_bytes,
             "{name}: has {} bytes, but the image needs {}; use a larger device, or the name of a new file",

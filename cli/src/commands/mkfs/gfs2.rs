@@ -50,7 +50,9 @@ impl Gfs2Options {
 
     /// The stripe to align to. The error is a warning, because release 0.1.0 accepts any values.
     pub(super) fn stripe(&self, device: &Path) -> Result<Option<Stripe>, String> {
-        let (mut unit, mut width, mut aligns) = (None, None, true);
+        let mut unit = None;
+        let mut width = None;
+        let mut aligns = true;
         for item in &self.extended {
             match *item {
                 Extended::StripeUnit(bytes) => unit = Some(bytes),

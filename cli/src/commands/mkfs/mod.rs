@@ -350,7 +350,8 @@ impl Mkfs {
         if self.quiet {
             return;
         }
-        let (block, sector) = (plan.block_size.bytes_u32(), geometry.physical_sector_bytes);
+        let block = plan.block_size.bytes_u32();
+        let sector = geometry.physical_sector_bytes;
         let best = sector.min(BlockSize::MAX.bytes_u32());
         if block < best {
             warn(&format!(

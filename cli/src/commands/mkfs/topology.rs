@@ -8,7 +8,8 @@ use mkfs::stripe::Stripe;
 /// `None`: `device` is no block device, or reports no stripes that resource groups can be aligned to.
 pub(super) fn stripe(device: &Path) -> Option<Stripe> {
     let number = std::fs::metadata(device).ok().filter(|metadata| metadata.file_type().is_block_device())?.rdev();
-    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    let major = rustix::fs::major(number);
+    let minor = rustix::fs::minor(number);
     in_sysfs(Path::new(&format!("/sys/dev/block/{major}:{minor}")))
 }
 
@@ -16,7 +17,8 @@ fn in_sysfs(device: &Path) -> Option<Stripe> {
     let number = |name: &str| std::fs::read_to_string(device.join(name)).ok()?.trim().parse::<u64>().ok();
     // A partition has the queue of its disk, and its own offset.
     let limit = |name| number(&format!("queue/{name}")).or_else(|| number(&format!("../queue/{name}")));
-    let (unit, width) = (limit("minimum_io_size")?, limit("optimal_io_size")?);
+    let unit = limit("minimum_io_size")?;
+    let width = limit("optimal_io_size")?;
     // Plain disks report their sector as the minimum. The offset is -1 if no offset suits all the disks below.
     Stripe::new(unit, width, number("alignment_offset")?).filter(|_| limit("physical_block_size") < Some(unit))
 }

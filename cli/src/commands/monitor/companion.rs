@@ -166,7 +166,9 @@ fn serve(point: PathBuf) -> io::Result<()> {
     let successors = listen_for_successors(&socket);
     let own_socket = successors.is_some().then_some(socket);
     let exit = move |status| {
-        own_socket.iter().for_each(|path| _ = std::fs::remove_file(path));
+        if let Some(path) = own_socket.as_ref() {
+            _ = std::fs::remove_file(path);
+        }
         std::process::exit(status)
     };
     if let Some(successors) = successors {

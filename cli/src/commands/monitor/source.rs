@@ -120,7 +120,9 @@ pub(crate) fn contention(daemon: &Daemon, inode: Option<u64>) -> anyhow::Result<
     for lock in &mut contention.locks {
         let holders = lock.holders.iter_mut().map(|holder| &mut holder.node);
         let waiters = lock.waiters.iter_mut().map(|waiter| &mut waiter.node);
-        holders.chain(waiters).chain(&mut lock.path).for_each(|name| *name = escape(name.as_bytes()));
+        for name in holders.chain(waiters).chain(&mut lock.path) {
+            *name = escape(name.as_bytes());
+        }
     }
     Ok(contention)
 }

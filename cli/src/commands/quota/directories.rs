@@ -86,7 +86,8 @@ pub(super) fn list(source: &Source) -> anyhow::Result<Vec<(DirectoryQuota, Strin
             .run(async |fs| fs.next_directory_quota(from).await)?
             .map(|(quota, path)| (DirectoryQuota::of(&quota, *block_bytes), PathBuf::from(OsString::from_vec(path))))),
     };
-    let (mut all, mut from) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut from = 0;
     while let Some((quota, path)) = next(from)? {
         from = quota.id + 1;
         all.push((quota, shown(&path)));

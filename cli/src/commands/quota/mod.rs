@@ -237,7 +237,8 @@ fn heading<W: Write>(source: &Source, mode: Option<QuotaMode>, out: &mut Printer
 
 fn show_one<W: Write>(source: &Source, quota: &Quota, names: &Names, out: &mut Printer<W>) -> anyhow::Result<()> {
     heading(source, source.mode(), out)?;
-    let (Quota { id, .. }, bytes) = (quota, source.block_bytes());
+    let Quota { id, .. } = quota;
+    let bytes = source.block_bytes();
     out.field("kind", kind_name(id.kind))?;
     out.field("id", id.id)?;
     out.field_if("name", names.name(*id))?;

@@ -27,7 +27,8 @@ fn compare(source: &Source, spec: &Path) -> anyhow::Result<Option<String>> {
         return Ok(None);
     };
     let journals: Journals = serde_json::from_value(daemon.call(Command::Journals { add: 0 })?)?;
-    let (volume, mut counted) = (daemon.volume()?, 0_u64);
+    let volume = daemon.volume()?;
+    let mut counted = 0_u64;
     source.each(QuotaKind::User, &mut |quota| {
         counted = counted.saturating_add(quota.used_blocks.saturating_mul(source.block_bytes()));
         Ok(())

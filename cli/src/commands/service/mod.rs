@@ -157,7 +157,8 @@ impl Add {
         let mut spec = settings::blank(&self.service.name);
         self.settings.apply_to(&mut spec);
         spec.validate()?;
-        let (daemon, edit) = (Daemon::of(&self.service.spec)?, Edit::Add(Box::new(spec.clone())));
+        let daemon = Daemon::of(&self.service.spec)?;
+        let edit = Edit::Add(Box::new(spec.clone()));
         review::enforce(client::submit(&daemon, &edit, true)??.reviews, &[&spec], &|_| String::new(), self.force)?;
         self.service.edit(&daemon, &edit)
     }
@@ -165,14 +166,17 @@ impl Add {
 
 impl Set {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let (daemon, name) = (Daemon::of(&self.service.spec)?, &self.service.name);
+        let daemon = Daemon::of(&self.service.spec)?;
+        let name = &self.service.name;
         let is_empty = self.settings == Settings::default() && self.unset.is_empty();
         ensure!(!is_empty, "no option is given; see 'lunfs service set --help'");
         let overview = fetch_definitions(&daemon)?;
         let unknown = || format!("no service is called '{}'; see 'lunfs service list'", escape(name.as_bytes()));
         let old = spec_of(report::find(&overview, name).with_context(unknown)?);
         let mut new = old.clone();
-        self.unset.iter().for_each(|setting| setting.reset(&mut new));
+        for setting in &self.unset {
+            setting.reset(&mut new);
+        }
         self.settings.apply_to(&mut new);
         new.validate()?;
         let needs = |it: &Spec| (it.definition.check.clone(), it.definition.program.clone(), it.options.user.clone());
@@ -202,7 +206,8 @@ impl Named {
                 {
                     let failures = report::failures(item).join("; ");
                     let cause = if failures.is_empty() { "the node is not available" } else { &failures };
-                    let (name, node) = (&self.name, escape(node.as_bytes()));
+                    let name = &self.name;
+                    let node = escape(node.as_bytes());
                     bail!(
                         "service {name} did not start on {node}: {cause}. The move stays until 'lunfs service unmove'"
                     );

@@ -22,7 +22,8 @@ pub(super) fn enforce(
     label: &dyn Fn(&str) -> String,
     force: bool,
 ) -> anyhow::Result<()> {
-    let (mut all_objections, mut all_warnings) = (Vec::new(), Vec::new());
+    let mut all_objections = Vec::new();
+    let mut all_warnings = Vec::new();
     for (service, Review { mut objections, mut warnings, is_candidate }) in reviews {
         if let Some(spec) = checked.iter().find(|spec| Some(&spec.definition.name) == service.as_ref()) {
             let findings = if is_candidate { &mut objections } else { &mut warnings };
@@ -35,7 +36,9 @@ pub(super) fn enforce(
     if force {
         all_warnings.append(&mut all_objections);
     }
-    all_warnings.iter().for_each(|warning| warn(warning));
+    for warning in all_warnings.iter() {
+        warn(warning);
+    }
     ensure!(all_objections.is_empty(), "{}. Nothing was changed; --force overrides this", all_objections.join(". "));
     Ok(())
 }

@@ -9,7 +9,10 @@ use support::units::duration::parse_ms;
 
 /// A service with the default settings and no program.
 pub(super) fn blank(name: &str) -> Spec {
-    let (name, nodes, addresses, program) = (name.to_owned(), Vec::new(), Vec::new(), Program::Command(Vec::new()));
+    let name = name.to_owned();
+    let nodes = Vec::new();
+    let addresses = Vec::new();
+    let program = Program::Command(Vec::new());
     Spec::new(Definition { name, nodes, addresses, failback: true, check: None, program }, Options::default())
 }
 

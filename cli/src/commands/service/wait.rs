@@ -51,7 +51,9 @@ pub(super) fn report_problems(daemon: &Daemon, overview: &Overview, names: &[&St
 /// Waits until the service runs on the right node, until no node can run it, or until its first start has failed the
 /// health check: every further attempt would take another start timeout.
 fn until_running(daemon: &Daemon, name: &str, deadline: Instant) -> anyhow::Result<Overview> {
-    let (started, mut progressed, mut notice) = (Instant::now(), Instant::now(), String::new());
+    let started = Instant::now();
+    let mut progressed = Instant::now();
+    let mut notice = String::new();
     // A failure that precedes the edit does not count.
     let mut had_failed = None;
     while Instant::now() < deadline {

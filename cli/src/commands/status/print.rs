@@ -112,7 +112,8 @@ fn show_nodes(
         match node {
             Ok(node) => {
                 let addresses: Vec<String> = node.addresses.iter().map(ToString::to_string).collect();
-                let ((json, text), version) = (state_words(node.state), roster.versions.get(&node.id).cloned());
+                let (json, text) = state_words(node.state);
+                let version = roster.versions.get(&node.id).cloned();
                 let state = Worded(json, text);
                 row([&name, &node.id, &state, &node.is_asked, &node.journal, &node.silent_ms, &version], &addresses)?;
             }

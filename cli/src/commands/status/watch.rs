@@ -59,7 +59,9 @@ pub(super) fn check(status: Status) -> anyhow::Result<ExitCode> {
 
 /// Prints the status repeatedly. An error does not end the loop, because the volume may be mounted again.
 pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
-    let (format, report, mut stdout) = (status.format, reporter(status, TIMEOUT), io::stdout());
+    let format = status.format;
+    let report = reporter(status, TIMEOUT);
+    let mut stdout = io::stdout();
     loop {
         let outcome = report();
         let screen = rustix::termios::tcgetwinsize(&stdout).ok().filter(|_| !format.json);

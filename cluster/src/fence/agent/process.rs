@@ -106,7 +106,8 @@ fn spawn(agent: &AgentFence, input: &[u8]) -> io::Result<Child> {
 pub(super) fn run(agent: &AgentFence, action: &str, input: &[u8]) -> Result<ActionOutput, FenceError> {
     let failed = |doing| move |source| FenceError::Io { method: NAME, doing, source };
     let mut child = spawn(agent, input).map_err(failed("cannot start the agent"))?;
-    let (mut stdout, mut stderr) = (Capture::new(child.stdout.take()), Capture::new(child.stderr.take()));
+    let mut stdout = Capture::new(child.stdout.take());
+    let mut stderr = Capture::new(child.stderr.take());
     let started = Instant::now();
     let status = loop {
         let status = child.try_wait().map_err(failed("cannot wait for the agent"))?;

@@ -27,10 +27,13 @@ pub(super) fn summary(text: &str, options: &[(String, String)]) -> String {
         for (start, _) in
             text.char_indices().filter(|(at, _)| text.get(*at..).is_some_and(|rest| rest.starts_with(&pattern)))
         {
-            hidden.iter_mut().take(start + pattern.len()).skip(start + skip).for_each(|byte| *byte = true);
+            for byte in hidden.iter_mut().take(start + pattern.len()).skip(start + skip) {
+                *byte = true;
+            }
         }
     }
-    let (mut line, mut was_hidden) = (String::new(), false);
+    let mut line = String::new();
+    let mut was_hidden = false;
     for (at, letter) in text.char_indices() {
         let is_hidden = hidden.get(at) == Some(&true);
         match (is_hidden, was_hidden) {

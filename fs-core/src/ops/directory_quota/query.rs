@@ -72,14 +72,16 @@ pub(crate) async fn next(volume: &Volume, mut from: u32) -> Result<Option<(Direc
 
 /// The name of a subdirectory of `parent`, which is locked. One readdir serves all quotas below `parent`.
 async fn name_of(volume: &Volume, parent: &Dinode, child: InodeNo) -> Result<Vec<u8>, FsError> {
-    let (names, blocks) = (&volume.quotas.directories.names, volume.blocks(parent.ino));
+    let names = &volume.quotas.directories.names;
+    let blocks = volume.blocks(parent.ino);
     let remembered = names.lock().get(&child).cloned();
     if let Some(name) = remembered
         && dir::lookup(&blocks, parent, &name).await?.is_some_and(|link| link.ino == child)
     {
         return Ok(name);
     }
-    let (mut after, mut found) = (0, None);
+    let mut after = 0;
+    let mut found = None;
     loop {
         let entries = dir::read(&blocks, parent, after, BATCH, &volume.cookies).await?;
         let Some(last) = entries.last() else { return found.ok_or(FsError::NotFound) };
@@ -99,7 +101,8 @@ async fn name_of(volume: &Volume, parent: &Dinode, child: InodeNo) -> Result<Vec
 
 async fn path_of(volume: &Volume, top: InodeNo) -> Result<Vec<u8>, FsError> {
     let _rename = volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?;
-    let (above, mut path) = (ancestors(volume, top).await?, Vec::new());
+    let above = ancestors(volume, top).await?;
+    let mut path = Vec::new();
     // Each parent stays locked until its child is, which keeps the child from being removed.
     let mut parent = volume.lock_inode(volume.superblock.root, Mode::Shared).await?;
     for child in above.into_iter().rev().skip(1) {

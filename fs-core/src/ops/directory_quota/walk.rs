@@ -59,7 +59,8 @@ async fn tag_entries<'v>(
 ) -> Result<BTreeMap<InodeNo, RefGuard<'v>>, FsError> {
     let (_guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
     check_directory(&dir)?;
-    let (mut pending, mut after) = (BTreeMap::new(), 0);
+    let mut pending = BTreeMap::new();
+    let mut after = 0;
     loop {
         if interrupt::wait_for_interrupt().now_or_never().is_some() {
             return Err(FsError::Interrupted);
@@ -88,7 +89,9 @@ async fn tag_child<'v>(
     let locked = with_lock_timeout(&volume.env, CHILD_WAIT_MAX, volume.lock_inode(ino, Mode::Exclusive)).await?;
     let (_guard, inode) = locked.ok_or(FsError::Contended { lock: Name::inode(ino) })?;
     check_target(&link, &inode)?;
-    let (found, wanted, is_removal) = (tag_of(volume, ino).await?, top.inherited(), top.has(Tag::REMOVING));
+    let found = tag_of(volume, ino).await?;
+    let wanted = top.inherited();
+    let is_removal = top.has(Tag::REMOVING);
     if inode.kind != FileKind::Directory {
         if !is_removal && found != wanted && inode.nlink > 1 && is_limited(volume, found).await? {
             shared.get_or_init(|| ino);

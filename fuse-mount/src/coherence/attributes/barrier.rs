@@ -98,7 +98,8 @@ impl KernelCache {
             return Ok(());
         }
         let _hold_guard = HoldGuard(barrier);
-        let (mut failures, mut warn_at) = (0, self.now() + WARN_AFTER);
+        let mut failures = 0;
+        let mut warn_at = self.now() + WARN_AFTER;
         loop {
             let versions = self.with_attributes(node, |cached| (cached.size.version(), cached.access_changes));
             let Some((version, access)) = versions.filter(|_| self.may_be_stale(node)) else { return Ok(()) };

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::state::AttributeTimeout;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::Kernel;
 use crate::coherence::table::CacheTable;
@@ -37,23 +36,32 @@ impl KernelCache {
             }
             self.clock.sleep(POLL).await;
         }
-        self.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::clear);
+        if let Some(timeout) = self.table.lock().timeout(node) {
+            timeout.clear();
+        }
     }
 
     /// Invalidates all attributes, so that the kernel also uses no dentry without a request. For a node whose locks
     /// pass to peers before its lease ends.
     pub(crate) fn invalidate_all_attributes(&self) {
         let nodes = self.table.lock().with_timeout(self.now());
-        self.kernel().inspect(|kernel| nodes.into_iter().for_each(|node| _ = kernel.invalidate_attributes(node)));
+        self.kernel().inspect(|kernel| {
+            for node in nodes {
+                _ = kernel.invalidate_attributes(node);
+            }
+        });
     }
 
     /// Leaves a failed invalidation to a background task, and to the requests through which a process reaches the
     /// inode.
     fn defer_invalidation(self: &Arc<Self>, kernel: &dyn Kernel, node: FuseNodeId) {
         let mut table = self.table.lock();
-        let (has_task, parents) = (table.attributes.has_missed(), table.note_missed_invalidation(node, self.now()));
+        let has_task = table.attributes.has_missed();
+        let parents = table.note_missed_invalidation(node, self.now());
         drop(table);
-        parents.into_iter().for_each(|parent| _ = kernel.invalidate_attributes(parent));
+        for parent in parents {
+            _ = kernel.invalidate_attributes(parent);
+        }
         let cache = Arc::clone(self);
         if !has_task {
             self.clock.spawn(async move {
@@ -68,6 +76,8 @@ impl KernelCache {
     pub(in super::super) fn repeat_missed_invalidations(&self) {
         let missed = self.table.lock().attributes.missed.clone();
         let is_done = |node: &FuseNodeId| self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(*node));
-        missed.into_iter().filter(is_done).for_each(|node| _ = self.table.lock().attributes.missed.remove(&node));
+        for node in missed.into_iter().filter(is_done) {
+            self.table.lock().attributes.missed.remove(&node);
+        }
     }
 }

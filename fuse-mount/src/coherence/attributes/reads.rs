@@ -77,7 +77,8 @@ impl KernelCache {
         // A refresh that changes the size then blocks on this read's locked pages, so a second probe watches for the
         // change.
         let refresh = async {
-            let (mut discards, until) = (0, self.now() + DISCARDS_MAX.1);
+            let mut discards = 0;
+            let until = self.now() + DISCARDS_MAX.1;
             while self.probe_from(kernel_size().await?, node, Action::Refresh).await?.is_some() {
                 discards += 1;
                 if discards >= DISCARDS_MAX.0 && self.now() >= until && !mutant!(FailReadBesideResize) {

@@ -43,7 +43,8 @@ impl KernelCache {
     /// Records a report. Call this before each reply that carries attributes which the kernel may discard. The reply
     /// gives the kernel `lookups` references.
     pub(in super::super) fn report(&self, node: FuseNodeId, attr: &Attr, lookups: u64) {
-        let (owner, probe) = (owner_of(attr), self.running_probe());
+        let owner = owner_of(attr);
+        let probe = self.running_probe();
         let mut table = self.table.lock();
         table.confirm_access(requester::thread());
         let omits_opens = table.omits_opens && attr.kind == FileKind::Regular;

@@ -256,7 +256,8 @@ impl SizeState {
     }
 
     fn apply_if(&mut self, is_applied: impl FnOnce(&Update) -> bool) {
-        let (changes, size) = (self.pending_change().is_some(), self.pending_size());
+        let changes = self.pending_change().is_some();
+        let size = self.pending_size();
         let Some(update) = self.update.take_if(|update| is_applied(update)) else { return };
         // After a report in between, the order in which the kernel applied the two is unknown.
         let is_ordered = update.version == self.version && !update.is_optional;

@@ -75,7 +75,8 @@ impl CacheTable {
     /// Records an open of a file. Returns whether its attributes have a long timeout, and so must be invalidated.
     pub(in super::super) fn note_open(&mut self, node: FuseNodeId) -> bool {
         let Some(timeout) = self.timeout(node) else { return false };
-        let (is_first, is_retained) = (!std::mem::replace(&mut timeout.was_opened, true), timeout.is_retained);
+        let is_first = !std::mem::replace(&mut timeout.was_opened, true);
+        let is_retained = timeout.is_retained;
         if is_first {
             self.note_short_file(node);
         }
@@ -93,7 +94,9 @@ impl CacheTable {
 
     pub(super) fn end_update(&mut self, node: FuseNodeId) {
         let ticket = self.tick();
-        self.timeout(node).into_iter().for_each(|it| (it.updates, it.updated) = (it.updates.saturating_sub(1), ticket));
+        if let Some(it) = self.timeout(node) {
+            (it.updates, it.updated) = (it.updates.saturating_sub(1), ticket);
+        }
     }
 
     /// The inodes whose attributes may not have expired.
@@ -138,7 +141,9 @@ impl Coherence {
     /// Records that the kernel is about to read an ACL, which it caches without a timeout.
     pub(crate) fn note_acl_read(&self, node: FuseNodeId) {
         if let Some(cache) = self.shared() {
-            cache.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::note_acl);
+            if let Some(timeout) = cache.table.lock().timeout(node) {
+                timeout.note_acl();
+            }
         }
     }
 }

@@ -6,7 +6,6 @@ use fs_core::attr::{Attr, SetAttr};
 
 use super::cached::CachedAttributes;
 use super::size::SizeEffect;
-use super::state::AttributeTimeout;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::Ticket;
@@ -87,7 +86,8 @@ impl Drop for UpdateGuard<'_> {
 impl KernelCache {
     /// Begins a request that holds the kernel's inode lock, and whose reply will have at most `effect`.
     pub(in super::super) fn begin_update(&self, node: FuseNodeId, effect: SizeEffect) -> UpdateGuard<'_> {
-        let (thread, sequence) = (requester::thread(), requester::intent().sequence);
+        let thread = requester::thread();
+        let sequence = requester::intent().sequence;
         self.table.lock().confirm_access(thread);
         let begin = |cached: &mut CachedAttributes| {
             (cached.size.begin(thread, sequence, effect), cached.size.pending_change().is_some())
@@ -95,7 +95,9 @@ impl KernelCache {
         let (id, is_visible) = self.with_attributes(node, begin).unwrap_or_default();
         let is_cached = is_visible && self.table.lock().begin_update(node) && !mutant!(KeepAttributesInUpdate);
         if is_cached && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
-            self.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::clear);
+            if let Some(timeout) = self.table.lock().timeout(node) {
+                timeout.clear();
+            }
         }
         UpdateGuard { cache: self, node, id, effect: None, is_truncation: false, is_visible }
     }
@@ -144,7 +146,9 @@ pub(crate) struct Replacement<'a> {
 impl Replacement<'_> {
     /// Marks the request as one that sets the size.
     pub(crate) async fn mark_truncation(&mut self) {
-        self.update.iter_mut().for_each(UpdateGuard::mark_truncation);
+        if let Some(guard) = &mut self.update {
+            guard.mark_truncation();
+        }
         if let Some(cache) = self.coherence.shared().filter(|_| mutant!(SlowTruncation)) {
             cache.clock.sleep(SHORT * 10).await;
         }

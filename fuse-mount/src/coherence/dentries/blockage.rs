@@ -68,7 +68,8 @@ impl KernelCache {
         let earlier = self.blockage(node);
         let ended =
             earlier.as_ref().map_or_else(|| kernel.invalidate_entries(node, names).shared(), |it| it.ended.clone());
-        let (is_own, limit) = (earlier.is_none(), (expiry + GRACE).saturating_sub(self.now()));
+        let is_own = earlier.is_none();
+        let limit = (expiry + GRACE).saturating_sub(self.now());
         let mut wait =
             pin!(unless_exempt(exemption, self.clock.timeout(limit, self.while_serving(ended.clone()))).map(|ended| {
                 match ended {
@@ -96,10 +97,8 @@ impl KernelCache {
                 let table = self.table.lock();
                 [table.suspects(node, self.now()), table.changing_records(node)]
             };
-            let (mut changed, changing) = (
-                self.changed_dentries(fs, directory, suspects).await?,
-                self.changed_dentries(fs, directory, changing).await?,
-            );
+            let mut changed = self.changed_dentries(fs, directory, suspects).await?;
+            let changing = self.changed_dentries(fs, directory, changing).await?;
             // Do not force a subdirectory or symlink that the local change involves. That change may itself have moved
             // the directory, whose mounts must stay.
             let may_force = changing.iter().all(|(_, record)| !record.is_path) && !mutant!(SkipForcedLookups);
@@ -132,7 +131,9 @@ impl KernelCache {
 
     fn begin_blockage(&self, node: FuseNodeId, ended: Shared<KernelCall<()>>) -> Arc<Blockage> {
         let blockage = Arc::new(Blockage { ended, forced: tokio::sync::Mutex::default() });
-        self.table.lock().directory_mut(node).into_iter().for_each(|it| it.blockage = Arc::downgrade(&blockage));
+        if let Some(it) = self.table.lock().directory_mut(node) {
+            it.blockage = Arc::downgrade(&blockage);
+        }
         let kept = Arc::clone(&blockage);
         self.clock.spawn(async move { kept.ended.clone().await });
         blockage
@@ -195,7 +196,9 @@ impl KernelCache {
             {
                 self.clock.sleep(POLL * 5).await;
             }
-            self.table.lock().directory_mut(node).into_iter().for_each(|it| it.appliers.retain(|it| *it != applier));
+            if let Some(it) = self.table.lock().directory_mut(node) {
+                it.appliers.retain(|it| *it != applier);
+            }
         }
     }
 

@@ -63,7 +63,8 @@ impl CacheTable {
         now: CacheTime,
     ) -> Vec<FuseNodeId> {
         let is_held = |entry: &ChangingEntry<'_>| began.is_some_and(|began| self.is_held_since(entry.parent, began));
-        let (are_current, ticket) = (entries.iter().all(is_held), self.tick());
+        let are_current = entries.iter().all(is_held);
+        let ticket = self.tick();
         let mut unchecked = Vec::new();
         for entry in entries {
             let Some(directory) = self.directory_mut(entry.parent) else { continue };
@@ -82,7 +83,9 @@ impl CacheTable {
     }
 
     fn note_removal(&mut self, parent: FuseNodeId, name: &[u8]) {
-        self.directory_mut(parent).into_iter().for_each(|directory| name.clone_into(&mut directory.last_unlinked));
+        if let Some(directory) = self.directory_mut(parent) {
+            name.clone_into(&mut directory.last_unlinked);
+        }
     }
 
     fn was_removed_last(&self, parent: FuseNodeId, name: &[u8]) -> bool {
@@ -158,7 +161,9 @@ impl EntryChange<'_, 2> {
         source.record = replaced.filter(|_| is_exchange);
         target.record.take_if(|_| mutant!(LoseRenamedRecord));
         for ChangingEntry { parent, name, record } in [&mut *source, &mut *target] {
-            record.iter_mut().for_each(|it| it.stored = it.stored.take().and_then(|old| old.copy_to((*parent, name))));
+            if let Some(it) = record.as_mut() {
+                it.stored = it.stored.take().and_then(|old| old.copy_to((*parent, name)));
+            }
         }
         if let Some(cache) = self.coherence.shared() {
             let [source, target] = [source, target].map(|entry| (entry.parent, entry.name.to_vec()));
@@ -172,14 +177,18 @@ impl<const N: usize> Drop for EntryChange<'_, N> {
         if let Some(cache) = self.coherence.shared() {
             // A failed request may still have changed the directory.
             let began = self.began.filter(|_| self.has_succeeded);
-            let (thread, now, mut table) = (requester::thread(), cache.now(), cache.table.lock());
+            let thread = requester::thread();
+            let now = cache.now();
+            let mut table = cache.table.lock();
             let unsent = self.entries.each_ref().map(|entry| {
                 Some(table.directory_mut(entry.parent).filter(|_| self.has_dentry)?.note_applier(thread, now))
             });
             let unchecked = table.end_change(&self.entries, began, now);
             drop(table);
             requester::keep_until_reply(Box::new((unsent, self.stored.each_mut().map(Option::take))));
-            unchecked.into_iter().for_each(|node| self.coherence.invalidate_attributes(node));
+            for node in unchecked {
+                self.coherence.invalidate_attributes(node);
+            }
         }
     }
 }

@@ -105,7 +105,9 @@ impl CacheTable {
     /// suspects. The directory becomes checked unless that glock was lost after `held_since`.
     pub(super) fn finish_check(&mut self, node: FuseNodeId, held_since: Option<Ticket>) {
         if held_since.is_some_and(|ticket| self.is_held_since(node, ticket)) {
-            self.directory_mut(node).into_iter().for_each(|directory| directory.check = CheckState::Checked);
+            if let Some(directory) = self.directory_mut(node) {
+                directory.check = CheckState::Checked;
+            }
         }
     }
 

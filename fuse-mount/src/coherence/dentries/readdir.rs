@@ -53,7 +53,9 @@ impl CacheTable {
 
     /// Counts a file of `parent` whose attributes have no long timeout, and so will need a request after a pause.
     pub(in super::super) fn note_short_entry(&mut self, parent: FuseNodeId) {
-        self.directory_mut(parent).into_iter().for_each(|it| it.short_entries = it.short_entries.saturating_add(1));
+        if let Some(it) = self.directory_mut(parent) {
+            it.short_entries = it.short_entries.saturating_add(1);
+        }
     }
 
     /// As `note_short_entry`, for the directory of the last dentry of `file`.

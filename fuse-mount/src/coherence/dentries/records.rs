@@ -72,7 +72,8 @@ impl CacheTable {
             _ => return Duration::ZERO,
         };
         let held_since = target.is_some_and(|(_, attr)| !attr.is_passing).then_some(ticket);
-        let (node, expiry) = (target.map(|(node, _)| node), now + timeout);
+        let node = target.map(|(node, _)| node);
+        let expiry = now + timeout;
         let record = DentryRecord {
             target: node,
             is_path,
@@ -154,7 +155,9 @@ impl Coherence {
         let Some(cache) = self.shared().filter(|_| !matches!(name.1, b"." | b"..")) else {
             return self.plain_timeout();
         };
-        let (limit, thread, now) = (cache.timeout_limit(), requester::thread(), cache.now());
+        let limit = cache.timeout_limit();
+        let thread = requester::thread();
+        let now = cache.now();
         let mut table = cache.table.lock();
         let timeout = table.grant_dentry(name, target, (ticket, thread), limit, now);
         let Some(directory) = table.directory_mut(name.0).filter(|_| !timeout.is_zero()) else { return timeout };

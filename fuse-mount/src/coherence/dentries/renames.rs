@@ -159,10 +159,12 @@ impl KernelCache {
         attr: &Attr,
         began: CacheTime,
     ) -> LookupDecision {
-        let (thread, node) = (requester::thread(), FuseNodeId(attr.ino.get()));
+        let thread = requester::thread();
+        let node = FuseNodeId(attr.ino.get());
         let is_file = attr.kind != FileKind::Directory && name.1 != b".";
         let (is_repetition, is_moved, is_ambiguous) = {
-            let (table, now) = (self.table.lock(), self.now());
+            let table = self.table.lock();
+            let now = self.now();
             let is_repetition = table.repeats_rename(thread, name);
             if thread == 0 || !is_file && !is_repetition || mutant!(IgnoreOldName) {
                 return LookupDecision::Show;

@@ -26,13 +26,14 @@ impl CacheTable {
         let (store, dentries) = DentryStore::open(ledger);
         self.dentries.retention.store = Some(store);
         for dentry in dentries.into_iter().filter(|_| !mutant!(LoseInheritedDentries)) {
-            let (records, name): (_, Box<[u8]>) =
-                (self.dentries.retention.inherited.entry(dentry.parent()).or_default(), dentry.name().into());
+            let records = self.dentries.retention.inherited.entry(dentry.parent()).or_default();
+            let name: Box<[u8]> = dentry.name().into();
             // The previous daemon exited during a rename, so the kernel may have either target.
             if records.contains_key(&name) {
                 dentry.mark_stale();
             }
-            let (target, expiry) = (dentry.target().map(|(node, _)| node), now + TRACKED + TIMEOUT_MAX);
+            let target = dentry.target().map(|(node, _)| node);
+            let expiry = now + TRACKED + TIMEOUT_MAX;
             let stored = Some(Arc::new(dentry));
             records.insert(
                 name,
@@ -50,7 +51,9 @@ impl CacheTable {
     }
 
     pub(in super::super) fn close_store(&self) {
-        self.dentries.retention.store.iter().for_each(|store| store.close());
+        if let Some(store) = &self.dentries.retention.store {
+            store.close();
+        }
     }
 
     /// Moves the inherited dentries of a directory into its records, and marks it unchecked so that its barrier
@@ -62,7 +65,9 @@ impl CacheTable {
         let directory = self.track_directory(node);
         directory.inherited_files = records.values().filter_map(|record| record.target).collect();
         directory.inherited_files.sort_unstable();
-        records.into_iter().for_each(|(name, record)| _ = directory.records.entry(name).or_insert(record));
+        for (name, record) in records {
+            directory.records.entry(name).or_insert(record);
+        }
         directory.check = CheckState::Unchecked;
         directory.unapplied.get_or_insert(UnappliedChange { thread: 0, expiry: now + TIMEOUT_MAX });
     }
@@ -107,7 +112,8 @@ impl CacheTable {
     }
 
     pub(in super::super) fn note_expired(&mut self, dentry: &Arc<StoredDentry>) {
-        let (parent, name) = (dentry.parent(), dentry.name());
+        let parent = dentry.parent();
+        let name = dentry.name();
         let own = self.inodes.get_mut(&parent).and_then(|inode| Some(&mut inode.dentries.directory.as_mut()?.records));
         for records in own.into_iter().chain(self.dentries.retention.inherited.get_mut(&parent)) {
             if records.get(&*name).and_then(|record| record.stored.as_ref()).is_some_and(|it| Arc::ptr_eq(it, dentry)) {

@@ -36,7 +36,8 @@ impl Linux {
     }
 
     fn data_request(&self, thread: u32, node: FuseNodeId, range: Range<u64>) -> Option<DataRequest> {
-        let (fs, len) = (self.fs.get()?, range.end - range.start);
+        let fs = self.fs.get()?;
+        let len = range.end - range.start;
         Some(DataRequest { fs: (fs.major, fs.minor), thread, ino: node.0, offset: range.start, len })
     }
 
@@ -63,7 +64,11 @@ impl Kernel for Linux {
     }
 
     fn invalidate_entries(&self, parent: FuseNodeId, names: Vec<Box<[u8]>>) -> KernelCall<()> {
-        self.spawn_call(move |kernel| names.iter().for_each(|name| _ = kernel.invalidate_entry(parent, name)))
+        self.spawn_call(move |kernel| {
+            for name in names.iter() {
+                _ = kernel.invalidate_entry(parent, name);
+            }
+        })
     }
 
     fn await_writeback(&self, node: FuseNodeId, range: Range<u64>) -> Option<KernelCall<()>> {
@@ -84,8 +89,13 @@ impl Kernel for Linux {
     }
 
     fn prune(&self, nodes: Vec<FuseNodeId>) {
-        let (pruner, fs) = (Arc::clone(&self.pruner), self.fs.get().copied());
-        drop(self.spawn_call(move |kernel| nodes.into_iter().for_each(|node| pruner.prune(kernel, fs, node))));
+        let pruner = Arc::clone(&self.pruner);
+        let fs = self.fs.get().copied();
+        drop(self.spawn_call(move |kernel| {
+            for node in nodes {
+                pruner.prune(kernel, fs, node);
+            }
+        }));
     }
 
     fn probe(&self, probe: Arc<MountProbe>) -> KernelCall<Result<AttributeSnapshot, ProbeError>> {

@@ -97,7 +97,8 @@ fn relay(call: ProbeTarget, probe: &MountProbe) -> Result<AttributeSnapshot, Pro
     let outcome: ProbeResult = call_proxy(&ProbeRequest::Inode(call), observe).map_err(ProbeError::Unreachable)?;
     let (size, uid, gid, mode, (sec, nsec)) =
         outcome.map_err(|errno| ProbeError::Request(crate::kernel::Errno(errno)))?;
-    let (owner, ctime) = (Ownership { uid, gid }, Timestamp { sec, nsec });
+    let owner = Ownership { uid, gid };
+    let ctime = Timestamp { sec, nsec };
     Ok(AttributeSnapshot { size, owner, permissions: u32::from(mode) & 0o7777, ctime })
 }
 
@@ -105,8 +106,8 @@ fn relay(call: ProbeTarget, probe: &MountProbe) -> Result<AttributeSnapshot, Pro
 pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<MountProbe>) -> bool {
     let MountProbe { ino, generation, requester, action, .. } = **probe;
     let call = ProbeTarget { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
-    let (request, relayed) =
-        (ProbeRequest::Lookup(call, probe.name.clone().unwrap_or_default().into()), Arc::clone(probe));
+    let request = ProbeRequest::Lookup(call, probe.name.clone().unwrap_or_default().into());
+    let relayed = Arc::clone(probe);
     let observe = move |thread, begins| {
         if begins {
             relayed.checks.store(0, Ordering::SeqCst);

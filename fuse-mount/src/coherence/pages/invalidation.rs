@@ -44,8 +44,10 @@ impl PageInvalidation {
         if self.is_complete() {
             return;
         }
-        let (cache, node) = (&self.cache, self.node);
-        let (_invalidator, mut stuck_after) = (Invalidator::new(cache, node), STUCK_AFTER);
+        let cache = &self.cache;
+        let node = self.node;
+        let _invalidator = Invalidator::new(cache, node);
+        let mut stuck_after = STUCK_AFTER;
         while !self.is_complete() {
             let begin =
                 |file: &mut CachedFile| file.invalidating.is_none().then(|| file.begin_notification(&self.range));
@@ -63,7 +65,8 @@ impl PageInvalidation {
     /// Has the kernel write back and invalidate `range`. Each time that this has been blocked for `stuck_after`, the
     /// parked READs of `self.range` are admitted, and `stuck_after` doubles for the next call.
     pub(super) async fn notify(&self, range: Range<u64>, stuck_after: &mut Duration) {
-        let (cache, node) = (&self.cache, self.node);
+        let cache = &self.cache;
+        let node = self.node;
         let Some(kernel) = cache.kernel() else { return };
         let is_writable = cache.file_matches(node, |file| file.is_writable) && !mutant!(SkipLateWriteback);
         let mut notified = std::pin::pin!(cache.while_serving(async {
@@ -76,7 +79,8 @@ impl PageInvalidation {
                 self.await_writeback(kernel, range).await;
             }
         }));
-        let (interval, mut waited) = (*stuck_after, Duration::ZERO);
+        let interval = *stuck_after;
+        let mut waited = Duration::ZERO;
         while cache.clock.timeout(interval, &mut notified).await.is_none() {
             cache.admit_parked(node, &self.range);
             *stuck_after = (interval * 2).min(STUCK_AFTER_MAX);
@@ -95,7 +99,8 @@ impl PageInvalidation {
     /// which an invalidation does not wait for. It also holds them back while a thread truncates or syncs the file, and
     /// sends them before that thread releases the inode lock.
     pub(super) async fn await_writeback(&self, kernel: &dyn Kernel, range: Range<u64>) {
-        let (cache, node) = (&self.cache, self.node);
+        let cache = &self.cache;
+        let node = self.node;
         let Some(sent) = kernel.await_writeback(node, range.clone()) else { return };
         sent.await;
         let may_hold_back = cache.file_matches(node, |file| file.mappers > 0)
@@ -136,7 +141,8 @@ impl service::CacheInvalidation for PageInvalidation {
 
 impl Drop for PageInvalidation {
     fn drop(&mut self) {
-        let (cache, node) = (&self.cache, self.node);
+        let cache = &self.cache;
+        let node = self.node;
         let sent: Vec<_> = cache.table.lock().with_file(node, |file, is_frozen| {
             file.invalidations -= 1;
             // Parked READs are admitted under the same lock, so that the next invalidation cannot overtake them.

@@ -34,7 +34,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 
-use super::attributes::AttributeTimeout;
 use super::cache::KernelCache;
 use super::probes::unless_killed;
 use super::table::{CacheTable, CachedInode};
@@ -114,7 +113,9 @@ impl KernelCache {
         self.table.lock().pages.is_frozen = false;
         let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| !file.parked.is_empty()));
         // Dropping a parked READ's sender makes it try again.
-        nodes.into_iter().for_each(|node| drop(self.with_file(node, |file| std::mem::take(&mut file.parked))));
+        for node in nodes {
+            drop(self.with_file(node, |file| std::mem::take(&mut file.parked)));
+        }
     }
 
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
@@ -165,11 +166,15 @@ impl KernelCache {
     pub(super) fn open(&self, node: FuseNodeId) {
         let mut table = self.table.lock();
         table.with_file(node, |file, _| file.opens += 1);
-        table.track(node).attributes.iter_mut().for_each(|cached| cached.size.note_new_call(requester::thread()));
+        if let Some(cached) = &mut table.track(node).attributes {
+            cached.size.note_new_call(requester::thread());
+        }
         let is_retained = table.note_open(node) && !mutant!(RetainOpenFile);
         drop(table);
         if is_retained && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
-            self.table.lock().timeout(node).into_iter().for_each(AttributeTimeout::end_retention);
+            if let Some(timeout) = self.table.lock().timeout(node) {
+                timeout.end_retention();
+            }
         }
     }
 
@@ -206,7 +211,9 @@ impl KernelCache {
             table.pages.direct_reads.exposed.remove(&node);
         }
         if let Some(inode) = table.inodes.get_mut(&node).filter(|inode| !inode.is_open()) {
-            inode.attributes.iter_mut().for_each(|cached| cached.size.note_last_close());
+            if let Some(cached) = &mut inode.attributes {
+                cached.size.note_last_close();
+            }
         }
     }
 

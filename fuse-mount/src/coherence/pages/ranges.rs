@@ -57,9 +57,11 @@ impl RangeSuperset {
         if !self.overlaps(range) {
             return;
         }
-        let (before, after) = (0..range.start, range.end..u64::MAX);
+        let before = 0..range.start;
+        let after = range.end..u64::MAX;
         let hull = |parts: Vec<Range<u64>>| parts.into_iter().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
-        let (before, after): (Vec<_>, Vec<_>) = (self.within(&before).collect(), self.within(&after).collect());
+        let before: Vec<_> = self.within(&before).collect();
+        let after: Vec<_> = self.within(&after).collect();
         self.0 = if before.len() + after.len() > RANGES_MAX {
             hull(before).into_iter().chain(hull(after)).collect()
         } else {

@@ -176,7 +176,8 @@ impl Coherence {
     ) -> Result<u32, Errno> {
         // Without peers the kernel knows the end of the file, and may send the parts of one append concurrently.
         let flags = WriteFlags { append: flags.append && self.mode.is_shared(), ..flags };
-        let (node, end) = (FuseNodeId(ino.get()), offset.saturating_add(data.len() as u64));
+        let node = FuseNodeId(ino.get());
+        let end = offset.saturating_add(data.len() as u64);
         if flags.from_cache {
             return self.write_back(ino, offset..end, data, flags).await;
         }
@@ -207,7 +208,9 @@ impl Coherence {
         match (&written, &self.policy, self.kernel.get()) {
             // The kernel counts from the offset that it sent, also for an append.
             (Ok(len), ..) if offset.saturating_add((*len).into()) == end => {
-                guard.update.take().into_iter().for_each(|update| update.succeeded(SizeEffect::AtLeast(end)));
+                if let Some(update) = guard.update.take() {
+                    update.succeeded(SizeEffect::AtLeast(end));
+                }
             }
             // The kernel turns a short asynchronous write into EIO.
             _ if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),

@@ -60,7 +60,8 @@ impl KernelCache {
             return;
         }
         self.with_file(node, |file| file.stale_tails += 1);
-        let (invalidation, mut stuck_after) = (self.begin_invalidation(node, pages_of(range), false), STUCK_AFTER);
+        let invalidation = self.begin_invalidation(node, pages_of(range), false);
+        let mut stuck_after = STUCK_AFTER;
         self.clock.spawn(async move {
             invalidation.notify(invalidation.range.clone(), &mut stuck_after).await;
             invalidation.cache.update_file(node, CachedFile::end_stale_tail);
@@ -87,7 +88,9 @@ impl KernelCache {
         let mut write =
             WriteThrough { invalidation: self.begin_invalidation(node, pages.clone(), false), suspect_from: None };
         let is_reading = |file: &CachedFile| file.reading.iter().any(|read| overlap(read, &pages));
-        let (thread, mut stuck_after, mut invalidator) = (requester::thread(), STUCK_AFTER, None);
+        let thread = requester::thread();
+        let mut stuck_after = STUCK_AFTER;
+        let mut invalidator = None;
         let mut zeroable = beyond_size.map(pages_of);
         loop {
             let next = self.with_file(node, |file| {

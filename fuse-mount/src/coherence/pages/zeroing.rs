@@ -179,7 +179,8 @@ impl KernelCache {
             None => return Ok(None),
         };
         Ok(self.with_file(node, |file| {
-            let (rest, page) = (file.rest_of_folio(size), pages_of(&(size..size)));
+            let rest = file.rest_of_folio(size);
+            let page = pages_of(&(size..size));
             let part = rest.start.max(write.start)..rest.end.min(write.end);
             if !part.is_empty() && file.reading.is_empty() && !file.has_cached(&rest) {
                 file.filled.remove(&pages_of(&rest));
@@ -204,7 +205,8 @@ impl KernelCache {
         is_append: bool,
     ) -> Result<bool, Errno> {
         let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(false) };
-        let (range, mut was_zeroed) = (offset..offset.saturating_add(data.len() as u64), false);
+        let range = offset..offset.saturating_add(data.len() as u64);
+        let mut was_zeroed = false;
         let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
         let zeroed_parts = self
             .with_file(node, |file| file.zeroed_parts.within(&range).map(|zeroed| (zeroed, true)).collect::<Vec<_>>());

@@ -33,7 +33,8 @@ pub(super) struct EventTasks {
 
 impl EventTasks {
     pub(super) fn start(runtime: &Runtime, cluster: ClusterHandle, mount: &Path, volume: [u8; 16]) -> Self {
-        let ((name, _), volume) = (cluster.identity(), uuid::Uuid::from_bytes(volume).to_string());
+        let (name, _) = cluster.identity();
+        let volume = uuid::Uuid::from_bytes(volume).to_string();
         let hex: String = name.bytes().map(|byte| format!("{byte:02x}")).collect();
         let file = |extension| Path::new(RUN_DIRECTORY).join(format!("{volume}-{hex}.{extension}"));
         let unwritten = file("events");
@@ -64,7 +65,9 @@ impl EventTasks {
 
     /// Ends the tasks. The event program still gets the events up to now.
     pub(super) async fn end(&self, has_unmounted: bool) {
-        self.tasks.iter().for_each(AbortHandle::abort);
+        for handle in &self.tasks {
+            handle.abort();
+        }
         if has_unmounted {
             self.roster.note_unmount().await;
         }
@@ -79,7 +82,8 @@ impl EventTasks {
 async fn forward_events(cluster: ClusterHandle, roster: Arc<roster::RosterKeeper>, feed: Arc<Mutex<EventFeed>>) {
     loop {
         roster.wake();
-        let (source, feed) = (cluster.clone(), Arc::clone(&feed));
+        let source = cluster.clone();
+        let feed = Arc::clone(&feed);
         let deliver = move || {
             // The events are taken while the feed is locked, which keeps them in order.
             let mut feed = feed.lock();

@@ -107,7 +107,8 @@ fn run(program: &Path, variables: &BTreeMap<String, String>, limit: Duration) ->
         .stderr(writer)
         .process_group(0)
         .spawn()?;
-    let (began, mut output) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut output = Vec::new();
     let status = loop {
         let status = child.try_wait()?;
         // WouldBlock ends the read and keeps the bytes.

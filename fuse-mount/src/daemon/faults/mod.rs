@@ -74,8 +74,10 @@ enum FaultRequest {
 
 impl FaultPublisher {
     pub(super) fn start(runtime: &Runtime, sources: FaultSources, mounted_on: &Path) -> Self {
-        let (area, mounted_on) = (sources.cluster.as_ref().map(ClusterHandle::area), mounted_on.to_string_lossy());
-        let (own, others) = (Mutex::default(), Mutex::default());
+        let area = sources.cluster.as_ref().map(ClusterHandle::area);
+        let mounted_on = mounted_on.to_string_lossy();
+        let own = Mutex::default();
+        let others = Mutex::default();
         let shared = Arc::new(Shared { sources, mounted_on: shortened(&mounted_on), own, others });
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let task = FaultTask { shared: Arc::clone(&shared), area, published: None, logged: Report::default() };
@@ -95,7 +97,8 @@ impl FaultPublisher {
 
     /// Supplies paths, by inode, for the unreadable blocks that have none.
     pub(super) fn add_paths(&self, paths: &BTreeMap<u64, &str>) {
-        let (mut own, blocks) = (self.shared.own.lock(), self.shared.sources.fs.unreadable_blocks());
+        let mut own = self.shared.own.lock();
+        let blocks = self.shared.sources.fs.unreadable_blocks();
         own.set_unreadable(blocks, |inode| Some(paths.get(&inode)?.as_bytes().to_vec()));
     }
 
@@ -152,7 +155,9 @@ impl Shared {
     }
 
     fn log_event(&self, predicate: &str) {
-        self.sources.cluster.iter().for_each(|cluster| cluster.log_event(predicate));
+        if let Some(cluster) = &self.sources.cluster {
+            cluster.log_event(predicate);
+        }
     }
 
     async fn flush_events(&self) {
@@ -253,13 +258,16 @@ impl FaultTask {
         let failure = self.sync_table().await.err();
         self.shared.others.lock().unknown = failure.map(|error| one_line(&error));
         let report = self.shared.current_report();
-        own::events(&self.logged, &report).iter().for_each(|event| self.shared.log_event(event));
+        for event in own::events(&self.logged, &report).iter() {
+            self.shared.log_event(event);
+        }
         self.logged = report;
     }
 
     async fn sync_table(&mut self) -> Result<(), DeviceError> {
         let Some(area) = self.area.clone() else { return Ok(()) };
-        let (mut table, member_ids) = (FaultTable::read(&area).await?, self.shared.member_ids());
+        let mut table = FaultTable::read(&area).await?;
+        let member_ids = self.shared.member_ids();
         self.check_own_record(&table, &member_ids).await;
         let written = self.publish(&area, &mut table).await;
         let own = self.published.as_ref().map(|published| published.index);
@@ -298,7 +306,8 @@ impl FaultTask {
     }
 
     async fn publish(&mut self, area: &Area, table: &mut FaultTable) -> Result<(), DeviceError> {
-        let (report, serial) = (self.shared.current_report(), RandomState::new().hash_one(()));
+        let report = self.shared.current_report();
+        let serial = RandomState::new().hash_one(());
         let index = match &self.published {
             Some(published) if published.report == report => None,
             Some(published) => Some(published.index),

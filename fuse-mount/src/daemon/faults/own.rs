@@ -23,7 +23,9 @@ pub(super) struct OwnFaults {
 
 impl OwnFaults {
     pub(super) fn set_loss(&mut self, mut loss: Option<Loss>) {
-        loss.iter_mut().flat_map(|loss| &mut loss.files).for_each(|file| file.path = shortened(&file.path));
+        for file in loss.iter_mut().flat_map(|loss| &mut loss.files) {
+            file.path = shortened(&file.path);
+        }
         self.loss = loss;
     }
 
@@ -35,7 +37,8 @@ impl OwnFaults {
     ) {
         let mut old = std::mem::take(&mut self.unreadable);
         for found in blocks {
-            let (block, inode) = (found.block.0, found.inode.map(|inode| inode.get()));
+            let block = found.block.0;
+            let inode = found.inode.map(|inode| inode.get());
             let known = old.remove(&block);
             if known.is_none() {
                 self.unreadable_time_s = now_s();

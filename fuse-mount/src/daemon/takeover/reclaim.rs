@@ -46,7 +46,8 @@ pub(crate) struct Reclaimed {
 pub(in super::super) fn record_membership(tracker: Arc<Tracker>, witness: Arc<Witness>) -> impl Future<Output = ()> {
     let clock = Arc::clone(&tracker.host.clock);
     let record = move || {
-        let (ledger, snapshot) = (tracker.ledger(), witness.membership_snapshot());
+        let ledger = tracker.ledger();
+        let snapshot = witness.membership_snapshot();
         // The lease ends during an outage of the disk, and the daemon may be killed before the disk returns.
         tracker.set_disk_cache_may_be_lost(snapshot.is_none());
         if let Some((snapshot, _)) = snapshot.filter(|(snapshot, _)| Some(*snapshot) != recorded_snapshot(ledger))
@@ -94,9 +95,11 @@ impl Reclaimer<'_> {
             _ => ledger.granted(note.is_some()),
         };
         let protection = note.and_then(|note| note.protection);
-        let (deadline, mut files) =
-            (&Mutex::new(self.clock.now().after(RECLAIM_MAX)), BTreeMap::<u64, Vec<GrantedLock>>::new());
-        all.iter().for_each(|granted| files.entry(granted.node.0).or_default().push(*granted));
+        let deadline = &Mutex::new(self.clock.now().after(RECLAIM_MAX));
+        let mut files = BTreeMap::<u64, Vec<GrantedLock>>::new();
+        for granted in all.iter() {
+            files.entry(granted.node.0).or_default().push(*granted);
+        }
         let set = |it: GrantedLock| async move {
             self.with_deadline(deadline, self.locks.set(it.node, it.handle, it.lock, None))
                 .await
@@ -114,7 +117,8 @@ impl Reclaimer<'_> {
         let retaken: Vec<GrantedLock> = retaken.filter_map(std::future::ready).collect().await;
 
         let mut kept: HashSet<FuseNodeId> = retaken.iter().map(|it| it.node).collect();
-        let (mut pinned, mut covering) = (HashSet::new(), protection.filter(|it| self.locks.grace.covers(*it)));
+        let mut pinned = HashSet::new();
+        let mut covering = protection.filter(|it| self.locks.grace.covers(*it));
         if covering.is_none() && (!kept.is_empty() || note.is_some_and(|note| note.has_orphans)) {
             let locks = Vec::from_iter(all.iter().filter(|it| kept.contains(&it.node)).map(|it| (it.node, it.lock)));
             let snapshot = last_safe_snapshot(ledger, protection);
@@ -146,7 +150,9 @@ impl Reclaimer<'_> {
 
     /// Takes a reference to the file, unless it has been deleted.
     async fn pin(&self, file: GrantedLock, orphan: Orphan, deadline: &Mutex<Tick>) -> Option<InodeNo> {
-        let (fs, ino, generation) = (Arc::clone(self.fs), InodeNo::new(file.node.0)?, file.generation?);
+        let fs = Arc::clone(self.fs);
+        let ino = InodeNo::new(file.node.0)?;
+        let generation = file.generation?;
         let (sender, pinned) = oneshot::channel();
         // A task, because a filesystem operation must not be dropped at the deadline.
         self.clock.spawn(async move {
@@ -159,8 +165,8 @@ impl Reclaimer<'_> {
 
     /// Runs `work` until the deadline. Each `work` that ends in time extends the deadline for all others.
     async fn with_deadline<T>(&self, deadline: &Mutex<Tick>, work: impl Future<Output = T>) -> Option<T> {
-        let (mut work, remaining) =
-            (std::pin::pin!(work), || Duration::from_micros(deadline.lock().since(self.clock.now()).0));
+        let mut work = std::pin::pin!(work);
+        let remaining = || Duration::from_micros(deadline.lock().since(self.clock.now()).0);
         loop {
             let done = self.clock.timeout(remaining(), &mut work).await;
             if remaining().is_zero() {

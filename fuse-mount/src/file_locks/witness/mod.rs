@@ -129,7 +129,8 @@ impl Witness {
     /// The current membership and the peers. `None`: this node is not a member, or has no valid lease.
     pub(crate) fn membership_snapshot(&self) -> Option<(MembershipSnapshot, Vec<dlm::NodeId>)> {
         let snapshot = self.member.inspect(|node| {
-            let (epoch, local_node) = (node.membership().epoch(), node.membership().member()?);
+            let epoch = node.membership().epoch();
+            let local_node = node.membership().member()?;
             let peers: Vec<_> =
                 epoch.members.iter().filter(|peer| **peer != local_node).map(|it| node::lock_node(*it)).collect();
             let admissions = super::grace::admissions(epoch);
@@ -159,8 +160,11 @@ impl Witness {
             return Err("a node that may have used them has failed or left");
         }
         let mut uses = LockUses::default();
-        locks.for_each(|(node, lock)| uses.add(LockUse::of(node, lock)));
-        let (uses, query) = (uses.into_vec(), Mutex::new(Vec::new()));
+        for (node, lock) in locks {
+            uses.add(LockUse::of(node, lock));
+        }
+        let uses = uses.into_vec();
+        let query = Mutex::new(Vec::new());
         let mut guard = self.locks.acquire(resource_of(QUERY, local_node), Mode::Exclusive, false).await.ok_or(LEFT)?;
         let serve_fetches = async {
             while let Some(glimpse) = guard.next_glimpse().await {
@@ -169,7 +173,8 @@ impl Witness {
             }
         };
         let query_peers = async {
-            let (mut peers, mut contested) = (peers, HashSet::new());
+            let mut peers = peers;
+            let mut contested = HashSet::new();
             // Each peer is asked at least once. Its reply proves that it has observed grace periods since it joined.
             for uses in uses.chunks(QUERY_USES_MAX).chain(uses.is_empty().then_some(&[][..])) {
                 let encoded = history::encode_query(before.epoch, uses);

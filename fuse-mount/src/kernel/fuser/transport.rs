@@ -161,7 +161,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::creator(request, umask));
+        let name = name.as_bytes().to_vec();
+        let caller = convert::creator(request, umask);
         let rdev = linux::device_parts(rdev);
         self.drive(|service| async move {
             send_entry(reply, service.mknod(parent.into(), &name, mode, rdev, caller).await);
@@ -169,7 +170,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::creator(request, umask));
+        let name = name.as_bytes().to_vec();
+        let caller = convert::creator(request, umask);
         self.drive(|service| async move {
             send_entry(reply, service.mkdir(parent.into(), &name, mode, caller).await);
         });
@@ -186,7 +188,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::caller(request));
+        let name = name.as_bytes().to_vec();
+        let caller = convert::caller(request);
         let target = target.as_os_str().as_bytes().to_vec();
         self.drive(|service| async move {
             send_entry(reply, service.symlink(parent.into(), &name, &target, caller).await);
@@ -207,23 +210,27 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             Ok(mode) => mode,
             Err(errno) => return reply.error(errno.into()),
         };
-        let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
+        let name = name.as_bytes().to_vec();
+        let new_name = new_name.as_bytes().to_vec();
         let caller = convert::caller(request);
         self.drive(|service| async move {
-            let (source, target) = ((parent.into(), &*name), (new_parent.into(), &*new_name));
+            let source = (parent.into(), &*name);
+            let target = (new_parent.into(), &*new_name);
             send_empty(reply, service.rename(source, target, mode, caller).await);
         });
     }
 
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::caller(request));
+        let name = name.as_bytes().to_vec();
+        let caller = convert::caller(request);
         self.drive(|service| async move {
             send_entry(reply, service.link(ino.into(), parent.into(), &name, caller).await);
         });
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let (flags, caller) = (linux::open_flags(flags.0.cast_unsigned()), convert::caller(request));
+        let flags = linux::open_flags(flags.0.cast_unsigned());
+        let caller = convert::caller(request);
         self.drive(|service| async move {
             match service.open(ino.into(), flags, caller).await {
                 Ok(opened) => reply.opened(NO_HANDLE, open_flags(opened)),
@@ -242,8 +249,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let (name, caller) = (name.as_bytes().to_vec(), convert::creator(request, umask));
-        let (exclusive, flags) = (linux::is_exclusive(flags.cast_unsigned()), linux::open_flags(flags.cast_unsigned()));
+        let name = name.as_bytes().to_vec();
+        let caller = convert::creator(request, umask);
+        let exclusive = linux::is_exclusive(flags.cast_unsigned());
+        let flags = linux::open_flags(flags.cast_unsigned());
         self.drive(|service| async move {
             match service.create(parent.into(), &name, mode, exclusive, flags, caller).await {
                 Ok((entry, opened)) => reply.created(
@@ -290,7 +299,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (data, process) = (data.to_vec(), convert::process(request));
+        let data = data.to_vec();
+        let process = convert::process(request);
         let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let flags = linux::write_flags(flags.0.cast_unsigned(), from_cache, false);
         self.drive(|service| async move {
@@ -316,7 +326,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         self.drive(|service| async move {
             let listed = service
                 .readdir(ino.into(), after, &mut |entry| {
-                    let (ino, kind) = (INodeNo(entry.ino.get()), convert::file_type(entry.kind));
+                    let ino = INodeNo(entry.ino.get());
+                    let kind = convert::file_type(entry.kind);
                     !reply.add(ino, entry.cookie, kind, OsStr::from_bytes(&entry.name))
                 })
                 .await;
@@ -404,7 +415,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let (name, value, process) = (name.as_bytes().to_vec(), value.to_vec(), convert::process(request));
+        let name = name.as_bytes().to_vec();
+        let value = value.to_vec();
+        let process = convert::process(request);
         let how = match convert::set_xattr(request, &name, flags) {
             Ok(how) => how,
             Err(errno) => return reply.error(errno.into()),
@@ -425,7 +438,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (name, process) = (name.as_bytes().to_vec(), convert::process(request));
+        let name = name.as_bytes().to_vec();
+        let process = convert::process(request);
         self.drive(|service| async move { send_empty(reply, service.removexattr(ino.into(), &name, process).await) });
     }
 
@@ -439,7 +453,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (caller, how) = (convert::caller(request), linux::allocation(mode.cast_unsigned()));
+        let caller = convert::caller(request);
+        let how = linux::allocation(mode.cast_unsigned());
         let how = match how {
             Ok(how) => how,
             Err(errno) => return reply.error(errno.into()),
@@ -511,7 +526,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         // request.
         let length = length.min(u64::from(u32::MAX));
         self.drive(|service| async move {
-            let (source, target) = ((source.into(), source_offset), (target.into(), target_offset));
+            let source = (source.into(), source_offset);
+            let target = (target.into(), target_offset);
             match service.copy_file_range(source, target, length, caller, Interruption::never()).await {
                 Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
                 Err(errno) => reply.error(errno.into()),

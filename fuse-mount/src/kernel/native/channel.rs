@@ -154,7 +154,9 @@ impl Buffer {
     pub(crate) fn of(request: &[u8]) -> Self {
         let (start, rest) = request.split_at(request.len().min(HEAD_BYTES));
         let mut head = [0; HEAD_BYTES];
-        head.iter_mut().zip(start).for_each(|(to, from)| *to = *from);
+        for (to, from) in head.iter_mut().zip(start) {
+            *to = *from;
+        }
         Self { head, head_len: start.len(), rest: rest.to_vec(), rest_bytes: rest.len(), joined: Vec::new() }
     }
 
@@ -182,7 +184,9 @@ impl Buffer {
         self.head_len = len.min(HEAD_BYTES);
         let rest_len = (len - self.head_len).min(self.rest_bytes);
         let mut words = slot.iter().take(len.div_ceil(8)).map(|word| word.load(Ordering::Relaxed).to_ne_bytes());
-        self.head.as_chunks_mut().0.iter_mut().zip(&mut words).for_each(|(to, word)| *to = word);
+        for (to, word) in self.head.as_chunks_mut().0.iter_mut().zip(&mut words) {
+            *to = word;
+        }
         for (to, word) in self.rest.spare_capacity_mut().as_chunks_mut::<8>().0.iter_mut().zip(words) {
             to.write_copy_of_slice(&word);
         }

@@ -255,7 +255,8 @@ impl<'a> Arguments<'a> {
         to: impl FnOnce(&mut Self) -> Result<(u64, u32), DecodeError>,
     ) -> Result<FuseRequest, DecodeError> {
         let (newdir, flags) = to(self)?;
-        let (name, new_name) = (self.name()?, self.name()?);
+        let name = self.name()?;
+        let new_name = self.name()?;
         Ok(FuseRequest::Rename { name, new_parent: FuseNodeId(newdir), new_name, flags })
     }
 
@@ -282,7 +283,8 @@ impl<'a> Arguments<'a> {
             let raw: SetxattrIn = self.take()?;
             (raw.size, raw.flags, None)
         };
-        let (name, value) = (self.name()?, self.bytes(size)?.to_vec());
+        let name = self.name()?;
+        let value = self.bytes(size)?.to_vec();
         Ok(FuseRequest::Setxattr { name, value, flags, kill_sgid })
     }
 

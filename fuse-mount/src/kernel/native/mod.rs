@@ -173,12 +173,15 @@ impl<S: Service> NativeSession<S> {
         }
         let untracked = StoppableThreads::default();
         let threads = shared.interceptor.as_ref().map_or(&untracked, |it| it.readers());
-        let (count, processors) = (options.threads.max(1), std::thread::available_parallelism().map_or(1, usize::from));
+        let count = options.threads.max(1);
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
         // The processes that make the requests need CPUs too.
         let spare = count.saturating_sub((processors / 2).max(1));
         let pool = Arc::new(ReaderPool { token: ReadToken::new(WorkSelector::new(processors)), spare });
         for number in 0..count {
-            let (shared, pool, ended) = (Arc::clone(&shared), Arc::clone(&pool), ended.clone());
+            let shared = Arc::clone(&shared);
+            let pool = Arc::clone(&pool);
+            let ended = ended.clone();
             threads.spawn(format!("{READER_NAME}{number}"), move |is_stopping| {
                 // The receiver is gone if another thread has ended the session.
                 ended.send(read_requests(&shared, &pool, number, is_stopping)).ok();
@@ -233,12 +236,15 @@ fn read_requests<S: Service>(
     let Some(channel) = shared.channels.get(number).or(shared.channels.first()) else {
         return Ok(ReaderExit::Unmounted);
     };
-    let (mut buffer, interceptor) = (Buffer::new(shared.data_max_bytes), shared.interceptor.as_deref());
+    let mut buffer = Buffer::new(shared.data_max_bytes);
+    let interceptor = shared.interceptor.as_deref();
     let reading = shared.readers.as_deref().map(Readers::reader);
     let mut unused = None;
     aio::register_thread();
     loop {
-        reading.iter().for_each(|reading| reading.pause());
+        if let Some(reading) = reading.as_ref() {
+            reading.pause();
+        }
         let mut token = pool.token.try_take().unwrap_or_else(|| {
             aio::submit();
             pool.token.take()
@@ -248,7 +254,9 @@ fn read_requests<S: Service>(
         let slot = unused.take().or_else(|| interceptor.map(Interceptor::reserve));
         let read = || {
             let received = channel.receive_into(&mut buffer, slot.map_or(&[], |(_, memory)| memory));
-            reading.iter().for_each(|reading| reading.record_read());
+            if let Some(reading) = reading.as_ref() {
+                reading.record_read();
+            }
             received
         };
         let Some(received) = sources.next(channel, read) else {

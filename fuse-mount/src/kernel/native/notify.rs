@@ -170,7 +170,8 @@ impl Notifier {
     /// ENOENT: the kernel does not have the inode, perhaps because the reply to its LOOKUP is still in flight.
     pub fn invalidate_pages(&self, node: FuseNodeId, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         let number = |value| i64::try_from(value).map_err(|_| io::ErrorKind::InvalidInput);
-        let (off, len) = (number(offset_bytes)?, number(len_bytes)?);
+        let off = number(offset_bytes)?;
+        let len = number(len_bytes)?;
         self.send_locking(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
     }
 
@@ -189,7 +190,9 @@ impl Notifier {
     /// the kernel's reply about it marks the end of the queue. False if the kernel does not know that file.
     pub(crate) fn wait_for_queued(&self, node: FuseNodeId) -> bool {
         let has_drained = self.retrieve(node, 0, 0).is_ok_and(|mark| mark.recv().is_ok());
-        self.readers.iter().for_each(|readers| readers.wait_until_all_dispatched());
+        if let Some(readers) = &self.readers {
+            readers.wait_until_all_dispatched();
+        }
         has_drained
     }
 
@@ -199,7 +202,8 @@ impl Notifier {
     pub(crate) fn start_invalidating(&self, nodes: Vec<FuseNodeId>) -> Receiver<()> {
         let (invalidated, all) = channel();
         let threads = nodes.len().min(INVALIDATION_THREADS_MAX);
-        let (kernel, nodes) = (self.clone(), Arc::new(Mutex::new(nodes)));
+        let kernel = self.clone();
+        let nodes = Arc::new(Mutex::new(nodes));
         let invalidate = move || {
             loop {
                 let Some(node) = nodes.lock().pop() else { return };

@@ -53,7 +53,8 @@ impl<T> ReadToken<T> {
     /// Waits for the token.
     pub(super) fn take(&self) -> ReadTokenGuard<'_, T> {
         let mut state = self.state.lock();
-        let (mut may_take, mut is_idle) = (true, false);
+        let mut may_take = true;
+        let mut is_idle = false;
         while state.free.is_none() || !may_take {
             let taken = state.taken;
             state.sleeping += 1;

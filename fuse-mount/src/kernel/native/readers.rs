@@ -30,7 +30,9 @@ impl Readers {
     /// Blocks until each request that precedes one that has arrived has been dispatched.
     pub(super) fn wait_until_all_dispatched(&self) {
         let readers = self.readers.lock().clone();
-        readers.iter().for_each(|reader| reader.wait_until_dispatched());
+        for reader in readers.iter() {
+            reader.wait_until_dispatched();
+        }
     }
 }
 

@@ -120,7 +120,8 @@ impl FuseReply {
     /// Replies with a negative entry that has the timeout `valid`.
     pub(super) fn no_entry(self, valid: Duration) {
         let valid = self.tracked.as_ref().map_or(valid, |tracked| tracked.limit_timeout(valid));
-        let (entry_valid, entry_valid_nsec) = (valid.as_secs(), valid.subsec_nanos());
+        let entry_valid = valid.as_secs();
+        let entry_valid_nsec = valid.subsec_nanos();
         self.value(&EntryOut { entry_valid, entry_valid_nsec, ..EntryOut::new_zeroed() });
     }
 

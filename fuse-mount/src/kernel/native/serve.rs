@@ -64,7 +64,9 @@ impl<S: Service> RequestExecutor for Shared<S> {
         let served = self.serve(channel, (&mut Buffer::of(bytes), bytes.len()), Some(receipt), None);
         if served.is_err() {
             channel.send(unique, -Errno::IO.0, &[]).ok();
-            self.interceptor.iter().for_each(|it| it.end(receipt));
+            if let Some(it) = &self.interceptor {
+                it.end(receipt);
+            }
         }
         if is_interrupted {
             self.requests.interrupt(unique);
@@ -108,7 +110,9 @@ impl<S: Service> Shared<S> {
         let interceptor = self.interceptor.as_ref().zip(receipt);
         if header.opcode.has_no_reply() || header.opcode == Opcode::INTERRUPT {
             self.handle_without_reply(&header, decoded);
-            interceptor.into_iter().for_each(|(interceptor, receipt)| interceptor.end(receipt));
+            if let Some((interceptor, receipt)) = interceptor {
+                interceptor.end(receipt);
+            }
             return Ok(SessionFlow::Continue);
         }
         if let Ok(request) = &decoded {
@@ -166,7 +170,9 @@ impl<S: Service> Shared<S> {
             Ok(FuseRequest::Forget(forgotten)) => {
                 for (node, count) in forgotten {
                     let own = self.interceptor.as_ref().map_or(Some((node, count)), |it| it.forget(node, count));
-                    own.into_iter().for_each(|(node, count)| self.service.forget(node, count));
+                    if let Some((node, count)) = own {
+                        self.service.forget(node, count);
+                    }
                 }
             }
             Ok(FuseRequest::Interrupt { of }) => self.interrupt(of),
@@ -221,7 +227,9 @@ impl<S: Service> Shared<S> {
         mut running: RunningWrite,
         reply: FuseReply,
     ) {
-        let (service, node, process) = (Arc::clone(&self.service), header.node, header.process());
+        let service = Arc::clone(&self.service);
+        let node = header.node;
+        let process = header.process();
         let set = |flag| request.write_flags & flag != 0;
         let flags = linux::write_flags(request.flags, set(write::CACHE), set(write::KILL_SUIDGID));
         let range = request.offset_bytes..request.offset_bytes.saturating_add(data.len() as u64);
@@ -304,7 +312,9 @@ impl Interrupt for RequestInterrupt {
     }
 
     fn on_change(&self) {
-        self.on_change.iter().for_each(|report| report());
+        if let Some(report) = &self.on_change {
+            report();
+        }
     }
 }
 
@@ -364,7 +374,8 @@ async fn call_service<S: Service>(
             reply.result(create_entry(service, header, request).await, |reply, entry| reply.entry(&entry));
         }
         FuseRequest::Create { name, mode, umask, flags, .. } => {
-            let (exclusive, flags) = (linux::is_exclusive(flags), linux::open_flags(flags));
+            let exclusive = linux::is_exclusive(flags);
+            let flags = linux::open_flags(flags);
             let created = service.create(node, &name, mode, exclusive, flags, header.creator(umask)).await;
             reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened));
         }

@@ -34,7 +34,8 @@ impl WorkSelector {
 
     /// Calls `read`, which blocks until there is a request. `None`: the caller should call [`aio::run`] instead.
     pub(super) fn next<T>(&mut self, channel: &FuseChannel, read: impl FnOnce() -> T) -> Option<T> {
-        let (required, kernel) = (aio::required_action(), channel.as_fd());
+        let required = aio::required_action();
+        let kernel = channel.as_fd();
         let device = if let RequiredAction::Watch(completed) = required { Some(completed) } else { None };
         let request = match required {
             RequiredAction::Run | RequiredAction::Watch(_) if self.batch >= BATCH_MAX => None,

@@ -112,7 +112,8 @@ impl Writes {
     /// Registers a WRITE. The kernel locks the inode for an append, so concurrent appends are parts of one call. They
     /// must be registered in the kernel's order.
     pub(super) fn begin(self: &Arc<Self>, part: WritePart) -> RunningWrite {
-        let (mut state, node) = (self.state.lock(), part.start.node);
+        let mut state = self.state.lock();
+        let node = part.start.node;
         let memory = if let Some((_, stall)) = state.stalled.get(&node).filter(|_| part.is_direct) {
             WriteMemory::Parked(Arc::clone(stall))
         } else {
@@ -152,7 +153,9 @@ impl State {
     fn stall(&mut self) {
         (self.stalls, self.memory_bytes) = (self.stalls + 1, 0);
         let new = || (0, Arc::new(StalledWrites { end: Semaphore::new(0), spill: Spill::default() }));
-        self.counted.drain().for_each(|(node, count)| self.stalled.entry(node).or_insert_with(new).0 += count);
+        for (node, count) in self.counted.drain() {
+            self.stalled.entry(node).or_insert_with(new).0 += count;
+        }
     }
 
     fn uncount(&mut self, part: &WritePart, stalls: u64) {
@@ -223,7 +226,8 @@ impl RunningWrite {
 
 impl Drop for RunningWrite {
     fn drop(&mut self) {
-        let (mut state, WritePart { start, unique, len_bytes, is_direct, .. }) = (self.writes.state.lock(), self.part);
+        let mut state = self.writes.state.lock();
+        let WritePart { start, unique, len_bytes, is_direct, .. } = self.part;
         if let WriteMemory::Counted { stalls } = self.memory {
             state.uncount(&self.part, stalls);
             self.writes.ended.notify_all();

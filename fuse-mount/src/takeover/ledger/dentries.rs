@@ -62,7 +62,8 @@ impl DentryStore {
         }
         let fits = name.len() <= (LedgerTable::Dentries.words() - NAME - 1) * 8;
         let table = if fits { LedgerTable::Dentries } else { LedgerTable::WideDentries };
-        let (record, (node, generation)) = (self.ledger.allocate(table), target.unwrap_or((FuseNodeId(0), 0)));
+        let record = self.ledger.allocate(table);
+        let (node, generation) = target.unwrap_or((FuseNodeId(0), 0));
         record.set_bytes(NAME, name);
         record.set(GENERATION, generation);
         record.set(TARGET, node.0);

@@ -224,7 +224,8 @@ impl Ledger {
     /// Those of memfd_create(2) and mmap(2).
     pub(crate) fn create() -> io::Result<Self> {
         let create = |name| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
-        let (file, spill) = (create("lunfs-ledger")?, create("lunfs-spill")?);
+        let file = create("lunfs-ledger")?;
+        let spill = create("lunfs-spill")?;
         let ledger = Self { header: append_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
         ledger.set(HeaderField::Version, VERSION);
         ledger.set(HeaderField::ExtendedUntil, 1);
@@ -280,9 +281,13 @@ impl Ledger {
     /// Empties a ledger that is no longer in use.
     pub(super) fn reset(&self) {
         for table in LedgerTable::ALL {
-            self.records(table).into_iter().for_each(|record| record.set(table.key(), 0));
+            for record in self.records(table) {
+                record.set(table.key(), 0);
+            }
         }
-        (HeaderField::Incarnation as usize..=HeaderField::Durable as usize).for_each(|field| self.header.set(field, 0));
+        for field in HeaderField::Incarnation as usize..=HeaderField::Durable as usize {
+            self.header.set(field, 0);
+        }
         self.set(HeaderField::ExtendedUntil, 1);
     }
 
@@ -295,9 +300,13 @@ impl Ledger {
     pub(crate) fn begin_incarnation(&self) {
         if !self.is_extended() {
             for table in [LedgerTable::Locks, LedgerTable::Subjects, LedgerTable::Processes] {
-                self.records(table).into_iter().for_each(|record| self.free(table, record));
+                for record in self.records(table) {
+                    self.free(table, record);
+                }
             }
-            (HeaderField::LostAt as usize..=HeaderField::Peers as usize).for_each(|field| self.header.set(field, 0));
+            for field in HeaderField::LostAt as usize..=HeaderField::Peers as usize {
+                self.header.set(field, 0);
+            }
         }
         let incarnation = self.get(HeaderField::Incarnation) + 1;
         self.set(HeaderField::ExtendedUntil, incarnation + 1);
@@ -333,7 +342,8 @@ impl Ledger {
     }
 
     pub(crate) fn set_durable(&self, durable: Durable) {
-        let (words, first) = (durable.to_words(), HeaderField::Durable as usize);
+        let words = durable.to_words();
+        let first = HeaderField::Durable as usize;
         // Words 0 and 3 are the keys of two groups, and word 0 covers both. A key is cleared while its group changes,
         // and written last.
         for (key, fixed) in [(0, 0..2), (3, 3..5)] {
@@ -341,7 +351,9 @@ impl Ledger {
                 self.header.set(first + key, 0);
             }
         }
-        words.into_iter().enumerate().rev().for_each(|(word, value)| self.header.set(first + word, value));
+        for (word, value) in words.into_iter().enumerate().rev() {
+            self.header.set(first + word, value);
+        }
     }
 
     /// Raises a field to at least `value`.
@@ -424,7 +436,9 @@ impl Ledger {
     /// Adds a record to a table whose key is the first of `words`.
     pub(super) fn insert(&self, table: LedgerTable, words: &[u64]) -> LedgerRecord {
         let record = self.allocate(table);
-        words.iter().enumerate().rev().for_each(|(word, value)| record.set(word, *value));
+        for (word, value) in words.iter().enumerate().rev() {
+            record.set(word, *value);
+        }
         record
     }
 

@@ -125,7 +125,9 @@ impl Changes {
         // A demotion can write a change in place without a commit.
         let is_durable = |transaction| state.transaction == 0 || state.durable >= transaction;
         let durable = recorded.entries.extract_if(|_, (_, transaction)| is_durable(*transaction));
-        durable.for_each(|(_, (entry, _))| entry.free(&self.ledger));
+        for (_, (entry, _)) in durable {
+            entry.free(&self.ledger);
+        }
         if !state.has_data
             && is_durable(recorded.transaction)
             && let Some(file) = recorded.file

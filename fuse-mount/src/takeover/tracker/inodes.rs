@@ -99,7 +99,8 @@ struct TrackedInode {
 
 impl TrackedInode {
     fn new(record: LedgerRecord) -> Self {
-        let (adoption, handles) = (None, Vec::new());
+        let adoption = None;
+        let handles = Vec::new();
         Self { record, inherited: 0, is_adopted: true, adoption, changing: 0, created_in: 0, handles, revoked: 0 }
     }
 
@@ -199,11 +200,9 @@ pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
 
 /// Makes the next daemon drop the cached pages of a file.
 pub(in super::super) fn mark_unwritten(ledger: &Ledger, id: FuseNodeId) {
-    ledger
-        .records(LedgerTable::Inodes)
-        .iter()
-        .filter(|it| it.get(ID) == id.0)
-        .for_each(|it| it.mark(FLAGS, UNWRITTEN, true));
+    for it in ledger.records(LedgerTable::Inodes).iter().filter(|it| it.get(ID) == id.0) {
+        it.mark(FLAGS, UNWRITTEN, true);
+    }
 }
 
 #[derive(Debug)]
@@ -232,7 +231,9 @@ impl Inodes {
     /// Revokes the inode's handles that have one of `flags`.
     fn revoke(&mut self, id: FuseNodeId, flags: u64) {
         let affected = self.handles_of(id).filter(|handle| handle.has(flags)).map(|handle| handle.record.get(ID));
-        affected.collect::<Vec<_>>().into_iter().for_each(|number| self.revoke_handle(number));
+        for number in affected.collect::<Vec<_>>() {
+            self.revoke_handle(number);
+        }
     }
 
     pub(super) fn revoke_handle(&mut self, number: u64) {
@@ -286,9 +287,9 @@ impl Inodes {
         // If all tags are taken, the kernel notices the new generation and fails the old inode.
         let id = wanted.into_iter().chain(tagged).find(|id| !self.inodes.contains_key(id)).unwrap_or(node);
         let record = self.ledger.allocate(LedgerTable::Inodes);
-        [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)]
-            .into_iter()
-            .for_each(|(w, v)| record.set(w, v));
+        for (w, v) in [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)] {
+            record.set(w, v);
+        }
         if let Some(old) = make_room(&mut self.inodes).insert(id, Box::new(TrackedInode::new(record))) {
             self.ledger.free(LedgerTable::Inodes, old.record);
         }
@@ -316,7 +317,8 @@ impl Inodes {
     /// Handles a FORGET. Returns how many of the dropped references belong to the service.
     pub(super) fn forget(&mut self, id: FuseNodeId, count: u64) -> u64 {
         let Some(inode) = self.inodes.get_mut(&id).filter(|_| id != FuseNodeId::ROOT) else { return 0 };
-        let (inherited, lookups) = (inode.inherited.min(count), inode.record.get(LOOKUPS).saturating_sub(count));
+        let inherited = inode.inherited.min(count);
+        let lookups = inode.record.get(LOOKUPS).saturating_sub(count);
         inode.inherited -= inherited;
         inode.record.set(LOOKUPS, lookups);
         // The record stays until the changes are on the disk, or an fsync has reported their loss.
@@ -349,7 +351,8 @@ impl Inodes {
     /// The facts that the service needs to adopt the inode. `None`: it has been adopted, or is unknown.
     pub(super) fn inherited(&self, id: FuseNodeId, is_inherited: impl Fn(u64) -> bool) -> Option<InheritedInode> {
         let inode = self.inodes.get(&id).filter(|inode| !inode.is_adopted)?;
-        let (generation, is_linkable) = (inode.record.get(GENERATION), inode.has(LINKABLE));
+        let generation = inode.record.get(GENERATION);
+        let is_linkable = inode.has(LINKABLE);
         let handles = inode.handles.iter().copied().filter(|handle| is_inherited(*handle)).collect();
         Some(InheritedInode {
             node: untagged(id),
@@ -515,7 +518,9 @@ impl Inodes {
     /// Records a lock that has been granted, or an unlock.
     pub(super) fn lock(&mut self, number: u64, lock: AdvisoryLock) {
         let Some(id) = self.handles.get(&number).map(Handle::node) else { return };
-        self.locks.set(id, number, lock).into_iter().chain([number]).for_each(|number| self.mark_locked(number));
+        for number in self.locks.set(id, number, lock).into_iter().chain([number]) {
+            self.mark_locked(number);
+        }
     }
 
     /// Prepares for a lock request. flock(2) releases a shared lock before it waits for an exclusive one.
@@ -557,7 +562,9 @@ impl Inodes {
     /// process may write through another handle than the one that it has locked.
     fn revoke_holders(&mut self, id: FuseNodeId) -> HashSet<u64> {
         let holders: HashSet<u64> = self.locks.handles(id).collect();
-        holders.iter().for_each(|number| self.revoke_handle(*number));
+        for number in holders.iter() {
+            self.revoke_handle(*number);
+        }
         self.revoke(id, WRITABLE | LOCKED);
         holders
     }
@@ -582,12 +589,18 @@ impl Inodes {
     /// locks may protect those other files: a running SQLite query would go on reading a database that a checkpoint is
     /// changing.
     fn revoke_dependants(&mut self, handles: &HashSet<u64>) {
-        self.locks.handles_of_owners(handles).into_iter().for_each(|number| self.revoke_handle(number));
+        for number in self.locks.handles_of_owners(handles) {
+            self.revoke_handle(number);
+        }
     }
 
     fn end_locks(&mut self, id: FuseNodeId) {
-        self.revoke_holders(id).into_iter().for_each(|number| self.locks.remove(number));
-        self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
+        for number in self.revoke_holders(id) {
+            self.locks.remove(number);
+        }
+        for handle in self.handles_of(id) {
+            handle.record.mark(FLAGS, LOCKED, false);
+        }
     }
 
     fn mark_locked(&self, number: u64) {

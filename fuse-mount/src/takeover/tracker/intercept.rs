@@ -28,7 +28,8 @@ impl Interceptor for Tracker {
         self.session.get_or_init(|| Arc::downgrade(&session));
         let (suspected, others): (Vec<_>, _) =
             self.take_deferred().into_iter().partition(|(slot, _)| suspects::is_suspect(*slot));
-        let (executor, mut next) = (Arc::clone(&session), SessionFlow::Continue);
+        let executor = Arc::clone(&session);
+        let mut next = SessionFlow::Continue;
         let repeat = move |slot: RequestSlot, bytes: &[u8]| {
             executor.execute_deferred(slot.receipt(), slot.unique(), bytes, slot.has(state::INTERRUPTED))
         };
@@ -55,7 +56,8 @@ impl Interceptor for Tracker {
     }
 
     fn defers(&self, receipt: Receipt, buffer: &Buffer) -> bool {
-        let (slot, intake) = (RequestSlot::of(receipt), self.intake.read_recursive());
+        let slot = RequestSlot::of(receipt);
+        let intake = self.intake.read_recursive();
         let is_needed = || match slot.opcode() {
             Opcode::FORGET | Opcode::BATCH_FORGET | Opcode::DESTROY => true,
             Opcode::READ if slot.locks_pages() => true,

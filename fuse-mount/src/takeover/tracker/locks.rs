@@ -136,15 +136,17 @@ impl RecordedLocks {
             self.add(id, handle, lock);
         }
         // Free the old records last, so that a crash cannot lose the rest of a range.
-        replaced.into_iter().for_each(|record| self.ledger.free(LedgerTable::Locks, record));
+        for record in replaced {
+            self.ledger.free(LedgerTable::Locks, record);
+        }
         handles
     }
 
     /// Removes the locks that were taken through a handle.
     pub(super) fn remove(&mut self, handle: u64) {
-        self.extract(self.keys_through(handle).collect())
-            .into_iter()
-            .for_each(|record| self.ledger.free(LedgerTable::Locks, record));
+        for record in self.extract(self.keys_through(handle).collect()) {
+            self.ledger.free(LedgerTable::Locks, record);
+        }
     }
 
     fn extract(&mut self, keys: Vec<RecordedLockKey>) -> Vec<LedgerRecord> {

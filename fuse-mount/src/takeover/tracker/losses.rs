@@ -87,13 +87,14 @@ impl Losses {
     /// The first lost files, and the number of all. Those of the current refusal come first.
     fn list(&self) -> (Vec<LostFile>, usize) {
         let mut files = BTreeMap::<String, (bool, LostFile)>::new();
-        self.subjects.values().for_each(|subject| {
+        for subject in self.subjects.values() {
             let (is_enforced, file) = files.entry(path_of(*subject)).or_default();
             *is_enforced |= subject.has(ENFORCED);
             file.changes |= subject.has(LOST_CHANGES);
             file.locks |= subject.has(LOST_LOCKS);
-        });
-        let (count, mut files) = (files.len(), Vec::from_iter(files));
+        }
+        let count = files.len();
+        let mut files = Vec::from_iter(files);
         files.sort_by_key(|(_, (is_enforced, _))| !is_enforced);
         (files.into_iter().take(Loss::LISTED_MAX).map(|(path, (_, file))| LostFile { path, ..file }).collect(), count)
     }
@@ -123,17 +124,23 @@ impl Losses {
         let Some(loss) = self.report() else { return };
         self.ledger.set(HeaderField::LostUnlisted, (loss.file_count - loss.files.len()) as u64);
         let listed: HashSet<String> = loss.files.into_iter().map(|file| file.path).collect();
-        self.subjects.values().for_each(|subject| subject.mark(ENFORCED, false));
+        for subject in self.subjects.values() {
+            subject.mark(ENFORCED, false);
+        }
         let unlisted = self.subjects.extract_if(|_, subject| !listed.contains(&path_of(*subject)));
-        unlisted.for_each(|(_, subject)| subject.free(&self.ledger));
+        for (_, subject) in unlisted {
+            subject.free(&self.ledger);
+        }
         (self.directories, self.listed) = Default::default();
     }
 
     pub(super) fn clear(&mut self) {
-        [HeaderField::Refusal, HeaderField::LostAt, HeaderField::LostUnlisted]
-            .into_iter()
-            .for_each(|field| self.ledger.set(field, 0));
-        self.subjects.drain().for_each(|(_, subject)| subject.free(&self.ledger));
+        for field in [HeaderField::Refusal, HeaderField::LostAt, HeaderField::LostUnlisted] {
+            self.ledger.set(field, 0);
+        }
+        for (_, subject) in self.subjects.drain() {
+            subject.free(&self.ledger);
+        }
         (self.directories, self.listed) = Default::default();
     }
 }

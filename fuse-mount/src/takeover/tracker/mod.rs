@@ -258,7 +258,9 @@ impl Tracker {
     /// Reviews all unsynced inodes. Returns whether there were any.
     fn review_all(&self) -> bool {
         let unsynced = self.inodes.lock().unsynced();
-        unsynced.chunks(REVIEWED_AT_ONCE).for_each(|ids| self.review(ids));
+        for ids in unsynced.chunks(REVIEWED_AT_ONCE) {
+            self.review(ids);
+        }
         !unsynced.is_empty()
     }
 
@@ -273,7 +275,11 @@ impl Tracker {
         if self.service.is_superseded() {
             return;
         }
-        self.update(|inodes| ids.iter().for_each(|id| inodes.review(*id, |node| self.service.unsynced(node))));
+        self.update(|inodes| {
+            for id in ids.iter() {
+                inodes.review(*id, |node| self.service.unsynced(node));
+            }
+        });
     }
 
     /// Whether a pause waits for the request. The next daemon can repeat the others.
@@ -358,7 +364,9 @@ impl Tracker {
         // everything, so the next daemon then ignores this field.
         if std::mem::replace(&mut *intake, IntakeMode::Closed) != IntakeMode::Closed {
             self.ledger.set(HeaderField::DiskCacheMayBeLost, (!self.is_synchronous.load(Ordering::SeqCst)).into());
-            self.ledger.requests().into_iter().for_each(|slot| slot.mark(state::ABANDONED, true));
+            for slot in self.ledger.requests() {
+                slot.mark(state::ABANDONED, true);
+            }
         }
         // Notify the service under the lock. Otherwise a request could end without its reply, and the service would
         // assume that the reply was sent.

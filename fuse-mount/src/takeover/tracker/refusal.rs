@@ -32,7 +32,8 @@ impl Tracker {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> oneshot::Receiver<T> {
-        let (tracker, (sender, result)) = (Arc::clone(self), oneshot::channel());
+        let tracker = Arc::clone(self);
+        let (sender, result) = oneshot::channel();
         self.host.processes.spawn(Box::new(move || drop(sender.send(work(&tracker)))));
         result
     }
@@ -51,7 +52,8 @@ impl Tracker {
     /// `SEARCH_MAX`, after which the search continues in the background.
     pub(crate) fn enforce(self: &Arc<Self>, device: DeviceNumber) {
         self.ledger.set(HeaderField::NewestGroup, 0);
-        let (tracker, (done, is_done)) = (Arc::clone(self), mpsc::channel());
+        let tracker = Arc::clone(self);
+        let (done, is_done) = mpsc::channel();
         let search = move || {
             tracker.search(device);
             done.send(()).ok();

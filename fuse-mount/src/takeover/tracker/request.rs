@@ -127,7 +127,8 @@ impl TrackedRequest {
     }
 
     fn check(&mut self, inodes: &mut Inodes, request: &FuseRequest) -> Result<Vec<(FuseNodeId, Adoption)>, Errno> {
-        let (id, changes) = (self.id(), std::mem::take(&mut self.footprint.changes));
+        let id = self.id();
+        let changes = std::mem::take(&mut self.footprint.changes);
         self.is_uncached = match request {
             FuseRequest::Lookup { .. } => inodes.losses.has_entry_in(untagged(id)),
             _ => inodes.is_uncached(id),
@@ -212,7 +213,8 @@ impl TrackedRequest {
 
     /// The programs for which the request may run during a refusal.
     fn clearance(&self, inodes: &Inodes, request: &FuseRequest) -> Clearance {
-        let (id, dir) = (self.id(), untagged(self.id()));
+        let id = self.id();
+        let dir = untagged(self.id());
         // Since the loss, only a process that is not refused can have opened a lost file, or any file for writing.
         let is_opened_after_loss = self.footprint.handles[0].is_some_and(|handle| !inodes.predates_loss(handle));
         let is_covered = match request {
@@ -249,7 +251,8 @@ impl TrackedRequest {
     }
 
     async fn check_clearance(&mut self) -> Result<(), Errno> {
-        let (tracker, thread) = (&self.tracker, self.slot.pid());
+        let tracker = &self.tracker;
+        let thread = self.slot.pid();
         let is_cleared = match self.clearance {
             Clearance::AllPrograms => true,
             Clearance::UnrefusedPrograms if tracker.host.processes.is_own(thread) => true,
@@ -311,8 +314,11 @@ impl TrackedRequest {
         for (id, entry) in self.footprint.changes.into_iter().zip(&self.footprint.entries) {
             // The source of a link keeps its content.
             let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
-            entry.iter().for_each(|name| inodes.resolve_entry(id, name, None));
-            let (unsynced, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
+            if let Some(name) = entry.as_ref() {
+                inodes.resolve_entry(id, name, None);
+            }
+            let unsynced = self.tracker.service.unsynced(untagged(id));
+            let path = || self.path(id);
             let changes_directory_itself = (matches!(self.effect, LedgerEffect::Touches)
                 || self.opcode == Opcode::IOCTL)
                 && inodes.is_directory(id);
@@ -432,7 +438,9 @@ impl InterceptedRequest for TrackedRequest {
             if errno == 0 {
                 self.acknowledge(&mut inodes);
             }
-            self.footprint.changes.into_iter().flatten().for_each(|id| inodes.end_change(id));
+            for id in self.footprint.changes.into_iter().flatten() {
+                inodes.end_change(id);
+            }
         }
         send(errno);
         if let Some(opening) = self.opening.get() {

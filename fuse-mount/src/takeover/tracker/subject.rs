@@ -38,9 +38,9 @@ impl LossSubject {
     pub(super) fn new(ledger: &Ledger, node: FuseNodeId, flags: u64, detail: u64, path: &[u8]) -> Self {
         let record = ledger.allocate(LedgerTable::Subjects);
         record.set_bytes(PATH, path);
-        [(FLAGS, flags), (DETAIL, detail), (NODE, node.0)]
-            .into_iter()
-            .for_each(|(word, value)| record.set(word, value));
+        for (word, value) in [(FLAGS, flags), (DETAIL, detail), (NODE, node.0)] {
+            record.set(word, value);
+        }
         Self(record)
     }
 

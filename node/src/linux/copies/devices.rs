@@ -24,7 +24,8 @@ pub fn with_uuid(uuid: [u8; 16], own: &Path) -> Vec<PathBuf> {
         entries.filter_map(|entry| Some((number(entry.metadata().ok()?)?, entry.path()))).collect();
     let own = std::fs::metadata(own).ok().and_then(number);
     devices.retain(|number, _| Some(*number) != own && may_hold_volume(*number));
-    let (devices, uuid) = (Vec::from_iter(devices.into_values().take(PROBED_MAX)), uuid::Uuid::from_bytes(uuid));
+    let devices = Vec::from_iter(devices.into_values().take(PROBED_MAX));
+    let uuid = uuid::Uuid::from_bytes(uuid);
     let mut found = Vec::from_iter(devices.chunks(PROBES_AT_ONCE).flat_map(|devices| probe(devices, uuid)));
     found.sort();
     found
@@ -57,7 +58,9 @@ fn lock(device: &Path) -> Option<File> {
 fn probe(devices: &[PathBuf], uuid: uuid::Uuid) -> Vec<PathBuf> {
     let (sender, found) = mpsc::channel();
     for device in devices {
-        let (mut blkid, sender, device) = (block::probe::blkid(), sender.clone(), device.clone());
+        let mut blkid = block::probe::blkid();
+        let sender = sender.clone();
+        let device = device.clone();
         blkid.args(["-p", "-n", "gfs2", "-s", "UUID", "-o", "value"]).arg(&device);
         let run = move || {
             let output = blkid.stdin(lock(&device).map_or(Stdio::null(), Stdio::from)).output();

@@ -58,7 +58,8 @@ async fn mark_of(host: IpAddr, mut ports: BTreeSet<u16>, seal: &Seal) -> Option<
     ports.retain(|port| !is_closed_here(SocketAddr::new(host, *port), &request));
     // Not connected: a host with several addresses may reply from another one.
     let any = if host.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let (socket, mut reply) = (UdpSocket::bind((any, 0)).await.ok()?, [0; DATAGRAM_BYTES + 1]);
+    let socket = UdpSocket::bind((any, 0)).await.ok()?;
+    let mut reply = [0; DATAGRAM_BYTES + 1];
     for _ in 0..ATTEMPTS {
         let attempt = async {
             let mut is_sent = false;

@@ -47,7 +47,8 @@ pub async fn holds(path: &Path, durable: Durable) -> bool {
 /// write.
 pub async fn latest(path: PathBuf) -> PathBuf {
     let Some((_, area)) = open(&path).await else { return path };
-    let (copies, mut latest) = (with_uuid(area.header().seal.cluster, &path), (path, area));
+    let copies = with_uuid(area.header().seal.cluster, &path);
+    let mut latest = (path, area);
     for copy in copies {
         if compare(&latest.1, &copy).await == Some(Relation::Newer)
             && let Some((_, area)) = open(&copy).await
@@ -62,8 +63,9 @@ pub async fn latest(path: PathBuf) -> PathBuf {
 /// reinitialized one of the areas, which erases its history.
 pub async fn compare(area: &Area, other: &Path) -> Option<Relation> {
     let (_, other) = open(other).await.filter(|(_, other)| other.header().seal.key == area.header().seal.key)?;
-    let (before, theirs, after) =
-        (DiskLineage::read(area).await, DiskLineage::read(&other).await, DiskLineage::read(area).await);
+    let before = DiskLineage::read(area).await;
+    let theirs = DiskLineage::read(&other).await;
+    let after = DiskLineage::read(area).await;
     let theirs = theirs.ok()?;
     Some(match (after.ok()?.includes(&theirs), theirs.includes(&before.ok()?)) {
         (true, true) => Relation::Equal,
@@ -142,7 +144,8 @@ impl<'a> CopyCheck<'a> {
         }
         // The path of an image file is unambiguous, and a replacement daemon has already chosen the [`latest`] device.
         if durable.is_none() && !path.is_file() {
-            let (uuid, own) = (check.area.header().seal.cluster, path.to_owned());
+            let uuid = check.area.header().seal.cluster;
+            let own = path.to_owned();
             check.copies = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await.unwrap_or_default();
         }
         check.older_copies().await?;
@@ -155,7 +158,8 @@ impl<'a> CopyCheck<'a> {
     /// A copy has changes that this device lacks.
     pub async fn after_joining(&self) -> Result<(), MountError> {
         for copy in self.older_copies().await? {
-            let (copy, path) = (copy.display(), self.path.display());
+            let copy = copy.display();
+            let path = self.path.display();
             progress::warn(&format!("mounting {path}, but {copy} has the same UUID; {SEPARATE}"));
         }
         Ok(())

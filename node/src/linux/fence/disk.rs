@@ -100,7 +100,8 @@ pub(super) fn sysfs_directory(device: &Path) -> Result<PathBuf, String> {
     if !metadata.file_type().is_block_device() {
         return Err("the volume is an image file".to_owned());
     }
-    let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
+    let major = rustix::fs::major(metadata.rdev());
+    let minor = rustix::fs::minor(metadata.rdev());
     std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).map_err(failed)
 }
 

@@ -120,7 +120,8 @@ const fn method_of(confirmation: FencingConfirmation) -> Option<&'static str> {
 impl FencingMember {
     /// Simulates a hang for as long as a request for this incarnation is on the disk.
     pub(super) async fn obey_test_request(&self) {
-        let (fencer, nonce) = (&self.fencer, self.inspect(|node| node.membership().nonce()));
+        let fencer = &self.fencer;
+        let nonce = self.inspect(|node| node.membership().nonce());
         let Some(request) = fencer.setup.lock().stored.test.filter(|request| request.victim == nonce) else { return };
         if fencer.drill.obeyed.lock().replace(request) == Some(request) {
             return;
@@ -136,10 +137,12 @@ impl FencingMember {
     /// Waits until the request is withdrawn, or its node has written no heartbeat for `dead_after`.
     async fn until_test_ends(&self, request: TestRequest) {
         let dead_after = Duration::from_millis(self.inspect(|node| node.membership().dead_after()).as_ms().into());
-        let (mut sequence, mut seen_at) = (None, Instant::now());
+        let mut sequence = None;
+        let mut seen_at = Instant::now();
         while let Some(stored) = self.fencer.area.policy().await.ok().filter(|stored| stored.test == Some(request)) {
             if let Some((slot, nonce)) = stored.tester {
-                let (read_at, latest) = (Instant::now(), self.heartbeat_sequence(slot, nonce).await);
+                let read_at = Instant::now();
+                let latest = self.heartbeat_sequence(slot, nonce).await;
                 if latest > sequence {
                     (sequence, seen_at) = (latest, Instant::now());
                 } else if read_at - seen_at > dead_after.max(ABANDONED_AFTER_MIN) {
@@ -151,7 +154,8 @@ impl FencingMember {
     }
 
     async fn heartbeat_sequence(&self, slot: SlotNo, nonce: Nonce) -> Option<u64> {
-        let (area, offset) = (&self.fencer.area, self.fencer.area.header().layout.slot(slot));
+        let area = &self.fencer.area;
+        let offset = self.fencer.area.header().layout.slot(slot);
         let heartbeat =
             Heartbeat::decode(&area.header().seal, offset, &area.read_range(offset, SECTOR_BYTES).await.ok()?).ok()?;
         (heartbeat.nonce == nonce).then_some(heartbeat.sequence)
@@ -199,7 +203,8 @@ impl FencingMember {
     }
 
     async fn run_test(&self, victim: &PeerStatus) -> Result<FenceTest, ErrorReply> {
-        let (area, name) = (&self.fencer.area, &victim.person.name);
+        let area = &self.fencer.area;
+        let name = &victim.person.name;
         let limit = HANG_MAX + Duration::from_micros(victim.person.watchdog.0);
         let limit_s = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
         let request = TestRequest { victim: victim.node.nonce, id: crate::linux::random(), limit_s };
@@ -256,7 +261,8 @@ impl FencingMember {
 
     /// Waits until the victim is gone from the epoch. Returns the time of its last heartbeat.
     async fn wait_for_recovery(&self, victim: NodeId) -> Result<Instant, String> {
-        let (started, mut stopped_at) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut stopped_at = None;
         let response_limit = (self.policy_interval() + self.lease()) * 3;
         loop {
             let statuses = self.inspect(|node| node.membership().peer_statuses(now()));
@@ -285,8 +291,8 @@ impl FencingMember {
     /// A victim replies to probes for as long as it hangs. Once it resumes, it may write no further heartbeat, so
     /// the disk is only a second source: it covers a firewall that drops the probes, and a daemon that was restarted.
     async fn is_running(&self, victim: &PeerStatus) -> Result<bool, DeviceError> {
-        let (key, before) =
-            (&self.keys().current(&self.fencer.area.header().seal), self.heartbeats_of_boot(victim).await?);
+        let key = &self.keys().current(&self.fencer.area.header().seal);
+        let before = self.heartbeats_of_boot(victim).await?;
         let ping = |at| reachability::ping(key, victim.node.nonce, address(at));
         if join_all(victim.person.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
             return Ok(true);

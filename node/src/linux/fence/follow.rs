@@ -32,7 +32,8 @@ const RETRACT_POLL: Duration = Duration::from_millis(100);
 
 /// Follows the policy until this node has left the cluster.
 pub(in crate::linux) async fn follow_policy(member: FencingMember) {
-    let (mut logged, mut probing) = (Vec::new(), tokio::task::JoinSet::new());
+    let mut logged = Vec::new();
+    let mut probing = tokio::task::JoinSet::new();
     loop {
         tokio::time::sleep(member.policy_interval()).await;
         if member.has_left() {
@@ -53,7 +54,9 @@ pub(in crate::linux) async fn follow_policy(member: FencingMember) {
         }
         let report = member.fence_report("MOUNTPOINT");
         let current = [report.problems, report.warnings].concat();
-        current.iter().filter(|line| !logged.contains(*line)).for_each(|line| tracing::warn!("{line}"));
+        for line in current.iter().filter(|line| !logged.contains(*line)) {
+            tracing::warn!("{line}");
+        }
         logged = current;
     }
 }
@@ -116,9 +119,11 @@ impl FencingMember {
     }
 
     async fn load(&self, is_forced: bool) -> Result<(), DeviceError> {
-        let (stored, fencer) = (self.fencer.area.policy().await?, Arc::clone(&self.fencer));
+        let stored = self.fencer.area.policy().await?;
+        let fencer = Arc::clone(&self.fencer);
         let load = move || {
-            let (options, old) = (&fencer.options, fencer.setup.lock().clone());
+            let options = &fencer.options;
+            let old = fencer.setup.lock().clone();
             if old.stored.policy != stored.policy {
                 tracing::info!(methods = super::methods::words(stored.policy).join(" "), "fencing policy changed");
             }
@@ -158,7 +163,8 @@ impl FencingMember {
 
     /// Tests the chosen watchdog. Returns it, not armed, if there is one and it works.
     async fn try_watchdog(&self) -> Option<Arc<TestedWatchdog>> {
-        let (setup, bounds) = (&self.fencer.setup, self.bounds());
+        let setup = &self.fencer.setup;
+        let bounds = self.bounds();
         let Choice::Chosen(choice) = setup.lock().watchdog_choice.clone() else { return None };
         let tried = tokio::task::spawn_blocking(move || TestedWatchdog::try_out(choice, bounds)).await.ok()?;
         setup.lock().watchdog_refusal = tried.as_ref().err().map(describe_error);
@@ -209,7 +215,8 @@ impl FencingMember {
             return self.fencer.watchdog().is_some_and(|armed| armed.is_armed());
         };
         let Ok(slots) = self.fencer.area.read(&[Piece::Slot(node.slot)]).await else { return true };
-        let (header, slot) = (self.fencer.area.header(), slots.concat());
+        let header = self.fencer.area.header();
+        let slot = slots.concat();
         let offset = header.layout.slot(node.slot);
         let sector = usize::try_from(SECTOR_BYTES).ok().and_then(|len| slot.get(..len)).unwrap_or_default();
         let heartbeat = Heartbeat::decode(&header.seal, offset, sector)

@@ -71,7 +71,9 @@ impl RegistrationLock {
 
     /// Locks the directories that another program has released since, to keep nodes of release 0.1.0 out.
     pub(super) fn complete(&self) {
-        self.0.iter().for_each(|file| _ = try_exclusive(file));
+        for file in &self.0 {
+            _ = try_exclusive(file);
+        }
     }
 }
 

@@ -48,7 +48,8 @@ const RESERVE_WORDS: [(&str, Reserve); 4] = [
 /// # Errors
 /// A word is unknown or contradicts another one.
 pub fn parse<S: AsRef<str>>(words: &[S]) -> Result<Policy, String> {
-    let (mut policy, mut reserve_word) = (Policy::default(), None);
+    let mut policy = Policy::default();
+    let mut reserve_word = None;
     for word in words {
         // The mount option's names are accepted too.
         match if word.as_ref() == "auto" { "reservation" } else { word.as_ref() } {

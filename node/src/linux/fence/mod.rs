@@ -165,12 +165,14 @@ impl HostFencer {
             (_, Reserve::Scsi) => ReserveMode::Scsi,
             (_, Reserve::Nvme) => ReserveMode::Nvme,
         };
-        let (registered, fencer) = (self.reserver.register(nonce, mode).await, Arc::clone(self));
+        let registered = self.reserver.register(nonce, mode).await;
+        let fencer = Arc::clone(self);
         tokio::task::spawn_blocking(move || fencer.probe(registered)).await.ok()
     }
 
     fn probe(&self, registered: Result<(), FenceError>) -> Input {
-        let (mut fences, mut findings) = (Fences::default(), Vec::new());
+        let mut fences = Fences::default();
+        let mut findings = Vec::new();
         let mut record = |method, result: Result<(), FenceError>, fence| {
             if result.is_ok() {
                 fences = fences.with(fence);
@@ -184,7 +186,9 @@ impl HostFencer {
         let watchdog = self.watchdog().map_or(Span(0), |armed| armed.fires_within());
         let mut before = self.findings.lock();
         if *before != findings {
-            findings.iter().for_each(|finding| tracing::info!("fencing method {finding}"));
+            for finding in findings.iter() {
+                tracing::info!("fencing method {finding}");
+            }
             *before = findings;
         }
         Input::Equipped { fences, watchdog, has_agent }
@@ -215,7 +219,8 @@ impl HostFencer {
 
     /// Runs one fencing method against `target`, and returns whether it confirmed the fencing. `own` is this node.
     async fn run_method(self: Arc<Self>, method: FenceMethodKind, target: Target, own: Option<NodeId>) -> bool {
-        let (victim, started) = (format!("{} ({})", target.person.name, target.node), Instant::now());
+        let victim = format!("{} ({})", target.person.name, target.node);
+        let started = Instant::now();
         let result = match method {
             FenceMethodKind::Reservation => self.reserver.fence(target).await,
             FenceMethodKind::Agent | FenceMethodKind::SameHost => {

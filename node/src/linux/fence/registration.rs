@@ -104,7 +104,9 @@ impl DiskRegistration {
         if listed == self.open {
             return Ok(());
         }
-        let (mut open, mut paths, mut error) = (Vec::new(), Vec::new(), None);
+        let mut open = Vec::new();
+        let mut paths = Vec::new();
+        let mut error = None;
         for id in listed {
             match self.source.open(&id.0) {
                 Ok(path) => {
@@ -123,7 +125,9 @@ impl DiskRegistration {
 
     /// Call it after registering, and before the next write. See [`disk::redetect_write_cache`].
     pub(super) fn redetect_write_cache(&self, is_wanted: impl Fn(&PathId) -> bool) {
-        self.open.iter().filter(|id| is_wanted(id)).for_each(|(path, _)| self.source.redetect_write_cache(path));
+        for (path, _) in self.open.iter().filter(|id| is_wanted(id)) {
+            self.source.redetect_write_cache(path);
+        }
     }
 
     /// The working paths that do not have this node's key.

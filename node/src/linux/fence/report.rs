@@ -19,7 +19,8 @@ fn may_be_shared(device: &Path) -> bool {
     let Some(found) = std::fs::metadata(device).ok().filter(|found| found.file_type().is_block_device()) else {
         return false;
     };
-    let (major, minor) = (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+    let major = rustix::fs::major(found.rdev());
+    let minor = rustix::fs::minor(found.rdev());
     let sysfs = std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).unwrap_or_default();
     let name = sysfs.file_name().unwrap_or_default().to_string_lossy();
     !["loop", "ram", "zram"].iter().any(|local| name.starts_with(local))

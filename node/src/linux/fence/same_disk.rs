@@ -28,7 +28,8 @@ fn sequence_seen_by(pid: &str, area: &Area, node: NodeId) -> Option<u64> {
 /// The heartbeat sequence numbers of `nodes` on each open disk of the process `pid` on which all their sectors can be
 /// read.
 fn sequences_seen_by<const N: usize>(pid: &str, area: &Area, nodes: [NodeId; N]) -> Option<Vec<[Option<u64>; N]>> {
-    let (seal, sectors) = (area.header().seal.clone(), nodes.map(|node| area.header().layout.slot(node.slot)));
+    let seal = area.header().seal.clone();
+    let sectors = nodes.map(|node| area.header().layout.slot(node.slot));
     let offsets: Vec<u64> =
         sectors.iter().map(|sector| area.device_offset(*sector, SECTOR_BYTES)).collect::<Option<_>>()?;
     let files = proc::open_files(pid).ok()?.into_iter();
@@ -63,7 +64,8 @@ fn sequences_seen_by<const N: usize>(pid: &str, area: &Area, nodes: [NodeId; N])
 /// Whether the daemon of `node` certainly uses another disk than this node, which is `own`. The daemon's disk is read
 /// first: on a single disk, the later read could not show a lower sequence number.
 pub(super) fn uses_another_disk(pid: u32, area: &Area, node: NodeId, own: Option<NodeId>) -> bool {
-    let (theirs, ours) = (sequence_seen_by(&pid.to_string(), area, node), sequence_seen_by("self", area, node));
+    let theirs = sequence_seen_by(&pid.to_string(), area, node);
+    let ours = sequence_seen_by("self", area, node);
     let (Some(theirs), Some(ours)) = (theirs, ours) else { return false };
     let lacks_own_heartbeats = |own: NodeId| {
         let is_written = sequence_seen_by("self", area, own).is_some();

@@ -188,7 +188,8 @@ impl FencingOptions {
     /// fence device is no error.
     pub(crate) async fn prepare(&self, area: &Area) -> Result<FenceSetup, MountError> {
         let stored = area.policy().await.map_err(|error| MountError::Area(error.into()))?;
-        let (options, header) = (self.clone(), area.header().clone());
+        let options = self.clone();
+        let header = area.header().clone();
         let prepared = tokio::task::spawn_blocking(move || {
             let sources = SetupSources { options: &options, volume: header.seal.cluster, is_mount: true };
             let setup = FenceSetup::default().updated(stored, &sources, false);

@@ -89,7 +89,8 @@ impl WatchdogChoice {
 
     /// The risks that the operator has to know.
     pub(super) fn warnings(&self, bounds: TimeoutBounds) -> Vec<String> {
-        let (mut warnings, path) = (Vec::new(), self.timer.path.display());
+        let mut warnings = Vec::new();
+        let path = self.timer.path.display();
         if let Some(reason) = self.risk() {
             warnings.push(format!(
                 "Watchdog {path} {IS_UNSAFE}: {reason}. A machine that is paused, hangs or has a write delayed past \

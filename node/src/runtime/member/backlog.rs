@@ -105,7 +105,9 @@ impl Backlog {
 
     /// The node has sent all messages of one step.
     pub(super) fn end_burst(&mut self) {
-        self.waiting.values_mut().for_each(|waiting| waiting.burst_bytes = 0);
+        for waiting in self.waiting.values_mut() {
+            waiting.burst_bytes = 0;
+        }
     }
 
     /// Discards the messages for one peer.

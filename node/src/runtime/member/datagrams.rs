@@ -96,7 +96,8 @@ pub(super) async fn receive(member: Member) {
     loop {
         // An error concerns an earlier datagram that found no receiver.
         let Ok((len, address)) = member.0.network.receive(&mut datagram).await else { continue };
-        let (bytes, mut keys) = (datagram.get(..len).unwrap_or_default(), member.0.state.lock().keys.accepted());
+        let bytes = datagram.get(..len).unwrap_or_default();
+        let mut keys = member.0.state.lock().keys.accepted();
         let is_known = keys.any(|key| handle(&member, &key, bytes, address)) || member.send_mark(bytes, address);
         if !is_known && len == DATAGRAM_BYTES {
             // This node may have missed a key rotation.

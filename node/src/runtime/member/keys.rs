@@ -79,11 +79,14 @@ impl Member {
     /// Prompts the members that have not reported this node's step, and returns their names.
     pub(crate) fn prompt_lagging_members(&self) -> Vec<String> {
         let state = self.0.state.lock();
-        let (membership, step) = (state.node.membership(), state.keys.stored.step());
+        let membership = state.node.membership();
+        let step = state.keys.stored.step();
         let mut lagging = membership.present();
         lagging.retain(|peer| membership.epoch().has(peer.node) && peer.node.nonce != membership.nonce());
         lagging.retain(|peer| state.keys.reported.get(&peer.node.nonce) < Some(&step));
-        lagging.iter().for_each(|peer| self.send_step(&state, peer.node.nonce, STEP_REQUEST));
+        for peer in lagging.iter() {
+            self.send_step(&state, peer.node.nonce, STEP_REQUEST);
+        }
         lagging.into_iter().map(|peer| peer.name).collect()
     }
 
@@ -97,7 +100,8 @@ impl Member {
         let Some(([from, to, step], kind @ (STEP_REQUEST | STEP_REPLY))) = datagram::open(key, bytes) else {
             return false;
         };
-        let (mut state, from) = (self.0.state.lock(), Nonce(from));
+        let mut state = self.0.state.lock();
+        let from = Nonce(from);
         let membership = state.node.membership();
         if Nonce(to) == membership.nonce() && membership.epoch().member_by_nonce(from).is_some() {
             state.keys.reported.insert(from, step);

@@ -194,7 +194,8 @@ impl Member {
             trusts_silence: fencer.trusts_silence(),
             unix_at_zero: clock.unix_at_zero(),
         };
-        let (streams, keys) = (PeerStreams::default(), Keyring::new(KeyState::default(), &header.seal));
+        let streams = PeerStreams::default();
+        let keys = Keyring::new(KeyState::default(), &header.seal);
         let shared = Arc::new(Shared {
             area: settings.area,
             client,

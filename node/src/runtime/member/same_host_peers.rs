@@ -38,7 +38,9 @@ impl SameHostPeers {
 
     /// Stops all watching. The next incarnation starts its own.
     pub(super) fn clear(&mut self) {
-        std::mem::take(&mut self.0).into_values().for_each(|task| task.abort());
+        for task in std::mem::take(&mut self.0).into_values() {
+            task.abort();
+        }
     }
 }
 

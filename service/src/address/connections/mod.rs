@@ -181,7 +181,8 @@ struct Scanner {
 impl Scanner {
     fn scan(&mut self) -> io::Result<Set> {
         let ips: Vec<IpAddr> = self.addresses.iter().map(|address| address.ip).collect();
-        let (mut list, mut new) = (Set::new(), Vec::new());
+        let mut list = Set::new();
+        let mut new = Vec::new();
         sockets::list(&ips, |sockets::Socket { connection, .. }| {
             if self.known.contains(&connection) {
                 list.insert(connection);

@@ -65,7 +65,8 @@ impl Replication {
         if self.incarnation.replace(view.own.id) != Some(view.own.id) {
             self.peers.lock().clear();
             let request_beacon = |message: Message| {
-                let (peers, connections) = (Arc::downgrade(&self.peers), Arc::clone(connections));
+                let peers = Arc::downgrade(&self.peers);
+                let connections = Arc::clone(connections);
                 let reply = move |requester| reply(message, peers.upgrade()?.lock().get_mut(&requester)?, &connections);
                 locks.request_responder_beacon(message.to(view.own.id), Arc::new(reply))
             };
@@ -78,8 +79,9 @@ impl Replication {
         peers.retain(|id, _| members.contains(id));
         for id in members.into_iter().filter(|_| is_listening) {
             peers.entry(id).or_insert_with(|| {
-                let (locks, connections, changed) =
-                    (Arc::clone(locks), Arc::clone(connections), Arc::<Notify>::default());
+                let locks = Arc::clone(locks);
+                let connections = Arc::clone(connections);
+                let changed = Arc::<Notify>::default();
                 let notified = Arc::clone(&changed);
                 let task = tokio::spawn(async move {
                     tokio::join!(notify(id, &locks, &connections), follow(id, &locks, &connections, &notified));

@@ -45,7 +45,8 @@ pub(super) fn list(ips: &[IpAddr], mut handle: impl FnMut(Socket) -> ControlFlow
     let filter = filter(ips)?;
     // An IPv6 socket can have an IPv4 connection.
     for family in ips.iter().any(IpAddr::is_ipv4).then_some(AF_INET).into_iter().chain([AF_INET6]) {
-        let (netlink, mut flow) = (request::open(libc::NETLINK_SOCK_DIAG)?, ControlFlow::Continue(()));
+        let netlink = request::open(libc::NETLINK_SOCK_DIAG)?;
+        let mut flow = ControlFlow::Continue(());
         let payload = [&selector(family, &[0; ID_BYTES])[..], &filter].concat();
         request::exchange(&netlink, (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP), &payload, |reply| {
             if let Some(socket) = parse(reply).ok().filter(|socket| ips.contains(&socket.connection.local.ip())) {

@@ -43,7 +43,8 @@ fn segment(Connection { local, remote }: Connection) -> Vec<u8> {
     const ACK: u8 = 0x10;
     const WINDOW: u16 = 1024;
     let header = |checksum: u16| {
-        let (ports, numbers) = ([local.port(), remote.port()].map(u16::to_be_bytes), [0; 8]);
+        let ports = [local.port(), remote.port()].map(u16::to_be_bytes);
+        let numbers = [0; 8];
         let offset_and_flags = [(TCP_HEADER_BYTES / 4) << 4, ACK];
         [ports.as_flattened(), &numbers, &offset_and_flags, &WINDOW.to_be_bytes(), &checksum.to_be_bytes(), &[0; 2]]
             .concat()

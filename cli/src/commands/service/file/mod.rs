@@ -16,7 +16,8 @@ const HEADER: &str = "# Services for: lunfs service apply MOUNTPOINT FILE\n";
 /// The file for some services, each with whether it is enabled. It omits settings that have their default.
 pub(super) fn render(services: &[(Spec, bool)]) -> String {
     let render = |(spec, is_enabled): &(Spec, bool)| {
-        let (mut services, mut document) = (Table::new(), DocumentMut::new());
+        let mut services = Table::new();
+        let mut document = DocumentMut::new();
         services.set_implicit(true);
         services.insert(&spec.definition.name, table(spec, *is_enabled).into());
         document.insert("service", services.into());

@@ -227,7 +227,9 @@ impl<'a> Source<'a> {
 
 /// Splits a command line at spaces outside quotes, and refuses what only a shell would understand.
 fn split_command(line: &str) -> Result<Vec<String>, String> {
-    let (line, mut quote, mut is_escaped) = (line.trim(), None, false);
+    let line = line.trim();
+    let mut quote = None;
+    let mut is_escaped = false;
     let mut previous = ' ';
     for character in line.chars() {
         match (quote, character) {

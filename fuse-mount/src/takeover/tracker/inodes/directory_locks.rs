@@ -20,7 +20,8 @@ impl Ledger {
 
     /// The kernel's inodes except the root, in two lists: directories and open files, and closed files.
     pub(crate) fn used_and_closed(&self) -> [Vec<FuseNodeId>; 2] {
-        let (open, inodes) = (listed_inodes(self).1, self.records(LedgerTable::Inodes).into_iter());
+        let open = listed_inodes(self).1;
+        let inodes = self.records(LedgerTable::Inodes).into_iter();
         let is_used = |it: &LedgerRecord| {
             it.get(FLAGS) & IS_DIRECTORY != 0 || open.binary_search(&FuseNodeId(it.get(ID))).is_ok()
         };
@@ -32,9 +33,13 @@ impl Ledger {
     /// [`Tracker::inherit`].
     pub(crate) fn revoke_directories(&self, lost: &HashSet<FuseNodeId>, stale: &HashSet<FuseNodeId>) {
         let inodes = self.records(LedgerTable::Inodes).into_iter();
-        inodes.filter(|it| stale.contains(&node_of(*it))).for_each(|it| it.mark(FLAGS, STALE, true));
+        for it in inodes.filter(|it| stale.contains(&node_of(*it))) {
+            it.mark(FLAGS, STALE, true);
+        }
         let records = locks::of_directories(self).filter(|(_, id, _)| lost.contains(&untagged(*id)));
-        records.for_each(|(record, ..)| self.free(LedgerTable::Locks, record));
+        for (record, ..) in records {
+            self.free(LedgerTable::Locks, record);
+        }
     }
 }
 
@@ -51,7 +56,11 @@ impl Tracker {
 
     pub(crate) fn remove_directory_lock(&self, node: FuseNodeId, holder: u64) -> Result<(), Errno> {
         let records = || locks::of_directories(&self.ledger).filter(|it| (untagged(it.1), it.2) == (node, holder));
-        self.update(|_| records().for_each(|(record, ..)| self.ledger.free(LedgerTable::Locks, record)))
-            .ok_or(Errno::AGAIN)
+        self.update(|_| {
+            for (record, ..) in records() {
+                self.ledger.free(LedgerTable::Locks, record);
+            }
+        })
+        .ok_or(Errno::AGAIN)
     }
 }

@@ -23,12 +23,15 @@ impl Inodes {
     /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
     pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
         let (inodes, handles, aliases, unsynced, lost_locks) = Default::default();
-        let (locks, changes) = (RecordedLocks::load(Arc::clone(&ledger)), Changes::load(Arc::clone(&ledger)));
-        let (losses, sync_errors) = (Losses::load(Arc::clone(&ledger)), SyncErrors::load(&ledger));
+        let locks = RecordedLocks::load(Arc::clone(&ledger));
+        let changes = Changes::load(Arc::clone(&ledger));
+        let losses = Losses::load(Arc::clone(&ledger));
+        let sync_errors = SyncErrors::load(&ledger);
         let mut all =
             Self { ledger, inodes, handles, aliases, unsynced, lost_locks, locks, sync_errors, changes, losses };
         for record in all.ledger.records(LedgerTable::Inodes) {
-            let (id, inherited) = (FuseNodeId(record.get(ID)), record.get(LOOKUPS));
+            let id = FuseNodeId(record.get(ID));
+            let inherited = record.get(LOOKUPS);
             if !is_synced && record.get(FLAGS) & NEW != 0 {
                 record.mark(FLAGS, STALE, true);
             }
@@ -54,7 +57,8 @@ impl Inodes {
             mappers.entry(handle).or_default().push(record);
         }
         for record in self.ledger.records(LedgerTable::Handles) {
-            let (handle, pid) = (record.get(ID), authors::pid_in(record.get(MAPPER)));
+            let handle = record.get(ID);
+            let pid = authors::pid_in(record.get(MAPPER));
             let of_old_release =
                 || authors::record(&self.ledger, ProgramId::Process(pid), false, authors::MAPPER, handle);
             let mapper = mappers.remove(&handle).unwrap_or_else(|| Vec::from_iter((pid != 0).then(of_old_release)));
@@ -109,9 +113,9 @@ impl Inodes {
     }
 
     fn record_loss(&mut self, id: FuseNodeId, loss_flags: u64) {
-        self.handles_of(id)
-            .filter(|_| id != FuseNodeId::ROOT)
-            .for_each(|handle| handle.record.mark(FLAGS, AT_LOSS, true));
+        for handle in self.handles_of(id).filter(|_| id != FuseNodeId::ROOT) {
+            handle.record.mark(FLAGS, AT_LOSS, true);
+        }
         let path = self.changes.path(id);
         match self.inodes.get(&id).filter(|inode| !inode.has(STALE)) {
             // Every path leads through the root, including that of `lunfs clear`, so it cannot be a lost file.
@@ -146,7 +150,9 @@ impl Inodes {
             self.end_locks(id);
         }
         if !is_recorded {
-            restored.iter().for_each(|(handle, lock)| self.lock(*handle, *lock));
+            for (handle, lock) in restored.iter() {
+                self.lock(*handle, *lock);
+            }
         }
         lost.len()
     }

@@ -32,7 +32,11 @@ impl Inventory {
         let mut records = self.records.lock();
         match records.get(&node) {
             Some(record) if record.get(LOOKUPS) > count => record.set(LOOKUPS, record.get(LOOKUPS) - count),
-            _ => records.remove(&node).into_iter().for_each(|record| self.ledger.free(LedgerTable::Inodes, record)),
+            _ => {
+                if let Some(record) = records.remove(&node) {
+                    self.ledger.free(LedgerTable::Inodes, record);
+                }
+            }
         }
     }
 }

@@ -53,15 +53,21 @@ impl Inodes {
     /// refused, but the page fault before it can, so its writable handles are revoked.
     pub(in super::super) fn record_refused_files(&mut self, is_writable: impl Fn(u64) -> bool, mapped: &HashSet<u64>) {
         let number = |handle: &Handle| untagged(handle.node()).0;
-        self.handles_before_loss().for_each(|it| it.record.mark(FLAGS, CLEARED, !is_writable(number(it))));
+        for it in self.handles_before_loss() {
+            it.record.mark(FLAGS, CLEARED, !is_writable(number(it)));
+        }
         let writers = self.handles_before_loss().filter(|it| it.has(WRITABLE) && mapped.contains(&number(it)));
-        writers.map(|it| it.record.get(ID)).collect::<Vec<_>>().into_iter().for_each(|it| self.revoke_handle(it));
+        for it in writers.map(|it| it.record.get(ID)).collect::<Vec<_>>() {
+            self.revoke_handle(it);
+        }
     }
 
     pub(in super::super) fn end_refusal(&mut self) {
         self.losses.end_refusal();
         authors::forget_lost(&self.ledger);
         self.lost_locks.clear();
-        self.handles.values().for_each(|handle| handle.record.mark(FLAGS, AT_LOSS | CLEARED | LOST_LOCK, false));
+        for handle in self.handles.values() {
+            handle.record.mark(FLAGS, AT_LOSS | CLEARED | LOST_LOCK, false);
+        }
     }
 }

@@ -43,7 +43,9 @@ impl Inodes {
         self.ledger.set(HeaderField::SyncErrorPending, 1);
         self.mark(id, ERROR_PENDING, true);
         self.mark(id, AUTHOR_INFORMED, self.handles_of(id).any(|handle| handle.has(WRITABLE)));
-        self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, ERROR_PENDING, true));
+        for handle in self.handles_of(id) {
+            handle.record.mark(FLAGS, ERROR_PENDING, true);
+        }
     }
 
     pub(super) fn set_pending_error_of_entry(&mut self, dir: FuseNodeId, name_hash: u64) {
@@ -98,7 +100,9 @@ impl Inodes {
     /// Records that the programs that changed these inodes learn of the loss without an fsync. `None`: all inodes.
     pub(in super::super) fn note_informed(&self, ids: Option<BTreeSet<FuseNodeId>>) {
         let ids = ids.unwrap_or_else(|| self.inodes.keys().copied().collect());
-        ids.into_iter().for_each(|id| self.mark(id, AUTHOR_INFORMED, true));
+        for id in ids {
+            self.mark(id, AUTHOR_INFORMED, true);
+        }
     }
 
     /// Whether an fsync by `process` has to report lost changes. Clears the error that it reports.
@@ -120,11 +124,9 @@ impl Inodes {
         if !was_open && !inode.has(ERROR_PENDING) || may_be_restarted && handle.is_some_and(|it| it.has(WRITABLE)) {
             return false;
         }
-        handle
-            .map(|it| it.record)
-            .into_iter()
-            .chain([inode.record])
-            .for_each(|it| it.mark(FLAGS, ERROR_PENDING, false));
+        for it in handle.map(|it| it.record).into_iter().chain([inode.record]) {
+            it.mark(FLAGS, ERROR_PENDING, false);
+        }
         !(may_be_restarted && self.is_directory(id) && self.sync_errors.writers.contains(&process))
     }
 }

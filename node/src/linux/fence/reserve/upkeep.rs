@@ -59,7 +59,9 @@ impl EpochNodes {
 /// Checks the paths and keys periodically, until this node has left the cluster.
 pub(in crate::linux) async fn watch(member: FencingMember) {
     let reserver = member.fencer.reserver();
-    let (mut audited, mut verified, mut known) = (Instant::now(), Instant::now(), EpochNodes::default());
+    let mut audited = Instant::now();
+    let mut verified = Instant::now();
+    let mut known = EpochNodes::default();
     loop {
         tokio::time::sleep(TICK).await;
         if member.has_left() {
@@ -181,7 +183,8 @@ impl Reserver {
             return Ok(false);
         }
         let names = paths.iter().map(|(path, _)| disk::name(path)).collect::<Vec<_>>().join(", ");
-        let (reserver, peers) = (Arc::clone(self), registers.peers(&self.host, &[]));
+        let reserver = Arc::clone(self);
+        let peers = registers.peers(&self.host, &[]);
         let no_writes =
             (Arc::clone(&self.writes).write_owned().await, Arc::clone(&self.area_writes).write_owned().await);
         let restored = self.with_registration(move |registration| {
