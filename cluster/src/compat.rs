@@ -8,7 +8,7 @@ use crate::area::descriptor::NodeDescriptor;
 use crate::area::heartbeat::Heartbeat;
 use crate::area::{Area, Layout};
 use crate::engine::Engine;
-use crate::engine::standing::PeerStatus;
+use crate::engine::status::PeerStatus;
 use crate::epoch::Epoch;
 use crate::fence::FenceError;
 use crate::fence::reservation::{ReservationFence, Reservations};
@@ -43,16 +43,20 @@ pub(crate) mod area_survey {
     pub use crate::area::survey::DecodedRecord as Found;
 }
 
+pub(crate) mod engine {
+    #[doc(hidden)]
+    pub mod standing {
+        pub use crate::engine::status::*;
+        pub use crate::engine::status::{MembershipRole as Part, PeerStatus as Standing};
+    }
+}
+
 pub(crate) mod engine_io {
     pub use crate::engine::io::{FenceMethodKind as Rung, MembershipLossReason as ExpelReason};
 }
 
 pub(crate) mod engine_stall {
     pub use crate::engine::stall::StallProbe as Probe;
-}
-
-pub(crate) mod engine_standing {
-    pub use crate::engine::standing::{MembershipRole as Part, PeerStatus as Standing};
 }
 
 pub(crate) mod epoch {

@@ -1,5 +1,5 @@
 //! Tests that the checker's memory use follows the space in use, not the size of the volume, and that a scrub's does
-//! not follow the number of files. `tests/bench-scrub` measures the scrub at full size.
+//! not follow the number of files. `tests/bench/scrub` measures the scrub at full size.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]

@@ -1,6 +1,6 @@
 //! Runs random operation sequences of several users on the POSIX model and on an in-memory volume, and compares
 //! results, errors and trees. The kernel enforces permissions, so those are compared on real mounts
-//! (`tests/tests/posix_model.rs`).
+//! (`tests/suites/posix/posix_model.rs`).
 //!
 //! `LUNFS_MODEL_SEQUENCES` sets the number of sequences, and `LUNFS_MODEL_SEED` the first seed. A failure prints the
 //! command that repeats it, and the shortest failing sequence that was found.

@@ -2,7 +2,7 @@
 //!
 //! From the bottom: [`kernel`] speaks FUSE, `takeover` lets a connection outlive its daemon, `coherence` keeps the
 //! kernel's caches correct, and `file_locks` implements flock(2) and fcntl(2) locks across nodes. The `node` crate
-//! reaches the last two through `kernel_host`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the
+//! reaches the last two through `frontend`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the
 //! processes. `caller` inspects the thread that waits for a request.
 //!
 //! Invariants:

@@ -129,7 +129,7 @@ struct RawMember {
 #[repr(C)]
 struct RawVictim {
     slot: u8,
-    /// The fencing confirmation, a [`Proof`]; 0 if the victim is not fenced yet.
+    /// The fencing confirmation, a [`FencingConfirmation`]; 0 if the victim is not fenced yet.
     confirmation: u8,
     /// The slot of the member that recovers its journal; 0 while the victim is not fenced.
     recoverer: u8,

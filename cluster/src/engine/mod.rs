@@ -15,7 +15,7 @@
 //!
 //! | Folder | File | Subject |
 //! | --- | --- | --- |
-//! | `heartbeat` | `write` | The disk heartbeat: write, read, renew the lease. Start here. |
+//! | `heartbeat` | `disk` | The disk heartbeat: write, read, renew the lease. Start here. |
 //! | | `view` | The cluster area as last read, and how long each record has been unchanged |
 //! | | `steady` | Shorter reads while the cluster is unchanged |
 //! | | `continuity` | Detection of a disk that was rolled back |
@@ -36,33 +36,30 @@
 //! The heartbeat, the register and the event log each have at most one disk request in flight. The heartbeat and the
 //! register never time theirs out.
 
-mod agree;
-mod beat;
-mod continuity;
-mod desire;
-mod fence;
+mod fencing;
+mod heartbeat;
 pub mod io;
-mod join;
-mod network;
-#[doc(hidden)]
-pub mod notice;
-#[doc(hidden)]
-pub mod partition;
-mod past;
-mod proof;
-mod recorder;
-pub mod resume;
-pub mod stall;
-pub mod standing;
-pub mod steady;
-mod view;
+mod membership;
+mod reports;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use heartbeat::view::AreaView;
 use io::{Config, Input, IoFailed, MembershipLossReason, Output, Piece, Token};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
-use view::AreaView;
+
+pub use heartbeat::steady;
+#[doc(hidden)]
+pub use membership::partition;
+pub use membership::resume;
+pub use membership::stall;
+#[doc(hidden)]
+pub use reports::notice;
+pub use reports::status;
+
+#[doc(hidden)]
+pub use crate::compat::engine::*;
 
 use crate::area::descriptor::NodeDescriptor;
 use crate::area::heartbeat::TieBreakFlags;
@@ -94,7 +91,7 @@ enum Phase {
 /// The progress of a bootstrapping node in acquiring its slot. A rival may have found the same slot free, and two nodes
 /// that share a register could both have their epoch chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SlotAcquisition {
+pub(crate) enum SlotAcquisition {
     /// The slot was free in the full read that began at `read_began`. The heartbeat that takes it is not written yet.
     Taking { read_began: Tick },
     /// The heartbeat is on the disk. By `until`, a rival that found the slot free has overwritten it, or knows that its
@@ -118,9 +115,9 @@ pub struct Engine {
     epoch_since: Tick,
     /// When this node first saw each member in an epoch.
     member_since: BTreeMap<NodeId, Tick>,
-    heartbeat: beat::HeartbeatState,
-    paxos: agree::PaxosState,
-    fencing: fence::FencingState,
+    heartbeat: heartbeat::disk::HeartbeatState,
+    paxos: membership::paxos::PaxosState,
+    fencing: fencing::actions::FencingState,
     /// When the last datagram of each node arrived.
     received_at: BTreeMap<Nonce, Tick>,
     /// When the last `Pong` of each node arrived, which shows that the link works in both directions.
@@ -138,8 +135,8 @@ pub struct Engine {
     leaving: Option<(bool, Tick)>,
     /// This leaving node has transferred its lock state in the current epoch.
     has_transferred_locks: bool,
-    incarnations: past::EndedIncarnations,
-    evidence: proof::Evidence,
+    incarnations: fencing::incarnations::EndedIncarnations,
+    evidence: fencing::confirmations::Evidence,
     /// The sector of this node's join request, while that still has to be withdrawn.
     request_to_withdraw: Option<u16>,
     /// The victims for which this node has issued [`Output::Recover`].
@@ -151,14 +148,14 @@ pub struct Engine {
     full: Option<io::Full>,
     /// [`Output::Occupied`] or [`Output::OtherVersion`] was reported for this incarnation.
     has_reported_conflict: bool,
-    proposal: desire::ProposalState,
+    proposal: membership::proposal::ProposalState,
     partition: partition::Partition,
     tie_break: TieBreakFlags,
-    recorder: recorder::EventRecorder,
+    recorder: reports::recorder::EventRecorder,
     stall: stall::StallState,
     resume: resume::Resume,
     steady: steady::Steady,
-    continuity: continuity::Continuity,
+    continuity: heartbeat::continuity::Continuity,
     token_next: u64,
     out: VecDeque<Output>,
 }
@@ -175,9 +172,9 @@ impl Engine {
             epoch: Epoch::none(config.lease),
             epoch_since: now,
             member_since: BTreeMap::new(),
-            heartbeat: beat::HeartbeatState::new(now),
-            paxos: agree::PaxosState::new(now),
-            fencing: fence::FencingState::default(),
+            heartbeat: heartbeat::disk::HeartbeatState::new(now),
+            paxos: membership::paxos::PaxosState::new(now),
+            fencing: fencing::actions::FencingState::default(),
             received_at: BTreeMap::new(),
             replied_at: BTreeMap::new(),
             keepalive_at: now,
@@ -187,8 +184,8 @@ impl Engine {
             is_joined: false,
             leaving: None,
             has_transferred_locks: false,
-            incarnations: past::EndedIncarnations::default(),
-            evidence: proof::Evidence::default(),
+            incarnations: fencing::incarnations::EndedIncarnations::default(),
+            evidence: fencing::confirmations::Evidence::default(),
             request_to_withdraw: None,
             recovering: BTreeSet::new(),
             recovered: BTreeSet::new(),
@@ -196,14 +193,14 @@ impl Engine {
             blocked: Vec::new(),
             full: None,
             has_reported_conflict: false,
-            proposal: desire::ProposalState::default(),
+            proposal: membership::proposal::ProposalState::default(),
             partition: partition::Partition::default(),
             tie_break: TieBreakFlags::default(),
-            recorder: recorder::EventRecorder::default(),
+            recorder: reports::recorder::EventRecorder::default(),
             stall: stall::StallState::default(),
             resume: resume::Resume::None,
             steady: steady::Steady::default(),
-            continuity: continuity::Continuity::default(),
+            continuity: heartbeat::continuity::Continuity::default(),
             token_next: 0,
             out: VecDeque::new(),
             config,
@@ -370,7 +367,7 @@ impl Engine {
         self.paxos.reset();
         self.recorder.begin_incarnation();
         self.stall.begin_incarnation();
-        self.fencing = fence::FencingState::default();
+        self.fencing = fencing::actions::FencingState::default();
         self.partition = partition::Partition::default();
         self.recovering.clear();
         self.recovered.clear();
@@ -480,7 +477,7 @@ impl Engine {
             self.push_epoch_notices(&before);
         }
         self.paxos.abandon();
-        self.proposal = desire::ProposalState::default();
+        self.proposal = membership::proposal::ProposalState::default();
         self.member_since.retain(|node, _| epoch.has(*node));
         for node in &epoch.members {
             self.member_since.entry(*node).or_insert(now);

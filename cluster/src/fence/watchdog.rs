@@ -143,7 +143,7 @@ impl Watchdog {
         }
         let mut device = OpenOptions::new().write(true).open(path).map_err(failed("cannot open the device"))?;
         let mut info = WatchdogInfo { options: 0, firmware: 0, identity: [0; 32] };
-        // SAFETY: the kernel writes one `Info`, which lives until the call returns.
+        // SAFETY: the kernel writes one `WatchdogInfo`, which lives until the call returns.
         let result = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_GETSUPPORT, &raw mut info) };
         let supported = check_ioctl(result).map_err(failed("not a watchdog device"));
         let supported = match supported {

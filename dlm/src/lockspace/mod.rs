@@ -34,24 +34,16 @@
 //! * A granted mode is compatible with every lock on which any node may still rely.
 //! * There is no clock, randomness or I/O: the same inputs give the same outputs, byte for byte.
 
-mod backup;
-mod circles;
-mod epoch;
-mod footprint;
-mod glimpse;
-mod home;
+mod directory;
 mod io;
+mod lvb;
 mod master;
-mod moves;
-mod payload;
-mod peers;
+mod migration;
 mod queue;
-mod range_master;
 mod ranges;
-mod reclaim;
+mod recovery;
 mod requester;
-mod values;
-mod victims;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -59,12 +51,12 @@ use crate::mode::Mode;
 use crate::name::{Epoch, LockId, NodeId, ResourceName};
 use crate::table::{ArenaIndex, ResourceTable};
 use crate::wire::LockRequest;
-use glimpse::GlimpseQuery;
+use lvb::glimpse::GlimpseQuery;
 
-pub use glimpse::HOLDERS_MAX;
 pub use io::{EpochRecord, Fault, Input, Misuse, Output, RequestFlags, Subjects};
-pub use ranges::{RangeInput, RangeListing};
-pub use reclaim::Reclaiming;
+pub use lvb::glimpse::HOLDERS_MAX;
+pub use ranges::requester::{RangeInput, RangeListing};
+pub use recovery::reclaim::Reclaiming;
 
 #[doc(hidden)]
 pub use crate::compat::lockspace::*;
@@ -108,14 +100,14 @@ pub struct Lockspace {
     epoch: Epoch,
     phase: Phase,
     table: ResourceTable,
-    directory: home::ResourceDirectory,
-    peers: peers::PeerStreamSet,
+    directory: directory::ResourceDirectory,
+    peers: streams::PeerStreamSet,
     /// The slots of the members that are leaving.
     leaving: BTreeSet<u16>,
-    victims: victims::Victims,
-    values: values::LvbReports,
-    glimpses: glimpse::Glimpses,
-    ranges: ranges::RangeLockState,
+    victims: recovery::victims::Victims,
+    values: lvb::values::LvbReports,
+    glimpses: lvb::glimpse::Glimpses,
+    ranges: ranges::requester::RangeLockState,
     /// The resources whose `rebuilding` flag is set.
     rebuilding: Vec<ArenaIndex>,
     /// The resources whose `tentative` flag is set.
@@ -126,10 +118,10 @@ pub struct Lockspace {
     lock_highest: Option<LockId>,
     uses_before_move: u8,
     has_extensions: bool,
-    footprint: Option<footprint::Footprint>,
-    backup: backup::Backup,
-    reclaim: Option<reclaim::LockReclaim>,
-    payloads: payload::Payloads,
+    footprint: Option<recovery::footprint::Footprint>,
+    backup: recovery::backup::Backup,
+    reclaim: Option<recovery::reclaim::LockReclaim>,
+    payloads: lvb::payload::Payloads,
     outputs: VecDeque<Output>,
 }
 
@@ -142,23 +134,23 @@ impl Lockspace {
             epoch: Epoch(0),
             phase: Phase::Outside,
             table: ResourceTable::default(),
-            directory: home::ResourceDirectory::default(),
-            peers: peers::PeerStreamSet::default(),
+            directory: directory::ResourceDirectory::default(),
+            peers: streams::PeerStreamSet::default(),
             leaving: BTreeSet::new(),
-            victims: victims::Victims::default(),
-            values: values::LvbReports::default(),
-            glimpses: glimpse::Glimpses::default(),
-            ranges: ranges::RangeLockState::default(),
+            victims: recovery::victims::Victims::default(),
+            values: lvb::values::LvbReports::default(),
+            glimpses: lvb::glimpse::Glimpses::default(),
+            ranges: ranges::requester::RangeLockState::default(),
             rebuilding: Vec::new(),
             tentative: Vec::new(),
             unregistered: BTreeMap::new(),
             lock_highest: None,
-            uses_before_move: moves::USES_BEFORE_MOVE,
+            uses_before_move: migration::USES_BEFORE_MOVE,
             has_extensions: false,
             footprint: None,
-            backup: backup::Backup::default(),
+            backup: recovery::backup::Backup::default(),
             reclaim: None,
-            payloads: payload::Payloads::default(),
+            payloads: lvb::payload::Payloads::default(),
             outputs: VecDeque::new(),
         }
     }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::env::Env;
 
-/// Change notifications for a single waiter. None are sent before [`Activity::watch`].
+/// Change notifications for a single waiter. None are sent before [`ChangeActivity::watch`].
 #[derive(Debug, Default)]
 pub(crate) struct ChangeActivity {
     is_watched: AtomicBool,

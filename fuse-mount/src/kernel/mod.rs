@@ -39,7 +39,7 @@ pub(crate) use signals::is_killed;
 #[doc(hidden)]
 pub use crate::compat::kernel::*;
 
-/// The FUSE node ID of an inode: [`NodeId::ROOT`] for the root of the mount, otherwise the inode number. It has nothing
+/// The FUSE node ID of an inode: [`FuseNodeId::ROOT`] for the root of the mount, otherwise the inode number. It has nothing
 /// to do with cluster nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FuseNodeId(pub u64);

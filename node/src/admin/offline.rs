@@ -125,7 +125,7 @@ pub struct ExclusiveDevice {
 
 #[doc(hidden)]
 impl ExclusiveDevice {
-    /// As [`share::Neighbourhood::rotate_key`].
+    /// As [`share::ClusterHandle::rotate_key`].
     ///
     /// # Errors
     /// The volume has no cluster area, or the device cannot be written.

@@ -72,7 +72,7 @@ impl ClusterNode {
         Self::join_as(device, identity, None).await
     }
 
-    /// As [`Sharing::join`]. Only a mount uses the host's fencing file.
+    /// As [`ClusterNode::join`]. Only a mount uses the host's fencing file.
     pub async fn join_as(
         device: DeviceHandle,
         identity: &Identity,

@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use cluster::engine::standing::{MembershipRole, PeerStatus};
+use cluster::engine::status::{MembershipRole, PeerStatus};
 use cluster::id::Span;
 use fs_core::glock::service::Name;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cluster::area::Area;
 use cluster::engine::io as membership;
-use cluster::engine::standing::{MembershipRole, PeerStatus};
+use cluster::engine::status::{MembershipRole, PeerStatus};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::join_all;

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use cluster::engine::stall::StallInput;
-use cluster::engine::standing::{MembershipRole, PeerStatus};
+use cluster::engine::status::{MembershipRole, PeerStatus};
 use dlm::{LockId, Misuse};
 use fs_core::attr::{Caller, SetXattr};
 use fs_core::error::{FsError, one_line};

@@ -12,7 +12,7 @@ use cluster::area::heartbeat::Heartbeat;
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::area::policy::TestRequest;
 use cluster::area::ring::Event;
-use cluster::engine::standing::{MembershipRole, PeerStatus};
+use cluster::engine::status::{MembershipRole, PeerStatus};
 use cluster::epoch::{Epoch, FencingConfirmation};
 use cluster::id::{NodeId, Nonce, SlotNo};
 use futures_util::future::join_all;

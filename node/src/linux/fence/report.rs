@@ -4,7 +4,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use cluster::area::descriptor::{Fences, NodeDescriptor};
-use cluster::engine::standing::{MembershipRole, PeerStatus};
+use cluster::engine::status::{MembershipRole, PeerStatus};
 use cluster::id::Span;
 
 use super::setup::Choice;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::{Fences, NodeDescriptor};
-use cluster::engine::standing::MembershipRole;
+use cluster::engine::status::MembershipRole;
 use cluster::fence::FenceError;
 use cluster::fence::reservation::{Audit, Restored};
 

@@ -1,0 +1,345 @@
+//! Tolerates stalled nodes: delays their eviction beyond the lease, and computes until when a node may run its
+//! services.
+//!
+//! The lease protects the filesystem and stays short. Eviction waits longer: `dead_after` for a node that is silent on
+//! both disk and network, and [`DISK_STALL`](crate::times::DISK_STALL) for one that is reachable on the network.
+//!
+//! Services (supervised programs and floating addresses) keep running without a lease, so they need a deadline of their
+//! own.
+//! * A heartbeat that renews the lease and says `runs_services` allows them `dead_after`.
+//! * A node whose renewal is late probes its peers. A reply is the peer's guarantee not to take over for `dead_after`.
+//!   Replies from all peers extend the deadline, at most to the disk stall limit after the last renewal.
+//! * A fencing confirmation that leaves the machine running takes effect only once that deadline has passed.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::area::descriptor::Fences;
+use crate::area::tolerance::{Setting, Tolerance};
+use crate::engine::Engine;
+use crate::epoch::MEMBER_COUNT_MAX;
+use crate::id::{NodeId, Nonce, Span, Tick};
+use crate::times::{DeadAfter, Lease};
+
+#[doc(hidden)]
+pub use crate::compat::engine_stall::*;
+
+/// The maximum number of probes that wait for the driver. Further ones are dropped, as the network might drop them.
+const PROBES_MAX: usize = 4 * MEMBER_COUNT_MAX;
+
+/// A datagram between a stalled member and its peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StallProbe {
+    /// The sender is alive but cannot renew its lease.
+    Request {
+        /// By the sender's clock.
+        sent: Tick,
+    },
+    /// The sender will not take over from the receiver for `dead_after`.
+    Reply {
+        /// Copied from the request, so that a delayed reply extends nothing.
+        sent: Tick,
+    },
+}
+
+/// Inputs that release 0.1.0 did not have; see [`Engine::handle_stall`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StallInput {
+    /// Turns stall tolerance on; give it before any other input. Without it, all times derive from the lease.
+    Enable,
+    /// The operator changes the volume's `dead_after`.
+    SetDeadAfter(DeadAfter),
+    /// Whether this node runs services. They get more than the lease from the next heartbeat on.
+    RunsServices(bool),
+    /// Whether a network interface through which this node has reached its peers is up.
+    #[doc(hidden)]
+    HasLink(bool),
+    /// The node is about to leave.
+    #[doc(hidden)]
+    Unmounting,
+    /// Starts an attempt to keep the locks and the journal after an eviction. If [`Engine::may_resume`], the driver may
+    /// give this instead of `Drained`, under the same conditions.
+    Resume,
+    /// The lock manager has reclaimed the predecessor's locks, or has failed to.
+    Reclaimed(bool),
+    /// An authenticated peer sent a probe.
+    Received {
+        /// The peer.
+        from: Nonce,
+        /// The probe.
+        probe: StallProbe,
+    },
+    /// The fencing policy has changed. A new watchdog must be armed before this, unless the node has no lease. A
+    /// removed one must stay armed until neither the node's heartbeat nor its register announces it; the engine
+    /// rewrites both.
+    FencingChanged {
+        /// This node has a fence agent, and agents of its peers may power it off.
+        has_agent: bool,
+        /// See [`Config::trusts_silence`](crate::engine::io::Config::trusts_silence).
+        trusts_silence: bool,
+        /// As in [`Input::Equipped`](crate::engine::io::Input::Equipped).
+        watchdog: Span,
+    },
+}
+
+/// The stall tolerance state of an engine.
+#[derive(Debug, Default)]
+pub(crate) struct StallState {
+    pub(crate) is_enabled: bool,
+    setting: Option<Setting>,
+    runs_services: bool,
+    /// How long the current heartbeat allows services to run; `None`: only for the lease.
+    stated: Option<DeadAfter>,
+    /// The shortest such time among the heartbeats that peers may still read.
+    allowed: Option<DeadAfter>,
+    /// A heartbeat whose write failed may reach the disk until then.
+    late_until: Tick,
+    /// Start of the last heartbeat that renewed the lease.
+    renewed: Tick,
+    /// The first epoch in which this incarnation saw itself as a member.
+    joined_epoch: Option<u64>,
+    peers: BTreeMap<Nonce, Contact>,
+    probes: VecDeque<(Nonce, StallProbe)>,
+}
+
+/// The latest datagrams exchanged with one member or victim.
+#[derive(Debug, Default, Clone, Copy)]
+struct Contact {
+    received: Option<Tick>,
+    /// When the peer's last probe request arrived.
+    probed: Option<Tick>,
+    /// When this node last replied to one.
+    replied: Option<Tick>,
+    /// When this node sent the latest request that the peer has replied to.
+    confirmed: Tick,
+}
+
+impl StallState {
+    pub(crate) fn begin_incarnation(&mut self) {
+        *self = Self {
+            is_enabled: self.is_enabled,
+            setting: self.setting,
+            runs_services: self.runs_services,
+            ..Self::default()
+        };
+    }
+
+    fn send(&mut self, to: Nonce, probe: StallProbe) {
+        if self.is_enabled && self.probes.len() < PROBES_MAX {
+            self.probes.push_back((to, probe));
+        }
+    }
+
+    fn contact(&self, node: NodeId) -> Contact {
+        self.peers.get(&node.nonce).copied().unwrap_or_default()
+    }
+}
+
+impl Engine {
+    /// As [`Engine::handle`]. Afterwards call [`Engine::poll_probe`] as well.
+    pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
+        match input {
+            StallInput::Enable => self.stall.is_enabled = true,
+            StallInput::SetDeadAfter(dead_after) => {
+                let serial = self.stall.setting.map_or(0, |setting| setting.serial).saturating_add(1);
+                self.stall.setting = Some(Setting { serial, dead_after });
+                self.heartbeat.schedule_by(now);
+            }
+            StallInput::RunsServices(runs) => {
+                if runs && !self.stall.runs_services {
+                    self.heartbeat.schedule_by(now);
+                }
+                self.stall.runs_services = runs;
+            }
+            StallInput::HasLink(has_link) => self.tie_break.lacks_link = !has_link,
+            StallInput::Unmounting => self.tie_break.is_unmounting = true,
+            StallInput::Resume => self.begin_resume(now),
+            StallInput::Reclaimed(true) => self.handle_reclaimed(now),
+            StallInput::Reclaimed(false) => self.fail_resume(),
+            StallInput::Received { from, probe } => self.probe_received(from, probe, now),
+            StallInput::FencingChanged { has_agent, trusts_silence, watchdog } => {
+                self.announce(Fences::AGENT, has_agent);
+                self.config.person.watchdog = watchdog;
+                (self.config.has_agent, self.config.trusts_silence) = (has_agent, trusts_silence);
+            }
+        }
+        self.handle(crate::engine::io::Input::DeadlinePassed, now);
+    }
+
+    /// Adds `fences` to the following heartbeats, or removes them.
+    #[doc(hidden)]
+    pub const fn announce(&mut self, fences: Fences, is_set: bool) {
+        let own = &mut self.config.person.fences.0;
+        *own = if is_set { *own | fences.0 } else { *own & !fences.0 };
+    }
+
+    /// Whether [`StallInput::Enable`] was given.
+    #[must_use]
+    pub const fn tolerates_stalls(&self) -> bool {
+        self.stall.is_enabled
+    }
+
+    /// The next probe to send, and its receiver. To be called after every input until there is none.
+    pub fn poll_probe(&mut self) -> Option<(Nonce, StallProbe)> {
+        self.stall.probes.pop_front()
+    }
+
+    /// The `dead_after` that this node states: the volume's setting, but at least the lease.
+    #[must_use]
+    pub fn dead_after(&self) -> DeadAfter {
+        let lease = self.epoch.lease;
+        // Release 0.1.0 stored an explicit lease without a setting, and evicted after that lease.
+        let unset = if self.stall.is_enabled && lease == Lease::DEFAULT { DeadAfter::DEFAULT } else { lease.into() };
+        self.stall.setting.map_or(unset, |setting| setting.dead_after).max(lease.into())
+    }
+
+    /// When this node must begin to stop its services. No peer takes over before
+    /// [`stop_time`](DeadAfter::stop_time) has passed after that. It may move in both directions with any input.
+    #[must_use]
+    pub fn service_deadline(&self) -> Tick {
+        if self.member().is_none() || !self.is_joined || !self.is_resume_settled() {
+            return Tick(0);
+        }
+        let peers = || self.epoch.members.iter().filter(|node| node.nonce != self.nonce);
+        // A 0.1.0 node takes over when the lease has expired.
+        let is_honoured =
+            peers().all(|node| self.view.heartbeat_of(*node).is_none() || self.tolerance_of(*node).is_some());
+        let Some(allowed) = self.stall.allowed.filter(|_| is_honoured || mutant!(OldPeerTrustedWithServices)) else {
+            return Tick(self.lease_until.0.saturating_sub(DeadAfter::MIN.stop_time().0));
+        };
+        let confirmed = peers().map(|node| self.stall.contact(*node).confirmed);
+        let confirmed = if mutant!(OneReplyExtendsServices) { confirmed.max() } else { confirmed.min() };
+        let from = confirmed.unwrap_or(Tick(u64::MAX)).max(self.stall.renewed);
+        let limit = self.stall.renewed.after(allowed.usable(allowed.disk_stall()));
+        let deadline = from.after(allowed.usable(allowed.span()));
+        if mutant!(ServicesOutliveStall) { deadline } else { deadline.min(limit) }
+    }
+
+    /// The tolerance for the heartbeat that is about to be written. A smaller one applies from now on.
+    pub(crate) fn prepare_tolerance(&mut self) -> Option<Tolerance> {
+        let dead_after = self.dead_after();
+        let stall = &mut self.stall;
+        stall.stated = Some(dead_after).filter(|_| stall.is_enabled && stall.runs_services);
+        if !mutant!(ShorterDeadAfterAppliedLate) {
+            stall.allowed = stall.allowed.min(stall.stated);
+        }
+        stall.is_enabled.then_some(Tolerance { dead_after, runs_services: stall.runs_services, setting: stall.setting })
+    }
+
+    pub(crate) fn heartbeat_failed(&mut self, now: Tick) {
+        self.stall.late_until = now.after(self.times().drain());
+    }
+
+    /// Notes that the heartbeat that began at `began` has renewed the lease.
+    pub(crate) fn tolerance_renewed(&mut self, began: Tick) {
+        self.stall.renewed = began;
+        self.stall.joined_epoch.get_or_insert(self.epoch.number);
+        if began >= self.stall.late_until || mutant!(FailedHeartbeatForgotten) {
+            self.stall.allowed = self.stall.stated;
+        }
+    }
+
+    /// After a read, adopts the newest `dead_after` setting in any heartbeat, and drops the contacts of departed nodes.
+    pub(crate) fn adopt_setting(&mut self) {
+        if self.stall.is_enabled {
+            let settings = self.view.slots().filter_map(|(_, view)| view.tolerance?.setting);
+            self.stall.setting = settings.max().max(self.stall.setting);
+        }
+        let epoch = &self.epoch;
+        self.stall.peers.retain(|nonce, _| epoch.lists_nonce(*nonce));
+    }
+
+    /// The tolerance in the last heartbeat of exactly this incarnation; `None` for a 0.1.0 node.
+    fn tolerance_of(&self, node: NodeId) -> Option<Tolerance> {
+        self.view.heartbeat_of(node).filter(|_| self.stall.is_enabled).and(self.view.slot(node.slot)?.tolerance)
+    }
+
+    /// The `dead_after` that applies to `node`; `None`: only its lease counts.
+    pub(crate) fn dead_after_of(&self, node: NodeId) -> Option<DeadAfter> {
+        self.tolerance_of(node).map(|tolerance| tolerance.dead_after)
+    }
+
+    pub(crate) fn note_contact(&mut self, from: Nonce, now: Tick) {
+        if self.epoch.lists_nonce(from) {
+            self.stall.peers.entry(from).or_default().received = Some(now);
+        }
+    }
+
+    /// When the last datagram of a member or victim arrived.
+    pub(crate) fn last_received(&self, node: NodeId) -> Option<Tick> {
+        self.stall.contact(node).received
+    }
+
+    /// The time at which `node` will have been silent on both disk and network for `span`, if it stays silent.
+    pub(crate) fn silence_deadline(&self, node: NodeId, span: Span) -> Tick {
+        let received = self.stall.contact(node).received.filter(|_| !mutant!(NetworkBlipEndsStall));
+        self.view.unchanged_since(node.slot).max(received.unwrap_or_default()).after(span)
+    }
+
+    /// Whether members would still wait for the member `node`. A bootstrapping node must not evict it sooner.
+    pub(crate) fn is_tolerated(&self, node: NodeId, now: Tick) -> bool {
+        let dead_after = self.dead_after_of(node).filter(|_| self.epoch.has(node));
+        let (Some(dead_after), Some(descriptor)) = (dead_after, self.view.descriptor_of(node)) else { return false };
+        let is_stalled = self.stall.contact(node).probed.is_some_and(|at| now.since(at) < dead_after.span());
+        let limit = if is_stalled { dead_after.disk_stall() } else { dead_after.span() };
+        self.view.unchanged_for(node.slot) < limit && self.reboot_effective_at(node, &descriptor.host).is_none()
+    }
+
+    /// Whether a member has missed its heartbeats but may not be evicted yet. No node can join meanwhile.
+    #[must_use]
+    pub fn awaits_stalled_member(&self, now: Tick) -> bool {
+        let is_late = |node: &NodeId| self.view.unchanged_for(node.slot) >= self.times().disk_silent();
+        self.epoch.members.iter().any(|node| is_late(node) && self.is_tolerated(*node, now))
+    }
+
+    /// Whether a peer has failed or has let its lease expire, so that a request for its locks may wait for long.
+    #[must_use]
+    pub fn is_degraded(&self) -> bool {
+        let is_late = |node: &NodeId| self.view.unchanged_for(node.slot) >= self.times().disk_silent();
+        !self.epoch.victims.is_empty() || self.epoch.members.iter().any(is_late)
+    }
+
+    /// Sends a probe request if this node is a member whose renewal is late. A short `dead_after` ends the service
+    /// deadline before the lease.
+    pub(crate) fn probe(&mut self, to: Nonce, now: Tick) {
+        if self.member().is_some() && self.is_joined && now.since(self.stall.renewed) >= self.times().gap() {
+            self.stall.send(to, StallProbe::Request { sent: now });
+        }
+    }
+
+    fn probe_received(&mut self, from: Nonce, probe: StallProbe, now: Tick) {
+        if !self.epoch.lists_nonce(from) {
+            return;
+        }
+        let may_reply = self.member().is_some() && self.epoch.member_by_nonce(from).is_some();
+        let contact = self.stall.peers.entry(from).or_default();
+        match probe {
+            StallProbe::Request { sent } => {
+                (contact.received, contact.probed) = (Some(now), Some(now));
+                if may_reply {
+                    contact.replied = Some(now);
+                    self.stall.send(from, StallProbe::Reply { sent });
+                }
+            }
+            StallProbe::Reply { sent } => {
+                let sent = if mutant!(DelayedReplyCounts) { now } else { sent.min(now) };
+                contact.confirmed = contact.confirmed.max(sent);
+            }
+        }
+    }
+
+    /// Whether a victim's service deadline, and its time to stop the services, have certainly passed.
+    pub(crate) fn has_stopped_services(&self, victim: NodeId, now: Tick) -> bool {
+        let tolerance = self.tolerance_of(victim).filter(|tolerance| tolerance.runs_services);
+        let (Some(Tolerance { dead_after, .. }), Some(heartbeat)) = (tolerance, self.view.heartbeat_of(victim)) else {
+            return true;
+        };
+        let stale = self.view.unchanged_for(victim.slot);
+        // A victim does not probe a node that joined after its last heartbeat.
+        let is_probed =
+            self.stall.joined_epoch.is_some_and(|epoch| epoch <= heartbeat.epoch) || mutant!(NewcomerTakesOver);
+        let replied = self.stall.contact(victim).replied.filter(|_| !mutant!(ReplyNotHonoured));
+        let is_released = is_probed && replied.is_none_or(|at| now.since(at) >= dead_after.span());
+        stale >= if is_released { dead_after.span() } else { dead_after.disk_stall() } || mutant!(ServicesNotAwaited)
+    }
+}

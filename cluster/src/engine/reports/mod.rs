@@ -1,0 +1,6 @@
+//! The event log, notices and status. No decision of the engine depends on them.
+
+#[doc(hidden)]
+pub mod notice;
+pub(super) mod recorder;
+pub mod status;

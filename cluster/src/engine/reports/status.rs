@@ -1,0 +1,123 @@
+//! Describes each member and victim as this node sees it, for status output and the roster.
+
+use crate::area::descriptor::NodeDescriptor;
+use crate::area::heartbeat::State;
+use crate::area::release::LunfsVersion;
+use crate::area::roster::PresentNode;
+use crate::engine::Engine;
+use crate::id::{NodeId, SlotNo, Span, Tick};
+
+/// The role of a node in the current epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MembershipRole {
+    /// A member.
+    Member,
+    /// A member that is about to leave.
+    Leaving,
+    /// Evicted, but not fenced yet.
+    Evicted {
+        /// It cannot be fenced, so recovery waits for an operator confirmation or for the node's return.
+        is_blocked: bool,
+    },
+    /// Evicted and fenced.
+    Recovering {
+        /// The slot of the member that recovers its journal.
+        by: SlotNo,
+    },
+}
+
+/// The status of a member or victim, which may be this node itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerStatus {
+    /// The incarnation.
+    pub node: NodeId,
+    /// Its node descriptor.
+    pub person: NodeDescriptor,
+    /// Its role in the current epoch.
+    pub part: MembershipRole,
+    /// It is suspended: it has no lease, so its filesystem I/O is blocked.
+    pub is_frozen: bool,
+    /// How long its disk heartbeat has been seen unchanged.
+    pub silent: Span,
+    /// Its datagrams reach this node. Always true for this node itself.
+    pub is_heard: bool,
+}
+
+impl Engine {
+    /// The members of the last epoch, followed by its victims.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn present(&self) -> Vec<PresentNode> {
+        let describe = |node: NodeId| {
+            let (descriptor, version) = if node.nonce == self.nonce {
+                (Some(&self.config.person), Some(LunfsVersion::own()))
+            } else {
+                (self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce)), self.view.version_of(node))
+            };
+            let name = descriptor.map(|descriptor| descriptor.name.clone()).unwrap_or_default();
+            PresentNode { node, name, version, is_sole: descriptor.is_some_and(|descriptor| descriptor.is_sole) }
+        };
+        let victims = self.epoch.victims.iter().map(|victim| victim.node);
+        self.epoch.members.iter().copied().chain(victims).map(describe).collect()
+    }
+
+    /// The names of the members that run 0.1.0. A member counts as one until its version has been read.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn older_members(&self) -> Vec<String> {
+        let is_older = |it: &PresentNode| self.epoch.has(it.node) && !it.version.is_some_and(LunfsVersion::is_stated);
+        let name = |it: PresentNode| if it.name.is_empty() { it.node.to_string() } else { it.name };
+        self.present().into_iter().filter(is_older).map(name).collect()
+    }
+
+    /// The status of all members and victims of the last epoch, in slot order.
+    #[must_use]
+    pub fn peer_statuses(&self, now: Tick) -> Vec<PeerStatus> {
+        let members = self.epoch.members.iter().map(|node| {
+            let role =
+                if self.epoch.leaving.contains(node.slot) { MembershipRole::Leaving } else { MembershipRole::Member };
+            (*node, role)
+        });
+        let victims = self.epoch.victims.iter().map(|victim| {
+            let is_blocked = self.blocked.iter().any(|(node, _)| *node == victim.node);
+            (
+                victim.node,
+                victim
+                    .fenced
+                    .map_or(MembershipRole::Evicted { is_blocked }, |(_, by)| MembershipRole::Recovering { by }),
+            )
+        });
+        let senders = self.recent_senders(now);
+        // A new member's heartbeats say that it is suspended until it has its first lease. That is not reported.
+        let is_new_member =
+            |node: NodeId| self.view.suspended_for(node.slot) < Span::ms(u64::from(self.epoch.lease.as_ms()));
+        let mut peer_statuses: Vec<PeerStatus> = members
+            .chain(victims)
+            .map(|(node, role)| {
+                let is_self = node.nonce == self.nonce;
+                let state = self.view.heartbeat_of(node).map(|heartbeat| heartbeat.state);
+                // A node that has just been admitted has its descriptor only in its join request.
+                let read = || self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce));
+                let descriptor = if is_self { Some(&self.config.person) } else { read() };
+                PeerStatus {
+                    node,
+                    person: descriptor.cloned().unwrap_or_default(),
+                    part: role,
+                    is_frozen: if is_self {
+                        self.is_suspended
+                    } else {
+                        state == Some(State::Frozen) && !is_new_member(node)
+                    },
+                    silent: if is_self {
+                        now.since(self.heartbeat.began())
+                    } else {
+                        self.view.unchanged_for(node.slot)
+                    },
+                    is_heard: is_self || senders.contains(node.slot),
+                }
+            })
+            .collect();
+        peer_statuses.sort_by_key(|status| status.node);
+        peer_statuses
+    }
+}
