@@ -1,4 +1,5 @@
-//! The direction of imports between the top-level modules of a crate, and between the files of fs-core.
+//! The direction of imports between the top-level modules of a crate, and between the files of fs-core and
+//! `coherence`.
 #![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
 
 mod files;
@@ -125,13 +126,14 @@ fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
     }
 }
 
-/// The largest set of modules that all import each other, directly or not.
-fn largest_cycle(imports: &Imports) -> Vec<&String> {
+/// The sets of modules that all import each other, directly or not.
+fn cycles(imports: &Imports) -> BTreeSet<Vec<&str>> {
     let below: BTreeMap<_, _> = imports.keys().map(|module| (module, below(imports, module))).collect();
     let cycle = |module: &String| {
-        Vec::from_iter(imports.keys().filter(|other| below[module].contains(*other) && below[other].contains(module)))
+        let members = imports.keys().filter(|other| below[module].contains(*other) && below[other].contains(module));
+        members.map(String::as_str).collect::<Vec<_>>()
     };
-    imports.keys().map(cycle).max_by_key(Vec::len).unwrap()
+    imports.keys().map(cycle).filter(|cycle| !cycle.is_empty()).collect()
 }
 
 fn files_of_fs_core() -> Imports {
@@ -140,11 +142,28 @@ fn files_of_fs_core() -> Imports {
     files::imports(&sources)
 }
 
+/// Treats `coherence` as a crate of its own.
+fn files_of_coherence() -> Imports {
+    let mut sources = files::Sources::new();
+    files::read(&need::repository().join("fuse-mount/src/coherence"), "crate", &mut sources);
+    for source in sources.values_mut() {
+        *source = source.replace("crate::", "fuse_mount::").replace("fuse_mount::coherence::", "crate::");
+    }
+    files::imports(&sources)
+}
+
 #[test]
-fn no_import_cycle_in_fs_core_has_more_than_15_files() {
-    let imports = files_of_fs_core();
-    let cycle = largest_cycle(&imports);
-    assert!(cycle.len() <= 15, "{} files import each other: {cycle:#?}", cycle.len());
+fn import_cycles_are_small_and_stay_within_one_subject() {
+    for cycle in cycles(&files_of_fs_core()) {
+        let modules: BTreeSet<_> = cycle.iter().map(|file| file.split("::").nth(1)).collect();
+        assert!(cycle.len() <= 15 && modules.len() == 1, "these files of fs-core import each other: {cycle:#?}");
+    }
+    for cycle in cycles(&files_of_coherence()) {
+        let modules: BTreeSet<_> = cycle.iter().filter_map(|file| file.split("::").nth(1)).collect();
+        // The table holds parked READs, and each of those holds the cache.
+        let is_parked_read = modules == BTreeSet::from(["cache", "pages", "table"]) && cycle.len() <= 4;
+        assert!(modules.len() == 1 || is_parked_read, "these files of coherence import each other: {cycle:#?}");
+    }
 }
 
 #[test]
@@ -168,7 +187,7 @@ fn an_import_leads_to_the_file_that_defines_the_item() {
     ];
     let imports = files::imports(&sources.map(|(name, source)| (name.to_owned(), source.to_owned())).into());
     assert_eq!(Vec::from_iter(&imports["crate::c"]), ["crate::a::b", "crate::d"]);
-    assert_eq!(largest_cycle(&imports), ["crate::a", "crate::a::b", "crate::c"]);
+    assert_eq!(Vec::from_iter(cycles(&imports)), [["crate::a", "crate::a::b", "crate::c"]]);
 }
 
 #[test]

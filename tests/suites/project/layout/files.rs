@@ -115,7 +115,10 @@ fn resolve(modules: &BTreeMap<String, Module>, module: &str, path: &[String], de
         "self" => resolve(modules, module, rest, depth),
         "super" => resolve(modules, module.rsplit_once("::")?.0, rest, depth),
         _ if modules.contains_key(&child) => resolve(modules, &child, rest, depth),
-        _ if own.bound.contains_key(first) => resolve(modules, module, &[&own.bound[first], rest].concat(), depth),
+        // A name that comes from another crate ends in the module that imports it.
+        _ if own.bound.contains_key(first) => {
+            resolve(modules, module, &[&own.bound[first], rest].concat(), depth).or_else(|| Some(module.to_owned()))
+        }
         _ if own.defined.contains(first) => Some(module.to_owned()),
         _ => {
             let others = own.globs.iter().filter(|glob| glob[0] != *first);
