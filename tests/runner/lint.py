@@ -39,6 +39,7 @@ def check(stage: Stage, tools_folder: Path) -> None:
     ruff, mypy = (tools.install_python_tool(name, tools_folder) for name in ("ruff", "mypy"))
     stage.check("ruff", [*ruff, "check", "--no-cache", "--config", ".config/ruff.toml", *python])
     stage.check("mypy", [*mypy, "--config-file", ".config/mypy.ini"])
+    stage.check("terms", [sys.executable, "-B", "tests/runner/terms.py"])
     stage.check("runner", [sys.executable, "-B", "-m", "unittest", "discover", "tests/runner", "*_test.py"])
     deny = [str(tools.install_cargo_deny(tools_folder)), "--workspace", "--locked", "check"]
     stage.check("cargo-deny", [*deny, "--config", ".config/deny.toml", "bans", "licenses", "sources"])

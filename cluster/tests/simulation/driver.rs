@@ -7,7 +7,7 @@ use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Nonce, Tick};
 
 use super::disk::{Submitter, WriteTarget};
-use super::invariants::lease_is_backed::{self, LastBeat};
+use super::invariants::lease_is_backed::{self, LastHeartbeat};
 use super::invariants::{fenced_after_decided, lease_ends_first, lease_expiry_is_reported};
 use super::machine::WATCHDOG;
 use super::stalls::Resuming;
@@ -100,7 +100,7 @@ impl Simulation {
             }
             Output::Write { token, place: offset, bytes } => {
                 let submitted = self.local_time(machine);
-                let heartbeat = LastBeat::of(submitted, &bytes);
+                let heartbeat = LastHeartbeat::of(submitted, &bytes);
                 if let Some(process) = self.process(machine, number) {
                     process.last_heartbeat = heartbeat.or(process.last_heartbeat);
                     process.engine_writes += u32::from(bytes.len() > 4096);

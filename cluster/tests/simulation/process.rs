@@ -8,7 +8,7 @@ use cluster::engine::io::{Config, Input, Output};
 use cluster::id::{NodeId, Nonce, Tick};
 
 use super::Us;
-use super::invariants::lease_is_backed::LastBeat;
+use super::invariants::lease_is_backed::LastHeartbeat;
 use super::stalls::Resuming;
 
 /// A process on a machine.
@@ -53,7 +53,7 @@ pub struct Process {
     /// Deadline for which a timer is set, by the local clock.
     pub timer: Option<Tick>,
     pub has_faulted: bool,
-    pub last_heartbeat: Option<LastBeat>,
+    pub last_heartbeat: Option<LastHeartbeat>,
     /// The number of the last epoch that the invariants have checked for it.
     pub epoch_known: u64,
     pub runs_services: bool,

@@ -16,7 +16,7 @@ use lunfs_tests::watchdog::Watchdog;
 /// An invalid use: the bash command line, its exit status, and words that its message must contain.
 type Case = (&'static str, i32, &'static [&'static str]);
 
-const NOBODY: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
+const UNPRIVILEGED: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
 /// Runs a command in a private mount namespace without /dev/fuse.
 const NO_FUSE: &str =
     "unshare --mount sh -c 'mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3 && exec \"$@\"' sh";
@@ -33,7 +33,7 @@ const MOUNT: &[Case] = &[
     ("mount.lunfs good.img mnt -o single,errors=panic", 1, &["errors=panic", "not supported", "errors=withdraw"]),
     ("mount.lunfs", 1, &["required"]),
     ("mount.lunfs good.img", 1, &["required"]),
-    ("$NOBODY mount.lunfs good.img mnt -o single", 1, &["root"]),
+    ("$UNPRIVILEGED mount.lunfs good.img mnt -o single", 1, &["root"]),
     ("$NO_FUSE mount.lunfs good.img mnt -o single", 2, &["/dev/fuse", "modprobe fuse"]),
     ("mount.lunfs none.img mnt -o single", 32, &["none.img", "no such"]),
     ("mount.lunfs /dev/nosuchdisk mnt -o single", 32, &["nosuchdisk", "no such"]),
@@ -69,7 +69,7 @@ const MKFS: &[Case] = &[
     ("mkfs.lunfs none/new.img 300M", 1, &["new.img"]),
     ("mkfs.lunfs folder", 1, &["folder", "directory"]),
     ("mkfs.lunfs /dev/null", 1, &["/dev/null"]),
-    ("$NOBODY mkfs.lunfs good.img -f", 1, &["good.img", "permission denied"]),
+    ("$UNPRIVILEGED mkfs.lunfs good.img -f", 1, &["good.img", "permission denied"]),
     ("mkfs.lunfs new.img 1M", 1, &["too small"]),
     ("mkfs.lunfs new.img 0", 1, &[]),
     ("mkfs.lunfs new.img many", 1, &["many"]),
@@ -95,7 +95,7 @@ const DEBUG: &[Case] = &[
     ("lunfs debug good.img nonsense", 2, &["nonsense"]),
     ("lunfs debug none.img sb", 1, &["none.img", "no such"]),
     ("lunfs debug folder sb", 1, &["folder", "directory"]),
-    ("$NOBODY lunfs debug secret.img sb", 1, &["secret.img", "permission denied"]),
+    ("$UNPRIVILEGED lunfs debug secret.img sb", 1, &["secret.img", "permission denied"]),
     ("lunfs debug ext4.img sb", 1, &[]),
     ("lunfs debug empty.img sb", 1, &["empty.img"]),
     ("lunfs debug good.img rgrp 9999", 1, &["9999"]),
@@ -139,7 +139,7 @@ fn prepare(dir: &Path) {
 }
 
 fn check(dir: &Path, variables: &[(&str, &str)], (line, status, words): Case) -> Result<(), String> {
-    let mut script = format!("cd \"$1\"; PATH=\"$1/bin:$PATH:/usr/sbin:/sbin\"; NOBODY='{NOBODY}'\n");
+    let mut script = format!("cd \"$1\"; PATH=\"$1/bin:$PATH:/usr/sbin:/sbin\"; UNPRIVILEGED='{UNPRIVILEGED}'\n");
     script.push_str("no_fuse() { unshare --mount sh -c 'mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3 && exec \"$@\"' sh \"$@\"; }\n");
     for (name, value) in variables {
         script.push_str(&format!("{name}='{value}'\n"));

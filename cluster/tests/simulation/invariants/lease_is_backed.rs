@@ -7,12 +7,12 @@ use cluster::times::{Lease, Times};
 
 /// A node's last heartbeat: its time of submission on the node's clock, and the lease that it states.
 #[derive(Debug, Clone, Copy)]
-pub struct LastBeat {
+pub struct LastHeartbeat {
     pub submitted: Tick,
     pub times: Times,
 }
 
-impl LastBeat {
+impl LastHeartbeat {
     /// `None` unless `sector` is a heartbeat. The record's kind is in the seal, and its lease at a fixed offset.
     pub fn of(submitted: Tick, sector: &[u8]) -> Option<Self> {
         let is_heartbeat = sector.len() == 4096 && u16::from_be_bytes([sector[4], sector[5]]) == Kind::Beat as u16;
@@ -21,7 +21,7 @@ impl LastBeat {
     }
 }
 
-pub fn lease(until: Tick, heartbeat: Option<LastBeat>) -> Result<(), String> {
+pub fn lease(until: Tick, heartbeat: Option<LastHeartbeat>) -> Result<(), String> {
     let Some(heartbeat) = heartbeat else { return Err("a lease without a beat".to_owned()) };
     if until > heartbeat.submitted.after(heartbeat.times.lease) {
         return Err(format!("a lease until {until:?} for {heartbeat:?}"));
@@ -29,7 +29,7 @@ pub fn lease(until: Tick, heartbeat: Option<LastBeat>) -> Result<(), String> {
     Ok(())
 }
 
-pub fn pet(now: Tick, heartbeat: Option<LastBeat>) -> Result<(), String> {
+pub fn pet(now: Tick, heartbeat: Option<LastHeartbeat>) -> Result<(), String> {
     match heartbeat {
         Some(heartbeat) if now.since(heartbeat.submitted) <= heartbeat.times.ack_slack().plus(Span(1)) => Ok(()),
         heartbeat => Err(format!("the watchdog is petted at {now:?} after {heartbeat:?}")),
