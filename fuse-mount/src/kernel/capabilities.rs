@@ -10,8 +10,8 @@ const FSETID: u32 = 4;
 const LINUX_IMMUTABLE: u32 = 9;
 const SYS_ADMIN: u32 = 21;
 
-/// The effective capabilities of process `pid`, which runs as `uid`. If the process is in another PID namespace or has
-/// exited, root gets all and other users none. Capabilities in another user namespace do not count.
+/// The effective capabilities of process `pid`, which runs as `uid`. If the process is outside the daemon's PID
+/// namespace or has exited, root gets all and other users none. Capabilities in another user namespace do not count.
 pub(super) fn of(pid: u32, uid: u32) -> Capabilities {
     let unknown = if uid == 0 { Capabilities::ALL } else { Capabilities::default() };
     if pid == 0 {

@@ -124,7 +124,9 @@ fn poll(task: Runnable, runtime: &Handle) {
     MAY_REPOLL.set(true);
     run(task);
     MAY_REPOLL.set(false);
-    REPOLL.take().into_iter().for_each(run);
+    if let Some(woken) = REPOLL.take() {
+        run(woken);
+    }
 }
 
 fn run(task: Runnable) {

@@ -11,7 +11,8 @@ pub(super) fn setgid(name: &[u8], pid: u32) -> Setgid {
     if name == ACCESS_ACL { Setgid::KeepIfMember(of_process(pid)) } else { Setgid::Keep }
 }
 
-/// The supplementary groups of process `pid`; none if it cannot be found, for example in another PID namespace.
+/// The supplementary groups of process `pid`; none if `/proc` does not show it, as for a process outside the daemon's
+/// PID namespace.
 pub(super) fn of_process(pid: u32) -> Vec<u32> {
     Status::of(pid).map(|status| status.numbers("Groups").collect()).unwrap_or_default()
 }

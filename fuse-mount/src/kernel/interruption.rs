@@ -28,7 +28,7 @@ pub struct RequestSummary {
     pub call: &'static str,
     /// The inode, or the parent directory if the request names an entry.
     pub node: FuseNodeId,
-    /// The requesting thread; 0 for the kernel itself, or for a thread in another PID namespace.
+    /// The requesting thread; 0 for the kernel itself, or for a thread outside the daemon's PID namespace.
     pub pid: u32,
 }
 

@@ -39,8 +39,8 @@ pub(crate) use signals::is_killed;
 #[doc(hidden)]
 pub use crate::compat::kernel::*;
 
-/// The FUSE node ID of an inode: [`FuseNodeId::ROOT`] for the root of the mount, otherwise the inode number. It has nothing
-/// to do with cluster nodes.
+/// The FUSE node ID of an inode: [`FuseNodeId::ROOT`] for the root of the mount, otherwise the inode number. It has
+/// nothing to do with cluster nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FuseNodeId(pub u64);
 
@@ -100,7 +100,7 @@ impl From<FsError> for Errno {
 pub struct Process {
     /// Its credentials.
     pub caller: Caller,
-    /// Its PID; 0 for a request of the kernel itself.
+    /// The ID of its requesting thread; 0 for the kernel itself, or for a thread outside the daemon's PID namespace.
     pub pid: u32,
 }
 

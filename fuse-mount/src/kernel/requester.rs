@@ -82,7 +82,8 @@ pub(crate) fn intent() -> Intent {
     REQUESTER.try_with(|(_, intent, _)| *intent).unwrap_or_default()
 }
 
-/// The thread that waits for the running request; 0 if that is the kernel itself, or is in another PID namespace.
+/// The thread that waits for the running request; 0 for the kernel itself, or for a thread outside the daemon's PID
+/// namespace.
 pub(crate) fn thread() -> u32 {
     REQUESTER.try_with(|(thread, ..)| *thread).unwrap_or(0)
 }

@@ -61,7 +61,7 @@ pub struct Shared {
     has_old_pages: AtomicBool,
     /// The files on which a write through the page cache has failed. The kernel then reads those pages again even if
     /// they are dirty. An invalidation that skipped the pages of that READ would miss the stores that the READ
-    /// overwrites.
+    /// overwrites, so the standby fails the READ instead of deferring it.
     rereading: Mutex<HashSet<FuseNodeId>>,
     is_disconnected: AtomicBool,
     /// Requests fail instead of waiting.
@@ -222,8 +222,9 @@ impl Shared {
     /// replies.
     ///
     /// The kernel applies an entry of such a reply, and starts the timeouts of all further ones, only when a LOOKUP of
-    /// that name has ended. The repeated lookups wait for the directory's invalidated attributes instead. Until
-    /// `expiry`, the kernel may use those entries.
+    /// that name has ended. After ESTALE it repeats the path walk, which then waits for the directory's invalidated
+    /// attributes instead. The kernel may use the applied entries until `expiry`, which the ledger records for the next
+    /// daemon.
     pub fn unblock_readdirplus(&self, expiry: Duration) {
         let open = listed_inodes(&self.ledger).1;
         let blocks =
@@ -236,8 +237,8 @@ impl Shared {
     }
 
     /// Fails the deferred requests that may be blocking the invalidation of `files`, which has made no progress for
-    /// `time`. Those that hold pages fail first, since the kernel repeats a failed readahead. Other requests fail
-    /// later, because a truncation holds back writeback.
+    /// `time`. Those that hold pages fail first, since the kernel repeats a failed readahead. If that does not help,
+    /// the others except GETATTR fail too: a truncation, for example, holds back writeback.
     pub fn fail_blockers(&self, files: &[FuseNodeId], time: Duration) {
         let blocks = |slot: &mut RequestSlot| {
             let threshold = if slot.locks_pages() { STUCK_AFTER } else { STUCK_AFTER * 2 };
@@ -364,7 +365,7 @@ impl Shared {
     pub(super) fn release_killed(&self) {
         let is_released = |slot: &mut RequestSlot| match slot.opcode() {
             Opcode::FLUSH => is_exiting(slot.pid()),
-            // The thread of another PID namespace cannot be inspected.
+            // A thread outside the guardian's PID namespace cannot be inspected.
             _ => slot.has(state::INTERRUPTED) && (slot.pid() == 0 || is_killed(slot.pid())),
         };
         if Instant::now() >= self.administrative_deadline {
@@ -418,7 +419,8 @@ fn is_mount_command(thread: u32) -> bool {
     proc::bytes(thread, "comm").is_ok_and(|name| matches!(&name[..], b"mount\n" | b"umount\n"))
 }
 
-/// Whether the thread runs lunfs itself, as the next daemon does.
+/// Whether the thread runs lunfs itself, as the next daemon does. It too recognizes a mount without a daemon by
+/// ENOTCONN.
 fn is_lunfs(thread: u32) -> bool {
     let program = |process: &str| {
         let path = proc::link(process, "exe").ok()?;

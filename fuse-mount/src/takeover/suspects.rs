@@ -17,7 +17,7 @@ const STARTED: u64 = 1 << 33;
 /// Slot flag: the daemon has started no suspect after this one.
 const LAST: u64 = 1 << 34;
 /// Slot flag: the suspect was running at a failure, but not as the last one. It may cause a failure with a delay, so it
-/// gets EIO the next time.
+/// gets EIO if it is running at another one.
 const PASSED_OVER: u64 = 1 << 35;
 /// A suspect may depend on a later one, so the next one starts after this time in any case.
 const TRIAL_MAX: Duration = Duration::from_millis(500);

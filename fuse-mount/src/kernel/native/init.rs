@@ -34,8 +34,8 @@ const WANTED: u64 = init::ASYNC_READ
 /// default ACL would be inherited incorrectly. With the third, the kernel reports whether to clear the setgid bit.
 const ACLS: u64 = init::POSIX_ACL | init::DONT_MASK | init::SETXATTR_EXT;
 
-/// Only for single-node mode. The kernel would keep symlinks without a timeout. After a peer's append it would also keep
-/// the zeroes with which it has filled the last page.
+/// Only for single-node mode. The kernel would keep symlinks without a timeout. After a peer's append it would also
+/// keep the zeroes with which it has filled the last page.
 const SINGLE_NODE_ONLY: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
 
 /// From this version on (Linux 6.16), a mapped page stays under writeback until its WRITE has a reply. Older kernels

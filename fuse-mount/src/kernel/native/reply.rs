@@ -286,8 +286,8 @@ fn entry_out(entry: &Entry) -> EntryOut {
 
 fn open_out(opened: Opened) -> OpenOut {
     let flag = |set, flag| if set { flag } else { 0 };
-    // Never `FOPEN_PARALLEL_DIRECT_WRITES`: mmap(2) of any direct descriptor would wait for such writes, uninterruptibly
-    // and with the address space locked. A write may need that lock for its buffer, or wait for a thaw.
+    // Never `FOPEN_PARALLEL_DIRECT_WRITES`: mmap(2) of any direct descriptor would wait for such writes,
+    // uninterruptibly and with the address space locked. A write may need that lock for its buffer, or wait for a thaw.
     let open_flags = flag(opened.keep_cache, open::KEEP_CACHE) | flag(opened.direct, open::DIRECT_IO);
     OpenOut { fh: opened.handle, open_flags, backing_id: 0 }
 }

@@ -46,7 +46,8 @@ pub(super) struct Shared<S> {
     pub(super) interceptor: Option<Arc<dyn Interceptor>>,
     pub(super) channels: Vec<Arc<FuseChannel>>,
     pub(super) negotiated: Negotiated,
-    /// The negotiated limit on the data of a reply, in bytes. It bounds READDIR and, with `READ_MAX_BYTES`, READ.
+    /// The negotiated `max_write`, in bytes. A READDIR reply is cut to this size. A READ that exceeds both this and
+    /// `READ_MAX_BYTES` fails, but the kernel never asks for more than it has negotiated.
     pub(super) data_max_bytes: u32,
 }
 

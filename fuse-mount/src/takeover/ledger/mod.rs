@@ -344,8 +344,8 @@ impl Ledger {
     pub(crate) fn set_durable(&self, durable: Durable) {
         let words = durable.to_words();
         let first = HeaderField::Durable as usize;
-        // Words 0 and 3 are the keys of two groups, and word 0 covers both. A key is cleared while its group changes,
-        // and written last.
+        // Words 0 and 3 are the keys of two groups, and word 0 covers both. A key is cleared before its group is
+        // replaced, and written last. Word 2, the heartbeat's sequence number, advances in place.
         for (key, fixed) in [(0, 0..2), (3, 3..5)] {
             if fixed.into_iter().any(|word| self.header.get(first + word) != words[word]) {
                 self.header.set(first + key, 0);

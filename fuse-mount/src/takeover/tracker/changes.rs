@@ -96,7 +96,7 @@ impl Changes {
     }
 
     /// Records that `transaction` creates, removes or replaces an entry. An empty `name` stands for a change of the
-    /// directory's own attributes.
+    /// directory's timestamps or by an ioctl. Its loss fails the directory's readdir and fsync, but no lookup.
     pub(super) fn acknowledge_entry(
         &mut self,
         dir: FuseNodeId,

@@ -116,7 +116,7 @@ struct Handle {
     mapper: Vec<LedgerRecord>,
 }
 
-/// A handle whose OPEN or CREATE reply is about to be sent.
+/// A new handle whose reply is about to be sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Opening(LedgerRecord);
 
@@ -573,7 +573,7 @@ impl Inodes {
     /// handles.
     pub(super) fn end_shared_locks(&mut self, id: FuseNodeId) -> Vec<(u64, AdvisoryLock)> {
         let holders = self.revoke_holders(id);
-        // A handle with one lock belongs to an idle process. Further locks protect work in progress.
+        // An idle SQLite connection holds one lock of the file. Further locks protect work in progress.
         self.revoke_dependants(&holders.iter().copied().filter(|it| self.locks.through(*it).count() > 1).collect());
         let locks = holders.iter().flat_map(|number| self.locks.through(*number).map(|lock| (*number, lock)));
         let mut shared: Vec<_> = locks.filter(|(_, lock)| lock.kind == LockKind::Shared).collect();

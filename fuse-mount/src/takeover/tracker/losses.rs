@@ -59,7 +59,8 @@ impl Losses {
         let new = || LossSubject::new(&self.ledger, node, flags, detail, path);
         self.subjects.entry((node, detail, is_entry)).or_insert_with(new).mark(flags, true);
         self.directories.extend(is_entry.then_some(node));
-        (self.listed, self.is_transient) = (None, false);
+        self.listed = None;
+        self.is_transient = false;
     }
 
     pub(super) fn begin_refusal(&self) {

@@ -368,8 +368,8 @@ impl Tracker {
                 slot.mark(state::ABANDONED, true);
             }
         }
-        // Notify the service under the lock. Otherwise a request could end without its reply, and the service would
-        // assume that the reply was sent.
+        // The service closes its dentry store here, which must happen under the lock. Otherwise a request could end
+        // without its reply, and still change the ledger's dentries as if the kernel had that reply.
         self.service.on_connection_left();
         drop(intake);
         self.readers.stop();

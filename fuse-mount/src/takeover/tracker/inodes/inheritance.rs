@@ -22,7 +22,11 @@ use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable};
 impl Inodes {
     /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
     pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
-        let (inodes, handles, aliases, unsynced, lost_locks) = Default::default();
+        let inodes = Default::default();
+        let handles = Default::default();
+        let aliases = Default::default();
+        let unsynced = HashSet::new();
+        let lost_locks = HashSet::new();
         let locks = RecordedLocks::load(Arc::clone(&ledger));
         let changes = Changes::load(Arc::clone(&ledger));
         let losses = Losses::load(Arc::clone(&ledger));

@@ -7,7 +7,8 @@
 //! nothing.
 //!
 //! The exception is a program that was running at the loss of its changes, and so was refused and restarted. It syncs
-//! what it has recovered, and many databases stop at an error there. A check is never exempt.
+//! what it has recovered, and many databases stop at an error there. Only a handle that was open at the loss, or a
+//! check of the affected inode itself, reports such a loss.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
