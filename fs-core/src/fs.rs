@@ -110,8 +110,7 @@ impl Fs {
     /// Corruption and device errors other than failed reads make the node withdraw, whichever operation met them.
     fn handle_error<T>(&self, result: &Result<T, FsError>) {
         match result {
-            // Such a mount writes nothing, so it cannot spread corruption. Without a replay, the block may also just be
-            // stale.
+            // A mount without replay writes nothing, so it cannot spread corruption. The block may also just be stale.
             Err(FsError::Corrupt { .. }) if self.volume.options.replay == Replay::Never => {}
             Err(error) if error.is_unreadable() => {}
             Err(error @ (FsError::Corrupt { .. } | FsError::Device(_))) => self.volume.disk.health.withdraw(error),
@@ -218,7 +217,8 @@ impl Fs {
             self.end_freezing();
             self.stopped.send_replace(true);
             if self.is_shared() && !self.volume.is_read_only() {
-                // The remaining steps can wait for peers until those evict this node. They also report an error.
+                // Commits first, because the remaining steps can wait for peers until those evict this node. If the
+                // commit fails, those steps report the error.
                 self.handle_error(&self.commit().await);
             }
             // Administrative commands are not kernel requests, so the host has not waited for them.
@@ -227,7 +227,7 @@ impl Fs {
             let _background = self.background_running.lock().await;
             let _settling = self.volume.settling.lock().await;
             let unmounted = mount::unmount(&self.volume).await;
-            // A read-only mount has written nothing, so it needs no valid lease to unmount.
+            // A read-only mount has nothing left to write, so it needs no valid lease to unmount.
             if self.volume.is_read_only() {
                 self.handle_error(&unmounted);
                 unmounted?;
@@ -503,7 +503,7 @@ impl Fs {
         })
     }
 
-    /// Returns the number of bytes written. A write is short only if space runs out.
+    /// Returns the number of bytes written. [`ops::data::write`] says when a write is short.
     ///
     /// # Errors
     /// As [`ops::data::write`].
@@ -542,8 +542,8 @@ impl Fs {
             // There is no lease check: the reply reveals no data, and the kernel must be able to drop its dirty pages
             // after the lease has expired.
             let _passage = self.volume.gate.pass().await?;
-            // The kernel sends one page at a time, so a node that peers may be about to evict commits only after the
-            // last.
+            // The kernel sends one page at a time. A node that peers may be about to evict therefore does not commit
+            // here: the host commits after the whole writeback.
             let is_batched = self.volume.options.synchronous != Synchronous::Everything;
             let written =
                 if is_batched { self.with_contention_retry(write).await } else { self.retry_and_sync(write).await };
@@ -558,7 +558,7 @@ impl Fs {
         boxed(move || async move { self.checked(ops::data::seek(&self.volume, ino, offset_bytes, target).await).await })
     }
 
-    /// The byte offset on the device of a byte of a file, if it has a fixed one.
+    /// The offset on the device of the file's byte at `offset_bytes`, if that byte has a fixed location.
     ///
     /// # Errors
     /// As `ops::data::device_offset`.

@@ -242,6 +242,7 @@ impl Volume {
     /// The statfs counters, as this node knows them.
     #[must_use]
     pub fn counts(&self) -> StatfsDelta {
+        // One statement, so that `statfs_master` stays locked while the local changes are read.
         let (master, local) = (*self.statfs_master.lock(), self.journal.local());
         master.plus(local)
     }

@@ -76,9 +76,9 @@ impl Effort {
 }
 
 impl Rgrps {
-    /// Reserves up to `want` contiguous blocks for `owner`, as near to `goal` as `search.rs` finds them. The
-    /// reservation of a dinode has a generation number. `held` are the glocks of the groups that the transaction has
-    /// locked.
+    /// Reserves up to `want` contiguous blocks for `owner`: near `goal` if possible, otherwise in any group, in the
+    /// order of `search.rs`. The reservation of a dinode has a generation number. `held` are the glocks of the groups
+    /// that the transaction has locked.
     ///
     /// # Errors
     /// `NoSpace` if no group has a free block; `Contended`; errors from reading a group.
@@ -157,7 +157,7 @@ impl Rgrps {
                     Err(error) => break Err(error),
                 }
             };
-            for reservation in found.iter() {
+            for reservation in &found {
                 self.cancel_reservation(reservation);
             }
             attempt.effort.skip_unreadable(ended)?;

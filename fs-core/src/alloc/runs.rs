@@ -15,8 +15,8 @@ pub struct Runs {
 
 impl Runs {
     /// Adds `run`, which changes `headers`. A freed run that adjoins the previous freed run is merged into it, on
-    /// either side, because files are freed from their end. Returns true in that case: the group then has one user too
-    /// many.
+    /// either side, because files are freed from their end. Returns true in that case. Each run counts as one user of
+    /// its group, so the caller must then call `Rgrps::leave`.
     pub fn add(&mut self, run: BitRun, headers: impl IntoIterator<Item = BlockAddr>) -> bool {
         self.headers.extend(headers);
         if let Some(last) = self.list.last_mut()
@@ -46,7 +46,7 @@ impl Runs {
         &self.list
     }
 
-    /// How many header blocks of resource groups change.
+    /// How many header and bitmap blocks change.
     #[must_use]
     pub fn headers_len(&self) -> usize {
         self.headers.len()

@@ -14,7 +14,8 @@ const ADJACENT_GROUPS: usize = 4;
 const PROBES_FOR_RUN: usize = 8;
 /// The number of groups that are tried before the node ends its soft reservations.
 const PROBES_MAX: usize = 64;
-/// After a peer has refused a try-lock on a group, this many allocations skip it.
+/// After a peer has refused a try-lock on a group, this many searches for a better layout skip it. A search for any
+/// free block still tries it.
 const REFUSAL_BACKOFF: u32 = 64;
 /// A run of this many blocks is long enough for any file.
 const RUN_BLOCKS_ENOUGH: u32 = 1024;

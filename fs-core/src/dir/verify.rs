@@ -26,7 +26,8 @@ pub(crate) async fn leaf(
     if !dir.is_hashed() {
         return (stuffed(blocks, dir.ino.addr(), visit).await.map(|()| 0), None);
     }
-    let (mut table, start) = (SlotReader::default(), table::slot_of(hash, dir));
+    let mut table = SlotReader::default();
+    let start = table::slot_of(hash, dir);
     let mut first = None;
     let mut end = start;
     let leaves = loop {
@@ -47,7 +48,9 @@ pub(crate) async fn leaf(
 async fn stuffed(blocks: &impl Blocks, addr: BlockAddr, visit: TargetVisitor<'_>) -> Result<(), FsError> {
     let image = blocks.meta(addr, BlockKind::DINODE).await?;
     for entry in dirent::entries(addr, area::part(&image, dinode::HEADER_BYTES)) {
-        entry?.target.into_iter().for_each(&mut *visit);
+        if let Some(target) = entry?.target {
+            visit(target);
+        }
     }
     Ok(())
 }

@@ -132,8 +132,8 @@ impl Fs {
         }
     }
 
-    /// Publishes this node's statfs changes and directory quota usage, and cleans up after peers that have left or
-    /// failed. `known` is the membership at the last cleanup.
+    /// Runs a pending orphan scan, publishes this node's statfs changes and directory quota usage, and cleans up after
+    /// peers that have left or failed. `known` is the membership at the last cleanup.
     async fn publish_and_clean_up(&self, known: &mut Option<JournalWriters>) -> Result<(), FsError> {
         // The scan is still pending if it timed out on a peer's glock, or if a peer has left since.
         self.if_writable(mount::orphan_scan::run(&self.volume)).await?;
@@ -148,8 +148,8 @@ impl Fs {
         if *known == membership {
             return Ok(());
         }
-        // The membership has changed, so a peer may have failed. An unmount, which holds `settling`, does this cleanup
-        // itself.
+        // The membership has changed, so a peer may have failed. If `settling` is held, the cleanup waits for the next
+        // interval. An unmount does it itself.
         let Ok(_settling) = self.volume.settling.try_lock() else { return Ok(()) };
         if self.volume.gate.is_open_for_good() {
             return Ok(());

@@ -13,8 +13,8 @@ impl Fs {
     /// inodes are still allocated.
     ///
     /// # Errors
-    /// `Frozen` if the volume is frozen or being frozen; `Unmounting`. After device errors, `Corrupt` or `Withdrawn`,
-    /// it is not frozen.
+    /// `Frozen` if the volume is frozen or being frozen; `Unmounting`. After `Unanswered` (a node has not stopped its
+    /// changes in time), device errors, `Corrupt` or `Withdrawn`, it is not frozen.
     pub fn freeze(&self) -> OpFuture<'_, ()> {
         Box::pin(async move {
             self.checked(freeze::freeze(&self.volume).await).await?;

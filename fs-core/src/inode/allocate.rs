@@ -13,8 +13,8 @@ pub const ALLOCATE_BLOCKS_MAX: u64 = 1024;
 /// The most pointer arrays that one step examines before other users of the inode can run.
 const ARRAYS_MAX: usize = 1024;
 
-/// The first unallocated logical block from `at` up to `end`. If the search reaches its limit first, returns the block
-/// at which to resume.
+/// The first unallocated logical block from `at` up to `end`, or `end` if there is none. If the search reaches its
+/// limit first, returns the block at which to resume.
 ///
 /// # Errors
 /// Errors from reading the tree.

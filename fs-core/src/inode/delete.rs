@@ -28,8 +28,8 @@ const BULK_MAX: usize = 128;
 pub const FORGET_MAX: Duration = Duration::from_millis(50);
 
 impl Volume {
-    /// Frees the queued orphans. Returns whether there was one, or another task was freeing some. On return, every
-    /// orphan that was queued before the call has been processed.
+    /// Frees the queued orphans. Returns true if there was one that no peer uses, or if another task was freeing some.
+    /// On return, every orphan that was queued before the call has been processed.
     ///
     /// # Errors
     /// `Interrupted`, in which case the rest is freed later; device errors, `Corrupt`, `Withdrawn`.
@@ -56,10 +56,13 @@ impl Volume {
                 }
                 let count = left.min(BULK_MAX);
                 let freed = Box::pin(free_in_bulk(self, count)).await;
-                (left, left_from_bulk, found) = (left - freed, count - freed, found || freed > 0);
+                left -= freed;
+                left_from_bulk = count - freed;
+                found |= freed > 0;
                 continue;
             }
-            (left, left_from_bulk) = (left - 1, left_from_bulk - 1);
+            left -= 1;
+            left_from_bulk -= 1;
             let Some(ino) = self.refs.next_orphan() else { break };
             let was_used = self.refs.was_used_elsewhere(ino);
             let is_free = loop {
@@ -79,7 +82,8 @@ impl Volume {
             };
             found |= is_free;
             if !is_free {
-                // The peers still get the requests for the remaining orphans, and have had time to evict those.
+                // Waits only once: the peers have had that time to evict the remaining orphans too. Those iopen glocks
+                // are still requested.
                 timeout = Duration::ZERO;
             }
         }

@@ -187,7 +187,8 @@ async fn map_sparse(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64, end:
 /// Adds `extent`, which `stage` has allocated, to a tree that is high enough. Returns false if the file has one of its
 /// blocks already; `stage` must then be dropped.
 pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent: &Extent) -> Result<bool, FsError> {
-    let (Some(start), mut done) = (extent.addr, 0) else { return Ok(true) };
+    let Some(start) = extent.addr else { return Ok(true) };
+    let mut done = 0;
     let furthest = dinode.goal;
     if dinode.height > 1 {
         // The position of the indirect block in a chunk.

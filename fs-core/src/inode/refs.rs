@@ -2,7 +2,7 @@
 //!
 //! The node that removes the last link frees the inode. A peer that uses the inode holds its iopen glock shared, and
 //! demotes that after its last reference. The remaining nodes scan for the orphans of a node that has left or failed:
-//! see `mount::survey`.
+//! see `mount/orphan_scan.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -48,8 +48,8 @@ struct Inner {
     are_kept: bool,
     /// An unreadable block has left unlinked inodes to the next mount.
     has_abandoned: bool,
-    /// By journal, the sequence number of a flagged header whose orphans a scan has found, but that the scan could not
-    /// replace.
+    /// By journal, the sequence number of a log header that calls for an orphan scan. The scan has run, but could not
+    /// replace that header, because a peer holds the journal's glock.
     scanned: HashMap<u32, u64>,
     /// Files that were seen in the middle of a truncation, with their block counts.
     truncating: BTreeMap<InodeNo, u64>,
@@ -179,8 +179,9 @@ impl Refs {
 
     /// Returns whether `ino` has a reference, and if so, marks it as needing the iopen glock.
     ///
-    /// The node calls this before it demotes the inode glock, because a peer may then remove the last link.
-    /// `next_iopen_to_demote` returns the inode once its last reference is dropped.
+    /// The node calls this before it demotes the inode glock to unlocked, because a peer may then remove the last link.
+    /// `next_iopen_to_demote` returns the inode once its last reference is dropped, unless it is then queued as an
+    /// orphan.
     pub fn mark_iopen(&self, ino: InodeNo) -> bool {
         self.change(ino, |held| held.needs_iopen = true)
     }
@@ -299,7 +300,7 @@ impl Refs {
         let mut inner = self.inner.lock();
         let inodes = std::mem::take(&mut inner.in_use_by_peers);
         if !inodes.is_empty() {
-            for ino in inodes.iter() {
+            for ino in &inodes {
                 inner.queue(*ino);
             }
             inner.requeued.extend(inodes);

@@ -149,18 +149,18 @@ pub async fn create(
     let (_guard, mut dir) = lock_for_new_entry(volume, parent, name).await?;
     let StagedInode { mut stage, inode, new_guard } =
         stage_inode(volume, &dir, Some(name), permissions, caller, new).await?;
-    let (ino, generation) = (inode.ino, inode.formal);
+    let ino = inode.ino;
 
     stage.set_owner(parent);
     if inode.kind == FileKind::Directory {
         one_more_link(&mut dir)?;
     }
-    let link = Link { ino, formal: generation, kind: inode.kind };
+    let link = Link { ino, formal: inode.formal, kind: inode.kind };
     add_entry(&mut stage, &mut dir, name, link).await?;
     volume.refs.take(ino);
     volume.note_entry(ino, parent, name);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
-    if let Some(guard) = new_guard.as_ref() {
+    if let Some(guard) = &new_guard {
         guard.mark_new_inode();
     }
     volume.sync_if_synchronous(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
@@ -234,7 +234,7 @@ pub async fn tmpfile(volume: &Volume, parent: InodeNo, permissions: u32, caller:
     volume.refs.take(inode.ino);
     stage.commit().await.inspect_err(|_| volume.refs.put(inode.ino, 1))?;
     volume.refs.created_unlinked(inode.ino);
-    if let Some(guard) = new_guard.as_ref() {
+    if let Some(guard) = &new_guard {
         guard.mark_new_inode();
     }
     Ok(volume.attr(&inode))
@@ -251,8 +251,8 @@ pub(super) async fn add_entry(stage: &mut Stage<'_>, dir: &mut Dinode, name: &[u
     Ok(())
 }
 
-/// The allocation goal of a new inode: near its directory. Subdirectories of the root and of directories with `chattr
-/// +T` are spread over the volume instead.
+/// The allocation goal of a new inode: near its directory. Subdirectories of the root, and of directories that have
+/// `chattr +T`, are spread over the volume instead.
 fn goal(volume: &Volume, dir: &Dinode, name: &[u8], kind: FileKind) -> BlockAddr {
     let spread = dir.ino == volume.superblock.root || dir.flags & flags::TOPDIR != 0;
     if kind == FileKind::Directory && spread {

@@ -184,9 +184,10 @@ pub struct Written {
     pub size_bytes: u64,
 }
 
-/// Writes `data` at `offset`. The write is short only if space or a quota runs out. Writeback from the page cache is
-/// never short, because the kernel treats all of it as written unless it gets an error. A direct write fails instead,
-/// and leaves the size unchanged.
+/// Writes `data` at `offset`. The write is short if, after some progress, space or a quota runs out, a block is
+/// unreadable or corrupt, or the file reaches its maximum size. Writeback from the page cache is never short, because
+/// the kernel treats all of it as written unless it gets an error. A direct write that lacks space or meets an
+/// unreadable block fails instead, and leaves the size unchanged.
 ///
 /// # Errors
 /// `NoSpace` or `QuotaExceeded` if no byte could be written, `TooLarge`, `NotPermitted`, `ReadOnly`; read and journal
@@ -385,7 +386,8 @@ async fn try_write(
 /// `NoSuchRange`; read errors.
 pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget) -> Result<u64, FsError> {
     let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
-    // Direct writes fill holes under the shared glock, and the walk checks the tree against the block count.
+    // This node's direct writes fill holes concurrently with a shared holder, and the seek checks the tree against the
+    // block count.
     let _tree = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Read).await;
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;

@@ -8,8 +8,8 @@
 //! * A reply was true at some time after the request. It says nothing about later, so it must not be cached.
 //! * A node glimpses only at inodes that it already uses. It then holds [`Name::iopen`], so the inode is not freed and
 //!   its block is not reused meanwhile. The first access takes the glock.
-//! * The holder declines if the inode has not changed since its last reply, or not for a while. A demotion is then
-//!   cheaper than further glimpses.
+//! * The holder declines if the inode has not changed for a while, or if it has not changed since the last reply and no
+//!   further change is expected. A demotion is then cheaper than further glimpses.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -161,7 +161,7 @@ async fn request_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> R
     Ok(message.and_then(|message| message.read(ino, volume.block_size().bytes_u32())))
 }
 
-/// If the inode has not changed for this many seconds, the holder declines a glimpse and demotes instead.
+/// If the inode has not changed for more than this many seconds, the holder declines a glimpse.
 const IDLE_SEC: u64 = 1;
 
 /// Replies to a peer's glimpse. `None` declines it, and the peer then requests the glock.

@@ -101,7 +101,7 @@ async fn add(volume: &Volume, locations: &[RgrpLocation]) -> Result<(), FsError>
     }
     volume.disk.flush().await?;
 
-    // Every operation on a peer waits for this glock, possibly while it holds resource groups. The transaction must
+    // Every operation of a peer waits for this glock, possibly while it holds resource groups. The transaction must
     // therefore need no other glock.
     let _lock = volume.glocks.lock(Name::inode(volume.rindex), Mode::Exclusive).await?;
     let mut rindex = groups::refresh_locked(volume).await?;

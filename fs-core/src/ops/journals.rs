@@ -45,8 +45,8 @@ pub enum When {
 /// journals; `ReadOnly`, `Frozen`, `Unmounting`; read and journal errors.
 pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
     volume.check_writable()?;
-    // Excludes mounts, which read the journal index from the disk without its glock. With `NoneIsFree`, the mounting
-    // node has requested the journal and waits for it.
+    // Excludes mounts, which read the journal index from the disk without its glock. `NoneIsFree` needs no exclusion:
+    // the mounting node has requested the journal and waits for it.
     let _mounting =
         if when == When::Always { Some(volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?) } else { None };
     let _settling = volume.settling.lock().await;
@@ -77,10 +77,8 @@ async fn is_one_free(volume: &Volume, count: u32) -> Result<bool, FsError> {
 }
 
 async fn try_add(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -> Result<(), FsError> {
-    let first = volume.lock_inode(jindex.min(per_node), Mode::Exclusive).await?;
-    let second = volume.lock_inode(jindex.max(per_node), Mode::Exclusive).await?;
-    let (_first, first) = first;
-    let (_second, second) = second;
+    let (_first, first) = volume.lock_inode(jindex.min(per_node), Mode::Exclusive).await?;
+    let (_second, second) = volume.lock_inode(jindex.max(per_node), Mode::Exclusive).await?;
     let (mut jindex, mut per_node) = if first.ino == jindex { (first, second) } else { (second, first) };
     let jid = count_in(volume, &jindex).await?;
     // The mounting node may have asked other peers as well.

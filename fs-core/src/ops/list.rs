@@ -56,7 +56,7 @@ pub async fn readdirplus(
         // is released.
         let named: Vec<_> =
             entries.iter().map(|entry| (entry, (!entry.is_special()).then(|| volume.refs.hold(entry.ino)))).collect();
-        for entry in entries.iter() {
+        for entry in &entries {
             volume.note_entry(entry.ino, ino, &entry.name);
         }
         let since = volume.glocks.grant_seq(Name::inode(ino));

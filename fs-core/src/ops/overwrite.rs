@@ -43,7 +43,7 @@ pub(super) async fn overwrite(
     caller: Caller,
 ) -> Result<Option<Dinode>, FsError> {
     let name = Name::inode(ino);
-    // If the node lacks the exclusive glock, no other write is running that this one could overlap with.
+    // Unless the node already holds the glock exclusively, no other write is using it, so sharing gains nothing.
     let Some(write) = DirectWrite::new(volume, ino, offset, data).filter(|_| volume.glocks.has(name, Mode::Exclusive))
     else {
         return Ok(None);

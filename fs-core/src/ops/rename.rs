@@ -341,7 +341,7 @@ async fn replace(
     touch(locked.get(to.dir)?, now);
     stage_dinodes(&mut locked, &mut stage, &[from.dir, to.dir, source.ino]).await?;
     stage.commit().await?;
-    if let Some(guard) = whiteout_guard.as_ref() {
+    if let Some(guard) = &whiteout_guard {
         guard.mark_new_inode();
     }
     if let Some(ino) = orphan {

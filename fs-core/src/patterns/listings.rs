@@ -10,7 +10,7 @@ use crate::types::InodeNo;
 /// The number of contiguous block addresses that form a neighbourhood.
 const SPAN: u64 = u128::BITS as u64;
 const NEIGHBOURHOODS_MAX: usize = 16_384;
-/// The limits on remembered subdirectories, and on those that are prefetched and not yet listed.
+/// The most subdirectories that are remembered, and the most that one readdir prefetches.
 const SUBDIRECTORIES_MAX: usize = 1024;
 const LEAD_MAX: usize = 16;
 /// This many descents into listed subdirectories indicate a tree scan.
@@ -120,7 +120,7 @@ impl Listings {
         // The scan may skip some directories, or return to them much later, so each readdir prefetches at least one.
         let count = LEAD_MAX.saturating_sub(self.prefetched.len()).max(children.len()).clamp(1, LEAD_MAX);
         let next: Vec<_> = self.subdirectories.drain(..count.min(self.subdirectories.len())).collect();
-        for ino in next.iter() {
+        for ino in &next {
             self.prefetched.push_front(*ino);
         }
         self.prefetched.truncate(4 * LEAD_MAX);

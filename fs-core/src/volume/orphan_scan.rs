@@ -1,4 +1,4 @@
-//! Holds the state of the scan for orphans, and clears the flags of the journals that called for it.
+//! Holds the state of the scan for orphans, and marks the journals that called for it as scanned.
 
 use block::device::{Durability, IoBuf};
 
@@ -9,13 +9,14 @@ use crate::journal::extents::JournalMap;
 use crate::journal::head;
 use crate::volume::Volume;
 
-/// The last header of a clean journal.
+/// The last log header of a journal.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct LogEnd {
     pub(crate) position: u32,
     pub(crate) sequence: u64,
-    /// The journal may have left orphans: its last header was written by recovery, or by kernel GFS2, which does not
-    /// scan for them.
+    /// The journal's last user may have left orphans. Either the header has the `RECOVERY` flag, which a replay sets,
+    /// as does a node that makes its journal clean while orphans remain; or it is from kernel GFS2, which does not scan
+    /// for them.
     pub(crate) leaves_orphans: bool,
     /// A peer is writing the journal, or has failed and is being recovered.
     pub(crate) in_use: bool,
@@ -45,7 +46,7 @@ impl OrphanScan {
     }
 
     /// Ends the scan: makes its deallocations durable, and then writes a clean header to each journal, as an unmount
-    /// does. As long as a journal's last header is that of a recovery, every mount scans again.
+    /// does. As long as a journal's last header sets `leaves_orphans`, every mount scans again.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.

@@ -168,7 +168,7 @@ async fn usable_records(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockA
 async fn add_block(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<BlockAddr, FsError> {
     let goal = dinode.eattr.unwrap_or(BlockAddr(dinode.ino.get().saturating_add(1)));
     let is_listed = dinode.flags & flags::EA_INDIRECT != 0;
-    if let (Some(first), false) = (dinode.eattr, is_listed) {
+    if !is_listed && let Some(first) = dinode.eattr {
         let list = stage.allocate(dinode.ino, goal).await?;
         indirect::set_pointer(stage.create(list, BlockKind::INDIRECT), FIRST_IN_INDIRECT, 0, Some(first));
         dinode.eattr = Some(list);

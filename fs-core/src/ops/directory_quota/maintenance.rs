@@ -10,8 +10,8 @@ use crate::quota::{Record, certificate, directory};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
-/// Voids all tags and counts; [`finish_walks`] then counts each tree. No other node has the volume mounted, and the
-/// change files are folded.
+/// Voids all tags and counts; [`finish_walks`] then counts each tree. No other node has the volume mounted, and all
+/// quota change files have been added to the quota file.
 pub(crate) async fn begin_recount(volume: &Volume) -> Result<(), FsError> {
     let entries = directory::entries(volume, 0, usize::MAX).await?;
     let count = u32::try_from(entries.iter().filter(|(_, entry)| entry.top != 0).count()).unwrap_or(u32::MAX);

@@ -36,7 +36,7 @@ const fn walk_lock(top: InodeNo) -> Name {
     Name { kind: Kind::Quota, number: top.get() }
 }
 
-/// Repeats `operation` while another node holds a glock that it cannot wait for.
+/// Runs `operation`. Whenever it ends with `Contended`, waits for that glock and runs it again.
 async fn retry<T, F: Future<Output = Result<T, FsError>>>(
     volume: &Volume,
     operation: impl Fn() -> F,
