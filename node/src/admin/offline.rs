@@ -18,7 +18,7 @@ use super::{keep_out, not_mounted, runtime};
 use crate::error::MountError;
 use crate::linux::Identity;
 use crate::linux::clock::Clock;
-use crate::runtime as share;
+use crate::runtime::ClusterNode;
 
 #[doc(hidden)]
 pub use crate::compat::admin_offline::*;
@@ -40,7 +40,7 @@ pub struct Offline {
     size_bytes: u64,
     /// Whether the filesystem has yet to be unmounted.
     is_open: bool,
-    membership: Option<share::ClusterNode>,
+    membership: Option<ClusterNode>,
     _claim: Claim,
 }
 
@@ -55,7 +55,7 @@ impl Offline {
         let runtime = runtime()?;
         let mut options = MountOptions { read_only: access == Access::Look, quota, ..Default::default() };
         let membership = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
-        let device = membership.as_ref().map_or(device, share::ClusterNode::device);
+        let device = membership.as_ref().map_or(device, ClusterNode::device);
         let mounting = match &membership {
             Some(member) => Fs::mount_with(device, options, Arc::new(Clock), Arc::new(member.single_node_locks())),
             None => Fs::mount(device, options, Arc::new(Clock)),
@@ -110,7 +110,7 @@ impl Drop for Offline {
     }
 }
 
-fn leave(runtime: &Runtime, membership: Option<share::ClusterNode>, clean: bool) {
+fn leave(runtime: &Runtime, membership: Option<ClusterNode>, clean: bool) {
     if let Some(membership) = membership {
         runtime.block_on(membership.leave(clean));
     }
@@ -119,13 +119,13 @@ fn leave(runtime: &Runtime, membership: Option<share::ClusterNode>, clean: bool)
 /// Excludes other processes and nodes from a device until it is dropped.
 pub struct ExclusiveDevice {
     runtime: Runtime,
-    membership: Option<share::ClusterNode>,
+    membership: Option<ClusterNode>,
     _claim: Claim,
 }
 
 #[doc(hidden)]
 impl ExclusiveDevice {
-    /// As [`share::ClusterHandle::rotate_key`].
+    /// As [`crate::runtime::ClusterHandle::rotate_key`].
     ///
     /// # Errors
     /// The volume has no cluster area, or the device cannot be written.
@@ -151,14 +151,14 @@ pub fn open_raw(path: &Path, access: Access) -> Result<(ExclusiveDevice, Arc<dyn
     let runtime = runtime()?;
     let mut options = MountOptions { read_only: access == Access::Look, ..Default::default() };
     let membership = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
-    let device = membership.as_ref().map_or(device, share::ClusterNode::device);
+    let device = membership.as_ref().map_or(device, ClusterNode::device);
     Ok((ExclusiveDevice { runtime, membership, _claim: claim }, device))
 }
 
 /// Membership of the cluster for a repair. No node can mount the volume until this is dropped.
 pub struct Exclusion {
     runtime: Runtime,
-    member: Option<share::ClusterNode>,
+    member: Option<ClusterNode>,
 }
 
 impl Exclusion {
@@ -174,7 +174,7 @@ impl Exclusion {
         dead: &[String],
     ) -> Result<(Self, Arc<dyn BlockDevice>), MountError> {
         let runtime = runtime()?;
-        let member = runtime.block_on(share::ClusterNode::for_repair(device, path, area, dead))?;
+        let member = runtime.block_on(ClusterNode::for_repair(device, path, area, dead))?;
         let device = member.device();
         Ok((Self { runtime, member: Some(member) }, device))
     }
@@ -191,13 +191,14 @@ pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn Block
     let open = |read_only| block::open(path, OpenOptions { read_only, io_uring: false });
     match Claim::take(path, Sharing::Exclusive) {
         Ok(claim) => match open(access == Access::Look && block::vhdx::is_vhdx(path)) {
-            // The exclusive claim can succeed on a read-only device, because most of them can still be opened for
-            // writing.
+            // The claim has succeeded because Linux lets most read-only block devices be opened for writing.
+            // `block::open` checks the read-only flag itself.
             Err(refused) if access == Access::Look && refused.is_read_only_medium() => Ok((claim, open(true)?)),
             opened => Ok((claim, opened?)),
         },
         Err(error @ ClaimError::InUse { .. }) => Err(error.into()),
         Err(error) => match open(false) {
+            // An exclusive claim must open the device for writing, which this one refuses. A shared claim need not.
             Err(refused) if access == Access::Look && refused.is_read_only_medium() => {
                 Ok((Claim::take(path, Sharing::Shared)?, open(true)?))
             }

@@ -121,7 +121,8 @@ pub fn decode(mut bytes: Vec<u8>) -> Result<Frame, InvalidMessage> {
     let victim = NodeId { slot, generation: u32::from_le_bytes(take(&mut rest)?) };
     let part = match kind {
         SCANNED => {
-            let (part, last) = (u16::from_le_bytes(take(&mut rest)?), u16::from_le_bytes(take(&mut rest)?));
+            let part = u16::from_le_bytes(take(&mut rest)?);
+            let last = u16::from_le_bytes(take(&mut rest)?);
             if !rest.len().is_multiple_of(SUBJECT_BYTES) || part > last {
                 return Err(InvalidMessage::Form);
             }

@@ -194,7 +194,8 @@ impl Node {
         self.out.pop_front()
     }
 
-    /// When to input [`membership::Input::DeadlinePassed`]. Only [`Node::handle`] changes it.
+    /// When to input [`membership::Input::DeadlinePassed`]. [`Node::handle`] and [`Node::handle_stall`] can change it;
+    /// lock requests do not.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Tick> {
         self.membership.next_deadline()
@@ -298,7 +299,8 @@ impl Node {
     fn enter_epoch(&mut self, epoch: &Epoch) {
         let Some(incarnation) = &mut self.incarnation else { return };
         let before = std::mem::replace(&mut incarnation.epoch, epoch.clone());
-        (incarnation.has_used_locks, incarnation.has_reported_transfer) = (false, false);
+        incarnation.has_used_locks = false;
+        incarnation.has_reported_transfer = false;
         incarnation.locks.keep_backup_records(self.membership.may_stay_unfenced());
         notify_lockspace(&mut incarnation.locks, dlm::Input::Epoch(epoch_record(&before, epoch)));
         for victim in

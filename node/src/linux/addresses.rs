@@ -10,7 +10,7 @@ use if_addrs::Interface;
 
 use crate::runtime::member::Member;
 
-/// The interval while a peer is unreachable.
+/// The interval at which the host's interfaces are read while a peer is unreachable.
 const POLL: Duration = Duration::from_millis(500);
 
 /// While all peers are reachable, the host is inspected once in this many intervals. While one is not, the choice of
@@ -34,13 +34,15 @@ impl Interfaces {
         Self::default().refreshed(&[])
     }
 
-    /// `peers`: the addresses from which datagrams are arriving. Blocks.
+    /// Reads the interfaces again, and records which of them lead to `peers`, the addresses from which datagrams are
+    /// arriving. Blocks.
     fn refreshed(mut self, peers: &[SocketAddr]) -> Self {
         if let Some(all) = if_addrs::get_if_addrs().ok().filter(|all| *all != self.all) {
             // A link-local address means nothing without its interface.
             let is_usable =
                 |it: &&Interface| !it.is_loopback() && !it.is_link_local() && !service::is_floating(it.ip());
-            (self.usable, self.all) = (all.iter().filter(is_usable).cloned().collect(), all);
+            self.usable = all.iter().filter(is_usable).cloned().collect();
+            self.all = all;
         }
         let remote = peers.iter().filter(|peer| self.all.iter().all(|own| own.ip() != peer.ip()));
         self.proven.extend(remote.filter_map(source_towards));

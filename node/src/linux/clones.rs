@@ -81,8 +81,8 @@ fn refusal(twins: &str) -> MountError {
     ))
 }
 
-/// Checks whether a member on another machine has this node's identity or name. This catches twins that join at the
-/// same time, and so pass [`refuse_twins`].
+/// Checks whether a member on another machine has this node's identity or name. This catches twins that have passed
+/// [`refuse_twins`] because they joined at the same time.
 ///
 /// # Errors
 /// A member is a twin. If `is_successor`, that causes only a warning.

@@ -29,7 +29,7 @@ pub struct Identity {
     pub name: Option<String>,
     /// The addresses to publish. The default is those of the host's interfaces.
     pub addresses: Vec<IpAddr>,
-    /// For TCP and UDP; 0: the first free default port.
+    /// The port to listen on, for TCP and UDP; 0: the first free default port.
     pub port: u16,
     /// A new lease length for all nodes.
     pub lease: Option<Lease>,
@@ -72,7 +72,7 @@ impl ClusterNode {
         Self::join_as(device, identity, None).await
     }
 
-    /// As [`ClusterNode::join`]. Only a mount uses the host's fencing file.
+    /// As [`ClusterNode::join`], for a mount if a frontend is given. Only a mount uses the host's fencing file.
     pub async fn join_as(
         device: DeviceHandle,
         identity: &Identity,
@@ -92,7 +92,7 @@ impl ClusterNode {
         Self::join_single_as(device, identity, None).await
     }
 
-    /// As [`Sharing::join_single`]. Only a mount uses the host's fencing file.
+    /// As [`ClusterNode::join_single`], for a mount if a frontend is given. Only a mount uses the host's fencing file.
     pub(crate) async fn join_single_as(
         device: DeviceHandle,
         identity: &Identity,
@@ -143,7 +143,8 @@ impl ClusterNode {
         terms: Terms,
     ) -> Result<Self, MountError> {
         let retry = ConflictRetry::default();
-        let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over_area(device)));
+        let device = retry.over(device);
+        let area = area.wrap_device(|area_device| retry.over_area(area_device));
         let keys = area.keys().await.map_err(MountError::Area)?;
         let fencing = identity.fencing.clone();
         let setup = if terms.host.is_some() { Some(fencing.prepare(&area).await?) } else { None };

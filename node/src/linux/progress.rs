@@ -68,7 +68,9 @@ pub fn report(reason: impl Fn() -> Option<String> + Send + 'static) -> Reporting
             {
                 tracing::info!("waiting {text}");
                 print(&format!("waiting {text}"));
-                OBSERVER.get().inspect(|observer| observer(text));
+                if let Some(observer) = OBSERVER.get() {
+                    observer(text);
+                }
             }
             previous = current;
         }

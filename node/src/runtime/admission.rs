@@ -8,7 +8,8 @@ use crate::error::MountError;
 
 /// How long admission may take. It usually takes a second, and a few more after a failure.
 const JOIN_MAX: Duration = Duration::from_secs(30);
-/// The same in leases, if that is longer: after a total failure the first node watches the slots for several.
+/// The limit for admission in leases, which applies if it exceeds [`JOIN_MAX`]. After a total failure the first node
+/// watches the slots for several leases.
 const JOIN_LEASES_MAX: u32 = 4;
 const CONFIRM_POLL: Duration = Duration::from_millis(50);
 
@@ -54,7 +55,7 @@ impl ClusterNode {
 
     async fn wait_for_outcome(&self) -> Option<Phase> {
         let clock = &self.core.clock;
-        let began = self.core.clock.now();
+        let began = clock.now();
         let boot_wait = self.member.fencer().boot_wait().filter(|_| !self.core.is_single_node);
         let mut phase = self.wait_for_join_phase().await;
         if matches!(phase, Some(Phase::Blocked(_))) {
@@ -104,7 +105,8 @@ impl ClusterNode {
             }
             if self.member.inspect(|node| node.membership().awaits_stalled_member(self.member.now())) {
                 // That wait is bounded; the join needs its own time afterwards.
-                (timeout, was_stalled) = (JOIN_MAX, true);
+                timeout = JOIN_MAX;
+                was_stalled = true;
                 continue;
             }
             let lease = self.member.inspect(|node| node.membership().epoch().lease);

@@ -106,7 +106,8 @@ impl Core {
             membership::Output::OtherVersion { of } => LifecycleEvent::Refused(Obstacle::OtherVersion(of)),
             membership::Output::Left { .. } => {
                 if member.inspect(|node| node.membership().is_disk_outdated()) {
-                    // The node's last heartbeat may have reached that disk, so its own mark would not stop a successor.
+                    // Records the heartbeat that the disk lacks. The node's last heartbeat may have reached that disk,
+                    // so it would not keep a successor from joining there.
                     let missing = member.inspect(|node| node.membership().mark()).filter(|_| !mutant!(KeepOwnMark));
                     if let Some(mark) = missing {
                         self.durable.note_heartbeat(mark);
@@ -233,7 +234,7 @@ impl Core {
         loop {
             let (lease, dead_after, reaches_all) = member.inspect(|node| {
                 let membership = node.membership();
-                let epoch = node.membership().epoch();
+                let epoch = membership.epoch();
                 let reaches_all =
                     membership.peer_statuses(member.now()).iter().all(|peer| peer.is_heard || !epoch.has(peer.node));
                 (epoch.lease.times().lease, membership.dead_after(), reaches_all)
@@ -242,10 +243,11 @@ impl Core {
             if unreachable >= allowance(dead_after.span()) || stalled >= allowance(dead_after.disk_stall()) {
                 return;
             }
-            // Counting steps ignores a pause of the machine.
+            // Time is counted in steps and not read from the clock, so that a pause of the machine does not count.
             let step = lease.part(1, 20).0;
             self.clock.sleep(Duration::from_micros(step)).await;
-            (stalled, unreachable) = (stalled + step, if reaches_all { 0 } else { unreachable + step });
+            stalled += step;
+            unreachable = if reaches_all { 0 } else { unreachable + step };
         }
     }
 

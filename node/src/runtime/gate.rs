@@ -12,14 +12,14 @@ use tokio::sync::Notify;
 
 use super::platform::Clock;
 
-/// The longest sleep between two checks of the lease. It can end earlier than expected: it can be shortened, and timers
-/// stop while the machine is suspended.
+/// The longest sleep between two checks of the lease. A lease can end before its timer fires: it can be shortened, and
+/// timers stop while the machine is suspended.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Failures that are fewer renewals apart are logged as one outage.
 const QUIET_RENEWALS: u64 = 20;
 
-/// Is open while this node has a lease.
+/// The lease gate. It is open while this node has a lease.
 #[derive(Debug)]
 pub struct Gate {
     clock: Arc<dyn Clock>,

@@ -190,7 +190,7 @@ impl NodeLifecycle {
             (LifecycleEvent::Unfenced(nodes), phase) if phase.is_joining() => {
                 self.enter(if nodes.is_empty() { Phase::Joining } else { Phase::Blocked(nodes) }, [])
             }
-            // That member is normally `lunfs evict`, which is about to end the wait.
+            // The member in single-node mode is normally `lunfs evict`, which is about to end the wait.
             (LifecycleEvent::Refused(Obstacle::Occupied(_)), Phase::Blocked(_)) => Vec::new(),
             (LifecycleEvent::Refused(obstacle), phase) if phase.is_joining() => {
                 self.enter(Phase::Refused(obstacle), [])
@@ -251,7 +251,8 @@ impl NodeLifecycle {
 
     fn on_evicted(&mut self, node: NodeId, reason: MembershipLossReason, may_resume: bool) -> Vec<Action> {
         let resumes = may_resume && self.phase.is_serving();
-        (self.predecessor, self.lost_stream) = (resumes.then_some(node), None);
+        self.predecessor = resumes.then_some(node);
+        self.lost_stream = None;
         if resumes {
             let suspend = [Action::OpenGate(Tick(0)), Action::Suspend { is_evicted: true }];
             return self

@@ -48,6 +48,7 @@ pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
 pub(crate) struct ClusterLocks {
     member: OnceLock<WeakMember>,
     pub(super) cluster_handle: OnceLock<WeakClusterHandle>,
+    /// A partition has cut this node off, so each operation commits its change at once; see `isolation`.
     pub(super) is_cut_off: AtomicBool,
     mounts_frozen: bool,
     pub(super) lvb_watch: LvbWatch,
@@ -94,15 +95,13 @@ impl ClusterLocks {
         clock: Arc<dyn Clock>,
         mounts_frozen: bool,
     ) -> Self {
-        let member = OnceLock::new();
-        let demote_queue = OnceLock::new();
         Self {
-            member,
+            member: OnceLock::new(),
             cluster_handle: OnceLock::new(),
             is_cut_off: AtomicBool::new(false),
             lvb_watch: LvbWatch::default(),
             mounts_frozen,
-            demote_queue,
+            demote_queue: OnceLock::new(),
             table: Mutex::default(),
             glimpses: PendingGlimpses::default(),
             gate,
@@ -305,7 +304,9 @@ impl ClusterLocks {
                 () = &mut interrupt, if !is_cancelled => {
                     is_cancelled = true;
                     let lock = self.table.lock().held.get(&name).map(|held| held.lock);
-                    lock.into_iter().for_each(|lock| self.submit(dlm::Input::Cancel { lock }));
+                    if let Some(lock) = lock {
+                        self.submit(dlm::Input::Cancel { lock });
+                    }
                     continue;
                 }
             };
@@ -394,7 +395,8 @@ impl LockService for ClusterLocks {
 
     fn is_held_by_live_peer(&self, name: Name) -> Pin<Box<dyn Future<Output = bool> + Send + '_>> {
         Box::pin(async move {
-            let (holders, Ok(member)) = (self.holders(name).await, self.member()) else { return false };
+            let holders = self.holders(name).await;
+            let Ok(member) = self.member() else { return false };
             let statuses = member.inspect(|node| node.membership().peer_statuses(member.now()));
             statuses.iter().any(|peer| peer.is_heard && holders.contains(&crate::engine::lock_node(peer.node)))
         })

@@ -140,7 +140,8 @@ impl ClusterNode {
         let gate = Arc::new(Gate::new(Arc::clone(&clock)));
         let frontend = terms.host.unwrap_or_else(|| Arc::new(NoFrontend));
         let durable = Arc::new(durable::DurableTracker::new(Arc::clone(&frontend)));
-        // Programs wait for a successor, and no operator would repeat a mount at boot.
+        // A new daemon and a mount at boot proceed even if the volume is frozen: programs wait for the former, and no
+        // operator would repeat the latter.
         let mounts_frozen = frontend.durable().is_some() || platform.fencer.boot_wait().is_some();
         let core = Arc::new_cyclic(|this| Core {
             this: Weak::clone(this),
@@ -246,7 +247,8 @@ impl ClusterNode {
         self.core.lost.subscribe()
     }
 
-    /// Follows [`ClusterNode::lost`] once the frontend has invalidated its caches, or has had a second to do so.
+    /// Becomes true after [`ClusterNode::lost`], once the frontend has invalidated its pages or has had a second to do
+    /// so. A new node can then replace this one.
     #[must_use]
     pub fn replaceable(&self) -> watch::Receiver<bool> {
         self.core.replaceable.subscribe()

@@ -35,7 +35,7 @@ pub struct ClusterHandle {
 }
 
 impl ClusterHandle {
-    /// Whether this node was evicted or has withdrawn, and will not resume.
+    /// Whether this node has stopped for good, as after an eviction, a withdrawal or a failure of the device.
     pub fn has_ended(&self) -> bool {
         self.core.phase().has_failed()
     }

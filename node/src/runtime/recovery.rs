@@ -16,7 +16,7 @@ use crate::engine::bridge;
 use crate::engine::io::Input;
 use crate::runtime::member::Member;
 
-/// How often to retry after corruption is found, before it is reported. A peer may just be adding a journal.
+/// How many times to retry after corruption is found, before it is reported. A peer may just be adding a journal.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

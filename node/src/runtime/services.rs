@@ -158,7 +158,7 @@ impl Node for ServiceNode {
     fn store(&self, catalog: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let fs = &self.fs;
-            let root = self.fs.root();
+            let root = fs.root();
             let store = async {
                 if fs.is_frozen() {
                     return Err(FsError::Frozen);

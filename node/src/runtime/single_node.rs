@@ -1,5 +1,5 @@
 //! The lock service of single-node mode. It grants every glock locally, so the kernel can cache everything without a
-//! timeout. Both are valid only while the lease keeps other nodes off the volume.
+//! timeout. The glocks and the caches are valid only while the lease keeps other nodes off the volume.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -155,7 +155,7 @@ impl FencingMember {
 
     async fn heartbeat_sequence(&self, slot: SlotNo, nonce: Nonce) -> Option<u64> {
         let area = &self.fencer.area;
-        let offset = self.fencer.area.header().layout.slot(slot);
+        let offset = area.header().layout.slot(slot);
         let heartbeat =
             Heartbeat::decode(&area.header().seal, offset, &area.read_range(offset, SECTOR_BYTES).await.ok()?).ok()?;
         (heartbeat.nonce == nonce).then_some(heartbeat.sequence)

@@ -142,7 +142,9 @@ impl Fencer for HostFencer {
                 self.run_method(method, target.clone(), member.inspect(|node| node.membership().member())).await;
             match method {
                 FenceMethodKind::SameHost if is_fenced => wait_for_remains(&target.person.host).await,
-                FenceMethodKind::Agent if is_fenced => drop(tokio::spawn(member.switch_on(target))),
+                FenceMethodKind::Agent if is_fenced => {
+                    tokio::spawn(member.switch_on(target));
+                }
                 _ => {}
             }
             is_fenced

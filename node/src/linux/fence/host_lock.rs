@@ -19,8 +19,8 @@ pub(super) const RUN_DIRECTORY: &str = "/run/lunfs";
 /// The inode number of the initial PID namespace, the only one that shows all processes.
 const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
 
-/// The sysfs directories to lock. The multipath device comes in addition to the first path, which is all that release
-/// 0.1.0 locks, because that path may be gone when the next node starts.
+/// The sysfs directories to lock. Release 0.1.0 locks only that of the first path. That path may be gone when the next
+/// node starts, so the multipath device is locked too.
 fn directories(disk: &BackingDisk) -> impl Iterator<Item = &PathBuf> {
     disk.multipath.iter().chain(disk.paths.first())
 }

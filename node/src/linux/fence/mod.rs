@@ -186,7 +186,7 @@ impl HostFencer {
         let watchdog = self.watchdog().map_or(Span(0), |armed| armed.fires_within());
         let mut before = self.findings.lock();
         if *before != findings {
-            for finding in findings.iter() {
+            for finding in &findings {
                 tracing::info!("fencing method {finding}");
             }
             *before = findings;

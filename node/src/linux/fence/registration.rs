@@ -118,7 +118,8 @@ impl DiskRegistration {
         }
         if open != self.open {
             self.fence.use_paths(paths);
-            (self.open, self.has_new_paths) = (open, true);
+            self.open = open;
+            self.has_new_paths = true;
         }
         error.filter(|_| self.open.is_empty()).map_or(Ok(()), Err)
     }

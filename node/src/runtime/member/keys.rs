@@ -84,7 +84,7 @@ impl Member {
         let mut lagging = membership.present();
         lagging.retain(|peer| membership.epoch().has(peer.node) && peer.node.nonce != membership.nonce());
         lagging.retain(|peer| state.keys.reported.get(&peer.node.nonce) < Some(&step));
-        for peer in lagging.iter() {
+        for peer in &lagging {
             self.send_step(&state, peer.node.nonce, STEP_REQUEST);
         }
         lagging.into_iter().map(|peer| peer.name).collect()

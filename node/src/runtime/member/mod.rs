@@ -147,7 +147,8 @@ struct State {
 }
 
 impl State {
-    /// Disarms the watchdog if the node has no lease and no write in flight, because there is then nothing to guard.
+    /// Disarms the watchdog if the node has no lease, and neither a write of the client nor one of a Paxos register is
+    /// in flight. The watchdog then has nothing to guard.
     fn disarm_watchdog_if_drained(&mut self) {
         if self.is_drained && self.register_writes == 0 && !self.node.membership().has_lease() {
             self.is_drained = false;
@@ -346,10 +347,12 @@ impl Member {
         });
     }
 
-    /// Reports that a suspended client has no write in flight, which disarms a hardware watchdog. Call it after the
-    /// event `Frozen`, when every write has completed and [`drain`](cluster::times::Times::drain) has passed since the
-    /// last failed one. Without this call, the watchdog resets the machine unless the lease is renewed soon. `until` is
-    /// from the last `LeaseUntil` that the client has handled; a newer one voids the call.
+    /// Reports that a suspended client has no write in flight, so that a hardware watchdog can be disarmed. Unlike the
+    /// input `Drained`, this does not affect the membership.
+    ///
+    /// Call it after the event `Frozen`, when every write has completed and [`drain`](cluster::times::Times::drain) has
+    /// passed since the last failed one. Without this call, the watchdog resets the machine unless the lease is renewed
+    /// soon. `until` is from the last `LeaseUntil` that the client has handled; a newer one voids the call.
     pub fn report_drained(&self, until: Tick) {
         self.update(|state| state.is_drained |= state.gate_until == until);
     }
@@ -360,7 +363,8 @@ impl Member {
         self.0.fencer.findings()
     }
 
-    /// If this machine has just booted: how much longer to wait for peers that may be booting too.
+    /// If this machine has just booted: how much longer its peers may take to boot too, before a fence agent powers
+    /// them off.
     #[must_use]
     pub fn boot_grace(&self) -> Option<Duration> {
         self.0.fencer.boot_grace()

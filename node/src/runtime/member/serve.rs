@@ -24,8 +24,9 @@ impl Member {
                 Some(membership::Input::Registered)
             }),
             membership::Output::Write { token, place: offset, bytes } => {
-                // Heartbeats and join requests take one sector, so a longer write is a Paxos register. Only those are
-                // counted, because the protocol tolerates a late heartbeat.
+                // Only a Paxos register is longer than one sector, and only its writes keep the watchdog armed. A late
+                // one could overwrite the vote of the slot's next owner, whereas that owner just overwrites a late
+                // heartbeat with its own.
                 let is_register = u64::try_from(bytes.len()).is_ok_and(|len| len > SECTOR_BYTES);
                 state.register_writes += u32::from(is_register);
                 self.spawn_request(async move |member| {

@@ -193,7 +193,9 @@ impl Reserver {
             let indexes = registration.indexes(&paths);
             let restored = registration.fence.restore(&indexes, &peers, is_member)?;
             match restored {
-                Restored::Paths(1..) => drop(reserver.repairs.fetch_add(1, Ordering::Relaxed)),
+                Restored::Paths(1..) => {
+                    reserver.repairs.fetch_add(1, Ordering::Relaxed);
+                }
                 Restored::Unsafe => reserver.is_barred.store(true, Ordering::Relaxed),
                 _ => {}
             }
