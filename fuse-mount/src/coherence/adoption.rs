@@ -57,7 +57,8 @@ impl Coherence {
 
     /// Verifies an inherited inode, takes one reference to it, and treats the kernel's cached copy as stale.
     pub(crate) async fn adopt(&self, ino: InodeNo, inherited: InheritedInode, orphan: Orphan) -> Result<(), Errno> {
-        let (Some(cache), node) = (self.shared(), inherited.node) else { return Err(Errno::STALE) };
+        let Some(cache) = self.shared() else { return Err(Errno::STALE) };
+        let node = inherited.node;
         let attr = match node {
             FuseNodeId::ROOT => self.fs.getattr(ino).await?,
             _ => self.fs.reopen(ino, inherited.generation, orphan).await?,

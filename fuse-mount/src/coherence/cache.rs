@@ -50,7 +50,7 @@ pub(crate) struct KernelCache {
     pub(super) env: Arc<dyn Env>,
     /// The node's lease, which no cache timeout may outlast.
     pub(crate) lease: OnceLock<Arc<Gate>>,
-    /// The connection, the inode that the kernel knows as [`NodeId::ROOT`], and the mode.
+    /// The connection, the inode that the kernel knows as [`FuseNodeId::ROOT`], and the mode.
     connection: OnceLock<(Arc<dyn Kernel>, u64, CacheMode)>,
     pub(super) table: Mutex<CacheTable>,
     /// Signalled when a READ or an invalidation of pages ends.
@@ -72,22 +72,19 @@ impl std::fmt::Debug for KernelCache {
 
 impl KernelCache {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        let (lease, connection, changed, probes, has_warned_of_probes, ledger, is_uncached, relocations) =
-            Default::default();
-        let table = Mutex::new(CacheTable::new());
         Self {
             env: clock.env(),
             clock,
-            lease,
-            connection,
-            table,
-            changed,
-            probes,
-            has_warned_of_probes,
-            ledger,
-            is_uncached,
+            lease: OnceLock::new(),
+            connection: OnceLock::new(),
+            table: Mutex::new(CacheTable::new()),
+            changed: Notify::new(),
+            probes: Mutex::default(),
+            has_warned_of_probes: AtomicBool::new(false),
+            ledger: OnceLock::new(),
+            is_uncached: AtomicBool::new(false),
             is_handed_over: watch::Sender::new(false),
-            relocations,
+            relocations: Relocations::default(),
         }
     }
 

@@ -22,8 +22,8 @@
 //! | A mount without peers | `unshared` |
 //! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `generations` |
 //!
-//! In this module, a `NodeId` is FUSE's ID of an inode, not a cluster node. The *requester* is the thread that waits
-//! for the running request; its ID is 0 if the daemon cannot see it.
+//! In this module, a variable `node` is FUSE's ID of an inode, not a cluster node. The *requester* is the thread that
+//! waits for the running request; its ID is 0 if the daemon cannot see it.
 //!
 //! `docs/internals/coherence.md` describes the protocol.
 
@@ -86,15 +86,14 @@ impl Coherence {
     pub(crate) fn new(fs: Arc<Fs>, mode: CacheMode, cache: Option<Arc<KernelCache>>) -> Self {
         let unshared = || CachePolicy::Unshared(Unshared::new(mode));
         let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, CachePolicy::Shared);
-        let (kernel, failed_writes, opens, has_warned_of_mappings) = Default::default();
         Self {
             mode,
             fs,
             policy,
-            kernel,
-            failed_writes,
-            opens,
-            has_warned_of_mappings,
+            kernel: OnceLock::new(),
+            failed_writes: FailedWrites::default(),
+            opens: AtomicU64::new(0),
+            has_warned_of_mappings: AtomicBool::new(false),
             omits_opens: false,
             caches_read_write: false,
         }

@@ -1,11 +1,12 @@
 //! Runs *probes*: system calls on the daemon's own mount that show which attributes the kernel has cached, or force a
 //! lookup.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fs_core::interrupt;
+use parking_lot::Mutex;
 
 use super::cache::KernelCache;
 use super::kernel::{Action, AttributeSnapshot, MountProbe, ProbeError};
@@ -48,19 +49,17 @@ impl KernelCache {
         name: Option<Box<[u8]>>,
     ) -> Option<Arc<MountProbe>> {
         let (ino, generation) = self.with_attributes(node, |cached| cached.identity())?;
-        let requester = requester::thread();
-        let (thread, reported, checks) = Default::default();
         let probe = Arc::new(MountProbe {
             node,
             ino,
             generation,
-            requester,
+            requester: requester::thread(),
             action,
-            thread,
+            thread: AtomicU32::new(0),
             kernel_size,
-            reported,
+            reported: Mutex::new(None),
             name,
-            checks,
+            checks: AtomicU32::new(0),
         });
         self.probes.lock().retain(|probe| probe.strong_count() > 0);
         self.probes.lock().push(Arc::downgrade(&probe));

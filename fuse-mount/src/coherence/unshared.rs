@@ -38,8 +38,13 @@ impl Unshared {
             CacheMode::Unseen => SHORT,
             CacheMode::Strict | CacheMode::Cached => Duration::ZERO,
         };
-        let (inventory, written_back, mappers, invalidating) = Default::default();
-        Self { timeout, inventory, written_back, mappers, invalidating }
+        Self {
+            timeout,
+            inventory: OnceLock::new(),
+            written_back: Mutex::default(),
+            mappers: Mutex::default(),
+            invalidating: Arc::default(),
+        }
     }
 
     /// Records that a reply is about to give the kernel a reference to `node`.

@@ -99,7 +99,7 @@ impl Handlers {
         self.mount.set(fs).ok();
     }
 
-    /// Lists the kernel's inodes in the ledger of a `single` mount.
+    /// Starts to use the connection's ledger. A `single` mount lists the kernel's inodes in it.
     pub(crate) fn record_in(&self, ledger: &Arc<crate::takeover::Ledger>) {
         self.coherence.record_in(ledger);
     }

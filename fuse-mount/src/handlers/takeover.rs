@@ -1,4 +1,4 @@
-//! Implements `Successor`, the interface through which the replacement of a daemon reaches the handlers.
+//! Implements `TrackedService`, the interface through which the tracker of a connection's ledger reaches the handlers.
 //!
 //! A new daemon uses it to adopt the inodes that the kernel got from an earlier one, and every daemon to record
 //! unsynced changes in the ledger.

@@ -12,8 +12,9 @@ use crate::kernel::{Errno, FuseNodeId, Process};
 
 /// The common prefix of the names of the access ACL and the default ACL.
 const ACL_PREFIX: &[u8] = b"system.posix_acl_";
-/// On the root directory, the attribute that processes call [`ATTRIBUTE`] is stored under this name. File tools therefore
-/// never reach the service definitions, and restoring a backup that contains some succeeds and starts nothing.
+/// On the root directory, the attribute that processes call [`ATTRIBUTE`] is stored under this name. File tools
+/// therefore never reach the service definitions, and restoring a backup that contains some succeeds and starts
+/// nothing.
 const INERT: &[u8] = b"trusted.lunfs.services.inert";
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 

@@ -45,11 +45,11 @@ impl KernelCache {
     /// pass to peers before its lease ends.
     pub(crate) fn invalidate_all_attributes(&self) {
         let nodes = self.table.lock().with_timeout(self.now());
-        self.kernel().inspect(|kernel| {
+        if let Some(kernel) = self.kernel() {
             for node in nodes {
-                _ = kernel.invalidate_attributes(node);
+                kernel.invalidate_attributes(node);
             }
-        });
+        }
     }
 
     /// Leaves a failed invalidation to a background task, and to the requests through which a process reaches the

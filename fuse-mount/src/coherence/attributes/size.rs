@@ -221,7 +221,8 @@ impl SizeState {
     /// Begins an update, which proves that the one queued before it is applied. Returns its ID.
     pub(super) fn begin(&mut self, thread: u32, sequence: u64, effect: SizeEffect) -> u64 {
         self.updates += 1;
-        // Only an asynchronous write can be overtaken: it has no effect, or a later part of the same call has a larger one.
+        // Only an asynchronous write can be overtaken: it has no effect, or a later part of the same call has a larger
+        // one.
         if sequence < self.sequence && matches!(effect, SizeEffect::AtLeast(_)) {
             return self.updates;
         }

@@ -94,8 +94,9 @@ impl CacheTable {
 
     pub(super) fn end_update(&mut self, node: FuseNodeId) {
         let ticket = self.tick();
-        if let Some(it) = self.timeout(node) {
-            (it.updates, it.updated) = (it.updates.saturating_sub(1), ticket);
+        if let Some(timeout) = self.timeout(node) {
+            timeout.updates = timeout.updates.saturating_sub(1);
+            timeout.updated = ticket;
         }
     }
 
@@ -140,10 +141,10 @@ impl KernelCache {
 impl Coherence {
     /// Records that the kernel is about to read an ACL, which it caches without a timeout.
     pub(crate) fn note_acl_read(&self, node: FuseNodeId) {
-        if let Some(cache) = self.shared() {
-            if let Some(timeout) = cache.table.lock().timeout(node) {
-                timeout.note_acl();
-            }
+        if let Some(cache) = self.shared()
+            && let Some(timeout) = cache.table.lock().timeout(node)
+        {
+            timeout.note_acl();
         }
     }
 }

@@ -94,10 +94,11 @@ impl KernelCache {
         };
         let (id, is_visible) = self.with_attributes(node, begin).unwrap_or_default();
         let is_cached = is_visible && self.table.lock().begin_update(node) && !mutant!(KeepAttributesInUpdate);
-        if is_cached && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
-            if let Some(timeout) = self.table.lock().timeout(node) {
-                timeout.clear();
-            }
+        if is_cached
+            && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node))
+            && let Some(timeout) = self.table.lock().timeout(node)
+        {
+            timeout.clear();
         }
         UpdateGuard { cache: self, node, id, effect: None, is_truncation: false, is_visible }
     }

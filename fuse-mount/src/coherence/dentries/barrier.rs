@@ -79,11 +79,11 @@ impl KernelCache {
             }
         };
         let files = self.table.lock().inherited_files(node, checked.is_some());
-        self.kernel().inspect(|kernel| {
+        if let Some(kernel) = self.kernel() {
             for file in files {
-                _ = kernel.invalidate_attributes(file);
+                kernel.invalidate_attributes(file);
             }
-        });
+        }
         self.repeat_missed_invalidations();
         if self.table.lock().uses_outdated_readdir_cache(node) {
             self.invalidate_readdir_cache(node).await;

@@ -62,9 +62,8 @@ impl KernelCache {
         (names, expiry): (Vec<Box<[u8]>>, CacheTime),
         exemption: impl Future<Output = ()>,
     ) -> Result<InvalidationOutcome, FsError> {
-        let (Some(kernel), node) = (self.kernel(), self.node_of(directory.get())) else {
-            return Ok(InvalidationOutcome::Done);
-        };
+        let Some(kernel) = self.kernel() else { return Ok(InvalidationOutcome::Done) };
+        let node = self.node_of(directory.get());
         let earlier = self.blockage(node);
         let ended =
             earlier.as_ref().map_or_else(|| kernel.invalidate_entries(node, names).shared(), |it| it.ended.clone());
@@ -99,8 +98,8 @@ impl KernelCache {
             };
             let mut changed = self.changed_dentries(fs, directory, suspects).await?;
             let changing = self.changed_dentries(fs, directory, changing).await?;
-            // Do not force a subdirectory or symlink that the local change involves. That change may itself have moved
-            // the directory, whose mounts must stay.
+            // Force no lookup while a subdirectory or symlink of the local change differs from its record. That change
+            // may itself have moved the directory, whose mounts must stay.
             let may_force = changing.iter().all(|(_, record)| !record.is_path) && !mutant!(SkipForcedLookups);
             changed.extend(changing);
             let force = async { may_force && self.force_lookups(kernel, node, &blockage, (changed, change)).await };
@@ -196,8 +195,8 @@ impl KernelCache {
             {
                 self.clock.sleep(POLL * 5).await;
             }
-            if let Some(it) = self.table.lock().directory_mut(node) {
-                it.appliers.retain(|it| *it != applier);
+            if let Some(directory) = self.table.lock().directory_mut(node) {
+                directory.appliers.retain(|other| *other != applier);
             }
         }
     }

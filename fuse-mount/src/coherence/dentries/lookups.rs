@@ -30,7 +30,8 @@ pub(super) struct Lookup {
     /// A hash of directory and name.
     pub(super) name_hash: u64,
     pub(super) at: CacheTime,
-    /// The number of lookups that a repetition may still make. A repetition uses no cached dentry.
+    /// How many of a repetition's two lookups, of the old name and the new one, may still come. A repetition uses no
+    /// cached dentry.
     pub(super) repeats_left: u8,
     /// The system call is known to be a rename.
     pub(super) is_rename: bool,
@@ -47,9 +48,9 @@ impl Lookups {
         self.failed.values().any(|(node, at)| *node == directory && now < *at + CONTENDED)
     }
 
-    /// Records that `thread` has sent a GETATTR for a directory, so it is walking a path. During or just after a
-    /// repetition, this shows that its last lookup was not that of a rename's old name, and that the next lookup does
-    /// not replace it.
+    /// Records that `thread` has sent a GETATTR for a directory, so it is walking a path. A rename walks both paths
+    /// before it looks up its two names. During or just after a repetition, the last lookup was therefore not that of
+    /// the old name, and the next lookup does not replace it.
     pub(super) fn note_walk(&mut self, thread: u32) {
         self.failed.remove(&thread);
         if let Some((last, earlier)) = self.by_thread.get_mut(&thread)

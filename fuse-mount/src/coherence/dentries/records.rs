@@ -58,9 +58,9 @@ impl CacheTable {
             return Duration::ZERO;
         }
         // A local create or unlink can block the invalidation of a dentry. So timeouts are zero in a directory that
-        // peers change, except for subdirectories and symlinks, which paths lead through. They are short in a directory
-        // that changes locally if the daemon cannot see the thread (`thread` is 0). The same holds for a negative
-        // dentry in a directory that only grows, where a missing entry is about to be created.
+        // peers change, except for subdirectories and symlinks, which paths lead through. The time since the last local
+        // change limits the timeout if the daemon cannot see the thread (`thread` is 0). It also limits that of a
+        // negative dentry in a directory that only grows, where a missing entry is about to be created.
         let ignores_changes = thread != 0 && (target.is_some() || !directory.last_unlinked.is_empty());
         let quiet = if ignores_changes { Duration::MAX } else { directory.quiet_for(now) };
         let is_path = target.is_some_and(|(_, attr)| matches!(attr.kind, FileKind::Directory | FileKind::Symlink));

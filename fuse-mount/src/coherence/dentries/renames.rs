@@ -74,7 +74,7 @@ impl CacheTable {
             Some(false) => (LookupDecision::Show, node, 0),
             Some(true) if is_moved && self.repeats_rename(thread, name) => (LookupDecision::Hide, node, 0),
             _ if is_moved => (LookupDecision::Repeat, FuseNodeId(0), 2),
-            // A directory or symlink may be only a component of the path, so it does not count.
+            // A directory or symlink may be only a component of a path, so it does not count as the old name.
             _ if left == 2 && matches!(kind, FileKind::Directory | FileKind::Symlink) => {
                 (LookupDecision::Show, node, left)
             }
@@ -116,9 +116,9 @@ impl CacheTable {
         node: FuseNodeId,
         now: CacheTime,
     ) -> bool {
-        let mut taken = self.directory(name.0).into_iter().flat_map(|directory| &directory.changing);
+        let mut changing = self.directory(name.0).into_iter().flat_map(|directory| &directory.changing);
         let is_outdated =
-            taken.any(|(other, it)| **other == *name.1 && !it.has_zero_timeout && it.target != Some(node));
+            changing.any(|(other, it)| **other == *name.1 && !it.has_zero_timeout && it.target != Some(node));
         if is_outdated && thread != 0 {
             let name = self.dentries.lookups.hasher.hash_one(name);
             let lookup = Lookup { node: FuseNodeId(0), name_hash: name, at: now, repeats_left: 2, is_rename: true };

@@ -65,7 +65,7 @@ impl Kernel for Linux {
 
     fn invalidate_entries(&self, parent: FuseNodeId, names: Vec<Box<[u8]>>) -> KernelCall<()> {
         self.spawn_call(move |kernel| {
-            for name in names.iter() {
+            for name in &names {
                 _ = kernel.invalidate_entry(parent, name);
             }
         })

@@ -39,7 +39,8 @@ pub(crate) struct CachedFile {
     pub(super) opens: usize,
     pub(super) writers: usize,
     pub(super) mappers: usize,
-    /// Background invalidations (`invalidate_tail`) that must end before the kernel learns the file's size.
+    /// Background invalidations (`invalidate_tail`, `discard_unwritten`) that must end before the kernel learns the
+    /// file's size.
     pub(super) stale_tails: usize,
     /// The pages of a failed write-through that may be dirty until those invalidations have ended.
     pub(super) unsaved: RangeSuperset,

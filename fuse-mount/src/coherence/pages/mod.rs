@@ -171,10 +171,11 @@ impl KernelCache {
         }
         let is_retained = table.note_open(node) && !mutant!(RetainOpenFile);
         drop(table);
-        if is_retained && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
-            if let Some(timeout) = self.table.lock().timeout(node) {
-                timeout.end_retention();
-            }
+        if is_retained
+            && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node))
+            && let Some(timeout) = self.table.lock().timeout(node)
+        {
+            timeout.end_retention();
         }
     }
 
@@ -210,10 +211,10 @@ impl KernelCache {
         if table.with_file(node, |file, _| file.mappers == 0) {
             table.pages.direct_reads.exposed.remove(&node);
         }
-        if let Some(inode) = table.inodes.get_mut(&node).filter(|inode| !inode.is_open()) {
-            if let Some(cached) = &mut inode.attributes {
-                cached.size.note_last_close();
-            }
+        if let Some(inode) = table.inodes.get_mut(&node).filter(|inode| !inode.is_open())
+            && let Some(cached) = &mut inode.attributes
+        {
+            cached.size.note_last_close();
         }
     }
 

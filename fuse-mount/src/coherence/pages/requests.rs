@@ -97,8 +97,8 @@ impl Coherence {
             cache.write_back_mappings(node, &range).await;
         }
         let data = self.fs.read_as(ino, range.start, len, unless_direct(ReadKind::Uncached)).await?;
-        // The mapped file may have lost changes or be stale. Only a new page fault detects that, so the caller must
-        // retry.
+        // The mapped file may be stale, or have lost changes in the earlier daemon's crash. Only a new page fault
+        // detects that, so the process must repeat its read.
         if cache.has_lost_buffer(node, range.start, data.len()).await {
             return Err(Errno::INTR);
         }

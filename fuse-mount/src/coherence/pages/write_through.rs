@@ -186,7 +186,8 @@ impl KernelCache {
     /// Returns when neither the page at `offset` nor a writeback of it contradicts `data`. The kernel returns the page
     /// without locking it, but only up to `i_size`; it writes back no further either.
     async fn until_no_old_data(&self, node: FuseNodeId, offset: u64, data: &[u8], interval: Duration) {
-        let (Some(kernel), range) = (self.kernel(), offset..offset + data.len() as u64) else { return };
+        let Some(kernel) = self.kernel() else { return };
+        let range = offset..offset + data.len() as u64;
         loop {
             self.clock.sleep(interval).await;
             let cached = kernel.retrieve(node, range.clone()).await;

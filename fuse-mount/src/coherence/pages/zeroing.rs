@@ -129,7 +129,8 @@ impl KernelCache {
         });
     }
 
-    /// Keeps the writeback of exposed pages from zeroing the file's data. Returns false if that may have undone a store.
+    /// Keeps the writeback of exposed pages from zeroing the file's data. Returns false if that may have undone a
+    /// store.
     ///
     /// # Errors
     /// Those of reading the file.
