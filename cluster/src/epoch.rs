@@ -93,8 +93,8 @@ pub struct Epoch {
     pub victims: Vec<Victim>,
     /// The last generation assigned to each slot, indexed by slot.
     pub generations: [Generation; SLOT_COUNT_MAX],
-    /// The slots whose last owner was fenced and recovered. No node writes there, whatever the heartbeat in the slot
-    /// says.
+    /// The slots whose last owner has stopped writing and needs no further recovery. No node writes there, whatever the
+    /// heartbeat in the slot says.
     pub vacant: SlotSet,
 }
 

@@ -5,7 +5,7 @@
 //! clock. A driver supplies its [inputs and performs its outputs](engine::io).
 //!
 //! Invariants:
-//! * A sector has one writer. A node writes a statement about a peer into its own sectors.
+//! * A slot has one writer. A node writes a statement about a peer into its own slot or join request.
 //! * A node measures time from before its own action, and from after a peer's. Both errors are on the safe side.
 //! * An eviction is first decided (Disk Paxos), then enforced (a [fencing confirmation](epoch::FencingConfirmation)).
 //!   Only then is the journal recovered.

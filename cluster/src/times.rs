@@ -142,14 +142,15 @@ impl Times {
         with_skew(self.lease)
     }
 
-    /// A node whose heartbeat has not changed for this long is suspected, if it is also unreachable on the network.
+    /// A node whose heartbeat has not changed for this long is late. If it is also unreachable on the network, it is
+    /// suspected once its [`DeadAfter`] has passed too.
     #[must_use]
     pub const fn disk_silent(&self) -> Span {
         self.lease
     }
 
-    /// The timeout for a node that has failed on only the disk or only the network. It is long enough for a path
-    /// failover.
+    /// The shortest timeout for a node that has failed on only the disk or only the network, which allows for a path
+    /// failover. Stall tolerance extends it; see [`DeadAfter`].
     #[must_use]
     pub const fn single_evidence(&self) -> Span {
         self.lease.part(4, 1)
@@ -196,7 +197,8 @@ impl Times {
         if eight.0 > Span::ms(60_000).0 { eight } else { Span::ms(60_000) }
     }
 
-    /// How long a leaving node has to transfer its lock state. It suffices to evict a peer that fails meanwhile.
+    /// How long a leaving node has to transfer its lock state. That covers the eviction of a peer that fails meanwhile
+    /// only if its `dead_after` is close to the lease.
     #[must_use]
     pub const fn transfer_limit(&self) -> Span {
         self.lease.part(2, 1)
@@ -208,8 +210,7 @@ impl Times {
         self.lease.part(4, 1)
     }
 
-    /// Two heartbeat intervals. After a longer gap between its own heartbeats, a node's view of its peers is out of
-    /// date.
+    /// Two heartbeat intervals. A node whose last heartbeat or lease renewal is older than this has missed one.
     #[must_use]
     pub const fn gap(&self) -> Span {
         self.heartbeat().part(2, 1)

@@ -120,7 +120,8 @@ pub struct NodeDescriptor {
     pub host: HostProcess,
     /// The methods by which the node can be fenced.
     pub fences: Fences,
-    /// The time without a keepalive after which a watchdog has reset the node's machine; zero if it has no watchdog.
+    /// The longest time from the last pet of the node's watchdog to the reset of its machine; zero if it has no
+    /// watchdog.
     pub watchdog: Span,
     /// Single-node mode: the node admits no other node, and no member admits it.
     pub is_sole: bool,

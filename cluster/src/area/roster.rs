@@ -262,7 +262,7 @@ impl Area {
         let header = self.header();
         let copies = self.roster_copies().await?;
         let mut merged = roster.clone();
-        for copy in copies.iter() {
+        for copy in &copies {
             merged.merge(copy);
         }
         let mut outdated: Vec<(u64, &Roster)> = (0..).zip(&copies).filter(|(_, copy)| **copy != merged).collect();

@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 pub const MAGIC: u32 = 0x4c55_4e43;
 /// Version of the area's format.
 pub const VERSION: u16 = 2;
-/// A header with 1 in this byte has [version 3](super::version). An update changes only the first 512 bytes.
+/// A header with 1 in this byte has [version 3](super::header_version). An update changes only the first 512 bytes.
 pub(super) const FEATURE_AT: usize = 511;
 
 fn version_of(kind: u16, record: &[u8]) -> u16 {

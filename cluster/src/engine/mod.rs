@@ -222,10 +222,10 @@ impl Engine {
         }
         match input {
             Input::DeadlinePassed => {}
-            Input::Equipped { fences: fencing, watchdog, has_agent } => {
+            Input::Equipped { fences, watchdog, has_agent } => {
                 // A later change would differ from the descriptor that peers have read.
                 if self.phase == Phase::Registering {
-                    (self.config.person.fences, self.config.person.watchdog) = (fencing, watchdog);
+                    (self.config.person.fences, self.config.person.watchdog) = (fences, watchdog);
                     self.config.has_agent = has_agent;
                 }
             }

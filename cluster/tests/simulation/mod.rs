@@ -102,7 +102,7 @@ pub struct Simulation {
     pub copy: Option<Disk>,
     /// `links[a][b]` says whether datagrams from `a` reach `b`.
     pub links: Vec<Vec<bool>>,
-    /// The share of datagrams that are lost. The same share arrives late or twice.
+    /// The share of datagrams that are lost. The same share of the rest arrives late, and half of those twice.
     pub loss_permille: u64,
     flights: BTreeMap<u64, InFlightWrite>,
     events: BTreeMap<(Us, u64), Event>,

@@ -10,11 +10,12 @@ use super::{Event, FenceMode, MS, S, Simulation};
 /// The lunfs release that the nodes of a run have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Release {
-    /// 0.1.0: all times derive from the lease.
+    /// Early 0.1.0: all times derive from the lease.
     #[default]
     First,
     Current,
-    /// Each process is of either one. None runs services, because a 0.1.0 node that joins does not honour them.
+    /// Each process is of either one. None runs services, because a joining node that runs early 0.1.0 does not honour
+    /// them.
     Mixed,
 }
 

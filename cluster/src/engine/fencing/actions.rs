@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::area::descriptor::{Fences as Known, NodeDescriptor};
+use crate::area::descriptor::{Fences, NodeDescriptor};
 use crate::engine::io::{FenceMethodKind, Output};
 use crate::engine::{Engine, Phase};
 use crate::epoch::FencingConfirmation;
@@ -118,16 +118,15 @@ impl Engine {
             return Vec::new();
         }
         if own.host.same_boot(&peer.host) {
-            return if peer.fences.has(Known::SAME_HOST) { vec![FenceMethodKind::SameHost] } else { Vec::new() };
+            return if peer.fences.has(Fences::SAME_HOST) { vec![FenceMethodKind::SameHost] } else { Vec::new() };
         }
         let mut fence_methods = Vec::new();
-        let reservation = Known::RESERVATION;
-        if own.fences.has(reservation) && peer.fences.has(reservation) {
+        if own.fences.has(Fences::RESERVATION) && peer.fences.has(Fences::RESERVATION) {
             fence_methods.push(FenceMethodKind::Reservation);
         }
         let has_rebooted = self.reboot_effective_at(node, &peer.host).is_some();
         if self.config.has_agent
-            && peer.fences.has(Known::AGENT)
+            && peer.fences.has(Fences::AGENT)
             && !has_rebooted
             && !self.evidence.may_use_other_disk(node)
         {
@@ -208,10 +207,10 @@ impl Engine {
         }
         let Some(attempt) = self.fencing.attempts.get_mut(&victim) else { return };
         if succeeded || mutant!(FailedFenceAccepted) {
-            // After a preempt no write of the victim is in flight, but the victim may still read and reply until its
-            // lease expires, so `collect_confirmations` waits for that. The other methods need the drain time: a
-            // machine that is powered off leaves writes in the fabric, and an exiting process does not wait for writes
-            // that have failed.
+            // The reservation method succeeds only once no write of the victim is in flight. The victim may still read
+            // and reply until its lease expires, so `collect_confirmations` waits for that. The other methods need the
+            // drain time: a machine that is powered off leaves writes in the fabric, and an exiting process does not
+            // wait for writes that have failed.
             let (confirmation, from) = match method {
                 FenceMethodKind::Reservation => (FencingConfirmation::Reservation, now),
                 FenceMethodKind::Agent => (FencingConfirmation::Agent, drained),

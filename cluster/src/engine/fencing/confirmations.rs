@@ -186,8 +186,8 @@ impl Engine {
 
     /// If a live node runs in another boot of the machine of `node`: the time from which that confirms its fencing,
     /// because its earlier writes have drained. If `node` was active on the disk or the network during that boot, these
-    /// are two machines with one identity, and the result is `None`. A reboot that a join request reports counts at
-    /// once.
+    /// are two machines with one identity, and the result is `None`. A reboot that a join request reports needs no
+    /// further drain time.
     pub(crate) fn reboot_effective_at(&self, node: NodeId, host: &HostProcess) -> Option<Tick> {
         let ended = self.view.ended(node);
         if self.view.join_requests().any(|(_, request)| request.reports_reboot(ended)) {

@@ -329,7 +329,7 @@ impl Engine {
         self.start_read(pieces, now);
     }
 
-    /// After a longer time without a read, all observations begin again.
+    /// The longest time between two reads that still counts as continuous observation of the peers.
     pub(crate) fn observation_gap(&self) -> Span {
         self.times().gap().plus(self.times().ack_slack())
     }
@@ -442,7 +442,7 @@ impl Engine {
         }
         match self.phase {
             Phase::Joining { .. } => self.advance_join(now),
-            Phase::Bootstrapping { node, acquisition: hold } => self.advance_bootstrap(node, hold, now),
+            Phase::Bootstrapping { node, acquisition } => self.advance_bootstrap(node, acquisition, now),
             Phase::Member { node } => self.renew_lease(node, took, now),
             Phase::AbortingBootstrap { .. }
             | Phase::Finishing { .. }

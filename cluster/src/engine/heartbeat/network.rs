@@ -15,8 +15,8 @@ impl Engine {
         self.received_at.insert(from, now);
         self.note_contact(from, now);
         match message {
-            // No `Pong`. Members get this node's probes anyway; a joining node learns from this probe that it is
-            // stalled.
+            // No `Pong`. Members get this node's stall probes anyway; a joining node gets one here, which shows it that
+            // this node is stalled.
             Message::Ping if self.is_without_disk(now) => {
                 if self.epoch.member_by_nonce(from).is_none() {
                     self.probe(from, now);

@@ -155,10 +155,6 @@ impl AreaView {
         let Some(old) = self.slots.remove(&slot) else {
             let register = RegisterRecord::of_slot(&config.seal, offset, &bytes);
             let suspended_since = is_suspended(&heartbeat).then_some(now);
-            let changed_at = now;
-            let read_began = began;
-            let advances = 0;
-            let advanced_at = None;
             let view = SlotView {
                 lineage: SlotLineage::of(slot, &bytes, &heartbeat, &register),
                 bytes,
@@ -166,10 +162,10 @@ impl AreaView {
                 tolerance,
                 version,
                 register,
-                changed_at,
-                read_began,
-                advances,
-                advanced_at,
+                changed_at: now,
+                read_began: began,
+                advances: 0,
+                advanced_at: None,
                 suspended_since,
             };
             self.slots.insert(slot, view);

@@ -117,8 +117,8 @@ impl Engine {
     }
 
     /// When to evict a member that has been cut off from `since` on. While the network switch is down, eviction waits
-    /// up to the disk stall limit, because it would restore no service. An unmounting node does not wait, so that it
-    /// can finish.
+    /// up to the disk stall limit, because it would restore no service. An unmounting member is evicted without that
+    /// wait, which lets its unmount finish.
     fn eviction_at(&self, since: Tick, tie_break: TieBreakFlags) -> Tick {
         let stated = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
         let limit = stated.max(self.times().single_evidence());

@@ -125,7 +125,8 @@ impl PaxosState {
 }
 
 impl Engine {
-    /// Whether this node may submit a write of its register now. Before its first lease, a member has to sign.
+    /// Whether this node may submit a write of its register now. A new member needs no lease for that, because it must
+    /// sign before it gets one.
     fn may_vote(&self, now: Tick) -> bool {
         match self.phase {
             Phase::Member { .. } if self.is_joined => !self.is_suspended && now < self.lease_until,

@@ -41,7 +41,7 @@ pub enum StallProbe {
     },
 }
 
-/// Inputs that release 0.1.0 did not have; see [`Engine::handle_stall`].
+/// Inputs that early 0.1.0 did not have; see [`Engine::handle_stall`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StallInput {
@@ -188,7 +188,7 @@ impl Engine {
     #[must_use]
     pub fn dead_after(&self) -> DeadAfter {
         let lease = self.epoch.lease;
-        // Release 0.1.0 stored an explicit lease without a setting, and evicted after that lease.
+        // Early 0.1.0 stored an explicit lease without a setting, and evicted after that lease.
         let unset = if self.stall.is_enabled && lease == Lease::DEFAULT { DeadAfter::DEFAULT } else { lease.into() };
         self.stall.setting.map_or(unset, |setting| setting.dead_after).max(lease.into())
     }
@@ -201,7 +201,7 @@ impl Engine {
             return Tick(0);
         }
         let peers = || self.epoch.members.iter().filter(|node| node.nonce != self.nonce);
-        // A 0.1.0 node takes over when the lease has expired.
+        // A node that runs early 0.1.0 takes over when the lease has expired.
         let is_honoured =
             peers().all(|node| self.view.heartbeat_of(*node).is_none() || self.tolerance_of(*node).is_some());
         let Some(allowed) = self.stall.allowed.filter(|_| is_honoured || mutant!(OldPeerTrustedWithServices)) else {
@@ -249,7 +249,7 @@ impl Engine {
         self.stall.peers.retain(|nonce, _| epoch.lists_nonce(*nonce));
     }
 
-    /// The tolerance in the last heartbeat of exactly this incarnation; `None` for a 0.1.0 node.
+    /// The tolerance in the last heartbeat of exactly this incarnation; `None` if it runs early 0.1.0.
     fn tolerance_of(&self, node: NodeId) -> Option<Tolerance> {
         self.view.heartbeat_of(node).filter(|_| self.stall.is_enabled).and(self.view.slot(node.slot)?.tolerance)
     }

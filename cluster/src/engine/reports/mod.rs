@@ -1,4 +1,4 @@
-//! The event log, notices and status. No decision of the engine depends on them.
+//! The event log, notices and status. No decision of the engine depends on them, but the driver acts on the status.
 
 #[doc(hidden)]
 pub mod notice;

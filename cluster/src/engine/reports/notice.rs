@@ -63,7 +63,8 @@ impl Engine {
 
     /// Reports what has happened to the peers since `old`, which need not be the preceding epoch.
     pub(crate) fn push_epoch_notices(&mut self, old: &Epoch) {
-        let (new, mut notices) = (&self.epoch, Vec::new());
+        let new = &self.epoch;
+        let mut notices = Vec::new();
         let victim_in = |epoch: &Epoch, node: NodeId| epoch.victims.iter().copied().find(|victim| victim.node == node);
         let gone = old.members.iter().copied().filter(|node| !new.has(*node));
         for node in gone.chain(old.victims.iter().map(|victim| victim.node)) {

@@ -16,7 +16,8 @@ use crate::id::{NodeId, SlotNo, Tick};
 
 /// The maximum number of lines that wait to be written; older ones are dropped.
 const PENDING_MAX: usize = 100;
-/// A full entry drops lines of a service that has more than this many, so a flapping service does not wear out the ring.
+/// A full entry drops lines of a service that has more than this many, so a flapping service does not displace other
+/// events from the ring.
 const SERVICE_LINES_MAX: usize = 12;
 /// This many first lines of such a service stay, because they show how the trouble began.
 const SERVICE_LINES_FIRST: usize = 4;
@@ -158,7 +159,8 @@ impl Engine {
 
     /// Describes how the current epoch differs from the previous one, in at least one line.
     fn epoch_changes(&self) -> Vec<String> {
-        let (new, mut lines) = (&self.epoch, Vec::new());
+        let new = &self.epoch;
+        let mut lines = Vec::new();
         let members = || {
             let names: Vec<String> = new.members.iter().map(|node| self.label(*node)).collect();
             format!("members: {}", if names.is_empty() { "none".to_owned() } else { names.join(", ") })

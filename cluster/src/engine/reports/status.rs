@@ -1,4 +1,4 @@
-//! Describes each member and victim as this node sees it, for status output and the roster.
+//! Describes each member and victim as this node sees it, for the driver, status output and the roster.
 
 use crate::area::descriptor::NodeDescriptor;
 use crate::area::heartbeat::State;
@@ -88,7 +88,8 @@ impl Engine {
             )
         });
         let senders = self.recent_senders(now);
-        // A new member's heartbeats say that it is suspended until it has its first lease. That is not reported.
+        // A peer is reported as suspended only after a lease, because a new member's heartbeats have that state too
+        // until its first lease.
         let is_new_member =
             |node: NodeId| self.view.suspended_for(node.slot) < Span::ms(u64::from(self.epoch.lease.as_ms()));
         let mut peer_statuses: Vec<PeerStatus> = members

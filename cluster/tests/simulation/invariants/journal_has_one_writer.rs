@@ -13,8 +13,8 @@ pub struct JournalHasOneWriter {
 }
 
 impl JournalHasOneWriter {
-    /// `process`, which is the member `by`, begins to recover `victim`. Returns the process that had the journal before, if
-    /// that was another recoverer.
+    /// `process`, which is the member `by`, begins to recover `victim`. Returns the process that had the journal
+    /// before, if that was another recoverer.
     pub fn recovers(&mut self, victim: NodeId, process: u64, by: NodeId) -> Result<Option<(u64, NodeId)>, String> {
         if self.done.contains(&victim) {
             return Err(format!("{by} recovers {victim}, which is recovered already"));
