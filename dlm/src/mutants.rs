@@ -38,7 +38,7 @@ mutant::declare! {
         JournalIgnored,
         /// The read locks of unfenced victims are not retained.
         UnfencedReadersForgotten,
-        /// The write locks of fenced victims are not retained until their journals are scanned.
+        /// The write locks of fenced victims are dropped before their journals are scanned.
         WriteLocksNotRetained,
         /// A resource is granted before all members have reported their locks.
         GrantedWhileRebuilding,
@@ -118,7 +118,7 @@ mutant::declare! {
         ReclaimedLockNotSent,
         /// A successor does not tell the master of an inherited range.
         ReclaimedRangeNotSent,
-        /// A successor releases its predecessor before the masters have replied.
+        /// A successor reports its reclaim as done before the masters have replied.
         ReclaimNotAwaited,
         /// A successor's anchor waits behind a request that waits for its predecessor.
         AnchorQueued,

@@ -242,8 +242,9 @@ fn resource_migrates_to_its_sole_user() {
     assert!(value.valid && value.bytes[..] == [9], "{value:?}");
 }
 
-/// Node 1 is the sole user of the ranges of a resource that node 0 masters. Two of its threads make requests that have
-/// to wait, and a third releases a range. These messages and the migration offer all cross.
+/// Node 1 is the sole user of the ranges of a resource that node 0 masters. Two threads of one owner request exclusive
+/// ranges, of which one has to wait, and a third thread releases a part of them. These messages and the migration offer
+/// all cross.
 #[test]
 fn range_requests_survive_migration() {
     let mut net = Net::new();

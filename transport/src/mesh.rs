@@ -117,7 +117,7 @@ pub enum PeerEvent {
         /// How many messages had not been acknowledged.
         unacknowledged: usize,
     },
-    /// Connecting to the peer has failed. Reported once for each new reason.
+    /// Connecting to the peer has failed, or one side has rejected the connection. Reported once for each new reason.
     Unreachable {
         /// The peer.
         peer: NodeId,
@@ -244,8 +244,8 @@ impl Mesh {
         Ok(())
     }
 
-    /// Removes a peer and drops its queued messages, without an event. The peer may connect again until it stops too. A
-    /// handler call that has begun on another thread may still be running.
+    /// Removes a peer and drops its queued messages, without an event. A peer that is still running may reconnect,
+    /// which adds it again. A handler call that has begun on another thread may still be running.
     pub fn remove_peer(&self, slot: u16) {
         let mut peers = self.0.peers.lock();
         if let Some((peer, task)) = peers.by_slot.remove(&slot) {

@@ -1,12 +1,14 @@
-//! The directory node role: records the master of each resource name in this node's buckets, and routes requests to it.
+//! The directory node role: records the master of each resource name in this node's buckets (`crate::placement`), and
+//! routes requests to it.
 //!
 //! * A name without a record has no master, so its first requester becomes the master. This requires complete records:
 //!   all members have reported since the bucket moved here, and since a member was last lost.
 //! * While a victim's journal has not been scanned, the victim may have mastered a name that has no record. The
-//!   directory node then becomes the master itself, and grants nothing yet.
+//!   directory node then becomes the master itself. It grants nothing yet, unless the victim's footprint
+//!   (`recovery/footprint.rs`) excludes the name.
 //! * Each mastership has a number, its `term`. A node that is forwarded a request for a resource that it does not
 //!   master bounces the request with that term, so that the directory node does not remove the record of a newer
-//!   mastership instead. Term 0 marks a mastership that the master reported itself.
+//!   mastership instead. Term 0 marks a mastership that the directory node did not assign, but was told of.
 
 use std::collections::BTreeSet;
 
@@ -213,7 +215,8 @@ impl Lockspace {
     fn forward_request(&mut self, requester: NodeId, record: MasterRecord, request: LockRequest) {
         let name = record.name;
         if record.master == requester.slot {
-            // The requester is the recorded master, but has not yet received `BeMaster` or has declined it.
+            // The requester is the recorded master. It has not yet received `BeMaster` or has declined it, or the
+            // record is stale.
             let term = self.directory.next_term();
             self.directory.insert(name, requester.slot, term);
             if requester == self.me {
@@ -289,8 +292,8 @@ impl Lockspace {
         });
         match requested {
             Some(resource) => {
-                // The record may be a stale one of an earlier mastership of this node, and a victim may have held the
-                // resource since.
+                // The directory node may have relied on a stale record of an earlier mastership of this node, in which
+                // case it has not checked for victims. One may have held the resource since.
                 let awaits_scan = self.victims.are_unscanned() && !mutant!(UnrecordedGranted);
                 self.block_until_scanned(resource, awaits_scan);
                 self.become_master(resource, term);
@@ -305,7 +308,8 @@ impl Lockspace {
         let has_other_master = self.directory.record(name).is_some_and(|record| record.master != from.slot)
             || self.table.find(name).is_some_and(|index| self.masters(index));
         if has_other_master && self.victims.is_fenced(from) {
-            // A late message from a fenced node. Other nodes have since found the object that it created on the disk.
+            // A delayed message from a fenced node. Other nodes have since found on the disk the object that it
+            // created.
             return;
         }
         if has_other_master || !late && !self.is_directory_node(name) {

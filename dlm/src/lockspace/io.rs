@@ -209,9 +209,9 @@ pub enum Output {
         /// The LVB at some time since the glimpse began. `None`: none is set, or it cannot be known without a lock.
         value: Option<Arc<[u8]>>,
     },
-    /// The reply to [`Input::WhoHolds`]: the other nodes that held locks on the resource at some time since the query,
-    /// at most [`HOLDERS_MAX`](crate::HOLDERS_MAX). Victims that may hold it come first. The list is also empty while
-    /// the resource has no master.
+    /// The reply to [`Input::WhoHolds`]: the other nodes that held a mode above NL on the resource at some time since
+    /// the query, at most [`HOLDERS_MAX`](crate::HOLDERS_MAX). Victims that may hold it come first. The list is also
+    /// empty while the resource has no master.
     Holders {
         /// The ID of the query.
         glimpse: GlimpseId,

@@ -130,7 +130,7 @@ impl Lockspace {
         let (at, queue_entries) = self.queue_entries(resource, index);
         // NL permits no access, so it need not wait for a victim's recovery.
         if !self.is_blocked_for(resource, wanted) || wanted == Mode::Null {
-            // A successor's anchor (`reclaim.rs`) must pass the requests that wait for its predecessor.
+            // A successor's anchor (`recovery/reclaim.rs`) must pass the requests that wait for its predecessor.
             let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
             if is_expedited && !mutant!(AnchorQueued)
                 || overtakes && queue::is_compatible(&queue_entries, at, wanted)
@@ -286,7 +286,8 @@ impl Lockspace {
         for (index, wanted) in notified {
             let Some(lock) = self.table.lock_mut(index) else { continue };
             lock.notified = Some(lock.notified.map_or(wanted, |notified| notified.join(wanted)));
-            let (id, owner) = (lock.id, lock.owner);
+            let id = lock.id;
+            let owner = lock.owner;
             if owner == self.me.slot {
                 self.outputs.push_back(Output::Blocking { lock: id, wanted });
             } else {
@@ -350,7 +351,7 @@ impl Lockspace {
     pub(super) fn on_cancel(&mut self, from: NodeId, lock: LockId, op: u32) {
         let Some(index) = self.find_mastered_lock(from, lock) else { return };
         let Some(lock) = self.table.lock(index) else { return };
-        // Otherwise the reply is in flight.
+        // If the request is not pending, its reply is in flight. If this node is resigning, the next master replies.
         if lock.op == op && lock.wanted.is_some() && !self.is_resigning() {
             let resource = lock.resource;
             self.refuse(index, Refusal::Cancelled);

@@ -5,8 +5,9 @@
 //! master ──Moved──▶ directory node ──Registered──▶ user       until then, the resource does not migrate again
 //! ```
 //! Invariants
-//! * A resource migrates only if no other node has a lock on it, no request waits, the epoch is settled and no victim
-//!   awaits recovery. So no other node has to be informed, and after `Taken` the user serves its locks itself.
+//! * The master offers a resource only if all its locks are the user's and are granted, the epoch is settled, no member
+//!   is leaving and no victim awaits recovery. So no other requester has to be informed, and no queue is transferred:
+//!   the user knows its own locks, and handles their operations as the master once it has sent `Taken`.
 //! * Between `Offer` and `Taken`, the old master neither grants nor replies.
 //! * An offer ends with its epoch: once the next epoch is flushed, `Taken` has arrived or never will. If the user fails
 //!   with an offer open, it may have become the master and held any mode.

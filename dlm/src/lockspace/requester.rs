@@ -247,9 +247,9 @@ impl Lockspace {
         if entry.wanted.is_none() || entry.op != op {
             return None;
         }
-        // A master that has granted this node a lock stays the master, though a former master's refusal may still
-        // arrive. A queued request is weaker evidence, since it may have been cancelled there: a grant or `Queued` from
-        // a newer master overrides it, but a refusal does not.
+        // The known master stays while this node holds a lock there; a former master's refusal may still arrive.
+        // Another request that is only queued there is weaker evidence, since it may have been cancelled and the
+        // resource freed. A grant or `Queued` from a newer master overrides that evidence, but a refusal does not.
         let pins_master = |lock: &Lock| lock.held.is_some() || refused && lock.queued;
         let master_is_pinned = entry.held.is_some()
             || self.table.locks_of(entry.resource).any(|(other, lock)| other != index && pins_master(lock));

@@ -3,8 +3,8 @@
 //!
 //! A stream carries a marker wherever its sender entered an epoch. An *early* message, sent in an epoch that this node
 //! has not entered, is buffered. A *late* message, sent before this node's current epoch, is still handled if it states
-//! a fact, such as a grant or an unlock. Late glimpses, reports and requests for new locks are dropped, because their
-//! senders repeat them in the new epoch.
+//! a fact, such as a grant or an unlock. Late glimpses, reports and requests for new locks are dropped, because the
+//! nodes that made them repeat them in the new epoch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -277,7 +277,8 @@ impl Lockspace {
         let may_be_stale = peer.reported != self.epoch;
         match message {
             Message::Marker { epoch } => self.on_marker(from, epoch),
-            // The sender repeats these requests and reports in the current epoch.
+            // In the current epoch, requesters repeat their requests and glimpses, and the sender its reports. An offer
+            // ends with its epoch.
             Message::Request { .. }
             | Message::Forward { .. }
             | Message::Bounce { .. }

@@ -200,7 +200,7 @@ impl RangeTable {
                 let keeps = owner.node != me && !exclusive && !mutant!(ExclusiveRangeTakenAway);
                 let kept = if keeps { self.held.exclusive_within(owner, range) } else { Vec::new() };
                 self.put(&request.lock);
-                for lock in kept.iter() {
+                for lock in &kept {
                     self.put(lock);
                 }
             }
@@ -237,11 +237,11 @@ impl RangeTable {
     ) -> bool {
         let held: Vec<_> = self.held.iter().filter(|lock| drops_locks(lock.owner.node)).copied().collect();
         let requests: Vec<_> = self.by_id.keys().filter(|(node, _)| drops_requests(*node)).copied().collect();
-        for (node, id) in requests.iter() {
-            _ = self.take_request(*node, *id);
+        for (node, id) in &requests {
+            self.take_request(*node, *id);
         }
-        for lock in held.iter() {
-            _ = self.carve(lock.owner, lock.range);
+        for lock in &held {
+            self.carve(lock.owner, lock.range);
         }
         !held.is_empty() || !requests.is_empty()
     }

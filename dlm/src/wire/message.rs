@@ -61,9 +61,9 @@ pub struct DeadlockProbe {
 /// *directory node* records the master.
 ///
 /// `op` is the sequence number of a lock's request, `term` the number of a mastership, and `value` the lock value block
-/// (LVB).
+/// (LVB). `asker` is the requester, `wish` the request or the ID of a byte-range request, and `manner` its flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)] // Fields of the same name have the same meaning in all variants.
+#[allow(missing_docs)] // The comments on the enum and its variants describe the fields.
 pub enum Message {
     /// The messages that follow on this stream were sent in this epoch.
     Marker { epoch: Epoch },
@@ -95,7 +95,8 @@ pub enum Message {
     Register { name: ResourceName },
     /// Directory node to master: confirms a `Register` or a migration. With a reserved name, it announces an extension.
     Registered { name: ResourceName },
-    /// Master to directory node: the resource has no locks left, so its record is to be removed.
+    /// Master to directory node: the resource has no locks left, so its record is to be removed. Also declines a
+    /// `BeMaster`.
     Unregister { name: ResourceName, term: u32 },
     /// Report to a new directory node: the sender masters this resource.
     HoldsMaster { name: ResourceName },

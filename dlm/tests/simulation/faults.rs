@@ -175,7 +175,7 @@ impl Simulation {
         self.cluster.members.remove(&id);
         self.cluster.leaving.remove(&id);
         self.cluster.victims.insert(id);
-        // Grants go on while it lives, and its NL locks no longer keep a value.
+        // With the extensions, grants continue while the victim is alive, and its NL locks stop preserving LVBs.
         self.failures += u64::from(self.has_extensions);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.user.names_known = Some(self.names.len());

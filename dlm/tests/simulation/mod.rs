@@ -106,7 +106,8 @@ pub struct Simulation {
     pub history: History,
     /// The number of glimpses that returned a value.
     pub glimpsed_values: u64,
-    /// Counts the nodes that stopped or were evicted without a clean leave.
+    /// Rises when a node fails or resumes and, with the extensions, when one is evicted. Some checks apply only while
+    /// it is 0.
     pub failures: u64,
     /// The member that also sends invalid messages. The next field says whether a peer has reported it.
     pub faulty_member: Option<NodeId>,

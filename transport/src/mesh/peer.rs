@@ -328,7 +328,9 @@ impl PeerTask {
                     let now = self.mesh.now();
                     let mut link = self.peer.link.lock();
                     link.handle(Input::DeadlinePassed, now);
-                    // Only the peer's hello moves a deadline earlier, and a check every `keepalive` covers that.
+                    // The timer is reset only here, but the deadline moves earlier when the peer's hello arrives or a
+                    // due acknowledgement is sent, since a keepalive is then scheduled again. Waking at least every
+                    // `keepalive` ensures that it is at most one interval late.
                     let next = link.next_deadline().map_or(keepalive, |at| at.saturating_sub(now).min(keepalive));
                     timer.as_mut().reset(Instant::now() + next);
                 }

@@ -8,7 +8,8 @@
 //! The same messages ask the master for the holders of a resource.
 //!
 //! Invariants
-//! * The reply is a value that was current at some time since the query, or "unknown". The caller then needs a lock.
+//! * The reply is a value that was current at some time since the query, or "unknown", in which case the caller must
+//!   take a lock to read it.
 //! * Every glimpse gets a reply. None waits for locks, reports or journals, and the requester resends its unanswered
 //!   glimpses in each epoch.
 //! * Only the requester keeps state for a glimpse.

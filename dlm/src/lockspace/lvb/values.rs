@@ -40,7 +40,8 @@ impl LvbReports {
         self.saved.is_empty()
     }
 
-    /// Saves a current LVB. `reported_to` is the next master, if that learns the LVB through the lock that set it.
+    /// Saves a current LVB. `reported_to` is the next master, if this node's messages about its lock already carry the
+    /// LVB there.
     fn save(&mut self, name: ResourceName, value: LockValueBlock, reported_to: Option<u16>) {
         self.saved.insert(name, SavedLvb { value, reported_to });
     }

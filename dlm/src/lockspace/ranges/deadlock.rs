@@ -11,7 +11,8 @@
 //! * Each waiting request has a timestamp from a Lamport clock. A probe passes only through requests that are older
 //!   than the one that started it. So only the newest request of a cycle finds the cycle, and only one is refused.
 //! * *Every cycle is found.* A request that is made after a probe has passed its node, or after its owner was granted a
-//!   range that other requests wait for, is newer than those. Its own probe therefore finds the cycle.
+//!   range that other requests wait for, is newer than that probe or those requests. Its own probe therefore finds the
+//!   cycle.
 //! * *A reported cycle is real.* A node forwards a probe only if one of its processes holds a conflicting range and
 //!   waits at the same moment, and a waiting process releases nothing. The exception is a cycle that broke while the
 //!   probe was in flight: a process in it was interrupted, died or was refused because of another cycle, or another of

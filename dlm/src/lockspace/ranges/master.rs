@@ -129,7 +129,7 @@ impl Lockspace {
 
     pub(crate) fn on_range_cancel(&mut self, from: NodeId, name: ResourceName, request: RangeId, may_be_stale: bool) {
         let Some(index) = self.find_range_resource(from, name, may_be_stale) else { return };
-        // Otherwise the reply is in flight.
+        // If the request is gone, its reply is in flight.
         if let Some(request) = self.ranges.table(index).take_request(from, request) {
             self.send_range_reply(&request, RangeAnswer::Refused(Refusal::Cancelled));
             self.grant_pending_ranges(index);

@@ -257,7 +257,7 @@ impl Lockspace {
     }
 
     pub(crate) fn on_range_answered(&mut self, from: NodeId, id: RangeId, answer: RangeAnswer, round: u64) {
-        // Otherwise this node has unlocked the resource meanwhile.
+        // If the request is not pending, this node has unlocked the resource meanwhile.
         let Some(index) = self.ranges.pending.get(id) else { return };
         let Some(resource) = self.table.resource(index) else { return };
         // A leaving master may have sent the reply before it entered the epoch that replaces it.
@@ -274,7 +274,7 @@ impl Lockspace {
         let Some(table) = self.ranges.tables.get_mut(&index).filter(|_| is_master) else {
             return self.fault(from, Fault::Place("a reply"));
         };
-        // Otherwise the request has been resent since, and the reply is stale.
+        // If the request has been resent in a later round, the reply is stale.
         let Some(request) = table.request_mut(me, id).filter(|request| request.sent_round <= round).cloned() else {
             return;
         };
@@ -377,7 +377,7 @@ impl Lockspace {
         let owners =
             table.held().iter().map(|lock| lock.owner).chain(table.requests().map(|request| request.lock.owner));
         let owners: BTreeSet<RangeOwner> = owners.filter(|owner| owner.node == me).collect();
-        for owner in owners.iter() {
+        for owner in &owners {
             self.cancel_range_requests(index, *owner);
         }
         if self.masters(index) {

@@ -49,7 +49,8 @@ impl Lockspace {
         self.epoch = record.epoch;
         self.phase = Phase::Flushing;
         let staying = staying(record);
-        // A leaving node loses its masterships again in each epoch, because it may have missed the earlier epochs.
+        // A leaving node counts as a lost master in every epoch that lists it, not only in the first: it may have
+        // skipped the earlier ones, and acted as a master until this one.
         let resigning: Vec<NodeId> =
             record.members.iter().filter(|node| record.leaving.contains(node)).copied().collect();
         self.leaving = resigning.iter().map(|node| node.slot).collect();

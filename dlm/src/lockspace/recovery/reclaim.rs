@@ -175,11 +175,10 @@ impl Lockspace {
             for (_, lock) in predecessor.table.locks_of(from) {
                 let Some(mode) = predecessor.held(lock.id) else { continue };
                 let op = if lock.wanted.is_some() { lock.op.wrapping_sub(1) } else { lock.op };
-                let lock = lock.id;
                 let value = resource.value.as_deref().cloned();
-                self.reinstate(self.table.find(name)?, self.me, (lock, op, mode), value.clone())?;
+                self.reinstate(self.table.find(name)?, self.me, (lock.id, op, mode), value.clone())?;
                 if !mutant!(ReclaimedLockNotSent) {
-                    messages.push(Extension::Reclaim { name, lock, op, mode, value });
+                    messages.push(Extension::Reclaim { name, lock: lock.id, op, mode, value });
                 }
             }
             for lock in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.held().iter()) {
@@ -195,7 +194,7 @@ impl Lockspace {
                 Master::Here => self.grant_pending(index),
                 Master::Member(slot) => {
                     *reclaim.unanswered.entry(self.peers.in_slot(slot)?).or_default() += messages.len();
-                    for message in messages.iter() {
+                    for message in &messages {
                         self.send_slot(slot, message);
                     }
                 }
