@@ -28,7 +28,7 @@ pub struct Record {
     pub id: u32,
     /// Hard limit, in blocks; zero: none.
     pub limit_blocks: u64,
-    /// The usage from which the daemon logs a warning, in blocks; zero: never.
+    /// The usage above which the daemon logs a warning, in blocks; zero: never.
     pub warn_blocks: u64,
     /// The usage, in blocks.
     pub used_blocks: u64,

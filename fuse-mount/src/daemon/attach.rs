@@ -137,11 +137,14 @@ pub(super) fn attach(
         let handlers = handlers(plan, volume, mount.fs);
         let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
         if !rustix::fs::stat(&paths.device).is_ok_and(|device| device.st_rdev == number) {
-            // The superblock is not on the volume's device (see `system::anchor`), so BMAP must be refused.
+            // The superblock is not on the volume's device (see `system::anchor`). BMAP must be refused, because
+            // swapon(2) would write to the superblock's device.
             handlers.refuse_bmap();
         }
         let ledger = volume.cluster_node.as_ref().map(|_| Ledger::create().map(Arc::new)).transpose()?;
-        for ledger in ledger.iter().filter(|_| options.single) {
+        if options.single
+            && let Some(ledger) = &ledger
+        {
             handlers.record_in(ledger);
         }
         let track = |ledger: Arc<Ledger>| {
@@ -186,7 +189,10 @@ pub(crate) async fn start_tracking(
     clock.spawn(record_membership(Arc::clone(tracker), Arc::clone(&locks.witness)));
     clock.spawn(Arc::clone(&locks.witness).serve_queries().map(drop));
     clock.spawn(Arc::clone(tracker).follow_refusal());
-    let (fs, locks, tracker, commits) = (Arc::clone(fs), Arc::clone(locks), Arc::clone(tracker), Arc::clone(tracker));
+    let fs = Arc::clone(fs);
+    let locks = Arc::clone(locks);
+    let tracker = Arc::clone(tracker);
+    let commits = Arc::clone(&tracker);
     clock.spawn(async move { commits.follow_commits().await });
     let orphans_until = inheritance.map(|inheritance| inheritance.orphans_until);
     clock.spawn(async move {

@@ -25,7 +25,8 @@ pub(super) fn record_in(ledger: &Arc<Ledger>) {
     }
     LEDGER.get_or_init(|| Arc::clone(ledger));
     for signal in FATAL {
-        // SAFETY: a zeroed `sigaction` is valid, and the handler only makes atomic accesses and async-signal-safe calls.
+        // SAFETY: a zeroed `sigaction` is valid, and the handler only makes atomic accesses and async-signal-safe
+        // calls.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
             action.sa_sigaction = record as extern "C" fn(libc::c_int) as usize;

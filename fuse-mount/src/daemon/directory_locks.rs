@@ -22,8 +22,9 @@ use crate::takeover::{DIRECTORY_LOCK, Ledger, Tracker};
 /// The number of mutexes that serialize the requests, by inode number. A request can wait for a failed node, and should
 /// delay few other directories meanwhile.
 const STRIPES: usize = 251;
-/// Programs wait while a new daemon examines the inodes. Further closed files become stale wherever they are, which
-/// only a bind mount or an inotify watch of such a file notices.
+/// The number of closed files that a new daemon examines at most, because programs wait meanwhile. Further closed files
+/// become stale even if they are outside the directory. Only a bind mount or an inotify watch of such a file notices
+/// that.
 const CLOSED_EXAMINED_MAX: usize = 20_000;
 
 pub(crate) struct DirectoryLocks {

@@ -86,7 +86,7 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
             None
         }
     };
-    // The kernel may release the device before the last write.
+    // The kernel may release the device before the daemon's last write, so the claim must exclude other programs again.
     claim.keep_exclusive();
     runtime.block_on(driver.handle(DaemonEvent::SessionEnded { is_transferred: driver.is_transferred() }));
 
@@ -161,8 +161,8 @@ impl DaemonDriver<'_> {
             tracing::warn!("mount command was interrupted; unmounting");
             runtime.spawn(unmount(fs, Arc::clone(&self.volume.frontend.cache), true));
         }
-        // If no guardian can take the connection, the eviction is acted on only once the node has invalidated the
-        // caches.
+        // If no guardian can take the connection, the daemon acts on an eviction only once the node has invalidated the
+        // caches, or has had a second to do so.
         let replaceable = self.volume.cluster_node.as_ref().filter(|_| !can_transfer).map(ClusterNode::replaceable);
         let lost = self.volume.lost.clone().map(|lost| replaceable.unwrap_or(lost));
         let mut evicted = pin!(async { Some(lost?.wait_for(|lost| *lost).await.is_ok()) }.fuse());
@@ -295,9 +295,9 @@ async fn commit_while_leased(volume: &MountedVolume) {
     }
 }
 
-/// In single-node mode the kernel caches without timeouts, so this invalidates its caches whenever the lease lapses. No
-/// request is served without a lease, so they stay empty. Returns when the lease is lost permanently, or at once in
-/// other modes.
+/// Invalidates the kernel's caches whenever the lease of `MountedVolume::single_node` lapses, because on such a mount
+/// the kernel caches without timeouts. No request is served without a lease, so the caches stay empty. Returns when the
+/// lease is lost permanently, or at once if the mount has no such lease.
 fn invalidate_without_lease(volume: &MountedVolume, kernel: Option<Notifier>) -> impl Future<Output = ()> + use<> {
     let fs = Arc::clone(&volume.fs);
     let single_node = volume.single_node.clone();

@@ -3,6 +3,9 @@
 //! A mount has these steps: claim the device, open it, replay the journal and mount the volume, attach it to the mount
 //! point, serve. The mount point shows the volume only when it can be used, and nothing is attached if an earlier step
 //! has failed.
+//!
+//! A shared mount can outlive its daemon. The *ledger* holds the state of the FUSE connection in shared memory, the
+//! daemon's *tracker* keeps it current, and the *guardian* process holds the connection until a new daemon takes over.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -95,7 +98,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
         return Ok(());
     }
     progress::use_terminal();
-    // Reports a device that another daemon serves without starting a daemon first.
+    // Fails early, before a daemon is started, if another daemon serves the device.
     paths.refuse_if_mounted(&request.options)?;
     loop {
         match detach::start(daemon_arguments) {

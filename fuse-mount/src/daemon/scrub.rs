@@ -79,7 +79,8 @@ impl ScrubRun {
 
 impl ScrubRunner {
     pub(super) fn new(volume: &MountedVolume, faults: FaultPublisher) -> Self {
-        let (fs, corruption) = (Arc::clone(&volume.fs), Arc::clone(&volume.corruption));
+        let fs = Arc::clone(&volume.fs);
+        let corruption = Arc::clone(&volume.corruption);
         Self { fs, cluster: volume.cluster(), corruption, faults, slot: Mutex::default() }
     }
 
@@ -105,8 +106,10 @@ impl ScrubRunner {
             _ => return Err(error_reply(Errno::INVAL, "unknown scrub request")),
         };
         let mut report = run.map(|run| self.report(&run, first));
-        for finding in report.iter_mut().filter(|_| !is_root).flat_map(|it| &mut it.findings) {
-            finding.path = None;
+        if !is_root && let Some(report) = &mut report {
+            for finding in &mut report.findings {
+                finding.path = None;
+            }
         }
         Ok(report)
     }

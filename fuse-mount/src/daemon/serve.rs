@@ -92,7 +92,8 @@ impl ActiveMount {
         if let Some(cluster_node) = &volume.cluster_node {
             services.start(cluster_node, &volume.fs, fs, plan);
         }
-        let (filesystem, device) = (Arc::clone(&volume.fs), Arc::clone(&volume.device));
+        let filesystem = Arc::clone(&volume.fs);
+        let device = Arc::clone(&volume.device);
         let sources = FaultSources { fs: filesystem, device, cluster: volume.cluster(), tracker: tracker.clone() };
         let faults = FaultPublisher::start(runtime, sources, &plan.paths.target);
         let scrubber = Arc::new(ScrubRunner::new(volume, faults.clone()));
@@ -172,8 +173,10 @@ fn start_guardian(
     if let Err(error) = volume.cache_note.set(volume.mode != CacheMode::Strict) {
         tracing::warn!(%error, "cannot tell peers on this host that this mount caches attributes");
     }
-    for it in attached.tracker.iter().filter(|_| !plan.options.foreground) {
-        super::crash::record_in(it.ledger());
+    if !plan.options.foreground
+        && let Some(tracker) = &attached.tracker
+    {
+        super::crash::record_in(tracker.ledger());
     }
     let kernel = attached.session.notifier()?;
     let ledger = attached.ledger.clone()?;

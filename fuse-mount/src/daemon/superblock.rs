@@ -39,8 +39,9 @@ pub(super) fn create(
     let is_native = options.transport == Transport::Native;
     let wants_syncfs = is_native && features::supports_syncfs();
     let mut kind = FsType::Fuse;
-    // NFS-Ganesha builds handles from the UUID of the device behind `st_dev`, or else from that changing number. Other
-    // mounts do without, because older kernels make each close(2) on `fuseblk` wait for its RELEASE.
+    // A mount with `single` or `services` uses the device on older kernels too: NFS-Ganesha builds file handles from
+    // the UUID of the device behind `st_dev`, or else from `st_dev` itself, which changes. Other mounts avoid `fuseblk`
+    // there, because those kernels make each close(2) on it wait for its RELEASE.
     let wants_device = wants_syncfs || is_native && (options.single || options.runs_services());
     // mount(2) would silently reuse a superblock that has this device number.
     if wants_device && !leftover::is_held(device) {

@@ -204,7 +204,7 @@ impl Grace {
     fn peers_and_admissions(&self) -> Option<(Vec<(dlm::NodeId, String)>, u64)> {
         self.member.inspect(|node| {
             let membership = node.membership();
-            let epoch = node.membership().epoch();
+            let epoch = membership.epoch();
             let peers = epoch.members.iter().filter(|peer| Some(**peer) != membership.member()).map(|peer| {
                 let name = membership
                     .descriptor(peer.nonce)

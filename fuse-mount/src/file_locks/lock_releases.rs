@@ -26,7 +26,7 @@ const BEACON: Class = Class(10);
 const FINISHED: &[u8] = &[1];
 /// A node without a beacon has usually received RELEASE after this time.
 const WITHOUT_BEACON: Duration = Duration::from_millis(10);
-/// A non-blocking request waits no longer for a node that does not reply.
+/// The timeout of a query to a peer or a master. A non-blocking request may be waiting for the reply.
 const REPLY_MAX: Duration = Duration::from_millis(500);
 
 /// The beacon of `node`.

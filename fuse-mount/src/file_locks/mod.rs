@@ -91,8 +91,9 @@ struct LockedFile {
 }
 
 impl LockedFile {
-    /// Whether a program holds or requests a lock. Also true if the file's mutex is taken: waiting for it could
-    /// deadlock, because its holder may be waiting for the table, which the caller holds.
+    /// Whether a program has requested a lock and has not closed the file since. An unlock does not change that. Also
+    /// true if the file's mutex is taken: waiting for it could deadlock, because its holder may be waiting for the
+    /// table, which the caller holds.
     fn has_owners(&self) -> bool {
         self.owners.try_lock().is_none_or(|owners| !owners.flocks.is_empty() || !owners.ranges.is_empty())
     }
@@ -108,7 +109,8 @@ struct LockOwners {
     /// the kernel reuses before RELEASE arrives.
     flocks: BTreeMap<u64, flock::FlockState>,
     node_flock: node_flock::NodeFlock,
-    /// The lock owners that have ranges, each with the handles through which it has requested them.
+    /// The lock owners that have requested ranges, each with the handles through which it has done so. An owner stays
+    /// listed after an unlock, until it closes the file.
     ranges: HashMap<u64, BTreeSet<u64>>,
     /// The reverse index of `ranges`: pairs of a handle and an owner.
     by_handle: BTreeSet<(u64, u64)>,
@@ -216,7 +218,8 @@ impl FileLocks {
         drop((files, replies));
     }
 
-    /// Whether a program here holds or requests a lock of the file.
+    /// Whether a local program may hold or request a lock on the file. This can stay true after an unlock or an
+    /// F_GETLK, until the file is closed.
     pub(crate) fn has_lock(&self, file: FuseNodeId) -> bool {
         let table = self.table.lock();
         table.files.get(&file.0).is_some_and(|entry| !table.cached.contains_key(&file) || entry.has_owners())

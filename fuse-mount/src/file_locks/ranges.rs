@@ -88,7 +88,8 @@ impl<'a> RangeAttempt<'a> {
 
     /// Acquires all of `missing`. It holds none of them while it waits for one.
     async fn acquire(&mut self, missing: &[AdvisoryLock]) -> Result<(), Errno> {
-        let (locks, request) = (self.locks, self.request);
+        let locks = self.locks;
+        let request = self.request;
         let mut first = missing.first().copied();
         while let Some(lock) = first.take() {
             let was_dirty = std::mem::replace(&mut self.is_dirty, true);
@@ -338,7 +339,7 @@ impl FileLocks {
         let all = AdvisoryLock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false };
         self.send_range_unlock(file, all).ok();
         for handle in owners.ranges.remove(&owner).into_iter().flatten() {
-            _ = owners.by_handle.remove(&(handle, owner));
+            owners.by_handle.remove(&(handle, owner));
         }
         if record.in_flight.is_empty() {
             owners.records.remove(&owner);

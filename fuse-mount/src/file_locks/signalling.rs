@@ -76,8 +76,8 @@ impl Drop for SignallingGuard<'_> {
         let Some(is_granted) = locks.as_ref().and_then(|locks| locks.get(&lock)).map(|entry| entry.is_granted) else {
             return;
         };
-        for locks in locks.iter_mut().filter(|_| is_granted) {
-            locks.remove(&lock);
+        if is_granted && let Some(entries) = locks.as_mut() {
+            entries.remove(&lock);
         }
         drop(locks);
         self.owner.unlock_or_cancel(lock, is_granted);

@@ -64,8 +64,8 @@ pub(crate) struct GuardianDriver<'a> {
     daemon: Option<ProcessHandle>,
     /// The daemon's messages, until it has ended.
     messages: Option<Receiver<Message>>,
-    /// The daemon's notes. While the guardian keeps them locked, peers on this host do not treat the daemon's exit as
-    /// its fencing.
+    /// The daemon's notes (see `CacheNote`). While the guardian keeps them locked, peers on this host wait, for at most
+    /// 2 s, before they treat the daemon's exit as its fencing.
     notes: Option<Notes>,
     /// The inodes whose attributes the kernel has not invalidated.
     pending: Vec<FuseNodeId>,
@@ -228,8 +228,8 @@ impl<'a> GuardianDriver<'a> {
             }
             Action::DiscardPages => {
                 let expiry = Duration::from_micros(now().0) + TIMEOUT_MAX;
-                if let Some(it) = &self.standby {
-                    it.shared.unblock_readdirplus(expiry);
+                if let Some(standby) = &self.standby {
+                    standby.shared.unblock_readdirplus(expiry);
                 }
                 if !self.standby.as_ref().is_some_and(ConnectionStandby::invalidate_pages) {
                     return Err(io::Error::other("the kernel does not drop its cached pages"));
@@ -287,8 +287,8 @@ impl<'a> GuardianDriver<'a> {
             }
             Action::FailRequests(waited) => {
                 tracing::error!(%mount_point, waited_s = waited.as_ms() / 1000, "no new daemon can serve the mount, so programs get EIO until one does. Earlier messages give the cause; check the disk and the network");
-                if let Some(it) = &self.standby {
-                    it.shared.fail_all();
+                if let Some(standby) = &self.standby {
+                    standby.shared.fail_all();
                 }
             }
             Action::Remount(backoff) => successor::remount(&self.working_dir, backoff, self.ledger.durable()),
@@ -337,10 +337,10 @@ impl<'a> GuardianDriver<'a> {
     }
 
     fn note_loss(&self) {
-        if self.standby.as_ref().is_some_and(|it| it.shared.has_lost_changes()) {
-            if let Some(marker) = &self.standby_marker {
-                marker.note_loss();
-            }
+        if self.standby.as_ref().is_some_and(|it| it.shared.has_lost_changes())
+            && let Some(marker) = &self.standby_marker
+        {
+            marker.note_loss();
         }
     }
 

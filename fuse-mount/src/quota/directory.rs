@@ -53,7 +53,7 @@ pub struct DirectoryQuota {
     pub id: u32,
     /// The hard limit.
     pub limit_bytes: u64,
-    /// The usage at which the daemon logs a warning; zero: never.
+    /// The usage above which the daemon logs a warning; zero: never.
     pub warn_bytes: u64,
     /// The usage, as du(1) counts it.
     pub used_bytes: u64,

@@ -222,7 +222,7 @@ impl Options {
             ("relatime", None) => self.set_atime(AtimePolicy::Relatime, MountFlags::RELATIME),
             ("noatime", None) => self.set_atime(AtimePolicy::Noatime, MountFlags::NOATIME),
             ("strictatime", None) => self.set_atime(AtimePolicy::Strictatime, MountFlags::STRICTATIME),
-            // Each of these cancels one atime policy, and restores the default.
+            // Each of these cancels one atime policy. That restores the default, unless another policy is selected.
             ("atime", None) => self.cancel_atime(MountFlags::NOATIME),
             ("norelatime", None) => self.cancel_atime(MountFlags::RELATIME),
             ("nostrictatime", None) => self.cancel_atime(MountFlags::STRICTATIME),

@@ -258,8 +258,8 @@ impl FaultTask {
         let failure = self.sync_table().await.err();
         self.shared.others.lock().unknown = failure.map(|error| one_line(&error));
         let report = self.shared.current_report();
-        for event in own::events(&self.logged, &report).iter() {
-            self.shared.log_event(event);
+        for event in own::events(&self.logged, &report) {
+            self.shared.log_event(&event);
         }
         self.logged = report;
     }

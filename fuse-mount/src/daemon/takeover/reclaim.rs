@@ -97,7 +97,7 @@ impl Reclaimer<'_> {
         let protection = note.and_then(|note| note.protection);
         let deadline = &Mutex::new(self.clock.now().after(RECLAIM_MAX));
         let mut files = BTreeMap::<u64, Vec<GrantedLock>>::new();
-        for granted in all.iter() {
+        for granted in &all {
             files.entry(granted.node.0).or_default().push(*granted);
         }
         let set = |it: GrantedLock| async move {

@@ -92,7 +92,7 @@ impl LockUses {
     }
 }
 
-/// The number of lock uses in one query. With more, the reply would not fit into a glimpse.
+/// The most lock uses in one query. With more, the reply would not fit into a glimpse.
 pub(super) const QUERY_USES_MAX: usize = 3;
 /// The verdict of a node that has used no lock at all after the epoch. It needs no further query.
 pub(super) const NO_LATER_USE: u8 = 0x80;

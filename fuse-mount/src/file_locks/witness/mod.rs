@@ -153,7 +153,7 @@ impl Witness {
     ) -> Result<HashSet<FuseNodeId>, &'static str> {
         const LEFT: &str = "this node is no longer a member";
         self.gate.wait_for_lease().await.map_err(|_| LEFT)?;
-        let ((now, peers), local_node) = self.membership_snapshot().zip(self.locks.local_node()).ok_or(LEFT)?;
+        let ((now, mut peers), local_node) = self.membership_snapshot().zip(self.locks.local_node()).ok_or(LEFT)?;
         // Each admission since, except this daemon's own, must have added a peer. Otherwise a node has left, and its
         // history is gone.
         if now.admissions.checked_sub(before.admissions + 1) != Some(now.peers.wrapping_sub(before.peers)) {
@@ -173,7 +173,6 @@ impl Witness {
             }
         };
         let query_peers = async {
-            let mut peers = peers;
             let mut contested = HashSet::new();
             // Each peer is asked at least once. Its reply proves that it has observed grace periods since it joined.
             for uses in uses.chunks(QUERY_USES_MAX).chain(uses.is_empty().then_some(&[][..])) {
