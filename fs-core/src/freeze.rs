@@ -44,7 +44,8 @@ pub(crate) async fn stop_changes(volume: &Volume) -> Result<StoppedChanges<'_>, 
     if volume.gate.is_closed() {
         return Err(FsError::Frozen);
     }
-    // Complete a pending orphan scan first. It changes the volume without a permit from the barrier.
+    // Complete a pending orphan scan first. The background task skips it while the volume is frozen or read-only, so
+    // the orphans would stay allocated. It runs without a permit, before the barrier begins to block other changes.
     orphan_scan::run(volume).await?;
     let page_freeze = unless_interrupted(volume.glocks.freeze()).await?;
     let stopped = StoppedChanges { closing: volume.gate.close().await?, page_freeze };

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A grant sequence number: the number of glocks that this mount had acquired at some moment.
+/// A grant sequence number. It rises with each glock that this mount newly acquires; a conversion does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct GrantSeq(u64);
 

@@ -247,7 +247,8 @@ pub async fn mount(
             && !volume.options.read_only
             && !volume.is_frozen()
         {
-            // This node will scan. While the flag names the journal's last writer, each join makes its peers scan too.
+            // The writer in the flagged header is not a member, so the peers would scan at each change of membership.
+            // This node does that scan, and therefore names itself as the writer.
             completed = volume.journal.record_orphans().await;
         }
         // From here on a peer can freeze this node.

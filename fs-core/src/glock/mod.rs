@@ -479,7 +479,8 @@ impl Glocks {
             let is_referenced = name.kind == Kind::Inode && InodeNo::new(name.number).is_some_and(&self.is_referenced);
             let evicted = if is_referenced { table.retained.insert(name, ()) } else { Some(name) };
             let Some(glock) = evicted.and_then(|name| table.glocks.get(&name)) else { continue };
-            // A program that runs from such a file would fault its pages in again, and need the glock again.
+            // Spare a file with cached pages. A program that runs from it would fault them in again, and need the glock
+            // again.
             if spared < SPARED_MAX && self.service.has_cached_pages(glock.name) {
                 glock.state.lock().is_in_idle_queue = true;
                 table.idle.push_back(glock.name);
@@ -598,7 +599,8 @@ impl GlockGuard<'_> {
             );
             state.is_new &= keep == Mode::Exclusive;
             state.follows_writer &= state.is_upgraded_early && keep == Mode::Shared;
-            (state.is_upgraded_early, state.has_turn) = (false, false);
+            state.is_upgraded_early = false;
+            state.has_turn = false;
             std::mem::replace(&mut state.granted, keep)
         };
         if before != keep {

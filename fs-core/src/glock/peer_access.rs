@@ -194,7 +194,8 @@ mod tests {
         assert!(glimpse.unwrap().is_some());
     }
 
-    /// The requester may hold a glock that a local operation waits for, so a glimpse never queues behind a waiter.
+    /// The requester may hold a glock that a local operation waits for, so a glimpse never queues behind an exclusive
+    /// waiter.
     #[tokio::test]
     async fn glimpse_is_served_once_between_two_changes() {
         let glocks = Glocks::new(Arc::new(LocalLocks), Arc::default());

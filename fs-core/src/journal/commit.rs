@@ -121,11 +121,15 @@ impl Journal {
             }
         };
         // Pin the bitmap blocks before changing them, because the resource group may be unloaded afterwards.
-        change.bits.iter().flat_map(|run| self.rgrps.blocks_of_run(run)).for_each(&mut add);
+        for addr in change.bits.iter().flat_map(|run| self.rgrps.blocks_of_run(run)) {
+            add(addr);
+        }
         self.rgrps.apply(&change.bits)?;
         let trimmed: Vec<BlockAddr> =
             change.trimmed.iter().filter_map(|number| self.rgrps.mark_trimmed(*number)).collect();
-        trimmed.iter().copied().for_each(add);
+        for addr in &trimmed {
+            add(*addr);
+        }
         let groups = change.bits.iter().filter_map(|run| Some(self.rgrps.location(run.group)?.addr)).chain(trimmed);
         state.running.pending.record(&change, groups.map(|header| Owner::new(OwnerKind::RGRP, header)), &self.cache);
         let is_allocation =

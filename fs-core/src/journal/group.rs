@@ -26,7 +26,8 @@ pub(super) struct CommitGroup {
 
 impl CommitGroup {
     pub(super) fn seal(&mut self, is_empty: bool) {
-        (self.sealed, self.running) = (if is_empty { 0 } else { self.running }, 0);
+        self.sealed = if is_empty { 0 } else { self.running };
+        self.running = 0;
     }
 
     pub(super) fn complete(&mut self, now: Duration, latency: Duration) {

@@ -170,7 +170,7 @@ pub struct Journal {
     pub(crate) written: tokio::sync::Notify,
     /// Wakes all of its waiters after a commit.
     pub(super) committed: tokio::sync::Notify,
-    /// Reports changes to the idle commit.
+    /// Reports each change to the task that commits when the node is idle.
     pub(crate) activity: ChangeActivity,
 }
 

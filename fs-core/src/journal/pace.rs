@@ -1,7 +1,7 @@
 //! Sizes the writeback of file data by the speed of the disk.
 //!
-//! A commit, on any node, queues behind the writeback that is in flight. A batch therefore takes about [`BATCH_TIME`]. A
-//! commit on this node also writes all newly allocated data, so that backlog is limited as well.
+//! A commit, on any node, queues behind the writeback that is in flight. A batch therefore takes about [`BATCH_TIME`].
+//! A commit on this node also writes all newly allocated data, so that backlog is limited as well.
 
 use std::time::Duration;
 

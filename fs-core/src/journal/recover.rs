@@ -194,7 +194,7 @@ impl Recovery<'_> {
             jinode: self.journal.inode().get(),
             statfs_addr: 0,
             quota_addr: 0,
-            // The caller takes over these changes, through `Replayed::local`.
+            // The replayed `statfs_change` file holds these changes, and the statfs file later gets them from there.
             local: StatfsDelta::default(),
         }
     }

@@ -120,7 +120,7 @@ pub async fn clean_up_after_peers(volume: &Volume) -> Result<(), FsError> {
     let mut is_changed = false;
     let added = async {
         is_changed = add_counters(volume, files, &mut journals).await?;
-        // The glock of the quota file may wait for a failed node.
+        // Allow interruption again, because a failed node may block the quota glock.
         steps.done();
         for (jid, file) in quota_files {
             if journals.iter().any(|journal| journal.name() == Name::journal(jid)) {

@@ -165,7 +165,8 @@ async fn recover_journals(
     let others = glocks.journal_writers().map(|writers| writers.others).unwrap_or_default();
     let searches: Vec<_> = journals.iter().map(|journal| head::find(device, journal).boxed()).collect();
     let heads: Vec<Head> = futures_util::stream::iter(searches).buffered(SEARCHES_MAX).try_collect().await?;
-    // A peer that resumes after an eviction keeps its journal and its glock under a new name, which `others` may lack.
+    // A peer that resumes after an eviction keeps its journal and that journal's glock, but as a new `Writer`. `others`
+    // may then lack the writer of the journal's head.
     for (journal, head) in journals.iter().zip(&heads).filter(|_| glocks.is_shared()) {
         let is_orphaned = !head.header.is_clean() && !others.contains(&head.header.writer);
         if is_orphaned && !mutant!(JournalGlockNotChecked) && !is_unused(device, glocks, journal, head).await? {
@@ -185,7 +186,7 @@ async fn recover_journals(
     }
     let follows_kernel = heads.iter().any(|head| head.header.flags & log::flags::OF_KERNEL != 0);
     if follows_kernel && writable && others.is_empty() {
-        // Before a replay or a commit replaces that head.
+        // Record this before a replay or a commit replaces that head.
         certificate::request_recount(device).await?;
     }
     let mut recovered = Recovered {
@@ -358,7 +359,8 @@ pub(super) async fn recover_and_take(
             continue;
         }
         if has_asked && journals > others.len() {
-            // Each peer has at most one, so one is free. The lock manager refuses its glock until a failure is resolved.
+            // Each peer has at most one journal, so one is free. The lock manager refuses its glock until a failure is
+            // resolved.
             if attempts == ATTEMPTS_MAX {
                 tracing::warn!("the mount waits for a journal until a failed node is recovered; see 'lunfs status'");
             }
@@ -372,7 +374,8 @@ pub(super) async fn recover_and_take(
                  space and is not frozen, and see the logs of the mounted nodes"
             )));
         }
-        (has_asked, attempts) = (true, 0);
+        has_asked = true;
+        attempts = 0;
         journal_request::request_from_peers(glocks, env, u32::try_from(journals).unwrap_or(u32::MAX)).await;
     }
 }

@@ -88,10 +88,11 @@ async fn prefetch_glocks_for_creates(volume: &Volume, after: InodeNo) {
 /// inode.
 async fn demote_iopen(volume: &Volume, ino: InodeNo) {
     volume.glocks.end_retention(Name::inode(ino));
-    // A node that is no longer a member holds no locks.
+    // This sends no lock request, and fails only if the task is interrupted.
     let Ok(lock) = volume.glocks.lock_locally(Name::iopen(ino)).await else { return };
-    // Keep the glock if the inode is referenced again. A later user holds the inode glock, whose demotion takes the
-    // iopen glock after this.
+    // If the inode is referenced again, keep the glock; the mark queues this demotion again after the last reference.
+    // An operation that starts to use the inode after this check is safe too. It locks the inode, and before the node
+    // unlocks that glock, it takes the iopen glock. That request queues behind `lock`, and so gets a new grant.
     if !volume.refs.mark_iopen(ino) {
         lock.demote(Mode::Unlocked);
     }
@@ -201,7 +202,7 @@ async fn write_back_and_demote(
             }
             lock.end_turn_and_demote(Mode::Unlocked, cost());
         }
-        // If the inode is referenced, `demote_iopen` follows when the last reference is dropped.
+        // A referenced inode keeps its iopen glock until the last reference is dropped.
         Kind::Iopen => {
             if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.is_referenced(ino))
                 || mutant!(IopenReleasedInUse)

@@ -88,7 +88,7 @@ impl Accounts {
     /// The change file has `slots`, of which `occupied` are in use.
     pub(super) fn open_slots(&mut self, slots: u32, occupied: &[u32]) {
         self.free_slots = Self::new(slots).free_slots;
-        for slot in occupied.iter() {
+        for slot in occupied {
             self.free_slots.remove(*slot);
         }
     }
@@ -113,7 +113,8 @@ impl Accounts {
     /// Replaces the record with one that was just read from the quota file.
     pub(super) fn refresh(&mut self, id: QuotaId, record: Record, since: GrantSeq) {
         if let Some(account) = self.table.get_mut(&id) {
-            (account.record, account.since) = (record, since);
+            account.record = record;
+            account.since = since;
         }
     }
 
@@ -206,8 +207,8 @@ impl Accounts {
             account.reserved = account.reserved.saturating_add(posting.change.max(0));
             if account.slot.is_none() {
                 account.slot = self.free_slots.next(0);
-                if let Some(slot) = &account.slot {
-                    self.free_slots.remove(*slot);
+                if let Some(slot) = account.slot {
+                    self.free_slots.remove(slot);
                 }
             }
             slots.extend(account.slot.map(|slot| (*id, slot)));

@@ -1,7 +1,7 @@
 //! The accounts of directory quotas, which use the records of a reserved range of group IDs.
 //!
-//! An account's usage is the sum of `di_blocks` over the inodes with its [`Tag`], whether or not its quota still exists.
-//! Every mount keeps these accounts, whatever its quota mode.
+//! An account's usage is the sum of `di_blocks` over the inodes with its [`Tag`], whether or not its quota still
+//! exists. Every mount keeps these accounts, whatever its quota mode.
 
 use std::sync::atomic::Ordering;
 
@@ -104,7 +104,8 @@ pub(crate) async fn entries(
     from: u32,
     count_max: usize,
 ) -> Result<Vec<(u32, DirectoryQuotaEntry)>, FsError> {
-    let (_lock, ino) = (volume.quotas.lock_shared(&volume.glocks, true).await?, volume.quotas.file()?);
+    let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
+    let ino = volume.quotas.file()?;
     let blocks = volume.blocks(ino);
     let dinode = volume.dinode(ino).await?;
     let mut found = Vec::new();
@@ -153,7 +154,8 @@ pub(crate) async fn update(
         record = Record { value_blocks: record.value_blocks, ..Record::default() };
         header.count = header.count.get().saturating_sub(existed.into()).into();
     } else if !existed {
-        (header.count, header.last_id) = (header.count.get().saturating_add(1).into(), id.id.into());
+        header.count = header.count.get().saturating_add(1).into();
+        header.last_id = id.id.into();
     }
     write(volume, header, Some((id, record, pending, entry))).await?;
     if header.count == 0 {
@@ -182,7 +184,7 @@ async fn write(
     stage.commit().await.map(drop)
 }
 
-/// Ends quota `id`, if it is that of `top`.
+/// Ends the directory quota `id`, if `top` is its top directory.
 pub(crate) async fn end(volume: &Volume, id: u32, top: InodeNo) -> Result<(), FsError> {
     let change = |_: &mut Record, entry: &mut DirectoryQuotaEntry| {
         if entry.top == top.get() {

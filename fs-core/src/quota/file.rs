@@ -1,7 +1,7 @@
-//! Reads and writes the quota file, a sparse array of records. A user's record has the index 2 · UID, a group's 2 ·
-//! GID + 1.
+//! Reads and writes the quota file, a sparse array of records.
 //!
-//! A record may span two blocks. The file is written as journaled data whatever its flags say, as by kernel GFS2.
+//! A user's record has the index `2 * uid`, and a group's `2 * gid + 1`. A record may span two blocks. The file is
+//! written as journaled data whatever its flags say, as by kernel GFS2.
 
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
@@ -195,7 +195,7 @@ impl<'a, B: Blocks> Scan<'a, B> {
     }
 }
 
-/// Stages the writes of `records`. The caller holds the glock of the quota file `ino` exclusively.
+/// Stages the writes of `records` to the quota file `ino`. The caller holds the quota glock exclusively.
 ///
 /// # Errors
 /// `NoSpace`; read errors.

@@ -118,7 +118,8 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
 }
 
 /// Moves the changes in `file` into this node's change file, and requests a fold. The caller holds the glock of the
-/// file's journal. If `is_changed` gets set, also on an error, it must empty the log before it releases that glock.
+/// file's journal. If `is_changed` gets set, also on an error, the caller must empty the log before it demotes that
+/// glock.
 ///
 /// # Errors
 /// `Interrupted`, `Corrupt`; device errors.
@@ -128,7 +129,7 @@ pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool)
     let steps = InterruptibleSteps::begin();
     for chunk in blocks(&view, &view.dinode(file).await?).await?.chunks(READ_BLOCKS) {
         // The prefetch skips cached blocks, however old.
-        for addr in chunk.iter() {
+        for addr in chunk {
             volume.cache.forget(*addr);
         }
         volume.cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
@@ -151,9 +152,9 @@ pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool)
     Ok(())
 }
 
-/// Adds the changes in block number `block` of a change file to the accounts, where they can stay in their slots: those
-/// of this node's file (`own`), and on a read-only mount all. Returns the rest, including duplicates, which must be
-/// moved.
+/// Adds the changes in block number `block` of a change file to the accounts, if they can stay in their slots. That
+/// holds for this node's file (`own`), and for every file on a read-only mount. Returns the changes that must be moved:
+/// those of other files, and those whose account is already loaded.
 async fn load_changes(volume: &Volume, own: bool, block: u32, found: Vec<Leftover>) -> Result<Vec<Leftover>, FsError> {
     let mut to_move = Vec::new();
     let per_block = slots_per_block(volume.block_size());
@@ -203,7 +204,7 @@ async fn move_changes(volume: &Volume, file: InodeNo, addr: BlockAddr, found: &[
             slot.copy_from_slice(RawQuotaChange::new_zeroed().as_bytes());
         }
     }
-    for leftover in found.iter() {
+    for leftover in found {
         stage.add_quota(leftover.id, leftover.change);
     }
     match stage.commit().await {

@@ -70,7 +70,7 @@ impl<'v> QuotaReservation<'v> {
         if needs_fold {
             self.quotas.fold_requested.notify_one();
         }
-        for quota in warned.iter() {
+        for quota in &warned {
             self.quotas.warn(quota);
         }
     }

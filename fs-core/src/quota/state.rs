@@ -142,7 +142,7 @@ pub(crate) struct DirectoryQuotaState {
     /// The format version of the cluster area may not match the number of quotas.
     pub(crate) is_format_due: AtomicBool,
     pub(crate) maintenance: tokio::sync::Notify,
-    /// The names of the directories that a report has passed. They may be outdated.
+    /// Caches the names of subdirectories while a report of the quotas builds their paths. They may be outdated.
     pub(crate) names: Mutex<BTreeMap<InodeNo, Vec<u8>>>,
 }
 
