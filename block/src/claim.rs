@@ -22,13 +22,13 @@ use rustix::io::Errno;
 
 use crate::ofd::{LockType, Range, try_lock};
 
-/// How often a shared claim checks whether a device is free of other kinds of users, and the pause between checks. Two
-/// claims that check at the same moment see each other as such a user, so one check is not enough.
+/// How many times a shared claim checks whether a device is free of other kinds of users, and the pause between checks.
+/// Two claims that check at the same moment see each other as such a user, so one check is not enough.
 const CHECKS_MAX: u32 = 20;
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// How often a claim without `O_EXCL` tries to acquire it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often [`await_successor`] probes the device at most, and how many probes in a row must find it busy. The
+/// How many times [`await_successor`] probes the device at most, and how many probes in a row must find it busy. The
 /// kernel releases the device of an unmounted filesystem asynchronously, so one probe is not enough.
 const PROBES_MAX: u32 = 20;
 const BUSY_PROBES: u32 = 3;
@@ -285,7 +285,8 @@ fn open(path: &Path, write: bool, exclusive: bool) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Opens a device with `O_EXCL`. Returns `None` if it is busy and has a shared claim, which then accounts for the holder.
+/// Opens a device with `O_EXCL`. Returns `None` if it is busy and has a shared claim, which then accounts for the
+/// holder.
 fn open_unless_shared(path: &Path) -> io::Result<Option<OwnedFd>> {
     for _ in 1..CHECKS_MAX {
         match open(path, false, true) {

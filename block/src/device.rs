@@ -194,8 +194,9 @@ pub trait BlockDevice: Send + Sync + 'static {
         false
     }
 
-    /// Allocates the missing blocks of a fixed-size image, so that [`BlockDevice::grows`] becomes false. The content does
-    /// not change. Does nothing for a dynamic image or any other device. No other process or host may have the image open.
+    /// Allocates the missing blocks of a fixed-size image, so that [`BlockDevice::grows`] becomes false. The content
+    /// does not change. Does nothing for a dynamic image or any other device. No other process or host may have the
+    /// image open.
     ///
     /// # Errors
     /// `ReadOnly`, `Io`, `Closed`.

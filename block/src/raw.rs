@@ -334,7 +334,8 @@ impl BlockDevice for RawDevice {
                     AioOutcome::Declined(data) => data,
                 };
             }
-            let (file, window) = (Arc::clone(&self.file), Arc::clone(&self.write_window));
+            let file = Arc::clone(&self.file);
+            let window = Arc::clone(&self.write_window);
             let write = move || {
                 let done = window.transfer(data.len(), |range| {
                     let at = offset_bytes + range.start as u64;
@@ -356,7 +357,8 @@ impl BlockDevice for RawDevice {
             let Ok(len @ 1..) = usize::try_from(len_bytes) else {
                 return write_zero_buffers(self, offset_bytes, len_bytes).await;
             };
-            let (file, window) = (Arc::clone(&self.file), Arc::clone(&self.write_window));
+            let file = Arc::clone(&self.file);
+            let window = Arc::clone(&self.write_window);
             let zero = move || {
                 let zero = if file.medium == Medium::Device { sys::zero_device } else { sys::zero_file };
                 window.transfer(len, |range| zero(&file.fd, offset_bytes + range.start as u64, range.len() as u64))

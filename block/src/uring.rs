@@ -39,7 +39,8 @@ const HELD_MAX: u32 = 16;
 const STOP: u64 = u64::MAX;
 /// The longest single read, in bytes. The rest of a longer request is handled as after a short read.
 const READ_MAX_BYTES: u32 = 1 << 30;
-/// The task that waits for a longer read does not run on the only completion thread: it is about to copy the data.
+/// The longest read whose task may continue on the completion thread. There is only one such thread, and the task of a
+/// longer read would occupy it with copying the data.
 const CONTINUED_MAX_BYTES: usize = 64 << 10;
 /// The pause before a submission is retried after the kernel lacked memory for it.
 const RETRY_AFTER: Duration = Duration::from_millis(1);

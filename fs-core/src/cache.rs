@@ -7,11 +7,11 @@
 //! * An evicted block can be reread from the disk, byte for byte.
 //! * A block that was read from the disk is inserted only if it is certain to be the latest version: either the reader
 //!   holds the glock that covers it, or the block has not been cached since the read began.
-//! * A block that was cached before the grant of its glock counts as absent ([`CacheView`]), unless it is pinned: a
-//!   glock is not demoted while a block that it covers is pinned. The *age* of a block is the grant sequence number at
-//!   which it was read or changed.
-//! * The header of an evicted dinode keeps the block's age, and is removed when the block is cached again or dropped.
-//!   It is therefore valid exactly if the block would be, had it stayed.
+//! * Each block carries the grant sequence number at which it was read or replaced. A block that was cached before the
+//!   grant of its glock counts as absent ([`CacheView`]), unless it is pinned: a glock is not demoted while a block
+//!   that it covers is pinned.
+//! * The header of an evicted dinode keeps the block's grant sequence number, and is removed when the block is cached
+//!   again or dropped. It is therefore valid exactly if the block would be, had it stayed.
 
 mod prefetch;
 
@@ -85,7 +85,7 @@ struct DinodeHeader {
 /// A prefetch of a block that is in flight. The reader need not hold the block's glock.
 struct PendingPrefetch {
     begun: GrantSeq,
-    /// The block was cached and dropped during the read, so the disk may have changed since.
+    /// The block was freed during the read, or was cached and dropped again, so the disk may have changed since.
     outdated: bool,
 }
 
@@ -139,8 +139,14 @@ impl Cache {
         let per_entry = disk.block_size().bytes_u64() + 128;
         let entries = usize::try_from(limit_bytes / per_entry).unwrap_or(usize::MAX);
         let shards = std::array::from_fn(|_| Mutex::default());
-        let (ages, prefetched, prefetched_data) = Default::default();
-        Self { disk, ages, shards, prefetched, prefetched_data, shard_entries_max: (entries / SHARDS).max(16) }
+        Self {
+            disk,
+            ages: Arc::default(),
+            shards,
+            shard_entries_max: (entries / SHARDS).max(16),
+            prefetched: tokio::sync::Notify::new(),
+            prefetched_data: Mutex::default(),
+        }
     }
 
     /// The cache also keeps the headers of up to `count_max` evicted dinodes.
@@ -341,7 +347,8 @@ impl CacheView<'_> {
 
     /// Keeps the dinode and the file data that came with the grant. Returns false if the dinode is invalid.
     pub(crate) fn receive(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) -> bool {
-        let (disk, Some((first, dinode))) = (&self.cache.disk, blocks.first()) else { return false };
+        let Some((first, dinode)) = blocks.first() else { return false };
+        let disk = &self.cache.disk;
         let is_valid = *first == ino.addr() && disk.check_meta(*first, dinode, BlockKind::DINODE).is_ok();
         for (addr, image) in blocks.iter().filter(|(addr, _)| is_valid && disk.check_pointer(*addr).is_ok()) {
             self.insert_or_get(*addr, Arc::clone(image), self.since);

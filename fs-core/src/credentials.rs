@@ -2,7 +2,8 @@
 
 use crate::types::{InodeNo, Ownership};
 
-/// Checks permissions for the operation that is being polled. That holds glocks, so no method may wait for the volume.
+/// Checks permissions for the operation that is being polled. The operation holds glocks, so no method may wait for the
+/// volume.
 pub trait CallerCredentials: std::fmt::Debug + Send + Sync {
     /// Whether the process is in the group of a file that it changes.
     fn is_in_group(&self, gid: u32) -> bool;

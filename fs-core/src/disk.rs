@@ -1,7 +1,8 @@
 //! Reads and writes the device in units of filesystem blocks.
 //!
 //! A failed read is recorded and fails only its request, and a failed discard is harmless. Every other error makes the
-//! node withdraw. A withdrawn node writes nothing, because all I/O of a mounted volume passes through this module.
+//! node withdraw, after which this module refuses all I/O. A mounted volume does its I/O here, except through
+//! [`Disk::device`], to which none of this applies.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -97,7 +98,7 @@ impl Disk {
         Self::new(Arc::clone(&self.device), self.block_size)
     }
 
-    /// The underlying device, for callers that address it in bytes (journal replay).
+    /// The underlying device, for callers that address it in bytes, such as journal replay and the quota certificate.
     #[must_use]
     pub fn device(&self) -> &Arc<dyn BlockDevice> {
         &self.device
@@ -396,7 +397,7 @@ impl Disk {
             // Each transfer copies its data when it starts, so the device works while the next ones are copied.
             transfers.push(async move {
                 let mut data = IoBuf::with_capacity(bytes);
-                for (_, image) in now.iter() {
+                for (_, image) in now {
                     data.extend_from_slice(image);
                 }
                 (bytes, self.write(*first, data, Durability::Cached).await)

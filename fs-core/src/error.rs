@@ -44,8 +44,9 @@ pub enum FsError {
         /// The quota that would be exceeded.
         id: QuotaId,
     },
-    /// A peer holds a glock that the operation must not wait for while it holds a resource group. The caller waits for
-    /// the glock without one, and retries. Applications never see this error.
+    /// A peer holds a glock that the operation must not wait for, or not any longer, while it holds other glocks, such
+    /// as that of a resource group. The caller releases those, waits for the glock, and retries. Applications never see
+    /// this error.
     #[error("glock {}/{} is held by another node", lock.kind as u8, lock.number)]
     Contended {
         /// The contended glock.

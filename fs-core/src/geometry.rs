@@ -16,7 +16,7 @@ pub const AREA_VOLUME_BYTES_MIN: u64 = 128 * MIB;
 /// Smallest volume that has the large cluster area, in bytes.
 pub const LARGE_AREA_VOLUME_BYTES_MIN: u64 = 1024 * MIB;
 /// Where resource groups may start on a volume without a cluster area, in bytes. The superblock gets its own sector of
-/// 4 KiB, so that neither needs a read-modify-write of the other.
+/// 4 KiB, so that writing it or the first group never needs a read of the other.
 pub const FIRST_RGRP_BYTES_WITHOUT_AREA: u64 = superblock::OFFSET_BYTES + 4 * KIB;
 
 /// Resource groups start at multiples of this, in bytes: the sector of most disks, whatever the block size.

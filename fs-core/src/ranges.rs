@@ -1,8 +1,8 @@
 //! Locks on block ranges of a file, among the local holders of its glock.
 //!
 //! Reads and [direct overwrites](crate::ops::overwrite) hold the glock shared. These locks keep a read from seeing part
-//! of an overwrite, and two writes of one block from being in flight together. Conflicting requests are granted in order
-//! of arrival. A holder waits only for the device and the journal.
+//! of an overwrite, and two writes of one block from being in flight together. Conflicting requests are granted in
+//! order of arrival. A holder waits only for the device and the journal.
 
 use std::collections::VecDeque;
 use std::ops::Range;

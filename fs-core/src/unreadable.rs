@@ -65,13 +65,15 @@ impl UnreadableBlocks {
         let mut count = 1;
         if state.blocks.len() < UNREADABLE_BLOCKS_MAX || state.blocks.contains_key(&block) {
             let entry = state.blocks.entry(block).or_insert(UnreadableBlock { block, inode, path: None, count: 0 });
-            (entry.inode, entry.path) = (inode.or(entry.inode), path.or(entry.path.take()));
+            entry.inode = inode.or(entry.inode);
+            entry.path = path.or(entry.path.take());
             entry.count += 1;
             count = entry.count;
             self.has_blocks.store(true, Ordering::Relaxed);
         }
         if now.saturating_sub(state.interval_start) >= LOG_INTERVAL {
-            (state.interval_start, state.logged) = (now, 0);
+            state.interval_start = now;
+            state.logged = 0;
         }
         if state.logged >= LOG_BURST || !count.is_power_of_two() {
             state.suppressed += 1;

@@ -109,7 +109,8 @@ impl<T> AioContext<T> {
     }
 
     /// # Safety
-    /// `data` is from [`Context::describe`], the kernel no longer uses the transfer, and this is the only call for it.
+    /// `data` is from [`AioContext::describe`], the kernel no longer uses the transfer, and this is the only call for
+    /// it.
     #[expect(clippy::cast_possible_truncation, reason = "the value was a pointer")]
     unsafe fn reclaim(data: u64) -> Box<AioTransfer<T>> {
         // SAFETY: see above.

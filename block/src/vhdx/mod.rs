@@ -4,8 +4,8 @@
 //! Invariants
 //! * Nothing in the file is trusted before it is validated. A corrupt file yields an error that names the violated
 //!   rule.
-//! * A dirty log of another program is replayed before any table is read. lunfs writes no log: it changes only the
-//!   block table, entry by entry, each after its block is durable.
+//! * A dirty log of another program is replayed before any table is read. lunfs writes no log: the only table that it
+//!   changes is the block table, entry by entry, each after its block is durable.
 //! * An unallocated block reads as zeroes.
 
 mod bat;

@@ -18,7 +18,7 @@ const REQUESTS_MAX: usize = 32;
 /// Prefetched file data takes at most this fraction of the cache, so that it does not evict the metadata.
 const DATA_DIVISOR: usize = 8;
 
-/// Blocks that are marked as being read. Their readers wait until this is read or dropped.
+/// Blocks that are marked as being read. Operations that need one wait until its read ends or this value is dropped.
 pub(crate) struct Prefetch<'a> {
     cache: &'a Cache,
     /// `None` for file data.

@@ -47,8 +47,8 @@ impl DuplicateBlocks {
     }
 }
 
-/// Finds and reports the inodes that reference duplicate blocks. This must be the last use of the block map, because it
-/// resets the claims.
+/// Finds and reports the inodes that reference duplicate blocks. This must be the last check that uses the block map,
+/// because it clears the claims and adds every inode to the sums again.
 pub(super) async fn check(checker: &VolumeChecker<'_>) {
     if checker.duplicates.blocks.lock().is_empty() {
         return;

@@ -311,7 +311,8 @@ async fn check_directory(walk: &mut InodeWalk<'_>, is_linked: bool) {
         }
         return;
     }
-    let (checker, dinode) = (walk.checker, walk.dinode);
+    let checker = walk.checker;
+    let dinode = walk.dinode;
     let dots = directory::check(walk, &mut |entry| links::add_entry(checker, dinode, entry)).await;
     links::add_directory(checker, dinode, dots);
 }

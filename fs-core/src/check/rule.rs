@@ -247,7 +247,7 @@ pub enum Rule {
         /// The actual count.
         found: u32,
     },
-    /// No directory entry points to an inode that is not marked unlinked.
+    /// An inode has no directory entry, although it is not marked unlinked.
     #[error("the inode is not referenced by any directory")]
     Unnamed,
     /// Two entries point to one directory.

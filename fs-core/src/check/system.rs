@@ -220,7 +220,8 @@ impl SystemDirectories {
             pending = sum(pending, change);
         }
         let Some((addr, master)) = self.read_counters(checker, &self.master, "statfs", "statfs").await else { return };
-        let (counted, Some(found)) = (sum(master, pending), counts) else { return };
+        let Some(found) = counts else { return };
+        let counted = sum(master, pending);
         if counted != found {
             checker.tally.report_at(addr, Rule::Statfs { counted, found });
         }

@@ -274,7 +274,7 @@ pub fn stamp(block: &[u8]) -> Option<&RawStamp> {
 /// The fields of a log header that is to be written.
 #[derive(Debug, Clone, Copy)]
 pub struct NewHeader {
-    /// The ID of the journal.
+    /// The journal of the node that writes the header. Recovery writes a header into another node's journal.
     pub jid: u32,
     /// Sequence number.
     pub sequence: u64,

@@ -48,8 +48,8 @@ pub(super) async fn check(view: &StepView<'_>, number: usize) -> Result<Option<B
     let was_own = !glocks.is_shared() || glocks.has(name, Mode::Exclusive);
     let _guard = glocks.lock_for_node(name).await?;
     if !was_own {
-        // Queue the glock for demotion: nodes allocate in the groups that they hold, so this one must not collect them
-        // all.
+        // Queue the glock for demotion: nodes allocate in the groups that they hold, so the scrubbing node must not
+        // collect them all.
         glocks.demote_queue().add_idle(name);
     }
     let Some((header, bitmap)) = view.record_finding(read(view, number, location).await)? else { return Ok(None) };

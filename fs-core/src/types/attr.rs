@@ -214,7 +214,8 @@ pub struct SetAttr {
     /// callers.
     pub drop_privileges: bool,
     /// The caller has been verified to have the rights of the owner, and of a group member, of a file with this
-    /// ownership. The operation fails with `NotOwner` if it needs those rights and the file has another owner by now.
+    /// ownership. On a shared mount, an operation that needs those rights fails with `NotOwner` if the file's user or
+    /// group differs, unless the caller is root or has the rights by its own IDs.
     pub counts_as: Option<Ownership>,
 }
 
