@@ -14,8 +14,8 @@ use crate::output::escape;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
-/// Until the process exits, prints on stderr when the volume of `spec` starts to block I/O, with the remedy. Does nothing
-/// if it is not mounted.
+/// Until the process exits, prints on stderr when the volume of `spec` starts to block I/O, with the remedy. Does
+/// nothing if it is not mounted.
 pub(crate) fn explain_waits(spec: &Path) {
     // The mount table comes first, because looking up a directory on a blocked volume would wait too.
     let enclosing = std::path::absolute(spec).ok().and_then(|path| path.ancestors().find_map(Daemon::at));

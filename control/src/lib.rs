@@ -199,7 +199,7 @@ pub enum ExtendedCommand {
         /// The versions of the ledger that `program` can take over.
         ledger_versions: Vec<u64>,
     },
-    /// How the daemon has taken over the mount: a `fuse_mount::control::restart::Takeover`, or null if it is the first one.
+    /// How the daemon has taken over the mount: a `mounts::restart::Takeover`, or null if it is the first one.
     Takeover,
     /// The faults of all nodes: [`faults::Faults`]. Only root gets paths and processes.
     #[doc(hidden)]

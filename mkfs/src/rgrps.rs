@@ -94,9 +94,11 @@ impl Series {
     }
 }
 
-/// Divides `blocks` into groups of at most `target` blocks, as equal as multiples of `unit` allow, and returns pairs of
-/// count and span. `blocks` and `target` are multiples of `unit`. The first group may be larger: `first_needs` gives
-/// its minimum span for a number of groups.
+/// Divides `blocks`, a multiple of `unit`, into groups that are as equal as multiples of `unit` allow, and returns
+/// pairs of count and span. A span is at most `target`, rounded up to a multiple of `unit`.
+///
+/// The first group is an exception. `first_needs` gives its minimum span for a number of groups, and it takes all
+/// blocks if too few would remain for a second group. `None` if that minimum does not fit.
 #[must_use]
 pub fn divide(
     blocks: u64,

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Invariants
-//! * This code runs outside the daemon. However many clients there are, the daemon has at most one request of each query
-//!   in flight from it, and about one per second. Only `/healthz/service/NAME` is never answered from a cache.
+//! * This code runs outside the daemon. However many clients there are, the daemon has at most one request of each
+//!   query in flight from it, and about one per second. Only `/healthz/service/NAME` is never answered from a cache.
 //! * A daemon that hangs delays no view for more than a few seconds; the view then reports it.
 //! * Names stay text. The [`Source`] escapes control characters, and the page only ever sets `textContent`.
 

@@ -143,8 +143,16 @@ pub struct Catalog {
 
 impl Default for Catalog {
     fn default() -> Self {
-        let (services, volume, options, standby, handover, on_link) = Default::default();
-        Self { version: BASIC_VERSION, revision: 0, services, volume, options, standby, handover, on_link }
+        Self {
+            version: BASIC_VERSION,
+            revision: 0,
+            services: Vec::new(),
+            volume: None,
+            options: BTreeMap::new(),
+            standby: BTreeSet::new(),
+            handover: BTreeSet::new(),
+            on_link: BTreeSet::new(),
+        }
     }
 }
 

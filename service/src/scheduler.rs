@@ -1,7 +1,7 @@
 //! Decides when this node requests, runs and releases each service. A state machine without I/O or a clock.
 //!
-//! All nodes rank the candidates for a [`Group`] by the same rule. The best one requests the locks; an owner yields once
-//! a better node is waiting. Views that disagree can delay a start, but the locks keep them from causing a second
+//! All nodes rank the candidates for a [`Group`] by the same rule. The best one requests the locks; an owner yields
+//! once a better node is waiting. Views that disagree can delay a start, but the locks keep them from causing a second
 //! instance.
 
 use std::collections::BTreeMap;
@@ -242,23 +242,19 @@ impl Scheduler {
 
 impl ScheduledService {
     fn new(spec: Spec, service: &Service) -> Self {
-        let (placement, running, outranked, ready_at, previous, start_cause, stop_cause) = Default::default();
-        let moved_at = service.moved_at;
-        let reset_at = service.reset_at;
-        let is_moving = false;
         Self {
             spec,
-            placement,
-            running,
-            moved_at,
-            reset_at,
-            is_moving,
-            outranked,
-            ready_at,
+            placement: Placement::default(),
+            running: None,
+            moved_at: service.moved_at,
+            reset_at: service.reset_at,
+            is_moving: false,
+            outranked: None,
+            ready_at: None,
             started_in: 0,
-            previous,
-            start_cause,
-            stop_cause,
+            previous: None,
+            start_cause: String::new(),
+            stop_cause: String::new(),
         }
     }
 

@@ -54,7 +54,7 @@ impl Grow {
             ResolvedSpec::Mounted(daemon) => return self.grow_mounted(&daemon),
             ResolvedSpec::Device(device) => device,
         };
-        // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
+        // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(&device, Access::Change, quota::QuotaMode::Account)?;
         let grown = volume.run(Grown::by)?;
         volume.close()?;

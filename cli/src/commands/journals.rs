@@ -63,7 +63,7 @@ impl JournalsCommand {
             ResolvedSpec::Device(device) => device,
         };
         let access = if add == 0 { Access::Look } else { Access::Change };
-        // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
+        // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(&device, access, quota::QuotaMode::Account)?;
         let answer = volume.run(async |fs| Answer::of(fs, add).await)?;
         volume.close()?;

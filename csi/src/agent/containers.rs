@@ -53,8 +53,8 @@ impl Restarter {
         // delay.
         let Ok(faults) = daemon.faults() else { return Ok(()) };
         if let Some(loss) = status::own_loss(faults) {
-            // This file records across restarts of the agent that the loss was handled. The processes that caused the
-            // loss exit in the first round, so a second round would kill more pods.
+            // This file records across restarts of the agent that the loss was handled. The processes whose changes
+            // were lost exit in the first round, so a second round would kill more pods.
             let handled = format!("/run/lunfs/{}.restarted", pool.fs);
             let time = loss.time_s.to_string();
             if fs::read_to_string(&handled).ok().as_ref() != Some(&time) {

@@ -14,9 +14,8 @@ pub(super) fn set(api: &Api, config: &Config, is_held: bool) -> anyhow::Result<(
     let Some(namespace) = &config.format_lease_namespace else { return Ok(()) };
     let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{NAME}");
     let lease = api.get(&path)?.unwrap_or(Value::Null);
-    let me = [&api.namespace, &config.config_map, &config.node];
+    let me = [&api.namespace, &config.config_map, &config.node].map(String::as_str).join("/");
     let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
-    let me = me.map(String::as_str).join("/");
     if is_held == (holder == me) {
         return Ok(());
     }

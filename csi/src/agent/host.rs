@@ -38,7 +38,8 @@ impl HostProgram {
         );
         let content = fs::read(THIS_PROGRAM)?;
         let folder = state_dir.join(format!("bin/{:.16}", blake3::hash(&content).to_hex().as_str()));
-        let (program, new) = (folder.join("lunfs"), folder.join("new"));
+        let program = folder.join("lunfs");
+        let new = folder.join("new");
         let copy = || {
             fs::create_dir_all(&folder)?;
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o755).open(&new)?;

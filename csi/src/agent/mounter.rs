@@ -34,7 +34,8 @@ pub(super) struct Mounter {
 
 impl Mounter {
     pub(super) fn new(config: Config, api: Api, host: HostProgram) -> Self {
-        let (cordon, policy) = Default::default();
+        let cordon = Cordon::default();
+        let policy = FencingSetup::default();
         Self { config, api, host, cordon, policy, notice: None, verified_pid: None, restarted_pid: None }
     }
 

@@ -112,8 +112,8 @@ pub(super) fn ensure(
         ignore(Errno::EXIST, renamed).or_status("name the copy")
     };
     let result = complete();
-    for rest in [attempt, links].iter() {
-        _ = trash::discard(&root, &staging.directory, rest);
+    for leftover in [&attempt, &links] {
+        _ = trash::discard(&root, &staging.directory, leftover);
     }
     result
 }

@@ -80,7 +80,7 @@ struct ContiguousRun {
     offset: u64,
 }
 
-/// Merges the extents of `data` into contiguous runs, across holes and across single misplaced extents.
+/// Merges the extents of `data` into contiguous runs, across holes and across a single run at another offset.
 fn contiguous_runs(data: &Extents) -> Vec<ContiguousRun> {
     let mut runs: Vec<ContiguousRun> = Vec::new();
     for extent in &data.0 {
@@ -127,9 +127,9 @@ pub(crate) fn locate_all(disk: &Disk<'_>, inodes: &[Option<Inode>]) -> Vec<Optio
 
 /// Whether the checksums of the volume's metadata blocks can be trusted.
 ///
-/// Only lunfs maintains them, so no other implementation may have written the volume. The GFS2 tools erase the marker,
-/// and kernel GFS2 writes log headers without the stamp of lunfs. The checksums are therefore trusted if the marker is
-/// valid or was lost to corruption, and every log head that was found has the stamp.
+/// Only lunfs maintains them, so they are invalid once another implementation has written the volume. `fsck.gfs2 -y`
+/// and `tunegfs2` erase the marker, and kernel GFS2 writes log headers without the stamp of lunfs. The checksums are
+/// therefore trusted if the marker is valid or was lost to corruption, and every log head that was found has the stamp.
 pub(crate) fn are_checksums_valid(identity: &Identity, journals: &[Option<LocatedJournal>]) -> bool {
     let heads: Vec<Head> = journals.iter().flatten().filter_map(|journal| journal.head).collect();
     // A marker that keeps its magic number, or that is gone together with the superblock, was not erased by a tool. At

@@ -1,7 +1,8 @@
 //! Walks the namespace from the root and decides which entry names which inode.
 //!
 //! An entry is accepted at once if it agrees with its inode. Any other entry waits until all agreeing ones are counted,
-//! and is then accepted only for an inode that lacks a name. A corrupt entry thus never takes an inode from a valid one.
+//! and is then accepted only for an inode that lacks a name. A corrupt entry thus never takes an inode from a valid
+//! one.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -201,7 +201,8 @@ impl DiskStatus {
 }
 
 async fn read_roster(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Result<Roster> {
-    let (mut roster, stored) = (Roster::default(), presence::roster(area, survey).await?);
+    let mut roster = Roster::default();
+    let stored = presence::roster(area, survey).await?;
     let offline = stored.absent().filter(|absent| nodes.iter().all(|node| node.descriptor.name != absent.name));
     roster.offline = offline.map(Into::into).collect();
     for node in nodes {

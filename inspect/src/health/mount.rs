@@ -19,19 +19,21 @@ pub struct Replies {
     pub report: Report,
     pub services: Services,
     pub fencing: FenceReport,
-    /// The faults, with their texts escaped. `None` from a daemon of 0.1.0.
+    /// The faults, with their texts escaped. `None` from a daemon of 0.1.0, or if `report` is an error.
     pub faults: Option<Faults>,
-    /// The roster, with its texts escaped. Empty for a daemon of 0.1.0.
+    /// The roster, with its texts escaped. A daemon of 0.1.0 has none, so this then holds only that daemon's version
+    /// and the nodes in standby.
     pub roster: Roster,
 }
 
-/// Sends the status requests to `daemon`. An error is the reason why every access to the mount fails.
+/// Sends the status requests to `daemon`. Fails only if the daemon reports that every access to its mount fails; the
+/// error is the reason that it gives.
 pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
     if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
         return Err(escape(cause.as_bytes()));
     }
-    // This request never waits for another node. Its failure is only recorded, so that one daemon does not hide the
-    // status of other mounts.
+    // This request never waits for another node. Its error is stored in `report` and not returned, so that a daemon
+    // which does not reply does not hide the status of other mounts.
     let (report, mut roster) = match roster::nodes_of(daemon) {
         Ok((nodes, roster)) => (Ok(nodes), roster),
         Err(error) => (Err(format!("{:#}", anyhow::Error::from(error))), Roster::default()),

@@ -14,7 +14,8 @@ use crate::text::escape;
 pub struct Services {
     pub overview: Overview,
     error: Option<String>,
-    /// The symptoms that affect all programs on the node, whether or not they are services.
+    /// The symptoms that affect all programs on the node, whether or not they are services. They are here because
+    /// `Replies` cannot gain a field: other crates construct it.
     pub(super) symptoms: Symptoms,
 }
 

@@ -73,7 +73,9 @@ impl Floating {
         }
         self.added = Some(wanted);
         netlink.set(wanted.0, wanted.1, lifetime_s)?;
-        if let (IpAddr::V4(ip), true) = (ip, self.site.needs_route) {
+        if let IpAddr::V4(ip) = ip
+            && self.site.needs_route
+        {
             netlink.add_subnet_route(ip, self.address.prefix, self.site.index)?;
         }
         self.renewed_at = Some(Instant::now());

@@ -81,9 +81,13 @@ pub struct Item {
 /// For the replies of an older daemon.
 impl From<Vec<Report>> for Overview {
     fn from(reports: Vec<Report>) -> Self {
-        let item = |(group, report)| {
-            let (options, links_down) = Default::default();
-            Item { report, options, start_order: (group, 0), is_in_handover: false, is_unverified: false, links_down }
+        let item = |(group, report)| Item {
+            report,
+            options: Options::default(),
+            start_order: (group, 0),
+            is_in_handover: false,
+            is_unverified: false,
+            links_down: Vec::new(),
         };
         Self { services: reports.into_iter().enumerate().map(item).collect(), ..Self::default() }
     }

@@ -71,7 +71,8 @@ impl Manager {
         deadline: watch::Receiver<Tick>,
         settings: Settings,
     ) -> Self {
-        let (failures, catalog) = Default::default();
+        let failures = Mutex::new(BTreeMap::new());
+        let catalog = Mutex::new(None);
         let context = Arc::new(Context { node, settings, interlock, deadline, failures, catalog });
         let (events, receiver) = mpsc::unbounded_channel();
         tokio::spawn(Task::new(Arc::clone(&context), locks, events.clone()).run(receiver));

@@ -111,7 +111,8 @@ impl Task {
                 () = tokio::time::sleep(TICK) => {}
             }
         }
-        // Drop the locks before the channel closes, because `Manager::exit` returns at that point.
+        // Drop the locks before the channel closes, because `Manager::exit` waits only for the channel and the
+        // supervisors.
         drop(self);
     }
 

@@ -10,8 +10,8 @@ use crate::manager::Context;
 use crate::options::Spec;
 use crate::unit::{Unit, sleep};
 
-/// Ties the unit of a service to its owner, and stops it if it is active on this host without a supervisor. Does nothing
-/// while an instance runs here.
+/// Ties the unit of a service to its owner, and stops it if it is active on this host without a supervisor. Does
+/// nothing while an instance runs here.
 pub(crate) fn stop_stray_unit(context: &Context, spec: &Spec) {
     static WARNING: Once = Once::new();
     let service = &spec.definition.name;

@@ -129,7 +129,8 @@ pub(crate) async fn run(
 
 /// Waits for a sweep of the unit to end.
 async fn lock_unit(unit: Option<&Unit>, timeout: Duration) -> io::Result<Option<File>> {
-    let (Some(unit), expires) = (unit, Instant::now() + timeout) else { return Ok(None) };
+    let expires = Instant::now() + timeout;
+    let Some(unit) = unit else { return Ok(None) };
     while Instant::now() < expires {
         if let Some(lock) = unit.try_lock()? {
             return Ok(Some(lock));

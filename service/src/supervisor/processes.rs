@@ -1,8 +1,8 @@
 //! The processes of a service. The supervisor is a subreaper, so they stay its descendants even if they daemonize.
 //!
-//! The *main* process is the one that the supervisor started. If a main process exits with status 0, the orphans that it
-//! leaves take its place. That follows a double fork, a script that starts several daemons, and a server that replaces
-//! its own executable.
+//! The *main* process is the one that the supervisor started. If a main process exits with status 0, the orphans that
+//! it leaves take its place. That follows a double fork, a script that starts several daemons, and a server that
+//! replaces its own executable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,7 +1,7 @@
 //! Keeps systemd from starting the units of a service on a node that does not own it.
 //!
-//! Each unit gets a drop-in below `/run` with `Restart=no` and a condition on the *owner file*, which exists only while a
-//! supervisor wants the unit active. A change of owner therefore needs no reload.
+//! Each unit gets a drop-in below `/run` with `Restart=no` and a condition on the *owner file*, which exists only while
+//! a supervisor wants the unit active. A change of owner therefore needs no reload.
 
 use std::collections::BTreeSet;
 use std::fs::{File, Permissions, TryLockError};

@@ -1,5 +1,5 @@
-//! Controls a systemd unit together with its *members*: itself, the units that stop with it and those that can start it,
-//! transitively.
+//! Controls a systemd unit together with its *members*: itself, the units that stop with it and those that can start
+//! it, transitively.
 
 mod drop_in;
 mod state;
@@ -219,8 +219,8 @@ impl Unit {
         populated.inspect(|group| cgroup::kill(group)).count() > 0
     }
 
-    /// Kills all members. Returns only when systemd confirms that each has stopped, or waits for nothing but the exit of
-    /// killed processes: that can depend on the next daemon, which in turn waits for this call.
+    /// Kills all members. Returns only when systemd confirms that each has stopped, or waits for nothing but the exit
+    /// of killed processes: that can depend on the next daemon, which in turn waits for this call.
     pub(crate) fn kill(&mut self) {
         let mut stopping_since = None;
         let mut warned = Instant::now();

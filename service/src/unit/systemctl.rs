@@ -92,7 +92,8 @@ impl Systemctl {
             read_available(child.stdout.as_mut(), &mut stdout);
             read_available(child.stderr.as_mut(), &mut stderr);
             if let Ok(Some(status)) = status {
-                let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+                let stdout = String::from_utf8_lossy(&stdout);
+                let stderr = String::from_utf8_lossy(&stderr);
                 let mut errors = stderr.lines().filter(|line| !line.starts_with("Warning:"));
                 let error = || errors.next().map_or_else(|| format!("systemctl: {status}"), quoted);
                 return Ok(status.success().then(|| stdout.into_owned()).ok_or_else(error));

@@ -49,7 +49,8 @@ impl Watch {
             return None;
         }
         if !wanted.iter().any(|state| state.has_process()) {
-            // A job that has done its work is not a failure, but a unit that was skipped or a server that has exited is.
+            // A job that has done its work is not a failure, but a unit that was skipped or a server that has exited
+            // is.
             let has_ended =
                 |state: &&&State| state.is_down() && (state.was_skipped() || state.get("Type") != "oneshot");
             let ended = wanted.iter().find(has_ended);

@@ -140,8 +140,8 @@ impl LogQueue {
         self.drained.notify_all();
     }
 
-    /// Waits for the backlog while the reader makes progress, and discards the rest. Returns the number of messages that
-    /// the reader has neither received nor been told of.
+    /// Waits for the backlog while the reader makes progress, and discards the rest. Returns the number of messages
+    /// that the reader has neither received nor been told of.
     pub(super) fn flush(self: &Arc<Self>) -> u64 {
         let mut state = self.state.lock();
         let limit = Instant::now() + FLUSH_MAX;

@@ -4,8 +4,8 @@ const MIB: u64 = 1 << 20;
 /// [`bytes_or_mib`] reads a number without a unit as MiB if it is below this limit.
 const MIB_NUMBER_MAX: u64 = 1 << 16;
 
-/// Parses `4096`, `512M`, `1.5G`, `2GB`, `2Gi` or `2 GiB` into bytes. All units are powers of 1024, in either case. A fraction
-/// is rounded up to a whole byte.
+/// Parses `4096`, `512M`, `1.5G`, `2GB`, `2Gi` or `2 GiB` into bytes. All units are powers of 1024, in either case. A
+/// fraction is rounded up to a whole byte.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let shown = text.escape_debug();
     let wrong = || format!("invalid size '{shown}'; use a number with an optional unit, such as 4096, 512M or 1.5G");

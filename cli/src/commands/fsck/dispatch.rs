@@ -1,8 +1,9 @@
 //! Routes fsck(8) to the right program.
 //!
 //! fsck(8) and systemd take the type of a device from blkid(8), which reports a lunfs volume as `gfs2`, even with
-//! `-t lunfs`. They would run `fsck.gfs2`, which cannot see mounts on other machines, or skip the check if it is missing.
-//! `lunfs install` therefore links that name to this program, in a directory that precedes `/usr/sbin` in `PATH`.
+//! `-t lunfs`. They would run `fsck.gfs2`, which cannot see mounts on other machines, or skip the check if it is
+//! missing. `lunfs install` therefore links that name to this program, in a directory that precedes `/usr/sbin` in
+//! `PATH`.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::{CommandExt, parent_id};

@@ -188,7 +188,8 @@ impl Fsck {
             plan.erase_signatures()?;
         }
         report.repairs(&plan, &volume);
-        let (safe, review) = (plan.actions().count(Risk::Safe), plan.actions().count(Risk::Review));
+        let safe = plan.actions().count(Risk::Safe);
+        let review = plan.actions().count(Risk::Review);
         let is_corrupt = check.errors + safe + review > 0;
         if mode == RepairMode::Preen && (review > 0 || check.has_shared_blocks()) {
             return Ok(Outcome::Corrupt(

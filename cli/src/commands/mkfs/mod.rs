@@ -171,7 +171,9 @@ impl Run for Mkfs {
 impl Mkfs {
     fn make(&self, out: &mut Printer) -> anyhow::Result<()> {
         if !self.quiet {
-            self.gfs2.warnings().for_each(warn);
+            for warning in self.gfs2.warnings() {
+                warn(warning);
+            }
         }
         anyhow::ensure!(
             !self.dynamic || target::is_named_vhdx(&self.device),

@@ -66,7 +66,7 @@ pub(super) fn run<W: Write>(
         anyhow::bail!("cannot check quotas while the volume is mounted; unmount it first");
     }
     if repair {
-        // Mounting replays the journals, frees unlinked inodes and empties the quota change files.
+        // Mounting and unmounting replays the journals, frees unlinked inodes and empties the quota change files.
         with_device(&path, |_| Ok(()))?;
     }
     let mut found = count(&path, if repair { Access::Change } else { Access::Look })?;

@@ -44,7 +44,7 @@ impl Source {
     }
 
     fn device(path: &Path, access: Access) -> anyhow::Result<Self> {
-        // Quota accounting is on, so that any blocks which this mount frees are credited to their owners.
+        // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(path, access, QuotaMode::Account)?;
         if access == Access::Change {
             volume.run(async |fs| fs.count_directory_quotas().await)?;

@@ -36,7 +36,7 @@ pub(super) fn enforce(
     if force {
         all_warnings.append(&mut all_objections);
     }
-    for warning in all_warnings.iter() {
+    for warning in &all_warnings {
         warn(warning);
     }
     ensure!(all_objections.is_empty(), "{}. Nothing was changed; --force overrides this", all_objections.join(". "));

@@ -17,7 +17,8 @@ const NEW_CHECK_TIMEOUT: Duration = Duration::from_secs(11);
 /// evicted.
 const UNRESPONSIVE_MAX: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(50);
-/// How long a service must stay without a node before the wait ends, because the nodes report at different times.
+/// How long a service must stay without an owner or a target node before the wait ends, because the nodes report at
+/// different times.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// Waits for the services called `names`, and for those that run on one node with them. Returns the last state.
@@ -36,7 +37,8 @@ pub(crate) fn until_placed(daemon: &Daemon, names: &[&String]) -> anyhow::Result
     Ok(overview)
 }
 
-/// Fails if one of the services called `names` has failed on all nodes or fails an edited check, and prints their other problems.
+/// Fails if one of the services called `names` has failed on all nodes or fails an edited check, and prints their other
+/// problems.
 pub(super) fn report_problems(daemon: &Daemon, overview: &Overview, names: &[&String]) -> anyhow::Result<()> {
     for item in names.iter().filter_map(|name| report::find(overview, name)) {
         match report::problem(item, overview, &report::mount_point(daemon)) {

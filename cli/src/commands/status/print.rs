@@ -95,7 +95,8 @@ fn show_nodes(
     out.field("epoch", nodes.epoch)?;
     out.field("lease_ms", nodes.lease_ms)?;
     out.field_if("dead_after_ms", dead_after_ms)?;
-    let (local, age) = (out.name("here", "local"), out.name("silent_ms", "heartbeat age ms"));
+    let local = out.name("here", "local");
+    let age = out.name("silent_ms", "heartbeat age ms");
     let columns = [("name", 16), ("id", 6), ("state", 10), (local, 5), ("journal", 7), (age, 16), ("version", 7)];
     let standby = (out.is_json() || !roster.standby.is_empty()).then_some(("standby", 7));
     out.table("nodes", &columns.into_iter().chain(standby).chain([("addresses", 8)]).collect::<Vec<_>>())?;

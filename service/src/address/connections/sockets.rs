@@ -67,7 +67,8 @@ pub(in crate::address) fn reset(ips: &[IpAddr]) {
     if ips.is_empty() {
         return;
     }
-    let (Ok(netlink), started) = (request::open(libc::NETLINK_SOCK_DIAG), Instant::now()) else { return };
+    let Ok(netlink) = request::open(libc::NETLINK_SOCK_DIAG) else { return };
+    let started = Instant::now();
     let abort = |socket: Socket| {
         // A reset could make the client discard a complete reply that it has not read yet.
         if !socket.is_finished {
