@@ -220,7 +220,7 @@ async fn change(fs: &Fs, rng: &mut Rng) {
 struct Outcome {
     mounted: bool,
     withdrawn: bool,
-    /// The violated rule that the mount reported.
+    /// The violated rule that failed the mount or withdrew the node.
     violated_rule: Option<Discriminant<CorruptKind>>,
     peak: isize,
 }

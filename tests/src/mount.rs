@@ -279,7 +279,7 @@ impl Drop for Mount {
     }
 }
 
-/// Detaches the mount of a killed daemon, if no later mount does so.
+/// Detaches the mount of a killed daemon. A later mount on `dir` would do that too.
 pub fn detach(dir: &Path) {
     scratch::undo(&Leftover::Mount(dir.to_owned()));
 }

@@ -108,7 +108,7 @@ impl Mounts {
         });
     }
 
-    /// Ends the test if a request hangs while the result exists.
+    /// Until the returned guard is dropped, a request that hangs ends the test.
     #[must_use]
     pub fn watch(&self) -> Watch {
         Watch::new((0..self.mounts.len()).map(|node| self.dir(node)).collect())

@@ -190,7 +190,7 @@ fn content_matches_the_model_in_all_block_sizes() {
             let mut contents = vec![Vec::new(); names.len()];
             for step in 0..240 {
                 let file = rng.below(names.len() as u64) as usize;
-                // In the first half of the run, the first file stays small enough to be stuffed.
+                // In the first half of the run, the first file stays below 300 bytes, so that it is mostly stuffed.
                 let block = if file == 0 && step < 120 { 1 } else { u64::from(bytes) };
                 change(&fs, inos[file], &mut contents[file], &mut rng, block).await;
                 if rng.one_in(60) {

@@ -119,8 +119,9 @@ fn directory_cycle_causes_no_deadlock() {
             println!("{operation}: {first:?}, {second:?}");
             let second = second.unwrap_err();
             assert!(matches!(second, FsError::NotEmpty | FsError::Withdrawn | FsError::Corrupt { .. }), "{second}");
-            // The unlink detects the wrong type, and the link fails because a directory gets no second entry. The other
-            // operations may succeed once they run alone: only lookups along the whole path would reveal the cycle.
+            // The unlink must fail because the type of `liar` differs from that of its inode, and the link because a
+            // directory cannot get a hard link. The other operations may succeed if the `rmdir` of `D` does not overlap
+            // them: only lookups along the whole path would reveal the cycle.
             assert!(first.is_some() || !matches!(operation, 2 | 5), "operation {operation} was done");
         }
     });

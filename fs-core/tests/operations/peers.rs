@@ -200,8 +200,8 @@ async fn unrequested_glocks_are_demoted_only_when_the_send_queue_has_space() {
         peers.request_all(Kind::Inode);
         until(&|| !has(Name::inode(fs.root()))).await;
     };
-    // The demotion task is already waiting for the next forgotten inode. It sees the congestion only after it has
-    // served another request.
+    // The demotion task has already passed its congestion check, and waits for the next forgotten inode. Serving this
+    // request makes it check again.
     demote_root().await;
     fs.forget(file, 1);
     demote_root().await;
@@ -266,8 +266,8 @@ async fn mount_that_takes_a_just_closed_journal_loses_nothing() {
     }
 }
 
-/// A writer that finds no space pauses the trim. It may need the resource group that is being trimmed, for which a peer
-/// also waits.
+/// A writer that retries after ENOSPC pauses the trim. The paused trim must not keep its resource group's glock,
+/// because the writer may need that group, and a peer may be waiting for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn trims_writers_and_demote_requests_do_not_deadlock() {
     let _step = Step::new("trims among others".to_owned());
@@ -309,8 +309,8 @@ async fn trims_writers_and_demote_requests_do_not_deadlock() {
     requester.abort();
 }
 
-/// A trim that a command started is no FUSE request, so the unmount itself must wait for it. Otherwise peers could
-/// allocate blocks that the trim still regards as free.
+/// A trim that a command started is no FUSE request, so the unmount itself must wait for it. Otherwise the trim could
+/// discard blocks that a peer has allocated since the unmount.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_trim_ends_before_the_volume_is_unmounted() {
     let _step = Step::new("unmounting during a trim".to_owned());

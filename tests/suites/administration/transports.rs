@@ -90,8 +90,8 @@ fn check_timestamps(dir: &Path, set: bool) {
     }
 }
 
-/// Reads and writes around the sizes at which the transport passes a buffer on instead of copying it, and more than one
-/// request can carry.
+/// Reads and writes lengths around the one from which the native transport passes a buffer on instead of copying it,
+/// and lengths that need several requests.
 fn large_requests(dir: &Path) {
     let file = File::options().read(true).write(true).create(true).truncate(true).open(dir.join("large")).unwrap();
     for (round, len) in [131_071_usize, 131_072, 131_073, 1 << 20, (1 << 20) + 1, 5_000_000, 3].into_iter().enumerate()

@@ -55,7 +55,8 @@ fn a_removed_file_is_freed_although_peers_have_it_cached() {
     names.iter().for_each(|name| std::fs::remove_file(nodes.mounts[0].path(name)).unwrap());
     until("the space of three is back", Duration::from_secs(60), || free(0) + 2148 > before);
     assert!(free(0) + 2000 < before, "the fourth is open");
-    // Node 1 still caches the inode after the close, and it has already received the demote request of the removal.
+    // Node 1 received the demote request for the iopen glock while the file was open, and its kernel still caches the
+    // inode after the close. The file must be freed nevertheless.
     drop(open);
     until("all space is back", Duration::from_secs(60), || free(0) + 100 > before);
     nodes.end();

@@ -31,7 +31,8 @@ const POSTGRES: [Program; 3] = [
 ];
 const JOB: Program = program("job", "job", "write", WRITERS);
 const CONTENDER: Program = program("job-contender", "job", "write", READERS);
-/// The readers use short-lived processes. One that held a lost lock without seeing an error would keep its node refused.
+/// The readers use short-lived processes. One that held a lost lock without seeing an error would keep its node
+/// refused.
 const OTHERS: [Program; 7] = [
     program("sqlite-wal-writer", "sqlite-wal", "write", WRITERS),
     program("sqlite-delete-writer", "sqlite-delete", "write", WRITERS),

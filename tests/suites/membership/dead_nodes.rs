@@ -16,8 +16,8 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
 
-/// Mounts the volume under another machine ID, writes a file, and kills the daemon. The kill happens inside that mount
-/// namespace, so that no peer on this host observes the exit.
+/// Mounts one or two nodes under another machine ID, writes a file, and kills their daemons. The other nodes treat them
+/// as remote, and so cannot observe their exit.
 const FAR: &str = r#"
 set -e
 [ ! -e /etc/machine-id ] || mount --bind "$3" /etc/machine-id

@@ -46,7 +46,8 @@ fn a_handle_opens_the_same_file_after_the_next_mount() {
         for options in [options, "single,ro", options] {
             let mount = Mount::new(&mounted, &dir, options);
             assert_eq!(handles("open", &dir, &list).ok().stdout, made, "{options}");
-            // Opening by handle looks up parent directories, which must not create a second inode for the root.
+            // Opening by handle makes the kernel look up `..`. The reply must name the root by its fixed FUSE node ID,
+            // or the kernel would create a second inode for it.
             let root = bash("cd \"$1\"; cat file; stat -c %h .", [&dir]).ok();
             assert_eq!(root.stdout, "1\n3\n");
             mount.umount();

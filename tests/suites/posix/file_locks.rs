@@ -89,7 +89,8 @@ fn file_locks_apply_on_all_nodes() {
         let first = Locker::new(how, &path(0), 10, 10);
         assert_eq!(first.reply(), "locked");
         let (second, third) = (Locker::new(how, &path(1), 15, 10), Locker::new(how, &path(1), 5, 10));
-        // While this later request gets its reply, the two requests above have time to arrive.
+        // This request gives the two above some time to arrive, because `waits` is also true before they do. It
+        // succeeds beside a flock(2) lock, which does not conflict with fcntl(2) locks.
         let tried = Locker::new("try", &path(2), 12, 1);
         assert_eq!(tried.reply(), if how == "flock" { "locked" } else { "11" });
         tried.end();
@@ -145,7 +146,7 @@ fn a_released_lock_is_granted_to_the_next_non_blocking_request() {
             drop(open(node));
         }
     }
-    // So does the upgrade of a shared lock that has no other holder.
+    // The upgrade of a shared lock that has no other holder succeeds at once too.
     for round in 0..need::amount(500, 20_000) {
         let file = &files[round % 3];
         for how in [FlockOperation::NonBlockingLockShared, FlockOperation::NonBlockingLockExclusive] {

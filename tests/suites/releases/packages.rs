@@ -8,7 +8,8 @@ use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::watchdog::Watchdog;
 
-/// Runs a script in `$here`, in private mount and PID namespaces in which `/usr` is read-only and `lunfs` is on the path.
+/// Runs a script in `$here`, in private mount and PID namespaces in which `/usr` is read-only and `lunfs` is on the
+/// path.
 fn isolated(name: &'static str, script: &str) {
     let prelude = r#"
         set -euxo pipefail

@@ -26,7 +26,8 @@ pub fn check(user: &User, inode: &Inode, wanted: u32) -> Result<(), Errno> {
         inode.mode
     };
     let allowed = match &inode.access {
-        // If the group bits are all clear, Linux ignores the ACL, so its named users and groups get no rights from it.
+        // If the group bits are all clear, Linux ignores the ACL, so the mode bits decide even for the users and groups
+        // that it names.
         Some(acl) if inode.mode & 0o070 != 0 => acl.allows(user, inode.uid, inode.gid, wanted),
         _ => bits & wanted == wanted,
     };

@@ -1,8 +1,8 @@
 //! Inode flags: the permission to set them, and the order in which they are checked.
 //!
 //! An in-kernel filesystem exposes its flags to the VFS, which checks them before the permissions. With FUSE the kernel
-//! knows no flags, so the filesystem enforces them after all of the kernel's own checks. Where no other check comes
-//! first, that order is the only difference.
+//! knows no flags, so the filesystem enforces them after all of the kernel's own checks. The order decides the errno of
+//! a call that both a flag and another check forbid.
 
 use super::{Id, Surface, Tree};
 use crate::access::{self, READ};
