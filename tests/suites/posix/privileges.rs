@@ -19,8 +19,8 @@ fn privileges_are_cleared_as_on_ext4() {
     let scratch = Scratch::new("privileges");
     let ext4 = Ext4::new(&scratch);
     let script = need::repository().join("tests/suites/posix/privileges/privileges.py");
-    // On the shared mount (`node=one`), writes bypass the page cache, so the kernel leaves more of the clearing to the
-    // daemon.
+    // On the shared mount (`node=one`), most writes bypass the page cache, so the kernel leaves more of the clearing
+    // to the daemon.
     for options in ["single", "single,transport=fuser", "node=one"] {
         let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);
         let mount = Mount::new(&volume, &scratch.path("mnt"), options);
