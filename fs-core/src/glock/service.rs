@@ -513,7 +513,7 @@ impl Drop for GlimpseRequest {
 
 impl std::fmt::Debug for GlimpseRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Question").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("GlimpseRequest").field("name", &self.name).finish_non_exhaustive()
     }
 }
 

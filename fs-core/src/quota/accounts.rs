@@ -275,7 +275,7 @@ impl Accounts {
     }
 
     /// Records that the block is pinned. Returns false if it was already.
-    pub(super) fn pinned(&mut self, block: BlockAddr) -> bool {
+    pub(super) fn mark_pinned(&mut self, block: BlockAddr) -> bool {
         self.pinned.insert(block)
     }
 }

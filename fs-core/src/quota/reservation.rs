@@ -43,7 +43,7 @@ impl<'v> QuotaReservation<'v> {
             let location = location.ok_or(FsError::Bug("slot beyond the end of the quota change file"))?;
             if !quotas.accounts.lock().is_pinned(location.block) {
                 volume.cache.meta_pinned(location.block, BlockKind::QUOTA_CHANGE).await?;
-                if !quotas.accounts.lock().pinned(location.block) {
+                if !quotas.accounts.lock().mark_pinned(location.block) {
                     // Another operation has pinned it meanwhile, and one pin is enough.
                     volume.cache.unpin(location.block);
                 }

@@ -101,6 +101,7 @@ pub trait Mesh: Send + Sync + 'static {
     fn set_peer(&self, node: NodeId, addresses: Vec<SocketAddr>) -> Result<(), PeerError>;
     fn remove_peer(&self, slot: u16);
     fn send(&self, to: NodeId, message: Bytes) -> Result<(), SendError>;
+    /// Waits until the send queue for `to` has space for `bytes`.
     fn room(&self, to: NodeId, bytes: usize) -> BoxFuture<'_, Result<(), SendError>>;
     fn peers(&self) -> Vec<(NodeId, bool)>;
     fn stop(&self);
