@@ -90,7 +90,7 @@ impl Claim {
     pub fn take(path: &Path, sharing: Sharing) -> Result<Self, ClaimError> {
         match sharing {
             Sharing::Exclusive => {
-                let mut claim = Self::against_ours(path)?;
+                let mut claim = Self::against_lunfs(path)?;
                 claim.exclude_others()?;
                 Ok(claim)
             }
@@ -122,7 +122,7 @@ impl Claim {
     ///
     /// # Errors
     /// `InUse`, `Io`.
-    pub fn against_ours(path: &Path) -> Result<Self, ClaimError> {
+    pub fn against_lunfs(path: &Path) -> Result<Self, ClaimError> {
         Self::locked(path, Sharing::Exclusive)
     }
 

@@ -101,9 +101,9 @@ fn recovery(mutant: Option<RecoveryMutant>) -> (usize, Option<&'static str>) {
 fn writing_before_reading_keeps_resume_and_recovery_exclusive() {
     for (order, is_right) in [
         (Order::Right, true),
-        (Order::ProofFromBefore, false),
-        (Order::LooksBeforeItsBeat, false),
-        (Order::LooksAtMembersOnly, false),
+        (Order::ConfirmsFromEarlierRead, false),
+        (Order::ReadsBeforeHeartbeat, false),
+        (Order::ReadsMembersOnly, false),
     ] {
         let (holds, states) = holds(ResumeRace(order), "one of them");
         println!("{order:?}: {holds}, {states} states");

@@ -64,7 +64,7 @@ pub(crate) type AddrMap<K, V> = HashMap<K, V, BuildHasherDefault<AddrHasher>>;
 struct CacheEntry {
     image: BlockImage,
     /// The image is at least as new as this grant sequence number.
-    age: GrantSeq,
+    grant_seq: GrantSeq,
     pins: u32,
     /// Used since the clock hand passed.
     recent: bool,
@@ -72,14 +72,14 @@ struct CacheEntry {
 
 impl CacheEntry {
     fn is_valid_since(&self, since: GrantSeq) -> bool {
-        self.pins > 0 || self.age >= since
+        self.pins > 0 || self.grant_seq >= since
     }
 }
 
 /// The part of an evicted dinode that a stat needs.
 struct DinodeHeader {
     bytes: [u8; dinode::HEADER_BYTES],
-    age: GrantSeq,
+    grant_seq: GrantSeq,
 }
 
 /// A prefetch of a block that is in flight. The reader need not hold the block's glock.
@@ -113,7 +113,7 @@ impl Shard {
             && meta::header(&entry.image).is_some_and(|header| header.kind.get() == BlockKind::DINODE.0)
             && let Some(bytes) = entry.image.first_chunk()
         {
-            self.headers.insert(addr, DinodeHeader { bytes: *bytes, age: entry.age });
+            self.headers.insert(addr, DinodeHeader { bytes: *bytes, grant_seq: entry.grant_seq });
         }
         self.remove(addr);
     }
@@ -122,7 +122,7 @@ impl Shard {
 /// The block cache of a volume.
 pub struct Cache {
     disk: Arc<Disk>,
-    ages: Arc<GrantCounter>,
+    grant_counter: Arc<GrantCounter>,
     shards: [Mutex<Shard>; SHARDS],
     shard_entries_max: usize,
     /// Signalled when a prefetch request ends.
@@ -141,7 +141,7 @@ impl Cache {
         let shards = std::array::from_fn(|_| Mutex::default());
         Self {
             disk,
-            ages: Arc::default(),
+            grant_counter: Arc::default(),
             shards,
             shard_entries_max: (entries / SHARDS).max(16),
             prefetched: tokio::sync::Notify::new(),
@@ -159,8 +159,8 @@ impl Cache {
 
     /// The counter of grants, with which glocks tell stale blocks from valid ones.
     #[must_use]
-    pub const fn ages(&self) -> &Arc<GrantCounter> {
-        &self.ages
+    pub const fn grant_counter(&self) -> &Arc<GrantCounter> {
+        &self.grant_counter
     }
 
     /// The view for the holder of a glock that was granted at `since`.
@@ -199,7 +199,7 @@ impl Cache {
         let mut shard = self.shard(addr).lock();
         match shard.entries.get_mut(&addr) {
             Some(entry) => entry.pins += 1,
-            None => self.insert(&mut shard, addr, image, self.ages.now(), 1),
+            None => self.insert(&mut shard, addr, image, self.grant_counter.now(), 1),
         }
     }
 
@@ -209,11 +209,11 @@ impl Cache {
         let mut shard = self.shard(addr).lock();
         if let Some(entry) = shard.entries.get_mut(&addr) {
             entry.image = image;
-            entry.age = self.ages.now();
+            entry.grant_seq = self.grant_counter.now();
             entry.pins += pins;
             entry.recent = true;
         } else {
-            self.insert(&mut shard, addr, image, self.ages.now(), pins);
+            self.insert(&mut shard, addr, image, self.grant_counter.now(), pins);
         }
     }
 
@@ -250,9 +250,9 @@ impl Cache {
         }
     }
 
-    fn insert(&self, shard: &mut Shard, addr: BlockAddr, image: BlockImage, age: GrantSeq, pins: u32) {
+    fn insert(&self, shard: &mut Shard, addr: BlockAddr, image: BlockImage, grant_seq: GrantSeq, pins: u32) {
         shard.headers.remove(addr);
-        shard.entries.insert(addr, CacheEntry { image, age, pins, recent: pins > 0 });
+        shard.entries.insert(addr, CacheEntry { image, grant_seq, pins, recent: pins > 0 });
         shard.clock.push_back(addr);
         // Each turn of the hand gives an entry one more chance, so two turns find a victim if there is any.
         let mut steps_left = shard.clock.len() * 2;
@@ -342,7 +342,7 @@ impl CacheView<'_> {
 
     fn dinode_header(&self, addr: BlockAddr) -> Option<[u8; dinode::HEADER_BYTES]> {
         let shard = self.cache.shard(addr).lock();
-        shard.headers.get(addr).filter(|header| header.age >= self.since).map(|header| header.bytes)
+        shard.headers.get(addr).filter(|header| header.grant_seq >= self.since).map(|header| header.bytes)
     }
 
     /// Keeps the dinode and the file data that came with the grant. Returns false if the dinode is invalid.
@@ -366,7 +366,7 @@ impl CacheView<'_> {
         };
         if !entry.is_valid_since(self.since) {
             entry.image = image;
-            entry.age = begun;
+            entry.grant_seq = begun;
         }
         Arc::clone(&entry.image)
     }
@@ -388,7 +388,7 @@ impl Blocks for CacheView<'_> {
             meta::check(addr, &image, kind)?;
             return Ok(image);
         }
-        let begun = self.cache.ages.now();
+        let begun = self.cache.grant_counter.now();
         let image = Box::pin(disk.read_meta_for(self.inode, addr, kind)).await?;
         Ok(self.insert_or_get(addr, image, begun))
     }
@@ -400,7 +400,7 @@ impl Blocks for CacheView<'_> {
             return Ok(image);
         }
         disk.check_pointer(addr)?;
-        let begun = self.cache.ages.now();
+        let begun = self.cache.grant_counter.now();
         let block = Box::pin(disk.read_for(self.inode, addr, 1, |_| true)).await?;
         Ok(self.insert_or_get(addr, Arc::from(&block[..]), begun))
     }
@@ -423,38 +423,38 @@ mod tests {
     #[test]
     fn prefetched_block_never_hides_a_later_change() {
         let (cache, addr) = (cache(), BlockAddr(1000));
-        assert!(cache.since(GrantSeq::START).begin_read_ahead(addr));
-        assert!(!cache.since(GrantSeq::START).begin_read_ahead(addr));
+        assert!(cache.since(GrantSeq::START).mark_prefetching(addr));
+        assert!(!cache.since(GrantSeq::START).mark_prefetching(addr));
         // Another operation reads, changes and writes the block, and it is evicted, before the first read returns.
         cache.replace(addr, image(2), false);
         cache.forget(addr);
-        cache.end_read_ahead(addr, Some(image(1)));
+        cache.complete_prefetch(addr, Some(image(1)));
         assert!(cache.get(addr).is_none());
-        assert!(cache.since(GrantSeq::START).begin_read_ahead(addr));
+        assert!(cache.since(GrantSeq::START).mark_prefetching(addr));
         cache.replace(addr, image(2), false);
-        cache.end_read_ahead(addr, Some(image(1)));
+        cache.complete_prefetch(addr, Some(image(1)));
         assert_eq!(cache.get(addr), Some(image(2)));
         // Without a concurrent change, the block is cached.
-        assert!(cache.since(GrantSeq::START).begin_read_ahead(BlockAddr(7)));
-        cache.end_read_ahead(BlockAddr(7), Some(image(3)));
+        assert!(cache.since(GrantSeq::START).mark_prefetching(BlockAddr(7)));
+        cache.complete_prefetch(BlockAddr(7), Some(image(3)));
         assert_eq!(cache.get(BlockAddr(7)), Some(image(3)));
     }
 
     #[test]
     fn block_cached_before_the_grant_is_stale_unless_pinned() {
         let (cache, addr) = (cache(), BlockAddr(1000));
-        let before = cache.since(cache.ages().next());
-        before.insert_or_get(addr, image(1), cache.ages().now());
-        assert!(cache.since(GrantSeq::START).begin_read_ahead(BlockAddr(7)));
+        let before = cache.since(cache.grant_counter().next());
+        before.insert_or_get(addr, image(1), cache.grant_counter().now());
+        assert!(cache.since(GrantSeq::START).mark_prefetching(BlockAddr(7)));
         // A peer holds the glock in between.
-        let after = cache.since(cache.ages().next());
-        cache.end_read_ahead(BlockAddr(7), Some(image(1)));
+        let after = cache.since(cache.grant_counter().next());
+        cache.complete_prefetch(BlockAddr(7), Some(image(1)));
         assert_eq!((after.get(addr), after.get(BlockAddr(7))), (None, None));
-        assert_eq!(after.insert_or_get(addr, image(2), cache.ages().now()), image(2));
+        assert_eq!(after.insert_or_get(addr, image(2), cache.grant_counter().now()), image(2));
         assert_eq!(after.get(addr), Some(image(2)));
         // A pinned change was made under the glock and stays valid.
         cache.replace(addr, image(3), true);
-        assert_eq!(cache.since(cache.ages().next()).get(addr), Some(image(3)));
+        assert_eq!(cache.since(cache.grant_counter().next()).get(addr), Some(image(3)));
     }
 
     #[test]
@@ -469,12 +469,12 @@ mod tests {
             assert_eq!(cache.get(addr), None);
         };
         let last_byte = |since| cache.since(since).dinode_header(addr).map(|[.., last]| last);
-        let granted = cache.ages().next();
+        let granted = cache.grant_counter().next();
         store_and_evict(1);
         assert_eq!(last_byte(granted), Some(1));
         store_and_evict(2);
         assert_eq!(last_byte(granted), Some(2));
-        assert_eq!(last_byte(cache.ages().next()), None, "a peer may have held the glock");
+        assert_eq!(last_byte(cache.grant_counter().next()), None, "a peer may have held the glock");
         cache.forget(addr);
         assert_eq!(last_byte(granted), None, "the block was freed");
     }

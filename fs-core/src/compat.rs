@@ -3,10 +3,13 @@
 //! Each private module here holds the old names of one public module, which re-exports them.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use crate::alloc::reservation::{BlockReservation, Purpose};
 use crate::alloc::rgrps::{GroupLock, Rgrps};
 use crate::alloc::trim::{TrimBatch, TrimExclusion, TrimExclusionGuard};
+use crate::cache::Cache;
+use crate::disk::Disk;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::log::Writer;
@@ -16,7 +19,7 @@ use crate::freeze_barrier::FreezeBarrier;
 use crate::fs::{Fs, OpFuture};
 use crate::glock::service::{CacheInvalidation, DemoteQueue, GlimpseRequest, JournalWriters, Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
-use crate::grant_seq::GrantSeq;
+use crate::grant_seq::{GrantCounter, GrantSeq};
 use crate::inode::refs::Refs;
 use crate::journal::log::Journal;
 use crate::journal::owner::Owner;
@@ -160,6 +163,20 @@ pub(crate) mod types_quota {
 
 pub(crate) mod xattr {
     pub use crate::xattr::{XattrLocation as Found, XattrName as Name};
+}
+
+#[doc(hidden)]
+impl Cache {
+    pub const fn ages(&self) -> &Arc<GrantCounter> {
+        self.grant_counter()
+    }
+}
+
+#[doc(hidden)]
+impl Disk {
+    pub fn again(&self) -> Self {
+        self.with_same_device()
+    }
 }
 
 #[doc(hidden)]

@@ -22,7 +22,7 @@ impl DataRuns {
     /// The known run that contains `block` or ends there, or else an empty one at `block`.
     pub(crate) fn around(&self, ino: InodeNo, grant: GrantSeq, block: u64) -> Range<u64> {
         match self.0.lock().get(&ino) {
-            Some((age, run)) if *age == grant && (run.start..=run.end).contains(&block) => run.clone(),
+            Some((run_grant, run)) if *run_grant == grant && (run.start..=run.end).contains(&block) => run.clone(),
             _ => block..block,
         }
     }

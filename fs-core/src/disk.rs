@@ -94,7 +94,7 @@ impl Disk {
 
     /// A second `Disk` for the same device, with its own health and block version counter.
     #[must_use]
-    pub fn again(&self) -> Self {
+    pub fn with_same_device(&self) -> Self {
         Self::new(Arc::clone(&self.device), self.block_size)
     }
 

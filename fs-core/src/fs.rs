@@ -125,7 +125,7 @@ impl Fs {
         &self,
         operation: impl Fn() -> F,
     ) -> Result<T, FsError> {
-        let _passage = self.volume.gate.pass().await?;
+        let _permit = self.volume.gate.pass().await?;
         let mut retry = SpaceRetry::new(&self.volume);
         let mut races = 0;
         loop {
@@ -166,7 +166,7 @@ impl Fs {
         &self,
         operation: impl Fn() -> F,
     ) -> Result<T, FsError> {
-        let _passage = self.volume.gate.pass().await?;
+        let _permit = self.volume.gate.pass().await?;
         self.checked(self.retry_and_sync(operation).await).await
     }
 
@@ -541,7 +541,7 @@ impl Fs {
             let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, Caller::default());
             // There is no lease check: the reply reveals no data, and the kernel must be able to drop its dirty pages
             // after the lease has expired.
-            let _passage = self.volume.gate.pass().await?;
+            let _permit = self.volume.gate.pass().await?;
             // The kernel sends one page at a time. A node that peers may be about to evict therefore does not commit
             // here: the host commits after the whole writeback.
             let is_batched = self.volume.options.synchronous != Synchronous::Everything;

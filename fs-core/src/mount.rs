@@ -122,10 +122,10 @@ pub async fn mount(
     let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes).keeping_dinode_headers(inodes_max));
     let refs = Refs::default();
     let root = superblock.root;
-    let subscribe = refs.iopen_marker();
+    let mark_iopen = refs.iopen_marker();
     let mounts_frozen = locks.mounts_frozen();
-    let glocks = Glocks::new(locks, Arc::clone(cache.ages())).with_payload_cache(Arc::clone(&cache));
-    let glocks = Arc::new(glocks.with_retention(inodes_max, move |ino| ino == root || subscribe(ino)));
+    let glocks = Glocks::new(locks, Arc::clone(cache.grant_counter())).with_payload_cache(Arc::clone(&cache));
+    let glocks = Arc::new(glocks.with_retention(inodes_max, move |ino| ino == root || mark_iopen(ino)));
     disk.meter.attach(&env);
     disk.unreadable.attach(refs.paths(root));
     glocks.contention().attach(&env, refs.paths(root));

@@ -106,7 +106,7 @@ mutant::declare! {
         /// The glock of an open inode is demoted to unlocked without taking its iopen glock.
         DemoteWithoutIopen,
         /// The iopen glock of an open inode is demoted on request.
-        IopenReleasedInUse,
+        IopenDemotedInUse,
         /// A resource group is demoted while its bitmaps are only in the log.
         RgrpDemotedDirty,
         /// A resource group stays loaded after its demotion.

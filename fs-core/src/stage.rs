@@ -307,7 +307,7 @@ impl<'v> Stage<'v> {
     }
 
     /// Marks the inode that was just allocated as unlinked, so that recovery frees it.
-    pub(crate) fn allocated_unlinked(&mut self) {
+    pub(crate) fn mark_new_inode_unlinked(&mut self) {
         self.bits.redirect_last(BlockState::Unlinked);
     }
 

@@ -16,7 +16,7 @@ mutant::declare! {
         /// A rename does not move the record of its dentry.
         LoseRenamedRecord,
         /// The readdir cache is used again after a change.
-        KeepListing,
+        KeepReaddirCache,
         /// A direct write leaves its range in the page cache.
         KeepOverwrittenPages,
         /// A write-through does not record its pages as cached.

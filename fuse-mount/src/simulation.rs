@@ -79,28 +79,28 @@ impl SimulatedFrontend {
         kernel: impl Kernel + ReplySink + Clone + 'static,
         handover: Option<BoxFuture<'_, io::Result<()>>>,
     ) -> io::Result<(Session, BoxFuture<'static, ()>)> {
-        let host = &self.0;
+        let frontend = &self.0;
         let ledger = &state.0;
         let is_superseded = is_superseded(Arc::clone(&fs), Some(node.lost()));
-        let mut handlers = Handlers::of_mount(Arc::clone(&fs), CacheMode::Cached, Some((node, host)), false);
+        let mut handlers = Handlers::of_mount(Arc::clone(&fs), CacheMode::Cached, Some((node, frontend)), false);
         handlers.coherence.caches_read_write = is_enabled("CacheReadWrite");
         let handlers = Arc::new(handlers);
         let (tracker, inheritance) = if let Some(handover) = handover {
-            let (tracker, inheritance) = inherit(ledger, &fs, host, &handlers, is_superseded, handover).await?;
+            let (tracker, inheritance) = inherit(ledger, &fs, frontend, &handlers, is_superseded, handover).await?;
             (tracker, Some(inheritance))
         } else {
-            host.record_in(ledger);
-            let service = handlers.successor(ledger, is_superseded, Tick(0), HashSet::new());
-            (Arc::new(Tracker::new(Arc::clone(ledger), service, host.platform.clone())), None)
+            frontend.record_in(ledger);
+            let service = handlers.tracked_service(ledger, is_superseded, Tick(0), HashSet::new());
+            (Arc::new(Tracker::new(Arc::clone(ledger), service, frontend.platform.clone())), None)
         };
         if tracker.has_new_loss() {
             if is_enabled("ContinueOnLoss") { tracker.end_refusal() } else { tracker.enforce((FS.major, FS.minor)) }
         }
         handlers.connect(Arc::new(kernel.clone()));
-        watch_peers(node, host, &tracker, FS);
-        host.tracker.set(Arc::downgrade(&tracker)).ok();
+        watch_peers(node, frontend, &tracker, FS);
+        frontend.tracker.set(Arc::downgrade(&tracker)).ok();
         let session = Session::new(handlers, Arc::clone(&tracker), kernel.protocol(), Box::new(kernel))?;
-        let locks = host.locks().ok_or(io::ErrorKind::Unsupported)?;
+        let locks = frontend.locks().ok_or(io::ErrorKind::Unsupported)?;
         Ok((session, Box::pin(async move { start_tracking(&fs, &tracker, &locks, inheritance.as_ref()).await })))
     }
 }

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use crate::registry::Registered;
+use crate::registry::{Registered, Registration};
 
 pub(crate) mod client {
     pub use crate::client::ResolvedSpec as Place;
@@ -14,5 +14,12 @@ pub(crate) mod client {
 impl Registered {
     pub fn in_the_way(device: &Path, shares: bool) -> Option<Self> {
         Self::conflicting(device, shares)
+    }
+}
+
+#[doc(hidden)]
+impl Registration {
+    pub fn take_away(self) {
+        self.unlink();
     }
 }

@@ -236,7 +236,7 @@ impl Registration {
 
     /// Unlinks the record. The daemon must have closed the device, because a mount that finds no record expects the
     /// device to be free. The lock and the final state remain until the process exits.
-    pub fn take_away(self) {
+    pub fn unlink(self) {
         // A later mount may have received the same device number, and its record then has this path.
         if self.owns_path() {
             std::fs::remove_file(&self.path).ok();
@@ -399,9 +399,9 @@ mod tests {
         let path = folder.join("0:7.json");
         let old = Registration::new_in(&folder, FS, record("/dev/old")).unwrap();
         let new = Registration::new_in(&folder, FS, record("/dev/new")).unwrap();
-        old.take_away();
+        old.unlink();
         assert_eq!(Registered::open(&path).unwrap().record.device, Path::new("/dev/new"));
-        new.take_away();
+        new.unlink();
         assert!(!path.exists());
         std::fs::remove_dir_all(folder).unwrap();
     }
@@ -448,7 +448,7 @@ mod tests {
         let mut registration = Registration::new_in(&folder, FS, record("/dev/x")).unwrap();
         let mut found = Registered::open(&path).unwrap();
         registration.set_state(State::Failed("a longer state than before".to_owned())).unwrap();
-        registration.take_away();
+        registration.unlink();
         assert!(!path.exists());
         assert_eq!(found.refresh().unwrap().state, State::Failed("a longer state than before".to_owned()));
         std::fs::remove_dir_all(folder).unwrap();

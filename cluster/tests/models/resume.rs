@@ -10,11 +10,11 @@ pub enum Order {
     /// No fault.
     Right,
     /// The evictor relies on a read from before its decision reached the disk.
-    ProofFromBefore,
+    ConfirmsFromEarlierRead,
     /// The node checks for its eviction before its heartbeat has reached the disk.
-    LooksBeforeItsBeat,
+    ReadsBeforeHeartbeat,
     /// The node does not read the register with the decision, because its owner was no member at the node's last read.
-    LooksAtMembersOnly,
+    ReadsMembersOnly,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -91,7 +91,7 @@ impl Model for ResumeRace {
                 }
             }
             (Action::CheckEviction, Node::Checking, _) => state.node = self.check_eviction(last),
-            (Action::CheckEviction, Node::WritingHeartbeat, _) if self.0 == Order::LooksBeforeItsBeat => {
+            (Action::CheckEviction, Node::WritingHeartbeat, _) if self.0 == Order::ReadsBeforeHeartbeat => {
                 state.node = self.check_eviction(last)
             }
             (Action::ReadSlot, _, Evictor::Watching) if !last.heartbeat_on_disk => state.evictor = Evictor::Suspecting,
@@ -99,7 +99,7 @@ impl Model for ResumeRace {
                 (state.evictor, state.eviction_on_disk) = (Evictor::Decided, true);
             }
             (Action::ConfirmFencing, _, Evictor::Decided) => {
-                let saw_heartbeat = last.heartbeat_on_disk && self.0 != Order::ProofFromBefore;
+                let saw_heartbeat = last.heartbeat_on_disk && self.0 != Order::ConfirmsFromEarlierRead;
                 state.evictor = if saw_heartbeat { Evictor::SawHeartbeat } else { Evictor::Recovering };
             }
             _ => return None,
@@ -121,7 +121,7 @@ impl Model for ResumeRace {
 
 impl ResumeRace {
     fn check_eviction(&self, state: &State) -> Node {
-        let sees = state.eviction_on_disk && self.0 != Order::LooksAtMembersOnly;
+        let sees = state.eviction_on_disk && self.0 != Order::ReadsMembersOnly;
         if sees { Node::Evicted } else { Node::Serving }
     }
 }

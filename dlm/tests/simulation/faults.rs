@@ -279,7 +279,7 @@ impl Simulation {
             }
         }
         for lock in idle {
-            self.release(id, lock);
+            self.unlock(id, lock);
         }
         for lock in waiting {
             if self

@@ -431,7 +431,7 @@ impl Simulation {
                 self.record_check(Err(format!("answers: node {id} has not settled its epoch")));
             }
             for lock in self.nodes[id].user.idle() {
-                self.release(*id, lock);
+                self.unlock(*id, lock);
             }
         }
         while let Some(((time, _), event)) = self.events.pop_first() {

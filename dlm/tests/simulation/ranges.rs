@@ -89,7 +89,7 @@ impl Simulation {
                 let used = owners.held.keys().any(|(held, _)| *held == name)
                     || owners.requests.values().any(|(request, _)| request.name == name);
                 if !used || !self.is_uninterrupted && self.rng.chance(20) {
-                    self.release(id, lock);
+                    self.unlock(id, lock);
                 }
             }
         }

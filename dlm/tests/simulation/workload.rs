@@ -48,7 +48,7 @@ impl Simulation {
             }
             55..65 if !idle.is_empty() => {
                 let lock = *self.rng.pick(&idle);
-                self.release(id, lock);
+                self.unlock(id, lock);
             }
             65..85 if !idle.is_empty() => {
                 let lock = *self.rng.pick(&idle);
@@ -193,7 +193,7 @@ impl Simulation {
         self.input(id, Input::Convert { lock, mode, manner: flags, value });
     }
 
-    pub fn release(&mut self, id: NodeId, lock: LockId) {
+    pub fn unlock(&mut self, id: NodeId, lock: LockId) {
         let value = self.write_back(id, lock, None);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(user_lock) = node.user.locks.remove(&lock) else { return };
@@ -217,7 +217,7 @@ impl Simulation {
             })
             .collect();
         if self.rng.chance(40) || fitting.is_empty() {
-            self.release(id, lock);
+            self.unlock(id, lock);
         } else {
             let mode = *self.rng.pick(&fitting);
             self.convert(id, lock, mode);

@@ -31,7 +31,7 @@ impl Prefetch<'_> {
     pub(crate) fn add(&mut self, view: CacheView<'_>, addrs: impl IntoIterator<Item = BlockAddr>) {
         let disk = &self.cache.disk;
         let is_readable = |addr| disk.check_pointer(addr).is_ok() && !disk.unreadable.contains(addr, 1);
-        self.addrs.extend(addrs.into_iter().filter(|addr| is_readable(*addr) && view.begin_read_ahead(*addr)));
+        self.addrs.extend(addrs.into_iter().filter(|addr| is_readable(*addr) && view.mark_prefetching(*addr)));
     }
 
     pub(crate) async fn read(mut self) {
@@ -73,7 +73,7 @@ impl Prefetch<'_> {
         for addr in std::mem::take(&mut self.addrs) {
             let is_valid =
                 |block: &&[u8]| self.kind.is_none_or(|kind| cache.disk.check_meta(addr, block, kind).is_ok());
-            cache.end_read_ahead(addr, blocks.chunks(block_bytes).nth(index(addr)).filter(is_valid).map(Arc::from));
+            cache.complete_prefetch(addr, blocks.chunks(block_bytes).nth(index(addr)).filter(is_valid).map(Arc::from));
         }
     }
 }
@@ -81,7 +81,7 @@ impl Prefetch<'_> {
 impl Drop for Prefetch<'_> {
     fn drop(&mut self) {
         for addr in &self.addrs {
-            self.cache.end_read_ahead(*addr, None);
+            self.cache.complete_prefetch(*addr, None);
         }
         self.cache.prefetched.notify_waiters();
     }
@@ -111,7 +111,7 @@ impl Cache {
     }
 
     /// Keeps `image`, unless the block has been in memory since the read began and may have been changed.
-    pub(super) fn end_read_ahead(&self, addr: BlockAddr, image: Option<BlockImage>) {
+    pub(super) fn complete_prefetch(&self, addr: BlockAddr, image: Option<BlockImage>) {
         let mut shard = self.shard(addr).lock();
         let read = shard.pending_prefetches.remove(&addr).filter(|read| !read.outdated);
         if let (Some(image), Some(read)) = (image, read)
@@ -136,18 +136,20 @@ impl<'a> CacheView<'a> {
 
     fn is_in(&self, shard: &super::Shard, addr: BlockAddr) -> bool {
         shard.entries.get(&addr).is_some_and(|entry| entry.is_valid_since(self.since))
-            || shard.headers.get(addr).is_some_and(|header| header.age >= self.since)
+            || shard.headers.get(addr).is_some_and(|header| header.grant_seq >= self.since)
             || shard.pending_prefetches.contains_key(&addr)
     }
 
     /// Marks a block as being read and returns true, unless the view [has](CacheView::has) it.
-    pub(super) fn begin_read_ahead(&self, addr: BlockAddr) -> bool {
+    pub(super) fn mark_prefetching(&self, addr: BlockAddr) -> bool {
         let mut shard = self.cache.shard(addr).lock();
         if self.is_in(&shard, addr) {
             return false;
         }
         shard.entries.remove(&addr);
-        shard.pending_prefetches.insert(addr, PendingPrefetch { begun: self.cache.ages.now(), outdated: false });
+        shard
+            .pending_prefetches
+            .insert(addr, PendingPrefetch { begun: self.cache.grant_counter.now(), outdated: false });
         true
     }
 

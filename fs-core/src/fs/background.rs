@@ -154,13 +154,13 @@ impl Fs {
         if self.volume.gate.is_open_for_good() {
             return Ok(());
         }
-        let take_over = async {
+        let clean_up = async {
             mount::counts::clean_up_after_peers(&self.volume).await?;
             self.volume.quotas.directories.request_maintenance();
             *known = membership;
             Ok(())
         };
-        self.if_writable(take_over).await
+        self.if_writable(clean_up).await
     }
 
     pub(super) fn until_stopped(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -176,7 +176,7 @@ impl Fs {
     /// As `with_lock_timeout`, for work that changes the volume. Skips it while the volume is frozen or read-only.
     pub(super) async fn if_writable(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
         match self.volume.gate.try_pass() {
-            Some(_passage) if !self.volume.is_read_only() => self.with_lock_timeout(work).await,
+            Some(_permit) if !self.volume.is_read_only() => self.with_lock_timeout(work).await,
             _ => Ok(()),
         }
     }

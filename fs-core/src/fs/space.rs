@@ -62,7 +62,7 @@ impl Fs {
     /// As `ops::contiguous::make`.
     pub fn create_contiguous<'a>(&'a self, name: &'a [u8], len_bytes: u64) -> OpFuture<'a, Option<u64>> {
         Box::pin(async move {
-            let _passage = self.volume.gate.pass().await?;
+            let _permit = self.volume.gate.pass().await?;
             self.checked(ops::contiguous::make(&self.volume, name, len_bytes).await).await
         })
     }

@@ -157,7 +157,7 @@ async fn add_counters<'v>(
         let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? else { continue };
         journals.push(journal);
         // Bypass the cache, because the journal's node has changed the file without its inode glock.
-        let on_disk = volume.cache.since(volume.cache.ages().next());
+        let on_disk = volume.cache.since(volume.cache.grant_counter().next());
         let change = read(&on_disk, ino).await?;
         if change != StatfsDelta::default() {
             totals = totals.plus(change);
@@ -192,7 +192,7 @@ pub async fn refresh_with_timeout(volume: &Volume) -> Result<(), FsError> {
     let is_up_to_date =
         unless_unreadable(with_lock_timeout(&volume.env, REFRESH_TIMEOUT, refresh(volume)).await)?.flatten().is_some();
     if !is_up_to_date && *volume.statfs_master.lock() == StatfsDelta::default() {
-        let on_disk = volume.cache.since(volume.cache.ages().next());
+        let on_disk = volume.cache.since(volume.cache.grant_counter().next());
         // Ignore errors: without the glock, a peer may be writing the block.
         if let Ok(counts) = read(&on_disk, volume.statfs_file).await {
             *volume.statfs_master.lock() = counts;

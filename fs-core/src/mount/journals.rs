@@ -50,7 +50,7 @@ pub(super) struct FoundJournals {
 }
 
 pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Result<FoundJournals, FsError> {
-    let cache = Cache::new(Arc::new(disk.again()), 4 << 20);
+    let cache = Cache::new(Arc::new(disk.with_same_device()), 4 << 20);
     let master = read_dinode(&cache, superblock.master).await?;
     let jindex = system_file(&cache, &master, "jindex").await?;
     let mut found = FoundJournals { maps: Vec::new(), unfinished: None };

@@ -19,10 +19,10 @@ const GROUPS_AT_UNMOUNT_MAX: usize = 128;
 /// `Interrupted`; errors of reading.
 pub(super) async fn schedule(volume: &Volume) -> Result<(), FsError> {
     let mut due = interrupt::unless_interrupted(volume.survey_due.lock()).await?;
-    if let Some(searched) = journals::needed_orphan_scan(volume).await?
-        && !due.as_ref().is_some_and(|running| running.covers(&searched))
+    if let Some(scan) = journals::needed_orphan_scan(volume).await?
+        && !due.as_ref().is_some_and(|running| running.covers(&scan))
     {
-        *due = Some(searched);
+        *due = Some(scan);
     }
     Ok(())
 }
@@ -38,9 +38,9 @@ pub(crate) async fn run(volume: &Volume) -> Result<(), FsError> {
         return Ok(());
     }
     if mutant!(OrphansSettledEarly)
-        && let Some(searched) = due.take()
+        && let Some(pending) = due.take()
     {
-        searched.finish(volume).await?;
+        pending.finish(volume).await?;
         volume.journal.close().await?;
     }
     groups::refresh(volume).await?;
@@ -85,8 +85,8 @@ pub(crate) async fn run(volume: &Volume) -> Result<(), FsError> {
         }
     }
     volume.rgrps.orphans.set_inherited(OrphanGroups::default());
-    if let Some(searched) = due.take() {
-        searched.finish(volume).await?;
+    if let Some(pending) = due.take() {
+        pending.finish(volume).await?;
     }
     Ok(())
 }

@@ -35,7 +35,7 @@ pub(super) async fn prepare(
         let all = jindex::node_files(volume, "quota_change").await?;
         changes.extend(all.into_iter().map(|(_, ino)| ino).filter(|ino| *ino != files.quota_change));
     }
-    leftover::settle(volume, &changes).await?;
+    leftover::recover(volume, &changes).await?;
     if recounts && !volume.options.read_only {
         maintenance::begin_recount(volume).await?;
     }

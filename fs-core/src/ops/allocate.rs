@@ -48,7 +48,7 @@ pub async fn fallocate(
     }
     let mut retry = SpaceRetry::new(volume);
     while let Some(error) = predict_space_error(volume, ino, &range, how).await? {
-        let _passage = volume.gate.pass().await?;
+        let _permit = volume.gate.pass().await?;
         volume.check_writable()?;
         // This node or a peer may have just removed a file.
         retry.prepare(error, &mut 1).await?;
@@ -57,7 +57,7 @@ pub async fn fallocate(
     drop(retry);
     if let Allocation::Allocate { keep_size: false } | Allocation::Zero { keep_size: false } = how {
         // Once is enough: only a crash leaves data beyond EOF.
-        let _passage = volume.gate.pass().await?;
+        let _permit = volume.gate.pass().await?;
         volume.check_writable()?;
         let (_guard, dinode) = lock_to_change(volume, ino).await?;
         beyond_eof::clear(volume, &dinode, range.end).await?;
@@ -144,7 +144,7 @@ async fn step(
     caller: Caller,
 ) -> Result<Option<u64>, FsError> {
     // Each step passes the freeze barrier separately, so that a freeze waits for only one.
-    let _passage = volume.gate.pass().await?;
+    let _permit = volume.gate.pass().await?;
     volume.check_writable()?;
     let (_guard, dinode) = lock_to_change(volume, ino).await?;
     check(&dinode, how)?;

@@ -196,7 +196,7 @@ pub(super) async fn stage_inode<'v>(
     let mut inode = new_dinode(&stage, dir, ino, generation, inherited.permissions, Caller { uid, ..caller }, new);
     if name.is_none() {
         inode.nlink = 0;
-        stage.allocated_unlinked();
+        stage.mark_new_inode_unlinked();
     }
 
     stage.set_owner(ino);

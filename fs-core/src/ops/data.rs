@@ -156,7 +156,7 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
         return Ok(());
     }
     // A read does not wait for a thaw just to update the access time.
-    let Some(_passage) = volume.gate.try_pass() else { return Ok(()) };
+    let Some(_permit) = volume.gate.try_pass() else { return Ok(()) };
     if volume.is_read_only() {
         return Ok(());
     }

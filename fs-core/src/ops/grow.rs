@@ -52,7 +52,7 @@ pub async fn grow_with(volume: &Volume, unreported: Unreported) -> Result<u64, F
     if volume.gate.is_open_for_good() {
         return Err(FsError::Unmounting);
     }
-    let _passage = volume.gate.try_pass().ok_or(FsError::Frozen)?;
+    let _permit = volume.gate.try_pass().ok_or(FsError::Frozen)?;
     groups::refresh(volume).await?;
     let journals = journals::count(volume).await?;
     let locations = plan_groups(volume, journals)?;

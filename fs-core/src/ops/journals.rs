@@ -53,7 +53,7 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
     if volume.gate.is_open_for_good() {
         return Err(FsError::Unmounting);
     }
-    let _passage = volume.gate.try_pass().ok_or(FsError::Frozen)?;
+    let _permit = volume.gate.try_pass().ok_or(FsError::Frozen)?;
     counts::refresh(volume).await?;
     let master = volume.superblock.master;
     let jindex = child(volume, master, "jindex").await?;

@@ -47,7 +47,7 @@ pub async fn trim(
     let blocks = range.start.div_ceil(block_bytes)..range.end / block_bytes;
     let Ok(min) = u32::try_from(min_bytes.div_ceil(block_bytes).max(1)) else { return Ok(0) };
     {
-        let _passage = pass(volume).await?;
+        let _permit = pass(volume).await?;
         // Commits pending frees, which the trim would otherwise skip because a crash could undo them.
         volume.reclaim().await?;
     }
@@ -67,10 +67,10 @@ pub async fn trim(
 /// Passes the freeze barrier, unless an unmount has begun. An unmount waits for the operations that have passed, and no
 /// glock may be taken after that.
 async fn pass(volume: &Volume) -> Result<ChangePermit<'_>, FsError> {
-    let passage = volume.gate.pass().await?;
+    let permit = volume.gate.pass().await?;
     check_mounted(volume)?;
     volume.check_writable()?;
-    Ok(passage)
+    Ok(permit)
 }
 
 fn check_mounted(volume: &Volume) -> Result<(), FsError> {
@@ -95,7 +95,7 @@ async fn trim_group(
         // Waits without holding a lock: an ENOSPC retry may need this group, and a peer may be waiting for it.
         unless_interrupted(volume.trimming.until_no_retry()).await?;
         // The barrier is held for at most one group, because a freeze waits for it.
-        let _passage = pass(volume).await?;
+        let _permit = pass(volume).await?;
         let is_from_the_start = rest == (0..location.data);
         let Some(_guard) = volume.rgrps.begin_trim(number).await? else { break };
         let result = discard_batches(volume, number, location, &mut rest, min, should_continue).await;

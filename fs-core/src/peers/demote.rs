@@ -205,7 +205,7 @@ async fn write_back_and_demote(
         // A referenced inode keeps its iopen glock until the last reference is dropped.
         Kind::Iopen => {
             if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.is_referenced(ino))
-                || mutant!(IopenReleasedInUse)
+                || mutant!(IopenDemotedInUse)
             {
                 lock.demote(Mode::Unlocked);
             }

@@ -24,7 +24,7 @@ const LOG_BLOCKS_MAX: usize = 96;
 /// Device errors, `Corrupt`, `Withdrawn`.
 pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
     let quotas = &volume.quotas;
-    let _turn = quotas.folding.lock().await;
+    let _guard = quotas.folding.lock().await;
     let due = quotas.accounts.lock().changed();
     if due.is_empty() {
         return Ok(());

@@ -91,7 +91,7 @@ pub(super) async fn open(volume: &Volume) -> Result<(), FsError> {
 ///
 /// # Errors
 /// `Corrupt`; device errors.
-pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsError> {
+pub(crate) async fn recover(volume: &Volume, files: &[InodeNo]) -> Result<(), FsError> {
     open(volume).await?;
     for (number, ino) in files.iter().enumerate() {
         let dinode = volume.dinode(*ino).await?;
@@ -125,7 +125,7 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
 /// `Interrupted`, `Corrupt`; device errors.
 pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool) -> Result<(), FsError> {
     // Its node has changed the file without a glock, so no cached block of it is valid.
-    let view = volume.cache.since(volume.cache.ages().next());
+    let view = volume.cache.since(volume.cache.grant_counter().next());
     let steps = InterruptibleSteps::begin();
     for chunk in blocks(&view, &view.dinode(file).await?).await?.chunks(READ_BLOCKS) {
         // The prefetch skips cached blocks, however old.

@@ -94,6 +94,7 @@ impl KernelCache {
             self.clock.sleep(POLL).await;
         }
         // The kernel sends no FORGET now.
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for inode in self.table.lock().inodes.values_mut() {
             inode.timeout.clear();
         }

@@ -153,7 +153,7 @@ pub(super) fn attach(
             let description = MountDescription { fs, mount_id: mount.id, is_fuseblk, volume: filesystem.uuid() };
             ledger.set_description(&serde_json::to_vec(&description)?)?;
             volume.frontend.record_in(&ledger);
-            let service = handlers.successor(&ledger, volume.is_superseded(), Tick(0), HashSet::new());
+            let service = handlers.tracked_service(&ledger, volume.is_superseded(), Tick(0), HashSet::new());
             let tracker = Arc::new(Tracker::new(ledger, service, volume.frontend.platform.clone()));
             // Programs that still use the dead mount can reach the new one by path.
             if let Some(dead) = dead.as_ref().filter(|_| !options.fs.read_only) {

@@ -99,7 +99,7 @@ impl MountPaths {
 
     /// Claims the device for writing, and detaches its dead mounts.
     fn claim(&self) -> Result<Claim, MountError> {
-        let mut claim = Claim::against_ours(&self.device)?;
+        let mut claim = Claim::against_lunfs(&self.device)?;
         // The claim proves that the mounts of this device are dead. Their superblock would keep the device busy.
         leftover::clear_device(&self.device)?;
         match claim.exclude_others() {

@@ -98,7 +98,7 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     drop(claim);
     // Unless the volume was unmounted, the record stays: the next daemon reads the volume's UUID from it.
     if let Some(registration) = registration.filter(|_| ending == Ending::Unmounted) {
-        registration.take_away();
+        registration.unlink();
     }
     drop(destroy_reply);
     block::claim::await_successor(&paths.device);

@@ -150,7 +150,7 @@ pub(crate) async fn inherit(
     let is_recorded = ledger.is_extended();
     ledger.begin_incarnation();
     let orphans_until = protection.map_or(Tick(0), |protection| protection.until());
-    let service = handlers.successor(ledger, is_superseded, orphans_until, pinned);
+    let service = handlers.tracked_service(ledger, is_superseded, orphans_until, pinned);
     let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, frontend.platform.clone(), note.is_some()));
     let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
     let has_all_locks = tracker.settle_locks(&restored, is_recorded) == 0 && revocation.is_none();

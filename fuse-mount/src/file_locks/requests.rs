@@ -225,7 +225,7 @@ impl FileLocks {
         request: impl Fn() -> F,
     ) -> Result<T, Errno> {
         loop {
-            let _pass = self.grace.permit().await;
+            let _permit = self.grace.permit().await;
             let periods = self.grace.periods();
             match request().await {
                 Err(Errno::INTR) if self.grace.has_intervened(periods) && !is_signalled() => {}

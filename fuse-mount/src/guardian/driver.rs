@@ -127,9 +127,9 @@ impl<'a> GuardianDriver<'a> {
             if matches!(event, GuardianEvent::PagesInvalidated | GuardianEvent::Exited | GuardianEvent::Ended(_)) {
                 self.awaited = Awaited::Nothing;
             }
-            let is_over =
+            let is_disconnected =
                 self.kernel.is_disconnected() || self.standby.as_ref().is_some_and(ConnectionStandby::is_disconnected);
-            for event in is_over.then_some(GuardianEvent::Disconnected).into_iter().chain([event]) {
+            for event in is_disconnected.then_some(GuardianEvent::Disconnected).into_iter().chain([event]) {
                 for action in machine.handle(event, now()) {
                     let result = self.perform(action).unwrap_or_else(|error| {
                         tracing::error!(%error, mount_point = %self.mount_point.display(), "cannot keep the mount for a new daemon; remounting, so open files and bind mounts fail");

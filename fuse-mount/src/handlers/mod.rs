@@ -67,12 +67,16 @@ impl Handlers {
     ) -> Self {
         let with_peers = sharing.filter(|_| mode.is_shared());
         Self {
-            coherence: Coherence::new(Arc::clone(&fs), mode, with_peers.map(|(_, host)| Arc::clone(&host.cache))),
+            coherence: Coherence::new(
+                Arc::clone(&fs),
+                mode,
+                with_peers.map(|(_, frontend)| Arc::clone(&frontend.cache)),
+            ),
             mount: Arc::default(),
-            clock: sharing.map(|(_, host)| Arc::clone(&host.cache.clock)),
+            clock: sharing.map(|(_, frontend)| Arc::clone(&frontend.cache.clock)),
             fs,
             is_degraded: with_peers.map_or_else(|| Box::new(|| false) as _, |(sharing, _)| sharing.is_degraded()),
-            file_locks: with_peers.and_then(|(_, host)| host.locks()),
+            file_locks: with_peers.and_then(|(_, frontend)| frontend.locks()),
             allows_idmap,
             refuses_bmap: AtomicBool::new(mode.is_shared()),
         }

@@ -22,7 +22,7 @@ use crate::takeover::{InheritedInode, Ledger, TrackedService, UnsyncedState};
 /// Whether the daemon fails all operations, and another one will replace it.
 pub(crate) type IsSuperseded = Box<dyn Fn() -> bool + Send + Sync>;
 
-struct HandlerSuccessor {
+struct TrackedHandlers {
     handlers: Arc<Handlers>,
     is_superseded: IsSuperseded,
     orphans_until: Tick,
@@ -33,7 +33,7 @@ impl Handlers {
     /// Prepares for a connection with a ledger. Until `orphans_until`, no peer can have begun to deallocate an unlinked
     /// file that is open on this node; later it could be partly freed. Each inode in `pinned` has an extra reference
     /// until its adoption.
-    pub(crate) fn successor(
+    pub(crate) fn tracked_service(
         self: &Arc<Self>,
         ledger: &Arc<Ledger>,
         is_superseded: IsSuperseded,
@@ -41,7 +41,7 @@ impl Handlers {
         pinned: HashSet<InodeNo>,
     ) -> Arc<dyn TrackedService> {
         self.coherence.record_in(ledger);
-        Arc::new(HandlerSuccessor {
+        Arc::new(TrackedHandlers {
             handlers: Arc::clone(self),
             is_superseded,
             orphans_until,
@@ -50,7 +50,7 @@ impl Handlers {
     }
 }
 
-impl TrackedService for HandlerSuccessor {
+impl TrackedService for TrackedHandlers {
     fn adopt(&self, inode: InheritedInode) -> BoxFuture<'_, Result<(), Errno>> {
         Box::pin(async move {
             let ino = self.handlers.inode(inode.node)?;

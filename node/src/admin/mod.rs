@@ -28,7 +28,7 @@ pub async fn keep_out(
     device: &Arc<dyn BlockDevice>,
     identity: &Identity,
     options: &mut MountOptions,
-    host: Option<Arc<dyn Frontend>>,
+    frontend: Option<Arc<dyn Frontend>>,
 ) -> Result<Option<ClusterNode>, MountError> {
     let device = Arc::clone(device);
     // A mount that replays no journal writes nothing, so it needs no exclusion.
@@ -38,7 +38,7 @@ pub async fn keep_out(
     if device.geometry().read_only {
         return refuse_if_used(device).await.map(|()| None);
     }
-    match ClusterNode::join_single_as(device, identity, host).await {
+    match ClusterNode::join_single_as(device, identity, frontend).await {
         // Usually a copy of a mounted volume. Its journals stay untouched, because their owners may return.
         Err(error @ MountError::NodesMayLive { .. }) if options.read_only => {
             tracing::warn!("mounting read-only without journal replay: {}", one_line(&error));

@@ -41,7 +41,7 @@ impl Env for FixedClock {
 }
 
 struct Node {
-    sharing: ClusterNode,
+    cluster_node: ClusterNode,
     fs: Arc<Fs>,
     demotion_task: JoinHandle<()>,
 }
@@ -49,17 +49,18 @@ struct Node {
 impl Node {
     async fn new(device: &Arc<dyn BlockDevice>, name: &str) -> Self {
         let identity = Identity { name: Some(name.to_owned()), ..Identity::default() };
-        let sharing = ClusterNode::join(Arc::clone(device), &identity).await.unwrap();
-        let mounted = Fs::mount_with(sharing.device(), MountOptions::default(), Arc::new(FixedClock), sharing.locks());
+        let cluster_node = ClusterNode::join(Arc::clone(device), &identity).await.unwrap();
+        let mounted =
+            Fs::mount_with(cluster_node.device(), MountOptions::default(), Arc::new(FixedClock), cluster_node.locks());
         let fs = mounted.await.unwrap();
         let demotion_task = tokio::spawn(Arc::clone(&fs).share());
         tokio::spawn(Arc::clone(&fs).background());
-        Self { sharing, fs, demotion_task }
+        Self { cluster_node, fs, demotion_task }
     }
 
     async fn end(self) {
         self.fs.unmount().await.unwrap();
-        self.sharing.leave(true).await;
+        self.cluster_node.leave(true).await;
     }
 }
 
@@ -128,7 +129,7 @@ async fn lock_wait_names_the_holder() {
         let fs = Arc::clone(&waiter.fs);
         async move { fs.lookup(root, b"dir").await }
     });
-    let waits = async || waiter.sharing.cluster_handle().locks(Vec::new()).await.waits;
+    let waits = async || waiter.cluster_node.cluster_handle().locks(Vec::new()).await.waits;
     // The background work may be waiting for another lock.
     let wait = loop {
         match waits().await.into_iter().find(|wait| wait.number == root.get()) {

@@ -76,11 +76,11 @@ impl ClusterNode {
     pub async fn join_as(
         device: DeviceHandle,
         identity: &Identity,
-        host: Option<Arc<dyn Frontend>>,
+        frontend: Option<Arc<dyn Frontend>>,
     ) -> Result<Self, MountError> {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(|error| as_unknown_area(error).unwrap_or_else(MountError::Area))?;
-        Self::join_cluster(device, area, identity, false, Terms { host, ..Terms::default() }).await
+        Self::join_cluster(device, area, identity, false, Terms { host: frontend, ..Terms::default() }).await
     }
 
     /// Joins in single-node mode, which excludes all other nodes. It returns once the journals of failed nodes are
@@ -96,14 +96,14 @@ impl ClusterNode {
     pub(crate) async fn join_single_as(
         device: DeviceHandle,
         identity: &Identity,
-        host: Option<Arc<dyn Frontend>>,
+        frontend: Option<Arc<dyn Frontend>>,
     ) -> Result<Option<Self>, MountError> {
         let (device, lane) = lanes(device)?;
         let area = match area_of(&lane).await {
             Ok(area) => area,
             Err(error) => return as_unknown_area(error).map_or_else(|_| Ok(None), Err),
         };
-        Self::join_cluster(device, area, identity, true, Terms { host, ..Terms::default() }).await.map(Some)
+        Self::join_cluster(device, area, identity, true, Terms { host: frontend, ..Terms::default() }).await.map(Some)
     }
 
     /// Recovers the journals of all failed nodes of an unmounted volume. `dead` names the nodes that the operator
@@ -162,7 +162,7 @@ impl ClusterNode {
         let (platform, fencer) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
             .map_err(MountError::system("joining the cluster"))?;
         // A daemon that replaces another one joins beside a twin, because programs depend on the mount.
-        let is_successor = terms.host.as_ref().is_some_and(|host| host.is_successor());
+        let is_successor = terms.host.as_ref().is_some_and(|frontend| frontend.is_successor());
         if !is_successor {
             tokio::select! {
                 checked = clones::refuse_twins(fencer.reserver().twins(), is_single_node) => checked?,
@@ -170,17 +170,17 @@ impl ClusterNode {
             }
         }
         retry.use_reserver(fencer.reserver());
-        let sharing = Self::start(device, settings, platform, terms);
-        member::watch_handler(&sharing.member);
-        sharing.member.use_keys(keys);
-        tokio::spawn(sharing.member.clone().follow_keys());
-        fencer.maintain(&sharing.member);
+        let cluster_node = Self::start(device, settings, platform, terms);
+        member::watch_handler(&cluster_node.member);
+        cluster_node.member.use_keys(keys);
+        tokio::spawn(cluster_node.member.clone().follow_keys());
+        fencer.maintain(&cluster_node.member);
         if !is_single_node {
-            tokio::spawn(addresses::follow(sharing.member.clone(), identity.addresses.is_empty()));
+            tokio::spawn(addresses::follow(cluster_node.member.clone(), identity.addresses.is_empty()));
         }
-        let _reporting = waiting::report(&sharing.member, &sharing.core);
-        let older = || sharing.member.inspect(|node| node.membership().older_members());
-        match sharing.admitted(identity.until_cancelled()).await {
+        let _reporting = waiting::report(&cluster_node.member, &cluster_node.core);
+        let older = || cluster_node.member.inspect(|node| node.membership().older_members());
+        match cluster_node.admitted(identity.until_cancelled()).await {
             Ok(()) => {}
             Err(JoinError::Refused(error)) => return Err(error),
             Err(JoinError::NoReply) if !keys.is_original() && !older().is_empty() => {
@@ -190,29 +190,29 @@ impl ClusterNode {
                     older().join(", ")
                 )));
             }
-            Err(JoinError::NoReply) => return Err(non_member::no_reply_error(&area, sharing.member.port()).await),
+            Err(JoinError::NoReply) => return Err(non_member::no_reply_error(&area, cluster_node.member.port()).await),
         }
         match area.keys().await {
-            Ok(keys) => sharing.member.use_keys(keys),
+            Ok(keys) => cluster_node.member.use_keys(keys),
             // The area was replaced during the join, so later nodes would not see this one.
             Err(AreaError::Header(Flaw::Cluster | Flaw::Forged)) => {
-                sharing.leave(true).await;
+                cluster_node.leave(true).await;
                 let message = "cannot join the cluster: another command has replaced the cluster area; try again";
                 return Err(MountError::failed(message.to_owned()));
             }
             Err(error) => tracing::debug!(%error, "cannot read the cluster key again"),
         }
-        if let Err(error) = clones::check_duplicates(&sharing.member, is_successor) {
-            sharing.leave(true).await;
+        if let Err(error) = clones::check_duplicates(&cluster_node.member, is_successor) {
+            cluster_node.leave(true).await;
             return Err(error);
         }
         if let Some(lease) = identity.lease {
-            sharing.set_times(lease, lease.into());
+            cluster_node.set_times(lease, lease.into());
         }
         if let Some(disk) = identity.fencing.device.as_deref().and_then(SysfsEntry::of) {
-            sharing.stop_when_removed(disk.gone());
+            cluster_node.stop_when_removed(disk.gone());
         }
-        Ok(sharing)
+        Ok(cluster_node)
     }
 }
 

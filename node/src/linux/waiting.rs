@@ -19,9 +19,9 @@ const FOR_JOURNALS: &str = "for the disk: reading the journals and replaying any
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reports what mounting the filesystem waits for.
-pub fn report_mount(sharing: Option<&ClusterNode>) -> Reporting {
-    match sharing {
-        Some(sharing) => report(&sharing.member, &sharing.core),
+pub fn report_mount(cluster_node: Option<&ClusterNode>) -> Reporting {
+    match cluster_node {
+        Some(cluster_node) => report(&cluster_node.member, &cluster_node.core),
         None => progress::report(|| Some(FOR_JOURNALS.to_owned())),
     }
 }

@@ -33,16 +33,16 @@ impl Durable {
     /// The three words of the [`Mark`], and the two of the commit. Each group counts only if its first word is not 0.
     #[must_use]
     pub fn to_words(self) -> [u64; 5] {
-        let [nonce, place, sequence] = self.heartbeat.to_words();
+        let [nonce, slot_and_generation, sequence] = self.heartbeat.to_words();
         let (offset, digest) = self.commit.unwrap_or_default();
-        [nonce, place, sequence, offset, digest]
+        [nonce, slot_and_generation, sequence, offset, digest]
     }
 
     /// The reverse of [`Durable::to_words`].
     #[must_use]
-    pub fn from_words([nonce, place, sequence, offset, digest]: [u64; 5]) -> Option<Self> {
+    pub fn from_words([nonce, slot_and_generation, sequence, offset, digest]: [u64; 5]) -> Option<Self> {
         Some(Self {
-            heartbeat: Mark::from_words([nonce, place, sequence])?,
+            heartbeat: Mark::from_words([nonce, slot_and_generation, sequence])?,
             commit: (offset != 0).then_some((offset, digest)),
         })
     }

@@ -31,7 +31,7 @@ const MUTANTS: &[Mutant] = &[
     ("IgnoreReadDestination", Focus::Data, NEW),
     ("LoseRenamedRecord", Focus::Names, None),
     ("KeepRefilledPages", Focus::Data, OLD),
-    ("KeepListing", Focus::Names, None),
+    ("KeepReaddirCache", Focus::Names, None),
     ("IgnoreTickets", Focus::Names, None),
     ("InvalidateOnce", Focus::Attributes, None),
     ("SkipShortRead", Focus::Size, None),

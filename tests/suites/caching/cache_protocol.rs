@@ -138,7 +138,7 @@ fn a_mapped_tail_keeps_the_append_of_a_peer() {
 
 #[test]
 fn a_listing_is_invalidated_although_the_mtime_is_restored() {
-    assert_needed("listing", "", &["KeepListing"]);
+    assert_needed("listing", "", &["KeepReaddirCache"]);
 }
 
 #[test]

@@ -185,7 +185,7 @@ impl Engine {
     }
 
     pub(crate) fn handle_fence_result(&mut self, victim: NodeId, method: FenceMethodKind, succeeded: bool, now: Tick) {
-        let fence_methods =
+        let method_count =
             self.view.descriptor_of(victim).map_or(0, |descriptor| self.fence_methods(victim, descriptor).len());
         let drained = now.after(self.times().drain());
         let retry_at = now.after(self.times().lease);
@@ -225,7 +225,7 @@ impl Engine {
             return;
         }
         attempt.tried += 1;
-        if attempt.tried >= fence_methods {
+        if attempt.tried >= method_count {
             (attempt.tried, attempt.not_before, attempt.has_failed) = (0, retry_at, true);
         }
     }

@@ -90,7 +90,7 @@ impl Engine {
         let senders = self.recent_senders(now);
         // A peer is reported as suspended only after a lease, because a new member's heartbeats have that state too
         // until its first lease.
-        let is_new_member =
+        let may_be_new =
             |node: NodeId| self.view.suspended_for(node.slot) < Span::ms(u64::from(self.epoch.lease.as_ms()));
         let mut peer_statuses: Vec<PeerStatus> = members
             .chain(victims)
@@ -107,7 +107,7 @@ impl Engine {
                     is_frozen: if is_self {
                         self.is_suspended
                     } else {
-                        state == Some(State::Frozen) && !is_new_member(node)
+                        state == Some(State::Frozen) && !may_be_new(node)
                     },
                     silent: if is_self {
                         now.since(self.heartbeat.began())

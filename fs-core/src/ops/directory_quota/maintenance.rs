@@ -60,7 +60,7 @@ async fn finish_walk(volume: &Volume, id: u32, entry: &DirectoryQuotaEntry) -> R
     if tag.is_top() && tag.id == id {
         return finish(volume, top).await.map(drop);
     }
-    let _passage = volume.gate.pass().await?;
+    let _permit = volume.gate.pass().await?;
     volume.check_writable()?;
     retry(volume, || directory::end(volume, id, top)).await
 }

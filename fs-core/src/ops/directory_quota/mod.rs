@@ -95,7 +95,7 @@ pub(crate) async fn set(volume: &Volume, top: InodeNo, change: &SetQuota) -> Res
     if current_tag(volume, top).await?.has(Tag::REMOVING) {
         finish(volume, top).await?;
     }
-    let passage = volume.gate.pass().await?;
+    let permit = volume.gate.pass().await?;
     let tag = current_tag(volume, top).await?;
     match change.limit_blocks {
         None if !tag.is_top() => return Err(FsError::Invalid("the directory has no quota; set a limit")),
@@ -104,17 +104,17 @@ pub(crate) async fn set(volume: &Volume, top: InodeNo, change: &SetQuota) -> Res
         Some(0) => begin_removal(volume, top).await?,
         _ => update(volume, tag.id.get(), &|record, _| set_limits(record, change)).await?,
     }
-    drop(passage);
+    drop(permit);
     // The walk can take long, and resumes after a crash only if the record is durable.
     volume.journal.sync().await?;
     let is_refused = finish(volume, top).await?.is_some() && !tag.is_top();
     if is_refused {
-        let passage = volume.gate.pass().await?;
+        let permit = volume.gate.pass().await?;
         begin_removal(volume, top).await?;
-        drop(passage);
+        drop(permit);
         finish(volume, top).await?;
     }
-    let _passage = volume.gate.pass().await?;
+    let _permit = volume.gate.pass().await?;
     maintenance::correct_format(volume).await?;
     volume.journal.sync().await?;
     if is_refused { Err(FsError::Invalid(SHARED_FILE)) } else { Ok(()) }
@@ -189,7 +189,7 @@ async fn finish(volume: &Volume, top: InodeNo) -> Result<Option<InodeNo>, FsErro
     if let Some(file) = shared {
         tracing::warn!(directory = top.get(), inode = file.get(), "{SHARED_FILE}");
     }
-    let _passage = volume.gate.pass().await?;
+    let _permit = volume.gate.pass().await?;
     if tag.has(Tag::REMOVING) {
         tag_top(volume, top, Tag::default()).await?;
         update(volume, tag.id.get(), &|_, entry| *entry = DirectoryQuotaEntry::default()).await?;

@@ -38,7 +38,7 @@ pub(super) async fn tag_tree(volume: &Volume, top: InodeNo, tag: Tag) -> Result<
     let shared = OnceLock::new();
     let mut stack = vec![(top, volume.refs.hold(top), false)];
     while let Some((ino, held, is_listed)) = stack.pop() {
-        let _passage = volume.gate.pass().await?;
+        let _permit = volume.gate.pass().await?;
         if !is_listed {
             let pending = retry(volume, || tag_entries(volume, ino, tag, &shared)).await?;
             stack.push((ino, held, true));

@@ -80,7 +80,7 @@ impl CacheTable {
 impl KernelCache {
     /// Drops the kernel's readdir cache of `node`, which is stored in the directory's pages.
     pub(super) async fn invalidate_readdir_cache(&self, node: FuseNodeId) {
-        if let Some(kernel) = self.kernel().filter(|_| !mutant!(KeepListing)) {
+        if let Some(kernel) = self.kernel().filter(|_| !mutant!(KeepReaddirCache)) {
             kernel.invalidate_pages(node, ALL).await;
         }
     }

@@ -65,6 +65,7 @@ impl CacheTable {
         let directory = self.track_directory(node);
         directory.inherited_files = records.values().filter_map(|record| record.target).collect();
         directory.inherited_files.sort_unstable();
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for (name, record) in records {
             directory.records.entry(name).or_insert(record);
         }

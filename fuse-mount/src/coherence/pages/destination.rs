@@ -49,7 +49,7 @@ impl KernelCache {
         let mut table = self.table.lock();
         table.file(node).filter(|file| file.is_writable && file.mappers > 0)?;
         let reads = &mut table.pages.direct_reads;
-        reads.exposed.insert(node);
+        reads.disturbed_files.insert(node);
         reads.undisturbed.clear();
         reads.disturbances += 1;
         Some(Disturbance(self))
@@ -70,7 +70,7 @@ impl KernelCache {
         }
         let is_undisturbed = {
             let reads = &mut self.table.lock().pages.direct_reads;
-            let is_undisturbed = reads.exposed.is_empty() || reads.undisturbed.contains(&thread);
+            let is_undisturbed = reads.disturbed_files.is_empty() || reads.undisturbed.contains(&thread);
             reads.replies += usize::from(is_undisturbed);
             is_undisturbed
         };

@@ -209,7 +209,7 @@ impl KernelCache {
             }
         });
         if table.with_file(node, |file, _| file.mappers == 0) {
-            table.pages.direct_reads.exposed.remove(&node);
+            table.pages.direct_reads.disturbed_files.remove(&node);
         }
         if let Some(inode) = table.inodes.get_mut(&node).filter(|inode| !inode.is_open())
             && let Some(cached) = &mut inode.attributes

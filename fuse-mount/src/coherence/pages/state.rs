@@ -26,7 +26,7 @@ impl PageState {
 #[derive(Debug, Default)]
 pub(super) struct DirectReads {
     /// The files whose pages were invalidated or written back, for as long as they can be mapped for writing.
-    pub(super) exposed: HashSet<FuseNodeId>,
+    pub(super) disturbed_files: HashSet<FuseNodeId>,
     /// Requests up to this sequence number may have pinned pages that were cached under an earlier daemon.
     pub(super) last_inherited: u64,
     /// Invalidations and writebacks of such pages (*disturbances*) in progress.

@@ -153,6 +153,7 @@ impl State {
     fn stall(&mut self) {
         (self.stalls, self.memory_bytes) = (self.stalls + 1, 0);
         let new = || (0, Arc::new(StalledWrites { end: Semaphore::new(0), spill: Spill::default() }));
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for (node, count) in self.counted.drain() {
             self.stalled.entry(node).or_insert_with(new).0 += count;
         }

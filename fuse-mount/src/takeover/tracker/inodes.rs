@@ -562,7 +562,8 @@ impl Inodes {
     /// process may write through another handle than the one that it has locked.
     fn revoke_holders(&mut self, id: FuseNodeId) -> HashSet<u64> {
         let holders: HashSet<u64> = self.locks.handles(id).collect();
-        for number in holders.iter() {
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
+        for number in &holders {
             self.revoke_handle(*number);
         }
         self.revoke(id, WRITABLE | LOCKED);
@@ -595,6 +596,7 @@ impl Inodes {
     }
 
     fn end_locks(&mut self, id: FuseNodeId) {
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for number in self.revoke_holders(id) {
             self.locks.remove(number);
         }

@@ -15,7 +15,7 @@ use crate::takeover::suspects;
 impl Interceptor for Tracker {
     fn negotiated(&self, negotiate: &mut dyn FnMut() -> io::Result<Negotiated>) -> io::Result<Negotiated> {
         match self.ledger.get(HeaderField::Negotiated) {
-            0 => negotiate().inspect(|forms| self.ledger.set(HeaderField::Negotiated, forms.to_word())),
+            0 => negotiate().inspect(|agreed| self.ledger.set(HeaderField::Negotiated, agreed.to_word())),
             word => Ok(Negotiated::from_word(word)),
         }
     }

@@ -88,6 +88,7 @@ impl Losses {
     /// The first lost files, and the number of all. Those of the current refusal come first.
     fn list(&self) -> (Vec<LostFile>, usize) {
         let mut files = BTreeMap::<String, (bool, LostFile)>::new();
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for subject in self.subjects.values() {
             let (is_enforced, file) = files.entry(path_of(*subject)).or_default();
             *is_enforced |= subject.has(ENFORCED);
@@ -125,6 +126,7 @@ impl Losses {
         let Some(loss) = self.report() else { return };
         self.ledger.set(HeaderField::LostUnlisted, (loss.file_count - loss.files.len()) as u64);
         let listed: HashSet<String> = loss.files.into_iter().map(|file| file.path).collect();
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for subject in self.subjects.values() {
             subject.mark(ENFORCED, false);
         }
@@ -139,6 +141,7 @@ impl Losses {
         for field in [HeaderField::Refusal, HeaderField::LostAt, HeaderField::LostUnlisted] {
             self.ledger.set(field, 0);
         }
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for (_, subject) in self.subjects.drain() {
             subject.free(&self.ledger);
         }

@@ -79,8 +79,8 @@ impl FencingMember {
         }
         if fencer.watchdog().is_none() {
             // The lease gate is closed, and the first lease arms the watchdog.
-            let armed = self.try_watchdog().await;
-            *fencer.watchdog.lock() = armed;
+            let tested = self.try_watchdog().await;
+            *fencer.watchdog.lock() = tested;
         }
         if let Some(input) = fencer.set_up_incarnation(nonce).await {
             self.handle_input(Input::Membership(input));
@@ -105,15 +105,15 @@ impl FencingMember {
         self.announce();
         let bounds = self.bounds();
         let choice = fencer.setup.lock().watchdog_choice.clone();
-        if let Some(armed) = fencer.watchdog() {
+        if let Some(tested) = fencer.watchdog() {
             match choice {
-                Choice::Chosen(choice) if armed.matches(&choice, bounds) => return Ok(()),
+                Choice::Chosen(choice) if tested.matches(&choice, bounds) => return Ok(()),
                 Choice::Invalid(_) => return Ok(()),
-                _ => self.retract_watchdog(armed).await,
+                _ => self.retract_watchdog(tested).await,
             }
         }
-        if let Some(armed) = self.try_watchdog().await {
-            self.introduce_watchdog(armed).await;
+        if let Some(tested) = self.try_watchdog().await {
+            self.introduce_watchdog(tested).await;
         }
         Ok(())
     }
@@ -172,19 +172,19 @@ impl FencingMember {
     }
 
     /// Arms a watchdog while the lease gate may be open, and then announces it.
-    async fn introduce_watchdog(&self, armed: Arc<TestedWatchdog>) {
+    async fn introduce_watchdog(&self, tested: Arc<TestedWatchdog>) {
         let member = self.clone();
         let introduce = move || {
-            armed.pet().map_err(|error| describe_error(&error))?;
-            let input = member.methods_with(Some(&armed));
+            tested.pet().map_err(|error| describe_error(&error))?;
+            let input = member.methods_with(Some(&tested));
             // A node without a lease would neither pet nor disarm it.
             let is_in_use =
-                member.handle_stall_if_leased(input, || *member.fencer.watchdog.lock() = Some(Arc::clone(&armed)));
+                member.handle_stall_if_leased(input, || *member.fencer.watchdog.lock() = Some(Arc::clone(&tested)));
             if is_in_use {
-                tracing::info!(timeout_ms = armed.fires_within().as_ms(), "watchdog armed");
+                tracing::info!(timeout_ms = tested.fires_within().as_ms(), "watchdog armed");
                 return Ok(());
             }
-            armed.disarm().map_err(|error| describe_error(&error))?;
+            tested.disarm().map_err(|error| describe_error(&error))?;
             Err("watchdog: not armed until this node has a lease".to_owned())
         };
         if let Ok(introduced) = tokio::task::spawn_blocking(introduce).await {
@@ -193,14 +193,14 @@ impl FencingMember {
     }
 
     /// Stops announcing the watchdog, waits until the disk shows that, and disarms it.
-    async fn retract_watchdog(&self, armed: Arc<TestedWatchdog>) {
+    async fn retract_watchdog(&self, tested: Arc<TestedWatchdog>) {
         self.handle_stall(self.methods_with(None));
         let started = Instant::now();
         while self.announces_watchdog().await {
             tokio::time::sleep(RETRACT_POLL).await;
         }
         *self.fencer.watchdog.lock() = None;
-        match tokio::task::spawn_blocking(move || armed.disarm()).await {
+        match tokio::task::spawn_blocking(move || tested.disarm()).await {
             Ok(Err(error)) => {
                 tracing::error!(error = %describe_error(&error), "cannot disarm the watchdog; it will reset this host")
             }
@@ -212,7 +212,7 @@ impl FencingMember {
     async fn announces_watchdog(&self) -> bool {
         let Some(node) = self.inspect(|node| node.membership().member()) else {
             // An evicted node needs it until its writes have drained, which disarms it.
-            return self.fencer.watchdog().is_some_and(|armed| armed.is_armed());
+            return self.fencer.watchdog().is_some_and(|tested| tested.is_armed());
         };
         let Ok(slots) = self.fencer.area.read(&[Piece::Slot(node.slot)]).await else { return true };
         let header = self.fencer.area.header();

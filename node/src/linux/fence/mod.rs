@@ -183,7 +183,7 @@ impl HostFencer {
         record("same host", self.same_host.clone().probe(), Fences::SAME_HOST);
         let has_agent = self.agent().is_some();
         let fences = if has_agent { fences.with(Fences::AGENT) } else { fences };
-        let watchdog = self.watchdog().map_or(Span(0), |armed| armed.fires_within());
+        let watchdog = self.watchdog().map_or(Span(0), |tested| tested.fires_within());
         let mut before = self.findings.lock();
         if *before != findings {
             for finding in &findings {

@@ -124,18 +124,18 @@ impl TestedWatchdog {
     /// Arms and disarms the device once. The result is not armed.
     pub(super) fn try_out(choice: WatchdogChoice, bounds: TimeoutBounds) -> Result<Self, FenceError> {
         let timeout_s = choice.timeout_s(bounds);
-        let mut armed =
+        let mut tested =
             Self { choice, timeout_s, fires_within: Span(0), watchdog: Mutex::new(None), _veto: Veto::impose() };
-        let watchdog = armed.arm()?;
+        let watchdog = tested.arm()?;
         let granted_s = watchdog.timeout_s();
-        armed.fires_within = Span::ms(watchdog.fires_within_ms().into());
+        tested.fires_within = Span::ms(watchdog.fires_within_ms().into());
         watchdog.disarm()?;
         if granted_s < timeout_s {
             let reason =
                 format!("the device supports a timeout of {granted_s} s, not {timeout_s} s; set a lower timeout");
-            return Err(armed.choice.with_path(&unusable(WATCHDOG, reason)));
+            return Err(tested.choice.with_path(&unusable(WATCHDOG, reason)));
         }
-        Ok(armed)
+        Ok(tested)
     }
 
     fn arm(&self) -> Result<Watchdog, FenceError> {

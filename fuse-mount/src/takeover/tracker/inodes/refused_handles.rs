@@ -66,6 +66,7 @@ impl Inodes {
         self.losses.end_refusal();
         authors::forget_lost(&self.ledger);
         self.lost_locks.clear();
+        #[allow(clippy::iter_over_hash_type)] // The order does not matter.
         for handle in self.handles.values() {
             handle.record.mark(FLAGS, AT_LOSS | CLEARED | LOST_LOCK, false);
         }
