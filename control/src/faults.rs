@@ -105,7 +105,9 @@ impl Report {
     /// Updates the report of a mount that has ended: it refuses no changes, and no process uses it.
     pub fn mark_unmounted(&mut self) {
         if let Some(loss) = &mut self.loss {
-            (loss.is_refusing, loss.process_count, loss.processes) = (false, 0, Vec::new());
+            loss.is_refusing = false;
+            loss.process_count = 0;
+            loss.processes = Vec::new();
         }
     }
 
@@ -140,7 +142,8 @@ impl Faults {
         }
         for report in &mut self.reports {
             if let Some(loss) = &mut report.loss {
-                (loss.files, loss.processes) = (Vec::new(), Vec::new());
+                loss.files = Vec::new();
+                loss.processes = Vec::new();
             }
             for block in report.unreadable.iter_mut().flat_map(|it| &mut it.blocks) {
                 block.path = None;

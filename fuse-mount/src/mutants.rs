@@ -11,7 +11,7 @@ mutant::declare! {
         SkipDirectoryBarrier,
         /// The barrier does not check negative dentries.
         TrustNegativeDentries,
-        /// The barrier does not check dentries whose inode's glock was lost.
+        /// The barrier does not check dentries whose inode's glock was demoted to unlocked.
         TrustPositiveDentries,
         /// A rename does not move the record of its dentry.
         LoseRenamedRecord,
@@ -23,7 +23,7 @@ mutant::declare! {
         LoseWrittenPages,
         /// A write-through leaves refilled pages in the page cache.
         KeepRefilledPages,
-        /// A reply gets a timeout although the glock was lost after it was read.
+        /// A reply gets a timeout although the glock was demoted to unlocked after it was read.
         IgnoreTickets,
         /// An invalidation of attributes that the kernel does not have yet is not repeated.
         InvalidateOnce,

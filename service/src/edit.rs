@@ -111,20 +111,24 @@ impl Catalog {
             }
             Edit::Change(Change::Enable(name)) => {
                 let service = self.find(name)?;
-                (service.enabled, service.reset_at) = (true, revision);
+                service.enabled = true;
+                service.reset_at = revision;
             }
             Edit::Change(Change::Disable(name)) => self.find(name)?.enabled = false,
             Edit::Change(Change::Move { name, node }) => {
                 require!(self.find(name)?.enabled, "service {name} is disabled; enable it first");
                 require!(!self.standby.contains(node), "node {node} is in standby; run 'lunfs unstandby' first");
                 for service in self.group_of(name) {
-                    (service.moved_to, service.moved_at, service.reset_at) = (Some(node.clone()), revision, revision);
+                    service.moved_to = Some(node.clone());
+                    service.moved_at = revision;
+                    service.reset_at = revision;
                 }
             }
             Edit::Unmove(name) => {
                 self.find(name)?;
                 for service in self.group_of(name) {
-                    (service.moved_to, service.moved_at) = (None, revision);
+                    service.moved_to = None;
+                    service.moved_at = revision;
                 }
             }
             Edit::Set { old, new } => {

@@ -32,7 +32,9 @@ impl Health {
     /// Records whether the volume is stalled. Call it several times a second, and before [`Self::on_check`].
     pub(crate) fn observe(&mut self, is_stalled: bool, now: Tick) {
         if is_stalled || now.since(self.observed_at) >= PAUSE_MIN {
-            (self.stalled_at, self.failures, self.starting_since) = (Some(now), 0, self.starting_since.and(Some(now)));
+            self.stalled_at = Some(now);
+            self.failures = 0;
+            self.starting_since = self.starting_since.and(Some(now));
         }
         self.observed_at = now;
     }
@@ -48,7 +50,8 @@ impl Health {
             self.starting_since.is_some_and(|since| Duration::from_micros(now.since(since).0) < start_timeout)
                 || self.stalled_at.is_some_and(|at| now.since(at) < STALL_GRACE);
         if has_passed {
-            (self.failures, self.starting_since) = (0, None);
+            self.failures = 0;
+            self.starting_since = None;
         } else if !is_excused {
             self.failures = self.failures.saturating_add(1);
         }

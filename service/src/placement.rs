@@ -132,7 +132,9 @@ impl Placement {
     }
 
     pub(crate) fn forget_failures(&mut self) {
-        (self.failures, self.cause, self.gave_up_at) = (Vec::new(), None, None);
+        self.failures = Vec::new();
+        self.cause = None;
+        self.gave_up_at = None;
     }
 
     /// Returns the next action. Call it until there is none.

@@ -91,7 +91,8 @@ impl Scheduler {
                 scheduled.placement.forget_failures();
             }
             if std::mem::replace(&mut scheduled.moved_at, service.moved_at) != service.moved_at {
-                (scheduled.placement.is_sticky, scheduled.is_moving) = (false, true);
+                scheduled.placement.is_sticky = false;
+                scheduled.is_moving = true;
             }
         }
     }
@@ -117,7 +118,8 @@ impl Scheduler {
         let needed: Vec<String> = active.flat_map(|scheduled| scheduled.spec.options.after.clone()).collect();
         for (key, scheduled) in &mut self.services {
             let goal = goals.remove(key).unwrap_or_else(|| {
-                (scheduled.previous, scheduled.start_cause) = (None, String::new());
+                scheduled.previous = None;
+                scheduled.start_cause = String::new();
                 Goal::Leave(why_unwanted(&scheduled.spec.definition.name, input))
             });
             let situation = Situation {
@@ -298,7 +300,8 @@ impl ScheduledService {
                 return Some(event);
             }
             (Action::Stop, Goal::Pause(cause)) => {
-                (self.start_cause, self.stop_cause) = ("it was stopped for a restart".to_owned(), cause);
+                self.start_cause = "it was stopped for a restart".to_owned();
+                self.stop_cause = cause;
             }
             (Action::Stop, Goal::Leave(cause)) => self.stop_cause = cause,
             _ => {}

@@ -225,7 +225,8 @@ impl Engine {
             Input::Equipped { fences, watchdog, has_agent } => {
                 // A later change would differ from the descriptor that peers have read.
                 if self.phase == Phase::Registering {
-                    (self.config.person.fences, self.config.person.watchdog) = (fences, watchdog);
+                    self.config.person.fences = fences;
+                    self.config.person.watchdog = watchdog;
                     self.config.has_agent = has_agent;
                 }
             }
@@ -371,7 +372,9 @@ impl Engine {
         self.partition = partition::Partition::default();
         self.recovering.clear();
         self.recovered.clear();
-        (self.is_suspended, self.is_joined, self.has_reported_conflict) = (true, false, false);
+        self.is_suspended = true;
+        self.is_joined = false;
+        self.has_reported_conflict = false;
         self.request_to_withdraw = None;
         self.phase = Phase::Registering;
         self.out.push_back(Output::Register { nonce: self.nonce });

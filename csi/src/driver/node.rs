@@ -226,7 +226,9 @@ impl NodeService {
             if let Some(quota) = quota::get(pool.open_volume(&id)?.as_fd()).or_status("read the directory quota")? {
                 let free = quota.limit_bytes.saturating_sub(quota.used_bytes);
                 space.f_bavail = free.min(space.f_bavail.saturating_mul(space.f_frsize));
-                (space.f_frsize, space.f_blocks, space.f_bfree) = (1, quota.limit_bytes, free);
+                space.f_frsize = 1;
+                space.f_blocks = quota.limit_bytes;
+                space.f_bfree = free;
             }
             Ok(space)
         };

@@ -34,7 +34,8 @@ impl Lockspace {
         }
     }
 
-    /// Handles a request that the directory node has forwarded.
+    /// Handles a request that the directory node has forwarded. `term` numbers the mastership to which it was sent, so
+    /// that a bounce does not remove the record of a newer master.
     pub(super) fn on_forward(
         &mut self,
         from: NodeId,
@@ -98,9 +99,10 @@ impl Lockspace {
         }
     }
 
-    /// Whether the master withholds all replies for the resource, even `Queued`. It does so while it rebuilds the
-    /// resource, awaits the backup node, or may lose the mastership. The requester may have to resend to another node,
-    /// for example if the epoch is interrupted, and would not do so after a reply.
+    /// Whether the master leaves new requests for the resource unanswered, without even `Queued`. It does so while it
+    /// rebuilds the resource, awaits the confirmation of its backup record (`recovery/backup.rs`), or may lose the
+    /// mastership by a migration or because it is leaving. The requester may have to resend to another node, for
+    /// example if the epoch is interrupted, and would not do so after a reply.
     pub(super) fn withholds_replies(&self, resource: ArenaIndex) -> bool {
         let Some(resource) = self.table.resource(resource) else { return false };
         let rebuilding = resource.rebuilding && !mutant!(GrantedWhileRebuilding);
@@ -125,12 +127,16 @@ impl Lockspace {
         let Some(wanted) = lock.wanted else { return };
         // The owner relies on the held mode until the reply arrives, so an alternate mode must cover it.
         let alternate = lock.alternate.filter(|mode| lock.held.is_none_or(|held| mode.covers(held)));
+        // An alternate mode equal to the requested one encodes `RequestFlags::overtaking`: it may pass waiting
+        // requests.
         let overtakes = !converts && alternate == Some(wanted);
         lock.queued = true;
         let (at, queue_entries) = self.queue_entries(resource, index);
         // NL permits no access, so it need not wait for a victim's recovery.
         if !self.is_blocked_for(resource, wanted) || wanted == Mode::Null {
-            // A successor's anchor (`recovery/reclaim.rs`) must pass the requests that wait for its predecessor.
+            // An unfenced victim that rejoins takes NL locks to find the masters of its resources
+            // (`recovery/reclaim.rs`). They must pass the requests that wait for the victim's locks. The master cannot
+            // tell them from other NL requests.
             let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
             if is_expedited && !mutant!(AnchorQueued)
                 || overtakes && queue::is_compatible(&queue_entries, at, wanted)

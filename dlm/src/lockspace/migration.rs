@@ -170,7 +170,8 @@ impl Lockspace {
             let Some(user) = lost.iter().find(|node| resource.offered == Some(node.slot)) else { continue };
             resource.has_retained_locks |=
                 self.has_extensions && self.victims.retain_lock(index, *user, Mode::Exclusive);
-            (resource.awaits_fencing, resource.ceiling) = (self.victims.are_unfenced(), Mode::Exclusive);
+            resource.awaits_fencing = self.victims.are_unfenced();
+            resource.ceiling = Mode::Exclusive;
             resource.awaits_scan = self.victims.are_unscanned();
             if let Some(value) = &mut resource.value {
                 value.valid = false;

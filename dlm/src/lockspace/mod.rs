@@ -2,7 +2,8 @@
 //!
 //! Read `io.rs` first: it lists every input and output. Each node has three roles. The *requester* owns a lock, the
 //! *master* of a resource keeps its queue and its lock value block (LVB), and the *directory node* of a name records
-//! which node is the master.
+//! which node is the master. Names hash to *buckets*, and each bucket has one directory node. An *epoch* is one agreed
+//! set of members. `mutant!(...)` marks a deliberate fault that only tests enable; read it as `false`.
 //!
 //! ```text
 //! requester.rs     requests, converts, cancels and unlocks this node's locks
@@ -21,10 +22,10 @@
 //!   deadlock.rs    finds wait-for cycles
 //! recovery/        membership changes
 //!   epoch.rs       rebuilds the directory and the resources of lost masters
-//!   victims.rs     blocks the locks of a failed node (a victim) until it is fenced and its journal is replayed
+//!   victims.rs     blocks the locks of a failed node (a victim) and frees them as its recovery proceeds
 //!   footprint.rs   limits that blocking to the resources that the victim may have locked
-//!   backup.rs      extends the footprint to the victim's own buckets
-//!   reclaim.rs     returns its locks to an unfenced victim that rejoins
+//!   backup.rs      keeps a second record of resources whose master is also their directory node
+//!   reclaim.rs     lets an unfenced victim that rejoins keep its locks
 //! ```
 //!
 //! Invariants
@@ -32,7 +33,7 @@
 //! * A down-conversion or unlock takes effect for its owner at once, whether or not the master has received it.
 //! * Each request has one result: granted or refused. Requests are idempotent, and each reply identifies its request.
 //! * A granted mode is compatible with every lock on which any node may still rely.
-//! * There is no clock, randomness or I/O: the same inputs give the same outputs, byte for byte.
+//! * There is no time source, randomness or I/O: the same inputs give the same outputs, byte for byte.
 
 mod directory;
 mod io;
@@ -70,9 +71,9 @@ enum Phase {
     Flushing,
     /// Second barrier: the members report their state to the new directory nodes and masters.
     Reporting,
-    /// All reports have arrived and are committed.
+    /// All reports have arrived, and this node has applied (*committed*) them.
     Settled,
-    /// The node was evicted, and keeps its locks for a successor.
+    /// The node was evicted, and keeps its locks for its next incarnation, the *successor*.
     Suspended,
     /// The node was evicted, and its locks are void.
     Evicted,
@@ -110,13 +111,15 @@ pub struct Lockspace {
     ranges: ranges::requester::RangeLockState,
     /// The resources whose `rebuilding` flag is set.
     rebuilding: Vec<ArenaIndex>,
-    /// The resources whose `tentative` flag is set.
+    /// The resources for which this node has reported its locks to a new master that has not committed them yet.
     tentative: Vec<ArenaIndex>,
     /// Resources that this node masters and their directory node may not have recorded: created ones, and ones that
     /// have migrated here. The value is true if this epoch's report includes the name.
     unregistered: BTreeMap<ResourceName, bool>,
+    /// The highest lock ID that the user has used. A new lock needs a higher one.
     lock_highest: Option<LockId>,
     uses_before_move: u8,
+    /// [`Self::with_extensions`] has enabled footprints and reclaim.
     has_extensions: bool,
     footprint: Option<recovery::footprint::Footprint>,
     backup: recovery::backup::Backup,

@@ -1,10 +1,10 @@
 //! The message streams to and from the peers: batches outgoing messages, orders incoming ones by epoch, and dispatches
 //! them.
 //!
-//! A stream carries a marker wherever its sender entered an epoch. An *early* message, sent in an epoch that this node
-//! has not entered, is buffered. A *late* message, sent before this node's current epoch, is still handled if it states
-//! a fact, such as a grant or an unlock. Late glimpses, reports and requests for new locks are dropped, because the
-//! nodes that made them repeat them in the new epoch.
+//! The transport delivers each stream reliably and in order. A stream carries a marker wherever its sender entered an
+//! epoch. An *early* message, sent in an epoch that this node has not entered, is buffered. A *late* message, sent
+//! before this node's current epoch, is still handled if it states a fact, such as a grant or an unlock. Late glimpses,
+//! reports and requests for new locks are dropped, because the nodes that made them repeat them in the new epoch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -277,8 +277,8 @@ impl Lockspace {
         let may_be_stale = peer.reported != self.epoch;
         match message {
             Message::Marker { epoch } => self.on_marker(from, epoch),
-            // In the current epoch, requesters repeat their requests and glimpses, and the sender its reports. An offer
-            // ends with its epoch.
+            // The `Holds` messages are the reports. In the current epoch, requesters repeat their requests and
+            // glimpses, and the sender its reports. An offer ends with its epoch.
             Message::Request { .. }
             | Message::Forward { .. }
             | Message::Bounce { .. }
@@ -310,6 +310,7 @@ impl Lockspace {
             }
             Message::HoldsValue { name, value } => self.on_holds_value(from, name, value),
             Message::Reported => self.on_reported(from),
+            // The peer has received and committed the reports of all members (`recovery/epoch.rs`).
             Message::Complete => self.on_complete(from, late),
             // Only the directory node of the name sends these. A peer that has not reported yet may have had that role
             // in an earlier epoch.
@@ -335,17 +336,21 @@ impl Lockspace {
             Message::Unlock { lock, value } => self.on_unlock(from, lock, value),
             Message::Cancel { lock, op } => self.on_cancel(from, lock, op),
             Message::Register { name } => self.on_register(from, name, late),
+            // Reserved names announce optional features. Releases without the feature ignore them.
             Message::Registered { name: EXTENSIONS } => self.with_peer(from, |peer| peer.has_extensions = true),
             Message::Registered { name: PAYLOADS } => self.with_peer(from, |peer| peer.takes_payloads = true),
             Message::Registered { name } => self.on_registered(name),
+            // The migration of a mastership (`migration.rs`).
             Message::Offer { name, locks } => self.on_offer(from, name, locks),
             Message::Taken { name, taken } => self.on_taken(from, name, taken),
             Message::Moved { name, new } => self.on_moved(from, name, new),
+            // A glimpse: the request to the master, its callback to a holder, and the reply (`lvb/glimpse.rs`).
             Message::Look { asker: requester, glimpse, name, holders } => {
                 self.on_look(from, requester, glimpse, GlimpseQuery { name, holders });
             }
             Message::Show { asker: requester, glimpse, lock } => self.on_show(requester, glimpse, lock),
             Message::Seen { glimpse, value } => self.on_seen(glimpse, value),
+            // Byte-range locks (`ranges/`). `RangeGiven` releases a range, and `clock` is a logical clock.
             Message::RangeAsk { name, wish: request, lock, manner: flags, round, clock } => {
                 let request = RangeLockRequest { round, ..RangeLockRequest::new(request, lock, flags) };
                 self.on_range_request(from, name, request, clock, may_be_stale);
@@ -360,6 +365,7 @@ impl Lockspace {
             }
             Message::RangeCancel { name, wish: request } => self.on_range_cancel(from, name, request, may_be_stale),
             Message::HoldsRange { name, lock } => self.on_holds_range(from, name, lock),
+            // Deadlock detection (`ranges/deadlock.rs`).
             Message::ProbeWish { probe, name, wish: request } => self.on_probe_request(from, probe, name, request),
             Message::ProbeAnew { name, wish: request, clock } => self.on_probe_restart(from, name, request, clock),
             Message::ProbeHolders { probe, name, wanted } => self.on_probe_holders(from, probe, name, wanted),
@@ -378,7 +384,8 @@ impl Lockspace {
         if epoch <= peer.epoch {
             return self.fault(from, Fault::Order("a marker"));
         }
-        (peer.epoch, peer.is_backed_up) = (epoch, false);
+        peer.epoch = epoch;
+        peer.is_backed_up = false;
         peer.backup.clear();
         self.advance_phase();
     }

@@ -154,7 +154,8 @@ pub(super) fn repack(
         }
         dirent::set_rec_len(to, at, used);
         count = count.saturating_add(1);
-        (last, at) = (at, at + used);
+        last = at;
+        at = at + used;
     }
     let rest = to.len() - last;
     dirent::set_rec_len(to, last, rest);

@@ -87,7 +87,9 @@ impl LeafChain {
         }
         self.steps += 1;
         if self.steps == self.lap {
-            (self.mark, self.steps, self.lap) = (Some(addr), 0, self.lap.saturating_mul(2));
+            self.mark = Some(addr);
+            self.steps = 0;
+            self.lap = self.lap.saturating_mul(2);
         }
         let image = blocks.meta(addr, BlockKind::LEAF).await?;
         let leaf = Leaf::parse(addr, &image)?;

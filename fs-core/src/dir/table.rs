@@ -122,7 +122,9 @@ pub(super) async fn block_addr(blocks: &impl Blocks, dir: &Dinode, number: u32) 
     for digit in path(dir, blocks.block_size(), number) {
         let image = blocks.meta(addr, kind).await?;
         let Some(next) = pointer(&image, first, digit) else { return Ok(None) };
-        (addr, kind, first) = (next, BlockKind::INDIRECT, FIRST_IN_INDIRECT);
+        addr = next;
+        kind = BlockKind::INDIRECT;
+        first = FIRST_IN_INDIRECT;
     }
     Ok(Some(addr))
 }
@@ -144,7 +146,9 @@ async fn block_addr_or_new(edit: &mut impl Edit, dir: &mut Dinode, number: u32) 
             set_pointer(edit.edit(addr, kind).await?, first, digit, Some(next));
             next
         };
-        (addr, kind, first) = (next, below, FIRST_IN_INDIRECT);
+        addr = next;
+        kind = below;
+        first = FIRST_IN_INDIRECT;
     }
     Ok(addr)
 }

@@ -165,8 +165,8 @@ pub trait LockService: Send + Sync + 'static {
     /// Allows stores to mappings again.
     fn thaw(&self) {}
 
-    /// Converts the lock down to `keep`, or unlocks it. The caller has already written back the blocks that it
-    /// protects.
+    /// Demotes the glock: converts the lock down to `keep`, or unlocks it. The caller has already written back the
+    /// blocks that it protects.
     fn release(&self, name: Name, keep: Mode);
 
     /// Keeps versions of lunfs without directory quotas from using the volume, or admits them again.

@@ -214,7 +214,8 @@ impl Refs {
                 && first > 0
                 && let Some((parent, name)) = inner.held.get(&ino).and_then(|held| held.entry.as_ref())
             {
-                (names[first], ino) = (name, *parent);
+                names[first] = name;
+                ino = *parent;
                 first -= 1;
             }
             names[first] = if ino == root { b"" } else { b"..." };

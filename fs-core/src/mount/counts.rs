@@ -95,6 +95,7 @@ pub async fn fold(volume: &Volume) -> Result<(), FsError> {
     *volume.statfs_master.lock() = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
     // Add only this node's changes to the value just read. Each peer adds its own.
     let (totals, local) = {
+        // One statement, so that `statfs_master` stays locked while the local changes are read.
         let (master, local) = (*volume.statfs_master.lock(), volume.journal.local());
         (master.plus(local), local)
     };

@@ -48,7 +48,8 @@ impl ReadStreams {
         let new = || (!is_cached).then_some(Stream { ino, position: 0, reads: 0, readahead_end: 0, step: 0 });
         let mut stream = found.or_else(new)?;
         let is_sequential = stream.position == bytes.start;
-        (stream.position, stream.reads) = (bytes.end, READS_MIN.min(stream.reads + 1));
+        stream.position = bytes.end;
+        stream.reads = READS_MIN.min(stream.reads + 1);
         let len = bytes.end - bytes.start;
         let step = if stream.reads < READS_MIN || !is_sequential {
             None

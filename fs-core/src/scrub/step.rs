@@ -56,7 +56,7 @@ impl<'a> Stepper<'a> {
     /// Records the findings of a step, if the node's glocks were valid throughout. No glock is held.
     pub(super) async fn accept(&self, view: StepView<'_>) -> Result<(), FsError> {
         self.volume.glocks.wait_for_lease().await?;
-        // An unmount that does not wait for the step has released its glocks.
+        // An unmount that does not wait for the step has demoted its glocks.
         check_interrupt()?;
         for finding in view.take_findings() {
             self.scrub.add(finding);

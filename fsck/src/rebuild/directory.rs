@@ -75,7 +75,8 @@ impl Directory {
         let is_linear = space_for(&targets) <= inode.body().len();
         inode.set_flag(flags::EXHASH, !is_linear);
         inode.set_flag(flags::TRUNC_IN_PROG, false);
-        (inode.dinode.height, inode.dinode.depth) = (0, 0);
+        inode.dinode.height = 0;
+        inode.dinode.depth = 0;
         let blocks = if is_linear {
             inode.dinode.size = inode.body().len() as u64;
             inode.set_body(pass.disk, &records(&targets, inode.body().len()));
@@ -107,11 +108,13 @@ impl Directory {
                 let distance = u32::try_from(number + 1).unwrap_or(u32::MAX);
                 Leaf { depth, entries, next, distance }.write_to(&mut block, inode.dinode.ino, pass.now);
                 disk.write_meta(addr, BlockKind::LEAF, &mut block);
-                (next, blocks) = (Some(BlockAddr(addr)), blocks + 1);
+                next = Some(BlockAddr(addr));
+                blocks = blocks + 1;
             }
             table.extend(next.unwrap_or_default().0.to_be_bytes().repeat(1 << (table_depth - depth)));
         }
-        (inode.dinode.depth, inode.dinode.size) = (table_depth, table.len() as u64);
+        inode.dinode.depth = table_depth;
+        inode.dinode.size = table.len() as u64;
         if table.len() <= inode.body().len() {
             inode.set_body(disk, &table);
             return Ok(blocks);

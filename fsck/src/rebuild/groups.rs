@@ -111,12 +111,15 @@ fn fill_header(block: &mut [u8], old: Option<&[u8]>, group: &RgrpLocation, heade
     let Some(Ok((old, _))) = old.map(RawRgrpHeader::ref_from_prefix) else { return };
     let Ok((new, _)) = RawRgrpHeader::mut_from_prefix(block) else { return };
     let freed = if header.free > old.free.get() { FLAG_TRIMMED } else { 0 };
-    (new.meta, new.flags) = (old.meta, (old.flags.get() & FLAGS & !freed).into());
+    new.meta = old.meta;
+    new.flags = (old.flags.get() & FLAGS & !freed).into();
     if old.skip.get() == 0 {
         new.skip = old.skip;
     }
     if (old.data0.get(), old.data.get(), old.bitbytes.get()) == (0, 0, 0) {
-        (new.data0, new.data, new.bitbytes) = (old.data0, old.data, old.bitbytes);
+        new.data0 = old.data0;
+        new.data = old.data;
+        new.bitbytes = old.bitbytes;
     }
     new.crc = 0.into();
     if old.crc.get() != 0 {

@@ -118,7 +118,8 @@ pub(super) fn prepare(pass: &mut Pass<'_>, found: Option<Inode>, kind: FileKind)
             inode
         }
     };
-    (inode.dinode.kind, inode.dinode.eattr) = (kind, None);
+    inode.dinode.kind = kind;
+    inode.dinode.eattr = None;
     inode.set_flag(flags::TRUNC_IN_PROG, false);
     if !is_directory {
         inode.dinode.nlink = 1;
@@ -195,7 +196,8 @@ impl SystemDirectory {
 }
 
 fn set_inline(pass: &Pass<'_>, inode: &mut Inode, content: &[u8]) -> u64 {
-    (inode.dinode.size, inode.dinode.height) = (content.len() as u64, 0);
+    inode.dinode.size = content.len() as u64;
+    inode.dinode.height = 0;
     inode.set_body(pass.disk, content);
     0
 }

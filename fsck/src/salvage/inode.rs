@@ -112,7 +112,8 @@ impl Inode {
         image.extend_from_slice(bytes);
         image.resize(disk.size.bytes(), 0);
         if image != self.image {
-            (self.image, self.stored) = (image, None);
+            self.image = image;
+            self.stored = None;
         }
     }
 

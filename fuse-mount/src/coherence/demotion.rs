@@ -65,7 +65,8 @@ impl CacheTable {
     pub(super) fn end_demotion(&mut self, node: FuseNodeId, now: CacheTime) {
         self.note_glock_loss(node, now);
         let glock = &mut self.track(node).glock;
-        (glock.demotions, glock.contended_until) = (glock.demotions - 1, now + CONTENDED);
+        glock.demotions = glock.demotions - 1;
+        glock.contended_until = now + CONTENDED;
         self.drop_unused(node);
     }
 }

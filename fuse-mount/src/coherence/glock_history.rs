@@ -1,4 +1,4 @@
-//! Records when an inode's glock was last lost to a peer, which decides whether a reply may get a cache timeout.
+//! Records when an inode's glock was last demoted to unlocked, which decides whether a reply may get a cache timeout.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::timeouts::CacheTime;
 pub(super) const CONTENDED: Duration = Duration::from_secs(5);
 
 /// A logical time that orders demotions and local changes. A request takes a ticket before it reads the filesystem. Its
-/// reply may be cached only if the glock was not lost after that ticket.
+/// reply may be cached only if the glock was not demoted to unlocked after that ticket.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket(pub(super) u64);
 

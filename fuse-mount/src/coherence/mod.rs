@@ -20,7 +20,7 @@
 //! | Calls on the daemon's own mount | `probes` |
 //! | Inodes from an earlier daemon | `adoption` |
 //! | A mount without peers | `unshared` |
-//! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `generations` |
+//! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `kernel_versions` |
 //!
 //! In this module, a variable `node` is FUSE's ID of an inode, not a cluster node. The *requester* is the thread that
 //! waits for the running request; its ID is 0 if the daemon cannot see it.

@@ -377,7 +377,8 @@ impl ControlServer {
         let above = trees::above(&self.fs, directories.into_iter().map(FuseNodeId).collect(), Vec::from_iter(inodes));
         let above = self.until_unmounting(async { Ok(above.await) }).await?;
         let mut affected = Affected::default();
-        (affected.processes, affected.directories) = (processes, above.into_iter().map(|node| node.0).collect());
+        affected.processes = processes;
+        affected.directories = above.into_iter().map(|node| node.0).collect();
         Ok(Some(affected))
     }
 

@@ -133,7 +133,8 @@ impl ScrubRunner {
         }
         self.fs.can_scrub().map_err(|error| ErrorReply { errno: error.errno(), message: one_line(&error) })?;
         let mut report = Report::default();
-        (report.data, report.rate_bytes_per_s) = (data, rate_bytes_per_s);
+        report.data = data;
+        report.rate_bytes_per_s = rate_bytes_per_s;
         report.started_ms = as_ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
         let run = Arc::new(ScrubRun {
             scrub: Scrub::new(data, NonZeroU64::new(rate_bytes_per_s)),
@@ -213,8 +214,9 @@ impl ScrubRunner {
             report.stalled_ms = as_ms(run.scrub.stalled_for(Clock.monotonic()));
         }
         report.percent = if report.state == State::Finished { 100 } else { self.percent(&progress, report.data) };
-        (report.inodes, report.read_bytes, report.is_truncated) =
-            (progress.inodes, progress.read_bytes, progress.is_truncated);
+        report.inodes = progress.inodes;
+        report.read_bytes = progress.read_bytes;
+        report.is_truncated = progress.is_truncated;
         report.corrupt_blocks = progress.findings.iter().filter(|finding| finding.corruption.is_some()).count();
         report.unreadable_blocks = progress.findings.len() - report.corrupt_blocks;
         report.findings = progress.findings.iter().skip(first).take(PAGE).map(convert).collect();
@@ -237,7 +239,8 @@ impl ScrubRunner {
 
 fn convert(found: &scrub::ScrubFinding) -> Finding {
     let mut finding = Finding::default();
-    (finding.block, finding.inode) = (found.block.0, found.inode.map(|inode| inode.get()));
+    finding.block = found.block.0;
+    finding.inode = found.inode.map(|inode| inode.get());
     finding.path = found.path.as_ref().map(|path| shortened(&String::from_utf8_lossy(path)));
     finding.corruption.clone_from(&found.corruption);
     finding

@@ -126,7 +126,8 @@ impl MountServices {
         // Commands, their variables and their output may contain secrets.
         for Item { report, options, .. } in overview.services.iter_mut().filter(|_| !is_root) {
             let definition = &mut report.service.definition;
-            (definition.program, definition.check) = (Program::Command(Vec::new()), None);
+            definition.program = Program::Command(Vec::new());
+            definition.check = None;
             options.env.clear();
             for failure in report.failures.iter_mut().chain(&mut report.last_failure) {
                 failure.detail = None;

@@ -30,7 +30,9 @@ pub(super) async fn collect(fs: &Arc<Fs>, requests: &InFlightRequests, cluster: 
     symptoms.glock_ms = cluster.map_or(0, |cluster| ms(cluster.longest_lock_wait()));
     symptoms.unstable_peers = cluster.map(ClusterHandle::unstable_peers).unwrap_or_default();
     let memory = symptoms.memory.insert(Memory::default());
-    (memory.resident_bytes, memory.cache_bytes) = (super::memory::resident_bytes(), fs.cache_bytes());
-    (memory.inodes, memory.inodes_max) = (fs.inode_count() as u64, fs.inode_budget() as u64);
+    memory.resident_bytes = super::memory::resident_bytes();
+    memory.cache_bytes = fs.cache_bytes();
+    memory.inodes = fs.inode_count() as u64;
+    memory.inodes_max = fs.inode_budget() as u64;
     symptoms
 }

@@ -155,7 +155,8 @@ pub(crate) async fn inherit(
     let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
     let has_all_locks = tracker.settle_locks(&restored, is_recorded) == 0 && revocation.is_none();
     let mut report = Report::default();
-    (report.version, report.pid) = (env!("CARGO_PKG_VERSION").to_owned(), std::process::id());
+    report.version = env!("CARGO_PKG_VERSION").to_owned();
+    report.pid = std::process::id();
     (report.open_files, report.revoked_files) = tracker.count_handles();
     report.is_restart = note.is_some();
     report.pause_ms = note.as_ref().map(|note| now().since(Tick(note.paused_at)).as_ms());

@@ -38,7 +38,8 @@ impl RangeSet {
         for (first, last, old) in touching {
             self.0.remove(&first);
             if old == kind {
-                (merged_start, merged_end) = (merged_start.min(first), merged_end.max(last));
+                merged_start = merged_start.min(first);
+                merged_end = merged_end.max(last);
                 continue;
             }
             if first < start {

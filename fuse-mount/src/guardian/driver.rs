@@ -133,7 +133,8 @@ impl<'a> GuardianDriver<'a> {
                 for action in machine.handle(event, now()) {
                     let result = self.perform(action).unwrap_or_else(|error| {
                         tracing::error!(%error, mount_point = %self.mount_point.display(), "cannot keep the mount for a new daemon; remounting, so open files and bind mounts fail");
-                        (self.standby, self.standby_marker) = (None, None);
+                        self.standby = None;
+self.standby_marker = None;
                         Some(GuardianEvent::Failed)
                     });
                     self.events.extend(result);

@@ -214,18 +214,23 @@ impl Guardian {
             (Timer, _) => self.on_timer(now),
             (Heartbeat(lease_end, lease, dead_after), _) if self.ending.is_none() => {
                 // A daemon that has resumed invalidates the caches itself.
-                (self.lease_end, self.lease, self.dead_after, self.retry_at) = (lease_end, lease, dead_after, None);
+                self.lease_end = lease_end;
+                self.lease = lease;
+                self.dead_after = dead_after;
+                self.retry_at = None;
                 self.enter(Watching, Some(now.after(lease.part(1, 2))), []);
             }
             (Ended(ending), _) if self.ending.is_none() => self.on_ended(ending, now),
             (Disconnected, _) => (self.is_disconnected, self.retry_at) = (true, None),
             (InDoubt, _) => self.is_in_doubt = true,
             (Held, Holding) => {
-                (self.held_since, self.reminder) = (Some(now), Some(now.after(REMIND_EVERY)));
+                self.held_since = Some(now);
+                self.reminder = Some(now.after(REMIND_EVERY));
                 if self.ending == Some(Ending::Restart) { self.release_peers() } else { self.invalidate(now) }
             }
             (Failed, _) => {
-                (self.held_since, self.reminder) = (None, None);
+                self.held_since = None;
+                self.reminder = None;
                 self.invalidate(now);
             }
             (AttributesPending(count), phase) => {
@@ -258,14 +263,17 @@ impl Guardian {
     }
 
     fn enter<const N: usize>(&mut self, phase: Phase, timeout: Option<Tick>, actions: [Action; N]) {
-        (self.phase, self.timeout) = (phase, timeout);
+        self.phase = phase;
+        self.timeout = timeout;
         self.actions.extend(actions);
     }
 
     fn on_ended(&mut self, ending: Ending, now: Tick) {
         let is_early = ending != Ending::Restart && now.since(self.started) < EARLY_EXIT_WINDOW;
         let early_exits = if is_early { self.backoff.early_exits.saturating_add(1) } else { 0 };
-        (self.ending, self.backoff, self.retry_at) = (Some(ending), Backoff { early_exits, failed: 0 }, None);
+        self.ending = Some(ending);
+        self.backoff = Backoff { early_exits, failed: 0 };
+        self.retry_at = None;
         if ending == Ending::Unmounted {
             self.enter(Done, None, [Confirm, ReleasePeers]);
         } else if self.replaces_daemon && !self.is_disconnected {
@@ -305,7 +313,8 @@ impl Guardian {
     }
 
     fn invalidate(&mut self, now: Tick) {
-        (self.invalidation_began, self.retry_at) = (now, Some(now.after(LAST_REPLY)));
+        self.invalidation_began = now;
+        self.retry_at = Some(now.after(LAST_REPLY));
         self.enter(Attributes, Some(now.after(LAST_REPLY)), [InvalidateAttributes]);
     }
 

@@ -8,12 +8,11 @@ use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
 use fs_core::interrupt::{self, interruptible};
 use node::runtime::platform::Clock;
-use support::proc;
 use tokio::sync::watch;
 
 use super::{Handlers, to_errno};
-use crate::bounded;
 use crate::kernel::{Errno, StatfsReply, requester};
+use crate::{bounded, caller};
 
 const DF_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -27,7 +26,7 @@ pub(super) async fn with_df_timeout<T>(
     let mut request = pin!(interruptible(Box::new(cancelled), request));
     let is_late_df = async {
         clock.sleep(DF_WAIT_MAX).await;
-        proc::bytes(requester::thread(), "comm").is_ok_and(|name| name == b"df\n")
+        caller::is_df(requester::thread())
     };
     let is_timed_out = tokio::select! {
         biased;

@@ -101,7 +101,8 @@ impl InFlightRequests {
         for state in
             self.requests.lock().values_mut().filter(|state| state.summary.pid != 0 || state.summary.call != "WRITE")
         {
-            (state.interrupted, state.abandoned) = (true, true);
+            state.interrupted = true;
+            state.abandoned = true;
             wakers.append(&mut state.wakers);
         }
         for waker in wakers {

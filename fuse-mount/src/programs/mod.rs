@@ -124,7 +124,8 @@ impl<T: Clone> ThreadCache<T> {
     pub(crate) fn get(&self, thread: u32, now: Duration) -> Option<T> {
         let (since, known) = &mut *self.0.lock();
         if now > *since + THREADS_VALID {
-            (*since, *known) = (now, HashMap::default());
+            *since = now;
+            *known = HashMap::default();
         }
         known.get(&thread).cloned()
     }

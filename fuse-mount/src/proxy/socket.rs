@@ -67,7 +67,8 @@ impl Rights {
     fn new(fd: RawFd) -> Self {
         // SAFETY: all fields are integers.
         let mut header: libc::cmsghdr = unsafe { std::mem::zeroed() };
-        (header.cmsg_level, header.cmsg_type) = (libc::SOL_SOCKET, libc::SCM_RIGHTS);
+        header.cmsg_level = libc::SOL_SOCKET;
+        header.cmsg_type = libc::SCM_RIGHTS;
         header.cmsg_len = length(size_of::<libc::cmsghdr>() + size_of::<RawFd>());
         Self { header, fd }
     }
@@ -76,9 +77,11 @@ impl Rights {
 fn header(data: &mut libc::iovec, rights: Option<&mut Rights>) -> libc::msghdr {
     // SAFETY: all fields are integers or pointers that may be null.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-    (header.msg_iov, header.msg_iovlen) = (data, 1);
+    header.msg_iov = data;
+    header.msg_iovlen = 1;
     if let Some(rights) = rights {
-        (header.msg_control, header.msg_controllen) = (std::ptr::from_mut(rights).cast(), length(size_of::<Rights>()));
+        header.msg_control = std::ptr::from_mut(rights).cast();
+        header.msg_controllen = length(size_of::<Rights>());
     }
     header
 }

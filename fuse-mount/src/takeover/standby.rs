@@ -13,11 +13,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use support::proc;
 
 use super::ledger::{HeaderField, Ledger, RequestSlot, state};
 use super::suspects;
 use super::tracker::{has_unsynced, listed_inodes, mark_unwritten};
+use crate::caller::{is_lunfs, is_mount_command};
 use crate::kernel::native::abi::UNIQUE_INTERRUPT;
 use crate::kernel::native::{Buffer, FuseChannel, Notifier, Opcode, Received, StoppableThreads};
 use crate::kernel::signals::{is_exiting, is_killed};
@@ -412,21 +412,6 @@ fn gaps(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
         start = start.max(range.end.min(END).next_multiple_of(page_bytes));
     }
     gaps
-}
-
-/// Whether the thread belongs to mount(8) or umount(8), which recognize a mount without a daemon by ENOTCONN.
-fn is_mount_command(thread: u32) -> bool {
-    proc::bytes(thread, "comm").is_ok_and(|name| matches!(&name[..], b"mount\n" | b"umount\n"))
-}
-
-/// Whether the thread runs lunfs itself, as the next daemon does. It too recognizes a mount without a daemon by
-/// ENOTCONN.
-fn is_lunfs(thread: u32) -> bool {
-    let program = |process: &str| {
-        let path = proc::link(process, "exe").ok()?;
-        Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
-    };
-    program(&thread.to_string()).is_some_and(|name| name == "lunfs" || Some(name) == program("self"))
 }
 
 #[cfg(test)]

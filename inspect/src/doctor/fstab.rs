@@ -89,7 +89,8 @@ fn seconds(mut span: &str) -> Option<f64> {
             span.split_at_checked(span.find(|character| !is_numeric(character)).unwrap_or(span.len()))?;
         let (unit, rest) = rest.split_at_checked(rest.find(is_numeric).unwrap_or(rest.len()))?;
         let (_, factor) = UNITS.iter().find(|(names, _)| names.contains(&unit.trim()))?;
-        (total, span) = (Some(total.unwrap_or(0.0) + number.parse::<f64>().ok()? * factor), rest);
+        total = Some(total.unwrap_or(0.0) + number.parse::<f64>().ok()? * factor);
+        span = rest;
     }
     total
 }

@@ -76,7 +76,9 @@ impl DiskStatus {
                     let detail = format!("Both copies of the register of slot {} are corrupt.", slot.number.0);
                     self.corrupt(&summary, &detail);
                 }
-                (self.survey, self.nodes, usable_area) = (Some(survey), nodes, Some(area));
+                self.survey = Some(survey);
+                self.nodes = nodes;
+                usable_area = Some(area);
             }
             Err(error)
                 if cluster_area::is_absent(&error) && !cluster_area::is_destroyed(Arc::clone(&device)).await? => {}

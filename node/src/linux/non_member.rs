@@ -1,4 +1,5 @@
-//! Reads the disk heartbeats for a node that is not a member, and that other nodes therefore cannot see.
+//! Detects other nodes by their disk heartbeats, for a node that is not a member. The other nodes cannot see such a
+//! node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::runtime::{Gate, SingleNodeLocks, member};
 /// # Errors
 /// `InUseElsewhere`, or the device cannot be read.
 pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountError> {
-    // Without a cluster area no node can share the volume, and a single-node mount cannot be detected.
+    // Without a cluster area no node can share the volume, and another host's single-node mount cannot be detected. An
+    // area that is unreadable, or of an unknown version, is an error.
     let area = match area_of(&device).await {
         Ok(area) => area,
         Err(error) => return as_unknown_area(error).map_or_else(|_| Ok(()), Err),
@@ -52,7 +54,7 @@ pub async fn watch_for_other_nodes(device: Arc<dyn BlockDevice>) -> (SingleNodeL
     let gate = Arc::new(Gate::new(super::clock::current()));
     gate.open_until(Tick(u64::MAX));
     let result = (SingleNodeLocks::for_non_member(Arc::clone(&gate)), has_other_nodes);
-    // Without a cluster area there are no heartbeats to watch.
+    // Without a cluster area there are no heartbeats to watch. Nor does the watch start if its first reads fail.
     let Ok(area) = area_of(&device).await else { return result };
     let Ok(before) = area.active_heartbeats().await else { return result };
     tokio::spawn(async move {
@@ -76,6 +78,7 @@ fn advanced<'a>(before: &'a [Heartbeat], now: &'a [Heartbeat]) -> impl Iterator<
 /// The error of a node on `own_port` that got no reply. It names the nodes that have not unmounted the volume.
 pub(super) async fn no_reply_error(area: &Area, own_port: u16) -> MountError {
     let mut members = area.active_heartbeats().await.unwrap_or_default();
+    // A bootstrapping node, which may be this one, has not mounted the volume.
     members.retain(|heartbeat| heartbeat.state != State::Founding);
     if members.is_empty() {
         let message = "cannot join the cluster: no other node has the volume mounted, but the disk did not complete this \

@@ -1,8 +1,9 @@
-//! Tests from outside the cluster whether a node is reachable, and reads its clock.
+//! Tests whether a node is reachable, and reads its clock, from a process that is no member, such as `lunfs doctor`.
 //!
 //! A probe is two datagrams. The first is a membership ping, which every release answers. The second is a clock
 //! request: a ping under a derived key, whose reply carries the node's time in place of the sequence number. Earlier
-//! releases discard it. Both need the volume's key, and a reply is no longer than its request.
+//! releases discard it. Both need the volume's key, and a reply is no larger than its request, so a node cannot amplify
+//! traffic.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -32,7 +33,8 @@ pub struct Reachability {
 /// An authenticated reply.
 #[derive(Debug, Clone, Copy)]
 pub struct Reply {
-    /// The node's clock minus this host's, in milliseconds. `None`: its release does not report it.
+    /// The node's clock minus this host's, in milliseconds. `None` if its release does not report it, or if those
+    /// replies were lost.
     pub clock_offset_ms: Option<i64>,
 }
 

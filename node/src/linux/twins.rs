@@ -1,6 +1,8 @@
 //! Distinguishes this machine's previous boot from a twin: a clone that runs at the same time with the same identity.
 //!
-//! The nodes of both have this machine's identity and another boot ID. Only a twin writes heartbeats.
+//! In the cluster area both look alike: a node with this machine's identity and another boot ID. Only a twin still
+//! writes heartbeats. A reboot counts as fencing, so a mount is refused while a twin runs, and its keys are not removed
+//! from the disk's persistent reservation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Writes this node's events to the event log, counts those of services, and passes on the notices for the machine's
-//! event program.
+//! Writes this node's events to the event log in the cluster area, counts those of failover services, and passes on
+//! *notices*: the events for which the daemon runs the operator's event program.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl ClusterHandle {
         all.push((name, counts));
     }
 
-    /// The events on this node since the daemon started, by service and kind.
+    /// The events on this node since the daemon started, by service and kind, for the services with the latest events.
     pub fn service_event_counts(&self) -> BTreeMap<String, BTreeMap<String, u64>> {
         self.core.reports.counts.lock().iter().cloned().collect()
     }
@@ -94,7 +94,7 @@ impl ClusterHandle {
         self.member.until_notices().await;
     }
 
-    /// Waits until the event log is written, for at most one lease. A node that leaves does not wait for that.
+    /// Waits until the event log is written, for at most one lease. Leaving the cluster does not imply this.
     pub async fn flush_events(&self) {
         let lease = self.member.inspect(|node| node.membership().epoch().lease);
         let written = async {

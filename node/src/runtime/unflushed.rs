@@ -1,4 +1,5 @@
-//! Keeps the writes that the device has acknowledged but no flush has covered yet, so that `retry` can restore them.
+//! Keeps the writes that the device has acknowledged but no flush has covered yet, so that `retry.rs` can *restore*
+//! them after a device error: compare them with the device, and write them again.
 //!
 //! Invariant: the pieces do not overlap, and each has the newest content of its range.
 
@@ -7,7 +8,8 @@ use std::ops::Range;
 
 use block::device::IoBuf;
 
-/// Zeroes take no memory, but time to restore. They count with this fraction of their length.
+/// Zeroes take no memory, but time to restore. Their length is divided by this before it counts towards the limit of
+/// unflushed data.
 const ZEROES_DISCOUNT: u64 = 16;
 
 #[derive(Debug, Default)]
@@ -16,6 +18,7 @@ pub(super) struct UnflushedWrites {
     pieces: BTreeMap<u64, WritePiece>,
     /// The cost of all writes so far, in bytes. It also orders them.
     written: u64,
+    /// The value of `written` up to which flushes have succeeded.
     flushed: u64,
 }
 
@@ -25,8 +28,9 @@ pub(super) struct WritePiece {
     pub(super) range: Range<u64>,
     /// The start and the data of the whole write; `None` for zeroes.
     source: Option<(u64, IoBuf)>,
-    /// A failed write may have changed the range since.
+    /// A failed write may have changed the range since. A restore writes the piece without comparing it first.
     pub(super) is_torn: bool,
+    /// The value of `written` just after this write.
     mark: u64,
 }
 

@@ -21,7 +21,8 @@ pub(super) fn send(ip: IpAddr, interface: u32) -> io::Result<()> {
     let (libc::ARPHRD_ETHER, [mac @ .., _, _]) = (link.sll_hatype, link.sll_addr) else { return Ok(()) };
     let sent = match ip {
         IpAddr::V4(ip) => {
-            (link.sll_protocol, link.sll_addr) = (ETHERTYPE_ARP.to_be(), [0xff; 8]);
+            link.sll_protocol = ETHERTYPE_ARP.to_be();
+            link.sll_addr = [0xff; 8];
             let packet = arp_announcement(ip, mac);
             let to = (&raw const link).cast();
             // SAFETY: the packet and the address are valid for the given lengths.

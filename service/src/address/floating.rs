@@ -62,7 +62,8 @@ impl Floating {
         let old = &self.site.interface;
         let new = &site.interface;
         if !is_present || (old.is_up, old.carrier_changes) != (new.is_up, new.carrier_changes) {
-            (self.renewed_at, self.announcements) = (None, 0);
+            self.renewed_at = None;
+            self.announcements = 0;
         }
         self.site = site;
         // Only a restored address waits. The first addition cannot, because the program is about to bind to the

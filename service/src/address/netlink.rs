@@ -80,8 +80,8 @@ impl Netlink {
         let mut message = address_message(address, interface);
         let mut lifetimes = CacheInfo::default();
         // A deprecated IPv6 address is not chosen as a source, so the host's own connections survive a move.
-        (lifetimes.ifa_valid, lifetimes.ifa_preferred) =
-            (lifetime_s, if address.ip.is_ipv6() { 0 } else { lifetime_s });
+        lifetimes.ifa_valid = lifetime_s;
+        lifetimes.ifa_preferred = if address.ip.is_ipv6() { 0 } else { lifetime_s };
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
         let mut flags = AddressFlags::empty();
         // The lock excludes duplicates, and detection would delay the start by a second.
@@ -101,9 +101,12 @@ impl Netlink {
         let mask = !u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
         let mut message = RouteMessage::default();
         let header = &mut message.header;
-        (header.address_family, header.destination_prefix_length) = (AddressFamily::Inet, prefix);
-        (header.table, header.protocol) = (RouteHeader::RT_TABLE_MAIN, RouteProtocol::Kernel);
-        (header.scope, header.kind) = (RouteScope::Link, RouteType::Unicast);
+        header.address_family = AddressFamily::Inet;
+        header.destination_prefix_length = prefix;
+        header.table = RouteHeader::RT_TABLE_MAIN;
+        header.protocol = RouteProtocol::Kernel;
+        header.scope = RouteScope::Link;
+        header.kind = RouteType::Unicast;
         message.attributes = vec![
             RouteAttribute::Destination(IpAddr::V4(Ipv4Addr::from_bits(source.to_bits() & mask)).into()),
             RouteAttribute::PrefSource(IpAddr::V4(source).into()),
@@ -205,7 +208,8 @@ impl Netlink {
 
     fn look_up(&self, ip: IpAddr, flags: RouteFlags) -> io::Result<RouteMessage> {
         let mut request = RouteMessage::default();
-        (request.header.address_family, request.header.flags) = (family(ip), flags);
+        request.header.address_family = family(ip);
+        request.header.flags = flags;
         request.header.destination_prefix_length = host_prefix(ip);
         request.attributes.push(RouteAttribute::Destination(ip.into()));
         let mut route = None;
@@ -298,14 +302,16 @@ const fn family(ip: IpAddr) -> AddressFamily {
 fn address_message(address: Address, interface: u32) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(address.ip);
-    (message.header.prefix_len, message.header.index) = (address.prefix, interface);
+    message.header.prefix_len = address.prefix;
+    message.header.index = interface;
     message.attributes = vec![AddressAttribute::Local(address.ip), AddressAttribute::Address(address.ip)];
     message
 }
 
 fn neighbour_message(ip: IpAddr, interface: u32) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    (message.header.family, message.header.ifindex) = (family(ip), interface);
+    message.header.family = family(ip);
+    message.header.ifindex = interface;
     message.header.state = NeighbourState::None;
     message.attributes.push(NeighbourAttribute::Destination(match ip {
         IpAddr::V4(ip) => NeighbourAddress::Inet(ip),

@@ -50,7 +50,8 @@ impl Peers {
         let interval = if stable_for < IDLE_POLL_EVERY { POLL_EVERY } else { IDLE_POLL_EVERY };
         let is_due = |peer: &Peer| !peer.is_polling && peer.polled_at.is_none_or(|at| at.elapsed() >= interval);
         let begin = |(id, peer): (&NodeId, &mut Peer)| {
-            (peer.is_polling, peer.polled_at) = (true, Some(Instant::now()));
+            peer.is_polling = true;
+            peer.polled_at = Some(Instant::now());
             *id
         };
         self.0.iter_mut().filter(|(_, peer)| is_due(peer)).map(begin).collect()
@@ -60,7 +61,8 @@ impl Peers {
     /// status, because a beacon is only unreadable during a lock recovery.
     pub(super) fn on_reply(&mut self, id: NodeId, status: Option<Status>) -> Option<u64> {
         let peer = self.0.get_mut(&id)?;
-        (peer.is_polling, peer.new_since) = (false, None);
+        peer.is_polling = false;
+        peer.new_since = None;
         let revision = status.as_ref()?.revision;
         let previous = std::mem::replace(&mut peer.status, status);
         previous.is_none_or(|previous| previous.revision != revision).then_some(revision)

@@ -43,7 +43,8 @@ pub(super) struct Resources {
 
 impl Resources {
     pub(super) fn release(&mut self) {
-        (self.lock, self.grant) = (None, None);
+        self.lock = None;
+        self.grant = None;
     }
 
     /// Requests a read of the catalog once the lock is granted: the service may have been changed or removed meanwhile.
@@ -88,7 +89,8 @@ impl Resources {
     }
 
     pub(super) fn end_sweep(&mut self, program: Program) {
-        (self.swept, self.is_sweeping) = (Some((program, Instant::now())), false);
+        self.swept = Some((program, Instant::now()));
+        self.is_sweeping = false;
     }
 
     /// Returns the state for a link check, if one is due.
@@ -101,7 +103,9 @@ impl Resources {
     }
 
     pub(super) fn end_link_check(&mut self, links: Links) {
-        (self.links, self.is_checking_links, self.has_checked_links) = (Some((links, Instant::now())), false, true);
+        self.links = Some((links, Instant::now()));
+        self.is_checking_links = false;
+        self.has_checked_links = true;
     }
 
     pub(super) const fn has_checked_links(&self) -> bool {

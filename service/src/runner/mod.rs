@@ -234,7 +234,9 @@ async fn converse(
             Some(Report::Checking(edited)) if edited != check => (check, health) = (edited, Health::new(now())),
             Some(Report::Checked(_)) if check != tuning.check => {}
             Some(Report::Checked(result)) if health.on_check(result.is_ok(), start_timeout, now()) && !is_stopping => {
-                (failed_check, is_stopping, order) = (result.err(), true, Some(Order::Stop));
+                failed_check = result.err();
+                is_stopping = true;
+                order = Some(Order::Stop);
                 set_healthy(false, None);
                 tracing::warn!(service, error = failed_check, "health check failed repeatedly; stopping the service");
             }

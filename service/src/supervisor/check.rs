@@ -50,7 +50,8 @@ impl Checker {
             None if self.since.elapsed() < interval => return None,
             None => match self.start(job) {
                 Ok(attempt) => {
-                    (self.attempt, self.since) = (Some(attempt), Instant::now());
+                    self.attempt = Some(attempt);
+                    self.since = Instant::now();
                     return None;
                 }
                 Err(error) => Err(format!("cannot run the check: {error}")),

@@ -120,7 +120,8 @@ impl Supervisor {
             self.guard.wait(TICK)?;
             let tuning = self.guard.link.tuning();
             if check != tuning.check {
-                (check, checker) = (tuning.check.clone(), Checker::of(tuning.check.as_deref()));
+                check = tuning.check.clone();
+                checker = Checker::of(tuning.check.as_deref());
                 self.guard.link.report(&Report::Checking(check.clone()));
             }
             let checked = checker.as_mut().and_then(|checker| checker.poll(job, tuning));

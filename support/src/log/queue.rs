@@ -133,7 +133,8 @@ impl LogQueue {
         while let Some(sending) = state.next(&*self.sink) {
             state.in_write = sending.count;
             let result = MutexGuard::unlocked(&mut state, || self.sink.send(&sending.bytes));
-            (state.in_write, state.progress) = (0, Some(Instant::now()));
+            state.in_write = 0;
+            state.progress = Some(Instant::now());
             state.on_sent(sending, result);
         }
         state.progress = None;

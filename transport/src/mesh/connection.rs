@@ -36,7 +36,8 @@ impl ReadBuffer {
     /// The free space for the next read. Never empty once every complete record has been consumed.
     pub(super) fn space(&mut self) -> &mut [u8] {
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         } else if self.buffer.len() - self.start < RECORD_BYTES_MAX {
             self.buffer.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);

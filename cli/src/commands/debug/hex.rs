@@ -14,7 +14,8 @@ pub(super) fn dump(bytes: &[u8]) -> impl Iterator<Item = String> + '_ {
         if previous == Some(chunk) && number != last {
             return (!std::mem::replace(&mut starred, true)).then(|| "*".to_owned());
         }
-        (previous, starred) = (Some(chunk), false);
+        previous = Some(chunk);
+        starred = false;
         Some(line(number * LINE_BYTES, chunk))
     })
 }

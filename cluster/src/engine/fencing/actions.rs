@@ -226,7 +226,9 @@ impl Engine {
         }
         attempt.tried += 1;
         if attempt.tried >= method_count {
-            (attempt.tried, attempt.not_before, attempt.has_failed) = (0, retry_at, true);
+            attempt.tried = 0;
+            attempt.not_before = retry_at;
+            attempt.has_failed = true;
         }
     }
 

@@ -77,7 +77,8 @@ impl Engine {
     }
 
     fn abandon_disk(&mut self) {
-        (self.continuity.is_rolled_back, self.is_suspended) = (true, true);
+        self.continuity.is_rolled_back = true;
+        self.is_suspended = true;
         self.paxos.abandon();
         self.terminate(false);
     }

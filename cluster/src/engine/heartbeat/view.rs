@@ -93,7 +93,8 @@ impl AreaView {
         if self.read_at.is_none_or(|last| now.since(last) > gap) {
             self.restart_observation(now);
         }
-        (self.read_began, self.read_at) = (began, Some(now));
+        self.read_began = began;
+        self.read_at = Some(now);
     }
 
     /// Applies the heartbeat sector of a slot that was read before. Its register stays as it was read then.
@@ -121,11 +122,13 @@ impl AreaView {
     pub(crate) fn restart_observation(&mut self, now: Tick) {
         self.observed_since = now;
         for slot in self.slots.values_mut() {
-            (slot.changed_at, slot.advances) = (now, 0);
+            slot.changed_at = now;
+            slot.advances = 0;
             slot.suspended_since = slot.suspended_since.map(|_| now);
         }
         for request in &mut self.join_requests {
-            (request.changed_at, request.advances) = (now, 0);
+            request.changed_at = now;
+            request.advances = 0;
         }
     }
 

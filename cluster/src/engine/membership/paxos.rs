@@ -111,7 +111,10 @@ impl PaxosState {
 
     pub(crate) fn take_slot(&mut self, slot: SlotNo) {
         if self.slot != Some(slot) {
-            (self.slot, self.own_record, self.signed_at, self.has_heartbeat) = (Some(slot), None, None, false);
+            self.slot = Some(slot);
+            self.own_record = None;
+            self.signed_at = None;
+            self.has_heartbeat = false;
         }
     }
 

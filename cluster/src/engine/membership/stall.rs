@@ -160,7 +160,8 @@ impl Engine {
             StallInput::FencingChanged { has_agent, trusts_silence, watchdog } => {
                 self.announce(Fences::AGENT, has_agent);
                 self.config.person.watchdog = watchdog;
-                (self.config.has_agent, self.config.trusts_silence) = (has_agent, trusts_silence);
+                self.config.has_agent = has_agent;
+                self.config.trusts_silence = trusts_silence;
             }
         }
         self.handle(crate::engine::io::Input::DeadlinePassed, now);
@@ -315,7 +316,8 @@ impl Engine {
         let contact = self.stall.peers.entry(from).or_default();
         match probe {
             StallProbe::Request { sent } => {
-                (contact.received, contact.probed) = (Some(now), Some(now));
+                contact.received = Some(now);
+                contact.probed = Some(now);
                 if may_reply {
                     contact.replied = Some(now);
                     self.stall.send(from, StallProbe::Reply { sent });

@@ -65,7 +65,8 @@ impl EventRecorder {
         if std::mem::take(&mut self.is_written) {
             self.text.clear();
         }
-        (self.ring, self.sequence) = (None, None);
+        self.ring = None;
+        self.sequence = None;
     }
 
     fn has_unwritten(&self) -> bool {
@@ -91,7 +92,8 @@ impl EventRecorder {
 
     /// Handles the completion of a write. If it failed, the next write includes the same text.
     pub(crate) fn written(&mut self, result: Result<(), IoFailed>) {
-        (self.token, self.is_written) = (None, result.is_ok());
+        self.token = None;
+        self.is_written = result.is_ok();
     }
 
     /// Moves pending lines into the entry, or begins the next entry if this one is full. Returns the entry's number.
@@ -263,7 +265,8 @@ impl Engine {
 
     /// Adds an event of the caller to the event log and to the notices. It has no effect on membership.
     pub fn log_notice(&mut self, notice: Notice, now: Tick) {
-        (self.recorder.now, self.recorder.has_reports) = (now, true);
+        self.recorder.now = now;
+        self.recorder.has_reports = true;
         self.record_notice(Notice { text: notice.text.chars().take(REPORT_CHARS_MAX).collect(), ..notice });
     }
 

@@ -1,4 +1,5 @@
-//! Describes each member and victim as this node sees it, for the driver, status output and the roster.
+//! Describes each member and victim as this node sees it, for the code that drives the engine, for status output, and
+//! for the roster (the list on disk of the nodes that have mounted).
 
 use crate::area::descriptor::NodeDescriptor;
 use crate::area::heartbeat::State;
@@ -44,7 +45,7 @@ pub struct PeerStatus {
 }
 
 impl Engine {
-    /// The members of the last epoch, followed by its victims.
+    /// The members of the current epoch, followed by its victims.
     #[must_use]
     #[doc(hidden)]
     pub fn present(&self) -> Vec<PresentNode> {
@@ -61,7 +62,8 @@ impl Engine {
         self.epoch.members.iter().copied().chain(victims).map(describe).collect()
     }
 
-    /// The names of the members that run 0.1.0. A member counts as one until its version has been read.
+    /// The names of the members that run 0.1.0. That release writes no version, so a member counts as such until its
+    /// version has been read.
     #[must_use]
     #[doc(hidden)]
     pub fn older_members(&self) -> Vec<String> {
@@ -70,7 +72,7 @@ impl Engine {
         self.present().into_iter().filter(is_older).map(name).collect()
     }
 
-    /// The status of all members and victims of the last epoch, in slot order.
+    /// The status of all members and victims of the current epoch, in slot order.
     #[must_use]
     pub fn peer_statuses(&self, now: Tick) -> Vec<PeerStatus> {
         let members = self.epoch.members.iter().map(|node| {

@@ -109,7 +109,9 @@ impl Lockspace {
         self.victims.drop_retained_locks(index);
         let Some(resource) = self.table.resource_mut(index) else { return };
         resource.master = Master::Lost;
-        (resource.has_retained_locks, resource.awaits_fencing, resource.awaits_scan) = (false, false, false);
+        resource.has_retained_locks = false;
+        resource.awaits_fencing = false;
+        resource.awaits_scan = false;
         if let Some(value) = resource.value.as_deref().filter(|value| is_current && value.valid)
             && !mutant!(ValueLostOnLeave)
         {

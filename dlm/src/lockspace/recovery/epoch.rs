@@ -378,7 +378,8 @@ impl Lockspace {
             return;
         }
         resource.rebuilding = false;
-        (resource.awaits_fencing, resource.ceiling) = (unfenced, ceiling);
+        resource.awaits_fencing = unfenced;
+        resource.ceiling = ceiling;
         resource.awaits_scan = unscanned && !excludes_writers && !mutant!(UnrecordedGranted);
         if resource.awaits_fencing || resource.awaits_scan {
             self.victims.blocked.push(index);

@@ -9,10 +9,13 @@
 //!    lock. That finds or assigns the master and keeps it in place.
 //! 3. In a settled epoch, it moves all locks over in one step and sends them to their masters (`Reclaim`,
 //!    `ReclaimRange`), followed by the pending requests.
-//! 4. When every master has replied, the victim may be declared fenced.
+//! 4. When every master has replied, the successor holds all the locks. The cluster may then declare the old identity
+//!    fenced without stopping the machine, which frees the locks that the masters retained for it.
 //!
-//! The user must not rely on any lock until the cluster has agreed that the victim was not fenced before step 4. Only
-//! members may be told of that fencing: another victim has missed the reclaim.
+//! A real fencing before step 4 would have let masters grant the locks to others. The user (the filesystem) must
+//! therefore not rely on any lock until the cluster has agreed that none came first. Only members may get
+//! `Input::Fenced` for the old identity: the lockspace of another victim has missed the reclaim, and would consider the
+//! locks free.
 
 use std::collections::BTreeMap;
 
@@ -57,8 +60,12 @@ impl Lockspace {
     /// Afterwards the lockspace takes only the user's inputs, grants nothing, and refuses [`Input::Create`].
     pub fn suspend(&mut self) {
         let old = std::mem::replace(self, Self::new(self.me));
-        (self.table, self.ranges, self.glimpses) = (old.table, old.ranges, old.glimpses);
-        (self.lock_highest, self.unregistered, self.epoch) = (old.lock_highest, old.unregistered, old.epoch);
+        self.table = old.table;
+        self.ranges = old.ranges;
+        self.glimpses = old.glimpses;
+        self.lock_highest = old.lock_highest;
+        self.unregistered = old.unregistered;
+        self.epoch = old.epoch;
         self.phase = Phase::Suspended;
         for index in self.table.resource_indexes() {
             let others = self.table.locks_of(index).filter(|(_, lock)| lock.owner != self.me.slot);
@@ -66,7 +73,9 @@ impl Lockspace {
                 self.table.remove_lock(lock);
             }
             let Some(resource) = self.table.resource_mut(index) else { continue };
-            (resource.master, resource.tentative, resource.rebuilding) = (Master::Lost, false, false);
+            resource.master = Master::Lost;
+            resource.tentative = false;
+            resource.rebuilding = false;
             self.prepare_own_locks(index);
             self.keep_own_ranges(index);
             self.free_if_unused(index);
@@ -219,8 +228,11 @@ impl Lockspace {
                 };
                 self.table.move_last(index);
                 if let Some(lock) = self.table.lock_mut(index) {
-                    (lock.op, lock.wanted, lock.alternate) = (old.op, old.wanted, old.alternate);
-                    (lock.try_only, lock.cancelled) = (old.try_only, old.cancelled);
+                    lock.op = old.op;
+                    lock.wanted = old.wanted;
+                    lock.alternate = old.alternate;
+                    lock.try_only = old.try_only;
+                    lock.cancelled = old.cancelled;
                 }
                 self.send_request(index);
             }
@@ -235,8 +247,8 @@ impl Lockspace {
         RangeLock { owner: RangeOwner { node: self.me, owner: lock.owner.owner }, ..lock }
     }
 
-    /// Adds a held lock without queueing. Returns `None` if it conflicts with a granted lock, which means that its
-    /// owner was fenced meanwhile.
+    /// Adds a held lock without queueing. Returns `None` if it conflicts with a granted lock, which means that the
+    /// predecessor of `owner` was fenced meanwhile, or if it cannot be added.
     fn reinstate(
         &mut self,
         resource: ArenaIndex,
@@ -251,7 +263,8 @@ impl Lockspace {
         }
         let index = self.table.add_lock(resource, owner.slot, id)?;
         let lock = self.table.lock_mut(index)?;
-        (lock.op, lock.held) = (op, Some(mode));
+        lock.op = op;
+        lock.held = Some(mode);
         if has_current_value(mode) {
             self.table.resource_mut(resource)?.value = value.map(Box::new);
         }

@@ -64,7 +64,8 @@ impl CachedAttributes {
 
     pub(super) fn note_access(&mut self, attr: &Attr) {
         self.access_changes += u64::from((self.owner, self.permissions) != (owner_of(attr), attr.permissions));
-        (self.owner, self.permissions) = (owner_of(attr), attr.permissions);
+        self.owner = owner_of(attr);
+        self.permissions = attr.permissions;
         if std::mem::replace(&mut self.mtime, attr.mtime) != attr.mtime {
             self.mtime_repeats = 0;
         }

@@ -56,7 +56,8 @@ impl UpdateGuard<'_> {
     pub(crate) fn replies_with(self, attr: &Attr) {
         let change = self.cache.with_attributes(self.node, |cached| {
             cached.note_access(attr);
-            (cached.is_owner_exact, cached.access_replied) = (true, cached.access_changes);
+            cached.is_owner_exact = true;
+            cached.access_replied = cached.access_changes;
             (cached.access_confirmed < cached.access_changes).then_some(cached.access_changes)
         });
         if let Some(change) = change.flatten().filter(|_| requester::thread() != 0) {

@@ -131,7 +131,8 @@ pub(crate) struct EntryChange<'a, const N: usize> {
 impl EntryChange<'_, 1> {
     /// Records that the entry was created or removed, which ends the timeout of its dentry.
     pub(crate) fn succeeded(mut self) {
-        (self.entries[0].record, self.has_succeeded) = (None, true);
+        self.entries[0].record = None;
+        self.has_succeeded = true;
     }
 
     /// As `succeeded`, for UNLINK.

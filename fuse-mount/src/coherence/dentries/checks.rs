@@ -102,7 +102,7 @@ impl CacheTable {
     }
 
     /// Ends a barrier. The directory's glock was held at some time between `held_since` and the selection of the
-    /// suspects. The directory becomes checked unless that glock was lost after `held_since`.
+    /// suspects. The directory becomes checked unless that glock was demoted to unlocked after `held_since`.
     pub(super) fn finish_check(&mut self, node: FuseNodeId, held_since: Option<Ticket>) {
         if held_since.is_some_and(|ticket| self.is_held_since(node, ticket))
             && let Some(directory) = self.directory_mut(node)

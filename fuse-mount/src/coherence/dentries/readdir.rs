@@ -15,8 +15,8 @@ impl CacheTable {
     /// it.
     pub(in super::super) fn inherit_readdir_cache(&mut self, node: FuseNodeId, users: usize) {
         let directory = self.track_directory(node);
-        (directory.readdir_cache, directory.readdir_cache_users) =
-            (ReaddirCache::Outdated, u32::try_from(users).unwrap_or(u32::MAX));
+        directory.readdir_cache = ReaddirCache::Outdated;
+        directory.readdir_cache_users = u32::try_from(users).unwrap_or(u32::MAX);
         if users > 0 {
             directory.check = CheckState::Unchecked;
         }

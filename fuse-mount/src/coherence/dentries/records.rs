@@ -123,7 +123,8 @@ impl CacheTable {
         {
             return;
         }
-        (self.dentries.swept, self.dentries.records) = (now, 0);
+        self.dentries.swept = now;
+        self.dentries.records = 0;
         self.dentries.retention.inherited.retain(|_, records| records.values().any(|record| record.is_live(now)));
         let mut with_records = std::mem::take(&mut self.dentries.with_records);
         with_records.retain(|node| {

@@ -221,7 +221,8 @@ impl KernelCache {
             let source = if is_append { None } else { read().await.ok_or(Errno::IO)? };
             if let Some(source) = source.filter(|source| source.len() == part.len()) {
                 for (byte, copied) in part.iter_mut().zip(source).filter(|(byte, copied)| **byte == 0 && *copied != 0) {
-                    (*byte, was_zeroed) = (copied, true);
+                    *byte = copied;
+                    was_zeroed = true;
                 }
             } else if is_truncated && part.iter().all(|byte| *byte == 0) {
                 tracing::warn!(

@@ -60,13 +60,15 @@ impl<T> ReadToken<T> {
             state.sleeping += 1;
             if state.has_watcher || is_idle {
                 self.woken.wait(&mut state);
-                (may_take, is_idle) = (state.is_offered, false);
+                may_take = state.is_offered;
+                is_idle = false;
             } else {
                 state.has_watcher = true;
                 let has_expired = self.woken.wait_for(&mut state, WATCH_INTERVAL).timed_out();
                 state.has_watcher = false;
                 let is_unchanged = has_expired && state.taken == taken;
-                (may_take, is_idle) = (state.is_offered || is_unchanged, is_unchanged && state.free.is_none());
+                may_take = state.is_offered || is_unchanged;
+                is_idle = is_unchanged && state.free.is_none();
             }
             state.sleeping -= 1;
         }
@@ -106,7 +108,8 @@ impl<T> ReadTokenGuard<'_, T> {
 impl<T> Drop for ReadTokenGuard<'_, T> {
     fn drop(&mut self) {
         let mut state = self.token.state.lock();
-        (state.free, state.is_offered) = (self.value.take(), self.wakes_successor);
+        state.free = self.value.take();
+        state.is_offered = self.wakes_successor;
         if self.wakes_successor || !state.has_watcher {
             drop(state);
             self.token.woken.notify_one();

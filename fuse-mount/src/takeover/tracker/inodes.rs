@@ -374,7 +374,9 @@ impl Inodes {
         let Some(inode) = self.inodes.get_mut(&id) else { return true };
         inode.record.mark(FLAGS, UNWRITTEN, false);
         let is_surplus = inode.inherited == 0;
-        (inode.is_adopted, inode.adoption, inode.inherited) = (true, None, inode.inherited.saturating_sub(1));
+        inode.is_adopted = true;
+        inode.adoption = None;
+        inode.inherited = inode.inherited.saturating_sub(1);
         is_surplus
     }
 

@@ -109,7 +109,8 @@ impl RecordedLocks {
     /// that may have lost a lock.
     pub(super) fn set(&mut self, id: FuseNodeId, handle: u64, mut lock: AdvisoryLock) -> Vec<u64> {
         if lock.flock {
-            (lock.start, lock.end) = (0, u64::MAX);
+            lock.start = 0;
+            lock.end = u64::MAX;
         }
         let (start, end) = (lock.start, lock.end);
         let own = self.records.range(key(id, handle, lock, start.saturating_sub(1))..=key(id, handle, lock, u64::MAX));
@@ -122,7 +123,8 @@ impl RecordedLocks {
         for record in &replaced {
             let held = lock_of(*record);
             if held.kind == lock.kind {
-                (lock.start, lock.end) = (lock.start.min(held.start), lock.end.max(held.end));
+                lock.start = lock.start.min(held.start);
+                lock.end = lock.end.max(held.end);
                 continue;
             }
             if held.start < start {

@@ -144,7 +144,8 @@ impl FencingMember {
                 let read_at = Instant::now();
                 let latest = self.heartbeat_sequence(slot, nonce).await;
                 if latest > sequence {
-                    (sequence, seen_at) = (latest, Instant::now());
+                    sequence = latest;
+                    seen_at = Instant::now();
                 } else if read_at - seen_at > dead_after.max(ABANDONED_AFTER_MIN) {
                     return tracing::warn!("the node that runs the fencing test has failed or unmounted");
                 }

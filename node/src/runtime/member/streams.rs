@@ -167,7 +167,9 @@ impl State {
 
 impl Member {
     pub(crate) fn is_unstable(&self, peer: NodeId) -> bool {
-        let (streams, peer, now) = (&self.0.state.lock().streams, crate::engine::lock_node(peer), self.now());
+        let streams = &self.0.state.lock().streams;
+        let peer = crate::engine::lock_node(peer);
+        let now = self.now();
         // Connections that replace each other within a moment have not timed out.
         let breaks = streams.breaks.get(&peer).and_then(|[first, last]| first.zip(*last));
         let keeps_breaking =
@@ -182,7 +184,8 @@ impl Member {
         let credentials =
             Credentials { key: PreSharedKey(key), volume: VolumeId(seal.cluster), node: transport_node(name) };
         let mut config = mesh::Config::new(credentials, self.now().0);
-        (config.link.keepalive, config.link.silence) = (KEEPALIVE, KEEPALIVE * 5);
+        config.link.keepalive = KEEPALIVE;
+        config.link.silence = KEEPALIVE * 5;
         self.0.network.listen(config, Arc::new(StreamReceiver { member: self.downgrade(), node: transport_node(name) }))
     }
 }
