@@ -388,7 +388,7 @@ impl Journals {
         for _ in 0..add {
             fs.add_journal().await?;
         }
-        let fs_core::fs::journals::Journals { count, size_bytes, .. } = fs.journals().await?;
+        let fs_core::fs::journals::JournalOverview { count, size_bytes, .. } = fs.journals().await?;
         Ok(Self { journals: count, journal_bytes: size_bytes })
     }
 }

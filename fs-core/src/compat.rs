@@ -14,7 +14,7 @@ use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::log::Writer;
 use crate::format::rgrp::RgrpLocation;
-use crate::format::xattr::Record;
+use crate::format::xattr::XattrRecord;
 use crate::freeze_barrier::FreezeBarrier;
 use crate::fs::{Fs, OpFuture};
 use crate::glock::service::{CacheInvalidation, DemoteQueue, GlimpseRequest, JournalWriters, Mode, Name};
@@ -67,12 +67,24 @@ pub(crate) mod cache {
     pub use crate::cache::CacheView as Since;
 }
 
+pub(crate) mod check_report {
+    pub use crate::check::report::CheckStage as Stage;
+}
+
 pub(crate) mod format_dirent {
     pub use crate::format::dirent::DirentTarget as Target;
 }
 
 pub(crate) mod format_rgrp {
     pub use crate::format::rgrp::RgrpLocation as RgrpPlace;
+}
+
+pub(crate) mod format_xattr {
+    pub use crate::format::xattr::XattrRecord as Record;
+}
+
+pub(crate) mod fs_journals {
+    pub use crate::fs::journals::JournalOverview as Journals;
 }
 
 pub(crate) mod geometry {
@@ -118,7 +130,7 @@ pub(crate) mod mount_dead {
 }
 
 pub(crate) mod ops {
-    pub use crate::ops::contiguous as piece;
+    pub use crate::ops::{contiguous as piece, readdir as list};
 
     #[doc(hidden)]
     pub mod ahead {
@@ -154,7 +166,7 @@ pub(crate) mod ops_rename {
 }
 
 pub(crate) mod quota {
-    pub use crate::quota::{QuotaKind as Kind, QuotaMode as Mode};
+    pub use crate::quota::{QuotaKind as Kind, QuotaMode as Mode, QuotaRecord as Record};
 }
 
 pub(crate) mod types_quota {
@@ -318,7 +330,7 @@ impl OrphanScan {
 }
 
 #[doc(hidden)]
-impl Record {
+impl XattrRecord {
     pub fn room(&self) -> usize {
         self.free_bytes()
     }

@@ -598,20 +598,20 @@ impl Fs {
     /// delivered.
     ///
     /// # Errors
-    /// As [`ops::list::readdir`].
+    /// As [`ops::readdir::readdir`].
     pub fn readdir<'a>(
         &'a self,
         ino: InodeNo,
         after: u64,
         emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.checked(ops::list::readdir(&self.volume, ino, after, emit).await).await })
+        boxed(move || async move { self.checked(ops::readdir::readdir(&self.volume, ino, after, emit).await).await })
     }
 
     /// As [`Fs::readdir`], with attributes. Each entry that `emit` accepts gains one reference, except `.` and `..`.
     ///
     /// # Errors
-    /// As [`ops::list::readdirplus`]. An error after the first entry is left to the next call, because the host must
+    /// As [`ops::readdir::readdirplus`]. An error after the first entry is left to the next call, because the host must
     /// receive the entries to drop their references later. The exception is `Withdrawn`, after which references do not
     /// matter.
     pub fn readdirplus<'a>(
@@ -628,7 +628,7 @@ impl Fs {
                 has_emitted |= is_taken;
                 is_taken
             };
-            let listed = ops::list::readdirplus(&self.volume, ino, after, &mut emit).await;
+            let listed = ops::readdir::readdirplus(&self.volume, ino, after, &mut emit).await;
             match self.checked(listed).await {
                 Err(error) if has_emitted && !matches!(error, FsError::Withdrawn) => {
                     tracing::debug!(%error, "readdir ended early");

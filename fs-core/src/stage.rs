@@ -22,7 +22,7 @@ use crate::glock::GlockGuard;
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
 use crate::quota::charge::{self, InodeCharge, Postings};
 use crate::quota::reservation::QuotaReservation;
-use crate::quota::{QuotaId, Record};
+use crate::quota::{QuotaId, QuotaRecord};
 use crate::types::{BlockAddr, Caller, InodeNo, Timestamp};
 use crate::volume::Volume;
 
@@ -114,7 +114,7 @@ impl<'v> Stage<'v> {
     }
 
     /// As [`Stage::add_quota`]. The transaction also writes `record` to the quota file.
-    pub(crate) fn set_quota(&mut self, id: QuotaId, change: i64, record: Record) {
+    pub(crate) fn set_quota(&mut self, id: QuotaId, change: i64, record: QuotaRecord) {
         self.add_quota(id, change);
         self.postings.entry(id).or_default().record = Some(record);
     }

@@ -1,14 +1,14 @@
 //! The progress, problems and repairs that a run reports.
 
 use fs_core::addr::InodeNo;
-use fs_core::check::report::Stage;
+use fs_core::check::report::CheckStage;
 pub use fs_core::check::rule::Severity;
 
 /// A phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     /// The checker is running.
-    Check(Stage),
+    Check(CheckStage),
     /// The repair is being computed in memory.
     Plan,
     /// The repair is being written.

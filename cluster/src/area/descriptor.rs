@@ -150,7 +150,7 @@ pub(crate) struct RawNodeDescriptor {
     fences: u8,
     name_bytes: u8,
     address_count: u8,
-    is_sole: u8,
+    is_single_node: u8,
     oldest_protocol: u8,
     newest_protocol: u8,
     pad: [u8; 2],
@@ -204,7 +204,7 @@ impl NodeDescriptor {
             fences: self.fences.0,
             name_bytes: u8::try_from(text.len()).unwrap_or(0),
             address_count: u8::try_from(self.addresses.len().min(ADDRESS_COUNT_MAX)).unwrap_or(0),
-            is_sole: self.is_sole.into(),
+            is_single_node: self.is_sole.into(),
             oldest_protocol: self.protocols.oldest,
             newest_protocol: self.protocols.newest,
             pad: [0; 2],
@@ -236,7 +236,7 @@ impl NodeDescriptor {
             },
             fences: Fences(raw.fences),
             watchdog: Span::ms(u64::from(raw.watchdog_ms.get())),
-            is_sole: raw.is_sole != 0,
+            is_sole: raw.is_single_node != 0,
             protocols: Protocols { oldest: raw.oldest_protocol, newest: raw.newest_protocol },
         })
     }

@@ -29,12 +29,12 @@ pub struct Header {
 #[repr(C)]
 struct RawAreaHeader {
     key: [u8; 32],
-    claims: U64,
+    join_requests: U64,
     slots: U64,
     rings: U64,
     header_b: U64,
     len: U64,
-    claim_count: U16,
+    join_request_count: U16,
     slot_count: U16,
     ring_count: U16,
     device_bytes: U16,
@@ -59,12 +59,12 @@ impl Header {
         }
         let raw = RawAreaHeader {
             key: self.seal.key,
-            claims: self.layout.claims.into(),
+            join_requests: self.layout.claims.into(),
             slots: self.layout.slots.into(),
             rings: self.layout.rings.into(),
             header_b: self.layout.header_b.into(),
             len: self.layout.len.into(),
-            claim_count: self.layout.claim_count.into(),
+            join_request_count: self.layout.claim_count.into(),
             slot_count: self.layout.slot_count.into(),
             ring_count: self.layout.ring_count.into(),
             device_bytes: U16::new(u16::try_from(self.device.len().min(DEVICE_BYTES_MAX)).unwrap_or(0)),
@@ -88,8 +88,8 @@ impl Header {
         let seal = Seal { cluster: head.cluster, key: raw.key };
         seal.open(Kind::Header, offset, record)?;
         let layout = Layout {
-            claims: raw.claims.get(),
-            claim_count: raw.claim_count.get(),
+            claims: raw.join_requests.get(),
+            claim_count: raw.join_request_count.get(),
             slots: raw.slots.get(),
             slot_count: raw.slot_count.get(),
             rings: raw.rings.get(),

@@ -76,14 +76,14 @@ struct RawHeartbeat {
     nonce: U64,
     sequence: U64,
     epoch: U64,
-    hears: [u8; 16],
+    reachable: [u8; 16],
     generation: U32,
     lease_ms: U32,
     latency_us: U32,
     state: u8,
     condition: [u8; 2],
     pad: u8,
-    person: RawNodeDescriptor,
+    descriptor: RawNodeDescriptor,
     tolerance: RawTolerance,
 }
 
@@ -116,14 +116,14 @@ impl Heartbeat {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
             epoch: self.epoch.into(),
-            hears: self.hears.0.to_be_bytes(),
+            reachable: self.hears.0.to_be_bytes(),
             generation: self.generation.0.into(),
             lease_ms: self.lease.as_ms().into(),
             latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
             state: self.state as u8,
             condition: [condition.lacks_link, condition.is_unmounting].map(u8::from),
             pad: 0,
-            person: self.person.to_raw(),
+            descriptor: self.person.to_raw(),
             tolerance: RawTolerance::encode(tolerance),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
@@ -163,10 +163,10 @@ impl Heartbeat {
             sequence: raw.sequence.get(),
             state,
             lease: Lease::from_ms(raw.lease_ms.get()).ok_or(Flaw::Field("lease"))?,
-            hears: SlotSet(u128::from_be_bytes(raw.hears)),
+            hears: SlotSet(u128::from_be_bytes(raw.reachable)),
             epoch: raw.epoch.get(),
             latency: Span(u64::from(raw.latency_us.get())),
-            person: NodeDescriptor::from_raw(&raw.person)?,
+            person: NodeDescriptor::from_raw(&raw.descriptor)?,
         };
         Ok((heartbeat, raw.tolerance.decode()?))
     }

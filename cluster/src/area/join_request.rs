@@ -50,7 +50,7 @@ struct RawNode {
 struct RawJoinRequest {
     nonce: U64,
     sequence: U64,
-    hears: [u8; 16],
+    reachable: [u8; 16],
     latency_us: U32,
     withdrawn: u8,
     /// One bit for each entry of `drained`, starting with the lowest bit.
@@ -58,7 +58,7 @@ struct RawJoinRequest {
     drained_count: u8,
     pad: u8,
     drained: [RawNode; DRAINED_COUNT_MAX],
-    person: RawNodeDescriptor,
+    descriptor: RawNodeDescriptor,
 }
 
 const _: () = assert!(size_of::<RawJoinRequest>() == 488);
@@ -95,7 +95,7 @@ impl JoinRequest {
         let raw = RawJoinRequest {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
-            hears: self.hears.0.to_be_bytes(),
+            reachable: self.hears.0.to_be_bytes(),
             latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
             withdrawn: u8::from(self.withdrawn),
             in_doubt: self
@@ -107,7 +107,7 @@ impl JoinRequest {
             drained_count: u8::try_from(self.drained.len().min(DRAINED_COUNT_MAX)).unwrap_or(0),
             pad: 0,
             drained,
-            person: self.person.to_raw(),
+            descriptor: self.person.to_raw(),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
         if let Some(version) = version {
@@ -132,7 +132,7 @@ impl JoinRequest {
         Ok(Self {
             nonce: Nonce(raw.nonce.get()),
             sequence: raw.sequence.get(),
-            hears: SlotSet(u128::from_be_bytes(raw.hears)),
+            hears: SlotSet(u128::from_be_bytes(raw.reachable)),
             latency: Span(u64::from(raw.latency_us.get())),
             withdrawn: raw.withdrawn != 0,
             drained: drained
@@ -144,7 +144,7 @@ impl JoinRequest {
                 })
                 .collect(),
             in_doubt: (0..drained.len()).map(|index| raw.in_doubt >> index & 1 != 0).collect(),
-            person: NodeDescriptor::from_raw(&raw.person)?,
+            person: NodeDescriptor::from_raw(&raw.descriptor)?,
         })
     }
 }

@@ -115,8 +115,8 @@ impl Event {
 
     /// The text of the event that a node is fenced.
     #[must_use]
-    pub fn fenced(label: &str, proof: FencingConfirmation) -> String {
-        format!("node {label} is fenced: {proof}")
+    pub fn fenced(label: &str, confirmation: FencingConfirmation) -> String {
+        format!("node {label} is fenced: {confirmation}")
     }
 
     /// The name and ID of the node that has joined, if this event is a join. Accepts the earlier wording too.

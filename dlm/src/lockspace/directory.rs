@@ -201,7 +201,7 @@ impl Lockspace {
         if self.directory.lost {
             return self.directory.parked.push((requester, name, request));
         }
-        let is_unscanned = self.victims.are_unscanned() && !mutant!(UnrecordedGranted);
+        let is_unscanned = self.victims.any_unscanned() && !mutant!(UnrecordedGranted);
         let awaits_scan = is_unscanned && self.victim_may_have_mastered(name);
         let is_leaving = !self.directory.may_master(requester.slot);
         if requester == self.me || is_unscanned || is_leaving || self.victims.journal_names(name.subject()) {
@@ -294,7 +294,7 @@ impl Lockspace {
             Some(resource) => {
                 // The directory node may have relied on a stale record of an earlier mastership of this node, in which
                 // case it has not checked for victims. One may have held the resource since.
-                let awaits_scan = self.victims.are_unscanned() && !mutant!(UnrecordedGranted);
+                let awaits_scan = self.victims.any_unscanned() && !mutant!(UnrecordedGranted);
                 self.block_until_scanned(resource, awaits_scan);
                 self.become_master(resource, term);
                 self.free_if_unused(resource);

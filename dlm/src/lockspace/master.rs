@@ -137,7 +137,7 @@ impl Lockspace {
             // An unfenced victim that rejoins takes NL locks to find the masters of its resources
             // (`recovery/reclaim.rs`). They must pass the requests that wait for the victim's locks. The master cannot
             // tell them from other NL requests.
-            let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
+            let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.any_unfenced();
             if is_expedited && !mutant!(AnchorQueued)
                 || overtakes && queue::is_compatible(&queue_entries, at, wanted)
                 || queue::is_grantable(&queue_entries, at, wanted)

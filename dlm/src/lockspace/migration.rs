@@ -170,9 +170,9 @@ impl Lockspace {
             let Some(user) = lost.iter().find(|node| resource.offered == Some(node.slot)) else { continue };
             resource.has_retained_locks |=
                 self.has_extensions && self.victims.retain_lock(index, *user, Mode::Exclusive);
-            resource.awaits_fencing = self.victims.are_unfenced();
+            resource.awaits_fencing = self.victims.any_unfenced();
             resource.ceiling = Mode::Exclusive;
-            resource.awaits_scan = self.victims.are_unscanned();
+            resource.awaits_scan = self.victims.any_unscanned();
             if let Some(value) = &mut resource.value {
                 value.valid = false;
             }

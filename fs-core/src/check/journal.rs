@@ -3,7 +3,7 @@
 use futures_util::{StreamExt, stream};
 
 use super::VolumeChecker;
-use super::report::Stage;
+use super::report::CheckStage;
 use super::rule::Rule;
 use super::system;
 use crate::error::{CorruptKind, FsError};
@@ -42,7 +42,7 @@ pub(super) async fn check(checker: &VolumeChecker<'_>, journals: &[InodeNo]) -> 
     let checks = (0..).zip(journals).map(|(jid, ino)| check_one(checker, jid, *ino));
     let mut heads = stream::iter(checks).buffer_unordered(JOURNALS_AT_ONCE);
     while let Some(head) = heads.next().await {
-        checker.tally.step(Stage::Journals, 1, journals.len() as u64);
+        checker.tally.step(CheckStage::Journals, 1, journals.len() as u64);
         let Some(head) = head else {
             summary.clean = false;
             continue;

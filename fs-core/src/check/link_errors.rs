@@ -11,7 +11,7 @@ use super::directory;
 use super::entries::UncheckedDirent;
 use super::links::DirectoryParent;
 use super::read::BATCH_BLOCKS;
-use super::report::Stage;
+use super::report::CheckStage;
 use super::rule::{Finding, Rule};
 use super::walk::InodeWalk;
 use crate::error::CorruptKind;
@@ -106,11 +106,11 @@ impl SuspectTable {
 
     async fn read_directories(&self, checker: &VolumeChecker<'_>, directories: &[DirectoryParent]) {
         let total = directories.len() as u64;
-        checker.tally.begin(Stage::Names, total);
+        checker.tally.begin(CheckStage::Names, total);
         let reads = directories.iter().map(|directory| self.read_directory(checker, directory.ino));
         let mut reads = futures_util::stream::iter(reads).buffer_unordered(DIRECTORIES_AT_ONCE);
         while reads.next().await.is_some() {
-            checker.tally.step(Stage::Names, 1, total);
+            checker.tally.step(CheckStage::Names, 1, total);
         }
     }
 

@@ -53,7 +53,7 @@ use self::links::DirectoryParent;
 use self::map::BlockMap;
 pub use self::paths::paths;
 use self::read::{BATCH_BLOCKS, Image, Reader, kind_of};
-use self::report::{Report, Role, Stage, Tally, Watch};
+use self::report::{CheckStage, Report, Role, Tally, Watch};
 use self::rgrps::LoadedGroup;
 use self::rule::{Finding, Rule};
 use self::system::SystemDirectories;
@@ -151,7 +151,7 @@ impl<'a> VolumeChecker<'a> {
         if self.tally.is_cancelled() {
             return;
         }
-        self.tally.begin(Stage::Journals, system.journals.len() as u64);
+        self.tally.begin(CheckStage::Journals, system.journals.len() as u64);
         let journals = journal::check(self, &system.journals).await;
         // Another implementation preserves the checksum fields without updating them, and a block that awaits replay
         // may be torn.
@@ -226,7 +226,7 @@ impl<'a> VolumeChecker<'a> {
     /// Examines every inode.
     async fn check_inodes(&self) {
         let total = self.map.blocks_total();
-        self.tally.begin(Stage::Inodes, total);
+        self.tally.begin(CheckStage::Inodes, total);
         // A group without buckets is one unit of work, which only advances the progress.
         let units = self.map.groups.iter().enumerate();
         let units = Mutex::new(
@@ -238,7 +238,7 @@ impl<'a> VolumeChecker<'a> {
             let at_once = BUCKETS_AT_ONCE.checked_div(self.threads).unwrap_or(0).max(1);
             let mut buckets = futures_util::stream::iter(remaining).buffer_unordered(at_once);
             while let Some(blocks) = buckets.next().await {
-                self.tally.step(Stage::Inodes, blocks, total);
+                self.tally.step(CheckStage::Inodes, blocks, total);
             }
         };
         threads::run(self.threads, examine).await;

@@ -8,9 +8,12 @@ use parking_lot::Mutex;
 use super::rule::{Finding, Rule, Severity};
 use crate::types::{BlockAddr, InodeNo};
 
+#[doc(hidden)]
+pub use crate::compat::check_report::*;
+
 /// A stage of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum CheckStage {
     /// Journals are read. Unit: journals.
     Journals,
     /// Bitmaps are read. Unit: resource groups.
@@ -25,7 +28,7 @@ pub enum Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// The current stage.
-    pub stage: Stage,
+    pub stage: CheckStage,
     /// The completed work, in the stage's unit.
     pub done: u64,
     /// The total work of the stage.
@@ -222,13 +225,13 @@ impl<'a> Tally<'a> {
     }
 
     /// Starts a stage.
-    pub(super) fn begin(&self, stage: Stage, total: u64) {
+    pub(super) fn begin(&self, stage: CheckStage, total: u64) {
         self.done.store(0, Ordering::Relaxed);
         self.watch.progress(Progress { stage, done: 0, total });
     }
 
     /// Advances the progress of the stage by `units`.
-    pub(super) fn step(&self, stage: Stage, units: u64, total: u64) {
+    pub(super) fn step(&self, stage: CheckStage, units: u64, total: u64) {
         let done = self.done.fetch_add(units, Ordering::Relaxed).saturating_add(units);
         self.watch.progress(Progress { stage, done: done.min(total), total });
     }

@@ -5,7 +5,7 @@ use zerocopy::FromBytes;
 
 use super::map::GroupMap;
 use super::read::{Image, Reader, kind_of};
-use super::report::{Stage, Tally};
+use super::report::{CheckStage, Tally};
 use super::rule::Rule;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
@@ -138,14 +138,14 @@ pub(super) struct LoadedGroup {
 /// Reads all groups and their bitmaps, and checks the rules that need no inode.
 pub(super) async fn read_all(reader: &Reader, locations: &[RgrpLocation], tally: &Tally<'_>) -> Vec<LoadedGroup> {
     let total = locations.len() as u64;
-    tally.begin(Stage::Bitmaps, total);
+    tally.begin(CheckStage::Bitmaps, total);
     let nexts = locations.iter().skip(1).map(Some).chain([None]);
     let reads = locations.iter().zip(nexts).map(|(location, next)| read_one(reader, location, next, tally));
     let mut reads = futures_util::stream::iter(reads).buffered(GROUPS_AT_ONCE);
     let mut groups = Vec::with_capacity(locations.len());
     while let Some(group) = reads.next().await {
         groups.push(group);
-        tally.step(Stage::Bitmaps, 1, total);
+        tally.step(CheckStage::Bitmaps, 1, total);
     }
     drop(reads);
     if let Some(last) = locations.last() {

@@ -155,7 +155,7 @@ pub(super) fn repack(
         dirent::set_rec_len(to, at, used);
         count = count.saturating_add(1);
         last = at;
-        at = at + used;
+        at += used;
     }
     let rest = to.len() - last;
     dirent::set_rec_len(to, last, rest);

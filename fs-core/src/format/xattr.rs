@@ -15,6 +15,9 @@ use super::{U32, U64};
 use crate::error::{CorruptKind, FsError};
 use crate::types::BlockAddr;
 
+#[doc(hidden)]
+pub use crate::compat::format_xattr::*;
+
 /// Size of [`RawXattrHeader`], in bytes: the name starts there.
 pub const HEADER_BYTES: usize = size_of::<RawXattrHeader>();
 /// Longest name without its prefix, in bytes.
@@ -104,7 +107,7 @@ impl Namespace {
 
 /// A validated record, with the positions of its parts in the block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
+pub struct XattrRecord {
     /// Offset in the block.
     pub offset: usize,
     /// Bytes to the next one.
@@ -121,7 +124,7 @@ pub struct Record {
     pointers: Range<usize>,
 }
 
-impl Record {
+impl XattrRecord {
     /// The name without its prefix.
     #[must_use]
     pub fn name<'a>(&self, block: &'a [u8]) -> &'a [u8] {
@@ -215,7 +218,7 @@ impl Record {
 ///
 /// # Errors
 /// The first violated rule.
-pub fn records(addr: BlockAddr, block: &[u8], format: u32) -> Result<Vec<Record>, FsError> {
+pub fn records(addr: BlockAddr, block: &[u8], format: u32) -> Result<Vec<XattrRecord>, FsError> {
     let records = records_to_free(addr, block, format)?;
     records.iter().try_for_each(|record| record.check_blocks(block)).map_err(|kind| kind.at(addr))?;
     Ok(records)
@@ -225,13 +228,13 @@ pub fn records(addr: BlockAddr, block: &[u8], format: u32) -> Result<Vec<Record>
 ///
 /// # Errors
 /// As [`records`].
-pub fn records_to_free(addr: BlockAddr, block: &[u8], format: u32) -> Result<Vec<Record>, FsError> {
+pub fn records_to_free(addr: BlockAddr, block: &[u8], format: u32) -> Result<Vec<XattrRecord>, FsError> {
     meta::check(addr, block, BlockKind::XATTR)?;
     let mut records = Vec::new();
     let mut offset = meta::HEADER_BYTES;
     while offset < block.len() {
         let rest = block.get(offset..).unwrap_or_default();
-        let record = Record::parse(rest, offset, format).map_err(|kind| kind.at(addr))?;
+        let record = XattrRecord::parse(rest, offset, format).map_err(|kind| kind.at(addr))?;
         offset += record.len;
         records.push(record);
     }

@@ -5,9 +5,12 @@ use crate::error::FsError;
 use crate::format::log::Writer;
 use crate::ops::journals::{self, When};
 
+#[doc(hidden)]
+pub use crate::compat::fs_journals::*;
+
 /// The journals of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Journals {
+pub struct JournalOverview {
     /// The number of journals.
     pub count: u32,
     /// The size of this node's journal in bytes. New journals get the same size.
@@ -40,11 +43,11 @@ impl Fs {
     ///
     /// # Errors
     /// As [`journals::count`].
-    pub fn journals(&self) -> OpFuture<'_, Journals> {
+    pub fn journals(&self) -> OpFuture<'_, JournalOverview> {
         Box::pin(async move {
             let count = self.checked(journals::count(&self.volume).await).await?;
             let size_bytes = u64::from(self.volume.journal.blocks()) * self.volume.block_size().bytes_u64();
-            Ok(Journals { count, size_bytes, own: self.volume.journal.jid() })
+            Ok(JournalOverview { count, size_bytes, own: self.volume.journal.jid() })
         })
     }
 

@@ -1,7 +1,7 @@
 //! Recognises the access patterns that [prefetching](crate::prefetch) serves. It does no I/O, and its state is only a
 //! hint.
 
-pub(crate) mod listings;
+pub(crate) mod readdir_scans;
 pub(crate) mod streams;
 
 use std::ops::Range;
@@ -16,7 +16,7 @@ use crate::types::InodeNo;
 #[derive(Default)]
 pub(crate) struct Patterns {
     pub(crate) streams: Mutex<streams::ReadStreams>,
-    pub(crate) listings: Mutex<listings::Listings>,
+    pub(crate) listings: Mutex<readdir_scans::Listings>,
     /// Set once the background task runs.
     pub(crate) jobs: OnceLock<mpsc::Sender<PrefetchJob>>,
 }

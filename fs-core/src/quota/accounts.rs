@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::charge::Postings;
-use super::{Quota, QuotaId, Record};
+use super::{Quota, QuotaId, QuotaRecord};
 use crate::alloc::avail::Avail;
 use crate::error::FsError;
 use crate::grant_seq::GrantSeq;
@@ -19,7 +19,7 @@ const IDLE_MAX: usize = 4096;
 #[derive(Debug, Default)]
 struct QuotaAccount {
     /// The record in the quota file, as last read or written.
-    record: Record,
+    record: QuotaRecord,
     /// The grant of the quota glock under which `record` was read. After a later grant, a peer may have changed it.
     since: GrantSeq,
     /// The pending change in this node's change file.
@@ -100,7 +100,7 @@ impl Accounts {
     }
 
     /// Takes a reference to the account, and creates it from `record` if it is not in memory.
-    pub(super) fn insert(&mut self, id: QuotaId, record: Record, since: GrantSeq) {
+    pub(super) fn insert(&mut self, id: QuotaId, record: QuotaRecord, since: GrantSeq) {
         if self.table.len() >= self.sweep_at {
             self.drop_idle();
             // The remaining accounts are in use. Raise the threshold, so that not every insertion sweeps.
@@ -111,7 +111,7 @@ impl Accounts {
     }
 
     /// Replaces the record with one that was just read from the quota file.
-    pub(super) fn refresh(&mut self, id: QuotaId, record: Record, since: GrantSeq) {
+    pub(super) fn refresh(&mut self, id: QuotaId, record: QuotaRecord, since: GrantSeq) {
         if let Some(account) = self.table.get_mut(&id) {
             account.record = record;
             account.since = since;
@@ -144,7 +144,7 @@ impl Accounts {
     pub(super) fn add_existing_change(
         &mut self,
         id: QuotaId,
-        (record, since): (Record, GrantSeq),
+        (record, since): (QuotaRecord, GrantSeq),
         change: i64,
         slot: Option<u32>,
     ) {
@@ -165,7 +165,7 @@ impl Accounts {
     }
 
     /// The record of the quota file, and the pending change.
-    pub(super) fn record(&self, id: QuotaId) -> Option<(Record, i64)> {
+    pub(super) fn record(&self, id: QuotaId) -> Option<(QuotaRecord, i64)> {
         self.table.get(&id).map(|account| (account.record, account.change))
     }
 
@@ -288,7 +288,7 @@ mod tests {
     fn accounts(limit_blocks: u64) -> (Accounts, QuotaId) {
         let mut accounts = Accounts::new(8);
         let id = QuotaId::user(7);
-        accounts.insert(id, Record { limit_blocks, warn_blocks: 5, value_blocks: 2 }, GrantSeq::START);
+        accounts.insert(id, QuotaRecord { limit_blocks, warn_blocks: 5, value_blocks: 2 }, GrantSeq::START);
         (accounts, id)
     }
 
@@ -362,7 +362,7 @@ mod tests {
         let mut accounts = Accounts::new(2);
         let mut all = Postings::new();
         for id in 0..3 {
-            accounts.insert(QuotaId::user(id), Record::default(), GrantSeq::START);
+            accounts.insert(QuotaId::user(id), QuotaRecord::default(), GrantSeq::START);
             all.insert(QuotaId::user(id), Posting { change: 1, record: None, limits_root: false });
         }
         assert_eq!(accounts.reserve(&all, true).unwrap(), None);
@@ -374,7 +374,7 @@ mod tests {
     fn idle_accounts_are_limited_in_number() {
         let mut accounts = Accounts::new(8);
         for id in 0..100_000 {
-            accounts.insert(QuotaId::group(id), Record::default(), GrantSeq::START);
+            accounts.insert(QuotaId::group(id), QuotaRecord::default(), GrantSeq::START);
             accounts.release(QuotaId::group(id));
         }
         assert!(accounts.table.len() <= IDLE_MAX);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use zerocopy::FromBytes;
 
-use super::{QuotaId, Record};
+use super::{QuotaId, QuotaRecord};
 use crate::format::dinode::{RawDinode, flags};
 use crate::format::directory_quota::Tag;
 
@@ -43,7 +43,7 @@ pub(crate) struct Posting {
     /// Blocks gained or lost, for the change file.
     pub(crate) change: i64,
     /// The account's new record, if the transaction writes it to the quota file.
-    pub(crate) record: Option<Record>,
+    pub(crate) record: Option<QuotaRecord>,
     /// The limit applies to every caller, in every quota mode.
     pub(crate) limits_root: bool,
 }

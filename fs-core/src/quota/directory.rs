@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use zerocopy::IntoBytes;
 
-use super::{QuotaId, Record, file, leftover, load};
+use super::{QuotaId, QuotaRecord, file, leftover, load};
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::flags;
@@ -126,7 +126,7 @@ pub(crate) async fn unused_id(volume: &Volume, header: &DirectoryQuotaHeader) ->
     let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
     let next = header.last_id.get().saturating_add(1).clamp(IDS.start, IDS.end);
     for id in (next..IDS.end).chain(IDS.start..next) {
-        if Record::from(&read_locked(volume, QuotaId::group(id)).await?) == Record::default() {
+        if QuotaRecord::from(&read_locked(volume, QuotaId::group(id)).await?) == QuotaRecord::default() {
             return Ok(id);
         }
     }
@@ -137,7 +137,7 @@ pub(crate) async fn unused_id(volume: &Volume, header: &DirectoryQuotaHeader) ->
 pub(crate) async fn update(
     volume: &Volume,
     id: u32,
-    change: &(dyn Fn(&mut Record, &mut DirectoryQuotaEntry) + Sync),
+    change: &(dyn Fn(&mut QuotaRecord, &mut DirectoryQuotaEntry) + Sync),
 ) -> Result<(), FsError> {
     let id = QuotaId::group(id);
     let _account_refs = load::acquire(volume, &[id], true).await?;
@@ -151,7 +151,7 @@ pub(crate) async fn update(
     record.value_blocks = record.value_blocks.saturating_add(pending);
     change(&mut record, &mut entry);
     if entry.top == 0 {
-        record = Record { value_blocks: record.value_blocks, ..Record::default() };
+        record = QuotaRecord { value_blocks: record.value_blocks, ..QuotaRecord::default() };
         header.count = header.count.get().saturating_sub(existed.into()).into();
     } else if !existed {
         header.count = header.count.get().saturating_add(1).into();
@@ -169,13 +169,13 @@ pub(crate) async fn update(
 async fn write(
     volume: &Volume,
     header: DirectoryQuotaHeader,
-    account: Option<(QuotaId, Record, i64, DirectoryQuotaEntry)>,
+    account: Option<(QuotaId, QuotaRecord, i64, DirectoryQuotaEntry)>,
 ) -> Result<(), FsError> {
     let ino = volume.quotas.file()?;
     let mut stage = Stage::new(volume, ino);
     let mut dinode = volume.dinode(ino).await?;
     dinode.flags |= flags::JDATA;
-    file::write_extended(&mut stage, &mut dinode, HEADER, &Record::default(), header.as_bytes()).await?;
+    file::write_extended(&mut stage, &mut dinode, HEADER, &QuotaRecord::default(), header.as_bytes()).await?;
     if let Some((id, record, pending, entry)) = account {
         file::write_extended(&mut stage, &mut dinode, id, &record, entry.as_bytes()).await?;
         stage.set_quota(id, pending.saturating_neg(), record);
@@ -186,7 +186,7 @@ async fn write(
 
 /// Ends the directory quota `id`, if `top` is its top directory.
 pub(crate) async fn end(volume: &Volume, id: u32, top: InodeNo) -> Result<(), FsError> {
-    let change = |_: &mut Record, entry: &mut DirectoryQuotaEntry| {
+    let change = |_: &mut QuotaRecord, entry: &mut DirectoryQuotaEntry| {
         if entry.top == top.get() {
             *entry = DirectoryQuotaEntry::default();
         }

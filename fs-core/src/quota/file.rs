@@ -5,7 +5,7 @@
 
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-use super::{QuotaId, QuotaKind, Record};
+use super::{QuotaId, QuotaKind, QuotaRecord};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode, flags};
@@ -33,7 +33,7 @@ fn id_of(index: u64) -> Option<QuotaId> {
     u32::try_from(index / 2).ok().map(|id| QuotaId { kind, id })
 }
 
-impl From<&RawQuota> for Record {
+impl From<&RawQuota> for QuotaRecord {
     fn from(raw: &RawQuota) -> Self {
         Self { limit_blocks: raw.limit.get(), warn_blocks: raw.warn.get(), value_blocks: raw.value.get() }
     }
@@ -80,8 +80,8 @@ pub(crate) async fn read_raw(blocks: &impl Blocks, dinode: &Dinode, id: QuotaId)
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub(crate) async fn read(blocks: &impl Blocks, dinode: &Dinode, id: QuotaId) -> Result<Record, FsError> {
-    Ok(Record::from(&read_raw(blocks, dinode, id).await?))
+pub(crate) async fn read(blocks: &impl Blocks, dinode: &Dinode, id: QuotaId) -> Result<QuotaRecord, FsError> {
+    Ok(QuotaRecord::from(&read_raw(blocks, dinode, id).await?))
 }
 
 /// The first ID of the same kind from `from` on whose record is not empty. The caller holds the quota glock.
@@ -129,7 +129,7 @@ impl<'a, B: Blocks> Scan<'a, B> {
     ///
     /// # Errors
     /// `Corrupt`; read errors.
-    pub(crate) async fn next(&mut self) -> Result<Option<(QuotaId, Record)>, FsError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(QuotaId, QuotaRecord)>, FsError> {
         loop {
             let Some(id) = id_of(self.index) else { return Ok(None) };
             let offset = self.index * RECORD_BYTES;
@@ -141,8 +141,8 @@ impl<'a, B: Blocks> Scan<'a, B> {
                 continue;
             }
             self.index += 1;
-            let record = Record::from(&self.record(id, offset).await?);
-            if record != Record::default() {
+            let record = QuotaRecord::from(&self.record(id, offset).await?);
+            if record != QuotaRecord::default() {
                 return Ok(Some((id, record)));
             }
         }
@@ -199,7 +199,11 @@ impl<'a, B: Blocks> Scan<'a, B> {
 ///
 /// # Errors
 /// `NoSpace`; read errors.
-pub(crate) async fn write(stage: &mut Stage<'_>, ino: InodeNo, records: &[(QuotaId, Record)]) -> Result<(), FsError> {
+pub(crate) async fn write(
+    stage: &mut Stage<'_>,
+    ino: InodeNo,
+    records: &[(QuotaId, QuotaRecord)],
+) -> Result<(), FsError> {
     let mut dinode = stage.volume().dinode(ino).await?;
     dinode.flags |= flags::JDATA;
     for (id, record) in records {
@@ -217,7 +221,7 @@ pub(crate) async fn write_one(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     id: QuotaId,
-    record: &Record,
+    record: &QuotaRecord,
 ) -> Result<(), FsError> {
     write_extended(stage, dinode, id, record, &[]).await
 }
@@ -227,7 +231,7 @@ pub(super) async fn write_extended(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     id: QuotaId,
-    record: &Record,
+    record: &QuotaRecord,
     extension: &[u8],
 ) -> Result<(), FsError> {
     let mut raw = read_raw(&*stage, dinode, id).await?;

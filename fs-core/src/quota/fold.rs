@@ -1,6 +1,6 @@
 //! Folds pending quota changes: moves them from this node's change file into the quota file.
 
-use super::{QuotaId, Record, file, load};
+use super::{QuotaId, QuotaRecord, file, load};
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::flags;
@@ -85,7 +85,7 @@ async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -
             // single-node mode it can only result from a mount without accounting.
             let least = if volume.glocks.is_shared() { i64::MIN } else { 0 };
             let value_blocks = old.value_blocks.saturating_add(change).max(least);
-            let record = Record { value_blocks, ..old };
+            let record = QuotaRecord { value_blocks, ..old };
             file::write_one(&mut stage, &mut dinode, *id, &record).await?;
             stage.set_quota(*id, change.saturating_neg(), record);
             if stage.log_blocks() > LOG_BLOCKS_MAX {

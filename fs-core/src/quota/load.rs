@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::state::{AccountRefs, QUOTAS_WITH_TIMEOUT};
-use super::{QuotaId, Record, file};
+use super::{QuotaId, QuotaRecord, file};
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::grant_seq::GrantSeq;
@@ -55,7 +55,7 @@ fn is_up_to_date(volume: &Volume, id: QuotaId) -> bool {
 }
 
 /// Reads a record, and returns it with the grant of the quota glock, which the caller holds.
-pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(Record, GrantSeq), FsError> {
+pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(QuotaRecord, GrantSeq), FsError> {
     let since = volume.glocks.grant_seq(Name::QUOTAS);
     let ino = volume.quotas.file()?;
     let dinode = volume.dinode(ino).await?;

@@ -43,7 +43,7 @@ pub(crate) mod state;
 
 #[doc(hidden)]
 pub use certificate::request_recount;
-pub use record::{Quota, Record};
+pub use record::{Quota, QuotaRecord};
 pub use state::Quotas;
 
 use crate::error::FsError;
@@ -148,7 +148,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
         let mut stage = Stage::new(volume, ino);
         let (old, pending) =
             volume.quotas.accounts.lock().record(id).ok_or(FsError::Bug("held quota account is missing"))?;
-        let record = Record {
+        let record = QuotaRecord {
             limit_blocks: change.limit_blocks.unwrap_or(old.limit_blocks),
             warn_blocks: change.warn_blocks.unwrap_or(old.warn_blocks),
             // A later fold adds the pending change.

@@ -10,7 +10,7 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::dirent::DirentTarget;
 use crate::format::meta::{self, BlockKind};
-use crate::format::xattr::{Namespace, Record, records};
+use crate::format::xattr::{Namespace, XattrRecord, records};
 use crate::inode::map;
 use crate::ops::lookup::check_target;
 use crate::types::{BlockAddr, FileKind, InodeNo};
@@ -233,7 +233,7 @@ pub(super) fn check_link(link: &Link, dinode: &Dinode) -> Result<(), FsError> {
     if dinode.nlink == 0 { Err(CorruptKind::DinodeLinks { nlink: 0 }.at(link.ino.addr())) } else { Ok(()) }
 }
 
-async fn check_value(view: &StepView<'_>, addr: BlockAddr, image: &[u8], record: &Record) -> Result<(), FsError> {
+async fn check_value(view: &StepView<'_>, addr: BlockAddr, image: &[u8], record: &XattrRecord) -> Result<(), FsError> {
     let mut value = record.value(image).unwrap_or_default().to_vec();
     for block in record.blocks(image) {
         let block = view.meta(block, BlockKind::XATTR_DATA).await?;

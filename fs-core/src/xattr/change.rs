@@ -12,7 +12,7 @@ use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::{self, BlockKind};
 use crate::format::rgrp::BlockState;
-use crate::format::xattr::{self, NewRecord, Record, Shape};
+use crate::format::xattr::{self, NewRecord, Shape, XattrRecord};
 use crate::inode::map::more_blocks;
 use crate::stage::Stage;
 use crate::types::BlockAddr;
@@ -142,7 +142,11 @@ async fn insert_record(
 
 /// Returns the records of a block, after freeing any value blocks that free records still own. Kernel GFS2 leaves those
 /// if it crashes between replacing a value and freeing the old one.
-async fn usable_records(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAddr) -> Result<Vec<Record>, FsError> {
+async fn usable_records(
+    stage: &mut Stage<'_>,
+    dinode: &mut Dinode,
+    addr: BlockAddr,
+) -> Result<Vec<XattrRecord>, FsError> {
     let format = format(stage);
     let image = stage.meta(addr, BlockKind::XATTR).await?;
     let records = xattr::records(addr, &image, format)?;

@@ -15,7 +15,7 @@ use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::{self, BlockKind};
-use crate::format::xattr::{self, Namespace, Record};
+use crate::format::xattr::{self, Namespace, XattrRecord};
 use crate::types::BlockAddr;
 
 mod area;
@@ -42,7 +42,7 @@ pub struct XattrLocation {
     /// The block of its record.
     pub block: BlockAddr,
     image: BlockImage,
-    records: Vec<Record>,
+    records: Vec<XattrRecord>,
     index: usize,
 }
 
@@ -84,7 +84,8 @@ pub async fn find(
     for block in record_blocks(blocks, dinode).await? {
         let image = blocks.meta(block, BlockKind::XATTR).await?;
         let records = xattr::records(block, &image, format)?;
-        let is_match = |record: &Record| record.namespace == Some(name.namespace) && record.name(&image) == name.text;
+        let is_match =
+            |record: &XattrRecord| record.namespace == Some(name.namespace) && record.name(&image) == name.text;
         if let Some(index) = records.iter().position(is_match) {
             return Ok(Some(XattrLocation { block, image, records, index }));
         }

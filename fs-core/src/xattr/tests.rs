@@ -6,7 +6,7 @@ use super::area;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
-use crate::format::xattr::{self, NewRecord, Record, Shape};
+use crate::format::xattr::{self, NewRecord, Shape, XattrRecord};
 use crate::format::xattr::{Namespace, records, records_to_free};
 use crate::types::BlockAddr;
 
@@ -19,7 +19,7 @@ fn empty(size: BlockSize) -> Vec<u8> {
     block
 }
 
-fn parse(block: &[u8]) -> Vec<Record> {
+fn parse(block: &[u8]) -> Vec<XattrRecord> {
     records(ADDR, block, 1802).unwrap()
 }
 

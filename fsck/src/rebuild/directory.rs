@@ -109,7 +109,7 @@ impl Directory {
                 Leaf { depth, entries, next, distance }.write_to(&mut block, inode.dinode.ino, pass.now);
                 disk.write_meta(addr, BlockKind::LEAF, &mut block);
                 next = Some(BlockAddr(addr));
-                blocks = blocks + 1;
+                blocks += 1;
             }
             table.extend(next.unwrap_or_default().0.to_be_bytes().repeat(1 << (table_depth - depth)));
         }

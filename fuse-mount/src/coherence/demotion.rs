@@ -17,7 +17,7 @@ impl CacheTable {
     /// Records that a peer may change the inode: replies in flight get no timeout, and a directory's dentries must be
     /// checked.
     pub(super) fn note_glock_loss(&mut self, node: FuseNodeId, now: CacheTime) {
-        self.track(node).glock.lost = self.tick();
+        self.track(node).glock.last_demotion = self.tick();
         if let Some(inode) = self.inodes.get_mut(&node) {
             inode.dentries.note_glock_loss(now);
         }
@@ -65,7 +65,7 @@ impl CacheTable {
     pub(super) fn end_demotion(&mut self, node: FuseNodeId, now: CacheTime) {
         self.note_glock_loss(node, now);
         let glock = &mut self.track(node).glock;
-        glock.demotions = glock.demotions - 1;
+        glock.demotions -= 1;
         glock.contended_until = now + CONTENDED;
         self.drop_unused(node);
     }

@@ -16,7 +16,7 @@ pub(crate) struct Ticket(pub(super) u64);
 #[derive(Debug, Default)]
 pub(super) struct GlockHistory {
     /// When a demotion to unlocked last began or ended, or another event outdated the replies in flight.
-    pub(super) lost: Ticket,
+    pub(super) last_demotion: Ticket,
     /// The demotions to unlocked that are in progress.
     pub(super) demotions: u32,
     pub(super) contended_until: CacheTime,
@@ -25,12 +25,12 @@ pub(super) struct GlockHistory {
 }
 
 impl GlockHistory {
-    pub(super) fn since(lost: Ticket) -> Self {
-        Self { lost, ..Self::default() }
+    pub(super) fn since(last_demotion: Ticket) -> Self {
+        Self { last_demotion, ..Self::default() }
     }
 
     pub(super) fn is_held_since(&self, ticket: Ticket) -> bool {
-        self.demotions == 0 && (self.lost <= ticket || mutant!(IgnoreTickets))
+        self.demotions == 0 && (self.last_demotion <= ticket || mutant!(IgnoreTickets))
     }
 
     pub(super) fn is_contended(&self, now: CacheTime) -> bool {

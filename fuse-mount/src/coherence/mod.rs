@@ -33,11 +33,11 @@ mod cache;
 mod credentials;
 mod demotion;
 mod dentries;
-mod generations;
 mod glock_history;
 mod handles;
 #[doc(hidden)]
 pub(crate) mod kernel;
+mod kernel_versions;
 mod linux;
 mod opens;
 mod pages;

@@ -6,8 +6,8 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, Caller, OpenFlags};
 
 use super::cache::CacheMode;
-use super::generations::MmapSupport;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
+use super::kernel_versions::MmapSupport;
 use super::{CachePolicy, Coherence};
 use crate::kernel::requester::{self, AccessMode};
 use crate::kernel::{Errno, FuseNodeId, Opened};

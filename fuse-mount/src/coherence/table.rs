@@ -39,7 +39,7 @@ pub(super) struct CacheTable {
     pub(super) pages: PageState,
     pub(super) clock: Ticket,
     /// The latest loss of a glock among the inodes that have left the table. A new record starts from it.
-    untracked_lost: Ticket,
+    untracked_demotion: Ticket,
     /// The kernel sends no OPEN, so every file that it knows counts as open.
     pub(super) omits_opens: bool,
 }
@@ -58,7 +58,7 @@ impl CacheTable {
 
     pub(super) fn track(&mut self, node: FuseNodeId) -> &mut CachedInode {
         make_room(&mut self.inodes).entry(node).or_insert_with(|| {
-            Box::new(CachedInode { glock: GlockHistory::since(self.untracked_lost), ..CachedInode::default() })
+            Box::new(CachedInode { glock: GlockHistory::since(self.untracked_demotion), ..CachedInode::default() })
         })
     }
 
@@ -69,7 +69,7 @@ impl CacheTable {
         if inode.lookups == 0 && !inode.is_open() {
             inode.attributes = None;
             if inode.glock.demotions == 0 && inode.file.is_none() {
-                self.untracked_lost = self.untracked_lost.max(inode.glock.lost);
+                self.untracked_demotion = self.untracked_demotion.max(inode.glock.last_demotion);
                 self.inodes.remove(&node);
                 shrink(&mut self.inodes);
             }

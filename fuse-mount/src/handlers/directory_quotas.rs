@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::{Handlers, to_errno};
 use crate::kernel::{Errno, IoctlCaller};
-use crate::quota::directory::{DirectoryQuota, GET, Message, NEXT, SET, UNCHANGED};
+use crate::quota::directory::{DirectoryQuota, GET, NEXT, QuotaIoctl, SET, UNCHANGED};
 
 impl Handlers {
     pub(super) async fn directory_quota_ioctl(
@@ -17,8 +17,8 @@ impl Handlers {
         data: &[u8],
         requester: IoctlCaller,
     ) -> Result<Vec<u8>, Errno> {
-        let Message { operation, id, limit_bytes, warn_bytes, .. } =
-            Message::read_from_bytes(data).map_err(|_| Errno::INVAL)?;
+        let QuotaIoctl { operation, id, limit_bytes, warn_bytes, .. } =
+            QuotaIoctl::read_from_bytes(data).map_err(|_| Errno::INVAL)?;
         let block_bytes = u64::from(self.fs.block_size_bytes());
         let found = match operation {
             GET => self.fs.directory_quota(ino).await.map(|found| found.map(|quota| (quota, Vec::new()))),
@@ -32,7 +32,7 @@ impl Handlers {
             }
             _ => return Err(Errno::INVAL),
         };
-        let empty = Message::new_zeroed();
+        let empty = QuotaIoctl::new_zeroed();
         let (mut reply, text) = match found {
             Ok(None) => (empty, Vec::new()),
             Ok(Some((quota, path))) => {
@@ -40,11 +40,11 @@ impl Handlers {
                     DirectoryQuota::of(&quota, block_bytes);
                 let is_top = (quota.top == ino).into();
                 let is_counted = is_counted.into();
-                (Message { id, limit_bytes, warn_bytes, used_bytes, is_top, is_counted, ..empty }, path)
+                (QuotaIoctl { id, limit_bytes, warn_bytes, used_bytes, is_top, is_counted, ..empty }, path)
             }
             Err(
                 error @ (FsError::Invalid(_) | FsError::OutOfRange(_) | FsError::NotMountable(_) | FsError::Unanswered),
-            ) => (Message { errno: error.errno(), ..empty }, error.to_string().into_bytes()),
+            ) => (QuotaIoctl { errno: error.errno(), ..empty }, error.to_string().into_bytes()),
             Err(error) => return Err(to_errno(error)),
         };
         for (to, from) in reply.text.iter_mut().zip(text) {

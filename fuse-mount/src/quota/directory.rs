@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use rustix::ioctl::{Opcode, Updater, opcode};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
-pub(crate) const COMMAND: Opcode = opcode::read_write::<Message>(b'L', 0x75);
+pub(crate) const COMMAND: Opcode = opcode::read_write::<QuotaIoctl>(b'L', 0x75);
 pub(crate) const GET: u32 = 1;
 pub(crate) const NEXT: u32 = 2;
 pub(crate) const SET: u32 = 3;
@@ -19,7 +19,7 @@ pub(crate) const UNCHANGED: u64 = u64::MAX;
 /// The request and its reply.
 #[derive(FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
-pub(crate) struct Message {
+pub(crate) struct QuotaIoctl {
     pub(crate) operation: u32,
     /// Zero in a reply: there is no such quota.
     pub(crate) id: u32,
@@ -34,7 +34,7 @@ pub(crate) struct Message {
     pub(crate) text: [u8; 4096],
 }
 
-impl Message {
+impl QuotaIoctl {
     fn text(&self) -> &[u8] {
         self.text.split(|byte| *byte == 0).next().unwrap_or_default()
     }
@@ -75,9 +75,9 @@ impl DirectoryQuota {
     }
 }
 
-fn call(dir: BorrowedFd<'_>, mut message: Message) -> io::Result<Message> {
+fn call(dir: BorrowedFd<'_>, mut message: QuotaIoctl) -> io::Result<QuotaIoctl> {
     // SAFETY: the command reads and writes one `Message`, for which every bit pattern is valid.
-    unsafe { rustix::ioctl::ioctl(dir, Updater::<COMMAND, Message>::new(&mut message))? };
+    unsafe { rustix::ioctl::ioctl(dir, Updater::<COMMAND, QuotaIoctl>::new(&mut message))? };
     match message.errno {
         0 => Ok(message),
         errno => {
@@ -91,7 +91,7 @@ fn call(dir: BorrowedFd<'_>, mut message: Message) -> io::Result<Message> {
 /// # Errors
 /// ENOTTY outside lunfs and for the daemon of an older release.
 pub fn get(dir: BorrowedFd<'_>) -> io::Result<Option<DirectoryQuota>> {
-    let reply = call(dir, Message { operation: GET, ..Message::new_zeroed() })?;
+    let reply = call(dir, QuotaIoctl { operation: GET, ..QuotaIoctl::new_zeroed() })?;
     Ok(reply.quota().filter(|_| reply.is_top != 0))
 }
 
@@ -100,7 +100,7 @@ pub fn get(dir: BorrowedFd<'_>) -> io::Result<Option<DirectoryQuota>> {
 /// # Errors
 /// As [`get`]; EPERM without `CAP_SYS_ADMIN`.
 pub fn next(dir: BorrowedFd<'_>, from: u32) -> io::Result<Option<(DirectoryQuota, PathBuf)>> {
-    let reply = call(dir, Message { operation: NEXT, id: from, ..Message::new_zeroed() })?;
+    let reply = call(dir, QuotaIoctl { operation: NEXT, id: from, ..QuotaIoctl::new_zeroed() })?;
     Ok(reply.quota().map(|quota| (quota, OsStr::from_bytes(reply.text()).into())))
 }
 
@@ -119,5 +119,5 @@ pub fn set(dir: BorrowedFd<'_>, limit_bytes: u64) -> io::Result<()> {
 pub fn change(dir: BorrowedFd<'_>, limit_bytes: Option<u64>, warn_bytes: Option<u64>) -> io::Result<()> {
     let [limit_bytes, warn_bytes] =
         [limit_bytes, warn_bytes].map(|it| it.map_or(UNCHANGED, |it| it.min(UNCHANGED - 1)));
-    call(dir, Message { operation: SET, limit_bytes, warn_bytes, ..Message::new_zeroed() }).map(drop)
+    call(dir, QuotaIoctl { operation: SET, limit_bytes, warn_bytes, ..QuotaIoctl::new_zeroed() }).map(drop)
 }

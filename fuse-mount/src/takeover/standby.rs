@@ -40,14 +40,14 @@ const RESTART_MAX: Duration = Duration::from_secs(5);
 /// A running standby, with the threads that read requests and watch for signals.
 #[derive(Debug)]
 pub(crate) struct ConnectionStandby {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<StandbyState>,
     threads: StoppableThreads,
 }
 
 /// The state and the decisions of a standby, without its threads.
 #[derive(Debug)]
 #[doc(hidden)]
-pub struct Shared {
+pub struct StandbyState {
     channel: Arc<FuseChannel>,
     pub(super) ledger: Arc<Ledger>,
     /// The requests that the kernel waits for.
@@ -78,7 +78,7 @@ impl ConnectionStandby {
     /// # Errors
     /// Those of mapping the ledger and of starting threads.
     pub(crate) fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
-        let shared = Arc::new(Shared::new(FuseChannel::new(fuse), ledger, is_restart, has_old_pages)?);
+        let shared = Arc::new(StandbyState::new(FuseChannel::new(fuse), ledger, is_restart, has_old_pages)?);
         let threads = StoppableThreads::default();
         let reader = Arc::clone(&shared);
         let poller = Arc::clone(&shared);
@@ -158,7 +158,7 @@ impl Drop for ConnectionStandby {
     }
 }
 
-impl Shared {
+impl StandbyState {
     pub(super) fn new(
         channel: FuseChannel,
         ledger: Arc<Ledger>,

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 
 use super::ledger::{HeaderField, Ledger, RequestSlot};
-pub use super::standby::Shared as Standby;
+pub use super::standby::StandbyState as Standby;
 use super::{Tracker, listed_inodes};
 pub use crate::kernel::native::ReplySink;
 use crate::kernel::native::intercept::Interceptor;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use ::fsck::Error;
 use ::fsck::report::{Observer, Phase};
 use anyhow::Context;
-use fs_core::check::report::Stage;
+use fs_core::check::report::CheckStage;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -92,10 +92,10 @@ impl Observer for Terminal {
     fn progress(&self, phase: Phase, done: u64, total: u64) {
         // Readers of -C expect e2fsck's five passes, and assign 70 % of the time to the first.
         let (pass, name) = match phase {
-            Phase::Check(Stage::Journals) => (0, "checking journals"),
-            Phase::Check(Stage::Bitmaps) => (0, "reading bitmaps"),
-            Phase::Check(Stage::Inodes) => (1, "checking inodes"),
-            Phase::Check(Stage::Names) => (2, "checking directories"),
+            Phase::Check(CheckStage::Journals) => (0, "checking journals"),
+            Phase::Check(CheckStage::Bitmaps) => (0, "reading bitmaps"),
+            Phase::Check(CheckStage::Inodes) => (1, "checking inodes"),
+            Phase::Check(CheckStage::Names) => (2, "checking directories"),
             Phase::Plan => (3, "planning the repair"),
             Phase::Write => (5, "writing"),
         };

@@ -29,7 +29,7 @@ impl Lockspace {
             || resource.rebuilding
             || resource.offered.is_some()
             || self.backup.awaits(resource.name)
-            || victim_may_hold && self.victims.are_unfenced()
+            || victim_may_hold && self.victims.any_unfenced()
     }
 
     /// Replies to each range request that can be decided, and starts deadlock probes for those that begin to wait.

@@ -371,8 +371,8 @@ impl Lockspace {
         let me = self.me.slot;
         let is_current =
             self.table.locks_of(index).any(|(_, lock)| lock.owner == me && lock.held.is_some_and(has_current_value));
-        let unfenced = self.victims.are_unfenced();
-        let unscanned = self.victims.are_unscanned();
+        let unfenced = self.victims.any_unfenced();
+        let unscanned = self.victims.any_unscanned();
         let Some(resource) = self.table.resource_mut(index) else { return };
         if !resource.rebuilding {
             return;

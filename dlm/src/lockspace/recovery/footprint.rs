@@ -93,7 +93,7 @@ impl Lockspace {
 
     /// Whether a victim may have mastered this name, which has no directory record here.
     pub(crate) fn victim_may_have_mastered(&self, name: ResourceName) -> bool {
-        self.victims.are_unscanned() && !self.footprint.as_ref().is_some_and(|footprint| footprint.excludes(name))
+        self.victims.any_unscanned() && !self.footprint.as_ref().is_some_and(|footprint| footprint.excludes(name))
     }
 
     /// Whether only this master knows of a victim's lock or ranges on the resource, so that it must not be freed.

@@ -273,7 +273,7 @@ impl Lockspace {
 
     /// The resource on which `from` has an anchor, if a reclaim is possible at all.
     fn anchored(&self, from: NodeId, name: ResourceName) -> Option<ArenaIndex> {
-        self.find_locked_by(from, name).filter(|index| self.masters(*index) && self.victims.are_unfenced())
+        self.find_locked_by(from, name).filter(|index| self.masters(*index) && self.victims.any_unfenced())
     }
 
     pub(crate) fn on_reclaim(

@@ -42,7 +42,7 @@ pub(crate) struct Victims {
 }
 
 impl Victims {
-    pub(crate) fn are_unscanned(&self) -> bool {
+    pub(crate) fn any_unscanned(&self) -> bool {
         !self.unscanned.is_empty()
     }
 
@@ -51,7 +51,7 @@ impl Victims {
         !self.named.is_empty() || !self.unscanned.is_empty() || !self.scans.is_empty()
     }
 
-    pub(crate) fn are_unfenced(&self) -> bool {
+    pub(crate) fn any_unfenced(&self) -> bool {
         !self.unfenced.is_empty()
     }
 
@@ -157,7 +157,7 @@ impl Lockspace {
     /// Whether any mode of the resource is blocked at present; see `is_blocked_for`.
     pub(crate) fn is_blocked(&self, index: ArenaIndex) -> bool {
         self.is_blocked_for(index, Mode::Exclusive)
-            || self.table.resource(index).is_some_and(|entry| entry.awaits_fencing && self.victims.are_unfenced())
+            || self.table.resource(index).is_some_and(|entry| entry.awaits_fencing && self.victims.any_unfenced())
     }
 
     /// Whether `mode` must wait for a victim's recovery, a rebuild, a migration, a backup record or a leave.
@@ -169,8 +169,8 @@ impl Lockspace {
         let retained_locks = || self.victims.retained_locks.get(&index).into_iter().flatten();
         let blocked = |resource: &Resource| {
             resource.rebuilding && !mutant!(GrantedWhileRebuilding)
-                || resource.awaits_fencing && self.victims.are_unfenced() && conflicts(resource.ceiling)
-                || resource.awaits_scan && self.victims.are_unscanned()
+                || resource.awaits_fencing && self.victims.any_unfenced() && conflicts(resource.ceiling)
+                || resource.awaits_scan && self.victims.any_unscanned()
                 || resource.has_retained_locks && retained_locks().any(|retained| conflicts(retained.held))
                 || self.backup.awaits(resource.name)
                 || resource.offered.is_some() && !mutant!(GrantedWhileOffered)
@@ -222,8 +222,8 @@ impl Lockspace {
                 resource.has_retained_locks = self.victims.retained_locks.contains_key(index);
             }
         }
-        if !self.victims.are_unfenced() {
-            let unscanned = self.victims.are_unscanned();
+        if !self.victims.any_unfenced() {
+            let unscanned = self.victims.any_unscanned();
             let blocked = std::mem::take(&mut self.victims.blocked);
             for index in blocked {
                 let Some(resource) = self.table.resource_mut(index) else { continue };

@@ -6,7 +6,7 @@ use super::{FORMAT, UNLIMITED, current_tag, finish, open_top, retry, tag_top, up
 use crate::error::FsError;
 use crate::format::directory_quota::{DirectoryQuotaEntry, Tag};
 use crate::glock::service::Mode;
-use crate::quota::{Record, certificate, directory};
+use crate::quota::{QuotaRecord, certificate, directory};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
@@ -19,7 +19,7 @@ pub(crate) async fn begin_recount(volume: &Volume) -> Result<(), FsError> {
     let serial = directory::serial(volume, true).await?.unwrap_or(0);
     for (id, entry) in entries {
         let top = open_top(volume, &entry).await?;
-        let reset = |record: &mut Record, entry: &mut DirectoryQuotaEntry| {
+        let reset = |record: &mut QuotaRecord, entry: &mut DirectoryQuotaEntry| {
             let remains = top.is_some() && record.limit_blocks != UNLIMITED;
             *entry =
                 if remains { DirectoryQuotaEntry { is_settled: 0, ..*entry } } else { DirectoryQuotaEntry::default() };

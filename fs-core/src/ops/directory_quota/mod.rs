@@ -18,7 +18,7 @@ use crate::inode::refs::RefGuard;
 use crate::interrupt::InterruptibleSteps;
 use crate::ops::child::{ancestors, lineage};
 use crate::ops::handle::{self, Orphan};
-use crate::quota::{Record, SetQuota, certificate, directory};
+use crate::quota::{QuotaRecord, SetQuota, certificate, directory};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
@@ -55,7 +55,7 @@ async fn retry<T, F: Future<Output = Result<T, FsError>>>(
 async fn update(
     volume: &Volume,
     id: u32,
-    change: &(dyn Fn(&mut Record, &mut DirectoryQuotaEntry) + Sync),
+    change: &(dyn Fn(&mut QuotaRecord, &mut DirectoryQuotaEntry) + Sync),
 ) -> Result<(), FsError> {
     volume.check_writable()?;
     retry(volume, || Box::pin(directory::update(volume, id, change))).await
@@ -127,7 +127,7 @@ async fn begin_removal(volume: &Volume, top: InodeNo) -> Result<(), FsError> {
     update(volume, tag.id.get(), &|record, _| record.limit_blocks = UNLIMITED).await
 }
 
-fn set_limits(record: &mut Record, change: &SetQuota) {
+fn set_limits(record: &mut QuotaRecord, change: &SetQuota) {
     record.limit_blocks = change.limit_blocks.unwrap_or(record.limit_blocks);
     record.warn_blocks = change.warn_blocks.unwrap_or(record.warn_blocks);
 }
@@ -157,7 +157,7 @@ async fn create(volume: &Volume, top: InodeNo, change: &SetQuota) -> Result<(), 
         return Err(FsError::Invalid("a subdirectory has a quota, and quotas cannot be nested"));
     }
     let id = directory::unused_id(volume, &header).await?;
-    let begin = |record: &mut Record, entry: &mut DirectoryQuotaEntry| {
+    let begin = |record: &mut QuotaRecord, entry: &mut DirectoryQuotaEntry| {
         set_limits(record, change);
         *entry = DirectoryQuotaEntry { top: top.get().into(), generation: dinode.generation.into(), is_settled: 0 };
     };

@@ -15,8 +15,8 @@ use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
 use crate::coherence::attributes::{SizeEffect, UpdateGuard};
 use crate::coherence::cache::{CacheMode, KernelCache};
-use crate::coherence::generations::MmapSupport;
 use crate::coherence::kernel::Destination;
+use crate::coherence::kernel_versions::MmapSupport;
 use crate::coherence::{CachePolicy, Coherence};
 use crate::kernel::{Errno, FuseNodeId, Process, Reader, requester};
 

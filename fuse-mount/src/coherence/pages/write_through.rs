@@ -17,7 +17,7 @@ use super::ranges::{overlap, pages_of};
 use super::{STUCK_AFTER, YIELD_MAX};
 use crate::coherence::attributes::CachedAttributes;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::generations::MmapSupport;
+use crate::coherence::kernel_versions::MmapSupport;
 use crate::kernel::{FuseNodeId, requester};
 
 /// Reading this much again costs about as much as one GETATTR.

@@ -151,7 +151,7 @@ impl Writes {
 
 impl State {
     fn stall(&mut self) {
-        self.stalls = self.stalls + 1;
+        self.stalls += 1;
         self.memory_bytes = 0;
         let new = || (0, Arc::new(StalledWrites { end: Semaphore::new(0), spill: Spill::default() }));
         #[allow(clippy::iter_over_hash_type)] // The order does not matter.
