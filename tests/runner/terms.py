@@ -10,7 +10,7 @@ from pathlib import Path
 
 # A pattern for the informal words, and the advice. docs/internals/glossary.md defines the terms.
 TERMS = {
-    r"somebody|nobody|everybody|whoever|anybody|he|him|his": "name the actor: node, daemon, kernel, process or operator",
+    r"somebody|nobody|everybody|whoever|anybody|he|him|his": "the actor, such as node, daemon or operator",
     r"believ\w+|beliefs?": "cache, or trust",
     r"in (its|their) place": "written back, checkpointed, or instead",
     r"giv\w+ (it |them |that |all its locks )?back|lets? go": "demote, release or free",
@@ -39,7 +39,7 @@ TERMS = {
     r"persons?": "node descriptor",
 }
 INFORMAL = [(re.compile(rf"\b({words})\b", re.IGNORECASE), advice) for words, advice in TERMS.items()]
-INFORMAL.append((re.compile(r"(^|[.:;] )[Ww]ho "), "name the actor"))
+INFORMAL.append((re.compile(r"(^|[.:;] )[Ww]ho "), "the actor"))
 ANY_INFORMAL = re.compile("|".join(TERMS) + "|who", re.IGNORECASE)
 
 COMMENT = re.compile(r"(?:^ *//.*\n)+|(?<=[;,{] )//.*", re.MULTILINE)
