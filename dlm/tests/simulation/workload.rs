@@ -245,7 +245,8 @@ impl Simulation {
         self.record_check(exclusion::check(&self.held_locks(), name));
         self.record_check(replay::check(&self.unreplayed, name, mode));
         self.record_check(values::check(&self.expected_values, name, mode, value));
-        if self.failures == 0 {
+        // An evicted node that still runs does not see the locks that members have taken since.
+        if self.failures == 0 && self.cluster.members.contains(&id) {
             let others = self.held_locks().iter().any(|holder| holder.name == name && holder.lock != lock);
             self.record_check(values::check_kept(&self.expected_values, name, mode, value, others));
         }
