@@ -132,7 +132,7 @@ async fn second_scan_finds_the_glocks_and_dinodes_of_all_files_cached() {
 }
 
 #[tokio::test]
-async fn glocks_beyond_the_budget_are_released_but_not_all_in_turn() {
+async fn glocks_beyond_the_budget_are_demoted_but_not_all_in_turn() {
     const BUDGET: usize = 3072;
     let _step = Step::new("scans beyond the budget".to_owned());
     let node = Node::new(BUDGET as u64 * 1024).await;
