@@ -83,7 +83,7 @@ def main() -> int:
     arguments = parse_arguments(known)
     if arguments.list:
         for name in known:
-            print(f"{name:24}{summary(name)}")
+            print(f"{name:26} {summary(name)}")
         return 0
     try:
         host.prepare()
