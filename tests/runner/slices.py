@@ -39,6 +39,7 @@ TESTS = {
     "membership-mounts": """dead_nodes diagnosis fence_command inspection key_rotation nodes_apart nodes_harness
         sixteen_nodes snapshots stalls throttled_disk""",
     "service-incidents": "incidents::drawn_from_a_seed",
+    "service-bulk-jobs": "incidents::bulk_jobs",
     "service-recipes": "incidents",
     "service-mounts": """csi_driver monitoring service_addresses service_database service_operations
         service_supervision service_units services""",
@@ -57,7 +58,7 @@ DIVIDED = {
     "losses-seeds": ("LUNFS_LOSS_SEEDS", 2),
     "losses-peers": ("LUNFS_PEER_FAILURES", 3),
     "membership-seeds": ("LUNFS_CLUSTER_SEEDS", 2),
-    "service-incidents": ("LUNFS_INCIDENT_SEEDS", 2),
+    "service-incidents": ("LUNFS_INCIDENT_SEEDS", 5),
 }
 GUEST_SLICES = 3
 

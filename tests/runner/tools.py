@@ -35,7 +35,13 @@ PACKAGES = {
 TEST_PACKAGES = {
     "csi_driver": {"strace": "strace"},
     "fence_command.*real_agents": {"fence_pve": "fence-agents"},
-    "incidents": {"nft": "nftables", "nginx": "nginx-light", "redis-server": "redis-server"},
+    "incidents": {
+        "/usr/include/fuse3/fuse_lowlevel.h": "libfuse3-dev",
+        "nft": "nftables",
+        "nginx": "nginx-light",
+        "pkg-config": "pkg-config",
+        "redis-server": "redis-server",
+    },
     "incidents.*recipes": {
         "busybox": "busybox-static",
         "crun": "crun",

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from random import Random
 
 from cluster import Site
-from machine import Machine, background, sh, within
+from machine import Machine
+from shell import background, within
 
 INCIDENTS = {}
 NETWORK = "unreachable|for a reply from|cannot be reached|connection to node"
@@ -41,6 +42,8 @@ class Incident:
     harm: dict = field(default_factory=dict)
     # What status has to say while programs wait or fail.
     cause: str = "$^"
+    # Whether a peer can take the services over without waiting for the cause to go.
+    allows_takeover: bool = False
 
     def expect(self, harm, cause, machines=None):
         self.harm, self.cause = dict.fromkeys(machines or [self.machine], harm), cause
@@ -99,6 +102,7 @@ def pause(it):
 @incident
 def power_loss(it):
     it.expect(Harm.DEAD, PEER)
+    it.allows_takeover = it.is_alone and it.site.has_agent
     it.machine.power_off()
     time.sleep(it.seconds)
     if it.is_alone and not it.site.has_agent and it.random.random() < 0.5:
@@ -142,6 +146,7 @@ def shutdown_without_network(it):
 @incident
 def cable(it):
     it.expect(Harm.RESTARTED if it.is_alone and it.seconds < 60 else Harm.DISTURBED, NETWORK)
+    it.allows_takeover = it.is_alone
     it.machine.cut(1)
     time.sleep(it.seconds)
     it.machine.cut(-1)
@@ -266,10 +271,10 @@ def fence_test(it):
 
 @incident
 def administration(it):
-    sh(f"truncate -s +64M {it.site.work}/ram/volume")
+    it.site.disk.grow(it.site.journal_mib + 64)
     for machine in it.site.machines:
         it.command("losetup --set-capacity /dev/sdb", machine)
-    commands = ["grow $M", "journals $M add 1", "label $M site", "key rotate $M", "scrub $M", "df $M", "locks $M"]
+    commands = ["grow $M && lunfs journals $M add 1", "label $M site", "key rotate $M", "scrub $M", "df $M", "locks $M"]
     commands += ["quota $M set --dir $N --limit 1G && lunfs quota $M set --dir $N --limit none", "events $M"]
     commands += ["service export $M >$D/services && lunfs service apply $M $D/services", "doctor $M; [ $? -lt 2 ]"]
     commands += ["service move $M web $N && lunfs service unmove $M web", "trim $M; [ $? -lt 2 ]", "fence show $M; :"]

@@ -1,8 +1,11 @@
 """A site: machines on one switch and one disk, with a power switch for the fence agent."""
 
 import time
+from pathlib import Path
 
-from machine import Machine, background, say, sh, within
+from disk import Disk
+from machine import MOUNT, Machine
+from shell import background, say, sh, within
 from workload import DATABASE, WEB, DatabaseClient, Job, Logger, Program, WebClient, nginx
 
 AGENT = r"""#!/bin/sh
@@ -18,17 +21,16 @@ MOUNT_COMMAND = "lunfs mount -o services /dev/sdb $M"
 
 
 class Site:
-    def __init__(self, work, count):
-        sh(f"mkdir {work}/ram && mount -t tmpfs ram {work}/ram && truncate -s 512M {work}/ram/volume")
-        sh(f"lunfs mkfs -q {work}/ram/volume")
+    def __init__(self, work: Path, count: int, disk: Disk, journal_mib: int) -> None:
         sh("mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none /sys/fs/fuse/connections")
         # A machine that loses power would leave its control groups behind.
         sh("mount -t tmpfs -o ro none /sys/fs/cgroup")
         sh("ip link add switch address 02:00:00:00:00:09 up type bridge && ip address add 192.0.2.9/24 dev switch")
-        self.work, self.machines = work, [Machine(number, work) for number in range(1, count + 1)]
+        self.work, self.machines = work, [Machine(number, work, disk) for number in range(1, count + 1)]
+        self.disk, self.journal_mib = disk, journal_mib
         self.programs, self.fenced, self.has_agent = [], [], False
 
-    def start(self, has_agent):
+    def start(self, has_agent: bool) -> None:
         self.has_agent = has_agent
         for name, text in ("agent", AGENT), ("agent.toml", f'[agent]\nprogram = "{self.work}/agent"\n'):
             (self.work / name).write_text(text)
@@ -40,13 +42,21 @@ class Site:
                 machine.must(f"lunfs fence set $M agent={self.work}/agent.toml")
                 background(self.obey_agent, machine)
 
+    def add_service(self, name: str, address: str, arguments: str) -> None:
+        nodes = ",".join(map(str, self.machines))
+        self.machines[0].must(f"lunfs service add $M {name} --nodes {nodes} --address {address}/24 {arguments}")
+
+    def start_web_server(self) -> None:
+        self.machines[0].must("cd $M && mkdir html logs && echo page >html/index.html && lunfs sync .")
+        self.add_service("web", WEB, f"-- {nginx(self.work, 80, f'{MOUNT}/logs/access.log')}")
+        self.web: WebClient = WebClient()
+        assert within(30, lambda: self.web.served[-1]), "the web server does not start"
+
     def start_programs(self):
-        first, nodes = self.machines[0], ",".join(map(str, self.machines))
-        first.must("cd $M && mkdir html redis incoming && echo page >html/index.html && lunfs sync .")
-        add = f"lunfs service add $M --nodes {nodes}"
-        first.must(f"{add} db --address {DATABASE}/24 --check tcp://127.0.0.1:6379 -- {DatabaseClient.COMMAND}")
-        first.must(f"{add} web --address {WEB}/24 -- {nginx(self.work, 80, 'off')}")
-        self.web, self.database = WebClient(), DatabaseClient()
+        self.machines[0].must("mkdir $M/redis $M/incoming")
+        self.start_web_server()
+        self.add_service("db", DATABASE, f"--check tcp://127.0.0.1:6379 -- {DatabaseClient.COMMAND}")
+        self.database = DatabaseClient()
         for machine in self.machines:
             machine.must("mkdir -p $M/$N/moved && cd $M/$N && touch careful && fallocate -l 2M mapper && lunfs sync $M")
             self.programs += [Logger(machine), Program(machine, "shell", "env -C $M/html sleep infinity")]
@@ -54,6 +64,7 @@ class Site:
         for program in self.programs:
             program.start()
         assert within(30, lambda: all(each.works(0) for each in self.programs)), "the programs do not start"
+        assert within(30, lambda: self.database.served[-1]), "the database does not start"
 
     def programs_on(self, machine):
         return [program for program in self.programs if program.machine is machine]
@@ -92,3 +103,7 @@ class Site:
         for program in self.programs_on(machine):
             program.stop()
         return machine.run("lunfs umount $M", 90)
+
+    def power_off(self) -> None:
+        for machine in self.machines:
+            machine.power_off()

@@ -1,54 +1,63 @@
-"""disk.py IMAGE FILE MODE: one machine's path to the shared disk, as a FUSE file.
+"""The shared disk: tests/bench/slow-disk.c, with a path for each machine."""
 
-The file MODE is empty, or holds "fail" or "hang"."""
+from __future__ import annotations
 
-import contextlib
-import ctypes
-import errno
 import os
-import struct
-import sys
-import time
+from dataclasses import dataclass
+from pathlib import Path
 
-GETATTR, OPEN, READ, WRITE, STATFS, RELEASE, FSYNC, FLUSH, INIT, INTERRUPT = 3, 14, 15, 16, 17, 18, 20, 25, 26, 36
-BIG_WRITES, MAX_PAGES, DIRECT_IO = 1 << 5, 1 << 22, 1
+from shell import HERE, sh
 
 
-def transfer(opcode, body):
-    _, offset, size = struct.unpack_from("QQI", body)
-    while (state := os.pread(mode, 4, 0)) == b"hang":
-        time.sleep(0.05)
-    if state == b"fail":
-        return errno.EIO
-    return os.pread(image, size, offset) if opcode == READ else struct.pack("Q", os.pwrite(image, body[40:], offset))
+@dataclass(frozen=True)
+class Model:
+    latency_us: int
+    iops: int
+    mib_per_s: int
+    # The longest waits that lunfs may cause on this disk.
+    takeover_s: float
+    restart_s: float
+    commit_s: float
+
+    def __str__(self) -> str:
+        return f"{self.latency_us / 1000:g} ms, {self.iops:,} IOPS, {self.mib_per_s} MiB/s"
 
 
-def answer(opcode, body):
-    if opcode in (READ, WRITE):
-        return transfer(opcode, body)
-    if opcode == INIT:
-        return struct.pack("4I2H2IH34x", 7, 28, 0, BIG_WRITES | MAX_PAGES, 16, 12, 1 << 20, 1, 256)
-    if opcode == GETATTR:
-        size = os.fstat(image).st_size
-        return struct.pack("16x3Q36x2I12xI4x", 1, size, size // 512, 0o100600, 1, 4096)
-    if opcode == OPEN:
-        return struct.pack("QII", 0, DIRECT_IO, 0)
-    if opcode == STATFS:
-        return struct.pack("40x3I28x", 4096, 255, 4096)
-    return b"" if opcode in (RELEASE, FSYNC, FLUSH) else errno.ENOSYS
+MODELS = {
+    "slow": Model(2000, 500, 60, takeover_s=15, restart_s=3, commit_s=2),
+    "fast": Model(1000, 3000, 125, takeover_s=12, restart_s=2, commit_s=1),
+}
 
 
-image, mode, fuse = (os.open(path, os.O_RDWR) for path in (sys.argv[1], sys.argv[3], "/dev/fuse"))
-options = f"fd={fuse},rootmode=100600,user_id=0,group_id=0,allow_other"
-if ctypes.CDLL(None).mount(b"disk", sys.argv[2].encode(), b"fuse", 0, options.encode()):
-    sys.exit("cannot mount the disk")
-buffer = memoryview(bytearray(2 << 20))
-# An unmount ends the connection.
-with contextlib.suppress(OSError):
-    while True:
-        request = buffer[: os.readv(fuse, [buffer])]
-        _, opcode, unique = struct.unpack_from("IIQ", request)
-        if opcode != INTERRUPT:
-            reply = answer(opcode, request[40:])
-            error, data = (-reply, b"") if isinstance(reply, int) else (0, reply)
-            os.writev(fuse, [struct.pack("IiQ", 16 + len(data), error, unique), data])
+class Disk:
+    def __init__(self, image: Path, model: Model) -> None:
+        self.image = image
+        self.model = model
+        self.paths = image.with_name("paths")
+        self.attached: list[Path] = []
+        self.paths.mkdir()
+        program = image.with_name("slow-disk")
+        sh(f"cc -O2 '{HERE}/../../bench/slow-disk.c' -o {program} $(pkg-config --cflags --libs fuse3)")
+        sh(f"{program} {image} {self.paths}")
+        self.control(f"{model.latency_us} {model.iops} {model.mib_per_s}")
+
+    def control(self, line: str) -> None:
+        (self.paths / "control").write_text(line)
+
+    def attach(self, number: int) -> str:
+        """Returns a loop device on that path, which lasts as long as this process."""
+        self.attached.append(self.paths / str(number))
+        device = sh(f"losetup --find --show --direct-io=on {self.attached[-1]}")
+        os.open(device, os.O_RDONLY)
+        # This takes effect at the last close.
+        sh(f"losetup --detach {device}")
+        return device
+
+    def set_fault(self, number: int, fault: str) -> None:
+        """`fault` is "fail", "hang" or empty."""
+        self.control(f"path {number} {fault or 'ok'}")
+
+    def grow(self, mib: int) -> None:
+        size = self.image.stat().st_size + (mib << 20)
+        for path in self.attached:
+            os.truncate(path, size)

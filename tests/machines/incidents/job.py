@@ -1,6 +1,7 @@
 """job.py KIND: a program on one machine. It reports each step on standard output, and goes on after an error.
+The file KIND.calls gets a line for each call, with the times of its start and end.
 
-job.py KIND list: prints the names of the steps whose results the volume has."""
+job.py list FIRST KIND...: prints KIND/NAME for each step since the name FIRST whose result the volume has."""
 
 import contextlib
 import functools
@@ -17,6 +18,17 @@ MOUNT, NODE, LOCAL = Path(os.environ["M"]), os.environ["N"], Path(os.environ["D"
 OWN, INCOMING = MOUNT / NODE, MOUNT / "incoming"
 
 
+@contextlib.contextmanager
+def timed():
+    with open(LOCAL / f"{sys.argv[1]}.calls", "ab", buffering=0) as calls:
+        calls.write(f"\n{time.time()}".encode())
+        try:
+            yield
+        finally:
+            calls.write(f" {time.time()}".encode())
+
+
+@timed()
 def call(*words):
     if (result := subprocess.run(words, stderr=subprocess.PIPE, text=True)).returncode:
         raise OSError(result.stderr.strip())
@@ -44,23 +56,37 @@ def sqlite(name, number):
     """A bystander with file locks and a shared mapping. It is idle most of the time."""
     if number % 8:
         return "idle"
-    connection().execute("insert into t values (?)", [name])
+    database = connection()
+    with timed():
+        database.execute("insert into t values (?)", [name])
     return "synced"
+
+
+@timed()
+def append(path, name):
+    file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_SYNC)
+    try:
+        os.write(file, f"\n{name:1000}\n".encode())
+    finally:
+        os.close(file)
 
 
 def careful(name, number):
     """A bystander that can lose only a write in flight. It also reads the files of its peers, as a backup would."""
     if number % 8:
         return "idle"
-    file = os.open(OWN / "careful", os.O_WRONLY | os.O_APPEND | os.O_SYNC)
-    try:
-        os.write(file, f"\n{name:1000}\n".encode())
-    finally:
-        os.close(file)
+    append(OWN / "careful", name)
     for path in glob.glob(f"{MOUNT}/n[!{NODE[1]}]/app.db-shm"):
         with contextlib.suppress(FileNotFoundError):
-            Path(path).read_bytes()
-            Path(path).with_name("careful").read_bytes()
+            for file in Path(path), Path(path).with_name("careful"):
+                with timed():
+                    file.read_bytes()
+    return "synced"
+
+
+def committer(name, _):
+    """Appends to its log in each step."""
+    append(OWN / "committer", name)
     return "synced"
 
 
@@ -73,22 +99,23 @@ def mapping():
 def mapper(name, _):
     """Keeps all pages of a mapping dirty, and never syncs."""
     pages, offset = mapping(), int(time.time() * 10) * 32 % len(mapping()) + 1
-    pages[::4096] = bytes(len(pages) // 4096)
-    pages[offset : offset + len(name)] = name.encode()
+    with timed():
+        pages[::4096] = bytes(len(pages) // 4096)
+        pages[offset : offset + len(name)] = name.encode()
     return "done"
 
 
 def results(kind):
     if kind == "mover":
         files = [*INCOMING.glob(f"{NODE}-*"), *(OWN / "moved").iterdir()]
-        return [file.read_text() for file in files if file.name >= sys.argv[3]]
+        return [file.read_text() for file in files if file.name >= sys.argv[2]]
     if kind == "sqlite":
         return [name for name, in connection().execute("select name from t")]
     return (OWN / kind).read_text().replace("\0", " ").split()
 
 
-if len(sys.argv) > 2:
-    print(*results(sys.argv[1]))
+if sys.argv[1] == "list":
+    print(*(f"{kind}/{name}" for kind in sys.argv[3:] for name in results(kind)))
     sys.exit()
 for number in range(sys.maxsize):
     name = f"{NODE}-{time.time():.3f}"
@@ -98,4 +125,4 @@ for number in range(sys.maxsize):
         outcome = f"error {error!r}"
     if outcome != "idle":
         os.write(1, f"{time.time()} {name} {outcome}\n".encode())
-    time.sleep(0.3)
+    time.sleep(0.1 if sys.argv[1] == "committer" else 0.3)

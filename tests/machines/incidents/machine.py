@@ -1,20 +1,22 @@
 """A simulated machine, with its own processes, identity, uptime, /run, /dev, network link and path to the disk."""
 
+from __future__ import annotations
+
 import contextlib
 import json
 import os
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 import uuid
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-BEGIN = time.time()
+from disk import Disk
+from shell import BEGIN, background, read, sh, within
+
 MOUNT = "/run/site/mydata"
 BOOT = """
 hostname $N; ip link set lo up
@@ -26,36 +28,8 @@ echo; sleep infinity & wait
 """
 
 
-def say(text):
-    print(f"[{time.time() - BEGIN:6.1f}] {text}", flush=True)
-
-
-def sh(command):
-    return subprocess.run(command, shell=True, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
-
-
-def read(path):
-    try:
-        return Path(path).read_text(errors="replace")
-    except OSError:
-        return ""
-
-
-def background(work, *arguments):
-    thread = threading.Thread(target=work, args=arguments, daemon=True)
-    thread.start()
-    return thread
-
-
-def within(seconds, test, pause=0.2):
-    end = time.time() + seconds
-    while not (result := test()) and time.time() < end:
-        time.sleep(pause)
-    return result
-
-
 class Machine:
-    def __init__(self, number, work):
+    def __init__(self, number: int, work: Path, disk: Disk) -> None:
         self.name, self.number, self.work, self.dir = f"n{number}", number, work, work / f"n{number}"
         self.ip, self.is_up, self.is_paused, self.init = f"192.0.2.{number}", False, False, 0
         self.power, self.commands = threading.RLock(), set()
@@ -64,15 +38,7 @@ class Machine:
         self.env = {**os.environ, "M": MOUNT, "N": self.name, "D": self.dir, "LUNFS_FENCE_DIR": self.dir / "fence"}
         (self.dir / "fence").mkdir(parents=True)
         (self.dir / "machine-id").write_text(uuid.uuid4().hex + "\n")
-        disk, mode = self.dir / "disk", self.dir / "disk-mode"
-        disk.touch()
-        mode.touch()
-        subprocess.Popen([sys.executable, HERE / "disk.py", work / "ram/volume", disk, mode])
-        assert within(20, lambda: disk.stat().st_size), "the disk does not appear"
-        self.device = sh(f"losetup --find --show {disk}")
-        os.open(self.device, os.O_RDONLY)
-        # This takes effect at the last close.
-        sh(f"losetup --detach {self.device}")
+        self.disk, self.device = disk, disk.attach(number)
 
     def __repr__(self):
         return self.name
@@ -102,7 +68,7 @@ class Machine:
             (self.dir / "is-on").touch()
             return True
 
-    def power_off(self):
+    def power_off(self) -> None:
         with self.power:
             if not self.is_up:
                 return
@@ -110,7 +76,7 @@ class Machine:
             self.is_up = self.is_paused = False
             sh(f"ip link delete {self.name}")
             # The requests that hang are lost.
-            (self.dir / "disk-mode").write_text("fail")
+            self.disk.set_fault(self.number, "fail")
             major, minor = map(int, (self.device_number() or "0:0").split(":"))
             with contextlib.suppress(OSError):
                 Path(f"/sys/fs/fuse/connections/{major << 20 | minor}/abort").write_text("1")
@@ -135,7 +101,7 @@ class Machine:
         for process in list(self.commands):
             process.send_signal(signal.SIGCONT)
 
-    def cut(self, change):
+    def cut(self, change: int) -> None:
         with self.power:
             self.cuts += change
             if self.is_up:
@@ -143,7 +109,7 @@ class Machine:
 
     def set_disk(self, fault):
         self.disk_fault = fault
-        (self.dir / "disk-mode").write_text(fault)
+        self.disk.set_fault(self.number, fault)
 
     def log(self, journal):
         with open(self.work / "journal", "a", buffering=1) as file:
@@ -151,11 +117,11 @@ class Machine:
                 if text := journal.recv(1 << 16).decode(errors="replace").partition("MESSAGE")[2][1:].strip():
                     file.write(f"[{time.time() - BEGIN:6.1f}] {self.name} {text.splitlines()[0]}\n")
 
-    def run(self, command, seconds=60):
+    def run(self, command: str, seconds: float = 60) -> tuple[int | None, str]:
         """Runs a shell command in a session of its own. Returns its status, None if it hangs, and its output."""
         if not self.is_up:
             return None, "off"
-        with tempfile.TemporaryFile("w+", errors="replace", dir=self.work / "ram") as output:
+        with tempfile.TemporaryFile("w+", errors="replace", dir=self.work) as output:
             enter = ["nsenter", "-t", str(self.init), "-m", "-n", "-u", "-p", "-T", "setsid", "bash", "-c", command]
             process = subprocess.Popen(enter, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=self.env)
             self.commands.add(process)
@@ -165,7 +131,7 @@ class Machine:
             output.seek(0)
             return process.returncode, output.read().strip()
 
-    def must(self, command, seconds=90):
+    def must(self, command: str, seconds: float = 90) -> str:
         status, text = self.run(command, seconds)
         assert status == 0, f"{self}: {command}: status {status}: {text}"
         return text

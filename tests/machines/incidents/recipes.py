@@ -4,7 +4,8 @@ import re
 import socket
 import struct
 
-from machine import HERE, MOUNT, within
+from machine import MOUNT
+from shell import HERE, within
 
 GETFH, LOOKUP, PUTFH, PUTROOTFH, READ = 10, 15, 22, 24, 25
 

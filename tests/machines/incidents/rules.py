@@ -4,9 +4,10 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+from bulk import JOBS
 from catalogue import INCIDENTS, Harm
-from machine import background, say
-from workload import Job
+from shell import background, read, say
+from workload import SMALL_CALL_S, Job, lost_steps
 
 RULES = {
     1: "nothing synced is lost, and nothing runs twice",
@@ -14,30 +15,50 @@ RULES = {
     3: "a healthy machine is not evicted or powered off, and its programs get no error",
     4: "everything works again 60 s after the cause is gone",
     5: "status names the cause while programs wait or fail",
+    6: f"without an incident, no small call of a bystander takes more than {SMALL_CALL_S} s",
+    7: "after a power loss or a pulled cable, the web server is back within the limit for the disk",
 }
+SPEED_RULES = 6, 7
 HEALING_S = 60
+# How long a round without an incident goes on after its bulk job, whose checkpoint may come late.
+QUIET_S = 10
 # What programs may fail or wait for when the first cause is gone.
 AFTERMATH = "processes to restart|It is waiting for the (disk: reading the journals|journal replay)"
 
 
 class Round:
-    """One incident, or a pair."""
+    """A bulk job, and one incident or a pair. Either may be absent."""
 
-    def __init__(self, site, incidents):
+    def __init__(self, site, incidents, bulk, checks_speed):
         self.site, self.incidents, self.violations, self.restarted, self.is_over = site, incidents, [], [], False
         self.jobs = [program for program in site.programs if isinstance(program, Job)]
+        self.bulk, self.checks_speed = bulk, checks_speed
+        # The longest time without a reply from each service, from the start of the first incident.
+        self.outages = {}
 
     def violate(self, rule, text):
-        self.violations.append(rule)
-        say(f"VIOLATION of rule {rule} ({RULES[rule]}): {text}")
+        if self.checks_speed or rule not in SPEED_RULES:
+            self.violations.append(rule)
+            say(f"VIOLATION of rule {rule} ({RULES[rule]}): {text}")
 
     def harm(self, machine):
-        return max(incident.harm.get(machine, Harm.NONE) for incident in self.incidents)
+        return max([Harm.NONE, *(incident.harm.get(machine, Harm.NONE) for incident in self.incidents)])
 
-    def run(self, offset):
+    def run(self, percent, offset):
+        """The first incident strikes at `percent` of the bulk job, and the second one `offset` seconds later."""
         site, began = self.site, time.time()
         site.fenced, daemons = [], {machine: (machine.init, machine.daemon()) for machine in site.machines}
         watchers = [background(self.count_instances), *(background(self.watch_status, it) for it in site.machines)]
+        if self.bulk:
+            self.bulk.prepare()
+            site.programs.append(self.bulk)
+            self.bulk.run_until(percent)
+            time.sleep(0 if self.incidents else QUIET_S)
+            self.check_calls(began)
+            # No incident has excused anything yet.
+            self.check_bystanders(began, daemons)
+        was_synced = self.bulk and self.bulk.has_succeeded()
+        began = time.time()
         with ThreadPoolExecutor() as pool:
             running = []
             for incident in self.incidents:
@@ -48,16 +69,23 @@ class Round:
         ended = time.time()
         is_healed = self.heal(ended)
         self.is_over = True
+        self.outages = {name: getattr(site, name).longest_outage(began) for name in ("web", "database")}
         say(
-            f"    {time.time() - ended:.0f} s later; longest outage: web {site.web.longest_outage(began):.1f} s, "
-            f"database {site.database.longest_outage(began):.1f} s; restarted {self.restarted}; fenced {site.fenced}"
+            f"    {time.time() - ended:.0f} s later; longest outage: web {self.outages['web']:.1f} s, "
+            f"database {self.outages['database']:.1f} s; restarted {self.restarted}; fenced {site.fenced}"
         )
+        limit = site.disk.model.takeover_s
+        if any(incident.allows_takeover for incident in self.incidents) and self.outages["web"] > limit:
+            self.violate(7, f"{self.outages['web']:.1f} s instead of {limit} s")
         for watcher in watchers:
             watcher.join()
         self.check_bystanders(began, daemons)
         for machine in [] if is_healed else site.machines:
             machine.run("lunfs clear $M", 10)
         self.check_data()
+        if self.bulk and is_healed:
+            self.check_bulk_job(was_synced)
+            site.programs.remove(self.bulk)
 
     def count_instances(self):
         seen = 0
@@ -110,8 +138,7 @@ class Round:
         listed = re.findall(rf"{machine} +process to restart .*PID (\d+)", status)
         sessions = {machine.process(pid).get("NSsid") for pid in listed}
         for program in self.site.programs_on(machine):
-            has_died = program.boot == machine.init and time.time() > program.started + 2 and not program.is_running()
-            if program.pid in sessions or has_died:
+            if program.pid in sessions or program.has_died():
                 self.restart(program)
         unsettled = re.findall("is (?:being|unreachable|not responding|suspended|offline|not running)|unfenced", status)
         return unsettled + [program for program in self.site.programs_on(machine) if not program.works(since)]
@@ -119,12 +146,22 @@ class Round:
     def restart(self, program):
         """The remedy that status names."""
         # A write in flight counts as lost if the daemon ends without its lease.
-        least = {"sqlite": Harm.DISTURBED, "shell": None, "careful": Harm.DEAD}.get(program.kind, Harm.CRASHED)
+        harms = {"shell": None, "careful": Harm.DEAD, **dict.fromkeys(["sqlite", *JOBS], Harm.DISTURBED)}
+        least = harms.get(program.kind, Harm.CRASHED)
         if least is None or self.harm(program.machine) < least:
             self.violate(3 if self.harm(program.machine) == Harm.NONE else 4, f"{program} needs a restart")
+            say(f"    its last output: {read(program.log).splitlines()[-3:]}")
         self.restarted.append(program)
         program.stop()
         program.start()
+
+    def check_calls(self, began):
+        waits = {str(job): job.slowest_call(began) for job in self.jobs}
+        waits |= {name: getattr(self.site, name).longest_outage(began) for name in ("web", "database")}
+        slowest = max(waits, key=waits.get)
+        say(f"    {self.bulk} has run for {time.time() - began:.0f} s; slowest call: {slowest}, {waits[slowest]:.1f} s")
+        if late := [f"{name} {seconds:.1f} s" for name, seconds in waits.items() if seconds > SMALL_CALL_S]:
+            self.violate(6, ", ".join(late))
 
     def check_bystanders(self, began, daemons):
         for machine in self.site.machines:
@@ -133,16 +170,25 @@ class Round:
             elif self.harm(machine) == Harm.NONE and daemons[machine] != (machine.init, machine.daemon()):
                 self.violate(3, f"{machine} was evicted")
         for job in (job for job in self.jobs if self.harm(job.machine) < Harm.DISTURBED):
-            if errors := [step.outcome for step in job.steps(began) if step.outcome.startswith("error")]:
+            if errors := job.errors(began):
                 self.violate(3, f"{job} got {len(errors)} errors: {errors[0]}")
 
     def check_data(self):
         if self.site.database.missing:
             self.violate(1, f"the database has lost {len(self.site.database.missing)} commits")
-        for job in self.jobs:
-            steps, job.checked = job.steps(job.checked), time.time()
-            missing = job.missing([step for step in steps if not step.outcome.startswith("error")])
+        by_machine = [[job for job in self.jobs if job.machine is machine] for machine in self.site.machines]
+        with ThreadPoolExecutor() as pool:
+            losses = [loss for lost in pool.map(lost_steps, by_machine) for loss in lost.items()]
+        for job, missing in losses:
             if synced := [step.name for step in missing if step.outcome == "synced"]:
                 self.violate(1, f"{job} has lost {synced}")
             elif missing and self.harm(job.machine) < Harm.CRASHED:
                 self.violate(2, f"{job} has lost {len(missing)} changes")
+
+    def check_bulk_job(self, was_synced):
+        if not self.bulk.wait():
+            self.restart(self.bulk)
+        if not self.bulk.wait():
+            self.violate(4, f"{self.bulk} does not succeed: {self.bulk.errors()}")
+        elif (was_synced or self.harm(self.bulk.machine) < Harm.CRASHED) and not self.bulk.is_complete():
+            self.violate(1 if was_synced else 2, f"{self.bulk} has lost changes")
