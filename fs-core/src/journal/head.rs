@@ -151,7 +151,13 @@ async fn binary_search(
 ) -> Result<Option<Head>, FsError> {
     let mut start = Search::default();
     start.read_to(device, map, limits.linear_blocks.min(map.blocks())).await?;
-    let (Some(first), Some(mut good)) = (start.first, start.best) else { return Ok(None) };
+    // A large transaction may cover the start.
+    let first = match start.first {
+        Some(first) => Some(first),
+        None => first_header(device, map, start.position, map.blocks(), limits).await?,
+    };
+    let Some(first) = first else { return Ok(None) };
+    let mut good = start.best.unwrap_or(first);
     if start.end.is_some() {
         return Ok(Some(good));
     }
@@ -378,9 +384,18 @@ mod tests {
 
     #[tokio::test]
     async fn little_of_a_long_journal_is_read() {
+        find_in_long_journal(777, &[20; 2000]).await;
+    }
+
+    #[tokio::test]
+    async fn little_is_read_although_a_transaction_covers_the_start() {
+        find_in_long_journal(65_500, &[&[600][..], &[20; 2000]].concat()).await;
+    }
+
+    async fn find_in_long_journal(start: usize, flushes: &[usize]) {
         const BLOCKS: u32 = 1 << 16;
         let (device, map) = journal(BLOCKS);
-        let log = written(BLOCKS as usize, true, 777, &[20; 2000]);
+        let log = written(BLOCKS as usize, true, start, flushes);
         for (position, sequence) in (0..).zip(&log).filter(|(_, sequence)| **sequence > 0) {
             let block = IoBuf::copied_from(&header(position, *sequence));
             device.write(u64::from(position) * 512, block, Durability::Cached).await.unwrap();
@@ -388,7 +403,7 @@ mod tests {
         let before = device.counts().reads.bytes;
         let head = find(&device, &map).await.unwrap();
         let bytes = device.counts().reads.bytes - before;
-        assert_eq!(head.header.blkno, 777 + 2000 * 21 - 1);
+        assert_eq!(Some(&head.header.sequence), log.iter().max());
         assert!(bytes < 1 << 20, "{bytes} bytes of {}", u64::from(BLOCKS) * 512);
     }
 }

@@ -17,8 +17,11 @@ use crate::disk::Disk;
 use crate::env::Env;
 use crate::error::{CorruptKind, FsError, one_line};
 use crate::format::block_size::BlockSize;
+use crate::format::dinode::Dinode;
+use crate::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use crate::format::log::{self, Writer};
 use crate::format::marker::{self, RawMarker};
+use crate::format::meta::BlockKind;
 use crate::format::superblock::Superblock;
 use crate::glock::Glocks;
 use crate::glock::service::{Mode, Name};
@@ -50,7 +53,7 @@ pub(super) struct FoundJournals {
 }
 
 pub(super) async fn find_journals(disk: &Disk, superblock: &Superblock) -> Result<FoundJournals, FsError> {
-    let cache = Cache::new(Arc::new(disk.with_same_device()), 4 << 20);
+    let cache = Cache::new(Arc::new(disk.with_same_device()), 8 << 20);
     let master = read_dinode(&cache, superblock.master).await?;
     let jindex = system_file(&cache, &master, "jindex").await?;
     let mut found = FoundJournals { maps: Vec::new(), unfinished: None };
@@ -96,6 +99,7 @@ async fn read_journal_map(disk: &Disk, cache: &Cache, ino: InodeNo, jid: u32) ->
     if dinode.size > 1 << 30 {
         return Err(CorruptKind::JournalShape { jid }.at(ino.addr()));
     }
+    prefetch_indirect_blocks(cache, &dinode).await;
     let extents = map::extents(cache, &dinode, 0, blocks).await?;
     if extents.iter().any(|extent| extent.addr.is_none()) {
         return Err(CorruptKind::JournalShape { jid }.at(ino.addr()));
@@ -109,6 +113,24 @@ async fn read_journal_map(disk: &Disk, cache: &Cache, ino: InodeNo, jid: u32) ->
         disk.check_pointer(BlockAddr(extent.addr.0 + extent.count.saturating_sub(1)))?;
     }
     JournalMap::new(jid, ino, disk.block_size(), &extents)
+}
+
+/// Reads the indirect blocks of a journal level by level. They are adjacent, so that takes few requests.
+async fn prefetch_indirect_blocks(cache: &Cache, dinode: &Dinode) {
+    let mut parents = vec![dinode.ino.addr()];
+    let mut first = FIRST_IN_DINODE;
+    for _ in 1..dinode.height {
+        let mut children = Vec::new();
+        for block in parents.iter().filter_map(|addr| cache.get(*addr)) {
+            children.extend(
+                (0..indirect::count(&block, first)).filter_map(|index| indirect::pointer(&block, first, index)),
+            );
+            children.truncate(cache.limit_blocks() / 2);
+        }
+        cache.prefetch(&children, BlockKind::INDIRECT).await;
+        parents = children;
+        first = FIRST_IN_INDIRECT;
+    }
 }
 
 /// The state of the journals after replay.

@@ -162,6 +162,8 @@ impl NewSystemFiles<'_> {
             InitialContent::Blocks(blocks) => {
                 map::unstuff(stage, &mut file).await?;
                 file.size = blocks * stage.block_size().bytes_u64();
+                // Every mount and recovery reads the indirect blocks of all journals, so they must be adjacent.
+                map::make_arrays(stage, &mut file, 0, blocks).await?;
                 map::map_for_write(stage, &mut file, 0, blocks).await?
             }
         };
