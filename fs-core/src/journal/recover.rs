@@ -18,14 +18,17 @@ use super::head::Head;
 use super::owner::Owners;
 use super::read_ahead::ReadAhead;
 use super::replay::{Image, Plan, Replay};
+use crate::disk::TRANSFER_BYTES_MAX;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 use crate::format::meta;
 use crate::format::orphan_groups::OrphanGroups;
+use crate::mutants::step_blocks;
 use crate::types::{BlockAddr, Timestamp};
 
-/// The most log content that is in memory during the copy.
-const BATCH_BYTES: u32 = 4 << 20;
+/// The most log content that is in memory. A longer log, which only another implementation or release 0.3.0 and older
+/// leave, is read again in parts of this size.
+const IN_MEMORY_BYTES: u32 = 64 << 20;
 /// The most writes in flight. They are scattered over the volume, so a disk gains by reordering them.
 const WRITES_MAX: usize = 32;
 
@@ -48,10 +51,17 @@ pub struct Recovery<'a> {
 }
 
 /// A log that has been validated, with its replay plan.
-#[derive(Debug)]
 pub struct Log {
     head: Head,
     plan: Plan,
+    /// The blocks from the tail to the head, unless they exceed `IN_MEMORY_BYTES`.
+    content: Option<Vec<u8>>,
+}
+
+impl std::fmt::Debug for Log {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Log").field("head", &self.head).field("plan", &self.plan).finish_non_exhaustive()
+    }
 }
 
 /// The result of a replay.
@@ -104,8 +114,14 @@ impl Recovery<'_> {
         let mut replay = Replay::default();
         let mut records = Vec::new();
         let mut log = ReadAhead::new(self.device, self.journal, head.header.tail, chain.length());
+        let is_kept = chain.length() <= self.in_memory_blocks() && !mutant!(ReplayWithoutEnd);
+        let mut content =
+            is_kept.then(|| Vec::with_capacity((chain.length() as usize) << self.journal.block_size().shift()));
         while let Some(chunk) = log.next().await {
             let (_, blocks) = chunk?;
+            if let Some(content) = &mut content {
+                content.extend_from_slice(&blocks);
+            }
             for block in blocks.chunks_exact(self.journal.block_size().bytes()) {
                 chain.push(block, &mut records)?;
                 for record in records.drain(..) {
@@ -121,7 +137,11 @@ impl Recovery<'_> {
         if mutant!(ReplayWithoutEnd) {
             replay_beyond_head(self.device, self.journal, &head, &mut replay).await?;
         }
-        Ok(Log { head, plan: replay.finish() })
+        Ok(Log { head, plan: replay.finish(), content })
+    }
+
+    fn in_memory_blocks(&self) -> u32 {
+        step_blocks(IN_MEMORY_BYTES >> self.journal.block_size().shift())
     }
 
     /// Carries out the plan of [`Self::inspect`], and marks the journal clean.
@@ -129,7 +149,7 @@ impl Recovery<'_> {
     /// # Errors
     /// `Device`. The journal stays dirty, unless its closing header had been written.
     pub async fn apply(&self, log: &Log) -> Result<Replayed, FsError> {
-        let Log { head, plan } = log;
+        let Log { head, plan, content } = log;
         // The log may have been read from the device's volatile cache. Make it durable first, or a power cut could
         // leave a partial replay and no log to complete it from.
         self.device.flush().await?;
@@ -139,12 +159,9 @@ impl Recovery<'_> {
         if mutant!(ReplayClosesFirst) {
             self.write_header(&header, &orphans).await?;
         }
-        let mut left = plan.images.as_slice();
-        while let Some((_, first)) = left.first() {
-            let end = first.at.saturating_add(BATCH_BYTES >> self.journal.block_size().shift());
-            let (batch, rest) = left.split_at(left.partition_point(|(_, image)| image.at < end));
-            self.copy(head.header.tail, batch).await?;
-            left = rest;
+        match content {
+            Some(content) => self.copy(content, 0, &plan.images).await?,
+            None => self.copy_in_parts(head.header.tail, &plan.images).await?,
         }
         if !mutant!(ReplayWithoutFlush) {
             self.device.flush().await?;
@@ -199,30 +216,43 @@ impl Recovery<'_> {
         }
     }
 
-    /// Copies images that are near each other in the log.
-    async fn copy(&self, tail: u32, batch: &[(BlockAddr, Image)]) -> Result<(), FsError> {
-        let (Some((_, first)), Some((_, last))) = (batch.first(), batch.last()) else { return Ok(()) };
-        let size = self.journal.block_size();
-        let position = self.journal.advance(tail, first.at);
-        let mut log = self.journal.read(self.device, position, last.at - first.at + 1).await?;
-
-        let mut by_home: Vec<(BlockAddr, usize)> = Vec::with_capacity(batch.len());
-        for (home, image) in batch {
-            let start = ((image.at - first.at) as usize) << size.shift();
-            by_home.push((*home, start));
-            if let Some(bytes) = log.get_mut(start..start + 4).filter(|_| image.escaped) {
-                bytes.copy_from_slice(&meta::MAGIC.to_be_bytes());
+    /// Reads the log from `tail` again, and writes `images` in place.
+    async fn copy_in_parts(&self, tail: u32, mut images: &[(BlockAddr, Image)]) -> Result<(), FsError> {
+        while let Some((_, first)) = images.first() {
+            let end = first.at.saturating_add(self.in_memory_blocks());
+            let (part, rest) = images.split_at(images.partition_point(|(_, image)| image.at < end));
+            let count = part.last().map_or(0, |(_, last)| last.at - first.at + 1);
+            let mut log = ReadAhead::new(self.device, self.journal, self.journal.advance(tail, first.at), count);
+            let mut content = Vec::with_capacity((count as usize) << self.journal.block_size().shift());
+            while let Some(chunk) = log.next().await {
+                content.extend_from_slice(&chunk?.1);
             }
+            self.copy(&content, first.at, part).await?;
+            images = rest;
         }
-        by_home.sort_unstable();
+        Ok(())
+    }
+
+    /// Writes `images` in place, sorted and merged. `content` is the log from `from` blocks after the tail.
+    async fn copy(&self, content: &[u8], from: u32, images: &[(BlockAddr, Image)]) -> Result<(), FsError> {
+        let size = self.journal.block_size();
+        let mut by_home = images.to_vec();
+        by_home.sort_unstable_by_key(|(home, _)| *home);
+        let runs = by_home.chunk_by(|(home, _), (next, _)| home.checked_add(1) == Some(*next));
+        let runs: Vec<_> = runs.flat_map(|run| run.chunks(TRANSFER_BYTES_MAX >> size.shift())).collect();
 
         let mut writes = FuturesUnordered::new();
         let mut result = Ok(());
-        for run in by_home.chunk_by(|(home, _), (next, _)| home.checked_add(1) == Some(*next)) {
+        for run in runs {
             let Some((home, _)) = run.first() else { continue };
             let mut data = IoBuf::with_capacity(run.len() << size.shift());
-            for (_, start) in run {
-                data.extend_from_slice(log.get(*start..*start + size.bytes()).unwrap_or_default());
+            for (_, image) in run {
+                let start = ((image.at - from) as usize) << size.shift();
+                let block = content.get(start..start + size.bytes()).unwrap_or_default();
+                let magic = meta::MAGIC.to_be_bytes();
+                let restored = if image.escaped { &magic[..] } else { &[] };
+                data.extend_from_slice(restored);
+                data.extend_from_slice(block.get(restored.len()..).unwrap_or_default());
             }
             if writes.len() >= WRITES_MAX {
                 result = result.and(writes.next().await.unwrap_or(Ok(IoBuf::zeroed(0))).map(drop));

@@ -48,6 +48,20 @@ impl DirtyJournal<'_> {
     pub const fn owners(&self) -> &Owners {
         self.log.owners()
     }
+
+    /// Keeps what has been read, for [`Journals::inspect_again`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_scan(self) -> JournalScan {
+        JournalScan { jid: self.map.jid(), log: self.log }
+    }
+}
+
+/// The log that an inspection has read.
+#[doc(hidden)]
+pub struct JournalScan {
+    jid: u32,
+    log: Log,
 }
 
 impl Journals {
@@ -77,6 +91,26 @@ impl Journals {
         }
         // The journal that could not be mapped may be the writer's.
         self.found.unfinished.clone().map_or(Ok(None), Err)
+    }
+
+    /// As [`Journals::inspect`], but does not read the log again if its head is still that of `scan`.
+    ///
+    /// # Errors
+    /// As [`Journals::inspect`].
+    #[doc(hidden)]
+    pub async fn inspect_again(
+        &self,
+        writer: Writer,
+        scan: Option<JournalScan>,
+    ) -> Result<Option<DirtyJournal<'_>>, FsError> {
+        if let Some(JournalScan { jid, log }) = scan
+            && let Some(map) = self.found.maps.get(jid as usize)
+            && log.head().header.writer == writer
+            && head::find(&**self.disk.device(), map).await? == *log.head()
+        {
+            return Ok(Some(DirtyJournal { map, log }));
+        }
+        self.inspect(writer).await
     }
 
     /// Writes the journal's committed blocks in place, and marks it clean.

@@ -54,8 +54,12 @@ impl Client for Core {
             Output::Replay { victim } if is_predecessor(victim) => {}
             Output::Scan { victim } if self.skips_replay => member.handle_input(recovery::empty_scan(victim)),
             Output::Replay { victim } if self.skips_replay => member.handle_input(Input::Replayed { victim }),
-            Output::Scan { victim } => self.clock.spawn(recovery::run_scan(member.clone(), device(), victim)),
-            Output::Replay { victim } => self.clock.spawn(recovery::run_replay(member.clone(), device(), victim)),
+            Output::Scan { victim } => {
+                self.clock.spawn(recovery::run_scan(member.clone(), device(), self.scans.clone(), victim))
+            }
+            Output::Replay { victim } => {
+                self.clock.spawn(recovery::run_replay(member.clone(), device(), self.scans.clone(), victim))
+            }
             Output::StreamLost { peer } => {
                 let times = member.inspect(|node| node.membership().epoch().lease.times());
                 let renewed_until = Tick(self.clock.now().after(times.lease).0.saturating_sub(times.gate_guard().0));
@@ -127,6 +131,7 @@ impl Core {
     fn on_epoch(&self, member: &Member, epoch: &Epoch) {
         let Some(node) = self.lifecycle.borrow().node() else { return };
         self.locks.enter_epoch(writer(node), epoch);
+        self.scans.retain(epoch);
         let predecessor = self.lifecycle.borrow().predecessor();
         self.frontend.on_epoch(epoch, predecessor);
         let is_ready = if self.is_single_node {

@@ -93,6 +93,7 @@ pub(crate) struct Core {
     durable: Arc<durable::DurableTracker>,
     services: services::Hooks,
     reports: reports::Reports,
+    scans: recovery::Scans,
     /// Set once a shared filesystem is mounted.
     fs: OnceLock<Weak<Fs>>,
     is_single_node: bool,
@@ -158,6 +159,7 @@ impl ClusterNode {
             durable,
             services: services::Hooks::default(),
             reports: reports::Reports::default(),
+            scans: recovery::Scans::default(),
             fs: OnceLock::new(),
             is_single_node: settings.is_sole,
             skips_replay: terms.skips_replay,

@@ -1,15 +1,17 @@
 //! Scans and replays the journals of fenced nodes, when the engine asks for that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use block::device::{BlockDevice, DeviceError};
+use cluster::epoch::Epoch;
 use cluster::id::NodeId;
 use dlm::{Class, Subject, Subjects};
 use fs_core::error::{FsError, one_line};
 use fs_core::glock::service::{Kind, Name};
-use fs_core::mount::dead::Journals;
+use fs_core::mount::dead::{JournalScan, Journals};
+use parking_lot::Mutex;
 
 use super::locks::writer;
 use crate::engine::bridge;
@@ -19,6 +21,21 @@ use crate::runtime::member::Member;
 /// How many times to retry after corruption is found, before it is reported. A peer may just be adding a journal.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The logs that have been scanned and wait for their replay, which then need not read them again.
+#[derive(Clone, Default)]
+pub(super) struct Scans(Arc<Mutex<BTreeMap<NodeId, JournalScan>>>);
+
+impl Scans {
+    /// Drops the logs of nodes that are not victims in `epoch`.
+    pub(super) fn retain(&self, epoch: &Epoch) {
+        self.0.lock().retain(|node, _| epoch.victims.iter().any(|victim| victim.node == *node));
+    }
+
+    fn take(&self, victim: NodeId) -> Option<JournalScan> {
+        self.0.lock().remove(&victim)
+    }
+}
 
 /// Repeats `work` until it succeeds or fails for good. It retries corruption [`ATTEMPTS_MAX`] times, and device errors
 /// until the lease gate has closed for good.
@@ -51,7 +68,7 @@ async fn with_retry<T, F: Future<Output = Result<T, FsError>> + Send>(
 
 /// Returns the locks that must stay blocked until the replay: those that cover the blocks in the victim's journal, and
 /// its journal glock, so that no node takes that journal.
-async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, FsError> {
+async fn scan(device: Arc<dyn BlockDevice>, scans: &Scans, victim: NodeId) -> Result<Subjects, FsError> {
     let journals = Journals::find(device).await?;
     let Some(dead) = journals.inspect(writer(victim)).await? else { return Ok(Subjects::Some(BTreeSet::new())) };
     let mut subjects = bridge::subjects(dead.owners());
@@ -65,13 +82,20 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
             subjects.insert(Subject { class: Class(name.kind as u8), number: name.number });
         }
     }
+    scans.0.lock().insert(victim, dead.into_scan());
     Ok(subjects)
 }
 
 /// Replays the journal of `victim` and returns its number, or `None` if there was nothing to replay.
-async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Option<u32>, FsError> {
+async fn replay(
+    member: &Member,
+    device: Arc<dyn BlockDevice>,
+    scans: &Scans,
+    victim: NodeId,
+) -> Result<Option<u32>, FsError> {
     let journals = with_retry(member, victim, || Journals::find(Arc::clone(&device))).await?;
-    let Some(dead) = with_retry(member, victim, || journals.inspect(writer(victim))).await? else {
+    let Some(dead) = with_retry(member, victim, || journals.inspect_again(writer(victim), scans.take(victim))).await?
+    else {
         tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
         return Ok(None);
     };
@@ -88,16 +112,16 @@ async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -
 }
 
 /// Scans the journal, and reports the result to the member.
-pub(super) async fn run_scan(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
-    match with_retry(&member, victim, || scan(Arc::clone(&device), victim)).await {
+pub(super) async fn run_scan(member: Member, device: Arc<dyn BlockDevice>, scans: Scans, victim: NodeId) {
+    match with_retry(&member, victim, || scan(Arc::clone(&device), &scans, victim)).await {
         Ok(subjects) => member.handle_input(Input::Scanned { victim, subjects }),
         Err(error) => log_failure(victim, &error),
     }
 }
 
 /// Replays the journal, and reports that to the member.
-pub(super) async fn run_replay(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
-    match replay(&member, device, victim).await {
+pub(super) async fn run_replay(member: Member, device: Arc<dyn BlockDevice>, scans: Scans, victim: NodeId) {
+    match replay(&member, device, &scans, victim).await {
         Ok(journal) => {
             if let Some(journal) = journal {
                 member.note_journal(victim, journal);
