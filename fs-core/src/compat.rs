@@ -317,6 +317,12 @@ impl Journal {
         self.prepare_inode_demotion(ino).await
     }
 
+    pub async fn work_ahead(&self) -> Result<(), FsError> {
+        self.relieve_pressure().await?;
+        while self.checkpoint_if_due().await? {}
+        Ok(())
+    }
+
     pub async fn tell_of_orphans(&self) -> Result<(), FsError> {
         self.record_orphans().await
     }

@@ -381,6 +381,15 @@ impl Disk {
     /// # Errors
     /// `Device`, `Withdrawn`. Any subset may have been written then, but no write is still in flight.
     pub async fn write_sorted(&self, blocks: &[(BlockAddr, BlockImage)]) -> Result<(), FsError> {
+        self.write_sorted_within(blocks, WRITES_MAX).await
+    }
+
+    /// As [`Disk::write_sorted`], with at most `depth` writes in flight.
+    pub(crate) async fn write_sorted_within(
+        &self,
+        blocks: &[(BlockAddr, BlockImage)],
+        depth: usize,
+    ) -> Result<(), FsError> {
         let mut transfers = futures_util::stream::FuturesUnordered::new();
         let limit = (TRANSFER_BYTES_MAX / self.block_size.bytes()).max(1);
         let mut rest = blocks;
@@ -403,7 +412,7 @@ impl Disk {
                 (bytes, self.write(*first, data, Durability::Cached).await)
             });
             rest = later;
-            while (transfers.len() >= WRITES_MAX || in_flight_bytes >= WRITES_MAX_BYTES)
+            while (transfers.len() >= depth.min(WRITES_MAX) || in_flight_bytes >= WRITES_MAX_BYTES)
                 && let Some((bytes, written)) = transfers.next().await
             {
                 in_flight_bytes -= bytes;

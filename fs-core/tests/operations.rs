@@ -6,6 +6,7 @@
 mod acls;
 mod allocation;
 mod attributes;
+mod backlog;
 mod beyond_eof;
 mod check_clean;
 mod copying;
@@ -27,5 +28,6 @@ mod quota;
 mod requests;
 mod rescan;
 mod scale;
+mod timed_disk;
 mod trimming;
 mod writeback;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, join, join4, select};
+use futures_util::future::{Either, join, join5, select};
 
 use super::Fs;
 use crate::error::{FsError, one_line, unless_unreadable};
@@ -31,9 +31,10 @@ impl Fs {
             // Commits run in their own loops, so that they never wait for work that needs a peer.
             let changes = async {
                 if !self.volume.options.read_only {
-                    join4(
+                    join5(
                         self.commit_periodically(),
                         self.commit_when_idle(),
+                        self.checkpoint_when_due(),
                         self.run_maintenance(),
                         self.maintain_directory_quotas(),
                     )
@@ -49,8 +50,7 @@ impl Fs {
         })
     }
 
-    /// Makes all changes durable at each commit interval, and writes back, commits or checkpoints under journal
-    /// pressure.
+    /// Makes all changes durable at each commit interval, and writes back or commits under journal pressure.
     async fn commit_periodically(&self) {
         let journal = &self.volume.journal;
         let interval = self.volume.options.commit_interval;
@@ -62,11 +62,26 @@ impl Fs {
                 Either::Left(_) => return,
                 Either::Right((Either::Left(_), _)) => {
                     sleep = self.volume.env.sleep(interval);
-                    journal.sync().await
+                    let synced = journal.sync().await;
+                    journal.age_transactions();
+                    synced
                 }
-                Either::Right((Either::Right(_), _)) => journal.work_ahead().await,
+                Either::Right((Either::Right(_), _)) => journal.relieve_pressure().await,
             };
             if !self.handle_background_result(done) {
+                return;
+            }
+        }
+    }
+
+    async fn checkpoint_when_due(&self) {
+        let journal = &self.volume.journal;
+        while let Either::Right(_) = select(self.until_stopped(), pin!(journal.checkpoint_due.notified())).await {
+            let written = journal.checkpoint_if_due().await;
+            if matches!(written, Ok(true)) {
+                journal.checkpoint_due.notify_one();
+            }
+            if !self.handle_background_result(written.map(drop)) {
                 return;
             }
         }

@@ -3,6 +3,7 @@
 use tokio::sync::MutexGuard;
 
 use super::{Fs, OpFuture};
+use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::journal::Unsynced;
 use crate::ops::handle::{self, Orphan};
@@ -40,6 +41,24 @@ impl Fs {
     /// Ready when changes have been written since the previous call. Only one task may wait at a time.
     pub async fn until_written(&self) {
         self.volume.journal.written.notified().await;
+    }
+
+    /// Does the slow work of an unmount while operations continue: writes all changes in place. Until
+    /// [`Fs::end_drain`], writers are slowed down so that little is left for the unmount.
+    ///
+    /// # Errors
+    /// Device errors, `Withdrawn`.
+    #[doc(hidden)]
+    pub async fn drain(&self) -> Result<(), FsError> {
+        self.volume.journal.set_draining(true);
+        self.sync().await?;
+        self.checked(self.volume.journal.empty().await).await
+    }
+
+    /// Returns to the usual limits, if no unmount follows [`Fs::drain`].
+    #[doc(hidden)]
+    pub fn end_drain(&self) {
+        self.volume.journal.set_draining(false);
     }
 
     /// Prevents [`Fs::unmount`] from freeing the unlinked inodes that have references.

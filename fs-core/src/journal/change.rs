@@ -6,6 +6,7 @@ use zerocopy::{FromBytes, FromZeros};
 
 use super::owner::Owner;
 use super::pending::PendingChanges;
+use super::runs::BlockRuns;
 use crate::alloc::rgrps::BitRun;
 use crate::blocks::BlockImage;
 use crate::format::log::StatfsDelta;
@@ -107,6 +108,8 @@ pub(super) struct RunningTransaction {
     pub(super) number: u64,
     /// Blocks that changed; their content is in the cache.
     pub(super) blocks: BTreeMap<BlockAddr, (Owner, LogClass)>,
+    /// The same blocks, to estimate their checkpoint.
+    pub(super) runs: BlockRuns,
     pub(super) jdata_count: usize,
     pub(super) revokes: BTreeSet<BlockAddr>,
     /// The freed blocks, which can be allocated again once this transaction is durable.
@@ -123,6 +126,30 @@ pub(super) struct RunningTransaction {
 impl RunningTransaction {
     pub(super) fn next(number: u64) -> Self {
         Self { number, ..Self::default() }
+    }
+
+    /// Adds a block, or changes its owner and class. Returns whether it is new; the caller must then pin it.
+    pub(super) fn insert(&mut self, addr: BlockAddr, owner: Owner, class: LogClass) -> bool {
+        let before = self.blocks.insert(addr, (owner, class));
+        self.jdata_count += usize::from(class == LogClass::Jdata);
+        match before {
+            Some((_, class)) => self.jdata_count -= usize::from(class == LogClass::Jdata),
+            None => self.runs.insert(addr),
+        }
+        before.is_none()
+    }
+
+    /// Removes a block. Returns whether the transaction had it; the caller must then drop its pin.
+    pub(super) fn remove(&mut self, addr: BlockAddr) -> bool {
+        let Some((_, class)) = self.blocks.remove(&addr) else { return false };
+        self.jdata_count -= usize::from(class == LogClass::Jdata);
+        self.runs.remove(addr);
+        true
+    }
+
+    /// Whether `addr` is a changed metadata block that this transaction has allocated.
+    pub(super) fn has_new_metadata(&self, addr: BlockAddr) -> bool {
+        self.allocated.contains(&addr) && matches!(self.blocks.get(&addr), Some((_, LogClass::Metadata)))
     }
 
     pub(super) fn is_empty(&self) -> bool {

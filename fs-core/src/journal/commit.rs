@@ -24,22 +24,35 @@ impl Journal {
         if self.is_cache_half_dirty() {
             Box::pin(self.write_back_all()).await?;
         }
+        if let Some(ticket) = self.take_ticket(&change) {
+            Box::pin(self.wait_for_ticket(ticket)).await?;
+        }
         if let Some(number) = self.try_apply(&mut change, false)? {
             return Ok(number);
         }
+        Box::pin(self.apply_when_space_is_free(change)).await
+    }
+
+    /// Commits the running transaction, and then frees the log batch by batch, until `change` fits. The queue keeps
+    /// other operations from filling the log meanwhile.
+    async fn apply_when_space_is_free(&self, mut change: Change) -> Result<u64, FsError> {
         let _waiter = SpaceWaiter::enqueue(self);
         let _guard = self.space_queue.lock().await;
-        // Try as is, then after flushing the running transaction, then after emptying the log. The queue keeps other
-        // operations from filling it meanwhile.
-        for attempt in 0..3 {
-            if attempt > 0 {
-                Box::pin(self.flush_running(attempt > 1)).await?;
-            }
+        if let Some(number) = self.try_apply(&mut change, true)? {
+            return Ok(number);
+        }
+        self.flush_running(false).await?;
+        let mut is_empty = false;
+        loop {
             if let Some(number) = self.try_apply(&mut change, true)? {
                 return Ok(number);
             }
+            if is_empty {
+                return Err(FsError::Unsupported("a transaction larger than the journal"));
+            }
+            is_empty = !self.checkpoint().await?;
+            self.write_log(HeaderReason::Tail, 0).await?;
         }
-        Err(FsError::Unsupported("a transaction larger than the journal"))
     }
 
     /// Applies `change` and leaves it empty, if the log has space and this overtakes no operation that waits for space.
@@ -51,7 +64,7 @@ impl Journal {
         }
         let change = std::mem::take(change);
         let number = self.apply(&mut state, change).inspect_err(|error| self.disk.health.withdraw(error))?;
-        if self.has_work(&state) {
+        if state.is_writeback_due() || self.is_commit_due(&state) {
             self.pressure.notify_one();
         }
         self.activity.record();
@@ -61,7 +74,8 @@ impl Journal {
     /// Whether more than half of the cache waits to be written.
     fn is_cache_half_dirty(&self) -> bool {
         let state = self.state.lock();
-        state.dirty_count + state.to_checkpoint.len() + state.running.blocks.len() > self.cache.limit_blocks() / 2
+        state.dirty_runs.blocks() + state.to_checkpoint.len() + state.running.blocks.len()
+            > self.cache.limit_blocks() / 2
     }
 
     /// Whether the running transaction with `change` fits into the free log space. Unless `change` is its first, it
@@ -116,7 +130,7 @@ impl Journal {
 
     fn apply(&self, state: &mut State, change: Change) -> Result<u64, FsError> {
         let mut add = |addr| {
-            if state.running.blocks.insert(addr, (rgrp_owner(&self.rgrps, addr), LogClass::Metadata)).is_none() {
+            if state.running.insert(addr, rgrp_owner(&self.rgrps, addr), LogClass::Metadata) {
                 self.cache.pin(addr);
             }
         };
@@ -142,22 +156,18 @@ impl Journal {
             state.running.allocated.extend(logged.map(|(addr, _)| *addr));
         }
         for (addr, block) in change.blocks {
-            let entry = state.running.blocks.insert(addr, (block.owner, block.class));
-            self.cache.replace(addr, block.image, entry.is_none());
-            let was_jdata = entry.is_some_and(|(_, class)| class == LogClass::Jdata);
-            state.running.jdata_count += usize::from(block.class == LogClass::Jdata);
-            state.running.jdata_count -= usize::from(was_jdata);
+            let fresh = state.running.insert(addr, block.owner, block.class);
+            self.cache.replace(addr, block.image, fresh);
         }
         for slot in change.quota {
             let owner = Owner::new(OwnerKind::INODE, slot.file.addr());
-            if state.running.blocks.insert(slot.addr, (owner, LogClass::Metadata)).is_none() {
+            if state.running.insert(slot.addr, owner, LogClass::Metadata) {
                 self.cache.pin(slot.addr);
             }
             self.cache.change(slot.addr, false, |block| slot.apply_to(block));
         }
         for addr in change.revokes {
-            if let Some((_, class)) = state.running.blocks.remove(&addr) {
-                state.running.jdata_count -= usize::from(class == LogClass::Jdata);
+            if state.running.remove(addr) {
                 self.cache.unpin(addr);
             }
             self.cache.forget(addr);
@@ -165,21 +175,14 @@ impl Journal {
             state.running.revokes.insert(addr);
         }
         for (ino, addr) in change.freed_data {
-            if let Some(dirty) = state.dirty.get_mut(&ino)
-                && dirty.remove(&addr)
-            {
-                if dirty.is_empty() {
-                    state.dirty.remove(&ino);
-                }
-                state.dirty_count -= 1;
-                state.running.ordered.remove(&addr);
+            if state.mark_clean(ino, addr) {
                 self.cache.unpin(addr);
             }
             self.cache.forget(addr);
         }
         for block in change.data {
             let fresh = state.dirty.entry(block.ino).or_default().insert(block.addr);
-            state.dirty_count += usize::from(fresh);
+            state.dirty_runs.insert(block.addr);
             self.cache.replace(block.addr, block.image, fresh);
             if block.ordered {
                 state.running.ordered.insert(block.addr, block.ino);

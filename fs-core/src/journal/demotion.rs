@@ -65,9 +65,10 @@ impl State {
         self.demotions.waiting.iter().chain(companions).copied().chain([owner]).collect()
     }
 
-    /// The number of blocks that emptying the log would write.
-    fn backlog_blocks(&self) -> usize {
-        2 * self.running.blocks.len() + self.to_checkpoint.len() + self.dirty_count
+    /// The cost of emptying the log, in blocks. A request costs as much as `request_blocks`.
+    fn backlog_blocks(&self, request_blocks: usize) -> usize {
+        let blocks = 2 * self.running.blocks.len() + self.to_checkpoint.len() + self.dirty_runs.blocks();
+        blocks.max((self.running.runs.runs() + self.backlog.committed.runs()) * request_blocks)
     }
 }
 
@@ -148,7 +149,7 @@ impl Journal {
         if has_changes {
             let should_empty = {
                 let mut state = self.state.lock();
-                let backlog_blocks = state.backlog_blocks();
+                let backlog_blocks = state.backlog_blocks(self.disk.request_cost_blocks());
                 state.demotions.should_empty(owner, backlog_blocks)
             };
             if should_empty {

@@ -9,9 +9,10 @@ use futures_util::future::join;
 
 use super::change::{LogClass, RunningTransaction};
 use super::encode::{self, Encoder, LogImage};
-use super::log::{CheckpointEntry, FlushedTransaction, Journal, State, decrement_remaining};
+use super::log::{CheckpointEntry, FlushedTransaction, Journal, State};
 use super::owner::{Owner, OwnerKind};
 use super::pending::PendingChanges;
+use super::runs::BlockRuns;
 use super::writeback::DataBatch;
 use crate::alloc::rgrps::BitRun;
 use crate::error::FsError;
@@ -189,7 +190,15 @@ impl Journal {
             self.log_statfs_change(state);
         }
         let number = state.running.number;
-        let running = std::mem::replace(&mut state.running, RunningTransaction::next(number + 1));
+        let mut running = std::mem::replace(&mut state.running, RunningTransaction::next(number + 1));
+        let mut ordered = DataBatch::default();
+        for (addr, ino) in &running.ordered {
+            self.add_to_batch(&mut ordered, &running, *addr, *ino);
+        }
+        for (addr, _) in ordered.new_metadata() {
+            // The block stays pinned until `complete`.
+            running.remove(addr);
+        }
         let mut metadata = Vec::new();
         let mut jdata = Vec::new();
         for (addr, (owner, class)) in &running.blocks {
@@ -208,12 +217,9 @@ impl Journal {
         if mutant!(RevokesForgotten) {
             revokes.clear();
         }
-        let mut ordered = DataBatch::default();
-        for (addr, ino) in &running.ordered {
-            self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino);
-        }
 
         state.sealed = Some((number, running.pending));
+        state.backlog.sealed = running.runs;
         state.local_statfs_sealed = state.local_statfs;
         state.orphans_sealed = self.rgrps.orphans.groups();
         let freed = running.freed;
@@ -266,7 +272,7 @@ impl Journal {
         let addr = self.statfs_change.addr();
         let bytes = system_files::RawStatfs::new(state.local_statfs);
         let owner = Owner::new(OwnerKind::INODE, addr);
-        let fresh = state.running.blocks.insert(addr, (owner, LogClass::Metadata)).is_none();
+        let fresh = state.running.insert(addr, owner, LogClass::Metadata);
         self.cache.change(addr, fresh, |block| {
             if let Some(to) = block.get_mut(dinode::HEADER_BYTES..dinode::HEADER_BYTES + 24) {
                 to.copy_from_slice(zerocopy::IntoBytes::as_bytes(&bytes));
@@ -376,28 +382,40 @@ impl Journal {
             }
             state.replayable.retire(sealed.retires);
         }
-        let mut remaining = 0;
-        for image in sealed.metadata.into_iter().chain(sealed.jdata) {
-            let entry = CheckpointEntry { image: image.image, transaction: sealed.number };
-            if let Some(old) = state.to_checkpoint.insert(image.addr, entry) {
-                self.cache.unpin(image.addr);
-                decrement_remaining(&mut state.flushed, old.transaction);
-            }
-            remaining += 1;
+        for (addr, _) in sealed.ordered.new_metadata() {
+            self.cache.unpin(addr);
         }
-        if remaining > 0 {
-            state.flushed.push_back(FlushedTransaction { number: sealed.number, start: sealed.start, remaining });
+        let mut blocks = Vec::new();
+        for LogImage { addr, image, .. } in sealed.metadata.into_iter().chain(sealed.jdata) {
+            if state.dequeue_checkpoint(addr) {
+                self.cache.unpin(addr);
+            }
+            state.to_checkpoint.insert(addr, CheckpointEntry { image, transaction: sealed.number });
+            state.backlog.committed.insert(addr);
+            blocks.push(addr);
+        }
+        if !blocks.is_empty() {
+            let remaining = blocks.len();
+            state.flushed.push_back(FlushedTransaction {
+                number: sealed.number,
+                start: sealed.start,
+                blocks,
+                remaining,
+            });
         }
         for addr in sealed.revokes.iter().filter(|_| !mutant!(FreedBlockCheckpointed)) {
-            if let Some(old) = state.to_checkpoint.remove(addr) {
+            if state.dequeue_checkpoint(*addr) {
                 self.cache.unpin(*addr);
-                decrement_remaining(&mut state.flushed, old.transaction);
             }
         }
         state.tail = sealed.tail;
         self.move_tail(state, sealed.header_position);
         state.check_counts();
         state.sealed = None;
+        state.backlog.sealed = BlockRuns::default();
+        if self.is_checkpoint_due(state) {
+            self.checkpoint_due.notify_one();
+        }
         state.group.complete(self.env.monotonic(), state.pace.latency.unwrap_or_default());
         self.durable.store(sealed.number, Ordering::Release);
         self.release_freed(state, &sealed.freed);

@@ -119,7 +119,7 @@ impl Journal {
         // The dinode leaves the transaction only now that it is durable. Until here, a concurrent fsync had to commit
         // it.
         let mut state = self.state.lock();
-        if state.running.blocks.remove(&ino.addr()).is_some() {
+        if state.running.remove(ino.addr()) {
             state.running.pending.remove(owner_of(ino));
             self.cache.unpin(ino.addr());
             self.written.notify_one();

@@ -5,6 +5,8 @@
 //! * A block is written in place only after the header that commits its image is durable. Only that image is written,
 //!   never a later transaction's version of the block. The one exception is a dinode with only new timestamps or a
 //!   larger size, which a demotion writes in steps that tolerate a torn sector.
+//! * A block that the transaction has allocated is unused until the commit. It may therefore be written in place like
+//!   ordered data, instead of being logged.
 //! * Log space is reused only after a durable header has moved the tail past it.
 //! * A freed block is allocated again only when the transaction that freed it is durable, and no older write to it is
 //!   in flight.
@@ -24,6 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::activity::ChangeActivity;
+use super::backlog::Backlog;
 use super::change::RunningTransaction;
 use super::demotion::Demotions;
 use super::extents::JournalMap;
@@ -33,6 +36,7 @@ use super::owner::Owner;
 use super::pace::Pace;
 use super::pending::{PendingChange, PendingChanges};
 use super::replayable::Replayable;
+use super::runs::BlockRuns;
 use super::sync::Syncs;
 use super::writeback::DataWriteLocks;
 use crate::alloc::rgrps::{BitRun, Rgrps};
@@ -49,13 +53,8 @@ use crate::types::{BlockAddr, InodeNo};
 
 /// Blocks of the log that stay free for headers.
 pub(super) const SLACK_BLOCKS: usize = 8;
-/// The number of blocks after which a checkpoint yields to other users of its lock.
-pub(super) const CHECKPOINT_BLOCKS_MAX: usize = 4096;
 /// The number of dirty blocks at which writeback begins, and the size of its largest batch.
 pub(super) const DATA_BLOCKS_MAX: usize = 4096;
-/// The number of blocks at which a transaction is committed in the background, so that an fsync does not have to write
-/// them all.
-const RUNNING_BLOCKS_MAX: usize = 1024;
 
 /// A committed image that awaits its checkpoint, with the number of the transaction that logged it.
 pub(super) struct CheckpointEntry {
@@ -63,10 +62,11 @@ pub(super) struct CheckpointEntry {
     pub(super) transaction: u64,
 }
 
-/// A transaction in the log, of which `remaining` blocks await their checkpoint.
+/// A transaction in the log. Of its `blocks`, `remaining` await their checkpoint.
 pub(super) struct FlushedTransaction {
     pub(super) number: u64,
     pub(super) start: u32,
+    pub(super) blocks: Vec<BlockAddr>,
     pub(super) remaining: usize,
 }
 
@@ -78,7 +78,9 @@ pub(super) struct State {
     pub(super) flushed: VecDeque<FlushedTransaction>,
     /// Dirty file data; the content is in the cache.
     pub(super) dirty: HashMap<InodeNo, BTreeSet<BlockAddr>>,
-    pub(super) dirty_count: usize,
+    /// The same blocks, of all inodes together.
+    pub(super) dirty_runs: BlockRuns,
+    pub(super) backlog: Backlog,
     /// This node's changes of the statfs counters that are not yet in the statfs file.
     pub(super) local_statfs: StatfsDelta,
     /// The same without the running transaction.
@@ -115,6 +117,33 @@ impl State {
             .chain(sealed.map(|(number, pending)| (*number, pending)));
         transactions.find(|(_, pending)| pending.get(owner).is_some_and(&counts)).map_or(0, |(number, _)| number)
     }
+
+    /// Removes the image of `addr` from those that await their checkpoint. Returns whether there was one, whose pin the
+    /// caller must then drop.
+    pub(super) fn dequeue_checkpoint(&mut self, addr: BlockAddr) -> bool {
+        let Some(entry) = self.to_checkpoint.remove(&addr) else { return false };
+        self.backlog.committed.remove(addr);
+        if let Ok(index) = self.flushed.binary_search_by_key(&entry.transaction, |flushed| flushed.number)
+            && let Some(flushed) = self.flushed.get_mut(index)
+        {
+            flushed.remaining = flushed.remaining.saturating_sub(1);
+        }
+        true
+    }
+
+    /// Removes a block from the dirty data of `ino`. Returns whether it was dirty; the caller must then drop its pin.
+    pub(super) fn mark_clean(&mut self, ino: InodeNo, addr: BlockAddr) -> bool {
+        let Some(dirty) = self.dirty.get_mut(&ino) else { return false };
+        if !dirty.remove(&addr) {
+            return false;
+        }
+        if dirty.is_empty() {
+            self.dirty.remove(&ino);
+        }
+        self.dirty_runs.remove(addr);
+        self.running.ordered.remove(&addr);
+        true
+    }
 }
 
 /// The state from which a mount continues a journal.
@@ -147,8 +176,8 @@ pub struct Journal {
     /// Held exclusively by a checkpoint, and shared by the demotions that write one dinode in place.
     pub(super) checkpointing: tokio::sync::RwLock<()>,
     pub(super) writing_data: DataWriteLocks,
-    /// One block of padding.
-    pub(super) zeroes: BlockImage,
+    /// Held for each batch of a checkpoint, so that only one of them at a time competes for `checkpointing`.
+    pub(super) batching: tokio::sync::Mutex<()>,
     /// Queues the operations that wait for log space.
     pub(super) space_queue: tokio::sync::Mutex<()>,
     /// Number of the last transaction that is durable.
@@ -164,8 +193,10 @@ pub struct Journal {
     pub(super) leaves_orphans: AtomicBool,
     /// Held while blocks are discarded.
     pub(super) discarding: tokio::sync::Mutex<()>,
-    /// Signalled when [`Journal::work_ahead`] has something to do.
+    /// Signalled when writeback, a commit or a discard is due.
     pub pressure: tokio::sync::Notify,
+    /// Signalled when a checkpoint may be due.
+    pub(crate) checkpoint_due: tokio::sync::Notify,
     /// Signalled after a commit, and when the last dirty data of an inode has been written.
     pub(crate) written: tokio::sync::Notify,
     /// Wakes all of its waiters after a commit.
@@ -202,7 +233,8 @@ impl Journal {
             to_checkpoint: BTreeMap::new(),
             flushed: VecDeque::new(),
             dirty: HashMap::default(),
-            dirty_count: 0,
+            dirty_runs: BlockRuns::default(),
+            backlog: Backlog::default(),
             local_statfs: start.local,
             local_statfs_sealed: start.local,
             orphans_sealed: OrphanGroups::all(),
@@ -220,7 +252,6 @@ impl Journal {
             syncs: Syncs::default(),
         };
         Self {
-            zeroes: vec![0; disk.block_size().bytes()].into(),
             disk,
             cache,
             rgrps,
@@ -234,6 +265,7 @@ impl Journal {
             flushing: tokio::sync::Mutex::new(()),
             checkpointing: tokio::sync::RwLock::new(()),
             writing_data: DataWriteLocks::default(),
+            batching: tokio::sync::Mutex::new(()),
             space_queue: tokio::sync::Mutex::new(()),
             durable: AtomicU64::new(0),
             revoking: tokio::sync::Mutex::new(()),
@@ -243,6 +275,7 @@ impl Journal {
             leaves_orphans: AtomicBool::new(false),
             discarding: tokio::sync::Mutex::new(()),
             pressure: tokio::sync::Notify::new(),
+            checkpoint_due: tokio::sync::Notify::new(),
             written: tokio::sync::Notify::new(),
             committed: tokio::sync::Notify::new(),
             activity: ChangeActivity::default(),
@@ -284,29 +317,17 @@ impl Journal {
         self.has_unwritten(ino, addr, 1)
     }
 
-    pub(super) fn has_work(&self, state: &State) -> bool {
-        state.dirty_count > DATA_BLOCKS_MAX
-            || state.running.blocks.len() > RUNNING_BLOCKS_MAX
-            || self.log_is_half_full(state)
-    }
-
-    pub(super) fn log_is_half_full(&self, state: &State) -> bool {
-        self.map.distance(state.tail, state.next) > self.map.blocks() / 2
-    }
-
-    /// Does the background work whose threshold is reached: writes back file data, commits, checkpoints and discards.
-    ///
-    /// # Errors
-    /// Device errors, `Withdrawn`.
-    pub async fn work_ahead(&self) -> Result<(), FsError> {
-        if self.state.lock().dirty_count > DATA_BLOCKS_MAX {
+    /// Does the background work that `pressure` announces: writes back file data, commits and discards.
+    pub(crate) async fn relieve_pressure(&self) -> Result<(), FsError> {
+        // Writeback may make the commit unnecessary, because it takes new blocks out of the transaction.
+        if self.state.lock().is_writeback_due() {
             self.write_data(None).await?;
         }
-        if self.state.lock().running.blocks.len() > RUNNING_BLOCKS_MAX {
-            self.flush_running(false).await?;
+        if self.is_commit_due(&self.state.lock()) {
+            self.write_ordered_data().await?;
         }
-        if self.log_is_half_full(&self.state.lock()) {
-            while self.checkpoint().await? {}
+        if self.is_commit_due(&self.state.lock()) {
+            self.flush_running(false).await?;
         }
         if !self.state.lock().to_discard.is_empty() {
             self.discard_freed().await?;
@@ -351,14 +372,5 @@ impl Journal {
                 return self.discard_freed().await;
             }
         }
-    }
-}
-
-/// Records that one block fewer of transaction `number` awaits its checkpoint.
-pub(super) fn decrement_remaining(flushed: &mut VecDeque<FlushedTransaction>, number: u64) {
-    if let Ok(index) = flushed.binary_search_by_key(&number, |flushed| flushed.number)
-        && let Some(flushed) = flushed.get_mut(index)
-    {
-        flushed.remaining = flushed.remaining.saturating_sub(1);
     }
 }

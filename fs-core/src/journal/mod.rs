@@ -2,6 +2,7 @@
 //! `recover` those of replay.
 
 mod activity;
+mod backlog;
 pub mod chain;
 pub mod change;
 mod checkpoint;
@@ -20,10 +21,12 @@ mod overwrite;
 pub mod owner;
 mod pace;
 mod pending;
+mod rate;
 mod read_ahead;
 pub mod recover;
 pub mod replay;
 mod replayable;
+mod runs;
 mod sync;
 mod unsynced;
 mod writeback;

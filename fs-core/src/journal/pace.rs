@@ -1,11 +1,12 @@
-//! Sizes the writeback of file data by the speed of the disk.
+//! Sizes the writeback of file data, and the queue of a checkpoint, by the speed of the disk.
 //!
 //! A commit, on any node, queues behind the writeback that is in flight. A batch therefore takes about [`BATCH_TIME`].
 //! A commit on this node also writes all newly allocated data, so that backlog is limited as well.
 
 use std::time::Duration;
 
-use super::log::DATA_BLOCKS_MAX;
+use super::log::{DATA_BLOCKS_MAX, Journal};
+use super::rate::RequestRate;
 use crate::types::InodeNo;
 
 const BATCH_TIME: Duration = Duration::from_millis(16);
@@ -13,19 +14,24 @@ const BATCH_TIME: Duration = Duration::from_millis(16);
 const BATCH_LATENCIES: u32 = 8;
 pub(super) const BATCH_BLOCKS_MIN: usize = 256;
 /// The backlog limit in batches. If another file was synced within [`SYNCING_FOR`], the limit is one batch.
-const BACKLOG_BATCHES: usize = 32;
+pub(super) const BACKLOG_BATCHES: usize = 32;
 const SYNCING_FOR: Duration = Duration::from_secs(1);
+/// The fewest writes that a checkpoint keeps in flight, so that it gets its share of a busy disk.
+const CHECKPOINT_DEPTH_MIN: usize = 8;
+/// A batch of fewer requests shows the latency of the disk rather than its rate.
+const MEASURED_REQUESTS_MIN: usize = 16;
 
 pub(super) struct Pace {
     pub(super) batch_blocks: usize,
     /// The shortest time that a write of a log header has taken.
     pub(super) latency: Option<Duration>,
+    pub(super) rate: RequestRate,
     last_sync: Option<(InodeNo, Duration)>,
 }
 
 impl Default for Pace {
     fn default() -> Self {
-        Self { batch_blocks: BATCH_BLOCKS_MIN, latency: None, last_sync: None }
+        Self { batch_blocks: BATCH_BLOCKS_MIN, latency: None, rate: RequestRate::default(), last_sync: None }
     }
 }
 
@@ -34,10 +40,18 @@ impl Pace {
         self.latency = Some(self.latency.map_or(took, |least| least.min(took)));
     }
 
+    fn batch_time(&self) -> Duration {
+        BATCH_TIME.max(self.latency.unwrap_or_default().saturating_mul(BATCH_LATENCIES))
+    }
+
+    /// How many writes a checkpoint keeps in flight. Every other request to the disk queues behind them.
+    pub(super) fn checkpoint_depth(&self) -> usize {
+        self.rate.requests_in(self.batch_time()).max(CHECKPOINT_DEPTH_MIN)
+    }
+
     pub(super) fn note_batch(&mut self, blocks: usize, took: Duration) {
         if blocks >= self.batch_blocks {
-            let target = BATCH_TIME.max(self.latency.unwrap_or_default().saturating_mul(BATCH_LATENCIES));
-            let fitting = usize::try_from(blocks as u128 * target.as_micros() / took.as_micros().max(1));
+            let fitting = usize::try_from(blocks as u128 * self.batch_time().as_micros() / took.as_micros().max(1));
             self.batch_blocks = fitting.unwrap_or(usize::MAX).min(2 * blocks).clamp(BATCH_BLOCKS_MIN, DATA_BLOCKS_MAX);
         }
     }
@@ -51,5 +65,12 @@ impl Pace {
         let is_syncing =
             self.last_sync.is_some_and(|(synced, at)| synced != ino && now.saturating_sub(at) < SYNCING_FOR);
         self.batch_blocks * if is_syncing { 1 } else { BACKLOG_BATCHES }
+    }
+}
+
+impl Journal {
+    /// Whether the time of a batch depends on the number of its requests, rather than on their size or the latency.
+    pub(super) fn shows_request_rate(&self, requests: usize, blocks: usize) -> bool {
+        requests >= MEASURED_REQUESTS_MIN && blocks <= requests * self.disk.request_cost_blocks()
     }
 }

@@ -6,10 +6,12 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use super::change::RunningTransaction;
 use super::log::{DATA_BLOCKS_MAX, Journal, State};
-use super::pace::BATCH_BLOCKS_MIN;
+use super::pace::{BACKLOG_BATCHES, BATCH_BLOCKS_MIN};
 use crate::blocks::BlockImage;
 use crate::error::FsError;
+use crate::format::meta;
 use crate::types::{BlockAddr, InodeNo};
 
 /// The number of mutexes to which inodes are mapped.
@@ -38,7 +40,7 @@ impl DataWriteLocks {
 #[derive(Default)]
 pub(super) struct DataBatch {
     blocks: Vec<(BlockAddr, BlockImage)>,
-    /// The owner of each block; `None` for padding.
+    /// The owner of each block; `None` for new metadata.
     owners: Vec<Option<InodeNo>>,
     requests: usize,
 }
@@ -47,16 +49,40 @@ impl DataBatch {
     fn data(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage, InodeNo)> {
         self.blocks.iter().zip(&self.owners).filter_map(|((addr, image), ino)| Some((*addr, image, (*ino)?)))
     }
+
+    pub(super) fn new_metadata(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage)> {
+        self.blocks.iter().zip(&self.owners).filter(|(_, ino)| ino.is_none()).map(|((addr, image), _)| (*addr, image))
+    }
+
+    fn push(&mut self, addr: BlockAddr, image: BlockImage, owner: Option<InodeNo>) {
+        if self.blocks.last().is_none_or(|(last, _)| last.0 + 1 != addr.0) {
+            self.requests += 1;
+        }
+        self.blocks.push((addr, image));
+        self.owners.push(owner);
+    }
 }
 
 impl State {
     /// The files that alone fill the largest writeback batch. Their data is dropped from the cache once it is written,
     /// so that it does not evict the metadata, and the next writes reuse its memory.
     fn streams(&self) -> Vec<InodeNo> {
-        if self.dirty_count < DATA_BLOCKS_MAX {
+        if self.dirty_runs.blocks() < DATA_BLOCKS_MAX {
             return Vec::new();
         }
         self.dirty.iter().filter(|(_, addrs)| addrs.len() >= DATA_BLOCKS_MAX).map(|(ino, _)| *ino).collect()
+    }
+
+    /// The dirty blocks of one inode, or of all, in order of address.
+    fn dirty_blocks(&self, only: Option<InodeNo>) -> Vec<(BlockAddr, InodeNo)> {
+        let of =
+            |ino: InodeNo, addrs: &BTreeSet<BlockAddr>| -> Vec<_> { addrs.iter().map(|addr| (*addr, ino)).collect() };
+        let mut blocks: Vec<_> = match only {
+            Some(ino) => self.dirty.get(&ino).map(|addrs| of(ino, addrs)).unwrap_or_default(),
+            None => self.dirty.iter().flat_map(|(ino, addrs)| of(*ino, addrs)).collect(),
+        };
+        blocks.sort_unstable();
+        blocks
     }
 }
 
@@ -71,22 +97,20 @@ impl Journal {
 
     /// Writes the currently dirty data of one inode, or of all. It is durable after [`Journal::flush_data`].
     pub(super) async fn write_data(&self, only: Option<InodeNo>) -> Result<(), FsError> {
-        let streams: Vec<InodeNo>;
-        let mut todo: Vec<(BlockAddr, InodeNo)> = {
-            let state = self.state.lock();
-            streams = state.streams();
-            let of = |ino: InodeNo, addrs: &BTreeSet<BlockAddr>| -> Vec<_> {
-                addrs.iter().map(|addr| (*addr, ino)).collect()
-            };
-            match only {
-                Some(ino) => state.dirty.get(&ino).map(|addrs| of(ino, addrs)).unwrap_or_default(),
-                None => state.dirty.iter().flat_map(|(ino, addrs)| of(*ino, addrs)).collect(),
-            }
-        };
-        todo.sort_unstable();
-        let mut rest = todo.as_slice();
-        while !rest.is_empty() {
-            rest = self.write_next_batch(rest, only, &streams).await?;
+        let todo = self.state.lock().dirty_blocks(only);
+        self.write_in_batches(&todo, only).await
+    }
+
+    /// Writes the ordered data of the running transaction, which its commit would write all at once.
+    pub(super) async fn write_ordered_data(&self) -> Result<(), FsError> {
+        let todo: Vec<_> = self.state.lock().running.ordered.iter().map(|(addr, ino)| (*addr, *ino)).collect();
+        self.write_in_batches(&todo, None).await
+    }
+
+    async fn write_in_batches(&self, mut todo: &[(BlockAddr, InodeNo)], only: Option<InodeNo>) -> Result<(), FsError> {
+        let streams = self.state.lock().streams();
+        while !todo.is_empty() {
+            todo = self.write_next_batch(todo, only, &streams).await?;
         }
         Ok(())
     }
@@ -107,10 +131,19 @@ impl Journal {
         if ordered.len() >= count && ordered.len() >= state.pace.backlog_limit(ino, self.env.monotonic()) {
             return Some(ordered.iter().map(|(addr, ino)| (*addr, *ino)).take(count).collect());
         }
-        // At half of the cache, every operation would wait for all dirty data.
-        let is_full = state.dirty_count > self.cache.limit_blocks() * 3 / 8;
-        let dirty = state.dirty.get(&ino).filter(|dirty| is_full && dirty.len() >= BATCH_BLOCKS_MIN)?;
-        Some(dirty.iter().map(|addr| (*addr, ino)).take(count).collect())
+        // An unmount and a demotion must write the dirty data, so it has the time limit of the journal's backlog. At
+        // half of the cache, every operation would wait for all of it.
+        let limit = state.backlog.limit();
+        let batches = if state.backlog.is_draining { BACKLOG_BATCHES / 4 } else { 2 * BACKLOG_BATCHES };
+        let is_large = state.dirty_runs.blocks() > (self.cache.limit_blocks() * 3 / 8).min(count * batches);
+        let is_scattered = state.data_time() > limit * 3 / 4;
+        if !is_large && !is_scattered {
+            return None;
+        }
+        match state.dirty.get(&ino).filter(|dirty| dirty.len() >= BATCH_BLOCKS_MIN) {
+            Some(dirty) => Some(dirty.iter().map(|addr| (*addr, ino)).take(count).collect()),
+            None => is_scattered.then(|| state.dirty_blocks(None)),
+        }
     }
 
     /// Writes one batch of those blocks of `todo` that are still dirty, and returns the rest.
@@ -132,13 +165,20 @@ impl Journal {
                 && let Some((addr, ino)) = todo.split_off_first()
             {
                 if state.dirty.get(ino).is_some_and(|dirty| dirty.contains(addr)) {
-                    self.add_to_batch(&mut batch, &state.running.allocated, *addr, *ino);
+                    self.add_to_batch(&mut batch, &state.running, *addr, *ino);
                 }
             }
         }
         let began = self.env.monotonic();
         self.write_batch(&batch).await?;
-        self.state.lock().pace.note_batch(cost(&batch), self.env.monotonic().saturating_sub(began));
+        let took = self.env.monotonic().saturating_sub(began);
+        {
+            let pace = &mut self.state.lock().pace;
+            pace.note_batch(cost(&batch), took);
+            if self.shows_request_rate(batch.requests, batch.blocks.len()) {
+                pace.rate.note(batch.requests, took);
+            }
+        }
         drop(data_lock);
         for (addr, ..) in batch.data().filter(|(.., ino)| streams.contains(ino)) {
             self.cache.forget(addr);
@@ -146,29 +186,30 @@ impl Journal {
         Ok(todo)
     }
 
-    /// Adds a dirty block. New dinodes separate the data of small files, so a gap of blocks that an uncommitted
-    /// transaction has `allocated` is padded with zeroes. The caller holds the data write lock, which keeps that
-    /// transaction from committing.
+    /// Adds a dirty block, and the metadata directly before it that `transaction` has allocated. That joins the data of
+    /// small files, which their dinodes separate, into one request, and saves the checkpoint of each dinode. The caller
+    /// holds the data write lock, which keeps the transaction from committing before the batch is written.
     pub(super) fn add_to_batch(
         &self,
         batch: &mut DataBatch,
-        allocated: &BTreeSet<BlockAddr>,
+        transaction: &RunningTransaction,
         addr: BlockAddr,
         ino: InodeNo,
     ) {
         let Some(image) = self.cache.get(addr) else { return };
-        let gap = batch.blocks.last().map(|(last, _)| (last.0 + 1..addr.0).map(BlockAddr));
-        let is_unused = |(index, addr)| index < self.disk.request_cost_blocks() && allocated.contains(&addr);
-        match gap.filter(|gap| gap.clone().enumerate().all(is_unused)) {
-            Some(gap) => batch.blocks.extend(gap.map(|addr| (addr, Arc::clone(&self.zeroes)))),
-            None => batch.requests += 1,
+        let before = (0..addr.0).rev().take(self.disk.request_cost_blocks());
+        let first = before.take_while(|before| transaction.has_new_metadata(BlockAddr(*before))).last();
+        for new in (first.unwrap_or(addr.0)..addr.0).map(BlockAddr) {
+            let seal = |block: &mut [u8]| meta::seal(new, block, self.map.jid(), self.disk.next_version());
+            if let Some(image) = self.cache.change(new, false, seal) {
+                batch.push(new, image, None);
+            }
         }
-        batch.owners.resize(batch.blocks.len(), None);
-        batch.blocks.push((addr, image));
-        batch.owners.push(Some(ino));
+        batch.push(addr, image, Some(ino));
     }
 
-    /// Writes `batch`, and marks those of its blocks clean that have not changed meanwhile.
+    /// Writes `batch`, and marks those of its blocks clean that have not changed meanwhile. Such metadata leaves the
+    /// running transaction.
     pub(super) async fn write_batch(&self, batch: &DataBatch) -> Result<(), FsError> {
         if batch.blocks.is_empty() {
             return Ok(());
@@ -177,17 +218,18 @@ impl Journal {
         // Count the write first: a sync that finds a block clean must see that it may still need a device flush.
         self.data_written.fetch_add(1, Ordering::AcqRel);
         let mut state = self.state.lock();
+        let is_unchanged = |addr, written| self.cache.get(addr).is_some_and(|image| Arc::ptr_eq(&image, written));
         for (addr, written, ino) in batch.data() {
-            if self.cache.get(addr).is_some_and(|image| Arc::ptr_eq(&image, written))
-                && let Some(dirty) = state.dirty.get_mut(&ino)
-                && dirty.remove(&addr)
-            {
-                if dirty.is_empty() {
-                    state.dirty.remove(&ino);
+            if is_unchanged(addr, written) && state.mark_clean(ino, addr) {
+                self.cache.unpin(addr);
+                if !state.dirty.contains_key(&ino) {
                     self.written.notify_one();
                 }
-                state.dirty_count -= 1;
-                state.running.ordered.remove(&addr);
+            }
+        }
+        for (addr, written) in batch.new_metadata() {
+            let is_in_place = is_unchanged(addr, written) || mutant!(ChangedBlockNotLogged);
+            if is_in_place && state.running.has_new_metadata(addr) && state.running.remove(addr) {
                 self.cache.unpin(addr);
             }
         }
