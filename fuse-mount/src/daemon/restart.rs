@@ -94,6 +94,7 @@ impl DaemonRestart {
         if let Err(cause) = &stopped {
             tracing::warn!("restart refused: {cause}");
             self.cache.set_uncached(false);
+            self.fs.end_drain();
             self.services.resume();
         }
         stopped
@@ -117,6 +118,11 @@ impl DaemonRestart {
         }
         if !self.services.drain().await {
             return Err("a service has not stopped; see 'lunfs service list'".into());
+        }
+        // A task, because a commit must not be dropped if the command is interrupted.
+        let fs = Arc::clone(&self.fs);
+        if !matches!(tokio::spawn(async move { fs.drain().await }).await, Ok(Ok(()))) {
+            return Err("the journal cannot be written; see 'lunfs status'".into());
         }
         let announcement = self.locks.grace.begin().await.map_err(|cause| format!("{cause}; try again later"))?;
         match self.pause(&announcement.protection).await {
