@@ -186,8 +186,8 @@ fn run_replacement(
         tracing::info!(%mount_point, "automatic remount cancelled: the volume has been unmounted");
         return Ok(());
     }
-    if let Some(fs) = takeover.as_ref().map(|takeover| takeover.description.fs()) {
-        progress::observe(move |reason| registry::StandbyMarker::note_obstacle(fs, &format!("It is waiting {reason}")));
+    if let Some(takeover) = &takeover {
+        takeover.report_waits();
     }
     match driver::run(request, takeover.as_ref().map_or(DaemonRole::Remount, DaemonRole::Successor), reporter) {
         Err(MountError::Interrupted) => {

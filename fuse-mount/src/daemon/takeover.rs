@@ -15,6 +15,7 @@ use cluster::id::Tick;
 use fs_core::fs::Fs;
 use mounts::restart::Takeover as Report;
 use node::linux::clock::now;
+use node::linux::{progress, waiting};
 use rustix::fs::FileType;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use crate::frontend::FuseFrontend;
 use crate::guardian::successor::{GO, READY, STOPPED};
 use crate::handlers::{Handlers, IsSuperseded};
 use crate::system::mountinfo::FsId;
+use crate::system::registry::StandbyMarker;
 use crate::takeover::{HeaderField, Ledger, Tracker};
 use reclaim::{Reclaimed, Reclaimer};
 
@@ -80,6 +82,17 @@ impl InheritedConnection {
         rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
         let ledger = Arc::new(Ledger::open([ledger, spill].map(File::from))?);
         Ok(Self { guardian, fuse, description: serde_json::from_slice(&ledger.description()?)?, ledger })
+    }
+
+    /// Passes on what the mount waits for, to `lunfs status` and to the guardian.
+    pub(super) fn report_waits(&self) {
+        let fs = self.description.fs();
+        let ledger = Arc::clone(&self.ledger);
+        progress::observe(move |reason| {
+            StandbyMarker::note_obstacle(fs, &format!("It is waiting {reason}"));
+            let pid = if waiting::is_for_replay(reason) { std::process::id() } else { 0 };
+            ledger.set(HeaderField::AwaitsReplay, pid.into());
+        });
     }
 
     /// Tells the guardian to start no further daemon.

@@ -129,12 +129,16 @@ impl<'a> GuardianDriver<'a> {
             }
             let is_disconnected =
                 self.kernel.is_disconnected() || self.standby.as_ref().is_some_and(ConnectionStandby::is_disconnected);
-            for event in is_disconnected.then_some(GuardianEvent::Disconnected).into_iter().chain([event]) {
+            let awaits_replay = matches!(&self.awaited, Awaited::Successor(child, Some(_))
+                if self.ledger.get(HeaderField::AwaitsReplay) == u64::from(child.id()));
+            let disconnected = is_disconnected.then_some(GuardianEvent::Disconnected);
+            let replaying = awaits_replay.then_some(GuardianEvent::Replaying);
+            for event in [disconnected, replaying, Some(event)].into_iter().flatten() {
                 for action in machine.handle(event, now()) {
                     let result = self.perform(action).unwrap_or_else(|error| {
                         tracing::error!(%error, mount_point = %self.mount_point.display(), "cannot keep the mount for a new daemon; remounting, so open files and bind mounts fail");
                         self.standby = None;
-self.standby_marker = None;
+                        self.standby_marker = None;
                         Some(GuardianEvent::Failed)
                     });
                     self.events.extend(result);

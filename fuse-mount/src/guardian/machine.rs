@@ -21,8 +21,10 @@ use self::Phase::*;
 const LAST_REPLY: Span = Span::ms(200);
 /// A page invalidation without progress for this long is waiting for a reply.
 const STUCK_AFTER: Span = Span::ms(500);
-/// How long programs wait for a daemon, unless twice `dead_after` is longer.
+/// How long programs wait for a daemon, unless twice `dead_after` is longer. The time counts from the end of a replay.
 const DEFERRAL_MAX: Span = Span::ms(60_000);
+/// A replay that takes longer is blocked. This suffices for the largest journal at 500 writes a second.
+const REPLAY_MAX: Span = Span::ms(600_000);
 const REMIND_EVERY: Span = Span::ms(30_000);
 /// A daemon that ends sooner than this delays the next one, which may end for the same reason.
 const EARLY_EXIT_WINDOW: Span = Span::ms(60_000);
@@ -94,6 +96,8 @@ pub enum GuardianEvent {
     PagesInvalidated,
     /// The old daemon or the latest successor has exited.
     Exited,
+    /// The successor waits for the replay of a journal. Repeated as long as it does.
+    Replaying,
     /// The successor has mounted the volume.
     Ready,
     /// A signal has told the successor to end.
@@ -181,6 +185,8 @@ pub struct Guardian {
     ending: Option<Ending>,
     /// When the guardian began to hold the connection.
     held_since: Option<Tick>,
+    /// How long after that the successor last waited for a replay.
+    replay_ended_after: Span,
     /// When the next reminder is logged or requests begin to fail; `None` once they fail.
     reminder: Option<Tick>,
     /// When the latest invalidation of attributes began.
@@ -246,6 +252,9 @@ impl Guardian {
                 self.backoff = if phase == Starting { self.backoff.after_failure() } else { self.backoff };
                 self.enter(BackOff, Some(now.after(self.backoff.delay())), []);
             }
+            (Replaying, Starting) => {
+                self.replay_ended_after = now.since(self.held_since.unwrap_or(now)).min(REPLAY_MAX);
+            }
             (Ready, Starting) => self.enter(Transferring, None, [TransferConnection]),
             (Cancelled, Starting) => self.enter(Done, None, [StopSuccessor]),
             (Transferred(true), Transferring) => self.enter(Done, None, []),
@@ -286,7 +295,7 @@ impl Guardian {
     fn on_timer(&mut self, now: Tick) {
         if let Some(since) = self.held_since.filter(|_| self.reminder.is_some_and(|reminder| reminder <= now)) {
             let waited = now.since(since);
-            let limit = DEFERRAL_MAX.max(self.dead_after.part(2, 1));
+            let limit = Span(self.replay_ended_after.0 + DEFERRAL_MAX.max(self.dead_after.part(2, 1)).0);
             self.reminder = (waited < limit).then(|| now.after(REMIND_EVERY).min(since.after(limit)));
             self.actions.push(if waited < limit { Remind(waited) } else { FailRequests(waited) });
         }

@@ -190,6 +190,19 @@ fn requests_fail_after_a_minute_and_again_after_a_failed_transfer() {
 }
 
 #[test]
+fn requests_wait_as_long_as_a_replay_takes_but_not_for_one_that_is_blocked() {
+    for (replay_s, fails_at_s) in [(90, 150), (3600, 660)] {
+        let mut run = Run::starting();
+        while matches!(run.wait()[..], [Remind(_)]) {
+            if run.now.0 <= replay_s * 1_000_000 {
+                run.expect(Replaying, []);
+            }
+        }
+        assert_eq!(run.now, Tick(fails_at_s * 1_000_000));
+    }
+}
+
+#[test]
 fn an_unmount_stops_the_successor() {
     let mut run = Run::starting();
     run.expect(Disconnected, [StopSuccessor]);

@@ -15,8 +15,17 @@ use crate::runtime::{ClusterNode, Core};
 
 /// The reason of a mount that is waiting for no other node.
 const FOR_JOURNALS: &str = "for the disk: reading the journals and replaying any that are dirty";
+/// The beginning of the reason while a member replays the journal of a failed node.
+const FOR_REPLAY: &str = "for the journal replay of";
 /// How long the master of a lock may take to name its holders.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether `reason` is the replay of a journal, by this node or a peer.
+#[doc(hidden)]
+#[must_use]
+pub fn is_for_replay(reason: &str) -> bool {
+    reason == FOR_JOURNALS || reason.starts_with(FOR_REPLAY)
+}
 
 /// Reports what mounting the filesystem waits for.
 pub fn report_mount(cluster_node: Option<&ClusterNode>) -> Reporting {
@@ -88,7 +97,7 @@ fn for_admission(peers: &[PeerStatus], stopped_after: Span) -> String {
         return format!("to see whether the disk heartbeats of {nodes} have stopped");
     }
     match names(peers, is_live) {
-        Some(nodes) => format!("for {nodes} to admit this node"),
+        Some(nodes) => for_replay(peers).unwrap_or_else(|| format!("for {nodes} to admit this node")),
         None => for_failed(peers).unwrap_or_else(|| "for the disk: joining the cluster".to_owned()),
     }
 }
@@ -101,10 +110,12 @@ fn for_failed(peers: &[PeerStatus]) -> Option<String> {
         ));
     }
     let fencing = names(peers, |peer| matches!(peer.part, MembershipRole::Evicted { .. }));
+    fencing.map(|nodes| format!("for the fencing of {nodes}")).or_else(|| for_replay(peers))
+}
+
+fn for_replay(peers: &[PeerStatus]) -> Option<String> {
     let replaying = names(peers, |peer| matches!(peer.part, MembershipRole::Recovering { .. }));
-    fencing
-        .map(|nodes| format!("for the fencing of {nodes}"))
-        .or_else(|| replaying.map(|nodes| format!("for the journal replay of {nodes}")))
+    replaying.map(|nodes| format!("{FOR_REPLAY} {nodes}"))
 }
 
 fn for_lock(core: &Arc<Core>, lock: Name) -> String {

@@ -86,6 +86,8 @@ pub(crate) enum HeaderField {
     OmitsOpens,
     /// The first of the five words of [`Ledger::durable`]. An older daemon leaves them unchanged, and they stay valid.
     Durable,
+    /// The PID of a new daemon whose mount waits for the replay of a journal; otherwise 0.
+    AwaitsReplay = Self::Durable as isize + 5,
 }
 
 /// The kinds of records.
