@@ -58,7 +58,7 @@ DIVIDED = {
     "losses-seeds": ("LUNFS_LOSS_SEEDS", 2),
     "losses-peers": ("LUNFS_PEER_FAILURES", 3),
     "membership-seeds": ("LUNFS_CLUSTER_SEEDS", 2),
-    "service-incidents": ("LUNFS_INCIDENT_SEEDS", 5),
+    "service-incidents": ("LUNFS_INCIDENT_SEEDS", 10),
 }
 GUEST_SLICES = 3
 

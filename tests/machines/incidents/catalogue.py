@@ -8,6 +8,7 @@ import time
 from dataclasses import dataclass, field
 from random import Random
 
+from bulk import TIMEOUT_S
 from cluster import Site
 from machine import Machine
 from shell import background, within
@@ -48,9 +49,9 @@ class Incident:
     def expect(self, harm, cause, machines=None):
         self.harm, self.cause = dict.fromkeys(machines or [self.machine], harm), cause
 
-    def command(self, command, machine=None):
+    def command(self, command, machine=None, seconds=90):
         """Beside another incident, it may be refused."""
-        (Machine.must if self.is_alone else Machine.run)(machine or self.machine, command)
+        (Machine.must if self.is_alone else Machine.run)(machine or self.machine, command, seconds)
 
     def boot_late(self, machine):
         disk, network = (self.random.choice([0, 0, 5, 5, 40]) for _ in range(2))
@@ -279,4 +280,5 @@ def administration(it):
     commands += ["service export $M >$D/services && lunfs service apply $M $D/services", "doctor $M; [ $? -lt 2 ]"]
     commands += ["service move $M web $N && lunfs service unmove $M web", "trim $M; [ $? -lt 2 ]", "fence show $M; :"]
     for command in it.random.sample(commands, len(commands))[: None if it.is_alone else 3]:
-        it.command(f"lunfs {command}")
+        # A scrub reads every file's dinode, as a bulk job does.
+        it.command(f"lunfs {command}", seconds=TIMEOUT_S if command.startswith("scrub") else 90)

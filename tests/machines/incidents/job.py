@@ -100,8 +100,8 @@ def mapper(name, _):
     """Keeps all pages of a mapping dirty, and never syncs."""
     pages, offset = mapping(), int(time.time() * 10) * 32 % len(mapping()) + 1
     with timed():
-        pages[::4096] = bytes(len(pages) // 4096)
         pages[offset : offset + len(name)] = name.encode()
+    pages[::4096] = bytes(len(pages) // 4096)
     return "done"
 
 
