@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::alloc::group::DINODE_POOL;
 use crate::alloc::reservation::{AllocRequest, BlockReservation, Purpose};
 use crate::alloc::rgrps::{BitRun, GroupLock};
 use crate::alloc::runs::Runs;
@@ -300,8 +301,7 @@ impl<'v> Stage<'v> {
     /// # Errors
     /// `NoSpace`; errors from reading bitmaps.
     pub async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
-        // The owner is a number that no file has. It is not the directory, whose window is for its leaves.
-        let reservation = self.allocate_blocks(AllocRequest::compact(goal, 1, InodeNo::FIRST, Purpose::Dinode)).await?;
+        let reservation = self.allocate_blocks(AllocRequest::compact(goal, 1, DINODE_POOL, Purpose::Dinode)).await?;
         let ino = InodeNo::new(reservation.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
         Ok((ino, reservation.generation))
     }

@@ -2,7 +2,8 @@
 //!
 //! Two kinds of soft reservation keep files contiguous. Neither is on the disk or counts as used, and both end when no
 //! other space is left.
-//! * A *window* follows the last block of a growing file.
+//! * A *window* follows the last block of a growing file. Dinodes and the blocks of extended attributes each have one
+//!   too, their *pool*. With file data between them, a checkpoint would need one write for each.
 //! * A *chunk* has space for one indirect block of a sparse file and for each block that it points to. Chunks are
 //!   aligned, so a later mount, which knows no soft reservations, never starts a new one inside an old one.
 
@@ -14,6 +15,33 @@ use crate::types::InodeNo;
 
 /// The default size of a window. It keeps files that are written concurrently from interleaving block by block.
 pub const WINDOW_BLOCKS: u32 = 32;
+/// The size of a pool.
+pub(super) const POOL_BLOCKS: u32 = 128;
+/// The owners of the pools. No inode has these numbers, because their blocks precede the superblock.
+pub(crate) const DINODE_POOL: InodeNo = InodeNo::FIRST;
+pub(crate) const XATTR_POOL: InodeNo = InodeNo::new(2).unwrap();
+
+pub(super) fn is_pool(owner: InodeNo) -> bool {
+    owner == DINODE_POOL || owner == XATTR_POOL
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Window {
+    end: u32,
+    owner: InodeNo,
+    /// The file has at most [`WINDOW_BLOCKS`] blocks, all directly before the window.
+    is_of_small_file: bool,
+}
+
+/// Whether the window after an allocation ends when the next inode is allocated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WindowKind {
+    /// It does: these are the first few blocks of a file.
+    SmallFile,
+    /// It does if the allocation lies in such a window.
+    Unchanged,
+    Lasting,
+}
 
 /// A resource group whose bitmap is in memory. Its blocks are pinned in the cache as long as this exists.
 #[derive(Debug)]
@@ -32,8 +60,8 @@ pub struct Loaded {
     pub trim_is_whole: bool,
     /// The group was used since the clock hand that unloads groups last passed it.
     pub recent: bool,
-    /// The end and the owner of each window, by first block.
-    windows: BTreeMap<u32, (u32, InodeNo)>,
+    /// The windows, by first block.
+    windows: BTreeMap<u32, Window>,
     /// The chunks and their owners, by first block.
     chunks: BTreeMap<u32, (InodeNo, SparseChunk)>,
 }
@@ -72,8 +100,16 @@ impl Loaded {
 
     /// The end of the window that contains `index`, if it belongs to an inode other than `owner`.
     fn foreign_window(&self, index: u32, owner: InodeNo) -> Option<u32> {
-        let (_, (end, holder)) = self.windows.range(..=index).next_back()?;
-        (*end > index && *holder != owner).then_some(*end)
+        let (_, window) = self.windows.range(..=index).next_back()?;
+        (window.end > index && window.owner != owner).then_some(window.end)
+    }
+
+    /// The first free block of the pool that `owner` names, if the group has one.
+    pub(super) fn pool_start(&self, owner: InodeNo) -> Option<u32> {
+        if !is_pool(owner) {
+            return None;
+        }
+        self.windows.iter().find(|(_, window)| window.owner == owner).map(|(start, _)| *start)
     }
 
     /// The end and the owner of the chunk that `index` lies in.
@@ -92,7 +128,7 @@ impl Loaded {
         let limit = self
             .windows
             .range(index..index.saturating_add(run))
-            .find(|(_, (_, holder))| *holder != owner)
+            .find(|(_, window)| window.owner != owner)
             .map_or(run, |(start, _)| start - index);
         let next_chunk = self.chunks.range(index.saturating_add(1)..).next();
         limit.min(next_chunk.map_or(run, |(start, _)| start - index))
@@ -183,34 +219,38 @@ impl Loaded {
 
     /// Removes a run from the available blocks. With `window`, the blocks after it become a window for `owner`.
     pub fn take(&mut self, index: u32, len: u32, owner: InodeNo, window: bool) {
-        self.take_with_window(index, len, owner, if window { WINDOW_BLOCKS } else { 0 });
+        self.take_with_window(index, len, owner, if window { WINDOW_BLOCKS } else { 0 }, WindowKind::Lasting);
     }
 
     /// As [`Loaded::take`], with a window of `blocks`. If the run lies in a window of `owner`, the rest of that window
     /// stays.
-    pub(super) fn take_with_window(&mut self, index: u32, len: u32, owner: InodeNo, blocks: u32) {
-        let own = self.windows.range(..=index).next_back().filter(|(_, (_, holder))| *holder == owner);
-        let blocks = blocks.max(own.map_or(0, |(_, (end, _))| end.saturating_sub(index + len)));
+    pub(super) fn take_with_window(&mut self, index: u32, len: u32, owner: InodeNo, blocks: u32, kind: WindowKind) {
+        let own = self.windows.range(..=index).next_back().map(|(_, window)| *window);
+        let own = own.filter(|window| window.owner == owner && window.end > index);
+        let blocks = blocks.max(own.map_or(0, |window| window.end.saturating_sub(index + len)));
+        let is_of_small_file = match kind {
+            WindowKind::SmallFile => true,
+            WindowKind::Unchanged => own.is_some_and(|window| window.is_of_small_file),
+            WindowKind::Lasting => false,
+        };
         for taken in index..index + len {
             self.avail.remove(taken);
         }
-        self.windows.retain(|_, (_, holder)| *holder != owner);
+        self.windows.retain(|_, window| window.owner != owner);
         // Bounds the memory for windows. They are only hints, so all can be dropped.
         if self.windows.len() > 256 {
             self.windows.clear();
         }
         let start = index + len;
         if let Some((_, ahead @ 1..)) = self.find_at(start, 0, blocks, owner) {
-            self.windows.insert(start, (start + ahead, owner));
+            self.windows.insert(start, Window { end: start + ahead, owner, is_of_small_file });
         }
     }
 
-    /// Ends the windows of small files, whose data directly follows their dinode. Called before an inode is allocated:
-    /// such a file is usually complete by then, and a gap after each would scatter a directory's inodes beyond the
-    /// reach of lock prefetch. `index_of` gives the index of a dinode in this group.
-    pub(super) fn end_windows_of_small_files(&mut self, index_of: impl Fn(InodeNo) -> Option<u32>) {
-        let distance = |start: u32, holder| start.checked_sub(index_of(holder)?);
-        self.windows.retain(|start, (_, holder)| distance(*start, *holder).is_none_or(|blocks| blocks > WINDOW_BLOCKS));
+    /// Ends the windows of small files. Called before an inode is allocated: such a file is usually complete by then,
+    /// and with a gap after each, their data could not share requests.
+    pub(super) fn end_windows_of_small_files(&mut self) {
+        self.windows.retain(|_, window| !window.is_of_small_file);
     }
 
     /// A generation number for a new inode of this group. Zero is not used.
@@ -252,13 +292,14 @@ mod tests {
     }
 
     #[test]
-    fn new_inode_adjoins_small_file_but_leaves_gap_after_large_file() {
-        let (file, directory) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
-        for (blocks, gap) in [(9, 0), (100, WINDOW_BLOCKS)] {
-            let mut group = group(1..1000);
-            group.take(1, blocks, file, true);
-            group.end_windows_of_small_files(|_| Some(0));
-            assert_eq!(group.find(0, 1, directory, true), Some((1 + blocks + gap, 1)));
+    fn next_file_adjoins_small_file_but_leaves_gap_after_large_file() {
+        let (file, next) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
+        for (blocks, kind, gap) in [(9, WindowKind::Unchanged, 0), (100, WindowKind::Lasting, WINDOW_BLOCKS)] {
+            let mut group = group(0..1000);
+            group.take_with_window(0, 1, file, WINDOW_BLOCKS, WindowKind::SmallFile);
+            group.take_with_window(1, blocks, file, WINDOW_BLOCKS, kind);
+            group.end_windows_of_small_files();
+            assert_eq!(group.find(0, 1, next, true), Some((1 + blocks + gap, 1)));
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A reservation exists only in memory. The bitmap changes when the transaction is applied.
 
-use super::group::{Loaded, SparseChunk, WINDOW_BLOCKS};
+use super::group::{Loaded, POOL_BLOCKS, SparseChunk, WINDOW_BLOCKS, WindowKind, is_pool};
 use super::rgrps::{GroupLock, Rgrps};
 use super::search::{Effort, GroupAttempt, Need};
 use crate::error::{FsError, unless_unreadable};
@@ -65,6 +65,26 @@ pub(crate) struct AllocRequest {
 impl AllocRequest {
     pub(crate) fn compact(goal: BlockAddr, want: u32, owner: InodeNo, purpose: Purpose) -> Self {
         Self { goal, want: want.max(1), owner, purpose, layout: BlockLayout::Compact }
+    }
+
+    /// The size of the window after the allocated blocks. `spare` is the rest of the run that the search has found.
+    fn window_blocks(&self, spare: u32) -> u32 {
+        if is_pool(self.owner) {
+            POOL_BLOCKS
+        } else if self.purpose == Purpose::Data && !matches!(self.layout, BlockLayout::Chunk(..)) {
+            WINDOW_BLOCKS.max(spare)
+        } else {
+            0
+        }
+    }
+
+    fn window_kind(&self) -> WindowKind {
+        match self.layout {
+            // The goal of a file without blocks is its dinode.
+            BlockLayout::Compact if self.goal == self.owner.addr() => WindowKind::SmallFile,
+            BlockLayout::Compact => WindowKind::Unchanged,
+            _ => WindowKind::Lasting,
+        }
     }
 }
 
@@ -229,17 +249,17 @@ impl Rgrps {
         request: AllocRequest,
     ) -> Result<Option<BlockReservation>, FsError> {
         let number = attempt.group;
-        let AllocRequest { goal, want, owner, purpose, layout } = request;
+        let AllocRequest { goal, want, owner, purpose, .. } = request;
         let group = self.enter(number).await?;
         let goal_index = group.location.index_of(goal).unwrap_or(0);
         let found = self.state(group).and_then(|mut loaded| {
             if purpose == Purpose::Dinode {
-                loaded.end_windows_of_small_files(|ino| group.location.index_of(ino.addr()));
+                loaded.end_windows_of_small_files();
             }
+            let goal_index = loaded.pool_start(owner).unwrap_or(goal_index);
             let (index, run) = self.find_run(&mut loaded, attempt, request, goal_index)?;
             let len = run.min(want);
-            let has_window = purpose == Purpose::Data && !matches!(layout, BlockLayout::Chunk(..));
-            loaded.take_with_window(index, len, owner, if has_window { WINDOW_BLOCKS.max(run - len) } else { 0 });
+            loaded.take_with_window(index, len, owner, request.window_blocks(run - len), request.window_kind());
             let generation = if purpose == Purpose::Dinode { loaded.next_generation() } else { 0 };
             Some(BlockReservation { addr: group.location.block_at(index), group: number, index, len, generation })
         });

@@ -29,12 +29,26 @@ impl Default for Neighbourhoods {
 }
 
 impl Neighbourhoods {
-    pub(crate) fn insert(&mut self, ino: InodeNo) {
+    /// Returns whether `ino` is new to the set.
+    pub(crate) fn insert(&mut self, ino: InodeNo) -> bool {
         let key = ino.get() / SPAN;
         let bit = 1 << (ino.get() % SPAN);
-        match self.0.get_mut(key) {
-            Some(bits) => *bits |= bit,
-            None => _ = self.0.insert(key, bit),
+        let Some(bits) = self.0.get_mut(key) else {
+            self.0.insert(key, bit);
+            return true;
+        };
+        let is_new = *bits & bit == 0;
+        *bits |= bit;
+        is_new
+    }
+
+    pub(crate) fn remove(&mut self, ino: InodeNo) {
+        let key = ino.get() / SPAN;
+        if let Some(bits) = self.0.get_mut(key) {
+            *bits &= !(1 << (ino.get() % SPAN));
+            if *bits == 0 {
+                self.0.remove(key);
+            }
         }
     }
 
@@ -48,12 +62,22 @@ impl Neighbourhoods {
         keys.filter_map(|key| InodeNo::new(key * SPAN + u64::from(self.0.get(key)?.trailing_zeros())))
     }
 
+    /// The inodes in the neighbourhood of `ino`, in order of address.
+    pub(crate) fn around(&self, ino: InodeNo) -> Vec<InodeNo> {
+        let key = ino.get() / SPAN;
+        let bits = self.0.get(key).copied().unwrap_or(0);
+        (0..SPAN).filter(|bit| bits >> bit & 1 != 0).filter_map(|bit| InodeNo::new(key * SPAN + bit)).collect()
+    }
+
     /// Removes and returns the neighbourhood of `ino`, if the set contains `ino`. A readdir thus prefetches no inode
     /// twice.
     pub(crate) fn take_around(&mut self, ino: InodeNo) -> Vec<InodeNo> {
-        let key = ino.get() / SPAN;
-        let Some(bits) = self.contains(ino).then(|| self.0.remove(key)).flatten() else { return Vec::new() };
-        (0..SPAN).filter(|bit| bits >> bit & 1 != 0).filter_map(|bit| InodeNo::new(key * SPAN + bit)).collect()
+        if !self.contains(ino) {
+            return Vec::new();
+        }
+        let inodes = self.around(ino);
+        self.0.remove(ino.get() / SPAN);
+        inodes
     }
 }
 

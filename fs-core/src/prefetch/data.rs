@@ -14,7 +14,9 @@ use crate::patterns::PrefetchTarget;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
 
-/// One scan prefetches at most this fraction of the prefetch budget.
+/// The data of small files is prefetched in batches of about this many blocks, or this fraction of the prefetch budget
+/// if that is less.
+const SCAN_BATCH_BLOCKS: usize = 128;
 const SCAN_BUDGET_DIVISOR: usize = 16;
 /// The largest file whose data a scan prefetches.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
@@ -71,14 +73,34 @@ pub(crate) async fn on_first_read(volume: &Volume, ino: InodeNo) {
     if !listings.lock().files.contains(ino) || is_cached() {
         return;
     }
-    let (files, mut prefetch) = (listings.lock().files.take_around(ino), volume.cache.begin_prefetch(None));
-    let mut budget = volume.cache.prefetch_budget() / SCAN_BUDGET_DIVISOR;
-    for file in files.into_iter().filter(|file| is_granted(volume, *file)) {
-        let blocks = small_file(volume, file).filter(|blocks| blocks.len() <= budget).unwrap_or_default();
-        budget -= blocks.len();
+    let mut prefetch = volume.cache.begin_prefetch(None);
+    for (file, blocks) in batch_of(volume, ino) {
+        listings.lock().files.remove(file);
         prefetch.add(volume.blocks(file), blocks);
     }
     Box::pin(prefetch.read()).await;
+}
+
+/// Divides the listed files in the neighbourhood of `ino` into batches. Returns the batch that has `ino`, with the
+/// blocks to read for each file.
+fn batch_of(volume: &Volume, ino: InodeNo) -> Vec<(InodeNo, Vec<BlockAddr>)> {
+    let files = volume.disk.patterns.listings.lock().files.around(ino);
+    let batch_blocks = SCAN_BATCH_BLOCKS.min(volume.cache.prefetch_budget() / SCAN_BUDGET_DIVISOR);
+    let mut batch = Vec::new();
+    let mut count = 0;
+    for file in files {
+        if count >= batch_blocks {
+            if file > ino {
+                break;
+            }
+            batch.clear();
+            count = 0;
+        }
+        let blocks = small_file(volume, file).filter(|_| is_granted(volume, file)).unwrap_or_default();
+        count += blocks.len();
+        batch.push((file, blocks));
+    }
+    batch
 }
 
 /// The data blocks of a small file whose dinode is cached.

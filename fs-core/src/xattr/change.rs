@@ -6,6 +6,7 @@
 //! 4 + 17 blocks and the bitmaps of at most 36 blocks. With 512-byte blocks, where a value can have 58 blocks, it is
 //! 4 + 58 and the bitmaps of 118. The smallest journal has 2048 and 16384 blocks respectively.
 
+use crate::alloc::group::XATTR_POOL;
 use crate::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
@@ -70,7 +71,7 @@ async fn blocks_for_value(
         check_reusable(stage, dinode, &kept).await?;
         kept
     } else {
-        let new = stage.allocate_together(dinode.ino, dinode.goal, count).await?;
+        let new = stage.allocate_together(XATTR_POOL, dinode.goal, count).await?;
         more_blocks(dinode, new.len() as u64)?;
         new
     };
@@ -173,7 +174,7 @@ async fn add_block(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<BlockAd
     let goal = dinode.eattr.unwrap_or(BlockAddr(dinode.ino.get().saturating_add(1)));
     let is_listed = dinode.flags & flags::EA_INDIRECT != 0;
     if !is_listed && let Some(first) = dinode.eattr {
-        let list = stage.allocate(dinode.ino, goal).await?;
+        let list = stage.allocate(XATTR_POOL, goal).await?;
         indirect::set_pointer(stage.create(list, BlockKind::INDIRECT), FIRST_IN_INDIRECT, 0, Some(first));
         dinode.eattr = Some(list);
         dinode.flags |= flags::EA_INDIRECT;
@@ -188,7 +189,7 @@ async fn add_block(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<BlockAd
         }
         None => None,
     };
-    let addr = stage.allocate(dinode.ino, goal).await?;
+    let addr = stage.allocate(XATTR_POOL, goal).await?;
     area::clear(stage.create(addr, BlockKind::XATTR));
     more_blocks(dinode, 1)?;
     match slot {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, DirEntry, SetAttr, WriteFlags};
+use fs_core::attr::{Attr, DirEntry, SetAttr, SetXattr, WriteFlags};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::Name;
 use fs_core::ops::data::ReadKind;
@@ -16,7 +16,7 @@ use crate::common::{ForkDisk, ROOT, TickingEnv, close, mount, pattern, volume_of
 const PAGE: usize = 8192;
 const PAGES: usize = 2048;
 
-async fn create(fs: &Fs, name: usize, content: &[u8]) -> InodeNo {
+pub(crate) async fn create(fs: &Fs, name: usize, content: &[u8]) -> InodeNo {
     let ino = fs.mknod(fs.root(), name.to_string().as_bytes(), 0o100_644, (0, 0), ROOT).await.unwrap().ino;
     write_all(fs, ino, 0, content).await.unwrap();
     ino
@@ -32,7 +32,7 @@ async fn cold(count: usize, size: usize) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Peers>)
     remount(fs, disk).await
 }
 
-async fn remount(fs: Arc<Fs>, disk: Arc<ForkDisk>) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Peers>) {
+pub(crate) async fn remount(fs: Arc<Fs>, disk: Arc<ForkDisk>) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Peers>) {
     close(fs, &disk, "files").await;
     let (device, peers) = (Arc::new(YieldingDisk(Arc::clone(&disk))), Peers::new());
     let env = Arc::new(TickingEnv::default());
@@ -49,7 +49,7 @@ async fn settle(fs: &Fs) {
 }
 
 /// The requests and the bytes that `work` reads.
-async fn reads(fs: &Fs, work: impl Future<Output = ()>) -> (usize, usize) {
+pub(crate) async fn reads(fs: &Fs, work: impl Future<Output = ()>) -> (usize, usize) {
     let before = fs.stats().io.reads;
     work.await;
     let after = fs.stats().io.reads;
@@ -156,7 +156,7 @@ async fn long_readdirplus_reads_its_dinodes_in_bulk() {
 }
 
 /// Lists `dir` with attributes, and then lets the background work run.
-async fn children(fs: &Fs, dir: InodeNo) -> Vec<InodeNo> {
+pub(crate) async fn children(fs: &Fs, dir: InodeNo) -> Vec<InodeNo> {
     let mut found = Vec::new();
     let mut note = |entry: &DirEntry, _: &Attr| {
         found.extend((!entry.is_special()).then_some(entry.ino));
@@ -201,6 +201,44 @@ async fn the_data_of_new_small_files_shares_writes() {
     fs.sync().await.unwrap();
     assert!(fs.stats().io.writes.requests < 50, "{:?}", fs.stats().io.writes);
     close(fs, &disk, "small files").await;
+}
+
+/// The journal is small, so that checkpoints also happen while the files are created.
+#[tokio::test]
+async fn checkpoints_of_small_files_share_writes() {
+    const FILES: usize = 3000;
+    for xattr_step in [FILES, 3] {
+        let disk = volume_of_groups(4).await;
+        let fs = mount(disk.clone(), 256 << 20, false).await.unwrap();
+        for name in 0..FILES {
+            let ino = create(&fs, name, &vec![1; 500 + name % 7 * 2000]).await;
+            if name % xattr_step == 0 {
+                fs.setxattr(ino, b"user.origin", b"here", &SetXattr::default(), ROOT).await.unwrap();
+            }
+        }
+        close(Arc::clone(&fs), &disk, "new files").await;
+        let creates = fs.stats().io.writes.requests;
+
+        let fs = mount(disk.clone(), 256 << 20, false).await.unwrap();
+        for name in 0..FILES {
+            let ino = fs.lookup(fs.root(), name.to_string().as_bytes()).await.unwrap().ino;
+            fs.setattr(ino, &SetAttr { uid: Some(7), ..SetAttr::default() }, ROOT).await.unwrap();
+        }
+        close(Arc::clone(&fs), &disk, "changed files").await;
+        let changes = fs.stats().io.writes.requests;
+        assert!(creates < 300 && changes < 100, "{creates} writes to create the files, {changes} to change them");
+    }
+}
+
+#[tokio::test]
+async fn first_read_after_a_listing_prefetches_a_bounded_amount() {
+    const SIZE: usize = 100 << 10;
+    let (fs, ..) = cold(200, SIZE).await;
+    let files = children(&fs, fs.root()).await;
+    let read = async |ino| assert_eq!(fs.read_pages(ino, 0, SIZE as u32, false).await.unwrap().len(), SIZE);
+    let (_, bytes) = reads(&fs, read(files[0])).await;
+    let (requests, _) = reads(&fs, futures_util::stream::iter(files).for_each(read)).await;
+    assert!(bytes < 1 << 20 && requests < 60, "{bytes} bytes for one file, {requests} reads for the others");
 }
 
 #[tokio::test]
