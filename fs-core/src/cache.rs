@@ -340,6 +340,14 @@ impl CacheView<'_> {
         Dinode::parse(ino, &self.meta(ino.addr(), BlockKind::DINODE).await?, self.block_size())
     }
 
+    /// The dinode of `ino`, if its block or its header is in memory and is valid.
+    pub(crate) fn cached_dinode(&self, ino: InodeNo) -> Option<Dinode> {
+        match self.dinode_header(ino.addr()) {
+            Some(header) => Dinode::parse(ino, &header, self.block_size()).ok(),
+            None => Dinode::parse(ino, &self.get(ino.addr())?, self.block_size()).ok(),
+        }
+    }
+
     fn dinode_header(&self, addr: BlockAddr) -> Option<[u8; dinode::HEADER_BYTES]> {
         let shard = self.cache.shard(addr).lock();
         shard.headers.get(addr).filter(|header| header.grant_seq >= self.since).map(|header| header.bytes)

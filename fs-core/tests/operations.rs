@@ -31,3 +31,4 @@ mod scale;
 mod timed_disk;
 mod trimming;
 mod writeback;
+mod xattr_scans;

@@ -3,6 +3,7 @@
 //! No glock has to be held meanwhile. A block is valid only under a grant that precedes its read, and is discarded if
 //! this node changes or frees it during the read. Errors are left to the operation that needs the block.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
@@ -34,7 +35,18 @@ impl Prefetch<'_> {
         self.addrs.extend(addrs.into_iter().filter(|addr| is_readable(*addr) && view.mark_prefetching(*addr)));
     }
 
-    pub(crate) async fn read(mut self) {
+    pub(crate) async fn read(self) {
+        Self::transfer_all(self.into_requests()).await;
+    }
+
+    /// Reads the blocks that are `wanted`, and those of the others that share a request with them.
+    pub(crate) async fn read_around(self, wanted: &BTreeSet<BlockAddr>) {
+        let mut requests = self.into_requests();
+        requests.retain(|request| request.addrs.iter().any(|addr| wanted.contains(addr)));
+        Self::transfer_all(requests).await;
+    }
+
+    fn into_requests(mut self) -> Vec<Self> {
         self.addrs.sort_unstable();
         let disk = &self.cache.disk;
         let mut requests = Vec::<Self>::new();
@@ -53,6 +65,10 @@ impl Prefetch<'_> {
                 None => requests.push(Self { addrs: vec![addr], ..self }),
             }
         }
+        requests
+    }
+
+    async fn transfer_all(requests: Vec<Self>) {
         futures_util::stream::iter(requests).for_each_concurrent(REQUESTS_MAX, Self::transfer).await;
     }
 

@@ -188,6 +188,9 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
         drop_privileges(&mut stage, &mut dinode, caller, change.drop_privileges).await?;
         dinode.mtime = now;
     }
+    if change.permissions.is_some() || change.uid.is_some() || change.gid.is_some() {
+        crate::prefetch::xattrs::on_records_read(volume, &dinode).await;
+    }
     // A chown clears the privileges, even if the caller is root (chown(2)).
     if (change.uid.is_some() || change.gid.is_some()) && dinode.kind != FileKind::Directory {
         clear_privileges(volume, &mut dinode, false);

@@ -12,6 +12,7 @@ use crate::format::xattr::{FORMAT_WITH_TRUSTED, NAME_BYTES_MAX, Namespace, VALUE
 use crate::glock::service::Mode;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_owner};
+use crate::prefetch::xattrs as prefetch;
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, SetXattr, XattrMode};
 use crate::volume::Volume;
@@ -66,9 +67,11 @@ pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<
         Err(FsError::NotPermitted(_)) => return Err(FsError::NoAttribute),
         checked => checked?,
     }
+    prefetch::on_records_read(volume, &dinode).await;
     let format = volume.superblock.fs_format;
     let found = xattr::find(&volume.blocks(dinode.ino), &dinode, format, name).await?.ok_or(FsError::NoAttribute)?;
-    if found.value_bytes() > volume.block_size().bytes() {
+    if !found.blocks().is_empty() {
+        prefetch::on_value_read(volume, &dinode).await;
         volume.blocks(ino).prefetch(found.blocks(), Some(BlockKind::XATTR_DATA)).read().await;
     }
     xattr::value(&volume.blocks(dinode.ino), &found).await
@@ -80,6 +83,7 @@ pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<
 /// Read errors.
 pub async fn listxattr(volume: &Volume, ino: InodeNo, caller: Caller) -> Result<Vec<u8>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
+    prefetch::on_records_read(volume, &dinode).await;
     let mut names = Vec::new();
     let mut add = |name: XattrName<'_>| {
         let shown = match name.namespace {
@@ -121,6 +125,7 @@ pub async fn setxattr(
     let (_guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
     check_kind(&dinode, name.namespace)?;
     check_changeable(&dinode)?;
+    prefetch::on_records_read(volume, &dinode).await;
     let mut stage = Stage::new(volume, ino).on_behalf_of(caller);
     if name.namespace == Namespace::System {
         check_owner(volume, &dinode, caller, how.counts_as, false)?;
@@ -154,6 +159,7 @@ pub async fn removexattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<(
     let (_guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
     check_kind(&dinode, name.namespace)?;
     check_changeable(&dinode)?;
+    prefetch::on_records_read(volume, &dinode).await;
     let mut stage = Stage::new(volume, ino);
     if change::remove(&mut stage, &mut dinode, name).await? {
         finish(stage, dinode).await

@@ -3,6 +3,7 @@
 
 pub(crate) mod readdir_scans;
 pub(crate) mod streams;
+pub(crate) mod xattr_scans;
 
 use std::ops::Range;
 use std::sync::OnceLock;
@@ -17,6 +18,7 @@ use crate::types::InodeNo;
 pub(crate) struct Patterns {
     pub(crate) streams: Mutex<streams::ReadStreams>,
     pub(crate) listings: Mutex<readdir_scans::Listings>,
+    pub(crate) xattrs: Mutex<xattr_scans::XattrScans>,
     /// Set once the background task runs.
     pub(crate) jobs: OnceLock<mpsc::Sender<PrefetchJob>>,
 }

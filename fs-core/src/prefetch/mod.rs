@@ -5,6 +5,7 @@
 
 pub(crate) mod data;
 pub(crate) mod scan;
+pub(crate) mod xattrs;
 
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;

@@ -126,7 +126,9 @@ pub(crate) async fn list(
     }
     let entries = dir::read(&blocks, dir, after, count_max, &volume.cookies).await?;
     let mut listings = volume.disk.patterns.listings.lock();
+    let mut xattrs = volume.disk.patterns.xattrs.lock();
     for entry in entries.iter().filter(|entry| !entry.is_special()) {
+        xattrs.insert(entry.ino);
         listings.inodes.insert(entry.ino);
         listings.upgrades.insert(entry.ino);
         if entry.kind == FileKind::Regular {

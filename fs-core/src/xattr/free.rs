@@ -7,6 +7,7 @@ use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 use crate::format::xattr;
 use crate::interrupt::InterruptibleSteps;
+use crate::prefetch::xattrs as prefetch;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
@@ -35,6 +36,7 @@ pub async fn free_all(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
         if dinode.eattr.is_none() {
             return Ok(());
         }
+        prefetch::on_records_read(volume, &dinode).await;
         step(&mut stage, &mut dinode).await?;
         dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
         stage.commit().await?;

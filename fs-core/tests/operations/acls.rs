@@ -14,7 +14,7 @@ use crate::common::{ACCESS, DEFAULT, Maker, ROOT, TickingEnv, assert_fsck_clean,
 const CACHE_BYTES: u64 = 8 << 20;
 
 /// Encodes an ACL from its entries: tag, permissions, ID.
-fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
+pub(crate) fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let entry = |(tag, permissions, id): &(u16, u16, u32)| {
         [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()
     };

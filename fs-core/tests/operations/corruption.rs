@@ -29,7 +29,7 @@ fn size() -> BlockSize {
 }
 
 /// Changes a metadata block, and recomputes its checksum.
-fn corrupt(disk: &ForkDisk, addr: BlockAddr, change: impl FnOnce(&mut [u8])) {
+pub(crate) fn corrupt(disk: &ForkDisk, addr: BlockAddr, change: impl FnOnce(&mut [u8])) {
     let mut block = disk.block(addr.0, size());
     let header = meta::header(&block).unwrap();
     let (jid, version) = (header.jid.get(), header.version.get());
