@@ -4,6 +4,7 @@ use cluster::area::descriptor::Fences;
 use cluster::engine::io::{FenceMethodKind, Input, Output};
 use cluster::engine::partition::Isolation;
 use cluster::engine::stall::StallInput;
+use cluster::id::Span;
 
 use crate::script::stalls::{self, is_victim};
 use crate::script::{Script, config, member, recoverer_of};
@@ -88,6 +89,41 @@ fn the_agent_runs_only_if_a_successor_does_not_confirm_the_exit_of_the_daemon() 
         script.run_until("a takeover", |script| runs_agent(script) || recoverer_of(script, old).is_some());
         assert_eq!(runs_agent(&script), !confirms, "after {delay_ms} ms");
     }
+}
+
+/// A pair whose node 1 has failed, and whose node 0 has just failed to fence it by reservation.
+fn pair_after_a_failed_reservation() -> Script {
+    let mut script = pair(Fences::RESERVATION.with(Fences::AGENT));
+    let victim = member(&script, 1);
+    script.nodes[1].is_stopped = true;
+    script.run_until("the reservation is tried", |script| fence_requests(script, FenceMethodKind::Reservation) == 1);
+    // The agent is not run yet, because a new process on the victim's machine may confirm its exit.
+    start(&mut script, 1, 2, Fences::AGENT);
+    script.run(1000);
+    script.handle(0, Input::Fenced { victim, rung: FenceMethodKind::Reservation, proven: false });
+    assert_eq!(fence_requests(&script, FenceMethodKind::Agent), 0);
+    script
+}
+
+fn fence_requests(script: &Script, method: FenceMethodKind) -> usize {
+    let is_request = |output: &&Output| matches!(output, Output::Fence { rung, .. } if *rung == method);
+    script.nodes[0].outputs.iter().filter(is_request).count()
+}
+
+#[test]
+fn fencing_continues_and_reports_the_victim_if_the_agent_is_removed_after_a_failed_reservation() {
+    let mut script = pair_after_a_failed_reservation();
+    script.handle_stall(0, StallInput::FencingChanged { has_agent: false, trusts_silence: false, watchdog: Span(0) });
+    let is_report = |output: &Output| matches!(output, Output::Blocked { nodes } if nodes.len() == 1);
+    script.run_until("the victim is reported", |script| script.nodes[0].outputs.iter().any(is_report));
+    script.run_until("the reservation is retried", |script| fence_requests(script, FenceMethodKind::Reservation) == 2);
+}
+
+#[test]
+fn the_agent_runs_if_reservations_are_withdrawn_after_a_failed_one() {
+    let mut script = pair_after_a_failed_reservation();
+    script.nodes[0].engine.announce(Fences::RESERVATION, false);
+    script.run_until("the agent runs", |script| fence_requests(script, FenceMethodKind::Agent) == 1);
 }
 
 #[test]

@@ -27,6 +27,7 @@ mod peers;
 mod quota;
 mod requests;
 mod rescan;
+mod restarts;
 mod scale;
 mod timed_disk;
 mod trimming;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{RenameMode, Timestamp};
+use fs_core::attr::{RenameMode, Timestamp, WriteFlags};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::{self, NewHeader, RawLogHeader, StatfsDelta, Writer};
@@ -72,6 +72,26 @@ fn allocation_reports_corruption_if_the_block_count_would_overflow() {
             };
             assert_eq!(addr, ino.addr());
         }
+    });
+}
+
+/// The kernel treats all of a writeback as written unless it gets an error.
+#[test]
+fn writeback_that_meets_corruption_after_its_first_blocks_fails() {
+    run(async {
+        const LEN_BYTES: usize = 3 << 20;
+        let disk = Arc::new(new_volume(Maker::Lunfs, size()).await);
+        let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
+        let ino = file(&fs, fs.root(), b"file").await;
+        write_all(&fs, ino, 0, &pattern(1, LEN_BYTES)).await.unwrap();
+        fs.unmount().await.unwrap();
+        let second_pointer = fs_core::format::dinode::HEADER_BYTES + 8;
+        let indirect = u64::from_be_bytes(*disk.block(ino.get(), size())[second_pointer..].first_chunk().unwrap());
+        disk.poke(indirect << size().shift(), &[0; 4096]);
+        let fs = mount(disk, CACHE_BYTES, false).await.unwrap();
+        let written = fs.write_back(ino, 0, pattern(2, LEN_BYTES), WriteFlags::default()).await;
+        assert!(matches!(written, Err(FsError::Corrupt { addr, .. }) if addr.0 == indirect), "{written:?}");
+        assert!(fs.withdrawn().is_some());
     });
 }
 

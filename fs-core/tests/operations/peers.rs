@@ -59,7 +59,7 @@ impl Peers {
     }
 
     /// Requests the demotion of all glocks of one kind that this node holds, without waiting.
-    fn request_all(&self, kind: Kind) {
+    pub(crate) fn request_all(&self, kind: Kind) {
         let names: Vec<Name> = self.held.lock().keys().filter(|name| name.kind == kind).copied().collect();
         let demote_queue = self.demote_queue.get().unwrap();
         names.into_iter().for_each(|name| demote_queue.add(name, Mode::Unlocked));

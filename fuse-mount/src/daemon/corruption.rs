@@ -93,3 +93,25 @@ impl CorruptionFlag {
         false
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use block::device::Operation;
+    use block::faulty::FaultyDevice;
+    use block::mem::MemDevice;
+    use fs_core::addr::BlockAddr;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_write_of_the_flag_is_repeated_by_the_next_call() {
+        let device = Arc::new(FaultyDevice::new(Arc::new(MemDevice::new(1 << 20))));
+        let flag = CorruptionFlag::new(Arc::<FaultyDevice>::clone(&device), Replay::Always, None);
+        let cause = CorruptKind::DirentTarget.at(BlockAddr(77));
+        device.fail_nth(Operation::Write, 0);
+        flag.record(Some(&cause)).await;
+        assert!(!RepairState::read(&*device).await.unwrap().needs_check);
+        flag.record(Some(&cause)).await;
+        assert!(RepairState::read(&*device).await.unwrap().needs_check);
+    }
+}

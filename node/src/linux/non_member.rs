@@ -105,10 +105,63 @@ pub(super) async fn no_reply_error(area: &Area, own_port: u16) -> MountError {
 
 #[cfg(test)]
 mod tests {
+    use block::device::Operation;
+    use block::faulty::FaultyDevice;
     use block::mem::MemDevice;
     use cluster::area::Seal;
+    use cluster::area::descriptor::NodeDescriptor;
+    use cluster::id::{Generation, Nonce, SlotNo, SlotSet, Span};
+    use fs_core::glock::service::LockService;
 
     use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(20);
+
+    /// An area, and a path to its disk that can fail.
+    async fn area_and_path() -> (Area, Arc<FaultyDevice>) {
+        let disk: Arc<dyn BlockDevice> = Arc::new(MemDevice::new(128 << 20));
+        let seal = Seal { cluster: [1; 16], key: [2; 32] };
+        (Area::create(Arc::clone(&disk), seal, Lease::MIN, &[]).await.unwrap(), Arc::new(FaultyDevice::new(disk)))
+    }
+
+    #[tokio::test]
+    async fn a_node_that_comes_and_goes_during_read_errors_is_noticed() {
+        let (area, path) = area_and_path().await;
+        let (locks, mut has_other_nodes) = watch_for_other_nodes(Arc::<FaultyDevice>::clone(&path)).await;
+        let fail_reads = async || {
+            path.fail_from(Operation::Read, 0);
+            tokio::time::timeout(LIMIT, locks.lapsed()).await.expect("the gate stays open without heartbeats");
+        };
+        fail_reads().await;
+        path.heal();
+        locks.wait_for_lease().await.unwrap();
+
+        fail_reads().await;
+        let last_heartbeat = Heartbeat {
+            nonce: Nonce(7),
+            generation: Generation(1),
+            sequence: 9,
+            state: State::Clean,
+            lease: Lease::MIN,
+            hears: SlotSet::default(),
+            epoch: 1,
+            latency: Span(0),
+            person: NodeDescriptor::empty(),
+        };
+        let offset = area.header().layout.slot(SlotNo(0));
+        area.write(offset, &last_heartbeat.encode(&area.header().seal, offset)).await.unwrap();
+        path.heal();
+        locks.wait_for_lease().await.unwrap_err();
+        has_other_nodes.wait_for(|has_other_nodes| *has_other_nodes).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_watch_that_cannot_start_allows_no_request() {
+        let (_, path) = area_and_path().await;
+        path.fail_from(Operation::Read, 0);
+        let (locks, _) = watch_for_other_nodes(path).await;
+        assert!(!locks.is_lease_valid());
+    }
 
     #[tokio::test]
     async fn a_join_that_times_out_without_peers_blames_the_disk() {

@@ -64,19 +64,23 @@ pub struct Outcome {
     pub serial_requests: u64,
 }
 
-struct Node {
+pub(super) struct Node {
     process: Arc<Process>,
-    fs: Arc<Fs>,
-    file: InodeNo,
-    directories: [InodeNo; 2],
+    pub(super) fs: Arc<Fs>,
+    pub(super) file: InodeNo,
+    pub(super) directories: [InodeNo; 2],
 }
 
 impl Node {
     async fn mount(sim: &Arc<Simulation>, machine: usize) -> Self {
+        Self::mount_with(sim, machine, MountOptions::default()).await
+    }
+
+    pub(super) async fn mount_with(sim: &Arc<Simulation>, machine: usize, options: MountOptions) -> Self {
         let process = Process::start(sim, machine);
         let cache = Arc::new(Cache::new(Arc::clone(&process)));
         let sharing = daemon::join(&process, Arc::<Cache>::clone(&cache)).await.unwrap();
-        let mounted = sharing.mount(MountOptions::default(), std::future::pending(), async |_| false).await;
+        let mounted = sharing.mount(options, std::future::pending(), async |_| false).await;
         let fs = mounted.unwrap().unwrap();
         cache.connect(&fs);
         process.clock.spawn_boxed(Arc::clone(&fs).background());
@@ -90,12 +94,12 @@ impl Node {
         Self { process, fs, file, directories }
     }
 
-    async fn write(&self, ino: InodeNo, offset: Option<u64>, data: Vec<u8>) {
+    pub(super) async fn write(&self, ino: InodeNo, offset: Option<u64>, data: Vec<u8>) {
         let how = WriteFlags { append: offset.is_none(), ..WriteFlags::default() };
         self.fs.write(ino, offset.unwrap_or(0), data, how, Caller::default()).await.unwrap();
     }
 
-    async fn create(&self, name: &[u8]) -> InodeNo {
+    pub(super) async fn create(&self, name: &[u8]) -> InodeNo {
         self.fs.mknod(self.directories[0], name, 0o100_644, (0, 0), Caller::default()).await.unwrap().ino
     }
 

@@ -7,6 +7,7 @@
 // A failure here fails a test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation)]
 
+pub mod busy_peer;
 mod cache;
 mod contention;
 mod daemon;

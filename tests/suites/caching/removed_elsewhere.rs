@@ -36,11 +36,14 @@ fn a_file_open_on_a_peer_survives_its_unlink() {
     nodes.end();
 }
 
-/// A removed file is freed although peers have it cached. Only an open file keeps its space.
+/// A removed file is freed although peers have it cached. Only an open file keeps its space. The `commit=` timer, which
+/// would retry, does not expire during the test.
 #[test]
 fn a_removed_file_is_freed_although_peers_have_it_cached() {
     let _watchdog = Watchdog::minutes("space of removed files", 10);
-    let Some(nodes) = Mounts::new("nodes-space", 3) else { return };
+    let Some(mut nodes) = Mounts::new("nodes-space", 3) else { return };
+    nodes.mounts.remove(0).umount();
+    nodes.mounts.insert(0, nodes.mount_with(0, "commit=600"));
     let free = |node: usize| rustix::fs::statvfs(nodes.mounts[node].dir()).unwrap().f_bfree;
     let (content, before) = (vec![1; 8 << 20], free(0));
     let names = ["a", "b", "c", "d"];
@@ -59,6 +62,14 @@ fn a_removed_file_is_freed_although_peers_have_it_cached() {
     // inode after the close. The file must be freed nevertheless.
     drop(open);
     until("all space is back", Duration::from_secs(60), || free(0) + 100 > before);
+
+    // The dentry of the name that the peer has removed pins the inode on the node that removes the last link.
+    std::fs::write(nodes.mounts[0].path("first"), &content).unwrap();
+    std::fs::hard_link(nodes.mounts[1].path("first"), nodes.mounts[1].path("second")).unwrap();
+    std::fs::metadata(nodes.mounts[0].path("first")).unwrap();
+    std::fs::remove_file(nodes.mounts[1].path("first")).unwrap();
+    std::fs::remove_file(nodes.mounts[0].path("second")).unwrap();
+    until("the space of the linked file is back", Duration::from_secs(60), || free(0) + 100 > before);
     nodes.end();
 }
 
