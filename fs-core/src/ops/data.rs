@@ -260,6 +260,8 @@ pub(crate) async fn write_as(
                 let block = volume.block_size().bytes();
                 done += block - usize::try_from(at % block as u64).unwrap_or(0);
             }
+            // Writeback cannot be short. It may restart, because it writes the same data to the same offsets.
+            Err(error) if how.from_cache => return Err(error),
             // The kernel would turn a short direct write into EIO. Other writes become short, and the call for the rest
             // reports the error: returning it here might restart the whole operation.
             Err(error) if how.direct && done > 0 && is_block_specific(&error) => {
