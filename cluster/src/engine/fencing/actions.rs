@@ -11,8 +11,8 @@ use crate::id::{NodeId, Span, Tick};
 
 #[derive(Debug, Default)]
 struct FenceAttempt {
-    /// How many methods have failed in this round.
-    tried: usize,
+    /// The methods that have failed in this round. The list of available methods can change during a round.
+    failed: Vec<FenceMethodKind>,
     in_flight: Option<FenceMethodKind>,
     not_before: Tick,
     /// When it first became this node's turn to fence the victim.
@@ -22,6 +22,22 @@ struct FenceAttempt {
     /// A method has succeeded. Its confirmation counts from the given time, because earlier writes of the victim may
     /// still reach the disk.
     succeeded: Option<(FencingConfirmation, Tick)>,
+}
+
+impl FenceAttempt {
+    /// The first of `methods` that has not failed in this round.
+    fn next_method(&self, methods: &[FenceMethodKind]) -> Option<FenceMethodKind> {
+        methods.iter().copied().find(|method| !self.failed.contains(method))
+    }
+
+    /// Ends the round if a method has failed and none of `methods` is left. The next round begins at `retry_at`.
+    fn end_round_if_exhausted(&mut self, methods: &[FenceMethodKind], retry_at: Tick) {
+        if !self.failed.is_empty() && self.next_method(methods).is_none() {
+            self.failed.clear();
+            self.not_before = retry_at;
+            self.has_failed = true;
+        }
+    }
 }
 
 /// The confirmations that this node has for victims, and its attempts to fence them.
@@ -171,22 +187,25 @@ impl Engine {
             let fence_methods = self.fence_methods(victim, &descriptor);
             let since = *self.fencing.attempts.entry(victim).or_default().since.get_or_insert(now);
             let spares_machine = self.may_confirm_itself(victim, &descriptor, now.since(since));
+            let retry_at = now.after(self.times().lease);
             let attempt = self.fencing.attempts.entry(victim).or_default();
-            if attempt.in_flight.is_some() || attempt.succeeded.is_some() || now < attempt.not_before {
+            if attempt.in_flight.is_some() || attempt.succeeded.is_some() {
                 continue;
             }
-            if let Some(method) =
-                fence_methods.get(attempt.tried).filter(|method| **method != FenceMethodKind::Agent || !spares_machine)
+            attempt.end_round_if_exhausted(&fence_methods, retry_at);
+            if now >= attempt.not_before
+                && let Some(method) = attempt.next_method(&fence_methods)
+                && (method != FenceMethodKind::Agent || !spares_machine)
             {
-                attempt.in_flight = Some(*method);
-                self.out.push_back(Output::Fence { victim, rung: *method, person: descriptor });
+                attempt.in_flight = Some(method);
+                self.out.push_back(Output::Fence { victim, rung: method, person: descriptor });
             }
         }
     }
 
     pub(crate) fn handle_fence_result(&mut self, victim: NodeId, method: FenceMethodKind, succeeded: bool, now: Tick) {
-        let method_count =
-            self.view.descriptor_of(victim).map_or(0, |descriptor| self.fence_methods(victim, descriptor).len());
+        let methods =
+            self.view.descriptor_of(victim).map_or_else(Vec::new, |descriptor| self.fence_methods(victim, descriptor));
         let drained = now.after(self.times().drain());
         let retry_at = now.after(self.times().lease);
         let Some(attempt) = self.fencing.attempts.get_mut(&victim) else { return };
@@ -224,12 +243,8 @@ impl Engine {
             }
             return;
         }
-        attempt.tried += 1;
-        if attempt.tried >= method_count {
-            attempt.tried = 0;
-            attempt.not_before = retry_at;
-            attempt.has_failed = true;
-        }
+        attempt.failed.push(method);
+        attempt.end_round_if_exhausted(&methods, retry_at);
     }
 
     /// Reports the nodes that cannot be fenced, if the list has changed.
