@@ -629,14 +629,43 @@ impl Fs {
                 is_taken
             };
             let listed = ops::readdir::readdirplus(&self.volume, ino, after, &mut emit).await;
-            match self.checked(listed).await {
-                Err(error) if has_emitted && !matches!(error, FsError::Withdrawn) => {
-                    tracing::debug!(%error, "readdir ended early");
-                    Ok(())
-                }
-                listed => listed,
-            }
+            self.checked_listing(listed, has_emitted).await
         })
+    }
+
+    /// As [`Fs::readdirplus`], but omits attributes that a peer's change of the directory may have outdated. The last
+    /// argument of `emit` is then false, the attributes are those of the directory, and the entry gains no reference.
+    ///
+    /// # Errors
+    /// As [`Fs::readdirplus`].
+    #[doc(hidden)]
+    pub fn readdirplus_or_names<'a>(
+        &'a self,
+        ino: InodeNo,
+        after: u64,
+        emit: &'a mut (dyn FnMut(&DirEntry, &Attr, bool) -> bool + Send),
+    ) -> OpFuture<'a, ()> {
+        boxed(move || async move {
+            self.throttle().await;
+            let mut has_emitted = false;
+            let mut emit = |entry: &DirEntry, attr: &Attr, has_attr: bool| {
+                let is_taken = emit(entry, attr, has_attr);
+                has_emitted |= is_taken;
+                is_taken
+            };
+            let listed = ops::readdir::readdirplus_or_names(&self.volume, ino, after, &mut emit).await;
+            self.checked_listing(listed, has_emitted).await
+        })
+    }
+
+    async fn checked_listing(&self, listed: Result<(), FsError>, has_emitted: bool) -> Result<(), FsError> {
+        match self.checked(listed).await {
+            Err(error) if has_emitted && !matches!(error, FsError::Withdrawn) => {
+                tracing::debug!(%error, "readdir ended early");
+                Ok(())
+            }
+            listed => listed,
+        }
     }
 
     /// # Errors

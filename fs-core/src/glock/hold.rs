@@ -2,8 +2,8 @@
 //! demotion for each operation, so they take turns. A *turn* lasts from a grant to its demotion. The rule: **a node
 //! keeps a glock until its turn is over or its work pauses, if it has the credit to wait for that pause.**
 //!
-//! * *Work* is an operation that needs the glock exclusively, or a read of data that the turn has not read yet. A
-//!   program that polls for a peer's change does none.
+//! * *Work* is an operation that needs the glock exclusively, or a read of data or directory entries that the turn has
+//!   not read yet. A program that polls for a peer's change does none.
 //! * Deferring a demotion costs *credit*, and work during the deferral restores all credit. A demotion that collides
 //!   with a local operation earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never
 //!   wait.
@@ -171,6 +171,14 @@ impl GlockGuard<'_> {
         if is_new.flatten() == Some(true) {
             self.is_working = true;
             self.glock.state.lock().begin_work();
+        }
+    }
+
+    /// As [`GlockGuard::note_read`], for a readdir cookie or the inode number of an entry. Under an exclusive grant
+    /// only changes count, or the lookups before one change would look like continuing work.
+    pub(crate) fn note_directory_read(&mut self, position: u64) {
+        if self.granted() == Mode::Shared {
+            self.note_read(position);
         }
     }
 

@@ -71,13 +71,14 @@ pub async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Att
 
 /// One attempt at a lookup. Returns `None` if a peer has replaced the entry or removed the directory meanwhile.
 async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Option<Attr>, FsError> {
-    let (guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
+    let (mut guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
     check_directory(&dir)?;
     if name == dir::DOT_DOT && dir.nlink == 0 {
         // The parent of a removed directory may have been freed.
         return Err(FsError::Stale);
     }
     let link = find(volume, &dir, name).await?;
+    guard.note_directory_read(link.ino.get());
     let held = volume.refs.hold(link.ino);
     let since = volume.glocks.grant_seq(Name::inode(parent));
     volume.note_entry(link.ino, parent, name);

@@ -21,7 +21,8 @@ pub async fn readdir(
     mut after: u64,
     emit: &mut (dyn FnMut(&DirEntry) -> bool + Send),
 ) -> Result<(), FsError> {
-    let (guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
+    let (mut guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
+    guard.note_directory_read(after);
     check_directory(&dir)?;
     'batches: loop {
         let entries = prefetch::list(volume, &dir, after, BATCH).await?;
@@ -39,6 +40,8 @@ pub async fn readdir(
     accessed(volume, &dir).await
 }
 
+/// Emits each entry with its attributes. While a peer changes the directory, that takes a lookup for each.
+///
 /// # Errors
 /// `NotDirectory`; read errors.
 pub async fn readdirplus(
@@ -47,9 +50,43 @@ pub async fn readdirplus(
     mut after: u64,
     emit: &mut (dyn FnMut(&DirEntry, &Attr) -> bool + Send),
 ) -> Result<(), FsError> {
+    loop {
+        let mut names = Vec::new();
+        let mut emit_or_defer = |entry: &DirEntry, attr: &Attr, has_attr: bool| {
+            if has_attr {
+                return names.is_empty() && emit(entry, attr);
+            }
+            names.push(entry.clone());
+            names.len() < BATCH
+        };
+        readdirplus_or_names(volume, ino, after, &mut emit_or_defer).await?;
+        let Some(last) = names.last() else { return Ok(()) };
+        after = last.cookie;
+        for entry in names {
+            let attr = match lookup(volume, ino, &entry.name).await {
+                Err(FsError::NotFound) => continue,
+                found => found?,
+            };
+            let held = volume.refs.adopt(attr.ino);
+            if !emit(&DirEntry { ino: attr.ino, kind: attr.kind, ..entry }, &attr) {
+                return Ok(());
+            }
+            held.keep();
+        }
+    }
+}
+
+/// Takes the directory's glock once for each batch of entries. See [`crate::fs::Fs::readdirplus_or_names`].
+pub(crate) async fn readdirplus_or_names(
+    volume: &Volume,
+    ino: InodeNo,
+    mut after: u64,
+    emit: &mut (dyn FnMut(&DirEntry, &Attr, bool) -> bool + Send),
+) -> Result<(), FsError> {
     let is_first_request = after == 0;
     let dir = 'batches: loop {
-        let (guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
+        let (mut guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
+        guard.note_directory_read(after);
         check_directory(&dir)?;
         let entries = prefetch::list(volume, &dir, after, BATCH).await?;
         // As in a lookup, the references are taken while the directory is locked. The inodes are locked only after it
@@ -74,34 +111,22 @@ pub async fn readdirplus(
         if after == 0 {
             prefetch::on_readdir_start(volume, ino, &entries, missing.is_empty());
         }
+        let is_current = || volume.glocks.has_held_since(Name::inode(ino), since);
         for (entry, held) in named {
             let seen = seen.remove(&entry.ino).filter(|attr| attr.kind == entry.kind && !entry.is_special());
             let attr = match seen {
-                Some(attr) => Ok(attr),
-                None => attr_of(volume, &dir, entry).await,
+                Some(attr) => Some(Ok(attr)),
+                None if entry.is_special() || is_current() => Some(attr_of(volume, &dir, entry).await),
+                None => None,
             };
-            if !volume.glocks.has_held_since(Name::inode(ino), since) && !entry.is_special() {
-                // A peer may have removed the entry and freed the inode before this node locked it. The following
-                // entries are read again too.
-                match lookup(volume, ino, &entry.name).await {
-                    Ok(attr) => {
-                        let held = volume.refs.adopt(attr.ino);
-                        if !emit(&DirEntry { ino: attr.ino, kind: attr.kind, ..entry.clone() }, &attr) {
-                            break 'batches dir;
-                        }
-                        held.keep();
-                    }
-                    Err(FsError::NotFound) => {}
-                    Err(error) => return Err(error),
-                }
-                after = entry.cookie;
-                continue 'batches;
-            }
-            if !emit(entry, &attr?) {
+            // Once the directory's glock is lost, a peer may have removed the entry and freed the inode before this
+            // node locked it. The name is still part of a valid listing. To verify it would cost a turn of that peer.
+            let attr = attr.filter(|_| entry.is_special() || is_current()).transpose()?;
+            if !emit(entry, &attr.unwrap_or_else(|| volume.attr(&dir)), attr.is_some()) {
                 break 'batches dir;
             }
             after = entry.cookie;
-            if let Some(held) = held {
+            if let Some(held) = held.filter(|_| attr.is_some()) {
                 held.keep();
             }
         }

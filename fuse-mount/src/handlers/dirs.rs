@@ -46,27 +46,32 @@ impl Handlers {
             // A readdir must not wait for an inode whose glock a failed node holds.
             return self.readdir_without_attributes(node, after, add).await;
         }
-        let mut found: Vec<(DirEntry, Attr)> = Vec::new();
-        let mut gather = |dir_entry: &DirEntry, attr: &Attr| {
+        let mut found: Vec<(DirEntry, Attr, bool)> = Vec::new();
+        let mut gather = |dir_entry: &DirEntry, attr: &Attr, has_attr: bool| {
             let fits = found.len() < count_max;
             if fits {
-                found.push((dir_entry.clone(), *attr));
+                found.push((dir_entry.clone(), *attr, has_attr));
             }
             fits
         };
-        match self.fs.readdirplus(ino, after, &mut gather).await {
+        match self.fs.readdirplus_or_names(ino, after, &mut gather).await {
             // An unreadable dinode must not hide the other entries.
             Err(error) if error.is_unreadable() => return self.readdir_without_attributes(node, after, add).await,
             listed => listed.map_err(to_errno)?,
         }
-        for (_, attr) in &found {
-            self.coherence.prepare_readdirplus_entry(attr).await;
+        for (_, attr, has_attr) in &found {
+            if *has_attr {
+                self.coherence.prepare_readdirplus_entry(attr).await;
+            }
         }
         let mut fits = true;
-        for (dir_entry, attr) in found {
-            fits = self
-                .coherence
-                .add_readdirplus_entry(node, (&dir_entry, attr), ticket, |entry| fits && add(&dir_entry, entry));
+        for (dir_entry, attr, has_attr) in found {
+            let mut add = |entry: &Entry| fits && add(&dir_entry, entry);
+            fits = if has_attr {
+                self.coherence.add_readdirplus_entry(node, (&dir_entry, attr), ticket, add)
+            } else {
+                add(&Entry::omitted(attr))
+            };
         }
         Ok(())
     }
