@@ -7,6 +7,7 @@ use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
+use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::with_lock_timeout;
 use crate::ops::{glimpse, handle, statahead};
@@ -14,8 +15,9 @@ use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, FileKind, InodeNo};
 use crate::volume::Volume;
 
-/// How long a lookup waits for the child's glock while it holds the directory.
-const CHILD_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a lookup first waits for the child's glock while it holds the directory. The time doubles whenever a peer
+/// has replaced the entry after that, so an attempt soon holds both glocks, and then needs no further one.
+pub(super) const CHILD_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// # Errors
 /// `NotDirectory`.
@@ -59,10 +61,11 @@ pub async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Att
         return handle::by_number(volume, parent).await;
     }
     let mut attempt = 0;
+    let mut timeout = CHILD_LOCK_TIMEOUT;
     loop {
-        match find_inode(volume, parent, name).await {
+        match find_inode(volume, parent, name, timeout).await {
             Ok(Some(attr)) => return Ok(attr),
-            Ok(None) => {}
+            Ok(None) => timeout = timeout.saturating_mul(2),
             Err(error) if volume.may_have_raced(&error, attempt) => attempt += 1,
             Err(error) => return Err(error),
         }
@@ -70,19 +73,30 @@ pub async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Att
 }
 
 /// One attempt at a lookup. Returns `None` if a peer has replaced the entry or removed the directory meanwhile.
-async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Option<Attr>, FsError> {
-    let (mut guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
+async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8], timeout: Duration) -> Result<Option<Attr>, FsError> {
+    let (guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
     check_directory(&dir)?;
     if name == dir::DOT_DOT && dir.nlink == 0 {
         // The parent of a removed directory may have been freed.
         return Err(FsError::Stale);
     }
     let link = find(volume, &dir, name).await?;
+    follow_entry(volume, (guard, &dir), (name, link), timeout).await
+}
+
+/// The rest of [`find_inode`], once the entry `name` is found in the locked directory.
+pub(super) async fn follow_entry(
+    volume: &Volume,
+    (mut guard, dir): (GlockGuard<'_>, &Dinode),
+    (name, link): (&[u8], Link),
+    timeout: Duration,
+) -> Result<Option<Attr>, FsError> {
+    let parent = dir.ino;
     guard.note_directory_read(link.ino.get());
     let held = volume.refs.hold(link.ino);
     let since = volume.glocks.grant_seq(Name::inode(parent));
     volume.note_entry(link.ino, parent, name);
-    let (mut next, needed) = statahead::after(volume, &dir, name, link.ino).await;
+    let (mut next, needed) = statahead::after(volume, dir, name, link.ino).await;
     let has_prefetched_nearby =
         !prefetch::is_cached(volume, link.ino) && Box::pin(prefetch::on_lookup(volume, link.ino)).await;
     if has_prefetched_nearby && needed == Mode::Shared {
@@ -90,8 +104,9 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
         next.clear();
     }
     // The wait is short while the directory is locked, because on a corrupt volume the entry may lead to an ancestor.
-    let early = with_lock_timeout(&volume.env, CHILD_LOCK_TIMEOUT, glimpse::stat_entry(volume, link)).await;
+    let early = with_lock_timeout(&volume.env, timeout, glimpse::stat_entry(volume, link)).await;
     drop(guard);
+    let has_held_both = matches!(early, Ok(Some(_)));
     statahead::lock_all(volume, next, needed).await;
     let seen = match early.transpose() {
         Some(seen) => seen,
@@ -99,7 +114,7 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
     };
     // Before this node locked the inode, a peer may have removed the entry and freed the inode, whose block still looks
     // valid. From then on the glocks protect the reference, so one more check of the entry suffices.
-    if !volume.glocks.has_held_since(Name::inode(parent), since) {
+    if !has_held_both && !volume.glocks.has_held_since(Name::inode(parent), since) {
         let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
         if dir.nlink == 0 || find(volume, &dir, name).await? != link {
             return Ok(None);
