@@ -107,6 +107,16 @@ impl Fs {
         result
     }
 
+    /// As [`Fs::checked`], for an operation that has taken a reference. A caller that gets an error will not drop it.
+    async fn checked_reference(&self, result: Result<Attr, FsError>) -> Result<Attr, FsError> {
+        let held = result.as_ref().ok().map(|attr| self.volume.refs.adopt(attr.ino));
+        let attr = self.checked(result).await?;
+        if let Some(held) = held {
+            held.keep();
+        }
+        Ok(attr)
+    }
+
     /// Corruption and device errors other than failed reads make the node withdraw, whichever operation met them.
     fn handle_error<T>(&self, result: &Result<T, FsError>) {
         match result {
@@ -306,14 +316,7 @@ impl Fs {
     pub fn lookup<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, Attr> {
         boxed(move || async move {
             self.throttle().await;
-            let found = ops::lookup::lookup(&self.volume, parent, name).await;
-            let counted = found.as_ref().ok().map(|attr| attr.ino);
-            let found = self.checked(found).await;
-            // A caller that gets an error will not drop the reference.
-            if let (Err(_), Some(ino)) = (&found, counted) {
-                self.volume.refs.put(ino, 1);
-            }
-            found
+            self.checked_reference(ops::lookup::lookup(&self.volume, parent, name).await).await
         })
     }
 
@@ -361,6 +364,30 @@ impl Fs {
         let result =
             self.with_space_retry(|| ops::create::create(&self.volume, parent, name, permissions, caller, new)).await;
         self.checked(result).await
+    }
+
+    /// Creates the regular file `name`, or else looks up the entry that exists, in one step. Returns the inode, and
+    /// whether it is new.
+    ///
+    /// # Errors
+    /// As [`ops::create::create`], except for `Exists`.
+    #[doc(hidden)]
+    pub fn create_or_lookup<'a>(
+        &'a self,
+        parent: InodeNo,
+        name: &'a [u8],
+        mode: u32,
+        caller: Caller,
+    ) -> OpFuture<'a, (Attr, bool)> {
+        boxed(move || async move {
+            self.throttle().await;
+            let create = || ops::create::create_or_lookup(&self.volume, parent, name, mode & 0o7777, caller);
+            let (attr, is_new) = match self.with_space_retry(create).await {
+                Ok(found) => found,
+                failed => return self.checked(failed).await,
+            };
+            Ok((self.checked_reference(Ok(attr)).await?, is_new))
+        })
     }
 
     /// Regular files, device nodes, pipes and sockets. `mode` carries the type bits; `rdev` is (major, minor).

@@ -13,7 +13,7 @@ use crate::glock::service::{Mode, Name};
 use crate::interrupt::with_lock_timeout;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_not_immutable};
-use crate::ops::lookup::check_directory;
+use crate::ops::lookup::{CHILD_LOCK_TIMEOUT, check_directory, find, follow_entry};
 use crate::quota::directory;
 use crate::stage::Stage;
 use crate::types::options::NewOwner;
@@ -50,6 +50,14 @@ impl New<'_> {
     }
 }
 
+/// Locks a directory exclusively, and checks that it has not been removed.
+async fn lock_linked_directory(volume: &Volume, ino: InodeNo) -> Result<(GlockGuard<'_>, Dinode), FsError> {
+    volume.check_writable()?;
+    let (guard, dir) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    check_directory(&dir)?;
+    if dir.nlink == 0 { Err(FsError::NotFound) } else { Ok((guard, dir)) }
+}
+
 /// Locks a directory exclusively, and checks that the entry `name` can be added.
 ///
 /// # Errors
@@ -59,12 +67,7 @@ async fn lock_for_new_entry<'v>(
     parent: InodeNo,
     name: &[u8],
 ) -> Result<(GlockGuard<'v>, Dinode), FsError> {
-    volume.check_writable()?;
-    let (guard, dir) = volume.lock_inode(parent, Mode::Exclusive).await?;
-    check_directory(&dir)?;
-    if dir.nlink == 0 {
-        return Err(FsError::NotFound);
-    }
+    let (guard, dir) = lock_linked_directory(volume, parent).await?;
     if dir::lookup(&volume.blocks(dir.ino), &dir, name).await?.is_some() {
         return Err(FsError::Exists);
     }
@@ -146,7 +149,48 @@ pub async fn create(
             return Err(FsError::NameTooLong);
         }
     }
-    let (_guard, mut dir) = lock_for_new_entry(volume, parent, name).await?;
+    let (_guard, dir) = lock_for_new_entry(volume, parent, name).await?;
+    create_in(volume, dir, name, permissions, caller, new).await
+}
+
+/// Creates the regular file `name`, or else looks up the entry that exists. Returns the inode, with one reference, and
+/// whether it is new. Two operations could each lose a race with a peer that creates and removes the name in turns.
+pub(crate) async fn create_or_lookup(
+    volume: &Volume,
+    parent: InodeNo,
+    name: &[u8],
+    permissions: u32,
+    caller: Caller,
+) -> Result<(Attr, bool), FsError> {
+    let mut timeout = CHILD_LOCK_TIMEOUT;
+    loop {
+        let (guard, dir) = lock_linked_directory(volume, parent).await?;
+        let link = match find(volume, &dir, name).await {
+            Err(FsError::NotFound) => {
+                check_not_immutable(&dir)?;
+                let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
+                return Ok((create_in(volume, dir, name, permissions, caller, new).await?, true));
+            }
+            found => found?,
+        };
+        match Box::pin(follow_entry(volume, (guard, &dir), (name, link), timeout)).await {
+            Ok(Some(attr)) => return Ok((attr, false)),
+            Ok(None) | Err(FsError::NotFound) => timeout = timeout.saturating_mul(2),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// The rest of [`create`], once `dir` is locked and may get the entry.
+async fn create_in(
+    volume: &Volume,
+    mut dir: Dinode,
+    name: &[u8],
+    permissions: u32,
+    caller: Caller,
+    new: New<'_>,
+) -> Result<Attr, FsError> {
+    let parent = dir.ino;
     let StagedInode { mut stage, inode, new_guard } =
         stage_inode(volume, &dir, Some(name), permissions, caller, new).await?;
     let ino = inode.ino;

@@ -75,19 +75,20 @@ impl Handlers {
         let dir = self.inode(parent)?;
         let mode = S_IFREG | (mode & !S_IFMT);
         let is_temporary = exclusive || self.coherence.is_recreated(parent, name);
-        loop {
-            match self.create_entry((parent, name), self.fs.mknod(dir, name, mode, (0, 0), caller)).await {
-                Ok(entry) => return Ok((entry, self.coherence.open_new(entry.node, flags, is_temporary).await)),
-                Err(FsError::Exists) if !exclusive => {}
-                Err(error) => return Err(to_errno(error)),
-            }
-            match self.fs.lookup(dir, name).await {
-                Ok(attr) => return self.open_existing(attr, flags, caller).await,
-                // The entry has been removed again, so retry the create.
-                Err(FsError::NotFound) => {}
-                Err(error) => return Err(to_errno(error)),
-            }
+        let ticket = self.coherence.ticket();
+        let change = self.coherence.begin_change([(parent, name)]);
+        let (attr, is_new) = if exclusive {
+            (self.fs.mknod(dir, name, mode, (0, 0), caller).await.map_err(to_errno)?, true)
+        } else {
+            self.fs.create_or_lookup(dir, name, mode, caller).await.map_err(to_errno)?
+        };
+        if !is_new {
+            drop(change);
+            return self.open_existing(attr, flags, caller).await;
         }
+        change.succeeded();
+        let entry = self.coherence.create_reply((parent, name), attr, ticket).await;
+        Ok((entry, self.coherence.open_new(entry.node, flags, is_temporary).await))
     }
 
     /// Serves a CREATE of a file that a peer has created since the kernel's lookup. The kernel treats the file as new
