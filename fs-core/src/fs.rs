@@ -363,7 +363,7 @@ impl Fs {
         self.throttle().await;
         let result =
             self.with_space_retry(|| ops::create::create(&self.volume, parent, name, permissions, caller, new)).await;
-        self.checked(result).await
+        self.checked_reference(result).await
     }
 
     /// Creates the regular file `name`, or else looks up the entry that exists, in one step. Returns the inode, and
@@ -439,7 +439,7 @@ impl Fs {
         boxed(move || async move {
             let result =
                 self.with_space_retry(|| ops::create::tmpfile(&self.volume, parent, mode & 0o7777, caller)).await;
-            self.checked(result).await
+            self.checked_reference(result).await
         })
     }
 
@@ -448,7 +448,7 @@ impl Fs {
     pub fn link<'a>(&'a self, ino: InodeNo, parent: InodeNo, name: &'a [u8], caller: Caller) -> OpFuture<'a, Attr> {
         boxed(move || async move {
             let result = self.with_space_retry(|| ops::create::link(&self.volume, ino, parent, name, caller)).await;
-            self.checked(result).await
+            self.checked_reference(result).await
         })
     }
 

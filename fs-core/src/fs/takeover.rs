@@ -15,7 +15,9 @@ impl Fs {
     /// # Errors
     /// `Stale` if that inode is gone; read errors.
     pub fn reopen(&self, ino: InodeNo, generation: u64, orphan: Orphan) -> OpFuture<'_, Attr> {
-        Box::pin(async move { self.checked(handle::reopen(&self.volume, ino, generation, orphan).await).await })
+        Box::pin(
+            async move { self.checked_reference(handle::reopen(&self.volume, ino, generation, orphan).await).await },
+        )
     }
 
     /// The changes of an inode that would be lost if this process ended now.
