@@ -360,6 +360,9 @@ impl Glocks {
         let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name().subject()));
         let requested_at = if self.is_shared { self.contention().now() } else { Duration::ZERO };
         let mode = match &wait {
+            // After a shared grant for a reader, the refused operation would have to convert again, and a busy peer
+            // would always be first.
+            Some(_) if glock.state.lock().is_conversion_refused => Mode::Exclusive,
             Some(_) => self.hold_policy.mode_to_request(glock.name, grant, requested_at),
             None => grant,
         };
@@ -371,8 +374,11 @@ impl Glocks {
         state.is_upgraded_early &= outcome.as_ref().is_ok_and(|outcome| *outcome != Grant::Refused);
         let outcome = outcome?;
         if outcome == Grant::Refused {
+            // A demotion must not wait for the peers that use an inode, so it gets the iopen glock shared.
+            state.is_conversion_refused |= waits && glock.name.kind != Kind::Iopen;
             return Ok(None);
         }
+        state.is_conversion_refused &= mode != Mode::Exclusive;
         state.granted = mode;
         if outcome == Grant::Anew {
             state.grant_seq = self.grant_counter.next();

@@ -18,6 +18,8 @@ pub(super) struct GlockState {
     pub(super) is_new: bool,
     /// The exclusive grant, held or requested, is for a read, and no operation has needed it yet.
     pub(super) is_upgraded_early: bool,
+    /// A conversion to exclusive was refused, and the node has not had that mode since.
+    pub(super) is_conversion_refused: bool,
     pub(super) shared_holders: usize,
     pub(super) has_exclusive_holder: bool,
     /// The grant came with a payload. A demotion clears this, unless it converts an unused early upgrade down to
@@ -44,6 +46,7 @@ impl GlockState {
             is_glimpsed: false,
             is_new: false,
             is_upgraded_early: false,
+            is_conversion_refused: false,
             shared_holders: 0,
             has_exclusive_holder: false,
             follows_writer: false,
