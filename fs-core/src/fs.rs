@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::env::Env;
 use crate::error::FsError;
+use crate::glock::restart;
 use crate::glock::service::{LocalLocks, LockService};
 use crate::mount;
 use crate::ops;
@@ -138,13 +139,16 @@ impl Fs {
         let _permit = self.volume.gate.pass().await?;
         let mut retry = SpaceRetry::new(&self.volume);
         let mut races = 0;
-        loop {
-            match operation().await {
-                Ok(done) => return self.sync_if_required(done).await,
-                Err(error) if self.volume.may_have_raced(&error, races) => races += 1,
-                Err(error) => retry.prepare(error, &mut 1).await?,
+        restart::remembering(pin!(async {
+            loop {
+                match operation().await {
+                    Ok(done) => return self.sync_if_required(done).await,
+                    Err(error) if self.volume.may_have_raced(&error, races) => races += 1,
+                    Err(error) => retry.prepare(error, &mut 1).await?,
+                }
             }
-        }
+        }))
+        .await
     }
 
     /// Runs an operation, and retries it after lock contention or a race with a peer.
@@ -153,13 +157,16 @@ impl Fs {
         operation: impl Fn() -> F,
     ) -> Result<T, FsError> {
         let mut races = 0;
-        loop {
-            match operation().await {
-                Ok(done) => return Ok(done),
-                Err(error) if self.volume.may_have_raced(&error, races) => races += 1,
-                Err(error) => self.volume.wait_for_lock(error).await?,
+        restart::remembering(pin!(async {
+            loop {
+                match operation().await {
+                    Ok(done) => return Ok(done),
+                    Err(error) if self.volume.may_have_raced(&error, races) => races += 1,
+                    Err(error) => self.volume.wait_for_lock(error).await?,
+                }
             }
-        }
+        }))
+        .await
     }
 
     /// Returns the result `done` of a change. Makes the change durable first on a `sync` mount, or if peers may be

@@ -10,6 +10,9 @@
 //! * A block is changed only under the glock that protects it, and is written in place only after its commit to the
 //!   journal.
 
+// The futures of operations are deeply nested.
+#![recursion_limit = "256"]
+
 #[macro_use(invariant, mutant)]
 extern crate mutant;
 

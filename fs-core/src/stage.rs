@@ -19,7 +19,8 @@ use crate::format::block_size::BlockSize;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::{self, BlockKind};
 use crate::format::rgrp::BlockState;
-use crate::glock::GlockGuard;
+use crate::glock::service::{Kind, Name};
+use crate::glock::{GlockGuard, restart};
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
 use crate::quota::charge::{self, InodeCharge, Postings};
 use crate::quota::reservation::QuotaReservation;
@@ -56,6 +57,9 @@ pub struct Stage<'v> {
     limits_directories: bool,
     /// The glocks of the resource groups whose bitmaps change.
     rgrp_locks: Vec<GlockGuard<'v>>,
+    /// See [`Stage::lock_awaited`].
+    has_locked_awaited: bool,
+    quota_lock: Option<GlockGuard<'v>>,
     /// See [`Stage::take_first`].
     new_blocks: Range<u64>,
     new_taken: u32,
@@ -84,6 +88,8 @@ impl<'v> Stage<'v> {
             limited: true,
             limits_directories: true,
             rgrp_locks: Vec::new(),
+            has_locked_awaited: false,
+            quota_lock: None,
             new_blocks: 0..0,
             new_taken: 0,
         }
@@ -201,6 +207,32 @@ impl<'v> Stage<'v> {
         }
     }
 
+    /// Takes the glocks for which the operation has [restarted](restart), and holds them until the stage is dropped.
+    /// Called before the transaction needs a resource group or the quota glock.
+    pub(crate) async fn lock_awaited(&mut self) -> Result<(), FsError> {
+        if std::mem::replace(&mut self.has_locked_awaited, true) {
+            return Ok(());
+        }
+        let awaited = restart::awaited();
+        if awaited.is_empty() { Ok(()) } else { Box::pin(self.lock_in_order(awaited)).await }
+    }
+
+    async fn lock_in_order(&mut self, names: Vec<Name>) -> Result<(), FsError> {
+        let Volume { env, glocks, quotas, .. } = self.volume;
+        // An operation that changes the quota file holds its glock already.
+        if !quotas.is_file(self.owner) {
+            self.quota_lock = quotas.lock_if_awaited(env, glocks, &names).await?;
+        }
+        for name in names.into_iter().filter(|name| name.kind == Kind::Rgrp) {
+            self.rgrp_locks.push(glocks.lock_for_node(name).await?);
+        }
+        Ok(())
+    }
+
+    pub(crate) const fn holds_quota_glock(&self) -> bool {
+        self.quota_lock.is_some()
+    }
+
     /// Makes the next allocations use the `count` blocks from `addr` on, without changing a bitmap. The caller marks
     /// them as used, for example in a resource group that this transaction adds to the volume.
     pub fn take_first(&mut self, addr: BlockAddr, count: u32) {
@@ -242,6 +274,7 @@ impl<'v> Stage<'v> {
             self.delta.free -= 1;
             return Ok(BlockReservation { addr: BlockAddr(new), group: usize::MAX, index: 0, len: 1, generation: 0 });
         }
+        self.lock_awaited().await?;
         let (reservation, guard) = self.volume.rgrps.reserve(request, &self.rgrp_locks).await?;
         self.keep_lock(guard);
         self.add_reservation(reservation, request.purpose);
@@ -272,6 +305,7 @@ impl<'v> Stage<'v> {
             return Ok(Vec::new());
         }
         let mut addrs = Vec::new();
+        self.lock_awaited().await?;
         let (reservations, guard) =
             self.volume.rgrps.reserve_in_one_group(goal, count, owner, &self.rgrp_locks).await?;
         self.keep_lock(guard);
@@ -316,6 +350,7 @@ impl<'v> Stage<'v> {
     /// # Errors
     /// `Corrupt` if it is in another state.
     pub async fn set_inode_state(&mut self, ino: InodeNo, from: BlockState, to: BlockState) -> Result<(), FsError> {
+        self.lock_awaited().await?;
         let (run, guard) = self.volume.rgrps.prepare(ino.addr(), from, to, &self.rgrp_locks).await?;
         self.keep_lock(guard);
         self.add_bits(run);
@@ -337,6 +372,7 @@ impl<'v> Stage<'v> {
     }
 
     async fn free(&mut self, addr: BlockAddr) -> Result<(), FsError> {
+        self.lock_awaited().await?;
         let (run, guard) =
             self.volume.rgrps.prepare(addr, BlockState::Used, BlockState::Free, &self.rgrp_locks).await?;
         self.keep_lock(guard);
@@ -432,6 +468,9 @@ impl<'v> Stage<'v> {
     /// The last step of [`Stage::commit`]: reserves journal space, and applies the staged changes and `charge`.
     pub(crate) async fn apply(&mut self, charge: Option<QuotaReservation<'v>>) -> Result<u64, FsError> {
         crate::interrupt::mark_uninterruptible();
+        if self.has_locked_awaited {
+            restart::clear();
+        }
         let change = Change {
             blocks: std::mem::take(&mut self.blocks),
             bits: self.bits.list().to_vec(),
@@ -469,7 +508,7 @@ impl Stage<'_> {
         use zerocopy::FromBytes;
 
         use crate::format::dinode::{RawDinode, flags};
-        use crate::glock::service::{Kind, Mode, Name};
+        use crate::glock::service::Mode;
         use crate::journal::owner::OwnerKind;
 
         let Volume { glocks, rgrps, .. } = self.volume;

@@ -5,6 +5,7 @@ pub(crate) mod groups;
 pub(crate) mod orphan_scan;
 pub(crate) mod walks;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -26,7 +27,7 @@ use crate::format::log::StatfsDelta;
 use crate::format::superblock::Superblock;
 use crate::freeze_barrier::FreezeBarrier;
 use crate::glock::service::{Mode, Name};
-use crate::glock::{GlockGuard, Glocks};
+use crate::glock::{GlockGuard, Glocks, restart};
 use crate::grant_seq::GrantSeq;
 use crate::inode::refs::Refs;
 use crate::journal::log::Journal;
@@ -255,10 +256,28 @@ impl Volume {
     pub async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
         let FsError::Contended { lock } = error else { return Err(error) };
         if lock == QUOTAS_WITH_TIMEOUT {
-            Box::pin(self.quotas.wait_with_timeout(&self.env, &self.glocks)).await
+            drop(Box::pin(self.quotas.lock_with_timeout(&self.env, &self.glocks)).await?);
         } else {
-            self.glocks.until_free(lock).await
+            self.glocks.until_free(lock).await?;
         }
+        restart::note(lock);
+        Ok(())
+    }
+
+    /// Runs `operation`. Whenever it ends with `Contended`, waits for that glock and runs it again.
+    pub(crate) async fn restart_if_contended<T, F: Future<Output = Result<T, FsError>>>(
+        &self,
+        operation: impl Fn() -> F,
+    ) -> Result<T, FsError> {
+        restart::remembering(pin!(async {
+            loop {
+                match operation().await {
+                    Err(error) => self.wait_for_lock(error).await?,
+                    done => return done,
+                }
+            }
+        }))
+        .await
     }
 
     /// Whether `error` may come from reading an inode that a peer has just freed. The caller then repeats its lookup.

@@ -9,7 +9,7 @@
 //!
 //! A transaction may need several groups, in any order. To avoid a deadlock, it waits for a peer only for the first
 //! one. If a peer holds a further one, the operation ends with `Contended`, waits for that group while it holds none,
-//! and restarts.
+//! and restarts. `glock/restart.rs` bounds those restarts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

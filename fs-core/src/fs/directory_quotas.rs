@@ -73,7 +73,7 @@ impl Fs {
             return Ok(());
         }
         if self.volume.quotas.is_blocked.load(Ordering::Relaxed) {
-            return self.volume.quotas.wait_with_timeout(&self.volume.env, &self.volume.glocks).await;
+            return self.volume.quotas.lock_with_timeout(&self.volume.env, &self.volume.glocks).await.map(drop);
         }
         self.if_writable(quota::sync(&self.volume)).await?;
         // A peer's first allocation in a quota needs this glock, and would wait if this node failed while holding it.

@@ -34,6 +34,7 @@ mod hold;
 pub(crate) mod payload;
 mod peer_access;
 mod queue;
+pub(crate) mod restart;
 pub mod service;
 #[cfg(test)]
 mod tests;

@@ -65,19 +65,18 @@ impl Volume {
             left_from_bulk -= 1;
             let Some(ino) = self.refs.next_orphan() else { break };
             let was_used = self.refs.was_used_elsewhere(ino);
-            let is_free = loop {
-                match delete(self, ino, was_used, timeout).await {
-                    Ok(is_free) => break is_free,
-                    Err(error) if error.is_unreadable() => {
-                        self.refs.abandon_orphans();
-                        break false;
+            let is_free = match self.restart_if_contended(|| delete(self, ino, was_used, timeout)).await {
+                Ok(is_free) => is_free,
+                Err(error) if error.is_unreadable() => {
+                    self.refs.abandon_orphans();
+                    false
+                }
+                Err(error) => {
+                    // No other node knows of this orphan, so it is retried later, unless it is corrupt.
+                    if !matches!(error, FsError::Corrupt { .. }) {
+                        self.refs.used_elsewhere(ino);
                     }
-                    Err(error) => self.wait_for_lock(error).await.inspect_err(|error| {
-                        // No other node knows of this orphan, so it is retried later, unless it is corrupt.
-                        if !matches!(error, FsError::Corrupt { .. }) {
-                            self.refs.used_elsewhere(ino);
-                        }
-                    })?,
+                    return Err(error);
                 }
             };
             found |= is_free;

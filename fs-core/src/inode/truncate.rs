@@ -190,13 +190,10 @@ fn first_unneeded(volume: &Volume, size: u64) -> u64 {
 /// # Errors
 /// `Corrupt`; `NoSpace` if the quota change file has no free slot; device errors.
 pub async fn finish(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
-    loop {
-        match finish_step(volume, ino).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => yield_now().await,
-            Err(error) => volume.wait_for_lock(error).await?,
-        }
+    while !volume.restart_if_contended(|| finish_step(volume, ino)).await? {
+        yield_now().await;
     }
+    Ok(())
 }
 
 /// As [`finish`], but releases the glock after each transaction, so that a stat(2) waits for only one. Returns it with
@@ -206,18 +203,13 @@ pub(crate) async fn finish_yielding<'v>(
     mut guard: GlockGuard<'v>,
     ino: InodeNo,
 ) -> Result<(GlockGuard<'v>, Dinode), FsError> {
-    loop {
-        match finish_step(volume, ino).await {
-            Ok(true) => return Ok((guard, volume.dinode(ino).await?)),
-            Ok(false) => {
-                drop(guard);
-                yield_now().await;
-                guard = volume.lock_inode(ino, Mode::Exclusive).await?.0;
-                guard.yield_to_peers();
-            }
-            Err(error) => volume.wait_for_lock(error).await?,
-        }
+    while !volume.restart_if_contended(|| finish_step(volume, ino)).await? {
+        drop(guard);
+        yield_now().await;
+        guard = volume.lock_inode(ino, Mode::Exclusive).await?.0;
+        guard.yield_to_peers();
     }
+    Ok((guard, volume.dinode(ino).await?))
 }
 
 /// Locks an inode exclusively, once no truncation of it is in progress.

@@ -3,6 +3,8 @@
 //! This is one transaction, so a crash leaves all of them or none. The new journal's own blocks are not logged: they
 //! are written before the commit, while they are still unused.
 
+use std::pin::pin;
+
 use block::device::{Durability, IoBuf};
 use futures_util::StreamExt;
 
@@ -13,8 +15,8 @@ use crate::format::dinode::{Dinode, flags};
 use crate::format::log::{self, NewHeader};
 use crate::format::meta::BlockKind;
 use crate::format::system_files::{QUOTA_CHANGE_BYTES, RawInumRange, RawStatfs};
-use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
+use crate::glock::{GlockGuard, restart};
 use crate::inode::map::{self, Extent};
 use crate::mount::counts;
 pub use crate::mount::jindex::{JOURNALS_MAX, count};
@@ -59,10 +61,13 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
     let jindex = child(volume, master, "jindex").await?;
     let per_node = child(volume, master, "per_node").await?;
     let mut retry = SpaceRetry::new(volume);
-    while let Err(error) = try_add(volume, jindex, per_node, when).await {
-        retry.prepare(error, &mut 1).await?;
-    }
-    Ok(())
+    restart::remembering(pin!(async {
+        while let Err(error) = try_add(volume, jindex, per_node, when).await {
+            retry.prepare(error, &mut 1).await?;
+        }
+        Ok(())
+    }))
+    .await
 }
 
 /// Whether another node could take one of `count` journals.

@@ -19,6 +19,9 @@ impl<'v> Stage<'v> {
             directory::serial(self.volume(), false).await?;
         }
         let postings = self.postings();
+        if !postings.is_empty() {
+            self.lock_awaited().await?;
+        }
         let reservation = if postings.is_empty() { None } else { Some(Box::pin(self.reserve_quota(postings)).await?) };
         self.apply(reservation).await
     }
@@ -31,7 +34,11 @@ impl<'v> Stage<'v> {
         let volume = self.volume();
         let quotas = &volume.quotas;
         let ids: Vec<QuotaId> = postings.keys().copied().collect();
-        let account_refs = load::acquire(volume, &ids, false).await?;
+        let account_refs = if self.holds_quota_glock() {
+            load::acquire_locked(volume, &ids).await?
+        } else {
+            load::acquire(volume, &ids, false).await?
+        };
         let enforce = self.is_limited() && quotas.mode.enforces();
         let mut reserved = quotas.accounts.lock().reserve(&postings, enforce)?;
         if reserved.is_none() && volume.glocks.is_shared() {

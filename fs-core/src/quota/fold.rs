@@ -33,7 +33,7 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
     let mut left = due.as_slice();
     let steps = InterruptibleSteps::begin();
     while !left.is_empty() {
-        let (done, result) = fold_some(volume, ino, left, RECORDS_MAX).await;
+        let (done, result) = fold_with_restarts(volume, ino, left, RECORDS_MAX).await?;
         match result {
             Ok(()) => {}
             // Retry one by one, because records in allocated blocks need no space.
@@ -41,10 +41,7 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
             Err(FsError::NoSpace) => {
                 tracing::debug!("no space to extend the quota file; changes stay in the quota change file")
             }
-            Err(error) => {
-                volume.wait_for_lock(error).await?;
-                continue;
-            }
+            Err(error) => return Err(error),
         }
         left = left.get(done..).unwrap_or_default();
         steps.done();
@@ -54,14 +51,28 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
 
 async fn fold_each(volume: &Volume, ino: InodeNo, ids: &[QuotaId]) -> Result<(), FsError> {
     for id in ids {
-        loop {
-            match fold_some(volume, ino, std::slice::from_ref(id), 1).await.1 {
-                Ok(()) | Err(FsError::NoSpace) => break,
-                Err(error) => volume.wait_for_lock(error).await?,
-            }
+        match fold_with_restarts(volume, ino, std::slice::from_ref(id), 1).await?.1 {
+            Ok(()) | Err(FsError::NoSpace) => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(())
+}
+
+/// As [`fold_some`], but restarts after `Contended`.
+async fn fold_with_restarts(
+    volume: &Volume,
+    ino: InodeNo,
+    ids: &[QuotaId],
+    max: usize,
+) -> Result<(usize, Result<(), FsError>), FsError> {
+    let attempt = || async move {
+        match fold_some(volume, ino, ids, max).await {
+            (_, Err(error @ FsError::Contended { .. })) => Err(error),
+            ended => Ok(ended),
+        }
+    };
+    volume.restart_if_contended(attempt).await
 }
 
 /// Folds the leading IDs of `ids` that fit in one transaction, at most `max`. Also returns the number of IDs that it

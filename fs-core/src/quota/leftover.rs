@@ -106,7 +106,7 @@ pub(crate) async fn recover(volume: &Volume, files: &[InodeNo]) -> Result<(), Fs
                 let to_move = load_changes(volume, number == 0, at, found).await?;
                 if !to_move.is_empty()
                     && !volume.is_frozen()
-                    && !move_changes_with_retry(volume, *ino, *addr, &to_move).await?
+                    && !volume.restart_if_contended(|| move_changes(volume, *ino, *addr, &to_move)).await?
                 {
                     tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
                     return Ok(());
@@ -140,7 +140,7 @@ pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool)
             if found.is_empty() {
                 continue;
             }
-            if !move_changes_with_retry(volume, file, *addr, &found).await? {
+            if !volume.restart_if_contended(|| move_changes(volume, file, *addr, &found)).await? {
                 tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
                 return Ok(());
             }
@@ -174,21 +174,6 @@ async fn load_changes(volume: &Volume, own: bool, block: u32, found: Vec<Leftove
         volume.quotas.accounts.lock().add_existing_change(leftover.id, record, leftover.change, slot);
     }
     Ok(to_move)
-}
-
-/// As [`move_changes`], but waits for a contended glock and retries.
-async fn move_changes_with_retry(
-    volume: &Volume,
-    file: InodeNo,
-    addr: BlockAddr,
-    found: &[Leftover],
-) -> Result<bool, FsError> {
-    loop {
-        match move_changes(volume, file, addr, found).await {
-            Err(error) => volume.wait_for_lock(error).await?,
-            done => return done,
-        }
-    }
 }
 
 /// Moves changes from a block of `file` into this node's change file, in one transaction. Returns false if there is no

@@ -38,12 +38,33 @@ pub(super) async fn acquire<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool
         if is_known {
             refresh(volume, *id).await?;
         } else {
-            let (record, since) = read(volume, *id).await?;
-            quotas.accounts.lock().insert(*id, record, since);
+            insert(volume, *id).await?;
             account_refs.ids.push(*id);
         }
     }
     Ok(account_refs)
+}
+
+/// As [`acquire`], for a caller that holds the quota glock.
+pub(super) async fn acquire_locked<'v>(volume: &'v Volume, ids: &[QuotaId]) -> Result<AccountRefs<'v>, FsError> {
+    let quotas = &volume.quotas;
+    let mut account_refs = AccountRefs { quotas, ids: Vec::with_capacity(ids.len()) };
+    for id in ids {
+        let is_known = quotas.accounts.lock().acquire(*id);
+        if !is_known {
+            insert(volume, *id).await?;
+        }
+        account_refs.ids.push(*id);
+        refresh(volume, *id).await?;
+    }
+    Ok(account_refs)
+}
+
+/// Loads an account with one reference. The caller holds the quota glock.
+async fn insert(volume: &Volume, id: QuotaId) -> Result<(), FsError> {
+    let (record, since) = read(volume, id).await?;
+    volume.quotas.accounts.lock().insert(id, record, since);
+    Ok(())
 }
 
 /// Whether no peer can have changed the quota file since the account was read.

@@ -88,12 +88,33 @@ impl Quotas {
         Ok(guard)
     }
 
-    /// Waits for the quota glock with a timeout; see [`QUOTAS_WITH_TIMEOUT`].
-    pub(crate) async fn wait_with_timeout(&self, env: &Arc<dyn Env>, glocks: &Glocks) -> Result<(), FsError> {
-        if with_lock_timeout(env, GLOCK_TIMEOUT, self.lock_shared(glocks, true)).await?.is_none() {
+    /// Locks the quota file, unless that times out; see [`QUOTAS_WITH_TIMEOUT`].
+    pub(crate) async fn lock_with_timeout<'g>(
+        &self,
+        env: &Arc<dyn Env>,
+        glocks: &'g Glocks,
+    ) -> Result<Option<GlockGuard<'g>>, FsError> {
+        let guard = with_lock_timeout(env, GLOCK_TIMEOUT, self.lock_shared(glocks, true)).await?;
+        if guard.is_none() {
             self.is_blocked.store(true, Ordering::Relaxed);
         }
-        Ok(())
+        Ok(guard)
+    }
+
+    /// Locks the quota file if it is among `awaited`, the glocks for which an operation has restarted.
+    pub(crate) async fn lock_if_awaited<'g>(
+        &self,
+        env: &Arc<dyn Env>,
+        glocks: &'g Glocks,
+        awaited: &[Name],
+    ) -> Result<Option<GlockGuard<'g>>, FsError> {
+        if awaited.contains(&Name::QUOTAS) {
+            self.lock_shared(glocks, true).await.map(Some)
+        } else if awaited.contains(&QUOTAS_WITH_TIMEOUT) && !self.is_blocked.load(Ordering::Relaxed) {
+            self.lock_with_timeout(env, glocks).await
+        } else {
+            Ok(None)
+        }
     }
 
     /// Logs that an operation has failed with EDQUOT, once until the quota allows allocations again.

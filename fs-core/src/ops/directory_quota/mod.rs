@@ -42,14 +42,12 @@ async fn retry<T, F: Future<Output = Result<T, FsError>>>(
     operation: impl Fn() -> F,
 ) -> Result<T, FsError> {
     let steps = InterruptibleSteps::begin();
-    loop {
+    let attempt = || async {
         let result = operation().await;
         steps.done();
-        match result {
-            Err(error) => volume.wait_for_lock(error).await?,
-            done => return done,
-        }
-    }
+        result
+    };
+    volume.restart_if_contended(attempt).await
 }
 
 async fn update(
