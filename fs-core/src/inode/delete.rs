@@ -197,8 +197,12 @@ pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, timeout: Dura
 /// Takes the iopen glock exclusively. Returns `None` if a peer still uses or caches the inode, which is then retried
 /// later.
 async fn lock_iopen(volume: &Volume, ino: InodeNo, timeout: Duration) -> Result<Option<GlockGuard<'_>>, FsError> {
-    let iopen = volume.glocks.lock(Name::iopen(ino), Mode::Exclusive);
-    let iopen = with_lock_timeout(&volume.env, timeout, iopen).await?;
+    let name = Name::iopen(ino);
+    let mut iopen = with_lock_timeout(&volume.env, timeout, volume.glocks.lock(name, Mode::Exclusive)).await?;
+    if iopen.is_none() {
+        // The timeout can be shorter than a round trip, so only a refusal shows that a peer holds the glock.
+        iopen = volume.glocks.lock_at_once(name, Mode::Exclusive).await?;
+    }
     if iopen.is_none() {
         volume.refs.used_elsewhere(ino);
     }
