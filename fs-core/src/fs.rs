@@ -41,6 +41,7 @@ mod flags;
 mod freeze;
 pub mod journals;
 mod memory;
+mod orphans;
 mod quotas;
 mod scrub;
 mod space;

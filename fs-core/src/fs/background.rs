@@ -42,7 +42,7 @@ impl Fs {
                 }
             };
             let stop = async { drop(select(self.until_stopped(), pin!(self.until_withdrawn())).await) };
-            let work = join(changes, crate::prefetch::serve(&self.volume, stop));
+            let work = join(join(changes, self.retry_orphans()), crate::prefetch::serve(&self.volume, stop));
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 // Without this task nothing is committed, so later operations must not appear to succeed.
                 self.volume.disk.health.withdraw(&FsError::Bug("the background task panicked"));

@@ -39,13 +39,21 @@ impl Volume {
 
     /// As [`Volume::delete_orphans`]. An inode counts as in use if the peers do not demote its iopen glock within
     /// `timeout`.
-    pub(crate) async fn delete_orphans_within(&self, mut timeout: Duration) -> Result<bool, FsError> {
+    pub(crate) async fn delete_orphans_within(&self, timeout: Duration) -> Result<bool, FsError> {
         let guard = self.deleting.try_lock();
-        let mut found = guard.is_err();
+        let has_waited = guard.is_err();
         let _deleting = match guard {
             Ok(guard) => guard,
             Err(_) => unless_interrupted(self.deleting.lock()).await?,
         };
+        let found = Box::pin(self.delete_queued(timeout)).await;
+        self.refs.freeing.count_pass();
+        Ok(found? || has_waited)
+    }
+
+    /// One pass over the queue. The caller holds [`Volume::deleting`].
+    async fn delete_queued(&self, mut timeout: Duration) -> Result<bool, FsError> {
+        let mut found = false;
         // Orphans that are queued meanwhile are left out, because some may be queued again and again.
         let mut left = self.refs.orphans();
         let mut left_from_bulk = 0;
@@ -65,7 +73,11 @@ impl Volume {
             left_from_bulk -= 1;
             let Some(ino) = self.refs.next_orphan() else { break };
             let was_used = self.refs.was_used_elsewhere(ino);
-            let is_free = match self.restart_if_contended(|| delete(self, ino, was_used, timeout)).await {
+            let deleted = self.restart_if_contended(|| delete(self, ino, was_used, timeout)).await;
+            if !was_used && matches!(deleted, Ok(false) | Err(FsError::Interrupted)) {
+                *self.refs.freeing.delayed_at.lock() = Some(self.env.monotonic());
+            }
+            let is_free = match deleted {
                 Ok(is_free) => is_free,
                 Err(error) if error.is_unreadable() => {
                     self.refs.abandon_orphans();
@@ -89,8 +101,38 @@ impl Volume {
         Ok(found)
     }
 
-    /// Has the kernel evict this node's orphans. The dentry of a directory entry that a peer has removed would pin
-    /// them.
+    /// Queues the orphans whose iopen glocks no peer holds any more. It only try-locks, so a peer that still uses one
+    /// is not disturbed.
+    pub(crate) async fn requeue_unused_orphans(&self) -> Result<(), FsError> {
+        let try_lock = |ino: InodeNo| async move {
+            if let Some(iopen) = self.glocks.lock_at_once(Name::iopen(ino), Mode::Exclusive).await? {
+                // A local operation may have begun to use the inode.
+                iopen.demote(if self.refs.mark_iopen(ino) { Mode::Shared } else { Mode::Unlocked });
+                self.refs.requeue_unused(ino);
+            }
+            Ok::<_, FsError>(())
+        };
+        for orphans in self.refs.in_use_by_peers().chunks(BULK_MAX) {
+            join_all(orphans.iter().copied().map(try_lock)).await.into_iter().collect::<Result<(), _>>()?;
+        }
+        Ok(())
+    }
+
+    /// Records that this node has removed `link`, the last one of its inode. The kernel drops that dentry, but not one
+    /// of another name, which a peer has removed.
+    pub(crate) fn note_unlinked(&self, link: &dir::Link) {
+        let ino = link.ino;
+        if self.refs.unlinked(ino)
+            && link.kind != FileKind::Directory
+            && self.refs.has_aliases(ino)
+            && self.refs.may_have_stale_dentries(ino)
+        {
+            drop(self.glocks.begin_invalidation(Name::iopen(ino), Mode::Unlocked));
+        }
+    }
+
+    /// Has the kernel evict this node's orphans again. The end of a use without an open file, such as an `O_PATH`
+    /// descriptor, causes no request.
     pub(crate) fn prune_orphans(&self) {
         let orphans = self.rgrps.orphans.own().into_iter().filter_map(|addr| InodeNo::new(addr.0));
         for ino in orphans.filter(|ino| self.refs.may_have_stale_dentries(*ino)) {
@@ -104,10 +146,15 @@ impl Volume {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn reclaim(&self) -> Result<bool, FsError> {
-        let mut found = self.delete_orphans().await?;
-        if self.journal.has_pending_frees() {
+        let found = self.delete_orphans().await?;
+        Ok(self.commit_frees().await? || found)
+    }
+
+    /// Makes the blocks that this node has freed available. Returns whether that took a commit.
+    pub(crate) async fn commit_frees(&self) -> Result<bool, FsError> {
+        let found = self.journal.has_pending_frees();
+        if found {
             self.journal.sync().await?;
-            found = true;
         }
         // This also waits for discards that another task has begun.
         self.journal.discard_freed().await?;
@@ -249,6 +296,7 @@ async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
         free::free_all(volume, ino).await?;
     }
     loop {
+        volume.refs.freeing.count_step();
         let mut stage = Stage::new(volume, ino);
         let mut dinode = volume.dinode(ino).await?;
         let done = truncate::free_step(&mut stage, &mut dinode, 0).await?;
@@ -273,6 +321,7 @@ async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
 async fn free_directory(volume: &Volume, ino: InodeNo, steps: &InterruptibleSteps) -> Result<(), FsError> {
     let mut from = 0;
     loop {
+        volume.refs.freeing.count_step();
         let mut stage = Stage::new(volume, ino);
         let mut dinode = volume.dinode(ino).await?;
         let progress = dir::free_leaves(&mut stage, &mut dinode, from, LEAF_BLOCKS_MAX).await?;

@@ -4,6 +4,7 @@ pub mod allocate;
 pub mod beyond_eof;
 pub mod content;
 pub mod delete;
+pub(crate) mod freeing;
 pub mod map;
 pub(crate) mod placement;
 pub mod punch;

@@ -1,8 +1,8 @@
 //! Counts the references to inodes that the host and running operations hold, and queues orphans for freeing.
 //!
 //! The node that removes the last link frees the inode. A peer that uses the inode holds its iopen glock shared, and
-//! demotes that after its last reference. The remaining nodes scan for the orphans of a node that has left or failed:
-//! see `mount/orphan_scan.rs`.
+//! demotes that after its last reference; `fs/orphans.rs` then has the first node try again. The remaining nodes scan
+//! for the orphans of a node that has left or failed: see `mount/orphan_scan.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::freeing::Freeing;
 use crate::types::InodeNo;
 use crate::types::fast::{HashMap, make_room, shrink};
 
@@ -29,6 +30,7 @@ pub struct Refs {
     iopen_wake: tokio::sync::Notify,
     /// Signalled when the number of referenced inodes leaves [`Inner::watched`].
     counted: tokio::sync::Notify,
+    pub(crate) freeing: Freeing,
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +46,8 @@ struct Inner {
     requeued: BTreeSet<InodeNo>,
     /// The inodes that have lost their last reference, and whose iopen glocks must be demoted.
     iopen_to_demote: VecDeque<InodeNo>,
+    /// The inodes whose iopen glocks a peer has requested while they had a reference.
+    iopen_requested: BTreeSet<InodeNo>,
     /// The references outlast the unmount.
     are_kept: bool,
     /// An unreadable block has left unlinked inodes to the next mount.
@@ -74,6 +78,8 @@ struct RefEntry {
     is_linkable: bool,
     /// The directory and the name by which this node last reached it.
     entry: Option<(InodeNo, Box<[u8]>)>,
+    /// The node has found it under more than one name, so the kernel may have several dentries for it.
+    has_aliases: bool,
 }
 
 impl Refs {
@@ -134,6 +140,9 @@ impl Refs {
         let Some(held) = inner.held.remove(&ino) else { return };
         shrink(&mut inner.held);
         self.check_count(&mut inner);
+        if held.unlinked || !held.needs_iopen {
+            inner.iopen_requested.remove(&ino);
+        }
         if held.unlinked {
             inner.queue(ino);
             self.wake.notify_one();
@@ -192,12 +201,37 @@ impl Refs {
         move |ino| inner.lock().held.get_mut(&ino).map(|held| held.needs_iopen = true).is_some()
     }
 
+    /// Records that a peer has requested the iopen glock of `ino`, if that has a reference. Returns whether it has.
+    pub(crate) fn note_iopen_request(&self, ino: InodeNo) -> bool {
+        let mut inner = self.inner.lock();
+        let is_referenced = inner.held.contains_key(&ino);
+        if is_referenced {
+            inner.iopen_requested.insert(ino);
+        }
+        is_referenced
+    }
+
+    /// Whether there is a record of such a request. Clears it.
+    pub(crate) fn take_iopen_request(&self, ino: InodeNo) -> bool {
+        self.inner.lock().iopen_requested.remove(&ino)
+    }
+
     pub(crate) fn note_entry(&self, ino: InodeNo, parent: InodeNo, name: &[u8]) {
         self.change(ino, |held| {
             if held.entry.as_ref().is_none_or(|entry| entry.0 != parent || *entry.1 != *name) {
-                held.entry = Some((parent, name.into()));
+                held.has_aliases |= held.entry.replace((parent, name.into())).is_some();
             }
         });
+    }
+
+    /// Forgets the recorded entry of `ino`, which this node has just renamed. The kernel moves that dentry.
+    pub(crate) fn forget_entry(&self, ino: InodeNo) {
+        self.change(ino, |held| held.entry = None);
+    }
+
+    /// Whether the node has found `ino` under more than one name.
+    pub(crate) fn has_aliases(&self, ino: InodeNo) -> bool {
+        self.inner.lock().held.get(&ino).is_some_and(|held| held.has_aliases)
     }
 
     /// A function that builds a path from the recorded entries. `...` stands for unknown ancestors.
@@ -305,6 +339,24 @@ impl Refs {
                 inner.queue(*ino);
             }
             inner.requeued.extend(inodes);
+            self.wake.notify_one();
+        }
+    }
+
+    /// The orphans that a peer used at the last attempt.
+    pub(crate) fn in_use_by_peers(&self) -> Vec<InodeNo> {
+        self.inner.lock().in_use_by_peers.iter().copied().collect()
+    }
+
+    pub(crate) fn has_in_use_by_peers(&self) -> bool {
+        !self.inner.lock().in_use_by_peers.is_empty()
+    }
+
+    /// Queues such an orphan, which no peer uses any more.
+    pub(crate) fn requeue_unused(&self, ino: InodeNo) {
+        let mut inner = self.inner.lock();
+        if inner.in_use_by_peers.remove(&ino) {
+            inner.queue(ino);
             self.wake.notify_one();
         }
     }

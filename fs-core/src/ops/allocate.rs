@@ -47,7 +47,7 @@ pub async fn fallocate(
         return Err(FsError::TooLarge);
     }
     let mut retry = SpaceRetry::new(volume);
-    while let Some(error) = predict_space_error(volume, ino, &range, how).await? {
+    while let Some(error) = predict_space_error(volume, ino, &range, how, retry.unpublished_blocks()).await? {
         let _permit = volume.gate.pass().await?;
         volume.check_writable()?;
         // This node or a peer may have just removed a file.
@@ -86,6 +86,7 @@ async fn predict_space_error(
     ino: InodeNo,
     range: &Range<u64>,
     how: Allocation,
+    unpublished_blocks: u64,
 ) -> Result<Option<FsError>, FsError> {
     if how == Allocation::Punch {
         return Ok(None);
@@ -93,7 +94,7 @@ async fn predict_space_error(
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check(&dinode, how)?;
     let block_bytes = volume.block_size().bytes_u64();
-    let free = u64::try_from(volume.counts().free).unwrap_or(0);
+    let free = u64::try_from(volume.counts().free).unwrap_or(0).saturating_add(unpublished_blocks);
     // The tree of a consistent file takes one step for each lowest array, and one for each hole between arrays.
     let steps_max = dinode.blocks.min(volume.rgrps.blocks_total()).saturating_mul(2).saturating_add(2);
     let first = range.start / block_bytes;

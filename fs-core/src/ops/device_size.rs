@@ -27,7 +27,7 @@ pub enum Unreported {
     AssumeRescanned,
 }
 
-/// This node's glimpse reply: its device size in bytes, little-endian. Later releases may append fields.
+/// This node's glimpse reply: its device size in bytes, little-endian. `free_status.rs` appends to it.
 pub(crate) fn report(volume: &Volume) -> Vec<u8> {
     volume.disk.device().geometry().size_bytes.to_le_bytes().to_vec()
 }

@@ -13,6 +13,7 @@ mod deferred;
 pub(crate) mod device_size;
 pub(crate) mod directory_quota;
 pub mod flags;
+pub(crate) mod free_status;
 pub mod glimpse;
 pub mod grow;
 pub mod handle;

@@ -234,8 +234,10 @@ async fn attempt<'a>(
         (RenameMode::Exchange, Some(target)) => exchange(locked, from, source, to, target).await?,
         (_, target) => replace(locked, from, source, to, target, whiteout).await?,
     }
+    volume.refs.forget_entry(source.ino);
     volume.note_entry(source.ino, to.dir, to.name);
     if let (RenameMode::Exchange, Some(target)) = (mode, target) {
+        volume.refs.forget_entry(target.ino);
         volume.note_entry(target.ino, from.dir, from.name);
     }
     Ok(RenameOutcome::Done)
@@ -333,7 +335,7 @@ async fn replace(
             one_link_less(locked.get(to.dir)?)?;
         }
         if drop_link(&mut stage, locked.get(target.ino)?).await? {
-            orphan = Some(target.ino);
+            orphan = Some(target);
         }
     }
     let now = stage.time();
@@ -344,8 +346,8 @@ async fn replace(
     if let Some(guard) = &whiteout_guard {
         guard.mark_new_inode();
     }
-    if let Some(ino) = orphan {
-        volume.refs.unlinked(ino);
+    if let Some(link) = orphan {
+        volume.note_unlinked(link);
     }
     sync_if_synchronous(&mut locked, from, to).await
 }

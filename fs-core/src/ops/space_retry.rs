@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::alloc::trim::TrimExclusionGuard;
 use crate::error::FsError;
-use crate::interrupt::with_lock_timeout;
+use crate::interrupt::{unless_interrupted, with_lock_timeout};
+use crate::ops::free_status::{FreeWatch, POLL_INTERVAL};
 use crate::volume::Volume;
 pub use crate::volume::free_timeout::PeerFreeTimeout;
 
@@ -16,9 +17,10 @@ pub struct SpaceRetry<'v> {
     /// Keeps trims from making free blocks unavailable, from the first ENOSPC on.
     no_trim: Option<TrimExclusionGuard<'v>>,
     has_reclaimed_for_quota: bool,
-    /// When the operation began to wait for peers to free their orphans.
+    watch: FreeWatch,
+    /// When the operation began to wait for frees that no node reports.
     short_since_ms: Option<i64>,
-    /// That wait has timed out.
+    /// No further space is to be expected.
     is_full: bool,
     /// How often the operation has met a glock that a peer holds.
     contended: u32,
@@ -26,8 +28,6 @@ pub struct SpaceRetry<'v> {
 
 /// How long reclaiming waits for each glock.
 const RECLAIM_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between attempts while peers may be freeing space.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// After this many conflicts with peers, the operation halves its request, so that one resource group may satisfy it.
 const CONTENDED_MAX: u32 = 4;
 
@@ -43,13 +43,14 @@ impl<'v> SpaceRetry<'v> {
             volume,
             no_trim: None,
             has_reclaimed_for_quota: false,
+            watch: FreeWatch::default(),
             short_since_ms: None,
             is_full: false,
             contended: 0,
         }
     }
 
-    /// Prepares another attempt after `error`. For lack of space it first reclaims space, then waits for peers to free
+    /// Prepares another attempt after `error`. For lack of space it first reclaims space, then waits while nodes free
     /// some, and then halves `blocks`, the size of the request. For `Contended` it waits for the glock.
     ///
     /// `Ok` means that the caller should try again, even if nothing was reclaimed: the background task may have freed
@@ -69,10 +70,7 @@ impl<'v> SpaceRetry<'v> {
                 self.with_lock_timeout(self.volume.delete_orphans()).await?;
                 self.has_reclaimed_for_quota = true;
             }
-            _ if is_shared_space(&error) && self.should_wait_for_peers() => {
-                let timeout = Duration::from_millis(self.volume.patience.0.load(Ordering::Relaxed));
-                self.volume.env.sleep(RETRY_INTERVAL.min(timeout)).await;
-            }
+            _ if is_shared_space(&error) && !self.is_full => Box::pin(self.wait_for_space()).await?,
             FsError::NoSpace | FsError::QuotaExceeded { .. } if *blocks > 1 => *blocks /= 2,
             error => {
                 self.contended += 1;
@@ -91,17 +89,37 @@ impl<'v> SpaceRetry<'v> {
         with_lock_timeout(&self.volume.env, RECLAIM_LOCK_TIMEOUT, work).await.map(drop)
     }
 
-    /// Whether to keep waiting for peers, which may be freeing files that were removed there.
+    /// The blocks that peers have freed, and that the statfs counters may lack.
+    pub(super) const fn unpublished_blocks(&self) -> u64 {
+        self.watch.unpublished_blocks
+    }
+
+    /// Pauses if a node may be freeing space. Otherwise one attempt remains, for the space freed since the last one.
+    async fn wait_for_space(&mut self) -> Result<(), FsError> {
+        let volume = self.volume;
+        if self.watch.poll(volume).await? {
+            unless_interrupted(volume.env.sleep(POLL_INTERVAL)).await?;
+        } else if self.should_wait_for_peers() {
+            let timeout = Duration::from_millis(volume.patience.0.load(Ordering::Relaxed));
+            volume.env.sleep(POLL_INTERVAL.min(timeout)).await;
+        } else {
+            self.is_full = true;
+        }
+        volume.commit_frees().await.map(drop)
+    }
+
+    /// Whether to keep waiting although no node reports that it is freeing. An older release never does, and a kernel
+    /// sends the FORGET for a removed file after unlink(2) has returned.
     fn should_wait_for_peers(&mut self) -> bool {
-        if !self.volume.glocks.is_shared() || self.is_full {
+        if !self.volume.glocks.is_shared() {
             return false;
         }
         let now = self.volume.env.now().as_ms();
         let waited_ms = now.abs_diff(*self.short_since_ms.get_or_insert(now));
-        self.is_full = waited_ms >= self.volume.patience.0.load(Ordering::Relaxed);
-        if self.is_full {
+        let is_over = waited_ms >= self.volume.patience.0.load(Ordering::Relaxed);
+        if is_over {
             self.volume.patience.halve();
         }
-        !self.is_full
+        !is_over
     }
 }

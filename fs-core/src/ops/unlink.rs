@@ -79,7 +79,7 @@ async fn attempt(
     let orphan = drop_link(&mut stage, &mut inode).await?;
     stage.commit().await?;
     if orphan {
-        volume.refs.unlinked(link.ino);
+        volume.note_unlinked(&link);
     }
     volume.sync_if_synchronous(&dir).await?;
     Ok(true)

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use zerocopy::IntoBytes;
 
 use super::{deferred, inode, node_glock};
 use crate::error::FsError;
@@ -19,6 +20,7 @@ use crate::glock::service::{
 };
 use crate::interrupt::with_lock_timeout;
 use crate::journal::owner::{Owner, OwnerKind};
+use crate::ops::free_status::FreeStatus;
 use crate::ops::{device_size, glimpse};
 use crate::stats::PeerStats;
 use crate::types::{BlockAddr, InodeNo};
@@ -95,14 +97,18 @@ async fn demote_iopen(volume: &Volume, ino: InodeNo) {
     // unlocks that glock, it takes the iopen glock. That request queues behind `lock`, and so gets a new grant.
     if !volume.refs.mark_iopen(ino) {
         lock.demote(Mode::Unlocked);
+        if volume.refs.take_iopen_request(ino) {
+            volume.refs.freeing.iopen_demoted.notify_one();
+        }
     }
 }
 
-/// Replies to a glimpse: with the device size for the node glock, with statistics for the journal glock, and otherwise
-/// with the inode's attributes.
+/// Replies to a glimpse: with the device size and the [`FreeStatus`] for the node glock, with statistics for the journal
+/// glock, and otherwise with the inode's attributes.
 async fn serve_glimpse(volume: &Volume, glimpse_request: GlimpseRequest) {
     let reply = if glimpse_request.name == Name::node(volume.journal.jid()) {
-        Some(device_size::report(volume))
+        volume.refs.freeing.retry_requested.notify_one();
+        Some([device_size::report(volume).as_slice(), FreeStatus::of(volume).as_bytes()].concat())
     } else if glimpse_request.name == Name::journal(volume.journal.jid()) {
         Some(PeerStats::encode(&volume.stats(), &volume.glocks.contention().top(PeerStats::WAITS_MAX, |_| true)))
     } else {
@@ -204,10 +210,11 @@ async fn write_back_and_demote(
         }
         // A referenced inode keeps its iopen glock until the last reference is dropped.
         Kind::Iopen => {
-            if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.is_referenced(ino))
+            if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.note_iopen_request(ino))
                 || mutant!(IopenDemotedInUse)
             {
                 lock.demote(Mode::Unlocked);
+                volume.refs.freeing.iopen_demoted.notify_one();
             }
         }
         // A node keeps its journal's glock until it unmounts.

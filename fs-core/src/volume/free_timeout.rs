@@ -1,8 +1,8 @@
-//! Adapts how long ENOSPC retries wait for peers to free space.
+//! Adapts how long ENOSPC retries wait for frees that no node reports (`ops/space_retry.rs`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The longest time, in milliseconds, that an operation waits for peers to free space. Each futile wait halves it, or
+/// The longest time, in milliseconds, that an operation waits for such a free. Each futile wait halves it, or
 /// every failure on a full volume would take the maximum.
 #[derive(Debug)]
 pub struct PeerFreeTimeout(pub(crate) AtomicU64);

@@ -33,6 +33,7 @@ mod cache;
 mod credentials;
 mod demotion;
 mod dentries;
+mod eviction;
 mod glock_history;
 mod handles;
 #[doc(hidden)]

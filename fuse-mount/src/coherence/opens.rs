@@ -143,7 +143,10 @@ impl Coherence {
         };
         match kind_of(handle) {
             READDIR_CACHE => cache.table.lock().close_readdir_cache(node),
-            kind @ (READER | WRITER | MAPPER) => cache.close(node, kind != READER, kind == MAPPER),
+            kind @ (READER | WRITER | MAPPER) => {
+                cache.close(node, kind != READER, kind == MAPPER);
+                cache.resume_eviction(node);
+            }
             _ => {}
         }
     }

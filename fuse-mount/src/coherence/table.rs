@@ -21,6 +21,8 @@ pub(super) struct CachedInode {
     pub(super) dentries: InodeDentries,
     /// Open file descriptions and pages.
     pub(super) file: Option<Box<CachedFile>>,
+    /// When the daemon last began to evict the inode, which is unlinked.
+    pub(super) eviction: Option<Ticket>,
     /// The kernel opens this file without sending OPEN.
     pub(super) omits_opens: bool,
 }
@@ -82,6 +84,7 @@ impl CacheTable {
         inode.lookups = inode.lookups.saturating_sub(count);
         if inode.lookups == 0 {
             inode.timeout.clear();
+            inode.eviction = None;
             inode.dentries.forget();
             if let Some(file) = &mut inode.file {
                 file.evict();

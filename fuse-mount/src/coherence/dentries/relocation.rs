@@ -57,11 +57,13 @@ impl KernelCache {
     /// Has the kernel evict an inode that a peer is about to deallocate. The dentries in a directory pin it until its
     /// own dentry is invalidated.
     pub(crate) fn prune(self: &Arc<Self>, number: u64) {
-        let Some(kernel) = self.kernel() else { return };
+        if self.kernel().is_none() {
+            return;
+        }
         let mut table = self.table.lock();
         let Some(location) = table.dentries.locations.forget(FuseNodeId(number)) else {
             drop(table);
-            return kernel.prune(vec![FuseNodeId(number)]);
+            return self.evict(FuseNodeId(number));
         };
         table.dentries.deleted.push_back(location);
         if table.dentries.deleted.len() == 1 {
