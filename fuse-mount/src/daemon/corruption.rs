@@ -61,7 +61,7 @@ impl CorruptionFlag {
         }
     }
 
-    /// Sets the flag if `cause` is corruption. Only the first call writes; later ones wait for it.
+    /// Sets the flag if `cause` is corruption. A call waits for an earlier one, and writes only if that has failed.
     pub(super) async fn record(&self, cause: Option<&FsError>) {
         let (Some(_), Some(cause @ FsError::Corrupt { addr, kind })) = (&self.device, cause) else { return };
         let write = async || {
@@ -73,10 +73,12 @@ impl CorruptionFlag {
             let path = self.fs.get().and_then(|fs| fs.upgrade()?.path_of_lock(inode));
             let path = path.map(|path| shortened(&String::from_utf8_lossy(&path)));
             let finding = Corruption { node, time_s: now_s(), block: addr.0, problem: kind.to_string(), path };
-            self.write(vec![finding]).await;
+            let is_written = self.write(vec![finding]).await;
             OptionFuture::from(self.cluster.as_ref().map(ClusterHandle::flush_events)).await;
+            if is_written { Ok(()) } else { Err(()) }
         };
-        self.written.get_or_init(write).await;
+        // `write` has logged a failure.
+        self.written.get_or_try_init(write).await.ok();
     }
 
     /// Sets the flag and records the corrupt blocks, unless this mount must not write. Returns false if the write has
