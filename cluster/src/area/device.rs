@@ -282,15 +282,24 @@ impl Area {
     /// # Errors
     /// The read failed.
     pub async fn active_heartbeats(&self) -> Result<Vec<Heartbeat>, DeviceError> {
+        let mut heartbeats = self.heartbeats().await?;
+        heartbeats.retain(|heartbeat| matches!(heartbeat.state, State::Founding | State::Member | State::Frozen));
+        Ok(heartbeats)
+    }
+
+    /// The last heartbeat in each slot, including those of nodes that have left.
+    ///
+    /// # Errors
+    /// The read failed.
+    #[doc(hidden)]
+    pub async fn heartbeats(&self) -> Result<Vec<Heartbeat>, DeviceError> {
         let layout = &self.header.layout;
         let slots = self.read_range(layout.slots, SLOT_BYTES * u64::from(layout.slot_count)).await?;
         let offsets = (0..=u8::MAX).map(|slot| layout.slot(SlotNo(slot)));
-        let active_heartbeats = offsets.zip(slots.chunks(to_usize(SLOT_BYTES))).filter_map(|(offset, slot)| {
+        let heartbeats = offsets.zip(slots.chunks(to_usize(SLOT_BYTES))).filter_map(|(offset, slot)| {
             Heartbeat::decode(&self.header.seal, offset, slot.get(..to_usize(SECTOR_BYTES))?).ok()
         });
-        Ok(active_heartbeats
-            .filter(|heartbeat| matches!(heartbeat.state, State::Founding | State::Member | State::Frozen))
-            .collect())
+        Ok(heartbeats.collect())
     }
 
     /// Reads whole sectors at `offset_bytes` in the area.

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use block::device::BlockDevice;
-use cluster::area::Area;
+use block::device::{BlockDevice, DeviceError};
 use cluster::area::heartbeat::{Heartbeat, State};
+use cluster::area::{Area, AreaError};
 use cluster::id::Tick;
 use cluster::times::Lease;
 use tokio::sync::watch;
@@ -15,6 +15,9 @@ use super::area_of;
 use super::joining::as_unknown_area;
 use crate::error::MountError;
 use crate::runtime::{Gate, SingleNodeLocks, member};
+
+/// How long requests wait for heartbeats that cannot be read.
+const UNREADABLE_MAX: Duration = Duration::from_secs(60);
 
 /// Fails if the heartbeat of any node on `device` advances. It serves a node that needs the volume exclusively but does
 /// not write to the cluster area, as on a read-only device.
@@ -48,25 +51,56 @@ pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountErr
 
 /// Watches for other nodes on behalf of a node that cannot join, and so cannot exclude them. Returns a lock service for
 /// single-node mode, and a flag. Once another node writes a heartbeat, the service's lease gate closes for good and the
-/// flag becomes true.
+/// flag becomes true. The same happens if the heartbeats cannot be read at the start, or later for a minute.
 pub async fn watch_for_other_nodes(device: Arc<dyn BlockDevice>) -> (SingleNodeLocks, watch::Receiver<bool>) {
     let (sender, has_other_nodes) = watch::channel(false);
     let gate = Arc::new(Gate::new(super::clock::current()));
     gate.open_until(Tick(u64::MAX));
     let result = (SingleNodeLocks::for_non_member(Arc::clone(&gate)), has_other_nodes);
-    // Without a cluster area there are no heartbeats to watch. Nor does the watch start if its first reads fail.
-    let Ok(area) = area_of(&device).await else { return result };
-    let Ok(before) = area.active_heartbeats().await else { return result };
-    tokio::spawn(async move {
-        // At a quarter of the heartbeat interval, a joining node is noticed before it changes the filesystem.
-        let pause = Duration::from_micros(area.header().lease.times().heartbeat().part(1, 4).0);
-        while area.active_heartbeats().await.map_or(true, |now| advanced(&before, &now).next().is_none()) {
-            tokio::time::sleep(pause).await;
+    let first_read = match area_of(&device).await {
+        Ok(area) => area.heartbeats().await.map(|before| (area, before)),
+        Err(AreaError::Device(error)) => Err(error),
+        // Without a cluster area there are no heartbeats to watch.
+        Err(_) => return result,
+    };
+    let end = move |gate: &Gate, watched: Result<(), DeviceError>| {
+        if let Err(error) = watched {
+            tracing::error!(%error, "cannot read the heartbeats, so another node may be writing; mount the volume again");
         }
         gate.close_for_good();
         sender.send_replace(true);
-    });
+    };
+    match first_read {
+        Ok((area, before)) => _ = tokio::spawn(async move { end(&gate, until_changed(&area, &before, &gate).await) }),
+        Err(error) => end(&gate, Err(error)),
+    }
     result
+}
+
+/// Returns when a heartbeat differs from `before`. `gate` is closed while they cannot be read. A node that has come and
+/// gone meanwhile has left its last heartbeat.
+async fn until_changed(area: &Area, before: &[Heartbeat], gate: &Gate) -> Result<(), DeviceError> {
+    // At a quarter of the heartbeat interval, a joining node is noticed before it changes the filesystem.
+    let pause = Duration::from_micros(area.header().lease.times().heartbeat().part(1, 4).0);
+    let mut failing_since: Option<tokio::time::Instant> = None;
+    loop {
+        match (area.heartbeats().await, failing_since) {
+            (Ok(now), _) if advanced(before, &now).next().is_some() => return Ok(()),
+            (Ok(_), None) => {}
+            (Ok(_), Some(_)) => {
+                failing_since = None;
+                gate.open_until(Tick(u64::MAX));
+            }
+            (Err(error), None) => {
+                tracing::warn!(%error, "cannot read the heartbeats of other nodes; requests wait");
+                failing_since = Some(tokio::time::Instant::now());
+                gate.open_until(Tick(0));
+            }
+            (Err(error), Some(since)) if since.elapsed() >= UNREADABLE_MAX => return Err(error),
+            (Err(_), Some(_)) => {}
+        }
+        tokio::time::sleep(pause).await;
+    }
 }
 
 /// The heartbeats in `now` that are not in `before`: those of live nodes.
