@@ -47,8 +47,6 @@ mutant::declare! {
         DataNotFlushed,
         /// Two writes of one block of file data can be in flight together.
         DataWritersOverlap,
-        /// A new metadata block is not logged although it has changed since it was written with the file data.
-        ChangedBlockNotLogged,
         /// Rename removes the old directory entry in a separate transaction.
         RenameInTwo,
         /// Replay marks the log clean before its own writes are durable.

@@ -147,11 +147,6 @@ impl RunningTransaction {
         true
     }
 
-    /// Whether `addr` is a changed metadata block that this transaction has allocated.
-    pub(super) fn has_new_metadata(&self, addr: BlockAddr) -> bool {
-        self.allocated.contains(&addr) && matches!(self.blocks.get(&addr), Some((_, LogClass::Metadata)))
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.blocks.is_empty() && self.revokes.is_empty() && self.freed.is_empty() && !self.has_statfs_change
     }

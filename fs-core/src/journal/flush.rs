@@ -190,15 +190,7 @@ impl Journal {
             self.log_statfs_change(state);
         }
         let number = state.running.number;
-        let mut running = std::mem::replace(&mut state.running, RunningTransaction::next(number + 1));
-        let mut ordered = DataBatch::default();
-        for (addr, ino) in &running.ordered {
-            self.add_to_batch(&mut ordered, &running, *addr, *ino);
-        }
-        for (addr, _) in ordered.new_metadata() {
-            // The block stays pinned until `complete`.
-            running.remove(addr);
-        }
+        let running = std::mem::replace(&mut state.running, RunningTransaction::next(number + 1));
         let mut metadata = Vec::new();
         let mut jdata = Vec::new();
         for (addr, (owner, class)) in &running.blocks {
@@ -216,6 +208,10 @@ impl Journal {
         let mut revokes: Vec<BlockAddr> = running.revokes.iter().copied().collect();
         if mutant!(RevokesForgotten) {
             revokes.clear();
+        }
+        let mut ordered = DataBatch::default();
+        for (addr, ino) in &running.ordered {
+            self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino);
         }
 
         state.sealed = Some((number, running.pending));
@@ -381,9 +377,6 @@ impl Journal {
                 state.replayable.revoke(*addr);
             }
             state.replayable.retire(sealed.retires);
-        }
-        for (addr, _) in sealed.ordered.new_metadata() {
-            self.cache.unpin(addr);
         }
         let mut blocks = Vec::new();
         for LogImage { addr, image, .. } in sealed.metadata.into_iter().chain(sealed.jdata) {

@@ -5,8 +5,6 @@
 //! * A block is written in place only after the header that commits its image is durable. Only that image is written,
 //!   never a later transaction's version of the block. The one exception is a dinode with only new timestamps or a
 //!   larger size, which a demotion writes in steps that tolerate a torn sector.
-//! * A block that the transaction has allocated is unused until the commit. It may therefore be written in place like
-//!   ordered data, instead of being logged.
 //! * Log space is reused only after a durable header has moved the tail past it.
 //! * A freed block is allocated again only when the transaction that freed it is durable, and no older write to it is
 //!   in flight.
@@ -176,6 +174,8 @@ pub struct Journal {
     /// Held exclusively by a checkpoint, and shared by the demotions that write one dinode in place.
     pub(super) checkpointing: tokio::sync::RwLock<()>,
     pub(super) writing_data: DataWriteLocks,
+    /// One block of padding.
+    pub(super) zeroes: BlockImage,
     /// Held for each batch of a checkpoint, so that only one of them at a time competes for `checkpointing`.
     pub(super) batching: tokio::sync::Mutex<()>,
     /// Queues the operations that wait for log space.
@@ -252,6 +252,7 @@ impl Journal {
             syncs: Syncs::default(),
         };
         Self {
+            zeroes: vec![0; disk.block_size().bytes()].into(),
             disk,
             cache,
             rgrps,
@@ -319,12 +320,8 @@ impl Journal {
 
     /// Does the background work that `pressure` announces: writes back file data, commits and discards.
     pub(crate) async fn relieve_pressure(&self) -> Result<(), FsError> {
-        // Writeback may make the commit unnecessary, because it takes new blocks out of the transaction.
         if self.state.lock().is_writeback_due() {
             self.write_data(None).await?;
-        }
-        if self.is_commit_due(&self.state.lock()) {
-            self.write_ordered_data().await?;
         }
         if self.is_commit_due(&self.state.lock()) {
             self.flush_running(false).await?;

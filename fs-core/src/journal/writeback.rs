@@ -6,12 +6,10 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::change::RunningTransaction;
 use super::log::{DATA_BLOCKS_MAX, Journal, State};
 use super::pace::{BACKLOG_BATCHES, BATCH_BLOCKS_MIN};
 use crate::blocks::BlockImage;
 use crate::error::FsError;
-use crate::format::meta;
 use crate::types::{BlockAddr, InodeNo};
 
 /// The number of mutexes to which inodes are mapped.
@@ -40,7 +38,7 @@ impl DataWriteLocks {
 #[derive(Default)]
 pub(super) struct DataBatch {
     blocks: Vec<(BlockAddr, BlockImage)>,
-    /// The owner of each block; `None` for new metadata.
+    /// The owner of each block; `None` for padding.
     owners: Vec<Option<InodeNo>>,
     requests: usize,
 }
@@ -48,18 +46,6 @@ pub(super) struct DataBatch {
 impl DataBatch {
     fn data(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage, InodeNo)> {
         self.blocks.iter().zip(&self.owners).filter_map(|((addr, image), ino)| Some((*addr, image, (*ino)?)))
-    }
-
-    pub(super) fn new_metadata(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage)> {
-        self.blocks.iter().zip(&self.owners).filter(|(_, ino)| ino.is_none()).map(|((addr, image), _)| (*addr, image))
-    }
-
-    fn push(&mut self, addr: BlockAddr, image: BlockImage, owner: Option<InodeNo>) {
-        if self.blocks.last().is_none_or(|(last, _)| last.0 + 1 != addr.0) {
-            self.requests += 1;
-        }
-        self.blocks.push((addr, image));
-        self.owners.push(owner);
     }
 }
 
@@ -97,18 +83,9 @@ impl Journal {
 
     /// Writes the currently dirty data of one inode, or of all. It is durable after [`Journal::flush_data`].
     pub(super) async fn write_data(&self, only: Option<InodeNo>) -> Result<(), FsError> {
-        let todo = self.state.lock().dirty_blocks(only);
-        self.write_in_batches(&todo, only).await
-    }
-
-    /// Writes the ordered data of the running transaction, which its commit would write all at once.
-    pub(super) async fn write_ordered_data(&self) -> Result<(), FsError> {
-        let todo: Vec<_> = self.state.lock().running.ordered.iter().map(|(addr, ino)| (*addr, *ino)).collect();
-        self.write_in_batches(&todo, None).await
-    }
-
-    async fn write_in_batches(&self, mut todo: &[(BlockAddr, InodeNo)], only: Option<InodeNo>) -> Result<(), FsError> {
         let streams = self.state.lock().streams();
+        let blocks = self.state.lock().dirty_blocks(only);
+        let mut todo = blocks.as_slice();
         while !todo.is_empty() {
             todo = self.write_next_batch(todo, only, &streams).await?;
         }
@@ -165,7 +142,7 @@ impl Journal {
                 && let Some((addr, ino)) = todo.split_off_first()
             {
                 if state.dirty.get(ino).is_some_and(|dirty| dirty.contains(addr)) {
-                    self.add_to_batch(&mut batch, &state.running, *addr, *ino);
+                    self.add_to_batch(&mut batch, &state.running.allocated, *addr, *ino);
                 }
             }
         }
@@ -186,30 +163,29 @@ impl Journal {
         Ok(todo)
     }
 
-    /// Adds a dirty block, and the metadata directly before it that `transaction` has allocated. That joins the data of
-    /// small files, which their dinodes separate, into one request, and saves the checkpoint of each dinode. The caller
-    /// holds the data write lock, which keeps the transaction from committing before the batch is written.
+    /// Adds a dirty block. New metadata can separate file data, so a gap of blocks that an uncommitted transaction has
+    /// `allocated` is padded with zeroes. The caller holds the data write lock, which keeps that transaction from
+    /// committing.
     pub(super) fn add_to_batch(
         &self,
         batch: &mut DataBatch,
-        transaction: &RunningTransaction,
+        allocated: &BTreeSet<BlockAddr>,
         addr: BlockAddr,
         ino: InodeNo,
     ) {
         let Some(image) = self.cache.get(addr) else { return };
-        let before = (0..addr.0).rev().take(self.disk.request_cost_blocks());
-        let first = before.take_while(|before| transaction.has_new_metadata(BlockAddr(*before))).last();
-        for new in (first.unwrap_or(addr.0)..addr.0).map(BlockAddr) {
-            let seal = |block: &mut [u8]| meta::seal(new, block, self.map.jid(), self.disk.next_version());
-            if let Some(image) = self.cache.change(new, false, seal) {
-                batch.push(new, image, None);
-            }
+        let gap = batch.blocks.last().map(|(last, _)| (last.0 + 1..addr.0).map(BlockAddr));
+        let is_unused = |(index, addr)| index < self.disk.request_cost_blocks() && allocated.contains(&addr);
+        match gap.filter(|gap| gap.clone().enumerate().all(is_unused)) {
+            Some(gap) => batch.blocks.extend(gap.map(|addr| (addr, Arc::clone(&self.zeroes)))),
+            None => batch.requests += 1,
         }
-        batch.push(addr, image, Some(ino));
+        batch.owners.resize(batch.blocks.len(), None);
+        batch.blocks.push((addr, image));
+        batch.owners.push(Some(ino));
     }
 
-    /// Writes `batch`, and marks those of its blocks clean that have not changed meanwhile. Such metadata leaves the
-    /// running transaction.
+    /// Writes `batch`, and marks those of its blocks clean that have not changed meanwhile.
     pub(super) async fn write_batch(&self, batch: &DataBatch) -> Result<(), FsError> {
         if batch.blocks.is_empty() {
             return Ok(());
@@ -218,19 +194,12 @@ impl Journal {
         // Count the write first: a sync that finds a block clean must see that it may still need a device flush.
         self.data_written.fetch_add(1, Ordering::AcqRel);
         let mut state = self.state.lock();
-        let is_unchanged = |addr, written| self.cache.get(addr).is_some_and(|image| Arc::ptr_eq(&image, written));
         for (addr, written, ino) in batch.data() {
-            if is_unchanged(addr, written) && state.mark_clean(ino, addr) {
+            if self.cache.get(addr).is_some_and(|image| Arc::ptr_eq(&image, written)) && state.mark_clean(ino, addr) {
                 self.cache.unpin(addr);
                 if !state.dirty.contains_key(&ino) {
                     self.written.notify_one();
                 }
-            }
-        }
-        for (addr, written) in batch.new_metadata() {
-            let is_in_place = is_unchanged(addr, written) || mutant!(ChangedBlockNotLogged);
-            if is_in_place && state.running.has_new_metadata(addr) && state.running.remove(addr) {
-                self.cache.unpin(addr);
             }
         }
         Ok(())

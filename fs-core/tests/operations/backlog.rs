@@ -54,6 +54,11 @@ impl Node {
         files
     }
 
+    /// Files of which no two have adjacent dinodes.
+    async fn scattered_files(&self, count: usize) -> Vec<InodeNo> {
+        self.create_files(2 * count, 0).await.into_iter().step_by(2).collect()
+    }
+
     async fn chmod(&self, files: &[InodeNo]) {
         for ino in files {
             self.fs.setattr(*ino, &SetAttr { permissions: Some(0o600), ..SetAttr::default() }, ROOT).await.unwrap();
@@ -107,7 +112,7 @@ fn bulk_change_delays_neither_commits_nor_a_replay() {
     for (iops, jobs) in [(500, 1), (500, 50), (3000, 1)] {
         Clock::run(async |clock| {
             let node = Node::new(clock, iops).await;
-            let files = node.create_files(FILES, 4000).await;
+            let files = node.scattered_files(FILES).await;
             let chmod = join_all(files.chunks(FILES / jobs).map(|files| node.chmod(files)));
             let (slowest, states) = node.beside_commits(chmod).await;
             assert!(slowest < SECOND, "{iops} IOPS, {jobs} jobs: a commit took {slowest:?}");
@@ -123,7 +128,7 @@ fn bulk_change_delays_neither_commits_nor_a_replay() {
 fn bulk_change_keeps_the_disk_busy_with_little_else() {
     Clock::run(async |clock| {
         let node = Node::new(clock, 500).await;
-        let files = node.create_files(FILES, 4000).await;
+        let files = node.scattered_files(FILES).await;
         node.clock.sleep(15 * SECOND).await;
         let job = async {
             node.chmod(&files).await;
@@ -139,7 +144,7 @@ fn bulk_change_keeps_the_disk_busy_with_little_else() {
 fn backlog_follows_a_disk_that_becomes_slow() {
     Clock::run(async |clock| {
         let node = Node::new(clock, 5000).await;
-        let files = node.create_files(2 * FILES, 4000).await;
+        let files = node.scattered_files(2 * FILES).await;
         node.chmod(&files).await;
         *node.disk.iops.lock() = 500;
         let (slowest, mut states) = node.beside_commits(node.chmod(&files[..FILES / 2])).await;
@@ -192,7 +197,7 @@ fn scattered_data_delays_neither_the_first_commit_nor_the_unmount() {
 fn drain_leaves_little_for_the_unmount_although_the_job_continues() {
     Clock::run(async |clock| {
         let node = Node::new(clock, 500).await;
-        let files = node.create_files(FILES, 4000).await;
+        let files = node.scattered_files(FILES).await;
         node.chmod(&files[..FILES / 2]).await;
         let (drained, ()) = join(node.fs.drain(), node.chmod(&files[FILES / 2..])).await;
         drained.unwrap();
@@ -202,7 +207,7 @@ fn drain_leaves_little_for_the_unmount_although_the_job_continues() {
 }
 
 #[test]
-fn dinodes_of_new_files_need_no_checkpoint() {
+fn limit_does_not_hold_new_files_to_one_request_each() {
     Clock::run(async |clock| {
         let node = Node::new(clock, 500).await;
         let files = node.create_files(FILES, 4000).await;
