@@ -32,7 +32,8 @@ impl Node {
         let content = ForkDisk::new(512 << 20);
         let options = mkfs::options::Options { journals: Some(1), journal_bytes: Some(64 << 20), ..Default::default() };
         let plan = mkfs::plan::Plan::new(content.size_bytes(), &content.geometry(), &options).unwrap();
-        mkfs::format(&content, &plan, &mkfs::options::Identity::new(None, EPOCH), false, &|_| ()).await.unwrap();
+        let identity = mkfs::options::Identity { seed: 1, ..mkfs::options::Identity::new(None, EPOCH) };
+        mkfs::format(&content, &plan, &identity, false, &|_| ()).await.unwrap();
         let disk = TimedDisk::new(content, &clock, iops);
         let fs = Fs::mount(disk.clone(), MountOptions::default(), clock.clone()).await.unwrap();
         tokio::spawn(Arc::clone(&fs).background());
@@ -145,9 +146,10 @@ fn backlog_follows_a_disk_that_becomes_slow() {
     Clock::run(async |clock| {
         let node = Node::new(clock, 5000).await;
         let files = node.scattered_files(2 * FILES).await;
-        node.chmod(&files).await;
+        let (before, after) = files.split_at(FILES + FILES / 2);
+        node.chmod(before).await;
         *node.disk.iops.lock() = 500;
-        let (slowest, mut states) = node.beside_commits(node.chmod(&files[..FILES / 2])).await;
+        let (slowest, mut states) = node.beside_commits(node.chmod(after)).await;
         assert!(slowest < 2 * SECOND, "a commit took {slowest:?}");
         let (took, ..) = node.recover(states.pop().unwrap()).await;
         assert!(took < 2 * SECOND, "the replay took {took:?}");
