@@ -105,6 +105,16 @@ pub async fn find(device: &dyn BlockDevice, map: &JournalMap) -> Result<Head, Fs
     Ok(head)
 }
 
+/// Whether the log of a fenced node still ends at `head`. A replay closes it with a header in the next block, and the
+/// journal's next user overwrites `head` before that one.
+pub(crate) async fn is_unreplayed(device: &dyn BlockDevice, map: &JournalMap, head: &Head) -> Result<bool, FsError> {
+    let position = head.header.blkno;
+    let next = map.advance(position, 1);
+    let is_closed = Head::parse(&map.read(device, next, 1).await?, next)
+        .is_some_and(|it| it.header.sequence > head.header.sequence);
+    Ok(!is_closed && Head::parse(&map.read(device, position, 1).await?, position) == Some(*head))
+}
+
 /// The resource groups with orphans that header `sequence` at `position` lists; all, if it has no list or was
 /// overwritten.
 pub(crate) async fn orphan_groups(

@@ -93,7 +93,7 @@ impl Journals {
         self.found.unfinished.clone().map_or(Ok(None), Err)
     }
 
-    /// As [`Journals::inspect`], but does not read the log again if its head is still that of `scan`.
+    /// As [`Journals::inspect`], but does not read the log again if no node has replayed it since `scan`.
     ///
     /// # Errors
     /// As [`Journals::inspect`].
@@ -106,7 +106,7 @@ impl Journals {
         if let Some(JournalScan { jid, log }) = scan
             && let Some(map) = self.found.maps.get(jid as usize)
             && log.head().header.writer == writer
-            && head::find(&**self.disk.device(), map).await? == *log.head()
+            && head::is_unreplayed(&**self.disk.device(), map, log.head()).await?
         {
             return Ok(Some(DirtyJournal { map, log }));
         }

@@ -246,3 +246,16 @@ fn journals_are_found_with_few_reads() {
         assert!(disk.reads() - before < 16, "{} reads", disk.reads() - before);
     });
 }
+
+#[test]
+fn scan_is_not_replayed_after_another_node_has_replayed_the_journal() {
+    Clock::run(async |clock| {
+        let node = Node::new(clock, 500).await;
+        node.create_files(5, 10).await;
+        let journals = Journals::find(Arc::new(node.disk.content.fork())).await.unwrap();
+        let inspect = async || journals.inspect(Writer::SINGLE_NODE).await.unwrap().unwrap();
+        let scan = inspect().await.into_scan();
+        journals.replay(&inspect().await, EPOCH).await.unwrap();
+        assert!(journals.inspect_again(Writer::SINGLE_NODE, Some(scan)).await.unwrap().is_none());
+    });
+}
