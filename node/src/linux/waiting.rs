@@ -20,11 +20,11 @@ const FOR_REPLAY: &str = "for the journal replay of";
 /// How long the master of a lock may take to name its holders.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether `reason` is the replay of a journal, by this node or a peer.
+/// Whether `reason` is the replay of a failed node's journal, by this node or a peer.
 #[doc(hidden)]
 #[must_use]
 pub fn is_for_replay(reason: &str) -> bool {
-    reason == FOR_JOURNALS || reason.starts_with(FOR_REPLAY)
+    reason.starts_with(FOR_REPLAY)
 }
 
 /// Reports what mounting the filesystem waits for.
