@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::guardian_handle::GuardianHandle;
 use super::services::MountServices;
 use crate::coherence::KernelCache;
+use crate::error::one_line;
 use crate::file_locks::{FileLocks, HeldLock, Protection};
 use crate::guardian::machine::Ending;
 use crate::kernel::Notifier;
@@ -119,11 +120,7 @@ impl DaemonRestart {
         if !self.services.drain().await {
             return Err("a service has not stopped; see 'lunfs service list'".into());
         }
-        // A task, because a commit must not be dropped if the command is interrupted.
-        let fs = Arc::clone(&self.fs);
-        if !matches!(tokio::spawn(async move { fs.drain().await }).await, Ok(Ok(()))) {
-            return Err("the journal cannot be written; see 'lunfs status'".into());
-        }
+        self.fs.drain().await.map_err(|error| format!("cannot write the journal: {}", one_line(&error)))?;
         let announcement = self.locks.grace.begin().await.map_err(|cause| format!("{cause}; try again later"))?;
         match self.pause(&announcement.protection).await {
             Ok(paused_at) => {
