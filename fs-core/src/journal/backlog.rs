@@ -102,12 +102,16 @@ impl Journal {
             return None;
         }
         let addrs = change.blocks.keys().copied().chain(self.rgrps.blocks_of(&change.bits));
-        let added = addrs.filter(|addr| !state.is_in_backlog(*addr)).count();
-        if added == 0 {
+        let mut added = BlockRuns::default();
+        for addr in addrs.filter(|addr| !state.is_in_backlog(*addr)) {
+            added.insert(addr);
+        }
+        if added.blocks() == 0 {
             return None;
         }
+        let price = 2 * self.write_time(state, &added);
         let backlog = &mut state.backlog;
-        backlog.last_ticket = backlog.last_ticket.max(backlog.checkpointed) + state.pace.rate.time_of(2 * added);
+        backlog.last_ticket = backlog.last_ticket.max(backlog.checkpointed) + price;
         Some(backlog.last_ticket)
     }
 

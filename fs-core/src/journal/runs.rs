@@ -1,11 +1,14 @@
 //! A set of blocks that counts its runs of adjacent blocks. Each run takes one write request.
 
+use std::collections::HashSet;
+
+use foldhash::fast::RandomState;
+
 use crate::types::BlockAddr;
-use crate::types::fast::HashMap;
 
 #[derive(Debug, Default)]
 pub(super) struct BlockRuns {
-    blocks: HashMap<u64, ()>,
+    blocks: HashSet<u64, RandomState>,
     runs: usize,
 }
 
@@ -19,23 +22,23 @@ impl BlockRuns {
     }
 
     pub(super) fn contains(&self, addr: BlockAddr) -> bool {
-        self.blocks.contains_key(&addr.0)
+        self.blocks.contains(&addr.0)
     }
 
     pub(super) fn insert(&mut self, addr: BlockAddr) {
-        if self.blocks.insert(addr.0, ()).is_none() {
+        if self.blocks.insert(addr.0) {
             self.runs = self.runs + 1 - self.adjacent(addr);
         }
     }
 
     pub(super) fn remove(&mut self, addr: BlockAddr) {
-        if self.blocks.remove(&addr.0).is_some() {
+        if self.blocks.remove(&addr.0) {
             self.runs = self.runs + self.adjacent(addr) - 1;
         }
     }
 
     pub(super) fn sorted(&self) -> Vec<BlockAddr> {
-        let mut addrs: Vec<_> = self.blocks.keys().copied().map(BlockAddr).collect();
+        let mut addrs: Vec<_> = self.blocks.iter().copied().map(BlockAddr).collect();
         addrs.sort_unstable();
         addrs
     }
@@ -43,7 +46,7 @@ impl BlockRuns {
     /// How many of the two blocks next to `addr` are in the set.
     fn adjacent(&self, addr: BlockAddr) -> usize {
         let sides = [addr.0.checked_sub(1), addr.0.checked_add(1)];
-        sides.into_iter().flatten().filter(|side| self.blocks.contains_key(side)).count()
+        sides.into_iter().flatten().filter(|side| self.blocks.contains(side)).count()
     }
 }
 
