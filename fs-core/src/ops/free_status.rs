@@ -82,7 +82,7 @@ pub(crate) async fn ask_peers(volume: &Volume) -> Result<Vec<(u32, FreeStatus)>,
 pub(super) struct FreeWatch {
     /// By journal.
     nodes: BTreeMap<u32, NodeProgress>,
-    waited: Duration,
+    pub(super) waited: Duration,
     /// The blocks that the peers have freed, but that the statfs file lacked at the last poll.
     pub(super) unpublished_blocks: u64,
 }
@@ -98,6 +98,7 @@ struct NodeProgress {
 impl FreeWatch {
     /// Whether space is still to be expected. The caller pauses for [`POLL_INTERVAL`] between two calls.
     pub(super) async fn poll(&mut self, volume: &Volume) -> Result<bool, FsError> {
+        let began = volume.env.monotonic();
         let peers = ask_peers(volume).await?;
         self.unpublished_blocks = peers.iter().map(|(_, it)| it.unpublished_blocks.get()).fold(0, u64::saturating_add);
         volume.refs.freeing.retry_requested.notify_one();
@@ -105,7 +106,7 @@ impl FreeWatch {
         for (jid, status) in peers {
             is_expected |= self.expects_space(jid, status);
         }
-        self.waited += POLL_INTERVAL;
+        self.waited += POLL_INTERVAL + volume.env.monotonic().saturating_sub(began);
         Ok(is_expected)
     }
 

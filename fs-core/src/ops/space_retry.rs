@@ -30,11 +30,8 @@ pub struct SpaceRetry<'v> {
 const RECLAIM_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this many conflicts with peers, the operation halves its request, so that one resource group may satisfy it.
 const CONTENDED_MAX: u32 = 4;
-
-/// Whether the volume or a directory quota is full.
-const fn is_shared_space(error: &FsError) -> bool {
-    matches!(error, FsError::NoSpace) || matches!(error, FsError::QuotaExceeded { id } if id.is_directory())
-}
+/// How long an operation at a directory quota waits for frees, which may all belong to other directories.
+const QUOTA_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl<'v> SpaceRetry<'v> {
     /// The state before the first failure.
@@ -70,7 +67,7 @@ impl<'v> SpaceRetry<'v> {
                 self.with_lock_timeout(self.volume.delete_orphans()).await?;
                 self.has_reclaimed_for_quota = true;
             }
-            _ if is_shared_space(&error) && !self.is_full => Box::pin(self.wait_for_space()).await?,
+            _ if self.may_wait_for_space(&error) => Box::pin(self.wait_for_space()).await?,
             FsError::NoSpace | FsError::QuotaExceeded { .. } if *blocks > 1 => *blocks /= 2,
             error => {
                 self.contended += 1;
@@ -81,6 +78,14 @@ impl<'v> SpaceRetry<'v> {
             }
         }
         Ok(())
+    }
+
+    fn may_wait_for_space(&self, error: &FsError) -> bool {
+        match error {
+            FsError::NoSpace => !self.is_full,
+            FsError::QuotaExceeded { id } => id.is_directory() && !self.is_full && self.watch.waited < QUOTA_WAIT_MAX,
+            _ => false,
+        }
     }
 
     /// Runs `work` with a timeout on each lock wait. Freeing orphans takes their glocks while the operation may hold
