@@ -2,6 +2,7 @@
 
 use super::{Fs, OpFuture, ReadData};
 use crate::atime::AtimePolicy;
+use crate::glock::service::Name;
 use crate::ops;
 use crate::ops::data::ReadKind;
 use crate::types::fast::boxed;
@@ -20,6 +21,13 @@ impl Fs {
     #[doc(hidden)]
     pub fn links<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<crate::dir::Link>>> {
         Box::pin(async move { self.checked(ops::lookup::links(&self.volume, dir, names).await).await })
+    }
+
+    /// Until the result is dropped, the minimum hold time of the inode's glock treats this node as busy with it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extend_turn(&self, ino: InodeNo) -> impl Send + '_ {
+        self.volume.glocks.extend_turn(Name::inode(ino))
     }
 
     /// As [`Fs::read`], for another kind of reader.

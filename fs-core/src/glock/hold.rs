@@ -3,7 +3,8 @@
 //! keeps a glock until its turn is over or its work pauses, if it has the credit to wait for that pause.**
 //!
 //! * *Work* is an operation that needs the glock exclusively, or a read of data or directory entries that the turn has
-//!   not read yet. A program that polls for a peer's change does none.
+//!   not read yet. A program that polls for a peer's change does none. The host can declare other work, for which it
+//!   holds no glock.
 //! * Deferring a demotion costs *credit*, and work during the deferral restores all credit. A demotion that collides
 //!   with a local operation earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never
 //!   wait.
@@ -66,6 +67,8 @@ struct HoldHistory {
     /// When a peer first glimpsed the latest change.
     glimpsed_at: Duration,
     direct: DirectUse,
+    /// The number of live [`TurnExtension`]s.
+    extensions: u32,
 }
 
 impl HoldHistory {
@@ -217,6 +220,18 @@ impl GlockGuard<'_> {
     }
 }
 
+/// Work on a glock that does not hold it. It defers a demotion at most until the turn is over.
+pub(crate) struct TurnExtension<'a> {
+    policy: &'a HoldPolicy,
+    name: Name,
+}
+
+impl Drop for TurnExtension<'_> {
+    fn drop(&mut self) {
+        self.policy.update(self.name, |history| history.extensions = history.extensions.saturating_sub(1));
+    }
+}
+
 /// A snapshot of the local use of a glock.
 #[derive(Clone, Copy, Default)]
 struct GlockUsage {
@@ -226,6 +241,16 @@ struct GlockUsage {
 }
 
 impl Glocks {
+    /// `None` if no peer has requested the glock.
+    pub(crate) fn extend_turn(&self, name: Name) -> Option<TurnExtension<'_>> {
+        self.hold_policy.update(name, |history| history.extensions += 1)?;
+        Some(TurnExtension { policy: &self.hold_policy, name })
+    }
+
+    fn is_extended(&self, name: Name) -> bool {
+        self.hold_policy.update(name, |history| history.extensions > 0).unwrap_or(false)
+    }
+
     fn usage(&self, name: Name) -> GlockUsage {
         self.table.lock().glocks.get(&name).map_or_else(GlockUsage::default, |glock| {
             let state = glock.state.lock();
@@ -242,16 +267,19 @@ impl Glocks {
         }
         let mut last = first;
         let mut slept = Duration::ZERO;
+        let mut extended_pauses = 0;
         while let Some(pause) = self.next_pause(name, slept, last.has_holders) {
+            let is_extended = self.is_extended(name);
+            extended_pauses += u32::from(is_extended);
             sleep(pause).await;
             slept += pause;
             let before = std::mem::replace(&mut last, self.usage(name));
-            if last.works_begun == before.works_begun && !before.is_working {
+            if last.works_begun == before.works_begun && !before.is_working && !is_extended {
                 break;
             }
         }
         // Two operations are not enough: a program may do one read and one change, and then wait for its peer.
-        let was_worthwhile = last.works_begun.wrapping_sub(first.works_begun) > 2;
+        let was_worthwhile = last.works_begun.wrapping_sub(first.works_begun).saturating_add(extended_pauses) > 2;
         if !slept.is_zero() {
             let settle = |credit: u32| if was_worthwhile { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
             self.hold_policy.update(name, |history| history.credit = history.credit.map(settle));
@@ -399,6 +427,16 @@ mod tests {
             let read = async |step| glocks.lock(NAME, Mode::Shared).await.unwrap().note_read(step % offsets);
             assert_eq!(deferral(&glocks, NAME, read).await, expected);
         }
+    }
+
+    #[tokio::test]
+    async fn work_without_the_glock_extends_the_hold_to_one_turn_at_most() {
+        let glocks = contended(5 * MS).await;
+        granted_for(&glocks, Mode::Shared).await;
+        let extension = glocks.extend_turn(NAME);
+        assert_eq!(deferral(&glocks, NAME, async |_| {}).await, 80 * MS);
+        drop(extension);
+        assert_eq!(deferral(&glocks, NAME, async |_| {}).await, 5 * MS);
     }
 
     #[tokio::test]
