@@ -63,6 +63,10 @@ mutant::declare! {
         GuardianKeepsAttributes,
         /// A blocked directory barrier waits for the inode lock.
         SkipForcedLookups,
+        /// A forced lookup does not wait for the kernel to apply the earlier replies.
+        SkipAppliers,
+        /// The kernel applies the attributes of the replies to a forced lookup.
+        ApplyPlaceholder,
         /// A rename moves the cached dentry of a file that a peer has replaced.
         MoveOutdatedDentry,
         /// A new daemon ignores the dentries in the ledger.

@@ -1,17 +1,19 @@
 //! Inspects, through /proc, the thread that waits for the reply to a FUSE request. All calls may block.
 //!
-//! `syscall` parses /proc/PID/syscall and has the table of system calls. `thread` finds out what a thread is doing,
-//! `program` which program it runs, and `buffer` where the buffer of its read or write is. The transport,
+//! `syscall` parses /proc/PID/syscall and has the table of system calls. `thread` finds out which call a thread is
+//! in, `state` whether it runs or sleeps, `program` which program it runs,
+//! and `buffer` where the buffer of its read or write is. The transport,
 //! [`crate::kernel`], reads credentials and pending signals itself, and `programs` searches whole processes.
 
 mod buffer;
 mod program;
+mod state;
 mod syscall;
 mod thread;
 
 pub(crate) use buffer::DataRequest;
 pub use buffer::Destination;
 pub(crate) use program::{is_df, is_lunfs, is_mount_command};
-pub(crate) use thread::{
-    has_applied_reply, is_in_rename, is_in_stat, is_in_sync, truncates_in_write, waits_for_directory,
-};
+pub use state::ThreadState;
+pub(crate) use state::is_io_worker;
+pub(crate) use thread::{is_in_rename, is_in_stat, is_in_sync, truncates_in_write};

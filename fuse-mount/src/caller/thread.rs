@@ -1,4 +1,4 @@
-//! Finds out what a calling thread is doing, from its system call, scheduler state, wchan and kernel stack.
+//! Finds out which system call a calling thread is in.
 
 use std::time::Duration;
 
@@ -10,30 +10,6 @@ use super::syscall::{Abi, SyscallKind, SystemCall};
 const POLL: Duration = Duration::from_millis(1);
 /// A thread that uses this many clock ticks of CPU time is not about to wait for its request.
 const BUSY_TICKS: u64 = 3;
-const RUNNING_POLLS: usize = 200;
-/// Substrings of the names of the kernel functions that lock a directory, or into which the locking is inlined. A
-/// thread that sleeps in any other function counts as busy, so a missing name makes the directory barrier wait or fail,
-/// but never pass.
-const DIRECTORY_LOCKERS: &[&str] = &[
-    "rwsem_down",
-    "lookup_slow",
-    "walk_component",
-    "lookupat",
-    "path_walk",
-    "lookup_open",
-    "open_last_lookups",
-    "path_openat",
-    "filename_create",
-    "unlinkat",
-    "chmod_common",
-    "chown_common",
-    "vfs_utimes",
-    "fuse_dir_fsync",
-    "rmdir",
-    "rename",
-    "dirop",
-    "iterate_dir",
-];
 
 /// Waits until `thread` sleeps, and returns its system call. `None`: it keeps running, or the daemon cannot inspect it.
 pub(super) fn system_call(thread: u32) -> Option<SystemCall> {
@@ -48,32 +24,6 @@ pub(super) fn system_call(thread: u32) -> Option<SystemCall> {
         }
         std::thread::sleep(POLL);
     }
-}
-
-/// Whether `thread` sleeps on a directory's inode lock. Reads wchan first, which unlike the stack needs no ptrace
-/// permission.
-pub(crate) fn waits_for_directory(thread: u32) -> bool {
-    // With the ORC unwinder, wchan is 0 before Linux 5.16. Like wchan, the stack omits the scheduler's functions.
-    let innermost =
-        || functions(&proc::text(thread, "stack").ok()?).find(|it| !it.starts_with("rwsem_")).map(str::to_owned);
-    let function = proc::text(thread, "wchan").ok().filter(|function| function != "0").or_else(innermost);
-    function.is_some_and(|function| DIRECTORY_LOCKERS.iter().any(|part| function.contains(part)))
-}
-
-/// Whether the kernel code in `thread` has applied the last FUSE reply to its caches.
-///
-/// A reply wakes its thread. Until the thread has applied the reply, it sleeps only uninterruptibly and locks no
-/// directory. Any other sleep therefore proves that it is done, and so does sustained CPU use.
-pub(crate) fn has_applied_reply(thread: u32) -> bool {
-    let mut first_ticks = None;
-    for _ in 0..RUNNING_POLLS {
-        match Stat::of(thread).ok().map(|stat| (stat.state, stat.cpu_time)) {
-            Some(('R', ticks)) if ticks < *first_ticks.get_or_insert(ticks) + BUSY_TICKS => std::thread::sleep(POLL),
-            Some(('D', _)) => return waits_for_directory(thread),
-            _ => return true,
-        }
-    }
-    false
 }
 
 /// The function names in the text of /proc/PID/stack, without compiler suffixes.
@@ -97,7 +47,7 @@ fn is_write(call: &SystemCall) -> Option<bool> {
 pub(crate) fn is_in_rename(thread: u32) -> Option<bool> {
     match system_call(thread)?.user_number() {
         Some(number) => SyscallKind::Rename.is_listed().then(|| number.is_in_any_abi(SyscallKind::Rename)),
-        // Only its kernel stack shows the operation of an io_uring worker.
+        // Only its kernel stack shows the operation of an io_uring worker. The name is only a hint; see `is_io_worker`.
         None => functions(&proc::text(thread, "stack").ok()?).any(|it| it == "io_renameat").then_some(true),
     }
 }

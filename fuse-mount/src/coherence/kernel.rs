@@ -4,14 +4,14 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
-use fs_core::attr::{Ownership, Timestamp};
+use fs_core::attr::{FileKind, Ownership, Timestamp};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use crate::caller::Destination;
+pub use crate::caller::{Destination, ThreadState};
 use crate::kernel::{Errno, FuseNodeId, FuseProtocol};
 
 /// A call into the kernel that can wait for a lock that a request holds. It has already started, and continues if this
@@ -38,11 +38,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     /// Starts to evict inodes. A FORGET follows for each that is not in use.
     fn prune(&self, nodes: Vec<FuseNodeId>);
     fn probe(&self, probe: Arc<MountProbe>) -> KernelCall<Result<AttributeSnapshot, ProbeError>>;
-    /// Has a thread look up [`MountProbe::name`], so that the kernel drops that dentry. Returns true when the thread
-    /// has revalidated the dentry, although it may still wait for the directory's inode lock.
+    /// Has a thread make [`MountProbe::lookup`]. Returns true when the thread has revalidated the dentry, although it
+    /// may still wait for the directory's inode lock.
     fn force_lookup(&self, probe: Arc<MountProbe>) -> KernelCall<bool>;
-    /// Whether `thread` is known to have applied the replies that were sent to it.
-    fn has_applied_reply(&self, thread: u32) -> KernelCall<bool>;
+    /// The current state of each of `threads`.
+    fn thread_states(&self, threads: Vec<u32>) -> KernelCall<Vec<ThreadState>>;
     /// The parts of the buffer of a direct READ of `thread` that are shared, writable mappings of this mount.
     fn read_destination(&self, thread: u32, node: FuseNodeId, offset: u64, len: usize) -> KernelCall<Vec<Destination>>;
     /// The data for `range` of the file in the buffer of the write call of `thread`.
@@ -57,6 +57,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
 
     /// Whether `thread` is in rename(2) or a variant of it, if the daemon can see its call.
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>>;
+    /// Whether `thread` is known to be a worker of io_uring.
+    fn is_io_worker(&self, _thread: u32) -> KernelCall<bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Whether the connection has ended while a process may still use the mount.
     fn is_aborted_and_mounted(&self) -> bool;
 }
@@ -77,13 +82,30 @@ pub struct MountProbe {
     pub(super) kernel_size: u64,
     /// The attributes that the daemon has replied to the probing thread.
     pub(super) reported: Mutex<Option<AttributeSnapshot>>,
-    /// The entry name of a forced lookup, and the number of its permission checks of the directory.
-    pub name: Option<Box<[u8]>>,
-    pub(super) checks: AtomicU32,
+    pub lookup: Option<ForcedLookup>,
 }
 
-impl MountProbe {
-    /// Whether the kernel is repeating a forced lookup, and so trusts no timeout.
+/// A lookup in the probe's directory that makes the kernel revalidate a dentry.
+#[derive(Debug)]
+pub struct ForcedLookup {
+    pub name: Box<[u8]>,
+    /// The file that the daemon confirms as the dentry's target, once. The thread must hold that inode from before the
+    /// lookup, or else clear this: the kernel would make a new inode from the reply's attributes.
+    pub target: Mutex<Option<CachedTarget>>,
+    /// The number of its permission checks of the directory. It starts at -1 if another check comes first.
+    pub(super) checks: AtomicI32,
+}
+
+/// The inode of a cached dentry.
+#[derive(Debug, Clone, Copy)]
+pub struct CachedTarget {
+    pub node: FuseNodeId,
+    pub generation: u64,
+    pub kind: FileKind,
+}
+
+impl ForcedLookup {
+    /// Whether the kernel is repeating the lookup, and so trusts no timeout.
     #[must_use]
     pub fn is_revalidating(&self) -> bool {
         self.checks.load(Ordering::SeqCst) > 1

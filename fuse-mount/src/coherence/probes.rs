@@ -9,7 +9,7 @@ use fs_core::interrupt;
 use parking_lot::Mutex;
 
 use super::cache::KernelCache;
-use super::kernel::{Action, AttributeSnapshot, MountProbe, ProbeError};
+use super::kernel::{Action, AttributeSnapshot, ForcedLookup, MountProbe, ProbeError};
 use crate::kernel::{Errno, FuseNodeId, requester};
 
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ impl KernelCache {
         kernel_size: u64,
         node: FuseNodeId,
         action: Action,
-        name: Option<Box<[u8]>>,
+        lookup: Option<ForcedLookup>,
     ) -> Option<Arc<MountProbe>> {
         let (ino, generation) = self.with_attributes(node, |cached| cached.identity())?;
         let probe = Arc::new(MountProbe {
@@ -58,8 +58,7 @@ impl KernelCache {
             thread: AtomicU32::new(0),
             kernel_size,
             reported: Mutex::new(None),
-            name,
-            checks: AtomicU32::new(0),
+            lookup,
         });
         self.probes.lock().retain(|probe| probe.strong_count() > 0);
         self.probes.lock().push(Arc::downgrade(&probe));

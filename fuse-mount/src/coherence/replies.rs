@@ -3,6 +3,7 @@
 //! A *barrier* delays a reply until the kernel's cached state is current: the directory barrier for dentries, and the
 //! attribute barrier for size, mode and owner.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::addr::InodeNo;
@@ -20,7 +21,13 @@ use crate::kernel::{Attributes, Entry, Errno, FuseNodeId, LookupResult, requeste
 impl KernelCache {
     /// Waits for a directory's barrier, or for the invalidation of a file's stale tail. Await this between reading
     /// attributes and replying with them.
-    async fn await_barriers(&self, fs: &Fs, attr: &Attr, ticket: Ticket, is_lookup: bool) -> Result<(), Errno> {
+    async fn await_barriers(
+        self: &Arc<Self>,
+        fs: &Fs,
+        attr: &Attr,
+        ticket: Ticket,
+        is_lookup: bool,
+    ) -> Result<(), Errno> {
         let node = self.node_of(attr.ino.get());
         match attr.kind {
             FileKind::Directory => {
@@ -107,8 +114,8 @@ impl Coherence {
         let Some(cache) = self.shared() else {
             return Ok(Attributes { attr: read.await?, valid: self.plain_timeout() });
         };
-        if cache.restarts_forced_lookup(node) {
-            return Err(Errno::STALE);
+        if let Some(reply) = cache.forced_getattr_reply(node) {
+            return reply;
         }
         if !cache.serves_probe() {
             cache.yield_to_invalidation(node).await;
@@ -132,16 +139,12 @@ impl Coherence {
         })
     }
 
-    /// Begins a LOOKUP, and returns its ticket and start time. Fails a forced lookup with ESTALE, so that the kernel
-    /// drops the dentry.
-    pub(crate) async fn begin_lookup(&self) -> Result<(Ticket, CacheTime), Errno> {
+    /// Begins a LOOKUP, and returns its ticket and start time.
+    pub(crate) async fn begin_lookup(&self) -> (Ticket, CacheTime) {
         if let Some(cache) = self.shared() {
-            if cache.serves_forced_lookup() {
-                return Err(Errno::STALE);
-            }
             cache.await_relocations().await;
         }
-        Ok((self.ticket(), self.shared().map_or(CacheTime::ZERO, |cache| cache.now())))
+        (self.ticket(), self.shared().map_or(CacheTime::ZERO, |cache| cache.now()))
     }
 
     /// Builds the reply to a LOOKUP that has found an inode. It consumes the reference to the inode, even if it fails.

@@ -20,7 +20,10 @@ impl Handlers {
         if name.len() >= NO_NAME.len() {
             return Err(to_errno(FsError::NameTooLong));
         }
-        let start @ (ticket, _) = self.coherence.begin_lookup().await?;
+        if let Some(reply) = self.coherence.forced_lookup_reply(name) {
+            return reply.map(LookupResult::Entry);
+        }
+        let start @ (ticket, _) = self.coherence.begin_lookup().await;
         match self.fs.lookup(self.inode(parent)?, name).await {
             // This addresses the root by its inode number, which no file handle from the kernel does.
             Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != FuseNodeId::ROOT => {

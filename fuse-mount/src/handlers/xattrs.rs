@@ -36,6 +36,10 @@ impl Handlers {
     pub async fn getxattr(&self, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
         if name.starts_with(ACL_PREFIX) {
+            // A forced lookup must not wait for a glock. The kernel does not cache this error.
+            if self.coherence.serves_privileged_lookup() {
+                return Err(Errno(libc::EACCES));
+            }
             self.coherence.note_acl_read(node);
         }
         match self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(to_errno) {

@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use control::latency;
-use fs_core::attr::{Attr, Caller, Ownership};
+use fs_core::addr::InodeNo;
+use fs_core::attr::{Attr, Caller, FileKind, Ownership, Timestamp};
 use fs_core::error::FsError;
 
 mod capabilities;
@@ -160,6 +161,34 @@ impl Entry {
     /// An entry of READDIRPLUS without attributes: the kernel ignores those of node 0.
     pub(crate) const fn omitted(attr: Attr) -> Self {
         Self { node: FuseNodeId(0), attr, valid: Duration::ZERO, attr_valid: Duration::ZERO }
+    }
+
+    /// A reply without timeouts that only confirms an inode which the kernel has. The kernel must discard its
+    /// attributes. The reference that it gives is not one of the service's.
+    pub(crate) fn placeholder(node: FuseNodeId, generation: u64, kind: FileKind) -> Option<Self> {
+        let time = Timestamp { sec: 0, nsec: 0 };
+        let attr = Attr {
+            ino: InodeNo::new(node.0)?,
+            generation,
+            kind,
+            permissions: 0,
+            nlink: 0,
+            uid: 0,
+            gid: 0,
+            rdev: (0, 0),
+            size_bytes: 0,
+            sectors: 0,
+            block_size_bytes: 0,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            is_passing: false,
+        };
+        Some(Self { node, ..Self::omitted(attr) })
+    }
+
+    pub(crate) const fn is_placeholder(&self) -> bool {
+        self.attr.block_size_bytes == 0
     }
 }
 

@@ -56,6 +56,8 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::Sticky, "TrustStickyCheck", None),
         (Script::Mtime, "LoseMappedMtime", None),
         (Script::Stall, "SkipForcedLookups", None),
+        (Script::OpenName, "ApplyPlaceholder", None),
+        (Script::LateRenewal, "SkipAppliers", None),
         (Script::Pause, "RetainOpenFile", None),
         (Script::Move, "MoveOutdatedDentry", None),
         (Script::Kill, "GuardianKeepsAttributes", None),

@@ -108,6 +108,11 @@ fn the_barrier_drops_names_while_the_directory_is_locked() {
 }
 
 #[test]
+fn the_barrier_drops_names_in_whichever_kernel_function_a_caller_is_blocked() {
+    assert_needed("blocked_elsewhere", "SlowTruncation", &[]);
+}
+
+#[test]
 fn the_barrier_lets_the_holder_of_the_directory_pass() {
     let _watchdog = Watchdog::minutes("a directory that two nodes change", 5);
     let Some(nodes) = nodes_with("") else { return };

@@ -5,6 +5,8 @@
 //! dentry, and that request waits here, holding no glock. A create or an unlink refreshes them once more, with the
 //! inode lock held, and so can block the invalidation that it waits for. [`super::blockage`] resolves that.
 
+use std::sync::Arc;
+
 use fs_core::addr::InodeNo;
 use fs_core::attr::Attr;
 use fs_core::dir::Link;
@@ -12,12 +14,12 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use futures_util::FutureExt;
 
-use super::blockage::InvalidationOutcome;
+use super::blockage::{InvalidationOutcome, Outdated};
 use super::checks::BarrierStep;
 use super::directory::Dentries;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::glock_history::Ticket;
-use crate::kernel::{FuseNodeId, NO_NAME, requester};
+use crate::kernel::{FuseNodeId, requester};
 
 impl KernelCache {
     /// Returns when the kernel has no dentry in the directory `node` that a completed operation has outdated. `attr`
@@ -26,7 +28,7 @@ impl KernelCache {
     /// # Errors
     /// Those of reading the directory.
     pub(in super::super) async fn directory_barrier(
-        &self,
+        self: &Arc<Self>,
         fs: &Fs,
         (node, attr): (FuseNodeId, &Attr),
         ticket: Ticket,
@@ -36,11 +38,20 @@ impl KernelCache {
         if self.serves_probe() || mutant!(SkipDirectoryBarrier) {
             return Ok(());
         }
+        // The check of a LOOKUP could not end here, and the GETATTR after it would have to repeat it.
+        if is_lookup && (attr.is_passing || self.running_invalidation(node).is_some()) {
+            return Ok(());
+        }
+        // If a busy peer got the glock back meanwhile, each request of one system call would find new changes.
+        let _work = fs.extend_turn(attr.ino);
         let exemption = self.until_exempt(is_lookup).shared();
-        let invalidate =
-            |names, expiry| Box::pin(self.invalidate_dentries(fs, attr.ino, (names, expiry), exemption.clone()));
         let checked = loop {
             let Some(turn) = unless_exempt(exemption.clone(), checker.lock()).await else { break None };
+            let (change, _) = self.last_change(node);
+            let invalidate = |dentries, expiry| {
+                let outdated = Outdated { dentries, expiry, change };
+                Box::pin(self.invalidate_dentries(fs, attr.ino, outdated, exemption.clone()))
+            };
             let step = self.table.lock().next_step(node, requester::thread(), self.now());
             match step {
                 None => return Ok(()),
@@ -51,9 +62,8 @@ impl KernelCache {
                         suspects.extract_if(.., |(_, it)| it.is_old_negative(self.now())).collect();
                     changed.extend(self.changed_dentries(fs, attr.ino, suspects).await?);
                     // An unchanged dentry must stay: invalidating it would detach mounts below it and break getcwd(3).
-                    let names = changed.iter().map(|(name, _)| name.clone()).collect();
                     let outcome = match changed.iter().map(|(_, record)| record.expiry).max() {
-                        Some(expiry) => invalidate(names, expiry).await?,
+                        Some(expiry) => invalidate(changed.clone(), expiry).await?,
                         None => InvalidationOutcome::Done,
                     };
                     match outcome {
@@ -66,12 +76,11 @@ impl KernelCache {
                         InvalidationOutcome::Pass => break None,
                     }
                 }
-                Some(BarrierStep::AwaitChange(change)) => {
+                Some(BarrierStep::AwaitChange(unapplied)) => {
                     // The thread that made the change may need the barrier for its next one, with the inode lock held.
                     drop(turn);
-                    // No directory has an entry of this name, so the notification only waits for the inode lock.
-                    match invalidate(vec![NO_NAME.into()], change.expiry).await? {
-                        InvalidationOutcome::Done => self.table.lock().note_applied(node, change),
+                    match invalidate(Vec::new(), unapplied.expiry).await? {
+                        InvalidationOutcome::Done => self.table.lock().note_applied(node, unapplied),
                         InvalidationOutcome::Retry => {}
                         InvalidationOutcome::Pass => break None,
                     }

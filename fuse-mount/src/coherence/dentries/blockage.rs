@@ -1,44 +1,36 @@
-//! Drops outdated dentries when the directory barrier's invalidation cannot get the directory's inode lock.
+//! Invalidates dentries for the directory barrier, and lets requests pass while that cannot get the directory's inode
+//! lock.
 //!
-//! The holder of that lock may wait for a peer, or for this barrier. A *forced lookup* drops a dentry without the lock:
-//! the daemon looks the name up through its own mount, and fails the GETATTR of the permission check with ESTALE. The
-//! kernel repeats the call and now revalidates the dentry whatever its timeout. The daemon fails that too, so the
-//! kernel drops the dentry, and only then takes the lock.
-//!
-//! Requests then pass the barrier. The directory stays unchecked until the invalidation has ended.
-//!
-//! The number of forced lookups is limited. The daemon therefore limits a directory's negative dentries, and has the
-//! kernel evict the inodes of positive ones if too many have changed. That needs no lock either.
+//! The holder of that lock may wait for a peer, or for this barrier. A request passes once no outdated dentry is
+//! usable: the kernel has applied the earlier replies ([`super::appliers`]), and [`super::forced`] lookups have expired
+//! or dropped each such dentry. The directory stays unchecked until the invalidation has ended.
 
 use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use futures_util::FutureExt;
-use futures_util::future::{Shared, join_all};
+use parking_lot::Mutex;
 
 use super::barrier::unless_exempt;
-use super::directory::{Blockage, Dentries, ForcedLookups};
-use crate::coherence::cache::{KernelCache, POLL};
+use super::directory::{Dentries, Invalidation};
+use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::Ticket;
-use crate::coherence::kernel::{Action, Kernel, KernelCall};
+use crate::coherence::kernel::Kernel;
 use crate::coherence::timeouts::{CacheTime, GRACE, TIMEOUT_MAX};
-use crate::kernel::FuseNodeId;
+use crate::kernel::{FuseNodeId, NO_NAME};
 
+/// An invalidation counts as blocked when it has made no progress for this long.
 const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 const FORCE_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// How long a request waits for a blocked invalidation before it fails. No short timeout lasts longer.
+/// How long a request waits before it fails, if forced lookups do not work. No short timeout lasts longer.
 const BLOCKED_MAX: Duration = TIMEOUT_MAX.saturating_add(GRACE);
-/// Limits the forced lookups, each of which occupies a thread until the inode lock is free.
-const FORCED_MAX: usize = 512;
-/// Limits the negative dentries of a directory. The remaining forced lookups are for inodes that are in use.
-pub(super) const NEGATIVE_MAX: usize = FORCED_MAX / 4 * 3;
-const FORCED_AT_ONCE: usize = 16;
+/// An invalidation records its progress after this many dentries.
+const INVALIDATED_AT_ONCE: usize = 8;
 
 /// How the wait for an invalidation has ended.
 pub(super) enum InvalidationOutcome {
@@ -50,67 +42,78 @@ pub(super) enum InvalidationOutcome {
     Pass,
 }
 
+/// The dentries that a barrier invalidates.
+pub(super) struct Outdated {
+    /// Without any, the invalidation only waits for the inode lock.
+    pub(super) dentries: Dentries,
+    /// When their timeouts end.
+    pub(super) expiry: CacheTime,
+    /// The last local change of the directory before they were selected.
+    pub(super) change: Option<Ticket>,
+}
+
 impl KernelCache {
-    /// Invalidates the dentries `names` in `directory`. Their timeouts end at `expiry`.
+    /// Invalidates the `outdated` dentries of `directory`.
     ///
     /// # Errors
     /// Those of reading the directory. `Stale` if only an error can make the holder release the inode lock.
     pub(super) async fn invalidate_dentries(
-        &self,
+        self: &Arc<Self>,
         fs: &Fs,
         directory: InodeNo,
-        (names, expiry): (Vec<Box<[u8]>>, CacheTime),
+        outdated: Outdated,
         exemption: impl Future<Output = ()>,
     ) -> Result<InvalidationOutcome, FsError> {
         let Some(kernel) = self.kernel() else { return Ok(InvalidationOutcome::Done) };
         let node = self.node_of(directory.get());
-        let earlier = self.blockage(node);
-        let ended =
-            earlier.as_ref().map_or_else(|| kernel.invalidate_entries(node, names).shared(), |it| it.ended.clone());
+        let earlier = self.running_invalidation(node);
         let is_own = earlier.is_none();
-        let limit = (expiry + GRACE).saturating_sub(self.now());
-        let mut wait =
-            pin!(unless_exempt(exemption, self.clock.timeout(limit, self.while_serving(ended.clone()))).map(|ended| {
-                match ended {
-                    None | Some(Some(None)) => InvalidationOutcome::Pass,
-                    Some(Some(Some(()))) if !is_own => InvalidationOutcome::Retry,
-                    Some(None) if limit >= GRACE => {
-                        tracing::info!(
-                            inode = node.0,
-                            "lookups waited for cached names to expire, because a local call held the directory"
-                        );
-                        InvalidationOutcome::Done
-                    }
-                    Some(_) => InvalidationOutcome::Done,
-                }
-            }));
-        if is_own && let Some(outcome) = self.clock.timeout(BLOCKED_AFTER, &mut wait).await {
-            return Ok(outcome);
-        }
-        let blockage = earlier.or_else(|| self.blockage(node)).unwrap_or_else(|| self.begin_blockage(node, ended));
+        let invalidation = earlier.unwrap_or_else(|| self.start_invalidation(node, outdated.dentries.clone()));
+        let limit = (outdated.expiry + GRACE).saturating_sub(self.now());
+        let ended = self.clock.timeout(limit, self.while_serving(invalidation.ended.clone()));
+        let mut wait = pin!(unless_exempt(exemption, ended).map(|ended| match ended {
+            None | Some(Some(None)) => InvalidationOutcome::Pass,
+            Some(Some(Some(()))) if !is_own => InvalidationOutcome::Retry,
+            Some(None) if limit >= GRACE => {
+                tracing::info!(
+                    inode = node.0,
+                    "lookups waited for cached names to expire, because a local call held the directory"
+                );
+                InvalidationOutcome::Done
+            }
+            Some(_) => InvalidationOutcome::Done,
+        }));
         // Each request has its own deadline, so that the kernel's one retry after ESTALE waits again.
         let deadline = self.now() + BLOCKED_MAX;
+        let mut pause = Duration::ZERO;
         loop {
+            if let Some(outcome) = self.clock.timeout(pause, &mut wait).await {
+                return Ok(outcome);
+            }
+            let progressed_at = *invalidation.progressed_at.lock();
+            pause = (progressed_at + BLOCKED_AFTER).saturating_sub(self.now());
+            if !pause.is_zero() {
+                continue;
+            }
             let (change, is_changing) = self.last_change(node);
-            let [suspects, changing] = {
-                let table = self.table.lock();
-                [table.suspects(node, self.now()), table.changing_records(node)]
+            // Another comparison could wait for a whole turn of the peer.
+            let known = Some(&outdated.dentries).filter(|it| !it.is_empty() && outdated.change == change);
+            let changed = self.usable_changed_dentries(fs, directory, known).await?;
+            let is_unchanged = || self.last_change(node).0 == change;
+            let is_blocked = || is_unchanged() && *invalidation.progressed_at.lock() == progressed_at;
+            let force = async {
+                let Some(changed) = changed else { return false };
+                self.await_appliers(kernel, node).await;
+                self.force_lookups(kernel, node, &changed, change, is_blocked).await
             };
-            let mut changed = self.changed_dentries(fs, directory, suspects).await?;
-            let changing = self.changed_dentries(fs, directory, changing).await?;
-            // Force no lookup while a subdirectory or symlink of the local change differs from its record. That change
-            // may itself have moved the directory, whose mounts must stay.
-            let may_force = changing.iter().all(|(_, record)| !record.is_path) && !mutant!(SkipForcedLookups);
-            changed.extend(changing);
-            let force = async { may_force && self.force_lookups(kernel, node, &blockage, (changed, change)).await };
             tokio::select! {
                 biased;
                 outcome = &mut wait => return Ok(outcome),
-                are_gone = force => if are_gone && self.last_change(node).0 == change {
+                are_unusable = force => if are_unusable && is_unchanged() {
                     return Ok(InvalidationOutcome::Pass);
                 },
             }
-            if !is_changing && self.last_change(node).0 == change && self.now() >= deadline {
+            if !is_changing && is_blocked() && self.now() >= deadline {
                 tracing::warn!(
                     inode = node.0,
                     "cannot drop the cached names of a locked directory; a call is repeated or fails with ESTALE. Keep \
@@ -118,97 +121,84 @@ impl KernelCache {
                 );
                 return Err(FsError::Stale);
             }
-            if let Some(outcome) = self.clock.timeout(FORCE_AGAIN_AFTER, &mut wait).await {
-                return Ok(outcome);
+            pause = FORCE_AGAIN_AFTER;
+        }
+    }
+
+    /// The dentries that need a forced lookup. `known` is the result of a comparison that is still valid.
+    ///
+    /// `None`: no lookup may be forced, because a subdirectory or symlink of the local change in progress differs from
+    /// its record. That change may itself have moved the directory, whose mounts must stay.
+    async fn usable_changed_dentries(
+        &self,
+        fs: &Fs,
+        directory: InodeNo,
+        known: Option<&Dentries>,
+    ) -> Result<Option<Dentries>, FsError> {
+        let node = self.node_of(directory.get());
+        let [mut suspects, changing] = {
+            let table = self.table.lock();
+            [table.suspects(node, self.now()), table.changing_records(node)]
+        };
+        suspects.retain(|(_, record)| record.is_usable);
+        let mut changed = Vec::new();
+        if let Some(known) = known {
+            let names: HashSet<_> = known.iter().map(|(name, _)| name).collect();
+            suspects.retain(|(name, _)| names.contains(name));
+            // Old negative dentries remain, because the barrier has not compared them.
+            changed.extend(suspects.extract_if(.., |(_, record)| !record.is_old_negative(self.now())));
+        }
+        changed.extend(self.changed_dentries(fs, directory, suspects).await?);
+        let changing = self.changed_dentries(fs, directory, changing).await?;
+        let may_force = changing.iter().all(|(_, record)| !record.is_path()) && !mutant!(SkipForcedLookups);
+        changed.extend(changing.into_iter().filter(|(_, record)| record.is_usable));
+        Ok(may_force.then_some(changed))
+    }
+
+    pub(super) fn running_invalidation(&self, node: FuseNodeId) -> Option<Invalidation> {
+        self.table.lock().directory(node)?.invalidation.clone().filter(|it| it.ended.peek().is_none())
+    }
+
+    /// Starts a task that invalidates `dentries`, and that outlives the running request.
+    fn start_invalidation(self: &Arc<Self>, node: FuseNodeId, dentries: Dentries) -> Invalidation {
+        let progressed_at = Arc::new(Mutex::new(self.now()));
+        let (end, ended) = tokio::sync::oneshot::channel::<()>();
+        let invalidation =
+            Invalidation { ended: ended.map(drop).boxed().shared(), progressed_at: Arc::clone(&progressed_at) };
+        if let Some(directory) = self.table.lock().directory_mut(node) {
+            directory.invalidation = Some(invalidation.clone());
+        }
+        let cache = Arc::clone(self);
+        let ended = invalidation.ended.clone();
+        self.clock.spawn(async move {
+            if let Some(kernel) = cache.kernel() {
+                cache.send_invalidations(kernel, node, &dentries, &progressed_at).await;
             }
-        }
+            drop(end);
+            ended.await;
+        });
+        invalidation
     }
 
-    fn blockage(&self, node: FuseNodeId) -> Option<Arc<Blockage>> {
-        self.table.lock().directory_mut(node)?.blockage.upgrade().filter(|blockage| blockage.ended.peek().is_none())
-    }
-
-    fn begin_blockage(&self, node: FuseNodeId, ended: Shared<KernelCall<()>>) -> Arc<Blockage> {
-        let blockage = Arc::new(Blockage { ended, forced: tokio::sync::Mutex::default() });
-        if let Some(it) = self.table.lock().directory_mut(node) {
-            it.blockage = Arc::downgrade(&blockage);
-        }
-        let kept = Arc::clone(&blockage);
-        self.clock.spawn(async move { kept.ended.clone().await });
-        blockage
-    }
-
-    /// When a local change last began or ended, and whether one is in progress.
-    fn last_change(&self, node: FuseNodeId) -> (Option<Ticket>, bool) {
-        let mut table = self.table.lock();
-        table.directory_mut(node).map_or((None, false), |it| (it.changed.map(|(ticket, _)| ticket), it.changes > 0))
-    }
-
-    /// Drops the dentries in `changed`, which were compared after the local change `change`. Returns whether the kernel
-    /// has none of them left.
-    async fn force_lookups(
+    async fn send_invalidations(
         &self,
         kernel: &dyn Kernel,
         node: FuseNodeId,
-        blockage: &Blockage,
-        (mut changed, change): (Dentries, Option<Ticket>),
-    ) -> bool {
-        let mut forced = blockage.forced.lock().await;
-        if changed.len() > FORCED_MAX {
-            kernel.prune(changed.iter().filter_map(|(_, record)| record.target).collect());
-            return false;
+        dentries: &Dentries,
+        progressed_at: &Mutex<CacheTime>,
+    ) {
+        if dentries.is_empty() {
+            // No directory has an entry of this name, so the notification only waits for the inode lock.
+            kernel.invalidate_entries(node, vec![NO_NAME.into()]).await;
         }
-        self.await_appliers(kernel, node).await;
-        if forced.since != change {
-            *forced = ForcedLookups { since: change, names: HashSet::new() };
+        for batch in dentries.chunks(INVALIDATED_AT_ONCE) {
+            let (change, _) = self.last_change(node);
+            let names = batch.iter().map(|(name, _)| name.clone()).collect();
+            if self.while_serving(kernel.invalidate_entries(node, names)).await.is_none() {
+                return;
+            }
+            self.table.lock().note_unusable(node, batch, change);
+            *progressed_at.lock() = self.now();
         }
-        changed.retain(|(name, _)| !forced.names.contains(name));
-        for batch in changed.chunks(FORCED_AT_ONCE) {
-            if self.last_change(node).0 != change {
-                return false;
-            }
-            let force = |name: &[u8]| {
-                let probe = self.new_probe(0, node, Action::Nothing, Some(name.into()));
-                probe.map_or_else(|| std::future::ready(false).boxed(), |probe| kernel.force_lookup(probe))
-            };
-            let lookups: Vec<_> = batch.iter().map(|(name, _)| force(name)).collect();
-            let Some(results) = self.while_serving(join_all(lookups)).await else { return true };
-            forced
-                .names
-                .extend(batch.iter().zip(&results).filter(|(_, is_gone)| **is_gone).map(|(it, _)| it.0.clone()));
-            if results.contains(&false) {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Waits until the kernel has applied the earlier replies, so that none can add a dentry after its forced lookup.
-    async fn await_appliers(&self, kernel: &dyn Kernel, node: FuseNodeId) {
-        let found = self.table.lock().directory_mut(node).map(|it| (it.appliers.clone(), Arc::downgrade(&it.unsent)));
-        let (appliers, unsent) = found.unwrap_or_default();
-        for applier @ (thread, at) in appliers {
-            let is_pending = || self.table.lock().directory_mut(node).is_some_and(|it| it.appliers.contains(&applier));
-            while is_pending()
-                && self.now() < at + if thread == 0 { GRACE } else { BLOCKED_MAX }
-                && !(thread != 0 && unsent.strong_count() <= 1 && kernel.has_applied_reply(thread).await)
-            {
-                self.clock.sleep(POLL * 5).await;
-            }
-            if let Some(directory) = self.table.lock().directory_mut(node) {
-                directory.appliers.retain(|other| *other != applier);
-            }
-        }
-    }
-
-    /// Counts the running GETATTR if it is a forced lookup's permission check of its directory. Returns true for the
-    /// first one, which must fail with ESTALE.
-    pub(in super::super) fn restarts_forced_lookup(&self, node: FuseNodeId) -> bool {
-        let probe = self.running_probe().filter(|probe| probe.name.is_some() && probe.node == node);
-        probe.is_some_and(|probe| probe.checks.fetch_add(1, Ordering::SeqCst) == 0)
-    }
-
-    pub(in super::super) fn serves_forced_lookup(&self) -> bool {
-        self.running_probe().is_some_and(|probe| probe.is_revalidating())
     }
 }

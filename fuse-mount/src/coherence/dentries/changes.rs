@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::directory::{DentryRecord, UnappliedChange};
+use super::directory::{DentryRecord, ReplyEffect, UnappliedChange};
 use super::state::DentryKey;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
@@ -39,8 +39,13 @@ impl CacheTable {
             entry.record = directory.records.remove(entry.name).filter(|record| record.is_live(now));
             let is_negative = entry.record.as_ref().is_some_and(|record| record.target.is_none());
             directory.negatives = directory.negatives.saturating_sub(is_negative.into());
+            // A rename puts its dentry back into the cache, even if a lookup has dropped it.
+            if let Some(record) = &mut entry.record {
+                record.is_usable = true;
+            }
             directory.changing.extend(entry.record.clone().map(|record| (entry.name.into(), record)));
-            directory.appliers.clear();
+            // The inode lock proves that the earlier replies are applied, except those to revalidations.
+            directory.appliers.retain(|other, applier| *other != thread && applier.effect == ReplyEffect::Renewing);
         }
         let expiry = entries.iter().filter_map(|entry| Some(entry.record.as_ref()?.expiry)).max();
         for entry in entries.iter() {
@@ -182,7 +187,11 @@ impl<const N: usize> Drop for EntryChange<'_, N> {
             let now = cache.now();
             let mut table = cache.table.lock();
             let unsent = self.entries.each_ref().map(|entry| {
-                Some(table.directory_mut(entry.parent).filter(|_| self.has_dentry)?.note_applier(thread, now))
+                Some(table.directory_mut(entry.parent).filter(|_| self.has_dentry)?.note_applier(
+                    thread,
+                    ReplyEffect::Locked,
+                    now,
+                ))
             });
             let unchecked = table.end_change(&self.entries, began, now);
             drop(table);

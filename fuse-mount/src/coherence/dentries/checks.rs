@@ -94,7 +94,7 @@ impl CacheTable {
             if directory.records.get(name).is_some_and(|current| current.target == record.target) {
                 directory.records.remove(name);
             }
-            if record.is_path {
+            if record.is_path() {
                 directory.paths_contended_until = Some(now + CONTENDED);
             }
         }

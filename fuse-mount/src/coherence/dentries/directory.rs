@@ -1,25 +1,25 @@
 //! Tracks the dentries and the readdir results that the kernel may have cached for one directory.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Weak};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::attr::FileKind;
 use fs_core::dir::Link;
 use futures_util::future::Shared;
+use parking_lot::Mutex;
 
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::kernel::KernelCall;
 use crate::coherence::timeouts::{CacheTime, GRACE, TIMEOUT_LONG, TIMEOUT_MAX};
-use crate::kernel::FuseNodeId;
+use crate::kernel::{FuseNodeId, requester};
 use crate::takeover::StoredDentry;
 
 /// How long a dentry with a long timeout is tracked. The kernel starts the timeout when the requester runs, which can
 /// be much later.
 pub(super) const TRACKED: Duration = Duration::from_secs(300);
-/// Beyond this many `appliers`, the older half is merged into one entry for thread 0, which stands for an unknown
-/// thread.
-const APPLIERS_MAX: usize = 64;
+/// Old appliers are dropped whenever their number reaches a multiple of this.
+const APPLIERS_SWEEP_EVERY: usize = 64;
 
 pub(super) type DentryRecords = HashMap<Box<[u8]>, DentryRecord>;
 pub(super) type Dentries = Vec<(Box<[u8]>, DentryRecord)>;
@@ -29,8 +29,8 @@ pub(super) type Dentries = Vec<(Box<[u8]>, DentryRecord)>;
 pub(super) struct DentryRecord {
     /// `None`: a negative dentry.
     pub(super) target: Option<FuseNodeId>,
-    /// The target is a directory or a symlink.
-    pub(super) is_path: bool,
+    /// The type of the target; `Regular` without one.
+    pub(super) kind: FileKind,
     /// The target's glock was held after this ticket was taken. `None`: it was not held.
     pub(super) held_since: Option<Ticket>,
     pub(super) expiry: CacheTime,
@@ -40,9 +40,22 @@ pub(super) struct DentryRecord {
     pub(super) is_inherited: bool,
     /// A later LOOKUP of this name has got a timeout of zero, as happens when the kernel repeats a rename.
     pub(super) has_zero_timeout: bool,
+    /// False once an invalidation or a forced lookup has ensured that the kernel sends a request before it uses the
+    /// dentry.
+    pub(super) is_usable: bool,
 }
 
 impl DentryRecord {
+    /// Whether the target is a directory or a symlink.
+    pub(super) const fn is_path(&self) -> bool {
+        matches!(self.kind, FileKind::Directory | FileKind::Symlink)
+    }
+
+    /// Whether `other` is a copy of this record, and no reply has renewed the dentry since.
+    pub(super) fn is_same_grant(&self, other: &Self) -> bool {
+        self.target == other.target && self.expiry == other.expiry && self.held_since == other.held_since
+    }
+
     /// Whether the target, whose inode number matches, is also the file of this type and generation.
     pub(super) fn is_same_file(&self, kind: FileKind, generation: u64) -> bool {
         let stored = self.stored.as_ref().and_then(|stored| stored.target());
@@ -104,17 +117,39 @@ pub(super) struct UnappliedChange {
     pub(super) expiry: CacheTime,
 }
 
-/// An invalidation of dentries that is blocked on the directory's inode lock.
-pub(super) struct Blockage {
+/// A task that invalidates dentries of one directory.
+#[derive(Debug, Clone)]
+pub(super) struct Invalidation {
     pub(super) ended: Shared<KernelCall<()>>,
-    pub(super) forced: tokio::sync::Mutex<ForcedLookups>,
+    /// When it began, or last had the directory's inode lock.
+    pub(super) progressed_at: Arc<Mutex<CacheTime>>,
 }
 
-/// The dentries that forced lookups have dropped since the local change `since`. A later rename can bring one back.
-#[derive(Default)]
-pub(super) struct ForcedLookups {
-    pub(super) since: Option<Ticket>,
-    pub(super) names: HashSet<Box<[u8]>>,
+/// A reply about a directory's entries that its thread may not have applied yet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Applier {
+    /// The ID of the request.
+    pub(super) request: u64,
+    pub(super) at: CacheTime,
+    pub(super) effect: ReplyEffect,
+}
+
+/// What a reply does to the dentries that the kernel can use without a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ReplyEffect {
+    /// Nothing, but another thread's READDIRPLUS can wait for it.
+    None,
+    /// It adds, moves or removes one under the directory's inode lock. Without that lock it can only renew a dentry
+    /// that a forced lookup would drop.
+    Locked,
+    /// It may also renew a file's dentry without that lock.
+    Renewing,
+}
+
+impl Applier {
+    pub(super) fn is_recent(self, now: CacheTime) -> bool {
+        now < self.at + TIMEOUT_MAX + GRACE
+    }
 }
 
 #[derive(Debug, Default)]
@@ -127,11 +162,14 @@ pub(super) struct CachedDirectory {
     pub(super) negatives: usize,
     /// The records that a local change in progress has moved out of `records`.
     pub(super) changing: Dentries,
-    /// The threads that may hold the inode lock to apply a reply, with the time of that reply.
-    pub(super) appliers: Vec<(u32, CacheTime)>,
-    /// Each of those replies holds a clone of this until it is sent.
+    /// The last reply to each thread that may still be applying it.
+    pub(super) appliers: BTreeMap<u32, Applier>,
+    /// Until this time, a thread that the daemon cannot see may renew a file's dentry.
+    pub(super) hidden_renewals_until: CacheTime,
+    /// Each applier's reply holds a clone of this until it is sent.
     pub(super) unsent: Arc<()>,
-    pub(super) blockage: Weak<Blockage>,
+    /// The last invalidation of the barrier.
+    pub(super) invalidation: Option<Invalidation>,
     pub(super) inherited_files: Vec<FuseNodeId>,
     /// The files that have got a short timeout or none since the kernel began to fill the readdir cache.
     pub(super) short_entries: usize,
@@ -150,15 +188,38 @@ pub(super) struct CachedDirectory {
 }
 
 impl CachedDirectory {
-    /// Records that a reply to `thread` adds or moves dentries. Keep the result until the reply is sent.
-    pub(super) fn note_applier(&mut self, thread: u32, now: CacheTime) -> Arc<()> {
-        self.appliers.retain(|(other, at)| *other != thread && now < *at + TIMEOUT_MAX + GRACE);
-        if self.appliers.len() >= APPLIERS_MAX {
-            let at = self.appliers.drain(..APPLIERS_MAX / 2).map(|(_, at)| at).max();
-            self.appliers.insert(0, (0, at.unwrap_or(now)));
+    /// Records the reply to the running request of `thread`. Keep the result until the reply is sent.
+    pub(super) fn note_applier(&mut self, thread: u32, mut effect: ReplyEffect, now: CacheTime) -> Arc<()> {
+        let request = requester::intent().sequence;
+        if thread == 0 && effect == ReplyEffect::Renewing {
+            self.hidden_renewals_until = now + GRACE;
+            effect = ReplyEffect::Locked;
         }
-        self.appliers.push((thread, now));
+        if let Some(earlier_entry) = self.appliers.get(&thread).filter(|last| last.request == request) {
+            effect = effect.max(earlier_entry.effect);
+        }
+        let applier = Applier { request, at: now, effect };
+        if self.appliers.insert(thread, applier).is_none() && self.appliers.len().is_multiple_of(APPLIERS_SWEEP_EVERY) {
+            self.appliers.retain(|_, applier| applier.is_recent(now));
+        }
         Arc::clone(&self.unsent)
+    }
+
+    /// Records that `thread` has applied the reply of `applier`.
+    pub(super) fn remove_applier(&mut self, thread: u32, applier: Applier) {
+        if self.appliers.get(&thread).is_some_and(|last| last.request == applier.request) {
+            self.appliers.remove(&thread);
+        }
+    }
+
+    /// Whether the replies of all appliers have been sent.
+    pub(super) fn has_sent_replies(&self) -> bool {
+        Arc::strong_count(&self.unsent) == 1
+    }
+
+    /// When a local change last began or ended.
+    pub(super) fn last_change(&self) -> Option<Ticket> {
+        self.changed.map(|(ticket, _)| ticket)
     }
 
     pub(super) fn live_unapplied(&self, now: CacheTime) -> Option<UnappliedChange> {

@@ -10,16 +10,19 @@
 //! | --- | --- |
 //! | The state | `state`, `directory`, `locations`, `lookups` |
 //! | Timeouts, short and long | `records`, `retention` |
-//! | The directory barrier, which checks dentries after a demotion | `checks`, `barrier`, `blockage` |
+//! | The directory barrier, which checks dentries after a demotion | `checks`, `barrier` |
+//! | Passing it while a local call holds the directory | `blockage`, `appliers`, `forced` |
 //! | Local changes, and renames that race with a peer's | `changes`, `renames` |
 //! | Directories that a peer has moved or deleted | `relocation` |
 //! | The readdir cache | `readdir` |
 
+mod appliers;
 mod barrier;
 mod blockage;
 mod changes;
 mod checks;
 mod directory;
+mod forced;
 mod locations;
 mod lookups;
 mod readdir;

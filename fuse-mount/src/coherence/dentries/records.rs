@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fs_core::attr::{Attr, FileKind};
 
-use super::blockage::NEGATIVE_MAX;
-use super::directory::{CachedDirectory, DentryRecord};
+use super::directory::{CachedDirectory, DentryRecord, ReplyEffect};
+use super::forced::NEGATIVE_MAX;
 use super::state::DentryKey;
 use crate::coherence::Coherence;
 use crate::coherence::glock_history::Ticket;
@@ -76,12 +76,13 @@ impl CacheTable {
         let expiry = now + timeout;
         let record = DentryRecord {
             target: node,
-            is_path,
+            kind: target.map_or(FileKind::Regular, |(_, attr)| attr.kind),
             held_since,
             expiry,
             stored: None,
             is_inherited: false,
             has_zero_timeout: false,
+            is_usable: true,
         };
         let is_same = |old: &DentryRecord| {
             old.target == node && target.is_none_or(|(_, it)| old.is_same_file(it.kind, it.generation))
@@ -161,8 +162,17 @@ impl Coherence {
         let now = cache.now();
         let mut table = cache.table.lock();
         let timeout = table.grant_dentry(name, target, (ticket, thread), limit, now);
-        let Some(directory) = table.directory_mut(name.0).filter(|_| !timeout.is_zero()) else { return timeout };
-        requester::keep_until_reply(Box::new(directory.note_applier(thread, now)));
+        let effect = match target {
+            _ if timeout.is_zero() => ReplyEffect::None,
+            Some((_, attr)) if attr.kind != FileKind::Directory => ReplyEffect::Renewing,
+            _ => ReplyEffect::Locked,
+        };
+        if let Some(directory) = table.directory_mut(name.0).filter(|_| effect != ReplyEffect::None || thread != 0) {
+            requester::keep_until_reply(Box::new(directory.note_applier(thread, effect, now)));
+        }
+        if timeout.is_zero() {
+            return timeout;
+        }
         table.retain_dentry(name, target.map(|(_, attr)| attr), thread, now).unwrap_or(timeout)
     }
 }

@@ -39,12 +39,13 @@ impl CacheTable {
                 name,
                 DentryRecord {
                     target,
-                    is_path: false,
+                    kind: FileKind::Regular,
                     held_since: None,
                     expiry,
                     stored,
                     is_inherited: true,
                     has_zero_timeout: false,
+                    is_usable: true,
                 },
             );
         }

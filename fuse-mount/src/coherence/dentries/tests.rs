@@ -6,10 +6,10 @@ use std::time::Duration;
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, FileKind, Timestamp};
 
-use super::blockage::NEGATIVE_MAX;
 use super::changes::ChangingEntry;
 use super::checks::BarrierStep;
 use super::directory::ReaddirCacheUse;
+use super::forced::NEGATIVE_MAX;
 use crate::coherence::glock_history::{CONTENDED, Ticket};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, TIMEOUT_MAX};

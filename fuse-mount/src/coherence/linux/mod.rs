@@ -15,7 +15,7 @@ use node::runtime::platform::Clock;
 use tokio::runtime::Handle;
 
 use super::kernel::{AttributeSnapshot, Destination, Kernel, KernelCall, MountProbe, ProbeError};
-use crate::caller::{self, DataRequest};
+use crate::caller::{self, DataRequest, ThreadState};
 use crate::kernel::{FuseNodeId, FuseProtocol, Notifier};
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
@@ -104,13 +104,11 @@ impl Kernel for Linux {
 
     fn force_lookup(&self, probe: Arc<MountProbe>) -> KernelCall<bool> {
         let fs = self.fs.get().copied();
-        self.spawn_call(move |kernel| {
-            fs.zip(kernel.id_of(probe.node).ok()).is_some_and(|(fs, node)| probe::force_lookup(fs, node, &probe))
-        })
+        self.spawn_call(move |kernel| fs.is_some_and(|fs| probe::force_lookup(kernel, fs, &probe)))
     }
 
-    fn has_applied_reply(&self, thread: u32) -> KernelCall<bool> {
-        self.spawn_call(move |_| caller::has_applied_reply(thread))
+    fn thread_states(&self, threads: Vec<u32>) -> KernelCall<Vec<ThreadState>> {
+        self.spawn_call(move |_| threads.into_iter().map(ThreadState::of).collect())
     }
 
     fn read_destination(&self, thread: u32, node: FuseNodeId, offset: u64, len: usize) -> KernelCall<Vec<Destination>> {
@@ -133,6 +131,10 @@ impl Kernel for Linux {
 
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>> {
         self.spawn_call(move |_| caller::is_in_rename(thread))
+    }
+
+    fn is_io_worker(&self, thread: u32) -> KernelCall<bool> {
+        self.spawn_call(move |_| caller::is_io_worker(thread))
     }
 
     fn is_aborted_and_mounted(&self) -> bool {

@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
@@ -18,16 +19,18 @@ use serde::{Deserialize, Serialize};
 use support::proc;
 use tokio::sync::Semaphore;
 
-use crate::caller::{self, DataRequest};
-use crate::coherence::cache::POLL;
+use crate::caller::{DataRequest, ThreadState};
 use crate::coherence::kernel::{self, Action, AttributeSnapshot, Destination, MountProbe, ProbeError};
+use crate::kernel::{FuseNodeId, Notifier};
 use crate::proxy::{self, CallKind};
 use crate::system::mountinfo::{self, FsId};
 
 /// Limits the concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
 const RUNNING_MAX: usize = 256;
-/// A forced lookup counts as failed if it has neither ended nor been seen waiting for the directory after this time.
+/// A forced lookup counts as failed if it has neither ended nor blocked after this time.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
+/// The interval at which the thread of a forced lookup is inspected.
+const LOOKUP_POLL: Duration = Duration::from_millis(5);
 /// The type of a FUSE file handle without a parent.
 const FILEID_INO64_GEN: i32 = 0x81;
 
@@ -46,7 +49,8 @@ struct ProbeTarget {
 #[derive(Debug, Serialize, Deserialize)]
 enum ProbeRequest {
     Inode(ProbeTarget),
-    Lookup(ProbeTarget, Vec<u8>),
+    /// The directory, the name, and the inode to hold meanwhile.
+    Lookup(ProbeTarget, Vec<u8>, Option<ProbeTarget>),
     Buffer(DataRequest),
     Source(DataRequest),
 }
@@ -103,43 +107,69 @@ fn relay(call: ProbeTarget, probe: &MountProbe) -> Result<AttributeSnapshot, Pro
 }
 
 /// See [`kernel::Kernel::force_lookup`]. Blocks.
-pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<MountProbe>) -> bool {
+pub(super) fn force_lookup(notifier: &Notifier, fs: FsId, probe: &Arc<MountProbe>) -> bool {
+    let (Some(lookup), Ok(node)) = (&probe.lookup, notifier.id_of(probe.node)) else { return false };
     let MountProbe { ino, generation, requester, action, .. } = **probe;
-    let call = ProbeTarget { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
-    let request = ProbeRequest::Lookup(call, probe.name.clone().unwrap_or_default().into());
+    let directory = ProbeTarget { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
+    let held = lookup.target.lock().and_then(|it| {
+        Some(ProbeTarget {
+            node: notifier.id_of(it.node).ok()?,
+            ino: it.node.0,
+            generation: it.generation,
+            ..directory
+        })
+    });
     let relayed = Arc::clone(probe);
-    let observe = move |thread, begins| {
-        if begins {
-            relayed.checks.store(0, Ordering::SeqCst);
-        }
-        relayed.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
+    let (sender, result) = mpsc::channel();
+    let relay = move || {
+        let is_done = held.is_some() && relay_lookup(&relayed, directory, held);
+        sender.send(is_done || relay_lookup(&relayed, directory, None))
     };
     // The lookup can block for long, so it must not occupy a pool thread that an invalidation needs.
-    let Ok(relay) = std::thread::Builder::new().spawn(move || call_proxy(&request, observe).unwrap_or(false)) else {
+    if std::thread::Builder::new().spawn(relay).is_err() {
         return false;
-    };
+    }
     let began = Instant::now();
-    while !relay.is_finished() {
-        if probe.is_revalidating() && caller::waits_for_directory(probe.thread.load(Ordering::SeqCst)) {
+    let mut previous = None;
+    while began.elapsed() < LOOKUP_MAX {
+        match result.recv_timeout(LOOKUP_POLL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            outcome => return outcome == Ok(true),
+        }
+        // The thread waits interruptibly for replies. After its permission check, nothing else but the directory's
+        // inode lock blocks it.
+        let state = lookup.is_revalidating().then(|| ThreadState::of(probe.thread.load(Ordering::SeqCst)));
+        if matches!(state, Some(ThreadState::Blocked { .. })) && state == previous {
             return true;
         }
-        if began.elapsed() > LOOKUP_MAX {
-            return false;
-        }
-        std::thread::sleep(POLL);
+        previous = state;
     }
-    relay.join().unwrap_or(false) && probe.is_revalidating()
+    false
 }
 
-/// The proxy's side of a forced lookup. Returns whether the lookup has failed with ESTALE, as the daemon intends.
-fn look_up(target: ProbeTarget, name: &[u8]) -> io::Result<bool> {
-    let mount = open_mount(FsId { major: target.fs.0, minor: target.fs.1 })?;
-    // Opening by handle checks the permissions of the mount's root, which the daemon would mistake for the lookup's
-    // check.
-    let is_root = stat(&mount, AtFlags::STATX_DONT_SYNC)?.stx_ino == target.ino;
-    let directory = if is_root { mount } else { open_by_handle(&mount, target)? };
+/// Has the proxy make a forced lookup while it holds the inode `held`. Returns whether it has revalidated the dentry.
+fn relay_lookup(probe: &MountProbe, directory: ProbeTarget, held: Option<ProbeTarget>) -> bool {
+    let Some(lookup) = &probe.lookup else { return false };
+    lookup.target.lock().take_if(|_| held.is_none());
+    let observe = |thread, begins| {
+        if begins {
+            // Opening by handle checks the permissions of the mount's root.
+            lookup.checks.store(-i32::from(held.is_some() && probe.node == FuseNodeId::ROOT), Ordering::SeqCst);
+        }
+        probe.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
+    };
+    let request = ProbeRequest::Lookup(directory, lookup.name.to_vec(), held);
+    call_proxy(&request, observe).unwrap_or(false) && lookup.is_revalidating()
+}
+
+/// The proxy's side of a forced lookup. Returns whether it has succeeded or failed with ESTALE, as the daemon intends.
+fn look_up(directory: ProbeTarget, name: &[u8], held: Option<ProbeTarget>) -> io::Result<bool> {
+    let mount = open_mount(FsId { major: directory.fs.0, minor: directory.fs.1 })?;
+    let _held = held.map(|inode| open_by_handle(&mount, inode)).transpose()?;
+    let is_root = stat(&mount, AtFlags::STATX_DONT_SYNC)?.stx_ino == directory.ino;
+    let directory = if is_root { mount } else { open_by_handle(&mount, directory)? };
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(rustix::fs::openat(directory, name, flags, Mode::empty()).err() == Some(Errno::STALE))
+    Ok(matches!(rustix::fs::openat(directory, name, flags, Mode::empty()), Ok(_) | Err(Errno::STALE)))
 }
 
 /// Has the proxy find the parts of a READ's buffer that are shared mappings of this mount. Blocks.
@@ -170,7 +200,7 @@ pub(super) fn copy_buffer(write: DataRequest) -> Option<Vec<u8>> {
 pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
     let target = match serde_json::from_slice(request)? {
         ProbeRequest::Inode(target) => target,
-        ProbeRequest::Lookup(target, name) => return Ok(serde_json::to_vec(&look_up(target, &name)?)?),
+        ProbeRequest::Lookup(target, name, held) => return Ok(serde_json::to_vec(&look_up(target, &name, held)?)?),
         ProbeRequest::Buffer(read) => return Ok(serde_json::to_vec(&read.destinations())?),
         ProbeRequest::Source(write) => return Ok(serde_json::to_vec(&write.source())?),
     };

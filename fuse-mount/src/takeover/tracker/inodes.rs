@@ -14,6 +14,7 @@ use super::changes::Changes;
 use super::locks::{self, RecordedLocks};
 use super::losses::Losses;
 use super::subject::{LossSubject, PENDING};
+use crate::kernel::native::Opcode;
 use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable, RequestSlot, state};
@@ -168,6 +169,16 @@ impl Ledger {
         self.records(LedgerTable::Inodes).into_iter().filter(is_forgotten).map(|it| FuseNodeId(it.get(ID))).collect()
     }
 
+    /// The IDs of the requests in flight for which the kernel may have locked pages, or a name in `directory`.
+    pub(crate) fn locking_requests(&self, directory: FuseNodeId) -> Vec<u64> {
+        let is_locking = |slot: &RequestSlot| {
+            slot.locks_pages()
+                || slot.is_writeback()
+                || slot.opcode() == Opcode::LOOKUP && untagged(slot.node()) == directory
+        };
+        self.requests().into_iter().filter(is_locking).map(RequestSlot::unique).collect()
+    }
+
     /// The inodes that have a handle which may hold a file lock.
     pub(in super::super) fn locked(&self) -> impl Iterator<Item = FuseNodeId> {
         self.records(LedgerTable::Handles)
@@ -297,6 +308,16 @@ impl Inodes {
             self.aliases.insert(node, id);
         }
         id
+    }
+
+    /// Counts a [placeholder](crate::kernel::Entry::placeholder), and returns its node ID. `None`: the kernel does not
+    /// have that file.
+    pub(super) fn bind_placeholder(&mut self, node: FuseNodeId, generation: u64) -> Option<FuseNodeId> {
+        let id = self.id_of(node)?;
+        let inode = self.inodes.get_mut(&id).filter(|inode| inode.record.get(GENERATION) == generation)?;
+        inode.record.set(LOOKUPS, inode.record.get(LOOKUPS).saturating_add(1));
+        inode.inherited += 1;
+        Some(id)
     }
 
     fn mark_stale(&mut self, id: FuseNodeId) {

@@ -40,6 +40,14 @@ fn change(inodes: &mut Inodes) {
 }
 
 #[test]
+fn the_reference_of_a_placeholder_is_not_returned_to_the_service() {
+    let mut inodes = with_open_file();
+    assert_eq!([inodes.bind_placeholder(FILE, 2), inodes.bind_placeholder(FILE, 1)], [None, Some(FILE)]);
+    assert_eq!([inodes.forget(FILE, 1), inodes.forget(FILE, 1)], [0, 1]);
+    assert_eq!(inodes.bind_placeholder(FILE, 1), None);
+}
+
+#[test]
 fn synced_changes_revoke_nothing() {
     let mut inodes = with_open_file();
     change(&mut inodes);

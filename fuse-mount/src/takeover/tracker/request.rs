@@ -355,6 +355,10 @@ impl InterceptedRequest for TrackedRequest {
             matches!(self.opcode, Opcode::CREATE | Opcode::MKDIR | Opcode::MKNOD | Opcode::SYMLINK | Opcode::TMPFILE);
         let wanted = matches!(self.effect, LedgerEffect::ByHandle).then_some(self.id());
         let bind = |inodes: &mut Inodes| {
+            if entry.is_placeholder() {
+                let id = inodes.bind_placeholder(entry.node, entry.attr.generation);
+                return Entry { node: id.unwrap_or(FuseNodeId(0)), ..*entry };
+            }
             let id = inodes.bind(entry.node, entry.attr.generation, wanted);
             if id != entry.node {
                 self.tracker.has_aliases.store(true, Ordering::Relaxed);

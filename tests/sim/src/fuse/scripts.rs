@@ -59,6 +59,10 @@ pub enum Script {
     Mtime,
     /// An unlink that holds the directory while a peer removes a cached name does not wait for a timeout.
     Stall,
+    /// A blocked barrier expires the name of an open file that a peer has renamed, and leaves that file's attributes.
+    OpenName,
+    /// A revalidation that the kernel applies late does not renew a name that a blocked barrier has expired.
+    LateRenewal,
     /// The kernel of a killed daemon has no attributes left when a peer on its host takes over.
     Kill,
     /// An open obeys a local chmod that a peer has seen and that the kernel has yet to apply.
@@ -131,6 +135,8 @@ impl Script {
         Self::Replace,
         Self::RenameAcrossDaemons,
         Self::Rollback,
+        Self::OpenName,
+        Self::LateRenewal,
     ];
 }
 
@@ -426,6 +432,32 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
             _ = tokio::join!(reader.read(&open, 0..4), walker.walk(&[b"f1"]), kill, write);
             let is_reported = local.sync(&open, true).await.is_err();
             Ok(is_reported || peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await? == b"data")
+        }
+        Script::OpenName => {
+            let open = local.open(&[b"d0", b"d"], O_RDONLY).await?;
+            let directory = local.walk(&[b"d0"]).await?;
+            let owner = local.stat(&open.inode).await?.uid;
+            let lock = directory.lock.write().await;
+            peer.rename(&[b"d0", b"d"], &[b"d0", b"a"]).await?;
+            local.stat(&directory).await?;
+            // A lookup that had dropped the dentry would still occupy a thread.
+            let is_intact = directory.has_dentry(b"d") && open.inode.attributes().is_some_and(|it| it.uid == owner);
+            let (found, ()) = tokio::join!(local.walk(&[b"d0", b"d"]), after(sim, 300, async { drop(lock) }));
+            Ok(is_intact && found.is_err())
+        }
+        Script::LateRenewal => {
+            let (directory, _cached) = (local.walk(&[b"d0"]).await?, local.walk(&[b"d0", b"d"]).await?);
+            sim.sleep(61 * SECOND).await;
+            local.walk(&[b"d0", b"c"]).await?;
+            let lock = directory.lock.write().await;
+            let rename = async {
+                peer.rename(&[b"d0", b"d"], &[b"d0", b"a"]).await?;
+                local.stat(&directory).await
+            };
+            let renewer = local.delayed(0, 500 * MS);
+            tokio::try_join!(renewer.walk(&[b"d0", b"d"]), after(sim, 20, rename))?;
+            let (found, ()) = tokio::join!(local.walk(&[b"d0", b"d"]), after(sim, 300, async { drop(lock) }));
+            Ok(found.is_err())
         }
         Script::Stall => {
             let (directory, _cached) = (local.walk(&[b"d0"]).await?, local.walk(&[b"d0", b"d"]).await?);

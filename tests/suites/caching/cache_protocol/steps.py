@@ -331,11 +331,12 @@ def lock_directory(path):
 
 
 def many_names(local, peer):
-    """A peer changes more cached names than forced lookups can drop, while an unlink is queued for the directory."""
+    """A peer changes many cached names, of open files too, while an unlink is queued for the directory."""
     names = [str(number) for number in range(700)]
     for name in ("slow", "queued", *names):
         os.mknod(f"{peer}/{name}")
     assert all(os.path.exists(f"{local}/{name}") and not os.path.exists(f"{local}/{name}.new") for name in names)
+    fds = [os.open(f"{local}/{name}", os.O_RDONLY) for name in names[:600]]
     for name in names:
         os.utime(f"{peer}/{name}")
     threads = lock_directory(local)
@@ -344,7 +345,29 @@ def many_names(local, peer):
     for thread in threads:
         thread.join()
     assert not os.path.exists(f"{local}/queued")
+    assert all(os.fstat(fd).st_nlink == 1 for fd in fds)
     return all(os.path.exists(f"{local}/{name}.new") and not os.path.exists(f"{local}/{name}") for name in names)
+
+
+def blocked_elsewhere(local, peer):
+    """A thread looks a name up and then blocks in an unrelated kernel function, while the directory is locked."""
+    for name in ("kept", "removed", "slow", "queued", "other"):
+        os.mknod(f"{peer}/{name}")
+    fd = os.open(f"{local}/slow", os.O_RDONLY)
+    assert all(os.path.exists(f"{local}/{name}") for name in ("kept", "removed", "queued"))
+
+    def look_up_and_seek():
+        os.stat(f"{local}/other")
+        os.lseek(fd, 0, os.SEEK_END)
+
+    threads = [start_until(b"S", os.truncate, f"{local}/slow", 1), start_until(b"D", look_up_and_seek)]
+    threads.append(start_until(b"D", os.unlink, f"{local}/slow"))
+    os.rename(f"{peer}/removed", f"{peer}/moved")
+    has_passed = os.path.exists(f"{local}/kept") and threads[0].is_alive()
+    assert not os.path.exists(f"{local}/removed")
+    for thread in threads:
+        thread.join()
+    return has_passed
 
 
 def locked_directory(local, peer):

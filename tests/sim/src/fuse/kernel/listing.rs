@@ -89,7 +89,7 @@ impl Thread {
         let (node, issued) = (inode.node, self.kernel.attribute_version());
         let opcode = if position == 0 { "READDIRPLUS" } else { "READDIR" };
         let request = Request::new(opcode, node).io(directory.opened.handle, position..position + PAGE_BYTES, 0, 0);
-        let _applying = self.applying();
+        let applying = self.applying();
         let found = self.request(request).await?.listing(position == 0);
         let entries: Vec<DirEntry> = found.iter().map(|(name, _)| name.clone()).collect();
         if is_cached {
@@ -97,7 +97,7 @@ impl Thread {
         }
         for (name, entry) in found {
             if let Some(entry) = entry.filter(|entry| entry.node.0 != 0 && !name.name.starts_with(b".")) {
-                self.kernel.enter_listed((inode, &name.name), &entry, issued).await;
+                applying.lock(self.kernel.enter_listed((inode, &name.name), &entry, issued)).await;
             }
         }
         inode.invalidate(fields::OTHERS);

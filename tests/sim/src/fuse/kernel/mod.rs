@@ -21,7 +21,7 @@ use std::time::Duration;
 use cluster::id::Tick;
 use fs_core::attr::Caller;
 use fuse_mount::kernel::{Errno, FuseNodeId};
-use fuse_mount::simulation::{SimulatedFrontend, SimulatedLedger};
+use fuse_mount::simulation::{SimulatedFrontend, SimulatedLedger, ThreadState};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -128,7 +128,7 @@ pub(super) struct Kernel {
     /// Whether the last request of each thread has come from a rename.
     renamers: Mutex<BTreeMap<u32, bool>>,
     /// See [`Thread::applying`].
-    appliers: Mutex<BTreeMap<u32, Weak<()>>>,
+    appliers: Mutex<BTreeMap<u32, Weak<Applying>>>,
     last_thread: AtomicU32,
     queue: Mutex<queue::Queue>,
     /// Signalled when a request starts or ends.
@@ -274,6 +274,35 @@ impl Kernel {
     }
 }
 
+/// Stands in for the state in /proc of a thread that applies a reply. It is runnable, except in `Applying::lock`.
+#[derive(Default)]
+struct Applying {
+    is_blocked: AtomicBool,
+    sleeps: AtomicU64,
+}
+
+impl Applying {
+    /// Awaits a step that can sleep on the lock of a page or of a name.
+    async fn lock<T>(&self, step: impl Future<Output = T>) -> T {
+        let mut step = std::pin::pin!(step);
+        std::future::poll_fn(|context| {
+            let result = step.as_mut().poll(context);
+            self.is_blocked.store(result.is_pending(), Ordering::Relaxed);
+            self.sleeps.fetch_add(1, Ordering::Relaxed);
+            result
+        })
+        .await
+    }
+
+    fn state(&self) -> ThreadState {
+        if self.is_blocked.load(Ordering::Relaxed) {
+            ThreadState::Blocked { sleeps: self.sleeps.load(Ordering::Relaxed) }
+        } else {
+            ThreadState::Runnable { cpu_time: Duration::ZERO }
+        }
+    }
+}
+
 /// A thread of a program.
 #[derive(Clone)]
 pub(super) struct Thread {
@@ -296,10 +325,9 @@ impl Thread {
         Self { delays: (before, after), ..self.kernel.new_thread(self.caller) }
     }
 
-    /// Stands in for the thread's state in /proc: until the result is dropped, the thread may hold an unapplied reply
-    /// that changes dentries.
-    fn applying(&self) -> Arc<()> {
-        let applying = Arc::new(());
+    /// Until the result is dropped, the thread may hold an unapplied reply that changes dentries.
+    fn applying(&self) -> Arc<Applying> {
+        let applying = Arc::default();
         self.kernel.appliers.lock().insert(self.id, Arc::downgrade(&applying));
         applying
     }

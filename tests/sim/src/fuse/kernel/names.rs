@@ -147,12 +147,13 @@ impl Thread {
             self.kernel.sim().count("dentry cache hits");
             return Some(dentry);
         }
+        let applying = self.applying();
         if let Some(inode) = &dentry.target
             && let (Ok(entry), issued) = self.lookup(name).await
             && entry.node.0 != 0
         {
             if entry.node == inode.node {
-                self.kernel.renew(&dentry, &entry, issued).await;
+                applying.lock(self.kernel.renew(&dentry, &entry, issued)).await;
                 return Some(dentry);
             }
             self.kernel.forget(entry.node, 1);
@@ -163,10 +164,11 @@ impl Thread {
 
     /// Looks up a name that the cache lacks. The caller holds the directory's lock.
     async fn look_up_new(&self, name: Name<'_>) -> Result<Arc<Dentry>, Errno> {
-        let _applying = self.applying();
+        let applying = self.applying();
         let (found, issued) = self.lookup(name).await;
         let entry = found?;
-        let target = if entry.node.0 == 0 { None } else { Some(self.kernel.enter(&entry, Some(issued)).await) };
+        let target =
+            if entry.node.0 == 0 { None } else { Some(applying.lock(self.kernel.enter(&entry, Some(issued))).await) };
         Ok(self.kernel.add_dentry(name, target, entry.valid))
     }
 
@@ -197,11 +199,21 @@ impl Thread {
         dentry.and_then(|dentry| dentry.target.clone()).ok_or(Errno::NOENT)
     }
 
-    /// One step of a path walk, up to the directory's lock. Returns whether it was repeated and found no valid dentry.
-    pub(super) async fn misses_on_repetition(&self, name: Name<'_>) -> bool {
-        self.check_access(name.0).await == Err(Errno::STALE)
-            && self.check_access(name.0).await.is_ok()
-            && self.repeating().revalidate(name, false).await.is_none()
+    /// One step of a path walk, which ends where it would wait for the directory's lock. Returns whether it was
+    /// repeated and has revalidated the dentry.
+    pub(super) async fn step_until_blocked(&self, name @ (parent, _): Name<'_>) -> bool {
+        if self.check_access(parent).await != Err(Errno::STALE) || self.check_access(parent).await.is_err() {
+            return false;
+        }
+        if self.repeating().revalidate(name, false).await.is_none()
+            && let Ok(_lock) = parent.lock.try_read()
+        {
+            let _lookup = parent.lock_name(name.1).await;
+            if !parent.has_dentry(name.1) {
+                self.look_up_new(name).await.ok();
+            }
+        }
+        true
     }
 
     /// Resolves a path from the root of the mount.

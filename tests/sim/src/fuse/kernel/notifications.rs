@@ -8,6 +8,7 @@ use fs_core::attr::{Caller, Ownership};
 use fuse_mount::kernel::FuseNodeId;
 use fuse_mount::simulation::{
     self, Action, AttributeSnapshot, Destination, FuseProtocol, KernelCall, MountProbe, ProbeError, Session,
+    ThreadState,
 };
 use tokio::sync::oneshot;
 
@@ -185,18 +186,29 @@ impl simulation::Kernel for Connection {
     }
 
     fn force_lookup(&self, probe: Arc<MountProbe>) -> KernelCall<bool> {
+        let connection = self.clone();
         or_default(self.call(probe.node, async move |kernel, directory| {
             let mut thread = kernel.new_thread(Caller::default());
             thread.id |= OF_DAEMON;
             kernel.sim().count("forced lookups");
+            let lookup = probe.lookup.as_ref().unwrap();
+            let target = *lookup.target.lock();
+            let held = target.and_then(|target| kernel.inode(connection.reach(target.node)?.1));
+            lookup.target.lock().take_if(|_| held.is_none());
             probe.thread.store(thread.id, Ordering::SeqCst);
-            thread.misses_on_repetition((&directory, probe.name.as_ref().unwrap())).await && probe.is_revalidating()
+            thread.step_until_blocked((&directory, &lookup.name)).await && lookup.is_revalidating()
         }))
     }
 
-    fn has_applied_reply(&self, thread: u32) -> KernelCall<bool> {
+    /// A thread that has applied its reply shows the state that proves the least, or sleeps interruptibly.
+    fn thread_states(&self, threads: Vec<u32>) -> KernelCall<Vec<ThreadState>> {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| {
-            kernel.appliers.lock().get(&thread).is_none_or(|applying| applying.strong_count() == 0)
+            let state = |thread: u32| match kernel.appliers.lock().get(&thread).and_then(Weak::upgrade) {
+                Some(applying) => applying.state(),
+                None if thread.is_multiple_of(2) => ThreadState::Blocked { sleeps: u64::MAX },
+                None => ThreadState::Idle,
+            };
+            threads.into_iter().map(state).collect()
         }))
     }
 
