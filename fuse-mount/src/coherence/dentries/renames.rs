@@ -162,7 +162,7 @@ impl KernelCache {
         let thread = requester::thread();
         let node = FuseNodeId(attr.ino.get());
         let is_file = attr.kind != FileKind::Directory && name.1 != b".";
-        let (is_repetition, is_moved, is_ambiguous) = {
+        let (is_repetition, is_moved, is_contended, is_ambiguous) = {
             let table = self.table.lock();
             let now = self.now();
             let is_repetition = table.repeats_rename(thread, name);
@@ -172,14 +172,19 @@ impl KernelCache {
             let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
             // The old name may be another hard link. Also, the record of a dentry may have expired during a slow
             // lookup.
-            let is_ambiguous = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
+            let is_contended = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now));
+            let is_ambiguous = is_contended
                 || now >= began + GRACE / 2
                 || table.may_continue_call(thread, name, requester::intent().sequence);
-            (is_repetition, has_old_name && attr.nlink == 1, is_ambiguous && !is_repetition)
+            (is_repetition, has_old_name && attr.nlink == 1, is_contended, is_ambiguous && !is_repetition)
         };
         let kernel = self.kernel().filter(|_| is_moved || is_ambiguous || is_repetition);
         let is_rename = OptionFuture::from(kernel.map(|kernel| kernel.is_in_rename(thread))).await.flatten();
-        let is_moved = is_moved || is_ambiguous && is_rename.is_some();
+        let mut is_moved = is_moved || is_ambiguous && is_rename.is_some();
+        // An io_uring worker whose operation is unknown may be renaming. ESTALE is better than a second winner.
+        if let Some(kernel) = kernel.filter(|_| is_contended && !is_moved && is_rename.is_none()) {
+            is_moved = kernel.is_io_worker(thread).await;
+        }
         self.table.lock().decide_lookup((thread, is_rename), name, (node, attr.kind, is_moved), self.now())
     }
 }
