@@ -126,6 +126,7 @@ fn the_holder_of_a_directory_passes_however_many_names_have_changed() {
     let _watchdog = Watchdog::minutes("many changed names", 5);
     let Some(nodes) = nodes_with("SlowTruncation") else { return };
     assert!(!is_stale(&nodes, "many_names"));
+    assert!(!is_stale(&nodes, "many_open_names"));
     assert_eq!(nodes.mounts[0].log().lines().find(|line| line.contains("cannot drop the cached names")), None);
     nodes.end();
 }

@@ -331,12 +331,11 @@ def lock_directory(path):
 
 
 def many_names(local, peer):
-    """A peer changes many cached names, of open files too, while an unlink is queued for the directory."""
+    """A peer changes many cached names while an unlink is queued for the directory."""
     names = [str(number) for number in range(700)]
     for name in ("slow", "queued", *names):
         os.mknod(f"{peer}/{name}")
     assert all(os.path.exists(f"{local}/{name}") and not os.path.exists(f"{local}/{name}.new") for name in names)
-    fds = [os.open(f"{local}/{name}", os.O_RDONLY) for name in names[:600]]
     for name in names:
         os.utime(f"{peer}/{name}")
     threads = lock_directory(local)
@@ -345,8 +344,30 @@ def many_names(local, peer):
     for thread in threads:
         thread.join()
     assert not os.path.exists(f"{local}/queued")
-    assert all(os.fstat(fd).st_nlink == 1 for fd in fds)
     return all(os.path.exists(f"{local}/{name}.new") and not os.path.exists(f"{local}/{name}") for name in names)
+
+
+def many_open_names(local, peer):
+    """A peer has renamed many open files, and a local call holds the directory until the volume is thawed."""
+    names = [str(number) for number in range(520)]
+    for name in names:
+        os.mknod(f"{peer}/{name}")
+    directory = os.open(local, os.O_RDONLY)
+    fds = [os.open(f"{local}/{name}", os.O_RDONLY) for name in (*names, "file")]
+    for name in names:
+        os.rename(f"{peer}/{name}", f"{peer}/{name}.new")
+    lunfs = os.environ["LUNFS_BIN"]
+    subprocess.run([lunfs, "freeze", sys.argv[2]], check=True)
+    try:
+        threads = [start_until(b"S", os.utime, directory)]
+        has_passed, seen = os.path.exists(f"{local}/file") and threads[0].is_alive(), []
+        for name in names[::173] if has_passed else []:
+            threads.append(start_until(b"D", lambda path: seen.append(os.path.exists(path)), f"{local}/{name}"))
+    finally:
+        subprocess.run([lunfs, "thaw", sys.argv[2]], check=True)
+    for thread in threads:
+        thread.join()
+    return has_passed and not any(seen) and all(os.fstat(fd).st_nlink == 1 for fd in fds)
 
 
 def blocked_elsewhere(local, peer):
