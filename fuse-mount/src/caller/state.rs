@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use rustix::io::Errno;
 use support::proc::{self, Stat, Status};
 
 /// Task flags, which have had these values since before Linux 5.14.
@@ -34,7 +35,14 @@ pub enum ThreadState {
 
 impl ThreadState {
     pub(crate) fn of(thread: u32) -> Self {
-        let Ok(stat) = Stat::of(thread) else { return Self::Idle };
+        let stat = match Stat::of(thread) {
+            Ok(stat) => stat,
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::SRCH)) => {
+                return Self::Idle;
+            }
+            // The daemon may lack descriptors or memory. The thread may still be running.
+            Err(_) => return Self::Runnable { cpu_time: Duration::ZERO },
+        };
         match stat.state {
             'R' | 'D' if has_flag(thread, PF_MEMALLOC) => Self::Reclaiming,
             'R' => Self::Runnable { cpu_time: CLOCK_TICK * u32::try_from(stat.cpu_time).unwrap_or(u32::MAX) },
