@@ -193,7 +193,9 @@ async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micr
         }
     }
     let flushes = || nodes.iter().map(|node| node.process.flushes.load(Ordering::Relaxed)).sum::<u64>();
-    let (flushes_before, end) = (flushes(), sim.now() + RUNS_FOR);
+    // In the usual time, the short first turns of `Backup` make its flushes vary by a quarter with the order of events.
+    let end = sim.now() + if workload == Workload::Backup { 4 * RUNS_FOR } else { RUNS_FOR };
+    let flushes_before = flushes();
     let (operations, longest) = ([AtomicU64::new(0), AtomicU64::new(0)], AtomicU64::new(0));
     let (chain, chains) = (|| sim.disk.serial_requests.load(Ordering::Relaxed), Mutex::new(Vec::new()));
     let run = async |machines: &[usize]| {

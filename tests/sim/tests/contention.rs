@@ -51,7 +51,7 @@ fn renames_between_two_directories_share_a_flush_among_5() {
 
 #[test]
 fn a_copy_and_a_direct_writer_get_equal_turns() {
-    assert_flushes(Workload::Backup, 0.05);
+    assert_flushes(Workload::Backup, 0.035);
 }
 
 /// A stat that took the glock would wait for the writer's minimum hold time.
