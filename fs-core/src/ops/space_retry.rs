@@ -80,10 +80,12 @@ impl<'v> SpaceRetry<'v> {
         Ok(())
     }
 
+    /// In single-node mode the operation has freed all orphans itself, and no background task need exist.
     fn may_wait_for_space(&self, error: &FsError) -> bool {
         match error {
-            FsError::NoSpace => !self.is_full,
-            FsError::QuotaExceeded { id } => id.is_directory() && !self.is_full && self.watch.waited < QUOTA_WAIT_MAX,
+            _ if self.is_full || !self.volume.glocks.is_shared() => false,
+            FsError::NoSpace => true,
+            FsError::QuotaExceeded { id } => id.is_directory() && self.watch.waited < QUOTA_WAIT_MAX,
             _ => false,
         }
     }
@@ -116,9 +118,6 @@ impl<'v> SpaceRetry<'v> {
     /// Whether to keep waiting although no node reports that it is freeing. An older release never does, and a kernel
     /// sends the FORGET for a removed file after unlink(2) has returned.
     fn should_wait_for_peers(&mut self) -> bool {
-        if !self.volume.glocks.is_shared() {
-            return false;
-        }
         let now = self.volume.env.now().as_ms();
         let waited_ms = now.abs_diff(*self.short_since_ms.get_or_insert(now));
         let is_over = waited_ms >= self.volume.patience.0.load(Ordering::Relaxed);
