@@ -33,6 +33,9 @@ pub(super) struct Backlog {
     /// of its own.
     pub(super) sealed: BlockRuns,
     pub(super) committed: BlockRuns,
+    /// The sum of the runs of each transaction in the log. Adjacent blocks of different transactions merge in a replay
+    /// only until the tail passes the older one.
+    pub(super) logged_runs: usize,
     /// The write time of all blocks that have been checkpointed.
     pub(super) checkpointed: Duration,
     /// The value of `checkpointed` that the last waiting change needs.
@@ -50,8 +53,10 @@ impl Backlog {
 }
 
 impl State {
-    fn is_in_backlog(&self, addr: BlockAddr) -> bool {
-        [&self.running.runs, &self.backlog.sealed, &self.backlog.committed].iter().any(|set| set.contains(addr))
+    /// Whether a change of the block adds no request to a replay. From the middle of a run it would, once the tail has
+    /// passed the rest of that run.
+    fn is_free_to_change(&self, addr: BlockAddr) -> bool {
+        self.running.runs.contains(addr) || self.backlog.sealed.ends_run(addr) || self.backlog.committed.ends_run(addr)
     }
 
     /// The time that writing the dirty file data takes, if it is scattered.
@@ -70,6 +75,11 @@ impl Journal {
         state.pace.rate.time_of(set.runs()).max(self.transfer_time(set.blocks() as u64))
     }
 
+    /// The time that the writes of a replay take at most. Revokes can split the runs of a transaction.
+    fn replay_time(&self, state: &State) -> Duration {
+        self.write_time(state, &state.backlog.committed).max(state.pace.rate.time_of(state.backlog.logged_runs))
+    }
+
     fn transfer_time(&self, blocks: u64) -> Duration {
         Duration::from_micros(blocks * self.block_size().bytes_u64() * 1_000_000 / BYTES_PER_SECOND)
     }
@@ -86,12 +96,12 @@ impl Journal {
         oldest.number <= state.backlog.aged
             || length > self.map.blocks() / 2
             || self.transfer_time(length.into()) > LIMIT / 2
-            || self.write_time(state, &state.backlog.committed) > state.backlog.limit() / 2
+            || self.replay_time(state) > state.backlog.limit() / 2
     }
 
     fn is_backlog_full(&self, state: &State) -> bool {
-        let sets = [&state.running.runs, &state.backlog.sealed, &state.backlog.committed];
-        sets.iter().map(|set| self.write_time(state, set)).sum::<Duration>() > state.backlog.limit()
+        let uncommitted = self.write_time(state, &state.running.runs) + self.write_time(state, &state.backlog.sealed);
+        uncommitted + self.replay_time(state) > state.backlog.limit()
     }
 
     /// If `change` has to wait, returns the value of `Backlog::checkpointed` at which it may proceed.
@@ -103,7 +113,7 @@ impl Journal {
         }
         let addrs = change.blocks.keys().copied().chain(self.rgrps.blocks_of(&change.bits));
         let mut added = BlockRuns::default();
-        for addr in addrs.filter(|addr| !state.is_in_backlog(*addr)) {
+        for addr in addrs.filter(|addr| !state.is_free_to_change(*addr)) {
             added.insert(addr);
         }
         if added.blocks() == 0 {

@@ -389,10 +389,13 @@ impl Journal {
         }
         if !blocks.is_empty() {
             let remaining = blocks.len();
+            let runs = state.backlog.sealed.runs();
+            state.backlog.logged_runs += runs;
             state.flushed.push_back(FlushedTransaction {
                 number: sealed.number,
                 start: sealed.start,
                 blocks,
+                runs,
                 remaining,
             });
         }
@@ -418,8 +421,8 @@ impl Journal {
     /// Drops the oldest transactions that are fully checkpointed, and sets the tail for the next header. `head` is the
     /// position of the last header.
     pub(super) fn move_tail(&self, state: &mut State, head: u32) {
-        while state.flushed.front().is_some_and(|flushed| flushed.remaining == 0) {
-            state.flushed.pop_front();
+        while let Some(flushed) = state.flushed.pop_front_if(|flushed| flushed.remaining == 0) {
+            state.backlog.logged_runs -= flushed.runs;
         }
         state.tail_next = state.flushed.front().map_or(head, |flushed| flushed.start);
         if mutant!(TailTooFar) {

@@ -65,6 +65,7 @@ pub(super) struct FlushedTransaction {
     pub(super) number: u64,
     pub(super) start: u32,
     pub(super) blocks: Vec<BlockAddr>,
+    pub(super) runs: usize,
     pub(super) remaining: usize,
 }
 

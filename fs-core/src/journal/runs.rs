@@ -25,6 +25,11 @@ impl BlockRuns {
         self.blocks.contains(&addr.0)
     }
 
+    /// Whether `addr` is the first or the last block of a run.
+    pub(super) fn ends_run(&self, addr: BlockAddr) -> bool {
+        self.contains(addr) && self.adjacent(addr) < 2
+    }
+
     pub(super) fn insert(&mut self, addr: BlockAddr) {
         if self.blocks.insert(addr.0) {
             self.runs = self.runs + 1 - self.adjacent(addr);
