@@ -90,7 +90,7 @@ impl InheritedConnection {
         let ledger = Arc::clone(&self.ledger);
         progress::observe(move |reason| {
             StandbyMarker::note_obstacle(fs, &format!("It is waiting {reason}"));
-            let pid = if waiting::is_for_replay(reason) { std::process::id() } else { 0 };
+            let pid = if waiting::is_for_replay_by_peer(reason) { std::process::id() } else { 0 };
             ledger.set(HeaderField::AwaitsReplay, pid.into());
         });
     }

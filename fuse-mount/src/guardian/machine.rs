@@ -96,7 +96,7 @@ pub enum GuardianEvent {
     PagesInvalidated,
     /// The old daemon or the latest successor has exited.
     Exited,
-    /// The successor waits for the replay of a journal. Repeated as long as it does.
+    /// The successor waits for a peer to replay a journal. Repeated as long as it does.
     Replaying,
     /// The successor has mounted the volume.
     Ready,

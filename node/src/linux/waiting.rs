@@ -15,16 +15,16 @@ use crate::runtime::{ClusterNode, Core};
 
 /// The reason of a mount that is waiting for no other node.
 const FOR_JOURNALS: &str = "for the disk: reading the journals and replaying any that are dirty";
-/// The beginning of the reason while a member replays the journal of a failed node.
-const FOR_REPLAY: &str = "for the journal replay of";
+/// The end of the reason while another member replays the journal of a failed node.
+const BY_PEER: &str = " by a peer";
 /// How long the master of a lock may take to name its holders.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether `reason` is the replay of a failed node's journal, by this node or a peer.
+/// Whether `reason` is a peer's replay of a failed node's journal.
 #[doc(hidden)]
 #[must_use]
-pub fn is_for_replay(reason: &str) -> bool {
-    reason.starts_with(FOR_REPLAY)
+pub fn is_for_replay_by_peer(reason: &str) -> bool {
+    reason.ends_with(BY_PEER)
 }
 
 /// Reports what mounting the filesystem waits for.
@@ -115,7 +115,12 @@ fn for_failed(peers: &[PeerStatus]) -> Option<String> {
 
 fn for_replay(peers: &[PeerStatus]) -> Option<String> {
     let replaying = names(peers, |peer| matches!(peer.part, MembershipRole::Recovering { .. }));
-    replaying.map(|nodes| format!("{FOR_REPLAY} {nodes}"))
+    let is_recoverer = |member: &PeerStatus| {
+        let role = MembershipRole::Recovering { by: member.node.slot };
+        member.part == MembershipRole::Member && peers.iter().any(|victim| victim.part == role)
+    };
+    let by = if peers.iter().any(is_recoverer) { BY_PEER } else { "" };
+    replaying.map(|nodes| format!("for the journal replay of {nodes}{by}"))
 }
 
 fn for_lock(core: &Arc<Core>, lock: Name) -> String {
@@ -167,6 +172,9 @@ mod tests {
         assert_eq!(failed(MembershipRole::Member), None);
         assert_eq!(failed(MembershipRole::Evicted { is_blocked: false }).unwrap(), "for the fencing of d");
         assert_eq!(failed(MembershipRole::Recovering { by: SlotNo(0) }).unwrap(), "for the journal replay of d");
+        let is_by_peer =
+            |slot| is_for_replay_by_peer(&failed(MembershipRole::Recovering { by: SlotNo(slot) }).unwrap());
+        assert!(is_by_peer(1) && !is_by_peer(0));
         assert!(failed(MembershipRole::Evicted { is_blocked: true }).unwrap().contains("--confirm-dead"));
     }
 }

@@ -86,7 +86,7 @@ pub(crate) enum HeaderField {
     OmitsOpens,
     /// The first of the five words of [`Ledger::durable`]. An older daemon leaves them unchanged, and they stay valid.
     Durable,
-    /// The PID of a new daemon whose mount waits for the replay of a journal; otherwise 0.
+    /// The PID of a new daemon whose mount waits for a peer to replay a journal; otherwise 0.
     AwaitsReplay = Self::Durable as isize + 5,
 }
 
