@@ -101,7 +101,10 @@ def mapper(name, _):
     pages, offset = mapping(), int(time.time() * 10) * 32 % len(mapping()) + 1
     with timed():
         pages[offset : offset + len(name)] = name.encode()
-    pages[::4096] = bytes(len(pages) // 4096)
+    # After many invalidations the kernel stops reading ahead, and each page then costs a request to the disk.
+    for first in range(0, len(pages), 16 * 4096):
+        with timed():
+            pages[first : first + 16 * 4096 : 4096] = bytes(16)
     return "done"
 
 

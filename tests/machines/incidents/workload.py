@@ -115,7 +115,8 @@ class Job(Program):
         steps = self.steps(self.started, last=12)
         if not self.is_running():
             return None
-        if time.time() - max([self.started, *(step.time for step in steps)]) > 15:
+        last_call = float(read(self.machine.dir / f"{self.kind}.calls").rpartition("\n")[2].rpartition(" ")[2] or 0)
+        if time.time() - max([self.started, last_call, *(step.time for step in steps)]) > 15:
             return "has waited for 15 s"
         recent = [step for step in steps if step.time > time.time() - 6]
         is_lasting = recent and recent[-1].time - recent[0].time > 2 and all("error" in it.outcome for it in recent)
