@@ -5,16 +5,25 @@
 //! deadlock. An operation therefore waits for another local holder of the child only after it has verified that the
 //! entry leads down.
 
+use std::time::Duration;
+
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::directory_quota::Tag;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
+use crate::interrupt::with_lock_timeout;
 use crate::ops::lookup::{check_directory, check_target};
 use crate::quota::directory;
 use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
+
+/// A rename verifies this many entries unless a peer replaces one meanwhile.
+const USUAL_CHECKS_MAX: usize = 2;
+/// After more checks, an operation waits this long for an unverified child. A peer that keeps replacing the entry could
+/// otherwise make it restart without end.
+const UNVERIFIED_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A deeper directory is treated as part of a cycle.
 const DEPTH_MAX: usize = 1 << 16;
@@ -77,11 +86,13 @@ impl Below {
         let name = Name::inode(link.ino);
         volume.note_change(link.ino);
         let guard = if self.0.contains(&(dir, *link)) {
-            volume.glocks.lock(name, Mode::Exclusive).await?
+            Some(volume.glocks.lock(name, Mode::Exclusive).await?)
+        } else if self.0.len() > USUAL_CHECKS_MAX {
+            with_lock_timeout(&volume.env, UNVERIFIED_WAIT_MAX, volume.glocks.lock(name, Mode::Exclusive)).await?
         } else {
-            let Some(guard) = volume.glocks.try_lock(name, Mode::Exclusive).await? else { return Ok(None) };
-            guard
+            volume.glocks.try_lock(name, Mode::Exclusive).await?
         };
+        let Some(guard) = guard else { return Ok(None) };
         let dinode = volume.dinode(link.ino).await?;
         Ok(Some((guard, dinode)))
     }
