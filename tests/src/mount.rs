@@ -149,6 +149,14 @@ impl Mount {
         self.daemon.as_ref().map(|daemon| daemon.pid)
     }
 
+    /// The mount's directory in fusectl.
+    #[must_use]
+    pub fn connection(&self) -> PathBuf {
+        let device = self.dir().metadata().unwrap().dev();
+        let number = rustix::fs::major(device) << 20 | rustix::fs::minor(device);
+        Path::new("/sys/fs/fuse/connections").join(number.to_string())
+    }
+
     /// The standard error of a daemon in the foreground.
     #[must_use]
     pub fn log(&self) -> String {

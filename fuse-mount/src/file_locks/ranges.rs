@@ -298,6 +298,8 @@ impl FileLocks {
                     self.finish_releases(conflict.owner.node, file).await;
                     finished.push(conflict.owner.node);
                 }
+                // The late RELEASE of a closed description cancels the requests of a new one with the same lock owner.
+                RangeAnswer::Refused(Refusal::Cancelled) => {}
                 answer => return Ok(answer),
             }
         }

@@ -66,7 +66,7 @@ impl Writer {
     }
 
     fn wait_until_blocked(&self, mount: &Mount) {
-        let waiting = connection(mount).join("waiting");
+        let waiting = mount.connection().join("waiting");
         until("the writer waits in the filesystem", WAIT_MAX, || fs::read_to_string(&waiting).unwrap().trim() != "0");
         assert!(process_state(self.0.id()).is_some_and(|state| state != 'Z'));
     }
@@ -81,13 +81,6 @@ impl Drop for Writer {
         self.0.kill().ok();
         self.0.wait().ok();
     }
-}
-
-fn connection(mount: &Mount) -> PathBuf {
-    use std::os::unix::fs::MetadataExt;
-    let device = fs::metadata(mount.dir()).unwrap().dev();
-    let number = rustix::fs::major(device) << 20 | rustix::fs::minor(device);
-    Path::new("/sys/fs/fuse/connections").join(number.to_string())
 }
 
 fn socket(mount: &Mount) -> PathBuf {

@@ -16,11 +16,13 @@ use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::services::signal;
 use lunfs_tests::volume::{LoopDevice, Volume};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
+use rustix::process::Signal;
 
 fn tmpfile(dir: &Path, more: OFlags) -> File {
     rustix::fs::open(dir, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC | more, Mode::from(0o640)).unwrap().into()
@@ -196,6 +198,41 @@ fn a_lock_is_free_on_every_node_when_close_returns() {
         assert_eq!(flock(open(node), FlockOperation::NonBlockingLockExclusive), Err(Errno::AGAIN));
     }
     drop(held);
+    nodes.end();
+}
+
+/// The lock owner of an open file description is its address in the kernel, which the next one usually reuses.
+#[test]
+fn a_lock_test_is_not_interrupted_by_the_release_of_a_closed_description() {
+    let _watchdog = Watchdog::minutes("lock test beside a release", 5);
+    let Some(nodes) = Mounts::new("lock-test", 2) else { return };
+    let open = |node: usize| File::create(nodes.dir(node).join("lock")).unwrap();
+    let connection = nodes.mounts[0].connection();
+    let limit = fs::read_to_string(connection.join("max_background")).unwrap();
+    let waiting = || fs::read_to_string(connection.join("waiting")).unwrap().trim().parse::<u32>().unwrap();
+    // The first node to use a lock becomes its master.
+    let (first, master) = (open(1), nodes.mounts[1].pid().unwrap());
+    assert_eq!(lock_description(&first, libc::F_OFD_GETLK), Ok(libc::F_UNLCK));
+    let (closed, other) = (open(0), open(0));
+    assert_eq!(lock_description(&closed, libc::F_OFD_SETLK), Ok(libc::F_WRLCK));
+
+    // RELEASE is a background request, so the kernel now holds it back.
+    let mut max_background = File::options().write(true).open(connection.join("max_background")).unwrap();
+    max_background.write_all(b"0").unwrap();
+    drop(closed);
+    let new = open(0);
+    signal(master, Signal::STOP);
+    std::thread::scope(|scope| {
+        let test = scope.spawn(|| lock_description(&new, libc::F_OFD_GETLK));
+        until("GETLK waits for the master", Duration::from_secs(60), || waiting() >= 2 || test.is_finished());
+        max_background.write_all(limit.as_bytes()).unwrap();
+        // A new background request makes the kernel send the queued one.
+        drop(other);
+        until("the releases have ended", Duration::from_secs(60), || waiting() <= 1);
+        signal(master, Signal::CONT);
+        assert_eq!(test.join().unwrap(), Ok(libc::F_UNLCK));
+    });
+    drop((first, new));
     nodes.end();
 }
 
