@@ -1,5 +1,4 @@
-//! Finds out whether a thread runs or sleeps, from its scheduler state and flags. This needs no ptrace permission, and
-//! no name of a kernel function.
+//! Finds out whether a thread runs or sleeps, from its scheduler state and flags. This needs no ptrace permission.
 
 use std::time::Duration;
 
@@ -30,6 +29,9 @@ pub enum ThreadState {
     Blocked {
         /// Changes whenever the thread wakes up and sleeps again.
         sleeps: u64,
+        /// Its wait channel shows that it waits for a locked page or for another thread's lookup. False proves nothing,
+        /// because the names differ between kernels, and some hide them.
+        awaits_page_or_name: bool,
     },
 }
 
@@ -48,11 +50,16 @@ impl ThreadState {
             'R' => Self::Runnable { cpu_time: CLOCK_TICK * u32::try_from(stat.cpu_time).unwrap_or(u32::MAX) },
             'D' => {
                 let sleeps = Status::of(thread).and_then(|it| it.field("voluntary_ctxt_switches")?.parse().ok());
-                Self::Blocked { sleeps: sleeps.unwrap_or(0) }
+                let channel = proc::text(thread, &format!("task/{thread}/wchan")).unwrap_or_default();
+                Self::Blocked { sleeps: sleeps.unwrap_or(0), awaits_page_or_name: is_page_or_name_wait(&channel) }
             }
             _ => Self::Idle,
         }
     }
+}
+
+fn is_page_or_name_wait(channel: &str) -> bool {
+    ["page", "folio", "d_alloc_parallel", "d_wait_lookup"].iter().any(|part| channel.contains(part))
 }
 
 /// Whether `thread` executes requests of io_uring.
@@ -77,6 +84,16 @@ mod tests {
     #[test]
     fn the_flags_follow_a_name_with_spaces_and_parentheses() {
         assert_eq!(flags("7 (a) D (b) D 1 7 7 0 -1 4196368 90 0"), Some(0x40_0000 | PF_MEMALLOC | PF_IO_WORKER));
+    }
+
+    #[test]
+    fn waits_for_a_directory_lock_are_not_mistaken_for_waits_for_a_page_or_a_name() {
+        for channel in ["folio_wait_bit_common", "wait_on_page_bit_common", "__lock_page", "d_alloc_parallel"] {
+            assert!(is_page_or_name_wait(channel), "{channel}");
+        }
+        for channel in ["", "0", "rwsem_down_write_slowpath", "lock_rename", "start_dirop", "iterate_dir"] {
+            assert!(!is_page_or_name_wait(channel), "{channel}");
+        }
     }
 
     #[test]

@@ -23,6 +23,9 @@ impl Coherence {
             return Err(Errno::NOSYS);
         }
         let node = FuseNodeId(ino.get());
+        if let Some(cache) = self.shared() {
+            cache.table.lock().note_opener(node, requester::thread());
+        }
         let opened = self.open_without_barrier(ino, flags, caller).await?;
         if let Some(cache) = self.shared() {
             cache.repeat_missed_invalidations();

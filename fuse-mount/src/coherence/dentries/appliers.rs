@@ -8,8 +8,9 @@
 //! * A page of a file in the reply, which a READ or a WRITE has locked.
 //! * Another thread's LOOKUP of a name in a READDIRPLUS. After its reply that thread is an applier too.
 //!
-//! So a thread is done if it sleeps interruptibly, has used much CPU time or has had another reply, or if it is
-//! blocked without such a cause. Where it is blocked does not matter, so no name of a kernel function is needed.
+//! So a thread is done if it sleeps interruptibly, has used much CPU time, has had another reply or opens the file, or
+//! if it is blocked without such a cause. The requests in flight show the last two causes, and so does the thread's
+//! wait channel. An unknown wait channel never delays the barrier.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,13 +18,14 @@ use std::time::Duration;
 use super::directory::{Applier, ReplyEffect};
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::{Kernel, ThreadState};
+use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, GRACE};
 use crate::kernel::FuseNodeId;
 
 /// A thread that has used this much CPU time has left the code that applies a reply.
 const BUSY: Duration = Duration::from_millis(30);
-/// How long a thread must have been blocked. This covers the time for which another thread holds a page or a name
-/// before its request has reached the daemon, or after the reply.
+/// How long a thread must have been blocked. Where the kernel hides wait channels, this covers the time for which
+/// another thread holds a page or a name before its request has reached the daemon, or after the reply.
 const SETTLED_AFTER: Duration = Duration::from_millis(40);
 
 /// The observations of an applier that may not be done.
@@ -50,11 +52,11 @@ impl Observations {
         match state {
             ThreadState::Idle => true,
             ThreadState::Runnable { cpu_time } => cpu_time >= *self.first_cpu_time.get_or_insert(cpu_time) + BUSY,
-            ThreadState::Reclaiming => {
+            ThreadState::Reclaiming | ThreadState::Blocked { awaits_page_or_name: true, .. } => {
                 self.blocked = None;
                 false
             }
-            ThreadState::Blocked { sleeps } => {
+            ThreadState::Blocked { sleeps, .. } => {
                 // A new sleep may be for a newer request. Without any request, it is as good as the previous one.
                 self.blocked.take_if(|it| it.sleeps != sleeps && !(it.causes.is_empty() && causes.is_empty()));
                 let blocked = self.blocked.get_or_insert_with(|| Blocked { sleeps, causes: causes.into(), since: now });
@@ -63,6 +65,17 @@ impl Observations {
                 }
                 is_quiet && now >= blocked.since + SETTLED_AFTER
             }
+        }
+    }
+}
+
+impl CacheTable {
+    /// Records that `thread` opens `file`, and so has applied the reply to its lookup. It may then wait for pages for
+    /// as long as it reads the file.
+    pub(in super::super) fn note_opener(&mut self, file: FuseNodeId, thread: u32) {
+        if let Some(directory) = self.dentry_parent(file).filter(|_| thread != 0).and_then(|it| self.directory_mut(it))
+        {
+            directory.appliers.remove(&thread);
         }
     }
 }
@@ -124,7 +137,7 @@ mod tests {
     use super::*;
 
     const fn blocked(sleeps: u64) -> ThreadState {
-        ThreadState::Blocked { sleeps }
+        ThreadState::Blocked { sleeps, awaits_page_or_name: false }
     }
 
     /// The index of the first of the observations, `SETTLED_AFTER` apart, at which the thread counts as done.
@@ -154,6 +167,12 @@ mod tests {
         let asleep = (blocked(1), &[][..], true);
         assert_eq!(first_done(&[asleep, (ThreadState::Reclaiming, &[], false), asleep]), None);
         assert_eq!(first_done(&[asleep, (blocked(1), &[], false), asleep]), Some(2));
+    }
+
+    #[test]
+    fn a_thread_that_waits_for_a_page_or_a_name_is_not_done_although_no_request_is_in_flight() {
+        let waiting = (ThreadState::Blocked { sleeps: 1, awaits_page_or_name: true }, &[][..], true);
+        assert_eq!(first_done(&[waiting; 9]), None);
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl CacheTable {
         }
     }
 
-    fn dentry_parent(&self, node: FuseNodeId) -> Option<FuseNodeId> {
+    pub(super) fn dentry_parent(&self, node: FuseNodeId) -> Option<FuseNodeId> {
         self.inodes.get(&node)?.dentries.parent
     }
 }

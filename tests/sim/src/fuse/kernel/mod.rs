@@ -296,7 +296,7 @@ impl Applying {
 
     fn state(&self) -> ThreadState {
         if self.is_blocked.load(Ordering::Relaxed) {
-            ThreadState::Blocked { sleeps: self.sleeps.load(Ordering::Relaxed) }
+            ThreadState::Blocked { sleeps: self.sleeps.load(Ordering::Relaxed), awaits_page_or_name: false }
         } else {
             ThreadState::Runnable { cpu_time: Duration::ZERO }
         }

@@ -205,7 +205,9 @@ impl simulation::Kernel for Connection {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| {
             let state = |thread: u32| match kernel.appliers.lock().get(&thread).and_then(Weak::upgrade) {
                 Some(applying) => applying.state(),
-                None if thread.is_multiple_of(2) => ThreadState::Blocked { sleeps: u64::MAX },
+                None if thread.is_multiple_of(2) => {
+                    ThreadState::Blocked { sleeps: u64::MAX, awaits_page_or_name: false }
+                }
                 None => ThreadState::Idle,
             };
             threads.into_iter().map(state).collect()
