@@ -92,6 +92,17 @@ async fn evict(fs: &Arc<Fs>, kernel: Option<Notifier>, mount: FsId, round: usize
     Some(wait_until_settled(|| fs.inode_count()).await)
 }
 
+/// Evicts all unused inodes, and waits until their glocks are demoted.
+pub(super) async fn evict_unused(fs: &Fs, mount: FsId) {
+    if let Ok(Err(error)) = spawn_blocking(move || MountCall::ForgetUnused.run_on(mount)).await {
+        tracing::info!(%error, inodes = fs.inode_count(), "cannot evict unused inodes");
+    }
+    wait_until_settled(|| fs.inode_count()).await;
+    while fs.backlog() > BATCH {
+        tokio::time::sleep(SETTLE).await;
+    }
+}
+
 /// Waits until `count` stops falling, and returns its lowest value.
 async fn wait_until_settled(count: impl Fn() -> usize) -> usize {
     let mut lowest = count();

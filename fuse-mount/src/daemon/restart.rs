@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+use super::budget;
 use super::guardian_handle::GuardianHandle;
 use super::services::MountServices;
 use crate::coherence::KernelCache;
@@ -21,6 +22,7 @@ use crate::error::one_line;
 use crate::file_locks::{FileLocks, HeldLock, Protection};
 use crate::guardian::machine::Ending;
 use crate::kernel::Notifier;
+use crate::system::mountinfo::FsId;
 use crate::takeover::{Ledger, Tracker};
 
 /// A running request may depend on a deferred one. So a pause in which the running requests do not finish is abandoned,
@@ -29,6 +31,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const TRY_FOR: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(1);
+/// Each inode lengthens the pause, in which the daemon invalidates its attributes and releases its glock. Beyond this
+/// number, the unused ones are evicted before the pause.
+const INODES_KEPT_MAX: usize = 16_384;
+/// A full cache takes a few seconds. After this time, the rest is left to the pause.
+const EVICTION_MAX: Duration = Duration::from_secs(60);
 
 /// The state that a daemon passes to the guardian and the next daemon when it exits for a restart. Its JSON belongs to
 /// the ledger's version.
@@ -53,6 +60,7 @@ impl RestartNote {
 /// The parts of a daemon that a restart involves.
 pub(crate) struct DaemonRestart {
     pub(super) fs: Arc<Fs>,
+    pub(super) mount: FsId,
     pub(super) tracker: Arc<Tracker>,
     pub(super) kernel: Notifier,
     pub(super) cache: Arc<KernelCache>,
@@ -113,6 +121,9 @@ impl DaemonRestart {
 
     async fn stop(self: &Arc<Self>, program: PathBuf, reads_dentries: bool) -> Result<(), String> {
         // Requests are still served during these waits.
+        if self.fs.inode_count() > INODES_KEPT_MAX {
+            timeout(EVICTION_MAX, budget::evict_unused(&self.fs, self.mount)).await.ok();
+        }
         tokio::time::sleep(self.cache.time_until_expiry(self.tracker.ledger())).await;
         if !reads_dentries && timeout(TRY_FOR, self.expire_dentries()).await.is_err() {
             return Err("a directory is busy; see 'lunfs locks' and try again later".into());

@@ -75,6 +75,7 @@ impl ActiveMount {
         let restart = guardian.as_ref().filter(|_| !plan.options.foreground).and_then(|guardian| {
             Some(Arc::new(DaemonRestart {
                 fs: Arc::clone(&volume.fs),
+                mount: fs,
                 tracker: tracker.clone()?,
                 kernel: attached.session.notifier()?,
                 cache: Arc::clone(&volume.frontend.cache),
