@@ -228,7 +228,8 @@ def disk_outage(it):
 @incident
 def full_volume(it):
     it.expect(Harm.DISTURBED, "volume is full", it.site.machines)
-    it.machine.run("for size in 16M 1M 4K; do while fallocate -l $size $M/ballast$((i++)); do :; done; done")
+    # Each free extent costs a request to the disk. A loop that outlasts this call would fill the volume again.
+    it.machine.run("for size in 16M 1M 4K; do while fallocate -l $size $M/ballast$((i++)); do :; done; done", 900)
     time.sleep(min(it.seconds, 12))
     remove = "mountpoint -q $M && rm -f $M/ballast* && lunfs sync $M"
     within(120, lambda: it.machine.run(remove)[0] == 0, 1)

@@ -76,7 +76,9 @@ def careful(name, number):
     if number % 8:
         return "idle"
     append(OWN / "careful", name)
-    for path in glob.glob(f"{MOUNT}/n[!{NODE[1]}]/app.db-shm"):
+    with timed():
+        paths = glob.glob(f"{MOUNT}/n[!{NODE[1]}]/app.db-shm")
+    for path in paths:
         with contextlib.suppress(FileNotFoundError):
             for file in Path(path), Path(path).with_name("careful"):
                 with timed():
