@@ -45,9 +45,20 @@ pub async fn allocate(
     count: u64,
     overwrite: bool,
 ) -> Result<(), FsError> {
+    let extents = map::map_for_write(stage, dinode, first, count).await?;
+    zero(stage, dinode, extents, overwrite).await
+}
+
+/// Zeroes the new blocks of `extents`, and with `overwrite` also the others.
+pub(crate) async fn zero(
+    stage: &mut Stage<'_>,
+    dinode: &Dinode,
+    extents: Vec<map::Extent>,
+    overwrite: bool,
+) -> Result<(), FsError> {
     // All blocks share one copy-on-write image.
     let zeroes: BlockImage = std::iter::repeat_n(0, stage.block_size().bytes()).collect();
-    for extent in map::map_for_write(stage, dinode, first, count).await? {
+    for extent in extents {
         let Some(start) = extent.addr.filter(|_| extent.fresh || overwrite) else { continue };
         stage.volume().rgrps.check_data(start, extent.count)?;
         if extent.fresh && !dinode.is_journaled() && !mutant!(ZeroesNotOrdered) {

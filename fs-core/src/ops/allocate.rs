@@ -22,6 +22,18 @@ use crate::volume::{Volume, touch};
 #[doc(hidden)]
 pub use crate::compat::ops_allocate::*;
 
+/// The most extents that one step allocates. Zeroing each takes a request to the disk, while other users of the file
+/// wait, and so does a listing of its directory.
+const NEW_EXTENTS_MAX: usize = 16;
+
+/// The outcome of staging a step.
+enum Staged {
+    /// The offset at which to continue, or `None` when the range is done.
+    Until(Option<u64>),
+    /// The free space is too fragmented. The step must be staged again, with at most this many blocks.
+    Fragmented { blocks_max: u64 },
+}
+
 /// Returns whether a long operation should continue; false once its caller has been interrupted.
 pub type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 
@@ -158,10 +170,14 @@ async fn step(
         let changed = match how {
             Allocation::Allocate { keep_size } => fill(&mut stage, &mut dinode, &range, blocks, false, keep_size).await,
             Allocation::Zero { keep_size } => fill(&mut stage, &mut dinode, &range, blocks, true, keep_size).await,
-            Allocation::Punch => punch(&mut stage, &mut dinode, &range).await,
+            Allocation::Punch => punch(&mut stage, &mut dinode, &range).await.map(Staged::Until),
         };
         let done = match changed {
-            Ok(next) => {
+            Ok(Staged::Fragmented { blocks_max }) => {
+                blocks = blocks_max;
+                continue;
+            }
+            Ok(Staged::Until(next)) => {
                 #[cfg(debug_assertions)]
                 if mutant!(PunchNotRevoked) && how == Allocation::Punch {
                     stage.clear_revokes();
@@ -183,8 +199,7 @@ async fn step(
     }
 }
 
-/// Allocates the beginning of `range`, at most `blocks_max` blocks. With `zero`, it also zeroes the content. Returns
-/// the offset at which to continue.
+/// Allocates the beginning of `range`, at most `blocks_max` blocks. With `zero`, it also zeroes the content.
 async fn fill(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
@@ -192,13 +207,13 @@ async fn fill(
     blocks_max: u64,
     zero: bool,
     keep_size: bool,
-) -> Result<Option<u64>, FsError> {
+) -> Result<Staged, FsError> {
     if fits_dinode(stage.volume(), dinode, range) {
         if zero {
             content::zero_in_block(stage, dinode, range.start, range.end, false).await?;
         }
         extend(stage, dinode, range.end, keep_size).await?;
-        return Ok(None);
+        return Ok(Staged::Until(None));
     }
     if dinode.is_stuffed() {
         map::unstuff(stage, dinode).await?;
@@ -212,26 +227,29 @@ async fn fill(
         first = allocate::first_missing(&*stage, dinode, first, end).await?;
     }
     let stop = end.min(first.saturating_add(blocks_max));
-    if zero {
+    let parts = if zero {
         let whole = range.start.div_ceil(block_bytes)..range.end / block_bytes;
         // `zero_edges` has handled the partial blocks, which only need to be allocated.
-        for (from, to, overwrite) in [
+        vec![
             (first, stop.min(whole.start), false),
             (first.max(whole.start), stop.min(whole.end), true),
             (first.max(whole.end).max(whole.start), stop, false),
-        ] {
-            if from < to {
-                allocate::allocate(stage, dinode, from, to - from, overwrite).await?;
-            }
+        ]
+    } else {
+        vec![(first, stop, false)]
+    };
+    for (from, to, overwrite) in parts.into_iter().filter(|(from, to, _)| from < to) {
+        let extents = map::map_for_write(stage, dinode, from, to - from).await?;
+        if let Some(excess) = extents.iter().filter(|extent| extent.fresh).nth(NEW_EXTENTS_MAX) {
+            return Ok(Staged::Fragmented { blocks_max: excess.first - first });
         }
-    } else if first < stop {
-        allocate::allocate(stage, dinode, first, stop - first, false).await?;
+        allocate::zero(stage, dinode, extents, overwrite).await?;
     }
     if stop < end {
-        return Ok(Some(stop * block_bytes));
+        return Ok(Staged::Until(Some(stop * block_bytes)));
     }
     extend(stage, dinode, range.end, keep_size).await?;
-    Ok(None)
+    Ok(Staged::Until(None))
 }
 
 async fn extend(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64, keep_size: bool) -> Result<(), FsError> {

@@ -337,6 +337,37 @@ fn oversized_fallocate_fails_at_once_and_preallocated_space_stays_writable() {
 }
 
 #[test]
+fn fallocate_in_fragmented_space_releases_the_file_after_a_few_extents() {
+    const HOLES: u64 = 600;
+    run(async {
+        for how in [ALLOCATE, ZERO] {
+            let disk = used_volume(Maker::Lunfs, 4096).await;
+            let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
+            let (holey, rest, ino) = (new_file(&fs, "a").await, new_file(&fs, "b").await, new_file(&fs, "c").await);
+            fallocate(&fs, holey, 0, 2 * HOLES * 4096, ALLOCATE).await.unwrap();
+            let mut offset = 0;
+            while let Ok(done) = fs.write(rest, offset, vec![1; 1 << 16], Default::default(), ROOT).await {
+                offset += u64::from(done);
+            }
+            for hole in 0..HOLES {
+                fallocate(&fs, holey, 2 * hole * 4096, 4096, Allocation::Punch).await.unwrap();
+            }
+            fs.sync().await.unwrap();
+
+            let steps = AtomicU64::new(0);
+            let count_step = || {
+                steps.fetch_add(1, Ordering::Relaxed);
+                true
+            };
+            fs.fallocate(ino, 0, 512 * 4096, how, ROOT, &count_step).await.unwrap();
+            assert!(steps.load(Ordering::Relaxed) >= 512 / 20, "{how:?}: {steps:?} steps");
+            assert!(read_whole(&fs, ino).await.unwrap() == vec![0; 512 * 4096], "{how:?}");
+            close(fs, &disk, "preallocated in fragmented space").await;
+        }
+    });
+}
+
+#[test]
 fn interrupted_fallocate_leaves_a_consistent_file() {
     run(async {
         let disk = used_volume(Maker::Lunfs, 4096).await;
