@@ -14,6 +14,6 @@ mod thread;
 pub(crate) use buffer::DataRequest;
 pub use buffer::Destination;
 pub(crate) use program::{is_df, is_lunfs, is_mount_command};
-pub use state::ThreadState;
 pub(crate) use state::is_io_worker;
+pub use state::{ThreadState, WaitChannel};
 pub(crate) use thread::{is_in_rename, is_in_stat, is_in_sync, truncates_in_write};

@@ -1,4 +1,4 @@
-//! Finds out whether a thread runs or sleeps, from its scheduler state and flags. This needs no ptrace permission.
+//! Finds out whether a thread runs or sleeps, from its scheduler state, flags and wait channel.
 
 use std::time::Duration;
 
@@ -29,10 +29,33 @@ pub enum ThreadState {
     Blocked {
         /// Changes whenever the thread wakes up and sleeps again.
         sleeps: u64,
-        /// Its wait channel shows that it waits for a locked page or for another thread's lookup. False proves nothing,
-        /// because the names differ between kernels, and some hide them.
-        awaits_page_or_name: bool,
+        /// What it waits for.
+        channel: WaitChannel,
     },
+}
+
+/// What `/proc/PID/wchan` shows of a blocked thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WaitChannel {
+    /// It waits for a locked page, or for another thread's lookup.
+    PageOrName,
+    /// Another function. That proves nothing, because the names differ between kernels.
+    Other,
+    /// Nothing: the daemon lacks ptrace permission, the kernel cannot name the function, or the thread has just woken.
+    Hidden,
+}
+
+impl WaitChannel {
+    fn parse(text: &str) -> Self {
+        if ["page", "folio", "d_alloc_parallel", "d_wait_lookup"].iter().any(|part| text.contains(part)) {
+            Self::PageOrName
+        } else if matches!(text.trim(), "" | "0") {
+            Self::Hidden
+        } else {
+            Self::Other
+        }
+    }
 }
 
 impl ThreadState {
@@ -51,15 +74,11 @@ impl ThreadState {
             'D' => {
                 let sleeps = Status::of(thread).and_then(|it| it.field("voluntary_ctxt_switches")?.parse().ok());
                 let channel = proc::text(thread, &format!("task/{thread}/wchan")).unwrap_or_default();
-                Self::Blocked { sleeps: sleeps.unwrap_or(0), awaits_page_or_name: is_page_or_name_wait(&channel) }
+                Self::Blocked { sleeps: sleeps.unwrap_or(0), channel: WaitChannel::parse(&channel) }
             }
             _ => Self::Idle,
         }
     }
-}
-
-fn is_page_or_name_wait(channel: &str) -> bool {
-    ["page", "folio", "d_alloc_parallel", "d_wait_lookup"].iter().any(|part| channel.contains(part))
 }
 
 /// Whether `thread` executes requests of io_uring.
@@ -89,11 +108,12 @@ mod tests {
     #[test]
     fn waits_for_a_directory_lock_are_not_mistaken_for_waits_for_a_page_or_a_name() {
         for channel in ["folio_wait_bit_common", "wait_on_page_bit_common", "__lock_page", "d_alloc_parallel"] {
-            assert!(is_page_or_name_wait(channel), "{channel}");
+            assert_eq!(WaitChannel::parse(channel), WaitChannel::PageOrName, "{channel}");
         }
-        for channel in ["", "0", "rwsem_down_write_slowpath", "lock_rename", "start_dirop", "iterate_dir"] {
-            assert!(!is_page_or_name_wait(channel), "{channel}");
+        for channel in ["rwsem_down_write_slowpath", "lock_rename", "start_dirop", "iterate_dir"] {
+            assert_eq!(WaitChannel::parse(channel), WaitChannel::Other, "{channel}");
         }
+        assert_eq!(["", "0"].map(WaitChannel::parse), [WaitChannel::Hidden; 2]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use crate::caller::{Destination, ThreadState};
+pub use crate::caller::{Destination, ThreadState, WaitChannel};
 use crate::kernel::{Errno, FuseNodeId, FuseProtocol};
 
 /// A call into the kernel that can wait for a lock that a request holds. It has already started, and continues if this

@@ -13,11 +13,12 @@
 //! wait channel. An unknown wait channel never delays the barrier.
 
 use std::collections::BTreeMap;
+use std::sync::Once;
 use std::time::Duration;
 
 use super::directory::{Applier, ReplyEffect};
 use crate::coherence::cache::{KernelCache, POLL};
-use crate::coherence::kernel::{Kernel, ThreadState};
+use crate::coherence::kernel::{Kernel, ThreadState, WaitChannel};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, GRACE};
 use crate::kernel::FuseNodeId;
@@ -33,6 +34,7 @@ const SETTLED_AFTER: Duration = Duration::from_millis(40);
 struct Observations {
     first_cpu_time: Option<Duration>,
     blocked: Option<Blocked>,
+    has_shown_channel: bool,
 }
 
 #[derive(Debug)]
@@ -52,11 +54,12 @@ impl Observations {
         match state {
             ThreadState::Idle => true,
             ThreadState::Runnable { cpu_time } => cpu_time >= *self.first_cpu_time.get_or_insert(cpu_time) + BUSY,
-            ThreadState::Reclaiming | ThreadState::Blocked { awaits_page_or_name: true, .. } => {
+            ThreadState::Reclaiming | ThreadState::Blocked { channel: WaitChannel::PageOrName, .. } => {
                 self.blocked = None;
                 false
             }
-            ThreadState::Blocked { sleeps, .. } => {
+            ThreadState::Blocked { sleeps, channel } => {
+                self.has_shown_channel |= channel != WaitChannel::Hidden;
                 // A new sleep may be for a newer request. Without any request, it is as good as the previous one.
                 self.blocked.take_if(|it| it.sleeps != sleeps && !(it.causes.is_empty() && causes.is_empty()));
                 let blocked = self.blocked.get_or_insert_with(|| Blocked { sleeps, causes: causes.into(), since: now });
@@ -67,6 +70,23 @@ impl Observations {
             }
         }
     }
+
+    /// Whether only `SETTLED_AFTER` supports the verdict that the thread, now in `state`, is done.
+    fn rests_on_time(&self, state: ThreadState) -> bool {
+        matches!(state, ThreadState::Blocked { .. }) && !self.has_shown_channel
+    }
+}
+
+fn warn_of_hidden_channel(thread: u32) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        tracing::warn!(
+            thread,
+            "/proc does not show where a blocked thread waits. Under CPU overload, a name that another node has just \
+             changed can then stay in use until a local create or unlink ends. Give the daemon CAP_SYS_PTRACE, and use \
+             a kernel that fills /proc/PID/wchan. This is logged once"
+        );
+    });
 }
 
 impl CacheTable {
@@ -108,6 +128,9 @@ impl KernelCache {
                 if let Some((applier, observations)) = pending.get_mut(&thread)
                     && observations.note(state, &causes, is_quiet, self.now())
                 {
+                    if observations.rests_on_time(state) {
+                        warn_of_hidden_channel(thread);
+                    }
                     if let Some(directory) = self.table.lock().directory_mut(node) {
                         directory.remove_applier(thread, *applier);
                     }
@@ -137,7 +160,7 @@ mod tests {
     use super::*;
 
     const fn blocked(sleeps: u64) -> ThreadState {
-        ThreadState::Blocked { sleeps, awaits_page_or_name: false }
+        ThreadState::Blocked { sleeps, channel: WaitChannel::Hidden }
     }
 
     /// The index of the first of the observations, `SETTLED_AFTER` apart, at which the thread counts as done.
@@ -171,8 +194,18 @@ mod tests {
 
     #[test]
     fn a_thread_that_waits_for_a_page_or_a_name_is_not_done_although_no_request_is_in_flight() {
-        let waiting = (ThreadState::Blocked { sleeps: 1, awaits_page_or_name: true }, &[][..], true);
+        let waiting = (ThreadState::Blocked { sleeps: 1, channel: WaitChannel::PageOrName }, &[][..], true);
         assert_eq!(first_done(&[waiting; 9]), None);
+    }
+
+    #[test]
+    fn a_verdict_rests_on_time_only_if_the_wait_channel_was_always_hidden() {
+        let mut thread = Observations::default();
+        thread.note(blocked(1), &[], true, CacheTime::ZERO);
+        assert!(thread.rests_on_time(blocked(1)) && !thread.rests_on_time(ThreadState::Idle));
+        thread.note(ThreadState::Blocked { sleeps: 1, channel: WaitChannel::Other }, &[], true, CacheTime::ZERO);
+        thread.note(blocked(1), &[], true, CacheTime::ZERO);
+        assert!(!thread.rests_on_time(blocked(1)));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use fs_core::attr::{Attr, FileKind, Timestamp};
 
 use super::changes::ChangingEntry;
 use super::checks::BarrierStep;
-use super::directory::ReaddirCacheUse;
+use super::directory::{ReaddirCacheUse, ReplyEffect};
 use super::forced::NEGATIVE_MAX;
 use crate::coherence::glock_history::{CONTENDED, Ticket};
 use crate::coherence::table::CacheTable;
@@ -104,6 +104,18 @@ fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
     }
     assert!(mount.caches_attributes(FILE, FileKind::Regular, before), "another inode is not affected");
     assert!(mount.caches_attributes(DIR, FileKind::Directory, mount.table.clock) && mount.look_up("d", A_DIR));
+}
+
+#[test]
+fn a_thread_that_opens_the_file_has_applied_its_lookup() {
+    let mut mount = Mount::new();
+    assert!(mount.look_up("f", A_FILE));
+    mount.table.track_directory(DIR).note_applier(THREAD, ReplyEffect::Renewing, mount.now);
+    let is_applier = |mount: &Mount| mount.table.directory(DIR).unwrap().appliers.contains_key(&THREAD);
+    mount.table.note_opener(FILE, THREAD + 1);
+    assert!(is_applier(&mount), "another thread's open proves nothing");
+    mount.table.note_opener(FILE, THREAD);
+    assert!(!is_applier(&mount));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use std::time::Duration;
 use cluster::id::Tick;
 use fs_core::attr::Caller;
 use fuse_mount::kernel::{Errno, FuseNodeId};
-use fuse_mount::simulation::{SimulatedFrontend, SimulatedLedger, ThreadState};
+use fuse_mount::simulation::{SimulatedFrontend, SimulatedLedger, ThreadState, WaitChannel};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -296,7 +296,7 @@ impl Applying {
 
     fn state(&self) -> ThreadState {
         if self.is_blocked.load(Ordering::Relaxed) {
-            ThreadState::Blocked { sleeps: self.sleeps.load(Ordering::Relaxed), awaits_page_or_name: false }
+            ThreadState::Blocked { sleeps: self.sleeps.load(Ordering::Relaxed), channel: WaitChannel::Other }
         } else {
             ThreadState::Runnable { cpu_time: Duration::ZERO }
         }

@@ -8,7 +8,7 @@ use fs_core::attr::{Caller, Ownership};
 use fuse_mount::kernel::FuseNodeId;
 use fuse_mount::simulation::{
     self, Action, AttributeSnapshot, Destination, FuseProtocol, KernelCall, MountProbe, ProbeError, Session,
-    ThreadState,
+    ThreadState, WaitChannel,
 };
 use tokio::sync::oneshot;
 
@@ -206,7 +206,7 @@ impl simulation::Kernel for Connection {
             let state = |thread: u32| match kernel.appliers.lock().get(&thread).and_then(Weak::upgrade) {
                 Some(applying) => applying.state(),
                 None if thread.is_multiple_of(2) => {
-                    ThreadState::Blocked { sleeps: u64::MAX, awaits_page_or_name: false }
+                    ThreadState::Blocked { sleeps: u64::MAX, channel: WaitChannel::Other }
                 }
                 None => ThreadState::Idle,
             };
