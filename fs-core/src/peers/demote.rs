@@ -224,7 +224,10 @@ async fn write_back_and_demote(
             None => lock.end_turn_and_demote(keep, cost()),
         },
         Kind::Quota => {
-            volume.journal.prepare_demotion(Owner::QUOTAS).await?;
+            // The other glocks of this type cover no blocks, and do not keep operations from changing the quota file.
+            if name == Name::QUOTAS {
+                volume.journal.prepare_demotion(Owner::QUOTAS).await?;
+            }
             lock.demote(keep);
         }
     }

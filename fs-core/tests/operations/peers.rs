@@ -12,6 +12,7 @@ use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{AcquireFuture, DemoteQueue, Done, Grant, JournalWriters, Kind, LockService, Mode, Name};
 use fs_core::interrupt;
+use fs_core::quota::{QuotaId, QuotaMode, SetQuota};
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -174,6 +175,32 @@ async fn unresponsive_peers_block_neither_commits_nor_unmount() {
     let fs = mount(disk, 4 << 20, false).await.unwrap();
     let kept = fs.lookup(fs.root(), b"kept").await.unwrap().ino;
     assert!(read_whole(&fs, kept).await.unwrap() == pattern(4, 100_000));
+}
+
+/// Other operations can change the quota file during such a demotion, so it cannot empty the log of that file.
+#[tokio::test]
+async fn the_glocks_that_serialize_changes_of_directory_quotas_are_demoted_without_a_commit() {
+    let _step = Step::new("demoting the glocks of a directory quota".to_owned());
+    let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
+    let peers = Peers::new();
+    let options = MountOptions { quota: QuotaMode::On, ..MountOptions::default() };
+    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), peers.clone()).await.unwrap();
+    tokio::spawn(Arc::clone(&fs).share());
+    let top = fs.mkdir(fs.root(), b"top", 0o755, ROOT).await.unwrap().ino;
+    let limit = SetQuota { limit_blocks: Some(100), ..SetQuota::default() };
+    fs.set_directory_quota(top, &limit).await.unwrap();
+    fs.set_quota(QuotaId::user(1000), &limit).await.unwrap();
+
+    let writes = || fs.stats().io.writes.requests;
+    let before = writes();
+    for number in [0, top.get()] {
+        let name = Name { kind: Kind::Quota, number };
+        assert!(peers.held.lock().contains_key(&name));
+        peers.take(name).await;
+    }
+    assert_eq!(writes(), before);
+    peers.take(Name::QUOTAS).await;
+    assert!(writes() > before);
 }
 
 /// Under memory pressure the kernel forgets a million inodes at once. Their unlock messages must not delay a peer that
