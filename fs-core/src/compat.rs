@@ -107,6 +107,30 @@ pub(crate) mod inode {
     pub use crate::inode::beyond_eof as behind;
 }
 
+pub(crate) mod inode_allocate {
+    use crate::error::FsError;
+    use crate::format::dinode::Dinode;
+    use crate::inode::{allocate::zero, map::map_for_write};
+    use crate::stage::Stage;
+
+    /// Allocates a zeroed block for each hole among the `count` logical blocks from `first` on. With `overwrite`, it
+    /// also zeroes the allocated ones. `count` is at most `blocks_max`, and the inode is not stuffed. Changes `dinode`,
+    /// which the caller writes back.
+    ///
+    /// # Errors
+    /// `NoSpace`, `TooLarge`; errors from reading the tree.
+    pub async fn allocate(
+        stage: &mut Stage<'_>,
+        dinode: &mut Dinode,
+        first: u64,
+        count: u64,
+        overwrite: bool,
+    ) -> Result<(), FsError> {
+        let extents = map_for_write(stage, dinode, first, count).await?;
+        zero(stage, dinode, extents, overwrite).await
+    }
+}
+
 pub(crate) mod inode_refs {
     pub use crate::inode::refs::RefGuard as Hold;
 }

@@ -8,6 +8,9 @@ use crate::inode::{content, map};
 use crate::stage::Stage;
 use crate::types::BlockAddr;
 
+#[doc(hidden)]
+pub use crate::compat::inode_allocate::*;
+
 /// Blocks that one transaction allocates at most.
 pub const ALLOCATE_BLOCKS_MAX: u64 = 1024;
 /// The most pointer arrays that one step examines before other users of the inode can run.
@@ -30,23 +33,6 @@ pub async fn first_missing(blocks: &impl Blocks, dinode: &Dinode, mut at: u64, e
         at = extent.first.saturating_add(extent.count);
     }
     Ok(at)
-}
-
-/// Allocates a zeroed block for each hole among the `count` logical blocks from `first` on. With `overwrite`, it also
-/// zeroes the allocated ones. `count` is at most [`blocks_max`], and the inode is not stuffed. Changes `dinode`, which
-/// the caller writes back.
-///
-/// # Errors
-/// `NoSpace`, `TooLarge`; errors from reading the tree.
-pub async fn allocate(
-    stage: &mut Stage<'_>,
-    dinode: &mut Dinode,
-    first: u64,
-    count: u64,
-    overwrite: bool,
-) -> Result<(), FsError> {
-    let extents = map::map_for_write(stage, dinode, first, count).await?;
-    zero(stage, dinode, extents, overwrite).await
 }
 
 /// Zeroes the new blocks of `extents`, and with `overwrite` also the others.
@@ -72,7 +58,7 @@ pub(crate) async fn zero(
     Ok(())
 }
 
-/// The most blocks that one call of [`allocate`] may cover.
+/// The most blocks that one call of `zero` may cover.
 #[must_use]
 pub const fn blocks_max(dinode: &Dinode) -> u64 {
     // Each block of journaled data is in the log.
