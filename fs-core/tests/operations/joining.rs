@@ -10,6 +10,7 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
 use fs_core::mount::dead::Journals;
 use fs_core::mount::{self, counts};
+use fs_core::ops::journals::{self, When};
 use fs_core::quota::{self, QuotaId};
 use fs_core::volume::Volume;
 use parking_lot::Mutex;
@@ -165,4 +166,18 @@ async fn a_node_scans_once_for_a_recovered_journal_that_a_read_only_peer_uses() 
     assert!(scans(&survivor).await);
     let _last = nodes.join(3, true).await;
     assert!(!scans(&survivor).await);
+}
+
+#[tokio::test]
+async fn requests_of_one_joining_node_add_one_journal() {
+    let _step = Step::new("a journal for a joining node".to_owned());
+    let nodes = Nodes { disk: Arc::new(new_volume_of(160 << 20, BlockSize::MAX, 1).await), cluster: Arc::default() };
+    let first = nodes.join(1, false).await;
+    nodes.admit(2);
+    // The joining node asks every peer, and has the new journal before the second request is served.
+    for jid in 1..3 {
+        journals::add(&first, When::NoneIsFree).await.unwrap();
+        nodes.cluster.lock().journals.insert(Name::journal(jid), writer(2));
+    }
+    assert_eq!(journals::count(&first).await.unwrap(), 2);
 }
