@@ -55,6 +55,12 @@ fn all_invariants_hold_with_footprints_and_successors() {
     println!("{resumed} reclaims succeeded in {runs} runs");
 }
 
+/// In this run, the predecessor is fenced just before its successor's reclaim and pending range request arrive.
+#[test]
+fn requests_behind_a_refused_reclaim_are_no_protocol_violation() {
+    assert_eq!(simulation::run_extended(2_881_505_089, false).violation, None);
+}
+
 /// A member that also sends invalid messages is reported, and all invariants still hold.
 #[test]
 fn protocol_violations_are_reported_and_harmless() {

@@ -30,6 +30,8 @@ pub(super) struct PeerStream {
     pub(super) reported: Epoch,
     pub(super) has_extensions: bool,
     pub(super) takes_payloads: bool,
+    /// This node has refused to return a lock of the peer's predecessor.
+    pub(super) is_reclaim_refused: bool,
     /// The names that it masters and of which this node is the backup node.
     pub(super) backup: BTreeSet<ResourceName>,
     /// `backup` is complete.
@@ -48,6 +50,7 @@ impl PeerStream {
             reported: Epoch(0),
             has_extensions: false,
             takes_payloads: false,
+            is_reclaim_refused: false,
             backup: BTreeSet::new(),
             is_backed_up: false,
             out: Frames::default(),
@@ -275,6 +278,8 @@ impl Lockspace {
         let late = peer.epoch != self.epoch;
         // Until the peer has reported for this epoch, it may rely on earlier reports that this node has discarded.
         let may_be_stale = peer.reported != self.epoch;
+        // A successor sends its pending requests without waiting for the replies to its reclaim.
+        let may_lack_lock = may_be_stale || peer.is_reclaim_refused;
         match message {
             Message::Marker { epoch } => self.on_marker(from, epoch),
             // The `Holds` messages are the reports. In the current epoch, requesters repeat their requests and
@@ -330,9 +335,9 @@ impl Lockspace {
             Message::Queued { lock, op } => self.on_queued(from, lock, op),
             Message::Refused { lock, op, reason } => self.on_refused(from, lock, op, reason),
             Message::Blocking { lock, mode } => self.on_blocking(lock, mode),
-            Message::Convert { wish: request } => self.on_convert(from, &request, may_be_stale),
+            Message::Convert { wish: request } => self.on_convert(from, &request, may_lack_lock),
             Message::Down { .. } | Message::Unlock { .. } if late && mutant!(LateReleaseDropped) => (),
-            Message::Down { lock, op, mode, value } => self.on_down(from, lock, op, mode, value, may_be_stale),
+            Message::Down { lock, op, mode, value } => self.on_down(from, lock, op, mode, value, may_lack_lock),
             Message::Unlock { lock, value } => self.on_unlock(from, lock, value),
             Message::Cancel { lock, op } => self.on_cancel(from, lock, op),
             Message::Register { name } => self.on_register(from, name, late),
@@ -353,7 +358,7 @@ impl Lockspace {
             // Byte-range locks (`ranges/`). `RangeGiven` releases a range, and `clock` is a logical clock.
             Message::RangeAsk { name, wish: request, lock, manner: flags, round, clock } => {
                 let request = RangeLockRequest { round, ..RangeLockRequest::new(request, lock, flags) };
-                self.on_range_request(from, name, request, clock, may_be_stale);
+                self.on_range_request(from, name, request, clock, may_lack_lock);
             }
             Message::RangeAnswered { wish: request, answer, round, clock } => {
                 if self.observe_clock(from, clock) {
@@ -361,9 +366,9 @@ impl Lockspace {
                 }
             }
             Message::RangeGiven { name, owner, range, shared } => {
-                self.on_range_release(from, name, owner, (range, shared), may_be_stale);
+                self.on_range_release(from, name, owner, (range, shared), may_lack_lock);
             }
-            Message::RangeCancel { name, wish: request } => self.on_range_cancel(from, name, request, may_be_stale),
+            Message::RangeCancel { name, wish: request } => self.on_range_cancel(from, name, request, may_lack_lock),
             Message::HoldsRange { name, lock } => self.on_holds_range(from, name, lock),
             // Deadlock detection (`ranges/deadlock.rs`).
             Message::ProbeWish { probe, name, wish: request } => self.on_probe_request(from, probe, name, request),
@@ -373,7 +378,7 @@ impl Lockspace {
         }
     }
 
-    fn with_peer(&mut self, id: NodeId, change: impl FnOnce(&mut PeerStream)) {
+    pub(super) fn with_peer(&mut self, id: NodeId, change: impl FnOnce(&mut PeerStream)) {
         if let Some(peer) = self.peers.get_mut(id) {
             change(peer);
         }

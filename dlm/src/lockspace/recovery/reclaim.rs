@@ -283,25 +283,26 @@ impl Lockspace {
         lock: (LockId, u32, Mode),
         value: Option<LockValueBlock>,
     ) {
-        let Some(index) = self.anchored(from, name) else {
-            return self.send(from, &Extension::Reclaimed { granted: false });
-        };
+        let Some(index) = self.anchored(from, name) else { return self.reply_to_reclaim(from, false) };
         let granted = self.reinstate(index, from, lock, value).is_some();
-        self.send(from, &Extension::Reclaimed { granted });
+        self.reply_to_reclaim(from, granted);
         if granted {
             self.grant_pending(index);
         }
     }
 
     pub(crate) fn on_reclaim_range(&mut self, from: NodeId, name: ResourceName, lock: RangeLock) {
-        let Some(index) = self.anchored(from, name) else {
-            return self.send(from, &Extension::Reclaimed { granted: false });
-        };
+        let Some(index) = self.anchored(from, name) else { return self.reply_to_reclaim(from, false) };
         let granted = self.check_range_owner(from, index, lock.owner);
         if granted {
             self.ranges.table(index).put(&lock);
         }
-        self.send(from, &Extension::Reclaimed { granted });
+        self.reply_to_reclaim(from, granted);
+    }
+
+    fn reply_to_reclaim(&mut self, successor: NodeId, granted: bool) {
+        self.with_peer(successor, |peer| peer.is_reclaim_refused |= !granted);
+        self.send(successor, &Extension::Reclaimed { granted });
     }
 
     pub(crate) fn on_reclaimed(&mut self, from: NodeId, granted: bool) {
