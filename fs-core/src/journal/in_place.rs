@@ -1,9 +1,9 @@
-//! Writes a dinode without the log if only its timestamps or its size have changed, or data was appended in it. This
+//! Writes a dinode without the log if only its timestamps, its size or the file data in it have changed. This
 //! takes one or two flushes instead of four, and commits nothing else.
 //!
-//! A power cut may tear a sector between any two 8-byte words. Every mixture of old and new timestamps and size is a
-//! valid dinode, but would not match the checksum. Version and checksum share one word, and version 0 means that there
-//! is no checksum. The steps therefore are:
+//! A power cut may tear a sector between any two 8-byte words. Every mixture of old and new timestamps, size and data
+//! is a valid dinode, but would not match the checksum. Version and checksum share one word, and version 0 means that
+//! there is no checksum. The steps therefore are:
 //!
 //! 1. Clear that word, write the data that a larger size exposes, and flush.
 //! 2. Write the new fields and flush.
@@ -11,6 +11,7 @@
 //!
 //! Writers that take turns omit step 3, so that an overwrite needs no step 1 either.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use block::device::{Durability, IoBuf};
@@ -36,15 +37,21 @@ pub(crate) enum Checksum {
     Omit,
 }
 
-/// If the inode qualifies for a write in place, returns its dinode header on the disk and the scope of its changes. It
-/// must have no blocks in the log.
-fn candidate(state: &State, ino: InodeNo) -> Option<(RawDinode, Scope)> {
+/// The parts of a dinode on the disk that a write in place may change.
+struct OnDisk {
+    header: RawDinode,
+    /// The start of its stuffed data, if that has been overwritten since.
+    data: Option<Arc<[u8]>>,
+}
+
+/// `None` unless the inode qualifies for a write in place. It must have no blocks in the log.
+fn candidate(state: &State, ino: InodeNo) -> Option<OnDisk> {
     let owner = owner_of(ino);
     let entry = state.running.pending.get(owner)?;
     let is_sealed = state.sealed.as_ref().is_some_and(|(_, pending)| pending.get(owner).is_some());
     let is_logged = is_sealed || (state.replayable.of(owner).next().is_some() && !mutant!(InPlaceBesideLog));
     let before = entry.before.as_deref().filter(|_| entry.scope < Scope::Other && !is_logged)?;
-    Some((*before, entry.scope))
+    Some(OnDisk { header: *before, data: entry.overwritten.clone() })
 }
 
 fn header(image: &[u8]) -> Result<RawDinode, FsError> {
@@ -62,13 +69,19 @@ fn without_checksum(image: &[u8], header: RawDinode) -> IoBuf {
 
 /// The versions of the dinode that lead from `before` to `image`. Each must be durable before the next is written, and
 /// the file's data goes with the first. `None` is a step for the data alone.
-fn steps(image: &[u8], before: RawDinode, after: RawDinode, scope: Scope) -> Vec<Option<IoBuf>> {
+fn steps(image: &[u8], OnDisk { header: before, data }: OnDisk, after: RawDinode) -> Vec<Option<IoBuf>> {
     let mut steps = Vec::new();
     let is_stuffed = before.height.get() == 0;
+    let has_grown = after.size != before.size;
     let mut cleared = without_checksum(image, before);
+    if let Some(data) = data
+        && let Some(overwritten) = cleared.get_mut(HEADER_BYTES..HEADER_BYTES + data.len())
+    {
+        overwritten.copy_from_slice(&data);
+    }
     let end = usize::try_from(before.size.get()).map_or(usize::MAX, |size| size.saturating_add(HEADER_BYTES));
     // These bytes were zeroes, and may change only once the checksum is gone.
-    let appended = cleared.get_mut(end..).filter(|_| is_stuffed && scope == Scope::Size).unwrap_or_default();
+    let appended = cleared.get_mut(end..).filter(|_| is_stuffed && has_grown).unwrap_or_default();
     let has_appended = appended.iter().any(|byte| *byte != 0);
     appended.fill(0);
     if before.meta.version.get() != 0 {
@@ -77,7 +90,7 @@ fn steps(image: &[u8], before: RawDinode, after: RawDinode, scope: Scope) -> Vec
     if has_appended {
         steps.push(Some(without_checksum(image, before)));
     }
-    if steps.is_empty() && scope == Scope::Size {
+    if steps.is_empty() && has_grown {
         steps.push(None);
     }
     steps.push(Some(without_checksum(image, after)));
@@ -96,11 +109,11 @@ impl Journal {
         }
         // A commit may log the dinode meanwhile. Its checkpoint must not overlap with these writes.
         let _guard = self.checkpointing.read().await;
-        let Some((before, scope, image)) = self.seal_dinode(ino, checksum) else {
+        let Some((before, image)) = self.seal_dinode(ino, checksum) else {
             return self.write_demoted_data(ino).await;
         };
         let after = header(&image)?;
-        for step in steps(&image, before, after, scope) {
+        for step in steps(&image, before, after) {
             let write_dinode = async {
                 if let Some(block) = step {
                     self.disk.write(ino.addr(), block, Durability::Cached).await?;
@@ -133,7 +146,7 @@ impl Journal {
         let mut new = IoBuf::copied_from(image);
         dinode.write_to(&mut new);
         meta::seal(addr, &mut new, self.map.jid(), self.disk.next_version());
-        let steps = steps(&new, header(image)?, header(&new)?, Scope::Times);
+        let steps = steps(&new, OnDisk { header: header(image)?, data: None }, header(&new)?);
         for block in steps.into_iter().flatten().chain(self.disk.checksums().then_some(new)) {
             self.disk.write(addr, block, Durability::Durable).await?;
         }
@@ -156,11 +169,11 @@ impl Journal {
         written
     }
 
-    fn seal_dinode(&self, ino: InodeNo, checksum: Checksum) -> Option<(RawDinode, Scope, BlockImage)> {
+    fn seal_dinode(&self, ino: InodeNo, checksum: Checksum) -> Option<(OnDisk, BlockImage)> {
         let state = self.state.lock();
-        let (before, scope) = candidate(&state, ino)?;
+        let before = candidate(&state, ino)?;
         let version = if checksum == Checksum::Restore { self.disk.next_version() } else { 0 };
         let seal = |block: &mut [u8]| meta::seal(ino.addr(), block, self.map.jid(), version);
-        Some((before, scope, self.cache.change(ino.addr(), false, seal)?))
+        Some((before, self.cache.change(ino.addr(), false, seal)?))
     }
 }

@@ -1,23 +1,26 @@
 //! Tracks the extent of an uncommitted transaction's changes under each glock. fsync, fdatasync and demotion use it to
 //! decide whether they need a commit.
 
+use std::sync::Arc;
+
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::change::Change;
 use super::owner::{Owner, OwnerKind};
 use crate::cache::Cache;
-use crate::format::dinode::RawDinode;
+use crate::format::dinode::{RawDinode, flags};
 use crate::format::log::StatfsDelta;
-use crate::types::InodeNo;
 use crate::types::fast::HashMap;
+use crate::types::{FileKind, InodeNo};
 
 /// The extent of the changes under one glock, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     /// Only timestamps of the dinode.
     Times,
-    /// Timestamps and a larger size, without an allocation. A stuffed file had only zeroes beyond its old size.
-    Size,
+    /// Timestamps, a larger size without an allocation, and the data of a stuffed file. One that has grown had only
+    /// zeroes beyond its old size.
+    Content,
     /// Anything else. It may be atomic with changes under other glocks.
     Other,
 }
@@ -27,12 +30,14 @@ pub(super) struct PendingChange {
     pub(super) scope: Scope,
     /// For a scope below [`Scope::Other`], the dinode's header before the transaction.
     pub(super) before: Option<Box<RawDinode>>,
+    /// The data of a stuffed file before its first overwrite in the transaction.
+    pub(super) overwritten: Option<Arc<[u8]>>,
     /// fdatasync has left these timestamps uncommitted, so their loss is not an error.
     pub(super) is_waived: bool,
 }
 
 impl PendingChange {
-    const OTHER: Self = Self { scope: Scope::Other, before: None, is_waived: false };
+    const OTHER: Self = Self { scope: Scope::Other, before: None, overwritten: None, is_waived: false };
 }
 
 /// The changes of one transaction.
@@ -56,11 +61,12 @@ impl PendingChanges {
     pub(super) fn record(&mut self, change: &Change, groups: impl Iterator<Item = Owner>, cache: &Cache) {
         let known = change.inodes.first().and_then(|ino| self.get(owner_of(*ino)));
         if known.is_none_or(|entry| entry.scope < Scope::Other)
-            && let Some((owner, new)) = header_only(change, cache)
+            && let Some((owner, mut new)) = dinode_only(change, cache)
         {
-            let scope = new.scope;
+            let (scope, overwritten) = (new.scope, new.overwritten.take());
             let entry = self.0.entry(owner).or_insert(new);
             entry.scope = entry.scope.max(scope);
+            entry.overwritten = entry.overwritten.take().or(overwritten);
             entry.is_waived = false;
             return;
         }
@@ -76,8 +82,8 @@ impl PendingChanges {
     }
 }
 
-/// The entry for a change that logs nothing but the timestamps or the growth of one dinode.
-fn header_only(change: &Change, cache: &Cache) -> Option<(Owner, PendingChange)> {
+/// The entry for a change that logs nothing but the timestamps, the growth or the stuffed data of one dinode.
+fn dinode_only(change: &Change, cache: &Cache) -> Option<(Owner, PendingChange)> {
     let Change { blocks, bits, revokes, freed_data, data: _, trimmed, delta, quota, inodes } = change;
     let ino = *inodes.first()?;
     let block = blocks.get(&ino.addr()).filter(|block| blocks.len() == 1 && block.owner == owner_of(ino))?;
@@ -92,12 +98,22 @@ fn header_only(change: &Change, cache: &Cache) -> Option<(Owner, PendingChange)>
     if reverted.as_bytes() != before.as_bytes() || after.size.get() < size.get() {
         return None;
     }
-    let scope = if after.size == size { Scope::Times } else { Scope::Size };
-    let is_stuffed_growth = scope == Scope::Size && before.height.get() == 0;
-    let kept_bytes = if is_stuffed_growth { usize::try_from(size.get()).ok()? } else { old_payload.len() };
-    let (kept, beyond) = old_payload.split_at_checked(kept_bytes)?;
-    if !new_payload.starts_with(kept) || beyond.iter().fold(0, |any, byte| any | byte) != 0 {
+    let has_grown = after.size != size;
+    let mut overwritten = None;
+    if before.height.get() == 0 && (has_grown || new_payload != old_payload) {
+        let (old_data, beyond) = old_payload.split_at_checked(usize::try_from(size.get()).ok()?)?;
+        let is_beyond_safe =
+            if has_grown { beyond.iter().fold(0, |any, byte| any | byte) == 0 } else { new_payload.ends_with(beyond) };
+        // A torn write mixes old and new bytes, which only ordinary file data may suffer.
+        let may_tear = FileKind::from_mode(before.mode.get()) == Some(FileKind::Regular)
+            && before.flags.get() & (flags::JDATA | flags::SYSTEM) == 0;
+        overwritten = (!new_payload.starts_with(old_data)).then(|| Arc::from(old_data));
+        if !is_beyond_safe || overwritten.is_some() && !may_tear {
+            return None;
+        }
+    } else if new_payload != old_payload {
         return None;
     }
-    Some((block.owner, PendingChange { scope, before: Some(Box::new(before)), is_waived: false }))
+    let scope = if has_grown || overwritten.is_some() { Scope::Content } else { Scope::Times };
+    Some((block.owner, PendingChange { scope, before: Some(Box::new(before)), overwritten, is_waived: false }))
 }

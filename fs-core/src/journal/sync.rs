@@ -67,7 +67,7 @@ impl Journal {
     /// The same without a commit for timestamps, so that an overwrite takes one flush.
     pub(crate) async fn sync_inode_data(&self, ino: InodeNo) -> Result<(), FsError> {
         self.state.lock().running.pending.waive_times(owner_of(ino));
-        self.sync_from(ino, Scope::Size).await
+        self.sync_from(ino, Scope::Content).await
     }
 
     /// If the sync needs the running transaction and the inode has little dirty data, makes that data ordered, so that

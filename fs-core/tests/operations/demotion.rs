@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
+use fs_core::attr::{Capabilities, InodeFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{Mode, Name};
@@ -188,6 +189,27 @@ async fn append_to_a_stuffed_file_survives_torn_sectors() {
 }
 
 #[tokio::test]
+async fn overwrite_of_a_stuffed_file_survives_torn_sectors() {
+    for has_payloads in [false, true] {
+        cut_demotions(700, &[(50, 600), (3, 8), (600, 300)], has_payloads).await;
+    }
+}
+
+#[tokio::test]
+async fn overwrite_of_a_stuffed_file_takes_one_flush_in_turns_unless_it_is_journaled() {
+    let node = Node::new(32 << 20).await;
+    node.peers.payloads.get_or_init(Mutex::default);
+    let file = node.create(node.fs.root(), "file", b"0").await;
+    node.demote(file).await;
+    let flushes = async |data: &[u8]| node.disk.cost(node.write_and_demote(file, 0, data)).await.flushes;
+    assert_eq!([flushes(b"1").await, flushes(b"2").await], [2, 1]);
+    let flag = InodeFlags::JOURNALED;
+    node.fs.set_flags(file, flag, flag, ROOT, Capabilities::ALL).await.unwrap();
+    node.demote(file).await;
+    assert_eq!(flushes(b"3").await, 4);
+}
+
+#[tokio::test]
 async fn omitted_checksum_is_restored_in_time_and_at_unmount() {
     for occasion in ["timer", "timer beside a reader", "unmount"] {
         let node = Node::new(32 << 20).await;
@@ -224,7 +246,7 @@ async fn cut_demotions(size: usize, writes: &[(usize, usize)], has_payloads: boo
     let file = node.create(node.fs.root(), "file", &old).await;
     node.demote(file).await;
     for &(offset, len) in writes {
-        let (base, data) = (node.disk.disk.fork(), pattern(2, len));
+        let (base, data) = (node.disk.disk.fork(), pattern(2 + offset as u64, len));
         let events = node.disk.record(node.write_and_demote(file, offset as u64, &data)).await;
         assert!(events.iter().all(|event| !matches!(event, Event::Write(_, _, Durability::Durable))), "no log header");
         let mut new = old.clone();
