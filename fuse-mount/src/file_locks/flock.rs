@@ -12,7 +12,7 @@ use dlm::{Mode, RequestFlags, ResourceName};
 use futures_util::future::join_all;
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::node_flock::ProvisionalHolder;
+use super::node_flock::{LocalWaiter, ProvisionalHolder};
 use super::requests::ClusterLockGuard;
 use super::{FLOCK, FileLocks, LockedFile, SetLockRequest, UNLOCK_WAIT_MAX, resource};
 use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
@@ -123,9 +123,21 @@ impl FileLocks {
         if let Some(holder) = self.share_flock(request, |node| node.grants != grants) {
             return Ok(holder);
         }
-        self.hold_null_lock(&request.entry.flock_null_lock, name, false).await?;
-        let guard = self.outside_grace(|| request.limits.is_signalled(), || self.wait_for_flock(request, name)).await?;
-        Ok(self.install_flock(request, guard))
+        let from_master = async {
+            self.hold_null_lock(&request.entry.flock_null_lock, name, false).await?;
+            let wait = || self.wait_for_flock(request, name);
+            let guard = self.outside_grace(|| request.limits.is_signalled(), wait).await?;
+            Ok(self.install_flock(request, guard))
+        };
+        if request.lock.kind == LockKind::Shared {
+            return from_master.await;
+        }
+        let waiter = LocalWaiter::new(self, request);
+        tokio::select! {
+            biased;
+            holder = waiter.take_over() => Ok(holder),
+            result = from_master => result,
+        }
     }
 
     /// Requests the lock from the master and waits for it. A reader that has yielded long enough also tries to

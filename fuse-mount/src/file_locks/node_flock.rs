@@ -4,12 +4,18 @@
 //! peer's waiting request ends the caching through a blocking callback. A non-blocking request causes no callback, and
 //! asks through [`lock_releases`](super::lock_releases) instead. That query names no file, so it releases all cached
 //! locks.
+//!
+//! For a short *turn* after a grant, an exclusive lock passes from one local process to the next although a peer waits.
+//! The file's glock then stays too, and moving that costs far more than moving this lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use cluster::id::Tick;
 use dlm::{Input, LockId, Mode, RequestFlags};
 use futures_util::StreamExt;
+use tokio::sync::Notify;
 
 use super::requests::ClusterLockGuard;
 use super::{FileLocks, LockedFile, SetLockRequest};
@@ -17,6 +23,7 @@ use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 
 /// With more files than this, the node releases its cached locks.
 const CACHED_MAX: usize = 1024;
+const TURN: Duration = Duration::from_millis(16);
 
 #[derive(Default)]
 pub(super) struct NodeFlock {
@@ -28,6 +35,9 @@ pub(super) struct NodeFlock {
     pub(super) is_held_exclusively: bool,
     /// The number of grants so far.
     pub(super) grants: u64,
+    granted_at: Option<Tick>,
+    /// Wakes the [`LocalWaiter`].
+    waiter: Option<Arc<Notify>>,
 }
 
 impl NodeFlock {
@@ -37,6 +47,10 @@ impl NodeFlock {
 
     pub(super) fn conflicts_with(&self, kind: LockKind) -> bool {
         self.is_held_exclusively || kind == LockKind::Exclusive && !self.holders.is_empty()
+    }
+
+    fn is_cached_exclusively(&self) -> bool {
+        matches!(self.grant, Some((_, true))) && self.holders.is_empty()
     }
 
     fn add_holder(&mut self, lock: AdvisoryLock) {
@@ -63,6 +77,43 @@ impl Drop for ProvisionalHolder<'_> {
     }
 }
 
+/// The first blocking request for an exclusive lock. While it waits at the master, a local holder can pass the node's
+/// lock to it.
+pub(super) struct LocalWaiter<'a> {
+    locks: &'a FileLocks,
+    request: &'a SetLockRequest<'a>,
+    offered: Arc<Notify>,
+}
+
+impl<'a> LocalWaiter<'a> {
+    pub(super) fn new(locks: &'a FileLocks, request: &'a SetLockRequest<'a>) -> Self {
+        let offered = Arc::<Notify>::default();
+        request.entry.owners.lock().node_flock.waiter = Some(Arc::clone(&offered));
+        Self { locks, request, offered }
+    }
+
+    /// Completes when the request has got the node's lock.
+    pub(super) async fn take_over(&self) -> ProvisionalHolder<'a> {
+        loop {
+            self.offered.notified().await;
+            let node_flock = &mut self.request.entry.owners.lock().node_flock;
+            if node_flock.is_cached_exclusively() {
+                node_flock.add_holder(self.request.lock);
+                return ProvisionalHolder(self.locks, self.request);
+            }
+        }
+    }
+}
+
+impl Drop for LocalWaiter<'_> {
+    fn drop(&mut self) {
+        let node_flock = &mut self.request.entry.owners.lock().node_flock;
+        node_flock.waiter = None;
+        // The last holder may have left the lock to this request.
+        self.locks.reduce(node_flock);
+    }
+}
+
 impl FileLocks {
     /// Whether a blocking callback has arrived for this lock since it was granted. Also true for an unknown lock.
     fn is_contended(&self, lock: LockId) -> bool {
@@ -77,9 +128,9 @@ impl FileLocks {
         overtakes: impl FnOnce(&NodeFlock) -> bool,
     ) -> Option<ProvisionalHolder<'a>> {
         let node_flock = &mut request.entry.owners.lock().node_flock;
-        let (lock, is_exclusive) = node_flock.grant?;
+        let (lock, _) = node_flock.grant?;
         let is_covered = match request.lock.kind {
-            LockKind::Exclusive => is_exclusive && node_flock.holders.is_empty() && !self.is_contended(lock),
+            LockKind::Exclusive => node_flock.is_cached_exclusively() && !self.is_contended(lock),
             _ => !node_flock.is_held_exclusively && (!self.is_contended(lock) || overtakes(node_flock)),
         };
         if !is_covered {
@@ -101,6 +152,7 @@ impl FileLocks {
             self.unlock(old);
         }
         node_flock.grants += 1;
+        node_flock.granted_at = Some(self.clock.now());
         node_flock.add_holder(request.lock);
         ProvisionalHolder(self, request)
     }
@@ -150,7 +202,18 @@ impl FileLocks {
             self.release_cached_later();
         }
         let grant = entry.owners.lock().node_flock.grant;
-        grant.is_some_and(|(lock, _)| self.is_contended(lock) || !self.may_cache()) && self.reduce_flock(entry)
+        let Some((lock, _)) = grant else { return false };
+        let is_kept = self.may_cache() && (self.offer_locally(entry) || !self.is_contended(lock));
+        !is_kept && self.reduce_flock(entry)
+    }
+
+    /// Offers the node's lock to the [`LocalWaiter`], if there is one and the turn lasts.
+    fn offer_locally(&self, entry: &LockedFile) -> bool {
+        let node_flock = &entry.owners.lock().node_flock;
+        let is_turn =
+            node_flock.granted_at.is_some_and(|at| Duration::from_micros(self.clock.now().since(at).0) < TURN);
+        let waiter = node_flock.waiter.as_ref().filter(|_| is_turn && node_flock.is_cached_exclusively());
+        waiter.inspect(|offered| offered.notify_one()).is_some()
     }
 
     /// Handles a blocking callback in a task, because the caller may hold the file's mutex.

@@ -237,6 +237,11 @@ fn a_downgrade_lets_no_waiting_writer_in() {
 }
 
 #[test]
+fn a_node_serves_its_flock_waiters_together_for_a_short_turn() {
+    scenario("local_waiters");
+}
+
+#[test]
 fn closing_another_descriptor_does_not_end_a_wait() {
     scenario("close_while_waiting");
 }

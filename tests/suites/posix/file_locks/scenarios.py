@@ -240,6 +240,35 @@ def downgrade() -> None:
         writer.end()
 
 
+def local_waiters() -> None:
+    def order_of_grants(name: str, hold_seconds: float) -> list[str]:
+        """Two processes on A wait, and one on B that has come between them."""
+
+        def work(fd: int) -> float:
+            lock(fd, "flock", EX)
+            granted = time.monotonic()
+            time.sleep(hold_seconds)
+            lock(fd, "flock", UN)
+            return granted
+
+        holder = opened(B, name)
+        lock(holder, "flock", EX)
+        waiters = []
+        for root in A, B, A:
+            waiters.append((root, Child(root, name, work)))
+            until_waiting(root, waiters[-1][1].pid)
+        lock(holder, "flock", UN)
+        grants = sorted((child.result("each waiter gets the lock"), root) for root, child in waiters)
+        for _, child in waiters:
+            child.end()
+        os.close(holder)
+        return [root for _, root in grants]
+
+    # On a busy machine, the turn can end before the first holder has unlocked.
+    until("a node serves its waiters together", lambda: order_of_grants("short", 0) == [A, A, B])
+    assert order_of_grants("long", 0.1) == [A, B, A], "a node has kept the lock beyond its turn"
+
+
 def close_while_waiting() -> None:
     holder = locker(B, "file", "posix", EX)
     holder.result("the first lock")
