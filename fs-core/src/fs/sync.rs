@@ -23,9 +23,10 @@ impl Fs {
     /// Device errors, `Interrupted`, `Withdrawn`.
     pub fn fdatasync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
         boxed(move || async move {
-            if self.volume.glocks.has(Name::deferred(ino), Mode::Shared) {
-                // Every completed write is durable. A read may have seen one that is still in flight.
-                return self.checked(self.volume.disk.flush().await).await;
+            // In deferred mode, the completed writes of all nodes have reached the disk. A hypervisor may skip a flush
+            // that follows no write of this node, so the peers then have to flush their own.
+            if self.volume.glocks.has(Name::deferred(ino), Mode::Shared) && self.volume.journal.has_unflushed_data() {
+                return self.checked(self.volume.journal.flush_data().await).await;
             }
             self.sync_peers(ino).await?;
             self.checked(self.volume.journal.sync_inode_data(ino).await).await

@@ -23,7 +23,8 @@ impl Fs {
     /// The changes of an inode that would be lost if this process ended now.
     #[must_use]
     pub fn unsynced(&self, ino: InodeNo) -> Unsynced {
-        self.volume.journal.unsynced(ino)
+        let is_written_deferred = self.volume.glocks.pending_timestamps.lock().contains_key(&ino);
+        self.volume.journal.unsynced(ino, is_written_deferred)
     }
 
     /// Whether this node holds an inode's glock, so that no other node can have an unwritten change of it.

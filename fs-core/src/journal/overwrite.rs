@@ -16,14 +16,9 @@ impl Journal {
     }
 
     /// Replaces clean blocks of file data, which the caller has locked. The next fsync or demotion flushes them.
-    pub(crate) async fn overwrite_data(
-        &self,
-        addr: BlockAddr,
-        data: IoBuf,
-        durability: Durability,
-    ) -> Result<(), FsError> {
+    pub(crate) async fn overwrite_data(&self, addr: BlockAddr, data: IoBuf) -> Result<(), FsError> {
         let count = data.len() / self.block_size().bytes();
-        self.disk.write(addr, data, durability).await?;
+        self.disk.write(addr, data, Durability::Cached).await?;
         // Invalidate after the write, because a prefetch may have read the old content meanwhile.
         for block in (addr.0..).take(count) {
             self.cache.forget(BlockAddr(block));

@@ -29,10 +29,16 @@ pub struct Unsynced {
 }
 
 impl Journal {
-    pub(crate) fn unsynced(&self, ino: InodeNo) -> Unsynced {
+    /// A write in deferred mode has no transaction. Until a flush it counts as part of the running one, as the timestamps
+    /// of other overwrites do.
+    pub(crate) fn unsynced(&self, ino: InodeNo, is_written_deferred: bool) -> Unsynced {
         let state = self.state.lock();
         Unsynced {
-            transaction: state.uncommitted(owner_of(ino), |entry| !entry.is_waived),
+            transaction: if is_written_deferred && self.has_unflushed_data() {
+                state.running.number
+            } else {
+                state.uncommitted(owner_of(ino), |entry| !entry.is_waived)
+            },
             content: state.uncommitted(owner_of(ino), |entry| entry.scope > Scope::Times),
             has_data: state.dirty.contains_key(&ino)
                 || state.syncs.shared_memory.contains_key(&ino)

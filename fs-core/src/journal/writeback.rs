@@ -206,12 +206,16 @@ impl Journal {
     }
 
     /// Makes written file data durable, unless a flush of the device has done so meanwhile.
-    pub(super) async fn flush_data(&self) -> Result<(), FsError> {
+    pub(crate) async fn flush_data(&self) -> Result<(), FsError> {
         let written = self.data_written.load(Ordering::Acquire);
         if self.data_flushed.load(Ordering::Acquire) < written && !mutant!(DataNotFlushed) {
             self.disk.flush().await?;
             self.data_flushed.fetch_max(written, Ordering::AcqRel);
         }
         Ok(())
+    }
+
+    pub(crate) fn has_unflushed_data(&self) -> bool {
+        self.data_flushed.load(Ordering::Acquire) < self.data_written.load(Ordering::Acquire)
     }
 }

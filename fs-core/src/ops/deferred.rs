@@ -1,11 +1,9 @@
 //! Runs `O_DIRECT` reads and overwrites on several nodes at once, in deferred mode ([`Name::deferred`]).
 //!
 //! While any node holds that mode, no node caches the file's data or attributes, and its tree cannot change. Each
-//! request also locks the *stripes* that it touches: glocks that each cover ranges of 1 MiB. A write is durable before
-//! it returns, so the demotion of a stripe needs no I/O. Its timestamps reach the dinode with the
+//! request also locks the *stripes* that it touches: glocks that each cover ranges of 1 MiB. The node flushes its
+//! writes before it demotes a stripe or the file. Their timestamps reach the dinode with the
 //! [demotion](crate::peers::deferred) of the file, and so before any stat.
-
-use block::device::Durability;
 
 use super::data::is_access_time_due;
 use super::overwrite::DirectWrite;
@@ -76,7 +74,7 @@ async fn try_write(volume: &Volume, ino: InodeNo, offset: u64, data: &[u8]) -> R
         return Ok(None);
     }
     let _stripes = lock_stripes(volume, ino, (offset, data.len() as u64), Mode::Exclusive).await?;
-    let _range = write.transfer(&extents, Durability::Durable).await?;
+    let _range = write.transfer(&extents).await?;
     volume
         .glocks
         .pending_timestamps

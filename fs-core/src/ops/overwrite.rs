@@ -9,7 +9,7 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use block::device::{Durability, IoBuf};
+use block::device::IoBuf;
 use futures_util::future::join_all;
 
 use crate::blocks::Edit;
@@ -52,7 +52,7 @@ pub(super) async fn overwrite(
     let dinode = volume.dinode(ino).await?;
     let Some(extents) = write.map(volume.blocks(ino), &dinode).await? else { return Ok(None) };
     let written = if extents.iter().all(|extent| extent.addr.is_some()) {
-        let _blocks = write.transfer(&extents, Durability::Cached).await?;
+        let _blocks = write.transfer(&extents).await?;
         // After the data: a reader that has seen the new mtime must not read the old content.
         Some(update_times(volume, ino).await?)
     } else if extents.len() > 1 {
@@ -118,7 +118,7 @@ impl<'a> DirectWrite<'a> {
     }
 
     /// Locks the range and writes the data to `extents`, which have no holes.
-    pub(super) async fn transfer(&self, extents: &[Extent], durability: Durability) -> Result<RangeGuard<'_>, FsError> {
+    pub(super) async fn transfer(&self, extents: &[Extent]) -> Result<RangeGuard<'_>, FsError> {
         let Self { volume, ino, blocks, data } = self;
         interrupt::mark_uninterruptible();
         let range = volume.disk.ranges.lock(*ino, blocks.clone(), RangeAccess::Write).await;
@@ -126,7 +126,7 @@ impl<'a> DirectWrite<'a> {
             |block: u64| usize::try_from((block - blocks.start) << volume.block_size().shift()).unwrap_or(usize::MAX);
         let write = |extent: &Extent| {
             let part = data.get(position(extent.first)..position(extent.first + extent.count))?;
-            Some(volume.journal.overwrite_data(extent.addr?, IoBuf::copied_from(part), durability))
+            Some(volume.journal.overwrite_data(extent.addr?, IoBuf::copied_from(part)))
         };
         // No write may be in flight on return, so an error does not cancel the others.
         join_all(extents.iter().filter_map(write)).await.into_iter().collect::<Result<(), _>>()?;
@@ -153,7 +153,7 @@ impl<'a> DirectWrite<'a> {
             extents.push(extent);
             first += extent.count;
         }
-        let _blocks = self.transfer(&extents, Durability::Cached).await?;
+        let _blocks = self.transfer(&extents).await?;
         volume.disk.note_staged_write();
         let _dinode = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Write).await;
         let mut dinode = volume.dinode(ino).await?;

@@ -1,4 +1,7 @@
-//! Demotes from [deferred mode](crate::ops::deferred), which writes the time of this node's last write to the dinode.
+//! Demotes from [deferred mode](crate::ops::deferred), which flushes this node's writes, and writes the time of the last
+//! one to the dinode.
+
+use futures_util::future::join;
 
 use crate::error::{FsError, unless_unreadable};
 use crate::format::dinode::Dinode;
@@ -8,12 +11,25 @@ use crate::glock::service::{Mode, Name};
 use crate::types::InodeNo;
 use crate::volume::{Volume, touch};
 
-/// Writes the pending timestamps of `ino` in place. The caller is the exclusive local holder of [`Name::deferred`].
-pub(super) async fn write_times(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
-    let Some(PendingTimestamp { written, seen_ctime }) = volume.glocks.pending_timestamps.lock().get(&ino).copied()
-    else {
-        return Ok(());
-    };
+/// Makes the writes in deferred mode durable, before a peer may read or overwrite them.
+pub(super) async fn flush_writes(volume: &Volume) -> Result<(), FsError> {
+    volume.journal.flush_data().await?;
+    volume.journal.written.notify_one();
+    Ok(())
+}
+
+/// Flushes the writes to `ino`, and writes their timestamps in place. The caller is the exclusive local holder of
+/// [`Name::deferred`].
+pub(super) async fn write_back(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
+    let Some(pending) = volume.glocks.pending_timestamps.lock().get(&ino).copied() else { return Ok(()) };
+    let (flushed, written) = join(flush_writes(volume), write_times(volume, ino, pending)).await;
+    flushed.and(written)?;
+    volume.glocks.pending_timestamps.lock().remove(&ino);
+    Ok(())
+}
+
+async fn write_times(volume: &Volume, ino: InodeNo, pending: PendingTimestamp) -> Result<(), FsError> {
+    let PendingTimestamp { written, seen_ctime } = pending;
     let times_lock = volume.glocks.lock(Name::times(ino), Mode::Exclusive).await?;
     if let Some(image) = unless_unreadable(volume.disk.read_meta(ino.addr(), BlockKind::DINODE).await)? {
         let mut dinode = Dinode::parse(ino, &image, volume.block_size())?;
@@ -23,7 +39,6 @@ pub(super) async fn write_times(volume: &Volume, ino: InodeNo) -> Result<(), FsE
             volume.journal.write_times_in_place(&image, &dinode).await?;
         }
     }
-    volume.glocks.pending_timestamps.lock().remove(&ino);
     times_lock.demote(Mode::Unlocked);
     Ok(())
 }
@@ -34,8 +49,7 @@ pub(crate) async fn demote_all(volume: &Volume) -> Result<(), FsError> {
     let inodes = Vec::from_iter(volume.glocks.pending_timestamps.lock().keys().copied());
     for ino in inodes {
         let lock = volume.glocks.lock_locally(Name::deferred(ino)).await?;
-        write_times(volume, ino).await?;
-
+        write_back(volume, ino).await?;
         lock.demote(Mode::Unlocked);
     }
     Ok(())

@@ -184,7 +184,10 @@ async fn write_back_and_demote(
     let name = lock.name();
     let cost = || volume.env.monotonic().saturating_sub(started);
     if let Some(ino) = name.as_deferred() {
-        Box::pin(deferred::write_times(volume, ino)).await?;
+        Box::pin(deferred::write_back(volume, ino)).await?;
+    }
+    if name.is_stripe() && lock.granted() == Mode::Exclusive {
+        deferred::flush_writes(volume).await?;
     }
     match name.kind {
         Kind::Inode => {

@@ -107,6 +107,11 @@ impl Name {
         ranges.map(|range| Self { kind: Kind::NonDisk, number: base + range % STRIPES }).collect()
     }
 
+    /// Whether this is one of [`Name::stripes`].
+    pub(crate) const fn is_stripe(self) -> bool {
+        matches!((self.kind, self.number), (Kind::NonDisk, STRIPE..TIMES))
+    }
+
     /// The lock of the resource group whose header is block `number`.
     #[must_use]
     pub const fn rgrp(number: u64) -> Self {
