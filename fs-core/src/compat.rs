@@ -279,7 +279,7 @@ impl Glocks {
     /// Waits out the minimum hold time of `name`, which a peer has requested. `pause` waits for the time without work
     /// that ends the hold.
     pub async fn linger<P: Future<Output = ()>>(&self, name: Name, pause: impl Fn() -> P) {
-        self.defer_demotion(name, |_| pause()).await;
+        self.defer_demotion(name, |_| pause(), || false).await;
     }
 
     pub fn demands(&self) -> &DemoteQueue {

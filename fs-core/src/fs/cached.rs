@@ -30,6 +30,12 @@ impl Fs {
         self.volume.glocks.extend_turn(Name::inode(ino))
     }
 
+    /// Announces that a process is about to read and then change the inode, so that the node requests its glock once.
+    #[doc(hidden)]
+    pub fn announce_change(&self, ino: InodeNo) {
+        self.volume.glocks.announce_change(Name::inode(ino));
+    }
+
     /// As [`Fs::read`], for another kind of reader.
     #[doc(hidden)]
     pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {

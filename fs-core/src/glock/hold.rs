@@ -5,6 +5,8 @@
 //! * *Work* is an operation that needs the glock exclusively, or a read of data or directory entries that the turn has
 //!   not read yet. A program that polls for a peer's change does none. The host can declare other work, for which it
 //!   holds no glock.
+//! * The node is *idle* once the glock has seen no work for a moment. A *pause* is as long as a demotion takes, and all
+//!   idle times of a turn count towards it. A node with a few calls in each pause therefore has short turns.
 //! * Deferring a demotion costs *credit*, and work during the deferral restores all credit. A demotion that collides
 //!   with a local operation earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never
 //!   wait.
@@ -14,14 +16,15 @@
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 
 use super::deferred::DirectUse;
 use super::service::{Kind, Mode, Name};
-use super::{GlockGuard, Glocks};
+use super::{Glock, GlockGuard, Glocks};
 
 /// The most glocks with a history. Beyond this, all histories are dropped; contended glocks soon have one again.
 const HISTORIES_MAX: usize = 1024;
@@ -31,8 +34,11 @@ const OFFSETS_MAX: usize = 64;
 const TURN_FACTOR: u32 = 16;
 pub(super) const TURN_MIN: Duration = Duration::from_millis(16);
 const TURN_MAX: Duration = Duration::from_millis(250);
+/// A moment is this fraction of a pause, but timers have no finer resolution than a millisecond.
+const MOMENTS_PER_PAUSE: u32 = 8;
+const MOMENT_MIN: Duration = Duration::from_millis(1);
 /// The price of a deferral, in collisions.
-const DEFERRAL: u32 = 64;
+const DEFERRAL: u32 = 32;
 const CREDIT_MAX: u32 = 3 * DEFERRAL;
 /// A glock counts as contended for this long after it has moved between nodes.
 pub(super) const CONTENDED_FOR: Duration = Duration::from_secs(1);
@@ -62,6 +68,14 @@ struct HoldHistory {
     has_read: bool,
     /// The turns that have read and then made a change, since an exclusive grant last went unused.
     upgrades: u32,
+    /// When the host has last announced a change.
+    announced_at: Option<Duration>,
+    /// The next request is for an announced change.
+    is_change_announced: bool,
+    /// No operation needed the last exclusive grant.
+    was_unused: bool,
+    /// The glock that the last rename has locked after this one.
+    second: Option<Name>,
     /// When the glock was last demoted from exclusive mode.
     demoted_at: Duration,
     /// When a peer first glimpsed the latest change.
@@ -77,6 +91,10 @@ impl HoldHistory {
         self.cost.saturating_mul(TURN_FACTOR).max(waited).clamp(TURN_MIN, TURN_MAX)
     }
 
+    fn pause(&self) -> Duration {
+        self.turn_length() / TURN_FACTOR
+    }
+
     fn has_credit(&self) -> bool {
         self.credit >= Some(DEFERRAL)
     }
@@ -84,7 +102,7 @@ impl HoldHistory {
     /// Records a read without the glock, and returns whether a change is likely to follow it.
     fn read_precedes_change(&mut self, now: Duration) -> bool {
         self.has_read = true;
-        self.upgrades >= UPGRADES_MIN && now.saturating_sub(self.demoted_at) < CONTENDED_FOR
+        self.is_change_announced || self.upgrades >= UPGRADES_MIN && now.saturating_sub(self.demoted_at) < CONTENDED_FOR
     }
 }
 
@@ -117,8 +135,11 @@ impl HoldPolicy {
     /// Begins a turn. Returns false if no peer has requested the glock before.
     pub(super) fn begin_turn(&self, name: Name, mode: Mode, requested_at: Duration, now: Duration) -> bool {
         let waited = if mode == Mode::Shared { now.saturating_sub(requested_at) } else { Duration::ZERO };
-        self.update(name, |history| history.turn = Some(HoldTurn { began: now, waited, offsets: HashSet::new() }))
-            .is_some()
+        let begin = |history: &mut HoldHistory| {
+            history.turn = Some(HoldTurn { began: now, waited, offsets: HashSet::new() });
+            history.is_change_announced = false;
+        };
+        self.update(name, begin).is_some()
     }
 
     /// Whether the node has recently reacquired `name` after a peer's request.
@@ -137,12 +158,26 @@ impl HoldPolicy {
     }
 
     /// Whether another change is expected: less than one pause has passed since a peer first glimpsed the latest one,
-    /// and the node has credit.
+    /// and the node has credit. After an announced change, the peer's next one is expected, which a shared grant for its
+    /// stat(2) or open(2) would only delay.
     pub(super) fn expects_change(&self, name: Name, now: Duration) -> bool {
         let is_busy = |history: &mut HoldHistory| {
-            history.has_credit() && now.saturating_sub(history.glimpsed_at) < history.turn_length() / TURN_FACTOR
+            history.has_credit() && now.saturating_sub(history.glimpsed_at) < history.pause()
+                || history.announced_at.is_some_and(|at| now.saturating_sub(at) < CONTENDED_FOR)
         };
         self.update(name, is_busy).unwrap_or(false)
+    }
+
+    /// `None` if the node has never collided with a peer, or no turn has begun and there is no `default_begin`.
+    fn turn_times(&self, name: Name, default_begin: Option<Duration>) -> Option<TurnTimes> {
+        self.update(name, |history| {
+            Some(TurnTimes {
+                began: history.credit.and(history.turn.as_ref().map(|turn| turn.began).or(default_begin))?,
+                length: history.turn_length(),
+                pause: history.pause(),
+                is_extended: history.extensions > 0,
+            })
+        })?
     }
 
     /// Records a demote request. Returns whether the node has the credit to defer it.
@@ -191,6 +226,7 @@ impl GlockGuard<'_> {
             let mut state = self.glock.state.lock();
             state.working -= 1;
             state.works_begun = state.works_begun.wrapping_sub(1);
+            state.changes = state.changes.saturating_sub(1);
         }
     }
 
@@ -212,6 +248,7 @@ impl GlockGuard<'_> {
         }
         let has_upgraded = std::mem::take(&mut history.has_read) && was_needed;
         history.upgrades = if was_needed { history.upgrades.saturating_add(has_upgraded.into()) } else { 0 };
+        history.was_unused = !was_needed;
         history.demoted_at = now;
         if was_needed {
             history.cost = if history.cost.is_zero() { cost } else { (history.cost * 3 + cost) / 4 };
@@ -236,8 +273,33 @@ impl Drop for TurnExtension<'_> {
 #[derive(Clone, Copy, Default)]
 struct GlockUsage {
     works_begun: u32,
+    changes: u32,
+    worked_at: Duration,
     is_working: bool,
     has_holders: bool,
+    is_upgraded_early: bool,
+}
+
+impl GlockUsage {
+    fn of(glock: &Glock) -> Self {
+        let state = glock.state.lock();
+        Self {
+            works_begun: state.works_begun,
+            changes: state.changes,
+            worked_at: state.worked_at,
+            is_working: state.working > 0,
+            has_holders: !state.admits(Mode::Exclusive),
+            is_upgraded_early: state.is_upgraded_early,
+        }
+    }
+}
+
+/// The times of the current turn.
+struct TurnTimes {
+    began: Duration,
+    length: Duration,
+    pause: Duration,
+    is_extended: bool,
 }
 
 impl Glocks {
@@ -247,75 +309,100 @@ impl Glocks {
         Some(TurnExtension { policy: &self.hold_policy, name })
     }
 
-    fn is_extended(&self, name: Name) -> bool {
-        self.hold_policy.update(name, |history| history.extensions > 0).unwrap_or(false)
+    /// Makes the next read of `name` an early upgrade, unless the last one was in vain.
+    pub(crate) fn announce_change(&self, name: Name) {
+        let (is_held, now) = (self.has(name, Mode::Shared), self.contention().now());
+        self.hold_policy.update(name, |history| {
+            history.announced_at = Some(now);
+            if !is_held {
+                history.is_change_announced = !history.was_unused;
+                // The reads before the announcement have not kept the glock, so they must not take it from a peer.
+                history.upgrades = 0;
+            }
+        });
     }
 
-    fn usage(&self, name: Name) -> GlockUsage {
-        self.table.lock().glocks.get(&name).map_or_else(GlockUsage::default, |glock| {
+    /// Records that an operation needs `second` while it holds `first`. Work on `second`, and the wait for it, then
+    /// continue the turn of `first`. Otherwise two nodes could each lose one glock while they wait for the other.
+    pub(crate) fn note_locked_together(&self, first: Name, second: Name) {
+        self.hold_policy.update(first, |history| history.second = Some(second));
+    }
+
+    pub(super) fn find_glock(&self, name: Name) -> Option<Arc<Glock>> {
+        self.table.lock().glocks.get(&name).cloned()
+    }
+
+    /// Whether the node works on, or waits for, the glock that it needs together with `name`.
+    fn is_busy_with_second(&self, name: Name) -> bool {
+        let second = self.hold_policy.update(name, |history| history.second).flatten();
+        let second = second.and_then(|second| self.find_glock(second));
+        second.is_some_and(|glock| {
             let state = glock.state.lock();
-            let has_holders = !state.admits(Mode::Exclusive);
-            GlockUsage { works_begun: state.works_begun, is_working: state.working > 0, has_holders }
+            let is_awaited = state.has_exclusive_holder || state.shared_holders > 0 && state.granted == Mode::Unlocked;
+            state.working > 0 || is_awaited && !state.is_demoting
         })
     }
 
-    /// Waits out the minimum hold time of `name`, which a peer has requested. `sleep` waits for the given time.
-    pub(crate) async fn defer_demotion<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
-        let first = self.usage(name);
-        if !self.hold_policy.record_demote_request(name, first.has_holders) {
-            return self.await_expected_change(name, sleep).await;
-        }
-        let mut last = first;
-        let mut slept = Duration::ZERO;
-        let mut extended_pauses = 0;
-        while let Some(pause) = self.next_pause(name, slept, last.has_holders) {
-            let is_extended = self.is_extended(name);
-            extended_pauses += u32::from(is_extended);
-            sleep(pause).await;
-            slept += pause;
-            let before = std::mem::replace(&mut last, self.usage(name));
-            if last.works_begun == before.works_begun && !before.is_working && !is_extended {
-                break;
+    /// Waits out the minimum hold time of `name`, which a peer has requested. `sleep` waits for the given time, and
+    /// `has_syncs` says whether programs wait for a commit.
+    pub(crate) async fn defer_demotion<P: Future<Output = ()>>(
+        &self,
+        name: Name,
+        sleep: impl Fn(Duration) -> P,
+        has_syncs: impl Fn() -> bool,
+    ) {
+        let glock = self.find_glock(name);
+        let first = glock.as_deref().map(GlockUsage::of).unwrap_or_default();
+        let has_credit = self.hold_policy.record_demote_request(name, first.has_holders);
+        let Some(glock) = glock else { return };
+        let requested_at = self.contention().now();
+        let mut now = requested_at;
+        let mut slept = None;
+        let mut busy_at = Duration::ZERO;
+        let mut idle = Duration::ZERO;
+        let mut extensions = 0;
+        let (last, is_turn_over) = loop {
+            let upgrade_needed = pin!(glock.upgrade_needed.notified());
+            let usage = GlockUsage::of(&glock);
+            // The demote request can overtake the operation that has just been granted the glock.
+            let turn = self.hold_policy.turn_times(name, usage.has_holders.then_some(requested_at));
+            let Some(turn) = turn.filter(|_| has_credit || usage.is_upgraded_early) else { break (usage, false) };
+            if now.saturating_sub(turn.began) >= turn.length {
+                break (usage, true);
             }
-        }
-        // Two operations are not enough: a program may do one read and one change, and then wait for its peer.
-        let was_worthwhile = last.works_begun.wrapping_sub(first.works_begun).saturating_add(extended_pauses) > 2;
-        if !slept.is_zero() {
+            let is_busy_elsewhere = turn.is_extended || self.is_busy_with_second(name);
+            let moment = (turn.pause / MOMENTS_PER_PAUSE).max(MOMENT_MIN);
+            // A program that waits for a commit is not idle.
+            let tolerated = if has_syncs() { turn.pause } else { moment };
+            let gap = now.saturating_sub(usage.worked_at.max(busy_at).max(turn.began));
+            if gap >= tolerated && !usage.is_working && !is_busy_elsewhere {
+                idle += (gap - tolerated).min(slept.unwrap_or(gap));
+                if moment + idle >= turn.pause {
+                    break (usage, false);
+                }
+            }
+            let has_slept = matches!(select(upgrade_needed, pin!(sleep(moment))).await, Either::Right(_));
+            // The `Env` need not have a monotonic clock, so the time slept counts too.
+            let elapsed = self.contention().now().saturating_sub(now).max(moment * u32::from(has_slept));
+            now += elapsed;
+            slept = Some(elapsed);
+            if is_busy_elsewhere {
+                busy_at = now;
+            }
+            extensions += u32::from(turn.is_extended);
+        };
+        // One read and one change are not enough: a program may do those, and then wait for its peer.
+        let works = last.works_begun.wrapping_sub(first.works_begun).saturating_add(extensions);
+        let was_worthwhile = works > 2 || works > 0 && last.changes > 1;
+        if has_credit && slept.is_some() {
             let settle = |credit: u32| if was_worthwhile { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
             self.hold_policy.update(name, |history| history.credit = history.credit.map(settle));
         }
         // The turn is over while changes continue, so the next read upgrades early. Otherwise a lookup would wait for
         // one turn of the peer, and the change after it for another.
-        if was_worthwhile && self.is_held_for_changes(name) && self.next_pause(name, slept, true).is_none() {
+        if was_worthwhile && is_turn_over && self.is_held_for_changes(name) {
             self.hold_policy.update(name, |history| history.upgrades = history.upgrades.max(UPGRADES_MIN));
         }
-    }
-
-    /// After an early upgrade, waits up to one pause for the expected change to begin.
-    async fn await_expected_change<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
-        let Some(glock) = self.table.lock().glocks.get(&name).cloned() else { return };
-        let needed = glock.upgrade_needed.notified();
-        let now = self.contention().now();
-        let left = self.hold_policy.update(name, |history| {
-            let held = history.turn.as_ref().map_or(Duration::ZERO, |turn| now.saturating_sub(turn.began));
-            history.credit.and((history.turn_length() / TURN_FACTOR).checked_sub(held))
-        });
-        if let Some(left) = left.flatten().filter(|_| glock.state.lock().is_upgraded_early) {
-            select(pin!(needed), pin!(sleep(left))).await;
-        }
-    }
-
-    /// How long to wait for further work, or `None` if the turn is over.
-    fn next_pause(&self, name: Name, slept: Duration, has_holders: bool) -> Option<Duration> {
-        let now = self.contention().now();
-        self.hold_policy.update(name, |history| {
-            // The demote request can overtake the operation that has just been granted the glock.
-            let began = history.turn.as_ref().map(|turn| turn.began).or(has_holders.then_some(now))?;
-            // The `Env` need not have a monotonic clock, so the time slept counts too.
-            let held = now.saturating_sub(began).max(slept);
-            let length = history.turn_length();
-            (held < length).then_some(length / TURN_FACTOR)
-        })?
     }
 
     /// Whether the node holds `name` exclusively because an operation has needed that, and not from an unused early
@@ -332,13 +419,15 @@ impl Glocks {
 mod tests {
     use std::cell::Cell;
     use std::collections::BTreeSet;
-    use std::sync::Arc;
+    use std::pin::Pin;
 
     use futures_util::poll;
 
     use super::*;
+    use crate::env::Env;
     use crate::format::log::Writer;
     use crate::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, LockService};
+    use crate::types::Timestamp;
 
     const NAME: Name = Name { kind: Kind::Inode, number: 17 };
     const MS: Duration = Duration::from_millis(1);
@@ -360,8 +449,31 @@ mod tests {
         fn release(&self, _: Name, _: Mode) {}
     }
 
+    thread_local! {
+        static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    }
+
+    /// A clock that advances only in [`deferral`].
+    struct ManualClock;
+
+    impl Env for ManualClock {
+        fn now(&self) -> Timestamp {
+            Timestamp::default()
+        }
+
+        fn monotonic(&self) -> Duration {
+            NOW.get()
+        }
+
+        fn sleep(&self, _: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
     fn glocks() -> Glocks {
-        Glocks::new(Arc::new(GrantingCluster), Arc::default())
+        let glocks = Glocks::new(Arc::new(GrantingCluster), Arc::default());
+        glocks.contention().attach(&(Arc::new(ManualClock) as Arc<dyn Env>), |_| None);
+        glocks
     }
 
     /// Demotes the glock for a peer. If it `collides`, a read is queued during the demotion and then cancelled.
@@ -392,9 +504,10 @@ mod tests {
         let sleep = |duration| async move {
             sleeps.set(sleeps.get() + 1);
             slept.set(slept.get() + duration);
+            NOW.set(NOW.get() + duration);
             step(sleeps.get()).await;
         };
-        glocks.defer_demotion(name, sleep).await;
+        glocks.defer_demotion(name, sleep, || false).await;
         slept.get()
     }
 
@@ -412,18 +525,40 @@ mod tests {
         for (cost, turn) in [(MS / 10, TURN_MIN), (5 * MS, 80 * MS), (1000 * MS, TURN_MAX)] {
             let glocks = contended(cost).await;
             assert_eq!(deferral_for_changes(&glocks, NAME, u64::MAX).await, turn);
-            assert_eq!(deferral_for_changes(&glocks, NAME, 3).await, turn / 4);
+            demote(&glocks, NAME, cost, true).await;
+            let moment = MOMENT_MIN.max(turn / 128);
+            assert_eq!(deferral_for_changes(&glocks, NAME, 3).await, 3 * moment + turn / 16);
             demote(&glocks, Name::RENAME, Duration::ZERO, true).await;
             assert_eq!(deferral_for_changes(&glocks, Name::RENAME, u64::MAX).await, turn);
         }
     }
 
     #[tokio::test]
+    async fn a_mostly_idle_holder_ends_its_turn() {
+        let glocks = contended(8 * MS).await;
+        let change_every_4_ms = async |step| {
+            if step % 4 == 0 {
+                granted_for(&glocks, Mode::Exclusive).await;
+            }
+        };
+        assert_eq!(deferral(&glocks, NAME, change_every_4_ms).await, 14 * MS);
+    }
+
+    #[tokio::test]
+    async fn a_holder_that_has_paused_before_the_request_does_not_defer() {
+        let glocks = contended(8 * MS).await;
+        granted_for(&glocks, Mode::Exclusive).await;
+        NOW.set(NOW.get() + 8 * MS);
+        assert_eq!(deferral(&glocks, NAME, async |_| {}).await, Duration::ZERO);
+    }
+
+    #[tokio::test]
     async fn a_reader_of_new_data_holds_for_as_long_as_it_waited_and_a_poller_does_not() {
-        for (offsets, expected) in [(u64::MAX, 160 * MS), (1, 10 * MS), (2, 20 * MS)] {
+        for (offsets, expected) in [(u64::MAX, 128 * MS), (1, 8 * MS), (2, 9 * MS)] {
             let glocks = contended(MS).await;
             granted_for(&glocks, Mode::Shared).await;
-            glocks.hold_policy.begin_turn(NAME, Mode::Shared, Duration::ZERO, 160 * MS);
+            NOW.set(NOW.get() + 128 * MS);
+            glocks.hold_policy.begin_turn(NAME, Mode::Shared, Duration::ZERO, 128 * MS);
             let read = async |step| glocks.lock(NAME, Mode::Shared).await.unwrap().note_read(step % offsets);
             assert_eq!(deferral(&glocks, NAME, read).await, expected);
         }
@@ -436,7 +571,36 @@ mod tests {
         let extension = glocks.extend_turn(NAME);
         assert_eq!(deferral(&glocks, NAME, async |_| {}).await, 80 * MS);
         drop(extension);
+        demote(&glocks, NAME, MS, true).await;
+        granted_for(&glocks, Mode::Shared).await;
         assert_eq!(deferral(&glocks, NAME, async |_| {}).await, 5 * MS);
+    }
+
+    #[tokio::test]
+    async fn a_node_keeps_the_first_directory_of_a_rename_while_it_waits_for_the_second() {
+        let (glocks, second) = (contended(5 * MS).await, Name { number: 18, ..NAME });
+        glocks.note_locked_together(NAME, second);
+        granted_for(&glocks, Mode::Shared).await;
+        let waiter = Cell::new(Some(glocks.enter_queue(second, Mode::Shared).await.unwrap()));
+        let wait_for_20_ms = async |step| {
+            if step == 20 {
+                drop(waiter.take());
+            }
+        };
+        assert_eq!(deferral(&glocks, NAME, wait_for_20_ms).await, 25 * MS);
+    }
+
+    #[tokio::test]
+    async fn an_announced_change_is_requested_once_unless_the_last_was_in_vain() {
+        let glocks = contended(MS).await;
+        for (changes, expected) in [(false, Mode::Exclusive), (true, Mode::Shared), (true, Mode::Exclusive)] {
+            glocks.announce_change(NAME);
+            assert_eq!(granted_for(&glocks, Mode::Shared).await, expected);
+            if changes {
+                granted_for(&glocks, Mode::Exclusive).await;
+            }
+            demote(&glocks, NAME, MS, false).await;
+        }
     }
 
     #[tokio::test]
@@ -458,9 +622,9 @@ mod tests {
         };
         let mut tried = 0;
         for _ in 0..250 {
-            tried += u32::from(is_deferred(1).await);
+            tried += u32::from(is_deferred(0).await);
         }
-        assert_eq!(tried, 6);
+        assert_eq!(tried, 10);
         while !is_deferred(3).await {}
         assert!(is_deferred(3).await);
     }

@@ -7,7 +7,7 @@
 //! Lock order: freeze < rename < directories (ancestor first, otherwise by number) < files (by number) < quota <
 //! resource groups (by ascending address) < journal space. The order of directories is not transitive (a < b by number,
 //! b is an ancestor of c, c < a by number). An operation that locks two directories of which neither is an ancestor of
-//! the other therefore holds the rename glock.
+//! the other therefore holds the rename glock, or waits for the second one only with a timeout.
 //!
 //! Ancestry and file types come from the disk, which may be corrupt. To rule out deadlocks even then:
 //! * A read-only operation holds one inode glock at a time, or waits for a second one only with a timeout. A reference
@@ -340,7 +340,7 @@ impl Glocks {
             }
             if grant == Mode::Exclusive && state.granted == grant {
                 guard.is_working = true;
-                state.begin_work();
+                state.begin_change();
             }
             state.granted.covers(grant)
         };
@@ -381,6 +381,7 @@ impl Glocks {
         }
         state.is_conversion_refused &= mode != Mode::Exclusive;
         state.granted = mode;
+        state.changes = 0;
         if outcome == Grant::Anew {
             state.grant_seq = self.grant_counter.next();
             if let Some((inbox, payload)) = self.inbox.as_ref().zip(payload) {
@@ -392,7 +393,7 @@ impl Glocks {
             self.is_shared && self.hold_policy.begin_turn(glock.name, mode, requested_at, self.contention().now());
         if grant == Mode::Exclusive {
             guard.is_working = true;
-            state.begin_work();
+            state.begin_change();
         }
         drop(state);
         if mode == Mode::Exclusive && self.is_shared {
@@ -578,6 +579,11 @@ impl GlockGuard<'_> {
         self.glock.state.lock().is_new = true;
     }
 
+    /// Records that this exclusive holder only demotes the glock. See [`Glocks::read_during_demotion`].
+    pub(crate) fn begin_demotion(&self) {
+        self.glock.state.lock().is_demoting = true;
+    }
+
     /// Reports `cost`, the time that the demotion has taken, to the hold policy, and calls [`GlockGuard::demote`].
     pub(crate) fn end_turn_and_demote(self, keep: Mode, cost: Duration) {
         self.end_turn(cost);
@@ -621,6 +627,9 @@ impl Drop for GlockGuard<'_> {
         {
             let mut state = self.glock.state.lock();
             state.working -= u32::from(self.is_working);
+            if self.is_working && state.has_turn {
+                state.worked_at = self.glocks.contention().now();
+            }
             state.leave(self.mode);
             state.admit_waiting();
         }

@@ -59,6 +59,18 @@ impl Glocks {
         Ok(Some(guard))
     }
 
+    /// Returns the result of `read` if one demotion from exclusive mode was in progress throughout. A glimpse that
+    /// waited for its end would be declined, and its requester would take the glock from the next writer.
+    pub(crate) fn read_during_demotion<T>(&self, name: Name, read: impl FnOnce() -> Option<T>) -> Option<T> {
+        let demoted_grant = || {
+            let glock = self.find_glock(name)?;
+            let state = glock.state.lock();
+            (state.is_demoting && state.granted == Mode::Exclusive).then_some((state.grant_seq, state.works_begun))
+        };
+        let before = demoted_grant()?;
+        read().filter(|_| demoted_grant() == Some(before))
+    }
+
     /// See [`LockService::glimpse`]. Also `None` if the node expects to need the glock next.
     ///
     /// # Errors
@@ -192,6 +204,24 @@ mod tests {
         let change = async { drop(glocks.lock(name(1), Mode::Exclusive).await.unwrap()) };
         let ((), glimpse) = futures_util::future::join(change, glocks.lock_for_glimpse(name(1))).await;
         assert!(glimpse.unwrap().is_some());
+    }
+
+    #[tokio::test]
+    async fn only_a_demotion_from_exclusive_mode_lets_a_glimpse_pass() {
+        let glocks = Glocks::new(Arc::new(LocalLocks), Arc::default());
+        let passes = || glocks.read_during_demotion(name(1), || Some(())).is_some();
+        let holder = glocks.lock(name(1), Mode::Exclusive).await.unwrap();
+        assert!(!passes(), "a change may be incomplete");
+        holder.begin_demotion();
+        assert!(passes());
+        let demote_meanwhile = || {
+            holder.demote(Mode::Shared);
+            Some(())
+        };
+        assert_eq!(glocks.read_during_demotion(name(1), demote_meanwhile), None);
+        let holder = glocks.lock_locally(name(1)).await.unwrap();
+        holder.begin_demotion();
+        assert!(!passes());
     }
 
     /// The requester may hold a glock that a local operation waits for, so a glimpse never queues behind an exclusive

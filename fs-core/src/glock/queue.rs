@@ -1,6 +1,7 @@
 //! The state of one glock: the node's grant, the local holders, and the queue of operations that wait.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
@@ -22,6 +23,8 @@ pub(super) struct GlockState {
     pub(super) is_conversion_refused: bool,
     pub(super) shared_holders: usize,
     pub(super) has_exclusive_holder: bool,
+    /// That holder is a demotion, which changes no attribute.
+    pub(super) is_demoting: bool,
     /// The grant came with a payload. A demotion clears this, unless it converts an unused early upgrade down to
     /// shared.
     pub(super) follows_writer: bool,
@@ -30,6 +33,10 @@ pub(super) struct GlockState {
     /// The holders whose operation counts as work for the hold policy, and a wrapping count of all such operations.
     pub(super) working: u32,
     pub(super) works_begun: u32,
+    /// Those of them that have needed the current grant exclusively.
+    pub(super) changes: u32,
+    /// When the last work of a turn has ended.
+    pub(super) worked_at: Duration,
     pub(super) waiting: VecDeque<(Mode, oneshot::Sender<()>)>,
     /// The number of references to this glock, including those of holders and waiters. At zero it may leave the table.
     pub(super) users: usize,
@@ -49,10 +56,13 @@ impl GlockState {
             is_conversion_refused: false,
             shared_holders: 0,
             has_exclusive_holder: false,
+            is_demoting: false,
             follows_writer: false,
             has_turn: false,
             working: 0,
             works_begun: 0,
+            changes: 0,
+            worked_at: Duration::ZERO,
             waiting: VecDeque::new(),
             users: 0,
             is_in_idle_queue: false,
@@ -76,6 +86,11 @@ impl GlockState {
         }
     }
 
+    pub(super) const fn begin_change(&mut self) {
+        self.changes = self.changes.saturating_add(1);
+        self.begin_work();
+    }
+
     pub(super) const fn begin_work(&mut self) {
         self.working += 1;
         self.works_begun = self.works_begun.wrapping_add(1);
@@ -83,7 +98,7 @@ impl GlockState {
 
     pub(super) fn leave(&mut self, mode: Mode) {
         match mode {
-            Mode::Exclusive => self.has_exclusive_holder = false,
+            Mode::Exclusive => (self.has_exclusive_holder, self.is_demoting) = (false, false),
             _ => self.shared_holders = self.shared_holders.saturating_sub(1),
         }
     }

@@ -269,7 +269,8 @@ pub async fn open(volume: &Volume, ino: InodeNo, wanted: OpenFlags, caller: Call
         return Ok(());
     }
     volume.check_writable()?;
-    {
+    // The process may next wait for a file lock, whose holder on another node needs the glock.
+    if wanted.truncate || !glimpse::shows_changeable(volume, ino).await? {
         let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
         let append_only = dinode.flags & flags::APPENDONLY != 0;
         if !append_only || wanted.truncate || !wanted.append {

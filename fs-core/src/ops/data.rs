@@ -161,7 +161,8 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
         return Ok(());
     }
     // Takes the same locks as a direct overwrite, so that neither waits for the other's I/O.
-    let guard = volume.glocks.lock_for_node(Name::inode(dinode.ino)).await?;
+    let mut guard = volume.glocks.lock_for_node(Name::inode(dinode.ino)).await?;
+    guard.yield_to_peers();
     let _times = volume.disk.ranges.lock(dinode.ino, DINODE, RangeAccess::Write).await;
     guard.note_change();
     let mut dinode = volume.dinode(dinode.ino).await?;

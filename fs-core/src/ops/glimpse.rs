@@ -16,6 +16,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::dir::Link;
 use crate::error::FsError;
+use crate::format::dinode::flags;
 use crate::glock::service::{Kind, Mode, Name};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use crate::volume::Volume;
@@ -31,6 +32,10 @@ pub struct InodeStat {
     /// The attributes that `stat` returns.
     pub attr: Attr,
 }
+
+/// A bit of [`GlimpseReply::mode`]: the inode is neither immutable nor append-only. Releases up to 0.3.0 ignore it and
+/// never set it.
+const CHANGEABLE: u32 = 1 << 16;
 
 /// The wire format of a glimpse reply. The version of the lock protocol covers it, so both ends agree on it.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -149,6 +154,16 @@ pub async fn request(volume: &Volume, ino: InodeNo) -> Result<Option<InodeStat>,
 }
 
 async fn request_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Option<InodeStat>, FsError> {
+    let message = send(volume, ino, always_glimpses).await?;
+    Ok(message.and_then(|message| message.read(ino, volume.block_size().bytes_u32())))
+}
+
+/// Whether a glimpse shows that the inode is neither immutable nor append-only. If not, the caller must take the glock.
+pub(super) async fn shows_changeable(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
+    Ok(send(volume, ino, false).await?.is_some_and(|message| message.mode.get() & CHANGEABLE != 0))
+}
+
+async fn send(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Option<GlimpseReply>, FsError> {
     if !volume.glocks.is_shared() || volume.glocks.has(Name::inode(ino), Mode::Shared) {
         return Ok(None);
     }
@@ -157,8 +172,7 @@ async fn request_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> R
     let glocks = &volume.glocks;
     let name = Name::inode(ino);
     let message = if always_glimpses { glocks.glimpse_anyway(name).await? } else { glocks.glimpse(name).await? };
-    let message = message.and_then(|message| GlimpseReply::read_from_bytes(&message).ok());
-    Ok(message.and_then(|message| message.read(ino, volume.block_size().bytes_u32())))
+    Ok(message.and_then(|message| GlimpseReply::read_from_bytes(&message).ok()))
 }
 
 /// If the inode has not changed for more than this many seconds, the holder declines a glimpse.
@@ -167,14 +181,22 @@ const IDLE_SEC: u64 = 1;
 /// Replies to a peer's glimpse. `None` declines it, and the peer then requests the glock.
 pub async fn reply(volume: &Volume, name: Name) -> Option<Vec<u8>> {
     let ino = InodeNo::new(name.number).filter(|_| name.kind == Kind::Inode)?;
-    // This holder excludes local changes, so the reply shows no partial change.
-    let _unchanged = volume.glocks.lock_for_glimpse(name).await.ok()??;
-    let dinode = volume.dinode(ino).await.ok()?;
+    let dinode = match volume.glocks.read_during_demotion(name, || volume.blocks(ino).cached_dinode(ino)) {
+        Some(dinode) => dinode,
+        None => {
+            // This holder excludes local changes, so the reply shows no partial change.
+            let _unchanged = volume.glocks.lock_for_glimpse(name).await.ok()??;
+            volume.dinode(ino).await.ok()?
+        }
+    };
     let is_idle = volume.env.now().sec.abs_diff(dinode.ctime.sec) > IDLE_SEC;
     if is_idle {
         return None;
     }
-    let message = GlimpseReply::new(dinode.formal, &volume.attr(&dinode));
+    let mut message = GlimpseReply::new(dinode.formal, &volume.attr(&dinode));
+    if dinode.flags & (flags::IMMUTABLE | flags::APPENDONLY) == 0 {
+        message.mode |= CHANGEABLE;
+    }
     volume.glocks.is_lease_valid().then(|| message.as_bytes().to_vec())
 }
 

@@ -134,7 +134,7 @@ async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsEr
         && !will_use_deferred_mode
         && (matches!(name.resource().kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME)
     {
-        volume.glocks.defer_demotion(name, |idle| pause(volume, idle)).await;
+        volume.glocks.defer_demotion(name, |pause| volume.env.sleep(pause), || volume.journal.has_syncs()).await;
     }
     let started = volume.env.monotonic();
     let mut invalidation = if mutant!(DemoteWithoutInvalidation) {
@@ -158,20 +158,13 @@ async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsEr
     if keep.covers(lock.granted()) {
         return Ok(());
     }
+    lock.begin_demotion();
     write_back_and_demote(volume, keep, lock, started).await?;
     if is_idle && name.kind == Kind::Inode {
         // The cached dinode is of no use without its glock.
         volume.cache.forget(BlockAddr(name.number));
     }
     Ok(())
-}
-
-/// Sleeps for `idle`, and once more if programs then wait for a commit: their work has not paused.
-async fn pause(volume: &Volume, idle: Duration) {
-    volume.env.sleep(idle).await;
-    if volume.journal.has_syncs() {
-        volume.env.sleep(idle).await;
-    }
 }
 
 /// The last steps of a demotion, which depend on the type of glock. `lock` is the exclusive local holder.

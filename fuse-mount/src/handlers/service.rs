@@ -285,7 +285,8 @@ impl Service for Handlers {
         lock: AdvisoryLock,
         wait: Option<Interruption>,
     ) -> Result<(), Errno> {
-        let refresh = || async move { self.coherence.on_file_lock_granted(node, self.inode(node)?).await };
+        let refresh =
+            || async move { self.coherence.on_file_lock_granted((node, self.inode(node)?), handle, lock.kind).await };
         let locks = self.file_locks()?;
         locks.set_for_process(node, handle, lock, wait, refresh).await?;
         locks.witness.record_use(node, lock);

@@ -14,9 +14,10 @@ use fs_core::addr::InodeNo;
 use super::cached::AttributeBarrier;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::handles::{MAPPER, WRITER, kind_of};
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::{WARN_AFTER, unless_killed};
-use crate::kernel::{Errno, FuseNodeId};
+use crate::kernel::{Errno, FuseNodeId, LockKind};
 
 /// After a failed probe, writes and invalidations of the file wait for the barrier, because they make the kernel
 /// discard replies. The limit on that wait, the *hold*, doubles with each failure. There is a limit because a probe can
@@ -149,8 +150,16 @@ impl KernelCache {
 
 impl Coherence {
     /// Gives the kernel the file's current size after a file lock was granted, before the process continues.
-    pub(crate) async fn on_file_lock_granted(&self, node: FuseNodeId, ino: InodeNo) -> Result<(), Errno> {
+    pub(crate) async fn on_file_lock_granted(
+        &self,
+        (node, ino): (FuseNodeId, InodeNo),
+        handle: u64,
+        kind: LockKind,
+    ) -> Result<(), Errno> {
         let Some(cache) = self.shared() else { return Ok(()) };
+        if kind == LockKind::Exclusive && matches!(kind_of(handle), WRITER | MAPPER) {
+            self.fs.announce_change(ino);
+        }
         cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
         // On a frozen volume, a pending update waits for the thaw with the inode lock held.
         if self.fs.is_frozen() { cache.attribute_barrier(node).await } else { cache.lock_barrier(node).await }
