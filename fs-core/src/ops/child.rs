@@ -102,13 +102,17 @@ impl Below {
     /// # Errors
     /// `DirentTarget` or `PointerCircle` if it does not; read errors.
     pub async fn check(&mut self, volume: &Volume, dir: InodeNo, name: &[u8]) -> Result<(), FsError> {
-        let _rename = volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?;
-        let (link, _held) = {
-            let (_guard, dinode) = volume.lock_inode(dir, Mode::Shared).await?;
+        let mut rename = None;
+        let (link, _held) = loop {
+            let (guard, dinode) = volume.lock_inode(dir, Mode::Shared).await?;
             check_directory(&dinode)?;
             // If the entry is gone, or is removed later, the caller notices when it restarts.
             let Some(link) = dir::lookup(&volume.blocks(dinode.ino), &dinode, name).await? else { return Ok(()) };
-            (link, volume.refs.hold(link.ino))
+            if link.kind != FileKind::Directory || rename.is_some() {
+                break (link, volume.refs.hold(link.ino));
+            }
+            drop(guard);
+            rename = Some(volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?);
         };
         {
             let (_guard, dinode) = volume.lock_inode(link.ino, Mode::Shared).await?;

@@ -1,6 +1,7 @@
 //! Implements rename, including exchange and whiteouts.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::blocks::Edit;
 use crate::dir::{self, Link};
@@ -9,18 +10,23 @@ use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
+use crate::interrupt::with_lock_timeout;
 use crate::ops::attrs::{check_changeable, check_not_immutable, check_sticky};
 use crate::ops::child::{Below, lineage};
 use crate::ops::create::{New, StagedInode, stage_inode};
 use crate::ops::directory_quota;
 use crate::ops::lookup::{check_directory, check_target};
 use crate::ops::unlink::drop_link;
+use crate::quota::directory::tag_of;
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, Ownership, RenameMode};
 use crate::volume::{Volume, one_link_less, one_more_link, touch};
 
 #[doc(hidden)]
 pub use crate::compat::ops_rename::*;
+
+/// How long a rename without the rename glock waits for its second directory. It outlasts the turns of four peers.
+const SECOND_PARENT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The location of a directory entry: a directory and a name in it.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +53,27 @@ impl<'v> LockedInodes<'v> {
             self.dinodes.insert(ino, dinode);
         }
         Ok(())
+    }
+
+    /// Locks two directories without the rename glock. Their ancestry is unknown then, so the order can be wrong, and
+    /// the second wait is limited. Returns false if it has timed out.
+    async fn lock_parents(&mut self, from: InodeNo, to: InodeNo) -> Result<bool, FsError> {
+        let volume = self.volume;
+        let (mut first, mut second) = (from.min(to), from.max(to));
+        self.lock(first).await?;
+        let dir = self.get(first)?;
+        check_directory(dir)?;
+        // Every path walk locks a parent before its child.
+        if dir.nlink > 0
+            && dir::lookup(&volume.blocks(first), dir, dir::DOT_DOT).await?.is_some_and(|it| it.ino == second)
+        {
+            self.guards.clear();
+            self.dinodes.clear();
+            (first, second) = (second, first);
+            self.lock(first).await?;
+        }
+        volume.glocks.note_locked_together(Name::inode(first), Name::inode(second));
+        Ok(with_lock_timeout(&volume.env, SECOND_PARENT_WAIT_MAX, self.lock(second)).await?.is_some())
     }
 
     /// Locks the inode of `link`, an entry of `dir`. Returns false if the entry must be verified first: see
@@ -123,12 +150,12 @@ async fn rename_as(
 ) -> Result<(), FsError> {
     volume.check_writable()?;
     let mut below = Below::default();
-    let mut needs_rename_glock = from.dir != to.dir;
+    let mut needs_rename_glock = false;
     loop {
         match attempt(volume, from, to, how, caller, (&below, needs_rename_glock)).await? {
             RenameOutcome::Done => return Ok(()),
             RenameOutcome::Unchecked(location) => below.check(volume, location.dir, location.name).await?,
-            RenameOutcome::TwoDirectories => needs_rename_glock = true,
+            RenameOutcome::NeedsRenameGlock => needs_rename_glock = true,
         }
     }
 }
@@ -138,12 +165,12 @@ enum RenameOutcome<'a> {
     Done,
     /// This entry must first be verified to lead down the tree.
     Unchecked(EntryLocation<'a>),
-    /// The rename must lock two directories of which neither is an ancestor of the other. That needs the rename glock.
-    TwoDirectories,
+    /// The rename depends on the ancestry of directories, for its checks or for its lock order.
+    NeedsRenameGlock,
 }
 
 /// Makes one attempt. With `needs_rename_glock`, it holds that glock: no directory changes its parent meanwhile, and no
-/// other operation locks two unrelated directories.
+/// other operation waits without a limit for a second, unrelated directory.
 async fn attempt<'a>(
     volume: &Volume,
     from: EntryLocation<'a>,
@@ -154,7 +181,8 @@ async fn attempt<'a>(
 ) -> Result<RenameOutcome<'a>, FsError> {
     let _rename =
         if needs_rename_glock { Some(volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?) } else { None };
-    let ((above_from, quota), (above_to, quota_to)) = if from.dir != to.dir {
+    let changes_parent = from.dir != to.dir;
+    let ((above_from, quota), (above_to, quota_to)) = if changes_parent && needs_rename_glock {
         (lineage(volume, from.dir).await?, lineage(volume, to.dir).await?)
     } else {
         ((vec![from.dir], None), (vec![to.dir], None))
@@ -164,8 +192,15 @@ async fn attempt<'a>(
     }
 
     let mut locked = LockedInodes { volume, caller, guards: Vec::new(), dinodes: BTreeMap::new() };
-    for dir in parents_in_order(from.dir, to.dir, &above_from, &above_to) {
-        locked.lock(dir).await?;
+    let lacks_ancestry = changes_parent && !needs_rename_glock;
+    if !lacks_ancestry {
+        for dir in parents_in_order(from.dir, to.dir, &above_from, &above_to) {
+            locked.lock(dir).await?;
+        }
+    } else if !locked.lock_parents(from.dir, to.dir).await?
+        || tag_of(volume, from.dir).await?.inherited() != tag_of(volume, to.dir).await?.inherited()
+    {
+        return Ok(RenameOutcome::NeedsRenameGlock);
     }
     let source = locked.find(from).await?.ok_or(FsError::NotFound)?;
     let target = locked.find(to).await?;
@@ -175,6 +210,10 @@ async fn attempt<'a>(
         // Two links to one inode: the rename does nothing (POSIX `rename`).
         (_, Some(target)) if target.ino == source.ino => return Ok(RenameOutcome::Done),
         _ => {}
+    }
+    let is_directory = |link: &Link| link.kind == FileKind::Directory;
+    if lacks_ancestry && target.iter().chain([&source]).any(is_directory) {
+        return Ok(RenameOutcome::NeedsRenameGlock);
     }
     if source.kind == FileKind::Directory && above_to.contains(&source.ino) {
         return Err(FsError::Invalid("a directory cannot be moved into itself"));
@@ -198,9 +237,8 @@ async fn attempt<'a>(
             _ => {}
         }
     }
-    let is_directory = |link: &Link| link.kind == FileKind::Directory;
     if !needs_rename_glock && is_directory(&source) && target.as_ref().is_some_and(is_directory) {
-        return Ok(RenameOutcome::TwoDirectories);
+        return Ok(RenameOutcome::NeedsRenameGlock);
     }
     let mut inodes: Vec<(EntryLocation<'_>, Link)> =
         target.iter().map(|link| (to, *link)).chain([(from, source)]).collect();
@@ -219,6 +257,10 @@ async fn attempt<'a>(
             && volume.disk.credentials.get().is_some_and(|it| !it.may_move(location.dir, location.name, link.ino))
         {
             return Err(FsError::Stale);
+        }
+        // While a quota is set or removed, the tags of the directories do not show to which quota they belong.
+        if is_moved && lacks_ancestry && tag_of(volume, link.ino).await? != tag_of(volume, to.dir).await?.inherited() {
+            return Ok(RenameOutcome::NeedsRenameGlock);
         }
         if let Some(top) = quota.filter(|_| is_moved) {
             Box::pin(directory_quota::prepare_move(volume, &link, top)).await?;

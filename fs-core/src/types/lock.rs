@@ -44,7 +44,7 @@ pub struct Name {
 }
 
 impl Name {
-    /// Held exclusively while an inode moves to another directory.
+    /// Held exclusively while a directory moves to another parent, or an operation otherwise depends on its ancestry.
     pub const RENAME: Self = Self { kind: Kind::NonDisk, number: 3 };
 
     /// Held exclusively by a mounting node while it examines all journals and takes one.

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fs_core::attr::{Capabilities, WriteFlags};
+use fs_core::attr::{Capabilities, RenameMode, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
@@ -360,4 +360,27 @@ async fn a_trim_ends_before_the_volume_is_unmounted() {
     go.send(()).unwrap();
     assert!(matches!(trim.await.unwrap(), Err(fs_core::error::FsError::Unmounting)));
     unmounted.await.unwrap();
+}
+
+#[tokio::test]
+async fn only_a_directory_takes_the_rename_glock_to_its_new_parent() {
+    let (peers, disk) = (Peers::new(), Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await));
+    let fs = mount_shared(&peers, &disk, Duration::from_secs(3600)).await;
+    let mkdir = async |parent, name: &[u8]| fs.mkdir(parent, name, 0o755, ROOT).await.unwrap().ino;
+    let rename =
+        async |from, name: &[u8], to| fs.rename(from, name, to, name, RenameMode::Replace, ROOT).await.unwrap();
+    let (first, second) = (mkdir(fs.root(), b"first").await, mkdir(fs.root(), b"second").await);
+    let (low, high, low_name) = if first < second { (first, second, "first") } else { (second, first, "second") };
+    fs.mknod(low, b"file", 0o100_644, (0, 0), ROOT).await.unwrap();
+    rename(low, b"file", high).await;
+    assert!(!peers.held.lock().contains_key(&Name::RENAME));
+    rename(fs.root(), low_name.as_bytes(), high).await;
+    assert!(peers.held.lock().contains_key(&Name::RENAME));
+
+    // A child with a lower number than its parent.
+    peers.take(Name::RENAME).await;
+    rename(high, b"file", low).await;
+    rename(low, b"file", high).await;
+    assert!(!peers.held.lock().contains_key(&Name::RENAME));
+    close(fs, &disk, "after renames").await;
 }

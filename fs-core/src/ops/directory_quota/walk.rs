@@ -3,7 +3,8 @@
 //! One pass misses no inode:
 //! * A directory is tagged before it is listed, so new inodes inherit the tag.
 //! * It is listed under one hold of its glock, which excludes renames within it.
-//! * A rename between directories tags a file, and refuses a directory until its subtree is finished.
+//! * A rename between directories tags a file, unless it and both directories have the same tag. It refuses a directory
+//!   until its subtree is finished.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
