@@ -1,11 +1,12 @@
-//! Measures the flushes per operation of two nodes that contend for one file or directory, without faults.
+//! Measures the flushes and glock transfers per operation of two nodes that contend for one file or directory, without faults.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use fs_core::attr::{Capabilities, InodeFlags};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::ops::data::ReadKind;
-use fs_core::types::{Caller, InodeNo, RenameMode, WriteFlags};
+use fs_core::types::{Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
 use futures_util::future::join;
 use parking_lot::Mutex;
 
@@ -39,6 +40,10 @@ pub enum Workload {
     Creates,
     /// Each moves its own file back and forth between two directories.
     Renames,
+    /// The same, but each has its own two directories.
+    OwnRenames,
+    /// In turns, each opens a stuffed file as if it had locked it, and raises a counter in it.
+    Counter,
     /// The first appends, and the second calls stat.
     Watch,
     /// In turns, each raises a counter in a file, which it polls for its turn.
@@ -58,6 +63,8 @@ pub struct Outcome {
     pub operations: [u64; 2],
     /// Flushes and durable writes of both filesystems, without heartbeats.
     pub flushes: u64,
+    /// The demote requests of both nodes.
+    pub transfers: u64,
     /// The longest operation, in microseconds.
     pub longest: Micros,
     /// The serial device requests that 19 in 20 operations do not exceed.
@@ -164,7 +171,16 @@ impl Node {
                 let new = self.create(&name).await;
                 self.write(new, Some(0), vec![1; 100]).await;
             }
-            Workload::Renames => {
+            Workload::Counter => {
+                let flags = OpenFlags { write: true, ..OpenFlags::default() };
+                self.fs.open(self.file, flags, Caller::default()).await.unwrap();
+                self.fs.announce_change(self.file);
+                self.fs.getattr(self.file).await.unwrap();
+                let count = self.fs.read(self.file, 0, 1).await.unwrap()[0];
+                assert_eq!(count, (2 * step + machine) as u8);
+                self.write(self.file, Some(0), vec![count.wrapping_add(1)]).await;
+            }
+            Workload::Renames | Workload::OwnRenames => {
                 let name = machine.to_string().into_bytes();
                 let [from, to] = [step, step + 1].map(|number| self.directories[number as usize % 2]);
                 if step == 0 {
@@ -180,8 +196,19 @@ impl Node {
 }
 
 async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micros) -> Outcome {
-    let nodes = [Node::mount(sim, 0).await, Node::mount(sim, 1).await];
-    if !matches!(workload, Workload::Appends | Workload::AppendsInTurns) {
+    let mut nodes = [Node::mount(sim, 0).await, Node::mount(sim, 1).await];
+    if workload == Workload::OwnRenames {
+        let Node { fs, directories, .. } = &mut nodes[1];
+        for (name, directory) in [b"own0", b"own1"].into_iter().zip(directories) {
+            *directory = fs.mkdir(fs.root(), name, 0o755, Caller::default()).await.unwrap().ino;
+        }
+    } else if workload == Workload::Counter {
+        let file = nodes[0].create(b"counter").await;
+        nodes[0].write(file, Some(0), vec![0]).await;
+        for node in &mut nodes {
+            node.file = node.fs.lookup(node.directories[0], b"counter").await.unwrap().ino;
+        }
+    } else if !matches!(workload, Workload::Appends | Workload::AppendsInTurns) {
         let part = if workload == Workload::DirectWrites { STRIPE_BYTES } else { BLOCKS * BLOCK_BYTES };
         nodes[0].write(nodes[0].file, Some(0), vec![0; 2 * part as usize]).await;
         nodes[1].fs.fsync(nodes[1].file).await.unwrap();
@@ -195,7 +222,8 @@ async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micr
     let flushes = || nodes.iter().map(|node| node.process.flushes.load(Ordering::Relaxed)).sum::<u64>();
     // In the usual time, the short first turns of `Backup` make its flushes vary by a quarter with the order of events.
     let end = sim.now() + if workload == Workload::Backup { 4 * RUNS_FOR } else { RUNS_FOR };
-    let flushes_before = flushes();
+    let transfers = || nodes.iter().map(|node| node.fs.stats().locks.demote_requests).sum::<u64>();
+    let (flushes_before, transfers_before) = (flushes(), transfers());
     let (operations, longest) = ([AtomicU64::new(0), AtomicU64::new(0)], AtomicU64::new(0));
     let (chain, chains) = (|| sim.disk.serial_requests.load(Ordering::Relaxed), Mutex::new(Vec::new()));
     let run = async |machines: &[usize]| {
@@ -210,7 +238,7 @@ async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micr
             longest.fetch_max(sim.now() - started, Ordering::Relaxed);
         }
     };
-    if matches!(workload, Workload::Handoff | Workload::AppendsInTurns | Workload::LinksInTurns) {
+    if matches!(workload, Workload::Handoff | Workload::AppendsInTurns | Workload::LinksInTurns | Workload::Counter) {
         run(&[0, 1]).await;
     } else {
         join(run(&[0]), run(&[1])).await;
@@ -219,7 +247,13 @@ async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micr
     let mut chains = chains.into_inner();
     chains.sort_unstable();
     let serial_requests = chains[chains.len() * 19 / 20];
-    Outcome { operations, flushes: flushes() - flushes_before, longest: longest.into_inner(), serial_requests }
+    Outcome {
+        operations,
+        flushes: flushes() - flushes_before,
+        transfers: transfers() - transfers_before,
+        longest: longest.into_inner(),
+        serial_requests,
+    }
 }
 
 /// Runs `workload` on a disk with a mean latency of `disk_latency`. A program needs `operation_time` for each operation
@@ -238,23 +272,86 @@ pub fn contend(workload: Workload, disk_latency: Micros, operation_time: Micros)
     *outcome.lock()
 }
 
-/// A node appends to a file whose dinode is still in its log, and a peer reads it. Returns the violation.
-#[must_use]
-pub fn append_after_a_commit() -> Option<String> {
+/// Runs a scenario of two nodes. Returns the violation.
+fn run_scenario<F>(scenario: impl FnOnce(Node, Node) -> F + Send + 'static) -> Option<String>
+where
+    F: Future<Output = Result<(), &'static str>> + Send,
+{
     let sim = Simulation::calm(100);
     let inner = Arc::clone(&sim);
     sim.spawn(async move {
-        let (writer, reader) = (Node::mount(&inner, 0).await, Node::mount(&inner, 1).await);
-        let file = writer.create(b"log").await;
-        writer.write(file, None, vec![1; 5000]).await;
-        writer.fs.fsync(file).await.unwrap();
-        writer.write(file, None, vec![2; 10]).await;
-        if reader.fs.getattr(file).await.unwrap().size_bytes != 5010 {
-            inner.fail("the peer misses an append".to_owned());
+        if let Err(violation) = scenario(Node::mount(&inner, 0).await, Node::mount(&inner, 1).await).await {
+            inner.fail(violation.to_owned());
         }
         inner.finish();
     });
     let violation = sim.executor.run(|| sim.is_over()).err().or_else(|| sim.violation());
     sim.dismantle();
     violation
+}
+
+fn require(condition: bool, violation: &'static str) -> Result<(), &'static str> {
+    if condition { Ok(()) } else { Err(violation) }
+}
+
+/// A node appends to a file whose dinode is still in its log, and a peer reads it. Returns the violation.
+#[must_use]
+pub fn append_after_a_commit() -> Option<String> {
+    run_scenario(async |writer, reader| {
+        let file = writer.create(b"log").await;
+        writer.write(file, None, vec![1; 5000]).await;
+        writer.fs.fsync(file).await.unwrap();
+        writer.write(file, None, vec![2; 10]).await;
+        require(reader.fs.getattr(file).await.unwrap().size_bytes == 5010, "the peer misses an append")
+    })
+}
+
+/// A node opens a file for writing that a peer is changing, before and after it gets a flag. Returns the violation.
+#[must_use]
+pub fn open_beside_a_writer() -> Option<String> {
+    run_scenario(async |writer, opener| {
+        let (file, caller) = (writer.file, Caller::default());
+        let open = || opener.fs.open(file, OpenFlags { write: true, ..OpenFlags::default() }, caller);
+        for flag in [InodeFlags::IMMUTABLE, InodeFlags::APPEND_ONLY] {
+            writer.write(file, None, vec![1]).await;
+            require(open().await.is_ok() && !opener.fs.holds_glock(file), "an open takes the glock from the writer")?;
+            writer.fs.set_flags(file, flag, flag, caller, Capabilities::ALL).await.unwrap();
+            require(open().await.is_err(), "an open ignores a flag")?;
+            writer.fs.set_flags(file, InodeFlags::default(), flag, caller, Capabilities::ALL).await.unwrap();
+        }
+        Ok(())
+    })
+}
+
+/// Two nodes write in deferred mode. Each event that must make a write durable then occurs. Returns the violation.
+#[must_use]
+pub fn flush_deferred_writes() -> Option<String> {
+    run_scenario(async |writer, peer| {
+        let file = writer.file;
+        writer.write(file, Some(0), vec![0; 2 * STRIPE_BYTES as usize]).await;
+        writer.fs.fsync(file).await.unwrap();
+        let write = async |node: &Node, offset| {
+            let how = WriteFlags { direct: true, ..WriteFlags::default() };
+            node.fs.write(file, offset, vec![1; BLOCK_BYTES as usize], how, Caller::default()).await.unwrap();
+        };
+        let flushes = || writer.process.flushes.load(Ordering::Relaxed);
+        let is_unsynced = || writer.fs.unsynced(file).transaction != 0;
+        for event in ["fdatasync", "the peer's write", "the peer's stat"] {
+            for _ in 0..3 {
+                write(&peer, STRIPE_BYTES).await;
+                write(&writer, 0).await;
+            }
+            let before = flushes();
+            write(&writer, 0).await;
+            require(flushes() == before && !writer.fs.holds_glock(file), "a write is not deferred, or flushes")?;
+            require(is_unsynced(), "an unflushed write counts as durable")?;
+            match event {
+                "fdatasync" => writer.fs.fdatasync(file).await.unwrap(),
+                "the peer's write" => write(&peer, 0).await,
+                _ => _ = peer.fs.getattr(file).await.unwrap(),
+            }
+            require(flushes() > before && !is_unsynced(), event)?;
+        }
+        Ok(())
+    })
 }

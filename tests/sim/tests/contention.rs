@@ -1,6 +1,6 @@
-//! The flushes per operation of nodes that contend, on a fast disk and on one with a latency of 1 ms.
+//! The flushes and glock transfers per operation of nodes that contend, on a fast disk and on one with a latency of 1 ms.
 
-use lunfs_sim::{Workload, contend};
+use lunfs_sim::{Workload, contend, flush_deferred_writes, open_beside_a_writer};
 
 fn assert_flushes(workload: Workload, flushes_max: f64) {
     for (disk_latency, operation_time) in [(100, 100), (1000, 100), (1000, 500)] {
@@ -82,4 +82,51 @@ fn directory_glock_transfer_takes_8_serial_requests() {
 fn direct_writes_of_two_nodes_overlap() {
     let outcome = contend(Workload::DirectWrites, 1000, 100);
     assert!(outcome.operations.iter().all(|count| *count > 1200), "{outcome:?}");
+    assert!(outcome.flushes * 10 < outcome.operations.iter().sum(), "{outcome:?}");
+}
+
+#[test]
+fn direct_writes_of_two_nodes_are_flushed_by_a_sync_or_a_demotion() {
+    assert_eq!(flush_deferred_writes(), None);
+}
+
+#[test]
+fn an_open_for_writing_leaves_the_glock_with_a_writer_and_respects_flags() {
+    assert_eq!(open_beside_a_writer(), None);
+}
+
+/// The exceptions are the first turns.
+#[test]
+fn a_locked_counter_takes_one_transfer_and_one_flush() {
+    let outcome = contend(Workload::Counter, 1000, 100);
+    let operations: u64 = outcome.operations.iter().sum();
+    assert!(operations > 500 && outcome.flushes.max(outcome.transfers) < operations + 20, "{outcome:?}");
+}
+
+/// The exceptions are the first use of each directory, and the commits.
+#[test]
+fn renames_in_separate_directories_move_no_glock() {
+    let outcome = contend(Workload::OwnRenames, 1000, 100);
+    assert!(outcome.transfers < 10 && outcome.operations.iter().all(|count| *count > 5000), "{outcome:?}");
+}
+
+/// Nodes that each hold one directory, and lose it while they wait for the other, need four flushes for each rename.
+#[test]
+fn renames_with_short_pauses_share_the_transfers_of_their_directories() {
+    for operation_time in [250, 1000, 2000, 3000] {
+        let outcome = contend(Workload::Renames, 1000, operation_time);
+        let operations: u64 = outcome.operations.iter().sum();
+        println!("{operation_time} µs: {outcome:?}");
+        assert!(2 * outcome.transfers < 3 * operations && outcome.flushes < 3 * operations, "{outcome:?}");
+    }
+}
+
+/// One call in each pause would keep a glock for its whole turn of 16 demotions.
+#[test]
+fn a_mostly_idle_node_does_not_keep_its_peer_waiting() {
+    for workload in [Workload::Appends, Workload::Creates] {
+        let outcome = contend(workload, 1000, 3000);
+        println!("{workload:?}: {outcome:?}");
+        assert!(outcome.longest < 60_000, "{workload:?}: {outcome:?}");
+    }
 }
