@@ -158,8 +158,8 @@ impl HoldPolicy {
     }
 
     /// Whether another change is expected: less than one pause has passed since a peer first glimpsed the latest one,
-    /// and the node has credit. After an announced change, the peer's next one is expected, which a shared grant for its
-    /// stat(2) or open(2) would only delay.
+    /// and the node has credit. After an announced change, the peer's next one is expected, which a shared grant for
+    /// its stat(2) or open(2) would only delay.
     pub(super) fn expects_change(&self, name: Name, now: Duration) -> bool {
         let is_busy = |history: &mut HoldHistory| {
             history.has_credit() && now.saturating_sub(history.glimpsed_at) < history.pause()

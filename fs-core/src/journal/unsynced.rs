@@ -29,8 +29,8 @@ pub struct Unsynced {
 }
 
 impl Journal {
-    /// A write in deferred mode has no transaction. Until a flush it counts as part of the running one, as the timestamps
-    /// of other overwrites do.
+    /// A write in deferred mode has no transaction. Until a flush it counts as part of the running one, as the
+    /// timestamps of other overwrites do.
     pub(crate) fn unsynced(&self, ino: InodeNo, is_written_deferred: bool) -> Unsynced {
         let state = self.state.lock();
         Unsynced {

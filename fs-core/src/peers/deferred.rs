@@ -1,5 +1,5 @@
-//! Demotes from [deferred mode](crate::ops::deferred), which flushes this node's writes, and writes the time of the last
-//! one to the dinode.
+//! Demotes from [deferred mode](crate::ops::deferred), which flushes this node's writes, and writes the time of the
+//! last one to the dinode.
 
 use futures_util::future::join;
 

@@ -1,4 +1,5 @@
-//! Measures the flushes and glock transfers per operation of two nodes that contend for one file or directory, without faults.
+//! Measures the flushes and glock transfers per operation of two nodes that contend for one file or directory, without
+//! faults.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! The flushes and glock transfers per operation of nodes that contend, on a fast disk and on one with a latency of 1 ms.
+//! The flushes and glock transfers per operation of nodes that contend, on a fast disk and on one with a latency of
+//! 1 ms.
 
 use lunfs_sim::{Workload, contend, flush_deferred_writes, open_beside_a_writer};
 
