@@ -26,7 +26,7 @@ impl Fs {
             // In deferred mode, the completed writes of all nodes have reached the disk. A hypervisor may skip a flush
             // that follows no write of this node, so the peers then have to flush their own.
             if self.volume.glocks.has(Name::deferred(ino), Mode::Shared) && self.volume.journal.has_unflushed_data() {
-                return self.checked(self.volume.journal.flush_data().await).await;
+                return self.checked(self.volume.journal.flush_device().await).await;
             }
             self.sync_peers(ino).await?;
             self.checked(self.volume.journal.sync_inode_data(ino).await).await

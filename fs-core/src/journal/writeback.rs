@@ -207,11 +207,14 @@ impl Journal {
 
     /// Makes written file data durable, unless a flush of the device has done so meanwhile.
     pub(crate) async fn flush_data(&self) -> Result<(), FsError> {
+        if self.has_unflushed_data() && !mutant!(DataNotFlushed) { self.flush_device().await } else { Ok(()) }
+    }
+
+    /// Flushes the device in any case.
+    pub(crate) async fn flush_device(&self) -> Result<(), FsError> {
         let written = self.data_written.load(Ordering::Acquire);
-        if self.data_flushed.load(Ordering::Acquire) < written && !mutant!(DataNotFlushed) {
-            self.disk.flush().await?;
-            self.data_flushed.fetch_max(written, Ordering::AcqRel);
-        }
+        self.disk.flush().await?;
+        self.data_flushed.fetch_max(written, Ordering::AcqRel);
         Ok(())
     }
 
