@@ -85,7 +85,8 @@ fn a_limit_applies_to_root_on_all_nodes_and_df_shows_it() {
     assert_over_quota(&shell(one, "touch www/new"));
     let df = |path: &str| shell(one, &format!("df -B1M --output=size,used,avail {path} | tail -1 | xargs")).ok().stdout;
     assert_eq!([df("www/a/b"), df("www/link")], ["4 4 0\n"; 2]);
-    assert_eq!(df("outside"), df("."));
+    // The peer's allocations reach the statfs file with a delay, possibly between the two calls.
+    until("df shows the whole volume outside the quota", WAIT_MAX, || df("outside") == df("."));
 
     quota(one, &format!("set --dir {}/www --limit 8M", one.display())).ok();
     assert_eq!(std::fs::rename(two.join("outside"), two.join("www/in")).unwrap_err().raw_os_error(), Some(libc::EXDEV));
